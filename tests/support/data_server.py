@@ -5,6 +5,7 @@ import json
 import re
 import threading
 from contextlib import suppress
+from email.utils import formatdate
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qs, unquote, urlsplit
 
@@ -128,7 +129,7 @@ class _Handler(BaseHTTPRequestHandler):
         if not path.is_file():
             self.answer(404, headers={"X-Error-Code": "EntryNotFound"})
             return
-        size, headers = path.stat().st_size, {"ETag": f'"{_etag(path)}"'}
+        size, headers = path.stat().st_size, {"ETag": f'"{_etag(path)}"', "Last-Modified": formatdate(0, usegmt=True)}
         span = self.server.has_ranges and re.fullmatch(r"bytes=(\d+)-(\d+)", self.headers.get("Range", ""))
         start, end = (int(span[1]), min(size, int(span[2]) + 1)) if span else (0, size)
         if span:

@@ -24,6 +24,8 @@ BUCKET_CAUSES: Final = re.compile(
 )
 """The parts of obstore's errors that are shown. A server's reply may repeat the access key and the session token."""
 BUCKET_REFUSED: Final = re.compile(r"\b40[0134] |InvalidCertificate|region|AccessDenied")
+TOKEN_REQUEST: Final = re.compile(r"/latest/api/token|/latest/meta-data/|/computeMetadata/")
+"""Marks an error of the request in which obstore asks the machine for credentials."""
 BUCKET_REMEDIES: Final = {
     "s3": "Check the bucket, AWS_REGION, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. For a public bucket, set "
     "AWS_SKIP_SIGNATURE=true.",
@@ -106,7 +108,7 @@ class BucketStore(Store):
         self._scheme, self._root = scheme, root
         config = _s3_config(label) if scheme == "s3" else {}
         options: Any = {"timeout": timedelta(seconds=REQUEST_SECONDS)}
-        if config.get("endpoint", "").startswith("http:"):
+        if config.get("endpoint", "").startswith("http:") or (scheme == "gs" and _is_set("GOOGLE_ALLOW_HTTP")):
             options["allow_http"] = True
         kind: Any = S3Store if scheme == "s3" else GCSStore
         try:
@@ -166,7 +168,13 @@ class BucketStore(Store):
             cause = ", ".join(dict.fromkeys(map(str.strip, BUCKET_CAUSES.findall(str(error))))) or "request failed"
             if BUCKET_REFUSED.search(f"{cause} "):
                 raise SourceError(f"Cannot read {what} ({cause}). {BUCKET_REMEDIES[self._scheme]}") from None
+            if TOKEN_REQUEST.search(str(error)):
+                cause += "; no credentials are set, and the machine's role gave none"
             raise TemporaryError(cause, has_answered="status code: " in str(error)) from None
+
+
+def _is_set(variable: str) -> bool:
+    return os.environ.get(variable, "").lower() in ("1", "true", "yes", "on")
 
 
 def _s3_config(label: str) -> dict[str, Any]:
@@ -175,7 +183,7 @@ def _s3_config(label: str) -> dict[str, Any]:
     for name in ("access_key_id", "secret_access_key", "session_token"):
         config[name] = os.environ.get(f"AWS_{name.upper()}", "").strip()  # a secret made from a file ends in a newline
     keys = config["access_key_id"], config["secret_access_key"]
-    is_public = os.environ.get("AWS_SKIP_SIGNATURE", "").lower() in ("1", "true", "yes", "on")
+    is_public = _is_set("AWS_SKIP_SIGNATURE")
     may_have_role = not endpoint or ".amazonaws.com" in endpoint or any(map(os.environ.get, ROLE_VARIABLES))
     if not is_public and not all(keys) and (any(keys) or not may_have_role):
         raise SourceError(f"There are no credentials for {label}. {BUCKET_REMEDIES['s3']}")

@@ -103,6 +103,23 @@ def test_host_settings_need_hosts(folder):
         configure(folder, "up.forward_env=HOME")
 
 
+def test_each_local_source_of_a_mixture_is_copied(folder, tmp_path):
+    touch("a.jsonl", "b/c.jsonl")
+    plan = make_planner(folder, "task.data=a.jsonl\nowner/name\nb").plan(HOST)
+    assert copied(plan) == ["a.jsonl", "b/c.jsonl"]
+    sources = tomllib.loads(plan.make_job("/r", 0).config)["task"]["data"].split("\n")
+    assert sources == [f"/r/{remote_name(tmp_path / 'a.jsonl')}", "owner/name", f"/r/{remote_name(tmp_path / 'b')}"]
+
+
+def test_streamed_data_is_not_copied_and_a_signature_is_only_in_the_environment(folder, tmp_path):
+    touch("b/c.jsonl")
+    sources = f"{tmp_path}/b\nhttps://host.invalid/a.jsonl?Signature=5ecre7"
+    plan = make_planner(folder, f"task.data={sources}", "task.streaming=true").plan(HOST)
+    job = plan.make_job("/r", 0)
+    assert (copied(plan), job.variables["ISLES_TASK__DATA"]) == ([], sources)
+    assert "5ecre7" not in f"{plan.signature} {job.config} {job.command}"
+
+
 def test_a_host_gets_the_named_files_its_own_key_and_settings_that_point_to_the_copies(folder, tmp_path):
     touch("data/a.jsonl", "data/b.csv", "held-out/c.jsonl", "other.jsonl")
     plan = make_planner(folder, "task.data=data/*.jsonl", "task.eval_data=held-out:en").plan(HOST)

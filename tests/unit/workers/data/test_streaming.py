@@ -299,6 +299,17 @@ def test_numbered_urls_are_one_source_and_their_signature_stays_secret(stream, w
     assert "5ecre7" not in f"{caught.value} {caplog.text} {data.summary} {data.pinned} {data.mixture.labels}"
 
 
+def test_a_gs_object_is_read_with_the_variables_of_its_client(stream, write, server, monkeypatch):
+    for name in [name for name in os.environ if name.startswith("GOOGLE_")]:
+        monkeypatch.delenv(name)
+    account = {"gcs_base_url": server.endpoint, "disable_oauth": True, "client_email": "", "private_key": ""}
+    monkeypatch.setenv("GOOGLE_SERVICE_ACCOUNT_KEY", json.dumps(account | {"private_key_id": ""}))
+    monkeypatch.setenv("GOOGLE_SKIP_SIGNATURE", "true")
+    monkeypatch.setenv("GOOGLE_ALLOW_HTTP", "true")
+    write("served/a.jsonl", FILES["a.jsonl"])
+    assert_read_once(stream("gs://files/a.jsonl"))
+
+
 def test_a_server_without_range_requests_is_refused(stream, write, server):
     write("served/a.jsonl", FILES["a.jsonl"])
     server.has_ranges = False
@@ -321,6 +332,18 @@ def test_a_hub_dataset_is_listed_in_pages_and_pinned(stream, hub):
     assert hub.num_pages >= 4
     assert not list(Path("hf").rglob("*.parquet"))
     assert_read_once(data)
+
+
+@pytest.mark.soak
+def test_a_hub_listing_of_100_000_files(stream, write, server, monkeypatch, tmp_path):
+    count = 100_000
+    for number in range(count):
+        write(f"served/data/{number // 1000}/{number}.jsonl", jsonl(documents(1, number)))
+    server.page_size = 1000
+    server.use_as_hub(monkeypatch, tmp_path / "hf")
+    data = stream(DATASET)
+    assert (data.counts["num_files"], data.mixture.sources[0].num_shards) == (count, -(-count // 64))
+    assert len(server.sent) <= 8 * 64
 
 
 @pytest.mark.parametrize("name", [DATASET, "served/data"])
