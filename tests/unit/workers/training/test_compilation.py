@@ -15,7 +15,11 @@ from isles.workers.training import compilation
 from isles.workers.training.memory_plan import MemoryPlan
 from isles.workers.training.step import InnerStep
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:The .grad attribute", "ignore:`torch.jit")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(900),
+    pytest.mark.filterwarnings("ignore:The .grad attribute", "ignore:`torch.jit", "ignore:.*not be instantiated"),
+]
 NUM_STEPS = 20
 
 
@@ -92,7 +96,19 @@ def test_chats_of_any_length_need_few_graphs(tiny_model, chats, graphs, kind, ch
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(900)
+def test_an_image_classifier(tiny_model, image_folder, graphs):
+    task = load_task("hf", {"model": str(tiny_model("vit")), "data": str(image_folder(count=4)), "lora_rank": 2})
+    assert compare(task, graphs=graphs)[-1] > 1
+
+
+@pytest.mark.soak
+def test_4_bit_weights_under_autocast(tiny_model, chats, graphs):
+    model = str(tiny_model(hidden_size=64))
+    task = load_task("hf", {"model": model, "data": chats, "batch_size": 2, "load_in_4bit": True, **LORA})
+    assert compare(task, graphs=graphs, tolerance=2e-2, precision="bf16")[-1] > 1
+
+
+@pytest.mark.soak
 def test_inductor_takes_the_same_steps(tiny_model, chats):
     task = load_task("hf", {"model": str(tiny_model()), "data": chats, "batch_size": 6, **LORA})
     compare(task, MemoryPlan(2, task.example_tokens_max, checkpointing=True), tolerance=1e-3)
