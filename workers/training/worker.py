@@ -29,7 +29,7 @@ from isles.workers.identity import IdentityLock, learner_seed
 from isles.workers.learner import Learner
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.base import Batches, Task
-from isles.workers.tasks.configured import build_on
+from isles.workers.tasks.configured import MicroBatchTask, build_on
 from isles.workers.tensors.device import choose_device, choose_rank_device, log_device
 from isles.workers.tensors.memory import explain_out_of_memory
 from isles.workers.tensors.optimizers import single_optimizer
@@ -236,7 +236,12 @@ class _Worker:
     def _build_model(self, task: Task, seed: int) -> LocalModel:
         if self.ranks.size > 1 and self.settings.parallel == "fsdp":
             dtype = AUTOCAST_DTYPES.get(self._precision(task))
-            return ShardedModel(lambda: task.build_model(seed), self.ranks, self.device, dtype)
+            # A custom task may fill its tensors in ways that torch does not see, such as through a numpy array.
+            is_built_in = isinstance(task, MicroBatchTask)
+            model = ShardedModel(lambda: task.build_model(seed), self.ranks, self.device, dtype, may_defer=is_built_in)
+            for text in model.notes:
+                self.logger.info("model.prepared", text=text)
+            return model
         module = build_on(task, seed, self.device)
         return ReplicatedModel(module, self.ranks) if self.ranks.size > 1 else LocalModel(module)
 

@@ -5,6 +5,7 @@ import math
 import os
 import sys
 from dataclasses import astuple
+from unittest import mock
 
 import pytest
 import torch
@@ -63,7 +64,12 @@ def train_epoch(task, model, module, batch_size, **settings):
 def compare(task, ranks, device, accumulation=2, precision="fp32", tolerance=1e-5):
     reference = task.build_model(1).to(device)
     expected = train_epoch(task, reference, reference, 2 * accumulation * ranks.size)
-    sharded = ShardedModel(lambda: task.build_model(1), ranks, device, AUTOCAST_DTYPES.get(precision))
+    with mock.patch("isles.workers.models.deferred.DEFERRED_VALUES_MIN", 1 if isinstance(task, Toy) else 500):
+        dtype = AUTOCAST_DTYPES.get(precision)
+        sharded = ShardedModel(lambda: task.build_model(1), ranks, device, dtype, may_defer=True)
+    assert not sharded.notes
+    whole = {name: one.full_tensor() for name, one in sharded.module.named_parameters()}
+    torch.testing.assert_close(whole, dict(task.build_model(1).to(device).named_parameters()), atol=0, rtol=0)
     assert all(isinstance(one, DTensor) for one in sharded.module.parameters())
     for model in (ReplicatedModel(task.build_model(1).to(device), ranks), sharded):
         results = train_epoch(task, model, model.module, 2, gradient_accumulation=accumulation, precision=precision)
@@ -113,6 +119,21 @@ def check_decisions(ranks, device):
         experts.measure(loss.detach(), [])
 
 
+def check_fallback(ranks, device):
+    """One rank reads a large tensor in a way that cannot be logged."""
+
+    def build():
+        torch.manual_seed(1)
+        layer = nn.Linear(300, 300)
+        if ranks.rank:
+            layer.weight.detach().numpy()
+        return layer
+
+    sharded = ShardedModel(build, ranks, device, None, may_defer=True)
+    assert "built it whole" in sharded.notes[0]
+    assert torch.equal(sharded.module.weight.full_tensor().cpu(), build().weight)
+
+
 def main():
     size = int(os.environ["WORLD_SIZE"])
     device = choose_rank_device("cuda" if torch.cuda.device_count() >= size else "cpu")
@@ -131,6 +152,7 @@ def main():
             if "gpt2" not in settings["model"]:  # it has dropout
                 compare_unequal_splits(task, ranks, device)
         check_decisions(ranks, device)
+        check_fallback(ranks, device)
 
 
 if __name__ == "__main__":

@@ -16,6 +16,8 @@ from torch.utils._pytree import tree_map_only
 
 from isles.proto.errors import ConfigError
 from isles.workers.models.blocks import find_blocks
+from isles.workers.models.deferred import DeferredModel
+from isles.workers.tensors.dtensors import box_of, local
 from isles.workers.training.parallel.ranks import SINGLE, Ranks
 
 _Result = TypeVar("_Result")
@@ -84,27 +86,57 @@ class ShardedModel(LocalModel):
     """FSDP2: every rank holds a slice of each parameter. Gradients stay sharded during accumulation too.
 
     Args:
-        build: Builds the model in host memory. The ranks of a machine take turns, so that it holds one copy. Each
-            block is sharded before the next one moves to the device.
+        build: Builds the model in host memory.
         ranks: The ranks to shard over.
         device: This rank's device.
         dtype: The autocast dtype, if any. Parameters are gathered in it; otherwise autograd would keep a cast copy of
             the whole model.
+        may_defer: Run `build` on the meta device if that is possible, and give each rank only its slices. The values
+            are the same. Otherwise the ranks of a machine take turns, so that it holds one copy of the model, and each
+            block is sharded before the next one moves to the device.
 
     Raises:
         ConfigError: If the model cannot be sharded.
     """
 
     def __init__(
-        self, build: Callable[[], nn.Module], ranks: Ranks, device: torch.device, dtype: torch.dtype | None
+        self,
+        build: Callable[[], nn.Module],
+        ranks: Ranks,
+        device: torch.device,
+        dtype: torch.dtype | None,
+        *,
+        may_defer: bool = False,
     ) -> None:
         from torch.distributed.device_mesh import init_device_mesh
 
         mesh = init_device_mesh(device.type, (ranks.size,))
         self._calls: list[int] = []
-        root = ranks.in_turns(lambda: self._shard(build(), mesh, dtype))
+        self.notes: list[str] = []
+        """Sentences for the log about how the model was built."""
+        if may_defer and (deferred := self._defer(build, ranks)) is not None:
+            root = self._shard(deferred.module, mesh, dtype)
+            _fill_shards(root, deferred, device)
+            ranks.gather(0)  # wait here, since the training's collectives time out
+        else:
+            root = ranks.in_turns(lambda: self._shard(build(), mesh, dtype))
         super().__init__(root.model, ranks)
         self._root = root
+
+    def _defer(self, build: Callable[[], nn.Module], ranks: Ranks) -> DeferredModel | None:
+        """Build on the meta device. Return None on all ranks if that fails on any."""
+        deferred, reason = None, "it failed on another rank"
+        try:
+            deferred = DeferredModel(build)
+        except Exception as error:  # noqa: BLE001 - the ordinary build raises it again if it has another cause
+            reason = str(error).partition("\n")[0]
+        if ranks.gather(deferred is not None).all():
+            return deferred
+        self.notes.append(
+            f"The model could not be built on the meta device ({reason}), so the ranks of each machine built it whole "
+            "in host memory, in turns."
+        )
+        return None
 
     def _shard(self, module: nn.Module, mesh: Any, dtype: torch.dtype | None) -> Any:
         from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
@@ -147,6 +179,15 @@ class ShardedModel(LocalModel):
         if calls.min() != calls.max():  # blocks of equal size would silently mix their weights
             raise ConfigError("The ranks ran different blocks of the model, which FSDP cannot do. Use --parallel ddp.")
         return losses.mean().float(), norms.square().sum().sqrt().float()
+
+
+@torch.no_grad()
+def _fill_shards(root: Any, deferred: DeferredModel, device: torch.device) -> None:
+    """Allocate this rank's slice of each parameter, and give it its values."""
+    root._apply(lambda one: torch.empty_like(one, device=device) if one.is_meta else one)  # noqa: SLF001 - to_empty would clear the buffers
+    for name, parameter in deferred.module.named_parameters():
+        if local(parameter).numel():
+            local(parameter).copy_(deferred.take(name, box_of(name, parameter)))
 
 
 def _copy_views(_block: nn.Module, _inputs: object, output: Any) -> Any:

@@ -1,0 +1,146 @@
+"""A log of tensor operations, from which the values of any one tensor can be computed later.
+
+A replay runs only the operations that the tensor depends on, in their original order and with the original generator
+states, so its result is bit-equal to that of running the program.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+from torch.utils._pytree import tree_leaves, tree_map_only
+
+from isles.proto.codec.torch_codec import HOST
+from isles.workers.tensors.dtensors import Box, cut
+
+_NUMBERS: Final = itertools.count()
+
+
+@dataclass(eq=False)
+class Memory:
+    """The storage of a tensor and its views."""
+
+    size_bytes: int
+    last_write: Operation | None = None
+    """None while it is uninitialised."""
+
+
+@dataclass(frozen=True, eq=False)
+class View:
+    """A tensor's place in its storage."""
+
+    memory: Memory
+    dtype: torch.dtype
+    shape: tuple[int, ...]
+    stride: tuple[int, ...]
+    offset: int
+
+    @classmethod
+    def of(cls, tensor: Tensor, memory: Memory) -> View:
+        return cls(memory, tensor.dtype, tuple(tensor.shape), tensor.stride(), int(tensor.storage_offset()))
+
+    def on(self, storage: torch.UntypedStorage) -> Tensor:
+        empty = torch.empty(0, dtype=self.dtype, device=storage.device)
+        return empty.set_(storage, self.offset, self.shape, self.stride)
+
+
+@dataclass(eq=False)
+class Operation:
+    """One call of an operator. Its arguments hold a `View` for each tensor that has no values yet."""
+
+    function: Any
+    arguments: tuple[Sequence[Any], dict[str, Any]]
+    needs: list[Operation]
+    """The last writes to the memory that it reads."""
+    results: Sequence[View] = ()
+    """The new tensors that it returns."""
+    generator: torch.Generator | None = None
+    """The generator that it draws from, if any."""
+    generator_state: Tensor | None = None
+    default_dtype: torch.dtype = field(default_factory=torch.get_default_dtype)
+    number: int = field(default_factory=_NUMBERS.__next__)
+
+    @property
+    def memories(self) -> list[Memory]:
+        return [one.memory for one in (*tree_leaves(self.arguments), *self.results) if isinstance(one, View)]
+
+
+@torch.no_grad()
+def run(operation: Operation) -> Any:
+    """Run an operation now, on temporary copies of its inputs, and return its result."""
+    return _call(operation, _replay(operation.needs, operation.memories))
+
+
+@torch.no_grad()
+def compute(view: View, box: Box | None = None) -> Tensor:
+    """Return a tensor's values on the host, or only the part `box` of them."""
+    write = view.memory.last_write
+    if box is not None and write is not None and _is_cast_of_stored(write, view):  # read only this part of the file
+        return cut(write.arguments[0][0], box).to(view.dtype)
+    storages = _replay([] if write is None else [write], [view.memory])
+    whole = _tensor(view, storages)
+    return whole if box is None else cut(whole, box)
+
+
+def _is_cast_of_stored(write: Operation, view: View) -> bool:
+    if write.function is not torch.ops.aten._to_copy.default or write.needs:  # noqa: SLF001 - the operator's name
+        return False
+    return isinstance(write.arguments[0][0], Tensor) and vars(write.results[0]) == vars(view)
+
+
+def _replay(last: Sequence[Operation], kept: Sequence[Memory]) -> dict[Memory, torch.UntypedStorage]:
+    """Run these operations and all that they need. Storage that is not `kept` is freed after its last use."""
+    needed, stack = set(), list(last)
+    while stack:
+        if (operation := stack.pop()) not in needed:
+            needed.add(operation)
+            stack += operation.needs
+    ordered = sorted(needed, key=lambda one: one.number)
+    last_uses = {memory: one for one in ordered for memory in one.memories if memory not in kept}
+    storages: dict[Memory, torch.UntypedStorage] = {}
+    for operation in ordered:
+        with _as_recorded(operation):
+            _call(operation, storages)
+        for memory in operation.memories:
+            if last_uses.get(memory) is operation:
+                storages.pop(memory, None)
+    return storages
+
+
+def _call(operation: Operation, storages: dict[Memory, torch.UntypedStorage]) -> Any:
+    arguments, options = tree_map_only(View, lambda view: _tensor(view, storages), operation.arguments)
+    result = operation.function(*arguments, **options)
+    for view, tensor in zip(operation.results, tree_leaves(result) if operation.results else (), strict=True):
+        if vars(View.of(tensor, view.memory)) == vars(view):
+            storages[view.memory] = tensor.untyped_storage()
+        else:  # the meta kernel predicted other strides
+            _tensor(view, storages).copy_(tensor)
+    return result
+
+
+def _tensor(view: View, storages: dict[Memory, torch.UntypedStorage]) -> Tensor:
+    if view.memory not in storages:
+        storages[view.memory] = torch.empty(view.memory.size_bytes, dtype=torch.uint8, device=HOST).untyped_storage()
+    return view.on(storages[view.memory])
+
+
+@contextmanager
+def _as_recorded(operation: Operation) -> Iterator[None]:
+    """Restore the default dtype and the generator's state for one operation."""
+    dtype, generator = torch.get_default_dtype(), operation.generator
+    state = None if generator is None else generator.get_state()
+    try:
+        torch.set_default_dtype(operation.default_dtype)
+        if generator is not None and operation.generator_state is not None:
+            generator.set_state(operation.generator_state)
+        yield
+    finally:
+        torch.set_default_dtype(dtype)
+        if generator is not None and state is not None:
+            generator.set_state(state)
