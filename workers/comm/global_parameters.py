@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Final, TypeVar
 
@@ -15,8 +15,8 @@ from isles.proto.client.protocol import Fetched, FetchFailed, as_error
 from isles.proto.codec import bound_bytes
 from isles.proto.codec.parallel import vector_digest
 from isles.proto.codec.registry import CODEC_NAMES
-from isles.proto.codec.torch_codec import decode
-from isles.proto.errors import ManifestMismatchError, PayloadError, UnreachableError
+from isles.proto.codec.torch_codec import HOST, decode
+from isles.proto.errors import ManifestMismatchError, PayloadError, UnreachableError, UsageError
 from isles.proto.ids import FragmentId, Version
 from isles.proto.manifest import Manifest
 from isles.proto.messages import (
@@ -94,13 +94,13 @@ class GlobalParameters:
         """
         return dict(self.each_tensor())
 
-    def each_tensor(self) -> Iterator[tuple[str, Tensor]]:
-        """Yield the items of `tensors`, converting one at a time."""
+    def each_tensor(self, skipped: Container[FragmentId] = ()) -> Iterator[tuple[str, Tensor]]:
+        """Yield the items of `tensors`, except those of `skipped` fragments, converting one at a time."""
         types = {spec.name: spec.dtype for spec in self.manifest.tensors}
         aliases: dict[str, list[str]] = {}
         for alias, owner in self.manifest.aliases.items():
             aliases.setdefault(owner, []).append(alias)
-        for fragment in self.manifest.fragments:
+        for fragment in (one for one in self.manifest.fragments if one.fragment_id not in skipped):
             values = self._values(fragment.fragment_id)
             for piece in self.manifest.slices(fragment.fragment_id):
                 tensor = fit(values[piece.start : piece.stop].view(piece.shape), getattr(torch, types[piece.name]))
@@ -110,11 +110,19 @@ class GlobalParameters:
     def _values(self, fragment: FragmentId) -> Tensor:
         return self.fragments[fragment].values
 
+    def held(self, fragment: FragmentId) -> FragmentValues | None:
+        """Return the version to which a fragment's updates can be added, if there is one."""
+        return self.fragments.get(fragment)
+
+    def put(self, fragment: FragmentId, fetched: FragmentValues) -> None:
+        """Replace a fragment."""
+        self.fragments[fragment] = fetched
+
     @torch.no_grad()
-    def load_into(self, model: nn.Module) -> None:
+    def load_into(self, model: nn.Module, skipped: Container[FragmentId] = ()) -> None:
         """Copy the values into a model by name. Raises ManifestMismatchError if the model differs."""
         own = named_tensors(model, self.manifest.names)
-        for name, values in self.each_tensor():
+        for name, values in self.each_tensor(skipped):
             tensor = own.get(name)
             if tensor is None or tensor.shape != values.shape:
                 what = "no such tensor" if tensor is None else f"the shape {tuple(tensor.shape)}"
@@ -136,6 +144,69 @@ class StreamedParameters(GlobalParameters):
         fetched = self._fetch(fragment)
         self.fragments[fragment] = replace(fetched, values=torch.empty(0))
         return fetched.values
+
+
+class ModelParameters(GlobalParameters):
+    """Keeps the values in a model, so that the process holds them once.
+
+    This needs a fragment's tensors to be float32 parameters, since updates are added to exact values. Any other
+    fragment, and one that does not match the model, is kept beside it until `load_into`.
+    """
+
+    def __init__(self, record: RunRecord, model: nn.Module) -> None:
+        super().__init__(record)
+        self._model = model
+        self._digests: dict[FragmentId, str] = {}
+        """Of the fragments that are in the model."""
+
+    def held(self, fragment: FragmentId) -> FragmentValues | None:
+        """Return a copy of the fragment, or None if something has changed it, such as a task's validation."""
+        if fragment not in self._digests:
+            return super().held(fragment)
+        values = self._gather(fragment)
+        return None if values is None else replace(self.fragments[fragment], values=values)
+
+    @torch.no_grad()
+    def put(self, fragment: FragmentId, fetched: FragmentValues) -> None:
+        self._digests.pop(fragment, None)
+        if pairs := self._pairs(fragment, fetched.values):
+            for parameter, values in pairs:
+                parameter.copy_(values)
+            self._digests[fragment] = parameters_digest(fetched.values)
+            fetched = replace(fetched, values=torch.empty(0))
+        super().put(fragment, fetched)
+
+    def load_into(self, model: nn.Module, skipped: Container[FragmentId] = ()) -> None:
+        super().load_into(model, self._digests if model is self._model else skipped)
+
+    def _values(self, fragment: FragmentId) -> Tensor:
+        if (held := self.held(fragment)) is None:
+            raise UsageError(
+                f"The model no longer holds the global parameters of fragment {fragment}. Make the task's validation "
+                "leave the parameters as they are."
+            )
+        return held.values
+
+    @torch.no_grad()
+    def _gather(self, fragment: FragmentId) -> Tensor | None:
+        flat = torch.empty(self.manifest.fragments[fragment].num_values, dtype=torch.float32, device=HOST)
+        pairs = self._pairs(fragment, flat)
+        for parameter, values in pairs:
+            values.copy_(parameter)
+        return flat if pairs and parameters_digest(flat) == self._digests[fragment] else None
+
+    def _pairs(self, fragment: FragmentId, flat: Tensor) -> list[tuple[Tensor, Tensor]]:
+        """Return each parameter with its view of `flat`, or nothing if the model cannot hold the fragment."""
+        own = named_tensors(self._model, self.manifest.names)
+        pairs: list[tuple[Tensor, Tensor]] = []
+        for piece in self.manifest.slices(fragment):
+            one = own.get(piece.name)
+            if not isinstance(one, nn.Parameter) or (one.dtype, one.shape) != (torch.float32, piece.shape):
+                return []
+            if any(own.get(alias) is not one for alias, owner in self.manifest.aliases.items() if owner == piece.name):
+                return []
+            pairs.append((one, flat[piece.start : piece.stop].view(piece.shape)))
+        return pairs
 
 
 class ParameterFetcher:
@@ -176,7 +247,7 @@ class ParameterFetcher:
     def update(self, parameters: GlobalParameters) -> GlobalParameters:
         """Do what `newest` does in place. This needs no second copy, and keeps finished fragments after an error."""
         for fragment in range(len(self._manifest.fragments)):
-            parameters.fragments[fragment] = self.fragment(fragment, parameters.fragments.get(fragment))
+            parameters.put(fragment, self.fragment(fragment, parameters.held(fragment)))
         return parameters
 
     def first(self, partial: GlobalParameters | None = None) -> GlobalParameters:
@@ -187,7 +258,7 @@ class ParameterFetcher:
             if not reply.versions or reply.versions[0].version != 0:
                 raise PayloadError(f"the broker at {self._address} has no version 0 of fragment {fragment}")
             info = reply.versions[0]
-            parameters.fragments[fragment] = FragmentValues(0, info.tokens_total, self._snapshot(info))
+            parameters.put(fragment, FragmentValues(0, info.tokens_total, self._snapshot(info)))
         return parameters
 
     # -------------------------------------------------------------------------------------------------- one fragment

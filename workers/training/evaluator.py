@@ -28,7 +28,7 @@ from isles.proto.observability.logs import Logger
 from isles.proto.observability.validation import LOSS_NAME, NOT_FINITE_NAME, LossTrend
 from isles.proto.run_record import RunRecord
 from isles.proto.runtime.clock import Clock, SystemClock
-from isles.workers.comm.global_parameters import ASK_SECONDS, GlobalParameters, ParameterFetcher, ask
+from isles.workers.comm.global_parameters import ASK_SECONDS, GlobalParameters, ModelParameters, ParameterFetcher, ask
 from isles.workers.comm.run_record import connect, say_hello
 from isles.workers.models.blocks import offload_blocks
 from isles.workers.settings import EvaluatorSettings
@@ -145,7 +145,7 @@ class Evaluator:
         self._device = next(model.parameters()).device
         is_released_run = record.task == PRETRAINED and "model_version" not in record.task_settings
         self._precision = choose_precision("fp32" if is_released_run else "auto", self._device, task)
-        self._parameters = GlobalParameters(record)
+        self._parameters = ModelParameters(record, model)
         self._has_first = False
         self._unreported: list[Report] = []
         self._tokens_merged = 0.0

@@ -9,14 +9,14 @@ import torch
 from torch import nn
 
 from isles.proto.codec.torch_codec import encode
-from isles.proto.errors import ManifestMismatchError, PayloadError, UnreachableError
+from isles.proto.errors import ManifestMismatchError, PayloadError, UnreachableError, UsageError
 from isles.proto.messages import (
     AskVersion,
     BlobRef,
     Fetch,
     VersionReply,
 )
-from isles.workers.comm.global_parameters import GlobalParameters, ParameterFetcher
+from isles.workers.comm.global_parameters import GlobalParameters, ModelParameters, ParameterFetcher
 
 
 def fetcher(broker: Any, timeout_seconds: float = 60.0) -> ParameterFetcher:
@@ -145,3 +145,46 @@ def test_parameters_are_not_loaded_into_another_model(broker: Any) -> None:
     held = fetcher(broker).newest()
     with pytest.raises(ManifestMismatchError, match="no such tensor"):
         held.load_into(nn.Linear(3, 4))
+
+
+def assert_holds_the_newest(model, broker):
+    torch.testing.assert_close(model.state_dict(), fetcher(broker).newest().tensors(), atol=0, rtol=0)
+
+
+def test_a_float32_model_is_the_only_copy_and_advances_by_updates(broker: Any) -> None:
+    model, source = broker.new_model(), fetcher(broker)
+    held = source.first(ModelParameters(broker.record, model))
+    broker.publish(0, torch.full((15,), 0.1), tokens=6)
+    broker.asked.clear()
+    source.update(held)
+    assert [ask.base_version for ask in broker.asked if isinstance(ask, AskVersion)] == [0, 0]
+    assert (broker.count(Fetch), held.versions, held.tokens) == (1, {0: 1, 1: 0}, 3.0)
+    assert not any(one.values.numel() for one in held.fragments.values())
+    assert_holds_the_newest(model, broker)
+    torch.testing.assert_close(held.tensors(), dict(model.state_dict()), atol=0, rtol=0)
+
+
+def test_a_model_that_was_changed_gets_the_global_parameters_again(broker: Any) -> None:
+    model, source = broker.new_model(), fetcher(broker)
+    held = source.update(ModelParameters(broker.record, model))
+    for parameter in model.parameters():
+        parameter.data.add_(1.0)
+    with pytest.raises(UsageError, match="no longer holds"):
+        held.tensors()
+    source.update(held).load_into(model)
+    assert_holds_the_newest(model, broker)
+
+
+def test_a_16_bit_model_has_its_exact_values_beside_it(broker: Any) -> None:
+    model, source = broker.new_model().bfloat16(), fetcher(broker)
+    held = source.update(ModelParameters(broker.record, model))
+    broker.publish(0, torch.full((15,), 0.001))
+    source.update(held).load_into(model)
+    assert is_same(held, broker)
+    assert torch.equal(model.first.weight, held.tensors()["first.weight"].bfloat16())
+
+
+def test_another_model_does_not_hold_the_parameters(broker: Any) -> None:
+    held = fetcher(broker).update(ModelParameters(broker.record, model := nn.Linear(3, 4)))
+    with pytest.raises(ManifestMismatchError, match="no such tensor"):
+        held.load_into(model)
