@@ -19,6 +19,7 @@ from typing import Any, Final
 from isles.proto import errors
 from isles.proto.errors import IslesError, UsageError
 from isles.workers.distributed.channel import Channel
+from isles.workers.distributed.connection import RANK_SECONDS, Tag
 
 ERRORS: Final = {
     name: kind for name, kind in vars(errors).items() if isinstance(kind, type) and issubclass(kind, IslesError)
@@ -31,6 +32,7 @@ class Calls:
     def __init__(self, channel: Channel, should_stop: Callable[[], bool] = lambda: False) -> None:
         self.channel = channel
         self.stop_requested = False
+        self._punctual = channel.lane(Tag.CALLS, RANK_SECONDS)
         self._should_stop = should_stop
         self._operations: dict[str, Callable[..., Any]] = {}
 
@@ -39,16 +41,17 @@ class Calls:
         self._operations |= {one.__name__: one for one in operations}
 
     def call(
-        self, name: str, prepare: Callable[[], Any], lead: Callable[[list[Any]], Any], wait_seconds: float = 0.0
+        self, name: str, prepare: Callable[[], Any], lead: Callable[[list[Any]], Any], *, is_step: bool = False
     ) -> Any:
         """Run `prepare` on each rank and `lead` with their results on the leader. Return its result on all ranks.
 
-        `wait_seconds` is how long `lead` may wait for the broker.
+        Any rank may be busy for as long as it needs, except that a follower must not be late for a step. It has hung
+        then, since it was in the same backward pass as the leader.
         """
         channel = self.channel
-        channel.extra_seconds = max(0.0, wait_seconds)
         with self._closing_on_error():
-            arrivals = channel.gather([name, bool(self._should_stop()), _attempt(prepare)])
+            arriving = self._punctual if is_step and channel.is_leader else channel
+            arrivals = arriving.gather([name, bool(self._should_stop()), _attempt(prepare)])
             if channel.is_leader:
                 outcome = _attempt(self._lead, arrivals, lead)
                 if not channel.is_closed:

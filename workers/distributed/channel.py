@@ -2,15 +2,17 @@
 
 It is a Gloo group that torch's registry does not know, so it cannot disturb the order of the training's collectives and
 needs nothing from ranks outside the learner. Waiting on it occupies no GPU and starts no NCCL watchdog. When a rank
-dies or closes it, the ranks that wait for that one fail at once. Messages are msgpack.
+dies or closes it, the ranks that wait for that one fail at once. A rank that is busy is waited for as long as it sends
+keep-alives (see `connection`). Messages are msgpack.
 """
 
 from __future__ import annotations
 
+import copy
 import secrets
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+import weakref
+from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from typing import Any, Final
 
@@ -21,11 +23,10 @@ from torch import distributed as dist
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.digests import digest_of
 from isles.proto.errors import UnreachableError, UsageError
+from isles.workers.distributed.connection import RANK_SECONDS, Connection, Tag
 
 LEADER: Final = 0
 """The leader's index among the ranks. DDP takes its buffers from the same rank."""
-RANK_SECONDS: Final = 1800.0
-"""Longest wait for a rank that is alive; torch's default for Gloo."""
 WAIT_SECONDS_MAX: Final = 1e8
 """Replaces an infinite timeout, which Gloo cannot represent."""
 POLL_SECONDS: Final = 0.02
@@ -39,7 +40,10 @@ ABSENT: Final = "-"
 
 
 class Channel:
-    """Moves messages and host tensors between ranks, which it addresses by their index in `ranks`."""
+    """Moves messages and host tensors between ranks, which it addresses by their index in `ranks`.
+
+    One thread at a time may use it. Other threads need a `lane`.
+    """
 
     def __init__(self, ranks: Sequence[int], timeout_seconds: float) -> None:
         """Connect the global `ranks`. Raises UsageError if one of them does not do the same in time."""
@@ -47,27 +51,35 @@ class Channel:
         self.index = self.ranks.index(dist.get_rank())
         self.is_leader = self.index == LEADER
         self.followers = range(1, len(ranks))
-        self.extra_seconds = 0.0
-        """Added to the timeout while the leader may be waiting for its broker."""
-        self._pending: list[Any] = []
-        self._gloo: Any = None
+        self._tag: int = Tag.CALLS
+        self._wait_seconds = WAIT_SECONDS_MAX
         try:
             store = _meet(self.ranks, timeout_seconds)
-            self._gloo = dist.ProcessGroupGloo(store, self.index, len(ranks), timedelta(seconds=RANK_SECONDS))
+            gloo = dist.ProcessGroupGloo(store, self.index, len(ranks), timedelta(seconds=RANK_SECONDS))
         except RuntimeError as error:
             raise UnreachableError(
                 f"Ranks {list(ranks)} could not connect to each other ({error}). Check that all are running, and set "
                 "GLOO_SOCKET_IFNAME to a network interface that they share."
             ) from error
+        self.connection = Connection(gloo, self.followers if self.is_leader else [LEADER])
+        weakref.finalize(self, self.connection.close)  # also at the interpreter's exit
+
+    def lane(self, tag: int, wait_seconds: float = WAIT_SECONDS_MAX) -> Channel:
+        """Return a channel on the same sockets for the messages with this tag. Closing either closes both.
+
+        `wait_seconds` limits its waits even for a rank that sends keep-alives.
+        """
+        lane = copy.copy(self)
+        vars(lane).update(_tag=tag, _wait_seconds=wait_seconds)
+        return lane
 
     @property
     def is_closed(self) -> bool:
-        return self._gloo is None
+        return self.connection.gloo is None
 
     def close(self) -> None:
-        """Close the sockets, by dropping every reference to them. Idempotent."""
-        self._pending.clear()
-        self._gloo = None
+        """Close the sockets. Idempotent."""
+        self.connection.close()
 
     def broadcast(self, value: Any = None) -> Any:
         """Return the leader's value on every rank."""
@@ -85,24 +97,20 @@ class Channel:
 
     def send(self, tensors: Mapping[int, torch.Tensor]) -> None:
         """Send a contiguous host tensor to each of these ranks."""
-        with self._transfers():
-            self._pending += [self._gloo.send([one], peer, 0) for peer, one in tensors.items() if one.numel()]
+        self._transfer(tensors, is_sending=True)
 
     def receive(self, tensors: Mapping[int, torch.Tensor]) -> None:
         """Fill a contiguous host tensor from each of these ranks."""
-        with self._transfers():
-            self._pending += [self._gloo.recv([one], peer, 0) for peer, one in tensors.items() if one.numel()]
+        self._transfer(tensors, is_sending=False)
 
-    @contextmanager
-    def _transfers(self) -> Iterator[None]:
-        """Wait for the transfers that the block starts. Any failure closes the channel, so that it spreads."""
-        if self._gloo is None:
+    def _transfer(self, tensors: Mapping[int, torch.Tensor], *, is_sending: bool) -> None:
+        """Start the transfers and wait for them. Any failure closes the channel, so that it spreads."""
+        if (gloo := self.connection.gloo) is None:
             raise self._lost("the connection is closed")
-        timeout = timedelta(seconds=min(RANK_SECONDS + self.extra_seconds, WAIT_SECONDS_MAX))
+        move, timeout = gloo.send if is_sending else gloo.recv, timedelta(seconds=self._wait_seconds)
         try:
-            yield
-            while self._pending:
-                self._pending.pop().wait(timeout)
+            for work in [move([one], peer, self._tag) for peer, one in tensors.items() if one.numel()]:
+                work.wait(timeout)
         except BaseException as error:
             self.close()
             if isinstance(error, RuntimeError):

@@ -23,7 +23,10 @@ BUCKET_VALUES_MIN: Final = 1 << 16
 
 
 class GroupFlatModel(FlatModel):
-    """Reads and writes bucket by bucket through all ranks. Use it on the training thread, in a collective call."""
+    """Reads and writes bucket by bucket through all ranks. Use it on the training thread, in a collective call.
+
+    Only `prefetch` and the function from `background_reader` are for other threads.
+    """
 
     def __init__(self, calls: Calls, rank: RankModel, layout: Layout, manifest: Manifest) -> None:
         self._arrange(manifest, rank.copier)
@@ -40,8 +43,21 @@ class GroupFlatModel(FlatModel):
         """Return nothing: each rank looks after its own optimizer."""
         return ()
 
-    def background_reader(self, fragment: int) -> None:
-        """Allow no background copy: the other ranks have moved on by then."""
+    def background_reader(self, fragment: int) -> Callable[[torch.Tensor], None] | None:
+        """Make the followers start sending their parts, and return the function that must receive them."""
+        if not self._rank.allows_thread(self.names(fragment)):
+            return None
+        buckets = [[one.name for one in self._places[fragment][bucket.slots]] for bucket in self.buckets(fragment)]
+        if not self._is_replicated(fragment):
+            self._calls.run(self._rank.send_parts, fragment, buckets)
+        gather = self._rank.gatherer(fragment, buckets)
+        return lambda out: gather(self._wholes(Bucket(fragment, slice(None), slice(0, len(out))), out))
+
+    def prefetch(self, fragment: int, correction: FlatViews) -> None:
+        """Send the ranks their parts of a correction. Replicas get it in `subtract`, over the training's own group."""
+        if self._rank.corrections is not None and not self._is_replicated(fragment):
+            buckets = [self._wholes(one, correction.values[one.values]) for one in self.buckets(fragment)]
+            self._rank.corrections.send(fragment, correction.values, buckets)
 
     def initial_reader(self, restored: Container[int]) -> Callable[[int], torch.Tensor | None]:
         """Gather now, since the communication thread cannot. The values become the anchors if they are version 0."""
@@ -62,9 +78,12 @@ class GroupFlatModel(FlatModel):
         return out
 
     def scatter_bucket(self, bucket: Bucket, values: torch.Tensor) -> None:
+        self._use_prefetched(bucket.fragment, None)
         self._write(bucket, values, is_correction=False)
 
     def subtract(self, fragment: int, correction: FlatViews) -> None:
+        if self._use_prefetched(fragment, correction.values):
+            return
         for bucket in self.buckets(fragment):
             self._write(bucket, correction.values[bucket.values], is_correction=True)
 
@@ -82,6 +101,18 @@ class GroupFlatModel(FlatModel):
                 residuals[name] = torch.empty(spec.shape, dtype=torch.float32, device=HOST)
                 self._read("residual", "float32", {name: residuals[name]})
         return lives, residuals
+
+    def _use_prefetched(self, fragment: int, correction: torch.Tensor | None) -> bool:
+        """Subtract the fragment's prefetched correction if it is this one, and return True. Otherwise drop it."""
+        corrections = self._rank.corrections
+        if corrections is None or (sent := corrections.sent.pop(fragment, None)) is None:
+            return False
+        is_wanted = sent.values is correction
+        self._calls.run(self._rank.subtract_parts if is_wanted else self._rank.drop_parts, sent.number)
+        return is_wanted
+
+    def _is_replicated(self, fragment: int) -> bool:
+        return self._layout.replicated.issuperset(self.names(fragment))
 
     def _bucket_values(self, fragment: int) -> int:
         return min(super()._bucket_values(fragment), max(BUCKET_VALUES_MIN, self.num_values[fragment] // BUCKETS_MIN))

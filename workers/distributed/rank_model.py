@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -12,10 +12,14 @@ from torch import distributed as dist
 from torch import nn
 from torch.optim import Optimizer
 
+from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import ManifestError, StoreError
 from isles.proto.manifest import Manifest
+from isles.proto.runtime.clock import SystemClock
 from isles.workers.checkpoint import read_verified, write_shard
 from isles.workers.distributed.calls import Calls
+from isles.workers.distributed.connection import Tag
+from isles.workers.distributed.corrections import Corrections
 from isles.workers.distributed.layout import Part, RankReport
 from isles.workers.distributed.shard_files import for_this_rank, shard_entries
 from isles.workers.distributed.topology import Topology, fsdp_modules, is_a
@@ -27,7 +31,8 @@ from isles.workers.tensors.load_watch import LoadWatch, sample
 from isles.workers.tensors.model_watch import ModelWatch
 from isles.workers.tensors.names import named_tensors
 from isles.workers.tensors.optimizers import InnerOptimizers
-from isles.workers.tensors.slots import TensorSlot, read_exact, subtract_exact, write_exact
+from isles.workers.tensors.slots import TensorSlot, add_residuals, read_exact, subtract_exact, write_exact
+from isles.workers.tensors.snapshots import BackgroundCopies
 
 FILE_BYTES_MIN: Final = 1 << 20
 FILE_BYTES_MAX: Final = 256 << 20
@@ -68,7 +73,10 @@ class RankModel:
         """The data rank and the number of data ranks."""
         calls.register(self.report, self.assign, self.bind, self.start, self.check, self.read, self.write)
         calls.register(self.is_finite, self.forget, self.sees, self.save, self.restore, self.adopt_copies)
-        calls.register(self.state_keys)
+        self.corrections: Corrections | None = None
+        self._copies: BackgroundCopies | None = None
+        self._will_wait = False
+        calls.register(self.state_keys, self.prepare_transfers, self.send_parts, self.subtract_parts, self.drop_parts)
 
     # --------------------------------------------------------------------------------------------------------- starting
 
@@ -100,6 +108,7 @@ class RankModel:
         own = self._channel.index
         needed = range(len(parts)) if self._channel.is_leader else [own]
         by_rank = {index: {name: Part(*part) for name, part in parts[index].items()} for index in needed}
+        self._parts_by_rank = by_rank
         self._parts, self._transfer = by_rank[own], Transfer(self._channel, by_rank)
         self.data_place = data_ranks[own], data_world_size
 
@@ -116,15 +125,26 @@ class RankModel:
         }
         self._watch = ModelWatch(self.tensors, self._optimizers)
 
+    def prepare_transfers(self, wait_factor: float) -> None:
+        """Set up the background transfers, after the last `bind`."""
+        device = next((slot.live.device for slot in self.slots.values()), HOST)
+        self._copies = BackgroundCopies(self._optimizers, self.copier, device, wait_factor, SystemClock())
+        half_fragment = max(one.num_values for one in self._manifest.fragments) // 2  # the other half is for buckets
+        self.corrections = Corrections(self._channel, self._parts_by_rank, half_fragment)
+
     def start(self) -> None:
         """Install the hooks."""
+        if self._copies is not None and not self._channel.is_leader:  # the leader's executor has its own
+            self._copies.start()
         self.inner.start()
-        self._loads = LoadWatch(self.tensors, self._optimizers, lambda: None)
+        self._loads = LoadWatch(self.tensors, self._optimizers, self.finish_sending)
         self._loads.start()
 
     def close(self) -> None:
         """Remove the hooks. Idempotent."""
         self.inner.close()
+        if self._copies is not None:
+            self._copies.close()
         if self._loads is not None:
             self._loads.close()
 
@@ -189,6 +209,66 @@ class RankModel:
         with self.inner.following(self._parameters(names)):
             change = subtract_exact if is_correction else write_exact
             change([(self.slots[name], part) for name, part in parts.items()], self.copier)
+
+    def note_step(self) -> None:
+        """Record whether the optimizer steps since the last call ran the hook that waits for copies."""
+        if self._copies is not None:
+            self._will_wait = self._copies.will_wait
+            self._copies.forget_steps()
+
+    def finish_sending(self) -> None:
+        """Block until this follower's parameters may be changed."""
+        if self._copies is not None:
+            self._copies.finish()
+
+    def allows_thread(self, names: Sequence[str]) -> bool:
+        """Return whether another thread can read these parameters until the next optimizer step."""
+        lives = [self.slots[name].live for name in names if name in self.slots]
+        is_readable = all(one.is_cpu or self.copier.has_streams(one.device) for one in lives)
+        return is_readable and self._copies is not None and self._copies.guards(self._parameters(names))
+
+    def gatherer(self, fragment: int, buckets: Sequence[Sequence[str]]) -> Callable[[Tensors], None]:
+        """Return a function with which any thread does this rank's share of gathering a fragment as it is now."""
+        slots = {name: self.slots[name] for names in buckets for name in names if name in self.slots}
+        lives = {name: slot.live.detach() for name, slot in slots.items()}
+        boundary = self.copier.mark(lives.values())
+        transfer = Transfer(self._channel.lane(Tag.SNAPSHOTS + fragment), self._parts_by_rank)
+
+        def read(name: str, out: torch.Tensor) -> None:
+            self.copier.copy([(out, lives[name])], boundary)
+            add_residuals([(slots[name], out)])
+
+        def gather(wholes: Tensors) -> None:
+            try:
+                for names in buckets:
+                    transfer.gather(names, torch.float32, read, wholes)
+            except BaseException:  # the other side would keep waiting
+                self._channel.close()
+                raise
+
+        return gather
+
+    def send_parts(self, fragment: int, buckets: Sequence[Sequence[str]]) -> None:
+        """On a follower: send its parts of a fragment to the leader's `gatherer`, in the background if possible."""
+        if self._channel.is_leader or self._copies is None:
+            return
+        gather = self.gatherer(fragment, buckets)
+        if self._will_wait and all(map(self.allows_thread, buckets)):
+            self._copies.submit(lambda: gather({}))
+        else:
+            gather({})
+
+    @torch.no_grad()
+    def subtract_parts(self, number: int) -> None:
+        """Subtract a correction that `corrections` has received."""
+        assert self.corrections is not None
+        for names, parts in self.corrections.received.pop(number):
+            with self.inner.following(self._parameters(names)):  # the same on all ranks: it may communicate
+                subtract_exact([(self.slots[name], part) for name, part in parts.items()], self.copier)
+
+    def drop_parts(self, number: int) -> None:
+        assert self.corrections is not None
+        del self.corrections.received[number]
 
     @torch.no_grad()
     def is_finite(self, names: Sequence[str]) -> bool:

@@ -79,6 +79,10 @@ class Transfer:
         dist.broadcast(packed, src=self._channel.ranks[LEADER], group=group)
         return dict(_unpack(packed, boxes))
 
+    def largest_part(self, names: Sequence[str]) -> int:
+        """On the leader: return the most values of these tensors that one follower holds."""
+        return max((sum(map(box_size, self._boxes(one, names).values())) for one in self._channel.followers), default=0)
+
     def _boxes(self, index: int, names: Sequence[str], *, only_owned: bool = False) -> dict[str, Box]:
         held = ((name, self._parts[index].get(name)) for name in names)
         return {name: one.box for name, one in held if one and box_size(one.box) and (one.is_owned or not only_owned)}

@@ -114,6 +114,7 @@ class GroupAccess(ModelAccess):
         self, joined: Joined, machine: SyncStateMachine, should_stop: Callable[[], bool], log: Logger
     ) -> tuple[FlatModel, SyncExecutor, None]:
         options, flat = self._options, self._group.flatten(joined.manifest)
+        self._group.calls.ask(self._group.rank.prepare_transfers, flat.wait_factor)
         executor = GroupExecutor(
             self._group, machine, options.optimizers, should_stop=should_stop, clock=options.clock, log=log
         )
@@ -136,6 +137,7 @@ class GroupExecutor(SyncExecutor):
         self._optimizers = group.rank.inner
 
     def start(self) -> None:
+        self.snapshots.start()
         self._ask(self._rank.start)
 
     def adopt_copies(self, is_copy_by_key: Mapping[str, bool]) -> None:

@@ -90,7 +90,7 @@ class RankSession(Session):
             self._group.flat.initial.clear()
             return self._local.record.model_dump_json()
 
-        record = self._call("start", lead, seconds=self._options.join_timeout_seconds)
+        record = self._call("start", lead)
         self._record = RunRecord.model_validate_json(record)
 
     def step(self, tokens: SupportsInt, cursor: Mapping[int, int] | None, reading: Reading | None) -> None:
@@ -98,10 +98,11 @@ class RankSession(Session):
             counts, cursors, readings = zip(*steps, strict=True)
             self._local.take_step(self._group.layout.count_tokens(counts), cursors[0], readings)
 
+        self._group.rank.note_step()
         self._call_on_model("step", lead, lambda: (*parse_step(tokens, cursor), reading))
 
     def flush(self, timeout_seconds: float) -> bool:
-        return bool(self._call_on_model("flush", lambda _: self._local.flush(timeout_seconds), seconds=timeout_seconds))
+        return bool(self._call_on_model("flush", lambda _: self._local.flush(timeout_seconds)))
 
     def poll(self) -> None:
         self._call("poll", lambda _: self._local.poll())
@@ -120,7 +121,10 @@ class RankSession(Session):
     def wait_for_snapshot(self) -> None:
         if not self.is_started:
             raise not_started(self.label)
-        self._group.rank.take_reference()  # ranks copy within `step`, so there is nothing to wait for
+        if self._local.is_started:
+            self._local.parts.executor.snapshots.finish()
+        self._group.rank.finish_sending()
+        self._group.rank.take_reference()
 
     def drain(self, total_seconds: float | None, *, is_final_wanted: bool = False) -> bool:
         def lead(_: list[Any]) -> tuple[bool, bool | None]:
@@ -131,16 +135,15 @@ class RankSession(Session):
 
         if not self.has_left:
             name = "load_final_weights" if is_final_wanted else "drain"
-            seconds = self._options.drain_limit(total_seconds)
-            self._drain_result, self.holds_final = self._call_on_model(name, lead, seconds=seconds)
+            self._drain_result, self.holds_final = self._call_on_model(name, lead)
             self.has_left = True
             self._group.rank.close()
         return bool(self._drain_result)
 
     def close(self) -> None:
-        self._group.rank.close()
-        if self._drain_result is None:  # the other ranks may be waiting for this one
+        if self._drain_result is None:  # the other ranks, and threads of this one, may be waiting
             self._group.calls.channel.close()
+        self._group.rank.close()
         self.has_left = self.is_started
         self._local.close()
 
@@ -150,7 +153,7 @@ class RankSession(Session):
         if not self.is_started:
             raise not_started(self.label)
 
-    def _call_on_model(self, name: str, lead: Lead, prepare: Callable[[], Any] = tuple, seconds: float = 0.0) -> Any:
+    def _call_on_model(self, name: str, lead: Lead, prepare: Callable[[], Any] = tuple) -> Any:
         """Make a collective call that may read or write the parameters."""
 
         def check_and_prepare() -> Any:
@@ -158,16 +161,16 @@ class RankSession(Session):
             return prepare()
 
         self._check_active()
-        return self._call(name, lead, check_and_prepare, seconds)
+        return self._call(name, lead, check_and_prepare)
 
-    def _call(self, name: str, lead: Lead, prepare: Callable[[], Any] = tuple, seconds: float = 0.0) -> Any:
+    def _call(self, name: str, lead: Lead, prepare: Callable[[], Any] = tuple) -> Any:
         """Make a collective call (see `Calls.call`), and update the properties on all ranks."""
 
         def lead_and_share(arguments: list[Any]) -> tuple[Any, Any]:
             result, local = lead(arguments), self._local
             return result, (pack_view(local.view), local.has_lost_broker()) if local.is_started else None
 
-        result, shared = self._group.calls.call(name, prepare, lead_and_share, seconds)
+        result, shared = self._group.calls.call(name, prepare, lead_and_share, is_step=name == "step")
         if shared is not None:
             values, self._has_lost_broker = shared
             self._view = unpack_view(values)

@@ -15,7 +15,7 @@ subtracted from the pending delta on merge.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from queue import SimpleQueue
 from threading import Lock, Thread, get_ident
 from typing import Any, Final
@@ -27,6 +27,7 @@ from torch.utils.hooks import RemovableHandle
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import UnreachableError
 from isles.proto.runtime.clock import Clock
+from isles.workers.tensors.copier import Copier
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.fork_safety import abandon_after_fork, never_free
 from isles.workers.tensors.optimizers import as_optimizers
@@ -108,27 +109,24 @@ class SnapshotThread:
             del one  # free the fragment now; the next item may be far off
 
 
-class Snapshotter:
-    """Takes a learner's parameter snapshots. Use it only on the training thread."""
+class BackgroundCopies:
+    """Runs copies of parameters in a thread, and makes optimizer steps wait for them. Use it on the training thread."""
 
     def __init__(
         self,
-        flat: FlatModel,
         optimizer: Optimizer | Sequence[Optimizer],
+        copier: Copier,
+        device: torch.device,
+        wait_factor: float,
         clock: Clock,
         thread: SnapshotThread | None = None,
     ) -> None:
-        """Set up snapshots. By default a thread is started at the first background copy."""
-        self._flat = flat
+        """Set up the copies. By default a thread is started at the first one. `wait_factor` scales the time limit."""
         self._optimizers = as_optimizers(optimizer)
+        self._copier, self._device = copier, device
+        self._wait_factor = wait_factor
         self._clock = clock
-        trained = {id(one) for each in self._optimizers for group in each.param_groups for one in group["params"]}
-        self._guarded = frozenset(
-            fragment.fragment_id
-            for fragment in flat.fragments
-            if not fragment.is_buffers and all(id(one) in trained for one in flat.parameters(fragment.fragment_id))
-        )
-        """Fragments that nothing but these optimizers change: buffers change in the forward pass."""
+        self._trained = {id(one) for each in self._optimizers for group in each.param_groups for one in group["params"]}
         self._thread = thread or SnapshotThread()
         self._ordered: deque[SnapshotJob] = deque()
         self._hooks: list[RemovableHandle] = []
@@ -146,37 +144,23 @@ class Snapshotter:
             if hasattr(optimizer, "_optimizer_step_pre_hooks"):
                 self._hooks.append(optimizer.register_step_pre_hook(self._before_step))
 
-    def take(self, fragment: int, then: Callable[[torch.Tensor], None], *, is_last: bool = True) -> None:
-        """Call `then` with a new copy of a fragment's exact values, [num_values] float32 on the host.
+    @property
+    def will_wait(self) -> bool:
+        """Whether all optimizers have run the hook since `forget_steps`. Compiled and captured steps do not."""
+        return len(self._waited) >= len(self._optimizers) and not self._is_captured
 
-        This runs in the background if another thread can read the values, only the optimizer changes them, and its last
-        step ran the hook (compiled and captured steps do not). Otherwise it completes before returning. `is_last` is
-        false if another snapshot follows at the same step boundary.
-        """
-        will_wait = len(self._waited) >= len(self._optimizers) and not self._is_captured
-        read = self._flat.background_reader(fragment) if will_wait and fragment in self._guarded else None
-        if is_last:
-            self._waited.clear()
+    def forget_steps(self) -> None:
+        self._waited.clear()
 
-        def take() -> None:
-            memory = torch.empty(self._flat.num_values[fragment], dtype=torch.float32, device=HOST)
-            if read is None:
-                self._flat.gather(fragment, memory)
-            else:
-                read(memory)
-            then(memory)
+    def guards(self, parameters: Iterable[torch.Tensor]) -> bool:
+        """Return whether these optimizers train all of the parameters."""
+        return self._trained.issuperset(map(id, parameters))
 
-        if read is None:
-            take()
-        else:
-            copy = SnapshotJob(take)
-            self._ordered.append(copy)
-            self._thread.hand(copy)
-
-    def free_in_background(self, fragment: int, held: object) -> None:
-        """Free a fragment's buffer in the background, if it is large enough for that to be slow."""
-        if 4 * self._flat.num_values[fragment] >= MAPPED_BYTES_MIN:
-            self._thread.hand(held)
+    def submit(self, take: Callable[[], None]) -> None:
+        """Run a copy in the background, before the next optimizer step."""
+        copy = SnapshotJob(take)
+        self._ordered.append(copy)
+        self._thread.hand(copy)
 
     def finish(self) -> None:
         """Block until the parameters may be changed.
@@ -193,7 +177,7 @@ class Snapshotter:
             self._ordered.popleft()
 
     def _wait_for(self, copy: SnapshotJob) -> None:
-        seconds = COPY_SECONDS * self._flat.wait_factor
+        seconds = COPY_SECONDS * self._wait_factor
         if not copy.wait(seconds):
             raise UnreachableError(
                 f"A parameter snapshot did not finish within {seconds:g} s. Check whether the machine is out of memory."
@@ -222,8 +206,57 @@ class Snapshotter:
         if torch.compiler.is_compiling():
             return
         self._waited.add(id(optimizer))
-        self._is_captured |= self._flat.copier.is_capturing(self._flat.device)
+        self._is_captured |= self._copier.is_capturing(self._device)
         if self._ordered:
             begun = self._clock.now()
             self.finish()
             self.seconds_waited += self._clock.now() - begun
+
+
+class Snapshotter(BackgroundCopies):
+    """Takes a learner's parameter snapshots. Use it only on the training thread."""
+
+    def __init__(
+        self,
+        flat: FlatModel,
+        optimizer: Optimizer | Sequence[Optimizer],
+        clock: Clock,
+        thread: SnapshotThread | None = None,
+    ) -> None:
+        super().__init__(optimizer, flat.copier, flat.device, flat.wait_factor, clock, thread)
+        self._flat = flat
+        self._guarded = frozenset(
+            fragment.fragment_id
+            for fragment in flat.fragments
+            if not fragment.is_buffers and self.guards(flat.parameters(fragment.fragment_id))
+        )
+        """Fragments that nothing but these optimizers change: buffers change in the forward pass."""
+
+    def take(self, fragment: int, then: Callable[[torch.Tensor], None], *, is_last: bool = True) -> None:
+        """Call `then` with a new copy of a fragment's exact values, [num_values] float32 on the host.
+
+        This runs in the background if another thread can read the values, only the optimizer changes them, and its last
+        step ran the hook (compiled and captured steps do not). Otherwise it completes before returning. `is_last` is
+        false if another snapshot follows at the same step boundary.
+        """
+        read = self._flat.background_reader(fragment) if self.will_wait and fragment in self._guarded else None
+        if is_last:
+            self.forget_steps()
+
+        def take() -> None:
+            memory = torch.empty(self._flat.num_values[fragment], dtype=torch.float32, device=HOST)
+            if read is None:
+                self._flat.gather(fragment, memory)
+            else:
+                read(memory)
+            then(memory)
+
+        if read is None:
+            take()
+        else:
+            self.submit(take)
+
+    def free_in_background(self, fragment: int, held: object) -> None:
+        """Free a fragment's buffer in the background, if it is large enough for that to be slow."""
+        if 4 * self._flat.num_values[fragment] >= MAPPED_BYTES_MIN:
+            self._thread.hand(held)

@@ -20,7 +20,8 @@ from torch.distributed.constants import default_pg_timeout
 
 from isles.proto.errors import ConfigError, UnreachableError
 from isles.workers.distributed.calls import Calls
-from isles.workers.distributed.channel import RANK_SECONDS, Channel
+from isles.workers.distributed.channel import Channel
+from isles.workers.distributed.connection import RANK_SECONDS
 from isles.workers.settings import Parallel
 
 TORCHRUN_VARIABLES: Final = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
