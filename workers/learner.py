@@ -458,7 +458,7 @@ class Learner:
 
     @tokens.setter
     def tokens(self, tokens: int) -> None:
-        self._local.tokens = tokens
+        self._session.set_tokens(tokens)
 
     @property
     def seconds_blocked(self) -> float:

@@ -82,8 +82,7 @@ class LocalSession(Session):
         """See `Learner.tokens`. A checkpoint replaces a value that is set before `start`."""
         return self._first_tokens if self._parts is None else self._parts.own.tokens
 
-    @tokens.setter
-    def tokens(self, tokens: int) -> None:
+    def set_tokens(self, tokens: int) -> None:
         if self._parts is None:
             self._first_tokens = tokens
         else:

@@ -76,6 +76,11 @@ class RankSession(Session):
     def data_place(self) -> tuple[int, int]:
         return self._group.rank.data_place or self._local.data_place
 
+    def set_tokens(self, tokens: int) -> None:
+        self._local.set_tokens(tokens)
+        if self._view is not None:
+            vars(self._view)["tokens"] = tokens  # until the next call brings the leader's value
+
     def raise_failure(self) -> None:
         """Do nothing: the next collective call raises it on all ranks."""
 

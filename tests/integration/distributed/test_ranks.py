@@ -250,6 +250,19 @@ def test_all_ranks_see_the_same_learner_in_an_asynchronous_run(ranks, tmp_path):
     assert first == second
 
 
+def add_tokens(folder):
+    with run(folder) as arguments, Job("ddp").join(**arguments) as learner:
+        learner.tokens += 3
+        learner.tokens += 4
+        before = learner.tokens
+        learner.step(1)
+        return before, learner.tokens
+
+
+def test_assigned_tokens_read_back_at_once_on_all_ranks(ranks, tmp_path):
+    assert ranks().run(add_tokens, tmp_path) == [[7, 9]] * 2
+
+
 def wait_for_a_missing_broker(folder):
     arguments = {"connect": Cluster(Path(folder)).transport.connect, "budget": Budget(tokens=1)}
     job = Job("ddp")
