@@ -126,6 +126,7 @@ def wait_for_a_frozen_leader():
     dist.all_gather_object(pids, os.getpid())
     with mock.patch.multiple(connection, RANK_SECONDS=1.0, KEEP_ALIVE_SECONDS=0.01):
         calls = Calls(Channel([0, 1], WAIT_SECONDS))
+        dist.barrier()  # the leader has connected too
         if dist.get_rank() == 1:
             os.kill(pids[0], signal.SIGSTOP)
             try:
