@@ -63,8 +63,8 @@ def _is_plain_backend(tokenizer: Any) -> bool:
         return False
     from transformers import PreTrainedTokenizerFast
 
-    names = ("__call__", "_encode_plus")
-    return all(getattr(type(tokenizer), name) is getattr(PreTrainedTokenizerFast, name) for name in names)
+    own, plain = ((kind.__call__, kind._encode_plus) for kind in (type(tokenizer), PreTrainedTokenizerFast))  # noqa: SLF001
+    return own == plain
 
 
 class Encoder:

@@ -59,7 +59,8 @@ def corpus(write, monkeypatch):
     write("data/b.csv", "A title\nprompt,completion\na,b\nprompt,completion\nc,\nd,e\n")
     write("data/c.txt", words(16_000))
     write("data/d.json", "[]")
-    np.save("data/e.npy", np.arange(20_000, dtype="<i4") % 200)
+    with Path("data/e.npy").open("wb") as file:
+        np.lib.format.write_array(file, np.arange(20_000, dtype="<i4") % 200)
     write("data/f.jsonl.gz", gzip.compress(b'{"text": "packed"}\n' * 2))
     write("held.jsonl", records[::-3])
     return {"data": "data", "eval_data": "held.jsonl", "context": 64}
