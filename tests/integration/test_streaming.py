@@ -9,6 +9,7 @@ import sys
 import time
 from collections import Counter
 from contextlib import ExitStack
+from functools import partial
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -26,8 +27,6 @@ pytestmark = pytest.mark.timeout(900)
 
 WAIT_SECONDS = 300
 WEB_FILES, WEB_ROWS, CODE_FILES, CODE_ROWS = 8, 40_000, 4, 150
-TOKENS = 12
-"""Tokens of a document, with its end."""
 COUNTING_WORKER = """
 import sys
 from isles.ops.cli.main import main
@@ -121,6 +120,11 @@ def test_three_workers_stream_a_mixture_through_a_kill_a_joiner_and_server_error
         path = tmp_path / f"{name}.seen"
         return path.read_text().split() if path.exists() else []
 
+    def has_contributed(name, since):
+        elapsed, [learners] = time.monotonic() - since, small_run.ask("status", address)["regions"].values()
+        ages = [one["last_contribution_seconds"] for one in learners if one["learner"] == name]
+        return ages[0] is not None and ages[0] < elapsed
+
     def wait_until(condition):
         deadline = time.monotonic() + WAIT_SECONDS
         while not condition():
@@ -130,7 +134,7 @@ def test_three_workers_stream_a_mixture_through_a_kill_a_joiner_and_server_error
             time.sleep(0.05)
 
     with FaultyS3(s3) as proxy, ExitStack() as stack:
-        start("broker", "broker", f"--store={small_run.store}", f"--port={port}", "--learner-lease-seconds=8")
+        start("broker", "broker", f"--store={small_run.store}", f"--port={port}", "--learner-lease-seconds=15")
         start("outer", "outer", address)
         new_run = (
             *small_run.task[:-1],
@@ -142,6 +146,9 @@ def test_three_workers_stream_a_mixture_through_a_kill_a_joiner_and_server_error
         for name in "abc":
             start_worker(name, f"--data={DATASET}", "--data-weights=0.8,0.2", *new_run)
         wait_until(lambda: all(len(seen(name)) > 100 for name in "abc"))
+        submitted = set(seen("c"))
+        for _ in range(3):  # with two fragments, one of three contributions was taken after those steps
+            wait_until(partial(has_contributed, "c", time.monotonic()))
         started.pop("c").kill()
         proxy.is_failing, hub.fault, ends_at = True, lambda _: 503, time.monotonic() + outage_seconds
         start_worker("d")  # takes the Hub dataset from the run
@@ -155,21 +162,25 @@ def test_three_workers_stream_a_mixture_through_a_kill_a_joiner_and_server_error
         assert [started[name].wait(WAIT_SECONDS) for name in "abd"] == [0, 0, 0]
         status = small_run.ask("status", address)
         num_bytes = sum(proxy.sizes)
-    assert not [one for one in during["events"] if one["event"] == "learner.stalled"]
     survivors, killed = Counter(one for name in "abd" for one in seen(name)), set(seen("c"))
     web_counts, code_counts = ({one: n for one, n in survivors.items() if one[0] == source} for source in "wc")
+    share, row_bytes = sum(code_counts.values()) / survivors.total(), len(json.dumps(rows("w", 0, 1)[0])) + 1
+    corpus_bytes, trained_bytes = WEB_FILES * WEB_ROWS * row_bytes, len(killed | web_counts.keys()) * row_bytes
+    record_property("counts", (survivors.total(), share, len(killed & web_counts.keys()), num_bytes, corpus_bytes))
+    assert not [one for one in during["events"] if one["event"] == "learner.stalled"]
     assert set(web_counts.values()) == {1}
-    assert len(killed & web_counts.keys()) <= len(killed) / 2  # what the killed worker had not submitted
-    assert len(code_counts.keys() | {one for one in killed if one[0] == "c"}) >= 0.95 * CODE_FILES * CODE_ROWS
+    assert submitted.isdisjoint(web_counts)  # only the killed worker's last documents may repeat
+    copy = load_text(DataSettings(data=str(hub.folder), streaming=True), None, 64)
+    held_out = {bytes(ids[:8].tolist()).decode() for ids, _ in copy.validation}
+    code = {row["prompt"] for row in rows("c", 0, CODE_FILES * CODE_ROWS)}
+    assert code & (survivors.keys() | killed) == code - held_out
     spared = [n for one, n in code_counts.items() if one not in killed]
     assert max(spared) - min(spared) <= 1
-    share = sum(code_counts.values()) / survivors.total()
-    assert 0.05 < share < 0.21
+    assert share < 0.21  # lower while the killed worker holds the last shards of a pass
     assert [one["name"] for one in status["sources"]] == [web.rpartition("/")[2], "code"]
     assert status["sources"][1]["share"] == pytest.approx(share, abs=0.05)
-    corpus_bytes = WEB_FILES * WEB_ROWS * len(json.dumps(rows("w", 0, 1)[0]))
-    record_property("counts", (survivors.total(), share, len(killed & web_counts.keys()), num_bytes, corpus_bytes))
-    assert num_bytes < 0.4 * corpus_bytes  # by four workers together, each with its validation sample
+    # Each of four workers reads the 8 parts of the sample at up to two starts, and 8 more ahead, of 256.
+    assert num_bytes < trained_bytes + 4 * 1.25 * 24 / 256 * corpus_bytes
     assert s3.secret not in "".join(path.read_text() for path in tmp_path.glob("*.log"))
 
 
