@@ -45,6 +45,7 @@ UV_VERSION_MIN = (0, 8)
 GPU_DRIVER_FILES = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")
 NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)
 DISK_REMEDY = "Free space there, or choose another disk with --host-dir."
+INDEX_REMEDY = "Check that the host reaches a package index, and see --torch-source and --host-python."
 
 
 class StepError(Exception):
@@ -240,19 +241,33 @@ class Installer:
         wheel = (self._root / plan["wheel"]).as_uri()
         wanted.write_text("\n".join([f"isles[{plan['extras']}] @ {wheel}", *plan["requirements"]]), encoding="utf-8")
         lock.write_text("\n".join(plan["preferences"]), encoding="utf-8")
-        inputs = [str(wanted), *(str(self._root / name) for name in plan["requirement_files"])]
-        remedy = "Check that the host reaches a package index, and see --torch-source and --host-python."
-        resolve = [uv, "pip", "compile", "--quiet", "--python", str(folder), "--output-file", str(lock), *inputs]
-        sources = self._torch_sources(plan["torch_source"])
-        source = sources[self._first_of("resolving packages", [resolve + flags for flags in sources], remedy)]
-        install = [uv, "pip", "install", "--python", str(folder), "--no-deps", "--requirement", str(lock), *source]
-        self._first_of("installing packages", [install], remedy)
+        files = [str(self._root / name) for name in plan["requirement_files"]]
+        resolve = [*self._compile(folder, lock), str(wanted), *files]
+        sources = self._torch_sources(folder, plan)
+        source = sources[self._first_of("resolving packages", [resolve + flags for flags in sources], INDEX_REMEDY)]
+        # The user's files are given again because they may name package indexes, which the lock file leaves out.
+        inputs = [f"--requirement={path}" for path in (str(lock), *files)]
+        install = [uv, "pip", "install", "--python", str(folder), "--no-deps", *inputs, *source]
+        self._first_of("installing packages", [install], INDEX_REMEDY)
 
-    def _torch_sources(self, source: str) -> "list[list[str]]":
+    def _compile(self, folder: Path, lock: Path) -> "list[str]":
+        """Start a command that resolves requirements into `lock`, preferring the versions that are in it."""
+        return [str(self._uv), "pip", "compile", "--quiet", "--python", str(folder), "--output-file", str(lock)]
+
+    def _torch_sources(self, folder: Path, plan: Any) -> "list[list[str]]":
         """List the flags that select a build of torch, best first. uv's own choice needs PyTorch's index."""
-        if "://" in source:
-            return [["--index", source, "--index-strategy=unsafe-best-match"]]
-        return [["--find-links", str(self._root / source)]] if source else [["--torch-backend=auto"], []]
+        source = plan["torch_source"]
+        if "://" not in source:
+            return [["--find-links", str(self._root / source)]] if source else [["--torch-backend=auto"], []]
+        # An index for an old driver lacks new releases, so the default index would win unless torch is pinned first.
+        wanted, pin = folder / "torch.in", folder / "torch.txt"
+        wanted.write_text("torch", encoding="utf-8")
+        pin.write_text("\n".join(plan["preferences"]), encoding="utf-8")
+        index = ["--index", source]
+        resolve = [*self._compile(folder, pin), str(wanted), "--no-deps", *index, "--index-strategy=first-index"]
+        self._first_of("resolving torch", [resolve], INDEX_REMEDY)
+        flags = [*index, "--index-strategy=unsafe-best-match"]
+        return [[*flags, "--constraint", str(pin)], flags]  # the user's requirements may ask for another version
 
     def _first_of(self, activity: str, commands: "list[list[str]]", remedy: str) -> int:
         """Run commands until one succeeds, and return its index."""

@@ -127,6 +127,21 @@ def test_a_torch_index_replaces_the_automatic_choice(fake_host):
     assert not any("torch-backend" in call for call in calls(fake_host))
 
 
+@pytest.mark.parametrize(("failing", "is_pinned"), [("never", True), ("*--constraint*", False)])
+def test_torch_is_pinned_to_a_release_of_its_index_unless_that_conflicts(fake_host, failing, is_pinned):
+    install(fake_host, failing, torch_source="file:///torch")
+    [pin] = fake_host.root.glob("envs/*/torch.txt")
+    _, pinning, resolving, *_, installing = calls(fake_host)
+    assert f"{pin} {pin.with_suffix('.in')} --no-deps --index file:///torch --index-strategy=first-index" in pinning
+    assert (f"--constraint {pin}" in resolving, f"--constraint {pin}" in installing) == (True, is_pinned)
+
+
+def test_the_indexes_in_a_requirements_file_also_reach_the_installation(fake_host):
+    install(fake_host, requirement_files=["files/extra.txt"])
+    assert calls(fake_host)[-1].startswith("pip install")
+    assert f"--requirement={fake_host.root}/files/extra.txt" in calls(fake_host)[-1]
+
+
 @pytest.mark.parametrize(
     ("error", "shown"),
     [
