@@ -127,10 +127,13 @@ class HostPlanner:
     def _script_word(self, word: str, root: str) -> str:
         """Point an absolute path of a copied file, also in `--flag=PATH`, to the copy."""
         flag, equals, path = word.partition("=") if word.startswith("-") else ("", "", word)
+        return f"{flag}{equals}{_on_host(root, path)}" if self._is_named(path) else word
+
+    def _is_named(self, path: str) -> bool:
+        """Return whether `path` is an absolute path or glob that `--copy` or the script's command covers."""
         copied = (match for pattern in self._named_patterns for match in glob.iglob(pattern, recursive=True))
-        if os.path.isabs(path) and any(Path(os.path.abspath(path)).is_relative_to(one) for one in copied):
-            return f"{flag}{equals}{_on_host(root, path)}"
-        return word
+        is_inside = (Path(os.path.abspath(path)).is_relative_to(one) for one in copied)
+        return os.path.isabs(path) and (path in self._named_patterns or any(is_inside))
 
     def _settings(self, host: Host, root: str, names: Sequence[str]) -> str:
         """Write a settings file in which paths name the copies."""
@@ -138,8 +141,11 @@ class HostPlanner:
         return self._config_on(host, root, names).to_toml(unset)
 
     def _config_on(self, host: Host, root: str, names: Sequence[str]) -> Config:
+        def place(name: str, source: str) -> str:
+            return _on_host(root, source) if self._patterns(name, source) or self._is_named(source) else source
+
         paths = {
-            name: "\n".join(_on_host(root, one) if self._patterns(name, one) else one for one in split_sources(value))
+            name: "\n".join(place(name, one) for one in split_sources(value))
             for name, value in self._sources(host).items()
         }
         updates: dict[str, dict[str, Any]] = {"task": paths}
@@ -173,6 +179,8 @@ class HostPlanner:
         is_built_in = task_name(self.config) in BUILT_IN_TASKS
         if len(sources := split_sources(source)) > 1:
             return [pattern for one in sources for pattern in self._patterns(setting, one)]
+        if "://" in source:
+            return []
         if setting == "data" and is_built_in and self.config.sections["task"].model_dump()["streaming"]:
             return []
         if setting == "corpus" and is_built_in and not self.config.sections["task"].model_dump()["corpus"]:
@@ -201,12 +209,15 @@ class HostPlanner:
         """Patterns for `--copy`, and for the script or the custom task's module."""
         command, modules = self.script.command if self.script else (), []
         paths = listed(self.up.copy_paths)
+        has_started = False  # after the script or module, `-m` is a flag of the user's own
         for before, word in zip(("", *command), command, strict=False):
             is_program = not before and "/" in word and not Path(word).name.startswith("python")
-            if before == "-m":
+            if before == "-m" and not has_started and word.partition(".")[0].isidentifier():
                 modules.append(word)
+                has_started = True
             elif word.endswith((".py", ".sh")) or (is_program and Path(word).absolute().is_relative_to(Path.cwd())):
                 paths.append(word)
+                has_started = True
         if not self.script and task_name(self.config) not in BUILT_IN_TASKS:
             modules.append(task_name(self.config).partition(":")[0])
         patterns = [pattern for path in paths for pattern in _local_patterns(path)]

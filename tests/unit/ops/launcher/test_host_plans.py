@@ -120,6 +120,21 @@ def test_streamed_data_is_not_copied_and_a_signature_is_only_in_the_environment(
     assert "5ecre7" not in f"{plan.signature} {job.config} {job.command}"
 
 
+@pytest.mark.parametrize(("data", "named"), [("b", "b"), ("b/*.jsonl", "b"), ("b/*.jsonl", "b/*.jsonl")])
+def test_streamed_data_that_is_copied_on_request_is_read_from_the_copy(folder, tmp_path, data, named):
+    touch("b/c.jsonl")
+    plan = make_planner(folder, f"task.data={data}", "task.streaming=true", f"up.copy_paths={named}").plan(HOST)
+    assert copied(plan) == ["b/c.jsonl"]
+    assert tomllib.loads(plan.make_job("/r", 0).config)["task"]["data"] == f"/r/{remote_name(tmp_path / data)}"
+
+
+def test_a_url_is_not_taken_for_a_folder_with_the_name_of_its_scheme(folder):
+    touch("hf/private.jsonl")
+    plan = make_planner(folder, "task.data=hf://datasets/owner/name").plan(HOST)
+    assert copied(plan) == []
+    assert tomllib.loads(plan.make_job("/r", 0).config)["task"]["data"] == "hf://datasets/owner/name"
+
+
 def test_a_host_gets_the_named_files_its_own_key_and_settings_that_point_to_the_copies(folder, tmp_path):
     touch("data/a.jsonl", "data/b.csv", "held-out/c.jsonl", "other.jsonl")
     plan = make_planner(folder, "task.data=data/*.jsonl", "task.eval_data=held-out:en").plan(HOST)
@@ -161,7 +176,13 @@ def test_the_built_in_worker_uses_all_gpus(folder, flags, script, num_gpus, num_
 
 @pytest.mark.parametrize(
     ("script", "files"),
-    [(["python", "train.py", "out"], ["train.py"]), (["python", "-m", "lab.go"], ["lab/sub/go.py"])],
+    [
+        (["python", "train.py", "out"], ["train.py"]),
+        (["python", "-m", "lab.go"], ["lab/sub/go.py"]),
+        (["python", "train.py", "-m", "lab"], ["train.py"]),
+        (["python", "-m", "train", "-m", "other"], ["train.py"]),
+        (["trainer", "-m", "./out"], []),
+    ],
 )
 def test_only_the_script_itself_is_copied(folder, script, files):
     touch("train.py", "other.py", "out/model.bin", "lab/sub/go.py", "lab/notes.txt")
