@@ -175,13 +175,13 @@ class Site:
         return name
 
     def clients(self):
-        """Return the process IDs of the ssh clients that use this site's config."""
-        found = []
+        """Return the command lines of the ssh clients that use this site's config, by process ID."""
+        found = {}
         for path in Path("/proc").glob("[0-9]*"):
             with suppress(OSError):
                 words = (path / "cmdline").read_bytes().split(b"\0")
                 if words[0].endswith(b"ssh") and str(self.config).encode() in words:
-                    found.append(int(path.name))
+                    found[int(path.name)] = b" ".join(words).decode()
         return found
 
 

@@ -5,7 +5,6 @@ import signal
 import subprocess
 import sys
 from importlib.metadata import version
-from pathlib import Path
 
 import pytest
 
@@ -51,7 +50,7 @@ def worker_pids(host):
 
 
 def assert_nothing_is_left(site, *hosts):
-    assert site.clients() == []
+    assert site.clients() == {}
     for host in hosts:
         host.wait_until_idle()
         assert list(host.home.rglob("*.key")) == []
@@ -131,7 +130,7 @@ def test_a_script_follows_the_list_of_hosts_and_exits_without_its_launcher(site,
     allowed = run.isles("keys", "list", f"--keys={run.run_dir / 'keys'}").stdout
     assert ("eu-gpu2" in allowed, "remote-gpu1" in allowed) == (True, False)
     assert "Connection refused" in host_events(run, "host.failed", "remote-off")[0]["text"]
-    commands = [Path(f"/proc/{pid}/cmdline").read_text() for pid in (*site.clients(), *two.processes())]
+    commands = (site.clients() | two.processes()).values()
     assert [command for command in commands if SECRET in command] == []
 
     process.kill()
