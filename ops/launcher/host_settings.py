@@ -19,6 +19,7 @@ from isles.ops.hosts.logins import Logins
 from isles.ops.launcher.gpus import count_gpus
 from isles.ops.launcher.prepare import absolute
 from isles.ops.settings import HOST_SETTINGS, UpSettings
+from isles.proto.config.credentials import without_secrets
 from isles.proto.config.loader import VARIABLE_PREFIX, Config, Override, resolve
 from isles.proto.errors import ConfigError, UnreachableError
 from isles.workers.settings import WorkerSettings
@@ -49,6 +50,11 @@ def with_hosts(config: Config, requested: Config) -> Config:
                 source = requested.stated[f"up.{name}"].source
                 raise ConfigError(f"{source}: up.{name} has no effect without --hosts. Leave it out.")
         return config
+    if without_secrets(up.torch_source) != up.torch_source:
+        raise ConfigError(
+            "--torch-source has credentials in its URL, which would be saved in the run folder and shown in the hosts' "
+            "process lists. Put them in ~/.netrc on each host instead."
+        )
     derived = {f"up.{name}": absolute(one) for name, one in up.model_dump(include=PATH_SETTINGS).items() if one}
     derived["up.copy_paths"] = ",".join(map(absolute, listed(up.copy_paths)))
     if up.hosts.startswith("@"):

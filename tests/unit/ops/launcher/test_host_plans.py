@@ -89,6 +89,7 @@ def test_the_evaluator_does_not_ask_for_a_gpu_that_only_the_hosts_have(folder):
         ("up.requirements=none.txt", "--requirements none.txt is not a file"),
         ("up.copy_paths=none", "--copy none does not exist"),
         ("up.torch_source=.", "is not a folder with wheels"),
+        ("up.torch_source=https://me:password@127.0.0.1:1/whl", "has credentials in its URL"),
         ("up.forward_env=UNSET_HERE", "UNSET_HERE, which is not set here"),
         ("up.forward_env=HF_TOKEN=hf_abc", "^--forward-env takes names of variables(?!.*hf_abc)"),
     ],
