@@ -9,6 +9,7 @@ import torch
 from torch import nn
 from unit.workers.models.test_architectures import ONLY_MULTIMODAL, REFUSED, UNTRIED
 
+from isles.proto.errors import UsageError
 from isles.workers.models.deferred import DeferredModel, NotDeferrableError
 from isles.workers.tasks.discovery import load_task
 from isles.workers.tensors.dtensors import cut, shard_box, whole_box
@@ -133,6 +134,12 @@ def test_checkpoints_load_alike(kind, tmp_path, chat_file):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("kind", CATALOGUE)
+@pytest.mark.parametrize("kind", [kind for kind in CATALOGUE if kind != "rwkv"])
 def test_every_architecture_loads_alike(kind, tmp_path, chat_file):
     check_architecture(kind, tmp_path / "base", chat_file())
+
+
+@pytest.mark.soak
+def test_an_initialisation_that_transposes_in_place_needs_the_ordinary_build(tmp_path, chat_file):
+    with pytest.raises(UsageError, match=r"aten\.t_\.default is not supported"):
+        check_architecture("rwkv", tmp_path / "base", chat_file())
