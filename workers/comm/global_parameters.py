@@ -158,18 +158,23 @@ class ModelParameters(GlobalParameters):
         self._model = model
         self._digests: dict[FragmentId, str] = {}
         """Of the fragments that are in the model."""
+        self._changing: set[FragmentId] = set()
+        """The fragments that were found changed. From their next version on, they are kept beside the model."""
 
     def held(self, fragment: FragmentId) -> FragmentValues | None:
         """Return a copy of the fragment, or None if something has changed it, such as a task's validation."""
         if fragment not in self._digests:
             return super().held(fragment)
         values = self._gather(fragment)
-        return None if values is None else replace(self.fragments[fragment], values=values)
+        if values is None:
+            self._changing.add(fragment)
+            return None
+        return replace(self.fragments[fragment], values=values)
 
     @torch.no_grad()
     def put(self, fragment: FragmentId, fetched: FragmentValues) -> None:
         self._digests.pop(fragment, None)
-        if pairs := self._pairs(fragment, fetched.values):
+        if fragment not in self._changing and (pairs := self._pairs(fragment, fetched.values)):
             for parameter, values in pairs:
                 parameter.copy_(values)
             self._digests[fragment] = parameters_digest(fetched.values)
@@ -182,8 +187,8 @@ class ModelParameters(GlobalParameters):
     def _values(self, fragment: FragmentId) -> Tensor:
         if (held := self.held(fragment)) is None:
             raise UsageError(
-                f"The model no longer holds the global parameters of fragment {fragment}. Make the task's validation "
-                "leave the parameters as they are."
+                f"The model no longer holds the global parameters of fragment {fragment}, because validation has "
+                "changed them. Later versions are kept beside the model."
             )
         return held.values
 
@@ -253,7 +258,9 @@ class ParameterFetcher:
     def first(self, partial: GlobalParameters | None = None) -> GlobalParameters:
         """Fetch version 0, which is never pruned, or complete `partial` in place. Raises as `newest` does."""
         parameters = partial or GlobalParameters(self._record)
-        for fragment in range(len(parameters.fragments), len(self._manifest.fragments)):
+        for fragment in range(len(self._manifest.fragments)):
+            if parameters.held(fragment) is not None:
+                continue
             reply = self._ask(AskHistory(fragment=fragment, first=0, num_max=1), History)
             if not reply.versions or reply.versions[0].version != 0:
                 raise PayloadError(f"the broker at {self._address} has no version 0 of fragment {fragment}")

@@ -171,8 +171,10 @@ def test_a_model_that_was_changed_gets_the_global_parameters_again(broker: Any) 
         parameter.data.add_(1.0)
     with pytest.raises(UsageError, match="no longer holds"):
         held.tensors()
-    source.update(held).load_into(model)
+    source.first(held).load_into(model)
     assert_holds_the_newest(model, broker)
+    model.first.weight.data.add_(1.0)
+    assert torch.equal(held.tensors()["first.weight"], source.first().tensors()["first.weight"])
 
 
 def test_a_16_bit_model_has_its_exact_values_beside_it(broker: Any) -> None:
