@@ -108,8 +108,9 @@ class Channel:
         if (gloo := self.connection.gloo) is None:
             raise self._lost("the connection is closed")
         move, timeout = gloo.send if is_sending else gloo.recv, timedelta(seconds=self._wait_seconds)
+        tag = self.connection.gloo_tag(self._tag)
         try:
-            for work in [move([one], peer, self._tag) for peer, one in tensors.items() if one.numel()]:
+            for work in [move([one], peer, tag) for peer, one in tensors.items() if one.numel()]:
                 work.wait(timeout)
         except BaseException as error:
             self.close()

@@ -46,12 +46,17 @@ class Connection:
         self.gloo = gloo
         """None once it is closed."""
         self._peers = peers
+        self._num_interfaces = len(gloo.options._devices)  # noqa: SLF001 - torch has no other name for them
         self._pid = os.getpid()
         self._closed = Event()
         self._threads: list[Thread] = []
         keep_after_fork(self)
         if peers:
             self.start_thread("keep-alive", self._keep_alive)
+
+    def gloo_tag(self, tag: int) -> int:
+        """Keep all messages on one interface. Gloo picks it by the tag, and a timeout closes only its sockets."""
+        return tag * self._num_interfaces
 
     def start_thread(self, name: str, function: Callable[[], None]) -> None:
         """Run a function that returns once the connection is closed."""
@@ -66,7 +71,7 @@ class Connection:
         self._closed.set()
         for peer in self._peers if gloo is not None else ():
             with suppress(RuntimeError):  # only a timeout makes Gloo close sockets that another thread waits on
-                gloo.recv([_byte()], peer, Tag.ABORT).wait(ABORT_WAIT)
+                gloo.recv([_byte()], peer, self.gloo_tag(Tag.ABORT)).wait(ABORT_WAIT)
         if current_thread() not in self._threads:
             for thread in self._threads:  # one that left Gloo during the interpreter's exit would abort the process
                 thread.join(JOIN_SECONDS)
@@ -81,7 +86,7 @@ class Connection:
         if (gloo := self.gloo) is None:
             return False
         try:
-            for work in [move([_byte()], peer, Tag.KEEP_ALIVE) for move in (gloo.recv, gloo.send)]:
+            for work in [move([_byte()], peer, self.gloo_tag(Tag.KEEP_ALIVE)) for move in (gloo.recv, gloo.send)]:
                 work.wait(timedelta(seconds=RANK_SECONDS))
         except RuntimeError:
             return False

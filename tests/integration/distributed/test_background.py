@@ -22,6 +22,8 @@ from isles.workers.distributed.rank_model import RankModel
 from isles.workers.distributed.transfer import Transfer
 from isles.workers.tensors.dtensors import local
 from isles.workers.tensors.snapshots import BackgroundCopies
+from isles.workers.training.parallel.model import LocalModel
+from isles.workers.training.parallel.ranks import Ranks
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -121,10 +123,13 @@ def test_long_work_on_one_rank_does_not_time_the_others_out(ranks):
     assert ranks().run(wait_for_busy_ranks) == [["done", "", "done"]] * 2
 
 
-def wait_for_a_frozen_leader():
+def wait_for_a_frozen_leader(num_interfaces):
     pids = [None, None]
     dist.all_gather_object(pids, os.getpid())
-    with mock.patch.multiple(connection, RANK_SECONDS=1.0, KEEP_ALIVE_SECONDS=0.01):
+    with (
+        mock.patch.multiple(connection, RANK_SECONDS=1.0, KEEP_ALIVE_SECONDS=0.01),
+        mock.patch.dict(os.environ, GLOO_SOCKET_IFNAME=",".join([os.environ["GLOO_SOCKET_IFNAME"]] * num_interfaces)),
+    ):
         calls = Calls(Channel([0, 1], WAIT_SECONDS))
         dist.barrier()  # the leader has connected too
         if dist.get_rank() == 1:
@@ -138,8 +143,24 @@ def wait_for_a_frozen_leader():
         calls.channel.close()
 
 
-def test_a_frozen_leader_is_noticed(ranks):
-    ranks().run(wait_for_a_frozen_leader)
+@pytest.mark.parametrize("num_interfaces", [1, 2])
+def test_a_frozen_leader_is_noticed(ranks, num_interfaces):
+    ranks().run(wait_for_a_frozen_leader, num_interfaces)
+
+
+def hang_within_a_step(hung):
+    with mock.patch("isles.workers.training.parallel.ranks.RANK_SECONDS", 0.1):
+        model = LocalModel(torch.nn.Identity(), Ranks(dist.get_rank(), 2, Calls(Channel([0, 1], WAIT_SECONDS))))
+    dist.barrier()
+    if dist.get_rank() != hung:
+        with pytest.raises(UnreachableError, match="lost another rank"):
+            model.ranks.gather(1.0)
+    dist.barrier()
+
+
+@pytest.mark.parametrize("hung", [0, 1])
+def test_a_rank_that_hangs_within_a_step_of_the_worker_is_noticed(ranks, hung):
+    ranks().run(hang_within_a_step, hung)
 
 
 def wait_for_a_hung_follower():

@@ -40,7 +40,7 @@ class LocalModel:
     def __init__(self, module: nn.Module, ranks: Ranks = SINGLE) -> None:
         self.module = module
         """The task's own model, without wrappers."""
-        self.ranks = ranks
+        self.ranks = ranks.in_steps()
         self._root: Any = _Root(module)
 
     def forward(self, loss: Callable[[], Tensor]) -> Tensor:

@@ -10,7 +10,7 @@ import json
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final, TypeVar
 
 import torch
@@ -21,7 +21,7 @@ from torch.distributed.constants import default_pg_timeout
 from isles.proto.errors import ConfigError, UnreachableError
 from isles.workers.distributed.calls import Calls
 from isles.workers.distributed.channel import Channel
-from isles.workers.distributed.connection import RANK_SECONDS
+from isles.workers.distributed.connection import RANK_SECONDS, Tag
 from isles.workers.settings import Parallel
 
 TORCHRUN_VARIABLES: Final = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
@@ -37,10 +37,20 @@ class Ranks:
     size: int = 1
     calls: Calls | None = None
     """None for a single process."""
+    step_calls: Calls | None = None
+    """Replaces `calls` in `gather`; see `in_steps`."""
+
+    def in_steps(self) -> Ranks:
+        """Return the ranks for training steps, where `gather` gives up on a hung rank despite its keep-alives."""
+        if self.calls is None:
+            return self
+        return replace(self, step_calls=Calls(self.calls.channel.lane(Tag.CALLS, RANK_SECONDS)))
 
     def gather(self, *values: float) -> Tensor:
         """Return the values of all ranks as float64 (ranks, values)."""
-        rows = self._call("gather", list, [float(value) for value in values])
+        own = [float(value) for value in values]
+        calls = self.step_calls or self.calls
+        rows = [own] if calls is None else calls.call("gather", lambda: own, list)
         return torch.tensor(rows, dtype=torch.float64)
 
     def leader_time(self, now: float) -> float:
