@@ -229,7 +229,7 @@ def _in_blocks(records: Records, room: int) -> Iterator[tuple[Pairs, bool]]:
         kind, unit = (Document, 1) if isinstance(record, Document) else (Tokens, TOKEN_CHARS)
         pending: Any = "" if kind is Document else np.empty(0, np.int64)
         for more in record.blocks:
-            pending = pending + more if kind is Document else np.append(pending, more.astype(np.int64))
+            pending = pending + more if kind is Document else np.append(pending, np.asarray(more, np.int64))
             while len(pending) > (cut := max(CUT_MIN, room // unit)) + CUT_MIN:
                 cut = pending.rfind("\n", 0, cut) + 1 or cut if kind is Document else cut
                 yield [*block, (place, kind([pending[:cut]]))], False
