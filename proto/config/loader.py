@@ -101,7 +101,8 @@ class Config:
 
     def secret_variables(self) -> dict[str, str]:
         """Return the environment variables for the settings that `to_toml` redacts."""
-        values = {key: getattr(self.sections.get("task"), key.partition(".")[2], "") for key in SOURCE_SETTINGS}
+        task = self.sections["task"].model_dump() if "task" in self.sections else {}
+        values = {key: task.get(key.partition(".")[2]) for key in SOURCE_SETTINGS}
         texts = {variable_name(key): value for key, value in values.items() if isinstance(value, str)}
         return {name: text for name, text in texts.items() if redact_sources(text) != text}
 

@@ -8,7 +8,7 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 
 import pyarrow as pa
@@ -131,7 +131,8 @@ def test_three_workers_stream_a_mixture_through_a_kill_a_joiner_and_server_error
             for name, process in started.items():
                 assert process.poll() is None, (tmp_path / f"{name}.log").read_text()[-3000:]
             assert time.monotonic() < deadline
-            time.sleep(0.05)
+            with suppress(subprocess.TimeoutExpired):
+                started["broker"].wait(0.05)
 
     with FaultyS3(s3) as proxy, ExitStack() as stack:
         start("broker", "broker", f"--store={small_run.store}", f"--port={port}", "--learner-lease-seconds=15")

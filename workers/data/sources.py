@@ -69,9 +69,8 @@ def find_sources(settings: DataSettings, notes: Notes, *, images: bool) -> Sourc
         raise UsageError("No training data was given. Pass --data with a file, folder, glob or Hub dataset name.")
     if len(each := settings.per_source()) > 1:
         found = [find_sources(one, notes, images=images) for one in each]
-        train, validation = (
-            [path for one in found for path in getattr(one, split)] for split in ("train", "validation")
-        )
+        train = [path for one in found for path in one.train]
+        validation = [path for one in found for path in one.validation]
         return Sources(
             [*dict.fromkeys(train)], [*dict.fromkeys(validation)], joined_pins([one.pinned for one in found])
         )

@@ -75,14 +75,15 @@ def list_source(settings: DataSettings, setting: str, notes: Notes) -> Listing:
         UsageError: If the source is missing, refuses access, or has no file that can be streamed.
         UnreachableError: If its server does not answer.
     """
-    name, flag = getattr(settings, setting), "--" + setting.replace("_", "-")
+    values = settings.model_dump()
+    name, flag = values[setting], "--" + setting.replace("_", "-")
     pinned: dict[str, str] = {}
     if is_url(name):
         store, splits = _list_url(name, flag, notes)
     elif (local := local_text_splits(name, flag, notes)) is not None:
         store, splits = _list_folder(name, local)
     else:
-        hub = _on_hub(partial(HubDataset, name, getattr(settings, f"{setting}_revision")), name)
+        hub = _on_hub(partial(HubDataset, name, values[f"{setting}_revision"]), name)
         pinned = {setting: hub.name, f"{setting}_revision": hub.commit}
         store, splits = _list_hub(hub)
     by_name = {file.name: file for files in splits.values() for file in files}

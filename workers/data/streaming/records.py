@@ -89,10 +89,9 @@ class _Range(io.RawIOBase):
         """Raise the error of a failed request, which pyarrow may report as a damaged file."""
         try:
             yield
-        except Exception:
+        finally:
             if self.failure is not None:
                 raise self.failure from None
-            raise
 
 
 class SpanReader:

@@ -113,8 +113,9 @@ class BucketStore(Store):
         kind: Any = S3Store if scheme == "s3" else GCSStore
         try:
             self._client = kind(bucket, client_options=options, retry_config={"max_retries": 0}, **config)
-        except Exception:  # noqa: BLE001 - the text may quote a credentials file
-            raise SourceError(f"Cannot set up a client for {label}. {BUCKET_REMEDIES[scheme]}") from None
+        except Exception as error:  # noqa: BLE001 - its text may quote a credentials file
+            remedy = BUCKET_REMEDIES[scheme]
+            raise SourceError(f"Cannot set up a client for {label} ({type(error).__name__}). {remedy}") from None
 
     def list(self, folder: str) -> list[File]:
         """List the objects below a folder. A failed page is requested again, without starting over."""

@@ -43,8 +43,8 @@ def parquet(texts, rows):
 
 
 def npy(values):
-    np.save(file := io.BytesIO(), values)
-    return file.getvalue()
+    np.lib.format.write_array_header_1_0(file := io.BytesIO(), np.lib.format.header_data_from_array_1_0(values))
+    return file.getvalue() + values.tobytes()
 
 
 @pytest.fixture
