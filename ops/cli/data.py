@@ -58,9 +58,10 @@ def build(name: str) -> click.Command:
     for setting, field in DataSettings.model_fields.items():
         if setting != "data":
             choices, description = get_args(field.annotation), str(field.description)
+            kind = Number(1) if field.annotation is int else type(field.default)
             option = click.Option(
                 [f"--{setting.replace('_', '-')}"],
-                type=click.Choice(choices, case_sensitive=False) if choices else type(field.default),
+                type=click.Choice(choices, case_sensitive=False) if choices else kind,
                 default=() if setting == "data_revision" else field.default,
                 multiple=setting == "data_revision",
                 is_flag=field.annotation is bool,

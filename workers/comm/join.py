@@ -70,7 +70,7 @@ from isles.workers.comm.join_progress import JoinProgress
 from isles.workers.comm.preflight import check_limits, check_machine, check_store
 from isles.workers.comm.run_record import LEAVE_SECONDS, SLICE_SECONDS
 from isles.workers.comm.thread import LOST_SECONDS
-from isles.workers.tasks.base import BUILT_IN_TASKS
+from isles.workers.task_names import BUILT_IN_TASKS
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import ModelTensors, describe
 

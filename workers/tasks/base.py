@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from isles.proto.run_record import Scalar
+from isles.workers import task_names
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -19,9 +20,9 @@ if TYPE_CHECKING:
 
     from isles.workers.optim.lr_schedule import LearningRateSchedule
 
-BUILT_IN: Final = "gpt"
-PRETRAINED: Final = "hf"
-BUILT_IN_TASKS: Final = frozenset({BUILT_IN, PRETRAINED})
+BUILT_IN: Final = task_names.BUILT_IN
+PRETRAINED: Final = task_names.PRETRAINED
+BUILT_IN_TASKS: Final = task_names.BUILT_IN_TASKS
 SHARD_BYTES: Final = 5_000_000_000
 """Default size limit of one weights file in an exported folder."""
 
