@@ -25,6 +25,8 @@ INTERLEAVED_MAX: Final = 4
 """Shards of one source that a learner reads in turn, so that a batch mixes several files."""
 SHARDS_PER_INTERLEAVED: Final = 64
 """A source with few shards is read one shard at a time, so that every learner gets some."""
+EMPTY_PASSES: Final = 4
+"""A learner warns when it has loaded this many times a source's number of shards without finding an example."""
 CATCH_UP: Final = 4.0
 """Factor on the weight of a source that is behind its share, because other learners held its last shards."""
 
@@ -37,6 +39,8 @@ class _Lane:
     cursor: int
     end: int
     iterator: Iterator[Block]
+    is_whole: bool
+    """Whether it began at the start of its pass."""
     is_leased: bool = True
     blocks: deque[Block] = field(default_factory=deque)
     is_loading: bool = False
@@ -75,8 +79,12 @@ class _Feed:
     """By a key that is never used again, oldest first."""
     num_spare: int = 0
     """Further shards to hold, because they are smaller than a step."""
+    has_examples: bool = False
     num_empty: int = 0
-    """Shards that were loaded since the last one with an example."""
+    """Shards that were loaded before the first example."""
+    empty: set[int] = field(default_factory=set)
+    """Those among them whose pass ends at `empty_end`. Each pass deals the data to other shards."""
+    empty_end: int = 0
     num_drawn: int = 0
     tokens: int = 0
     passes: int = 1
@@ -200,7 +208,7 @@ class MixedStream:
                 "data or a lower weight for it."
             )
         blocks = feed.source.blocks(shard - feed.first, cursor, self._seed)
-        feed.lanes[next(self._keys)] = _Lane(shard, cursor, end, blocks, is_leased)
+        feed.lanes[next(self._keys)] = _Lane(shard, cursor, end, blocks, cursor % length == 0, is_leased)
 
     def _lanes(self) -> Iterator[_Lane]:
         return (lane for feed in self._feeds for lane in feed.lanes.values())
@@ -216,12 +224,24 @@ class MixedStream:
         for key, block in self.loader.collect() if self.is_loading else ():
             self.warnings += block.warnings
             for feed in (feed for feed in self._feeds if key in feed.lanes):
-                feed.lanes[key].add(block)
-                feed.num_empty = 0 if block.examples else feed.num_empty + feed.lanes[key].is_loaded
-                if feed.num_empty > 4 * feed.source.num_shards + SHARDS_PER_INTERLEAVED:
-                    raise UsageError(
-                        f"Source {feed.label} has no training examples besides its validation sample. Add data."
-                    )
+                (lane := feed.lanes[key]).add(block)
+                feed.has_examples |= bool(block.examples)
+                if not feed.has_examples and lane.is_loaded and lane.is_whole:
+                    self._note_empty(feed, lane)
+
+    def _note_empty(self, feed: _Feed, lane: _Lane) -> None:
+        """Raise UsageError once all shards of a pass were empty. Until then, other learners may hold the examples."""
+        if lane.end != feed.empty_end:
+            feed.empty, feed.empty_end = set(), lane.end
+        feed.empty.add(lane.shard)
+        if len(feed.empty) == feed.source.num_shards:
+            raise UsageError(f"Source {feed.label} has no training examples besides its validation sample. Add data.")
+        feed.num_empty += 1
+        if feed.num_empty == EMPTY_PASSES * feed.source.num_shards:
+            self.warnings.append(
+                f"This learner found no example in {feed.num_empty:,} shards of source {feed.label}. Other learners "
+                "read all its examples, or it has none. Add data, or store it as JSONL or as more files."
+            )
 
     def prefetch(self, num_ahead: int) -> None:
         """Request the next block of each shard that has read half of its last, or whose source is short of examples."""

@@ -108,10 +108,10 @@ def file_records(path: Path, file: BinaryIO, layouts: Layouts, notes: Notes) -> 
             with io.TextIOWrapper(stream, encoding, errors="surrogateescape") as text:
                 if kind == "csv":
                     yield from _csv_records(path, text, layouts, notes)
-                elif kind == "json" or _is_json(head.decode(encoding, "ignore"), layouts):
+                elif kind == "json" or is_json(head.decode(encoding, "ignore"), layouts):
                     yield from _json_records(path, text, layouts, notes)
                 else:
-                    yield str(path), Document(_text_blocks(path, text))
+                    yield str(path), Document(text_blocks(path, text))
 
 
 def _encoding(path: Path, kind: str, head: bytes, notes: Notes) -> str | None:
@@ -204,7 +204,8 @@ def _check_encoding(text: str, path: Path, line: int) -> None:
         )
 
 
-def _text_blocks(path: Path, text: TextIO) -> Iterator[str]:
+def text_blocks(path: Path, text: TextIO) -> Iterator[str]:
+    """Yield a file's text in blocks. Raises UsageError at a byte that could not be decoded."""
     line = 1
     while block := text.read(BLOCK_SIZE):
         _check_encoding(block, path, line)
@@ -238,7 +239,7 @@ def _token_blocks(path: Path, stream: Any, token_dtype: str) -> Iterator[Any]:
         raise EOFError(f"it holds {count:,} tokens, but its header says {expected:,}")
 
 
-def _is_json(head: str, layouts: Layouts) -> bool:
+def is_json(head: str, layouts: Layouts) -> bool:
     """Recognise JSON records in a file that has another extension."""
     names = re.findall(r'"([^"]+)"\s*:', head)
     is_known = layouts.matching(names) or layouts.is_message(dict.fromkeys(names, "user"))
@@ -249,7 +250,7 @@ class _JsonScanner:
     """Reads one JSON value at a time, so that a large array never has to fit in memory."""
 
     def __init__(self, path: Path, text: TextIO) -> None:
-        self._path, self._blocks = path, _text_blocks(path, text)
+        self._path, self._blocks = path, text_blocks(path, text)
         self._buffer, self._position, self._line = "", 0, 1
         self._decoder = json.JSONDecoder()
 

@@ -95,7 +95,7 @@ def open_streams(settings: DataSettings, make_builder: Callable[[Notes], TextBui
         digest=digest_of(json.dumps(digests).encode()),
         layout=metadata["layout"],
         labels=(),
-        warnings=(*notes.sentences(), *filter(None, map(_few_shards_warning, labels, sources))),
+        warnings=(*notes.sentences(), *filter(None, map(_few_shards_warning, labels, listings, sources))),
         summary=f"streaming {described}; {counted(len(held_out), 'example')} for validation",
         pinned=joined_pins([one.pinned for one in listings]) | (evaluation.pinned if evaluation else {}),
         counts={
@@ -141,7 +141,14 @@ def _describe(label: str, weight: float, listing: Listing, source: StreamedSourc
     return f"{label}{share}: {files} in {counted(source.num_shards, 'shard')}"
 
 
-def _few_shards_warning(label: str, source: StreamedSource) -> str:
+def _few_shards_warning(label: str, listing: Listing, source: StreamedSource) -> str:
+    if len(listing.train) < SHARDS_PER_INTERLEAVED:
+        for file in source.indivisible_files():
+            if file.size > PART_BYTES_MAX:
+                return (
+                    f"Only one learner at a time can read {listing.store.place(file)}, and its other shards are "
+                    "empty. For more, store it as JSONL or text in UTF-8, or as parquet with many row groups."
+                )
     if source.num_shards >= SHARDS_PER_INTERLEAVED or source.parts.num_bytes <= source.num_shards * PART_BYTES_MAX:
         return ""
     return (

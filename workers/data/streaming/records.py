@@ -9,13 +9,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
 from isles.proto.errors import IslesError, UsageError
 from isles.workers.data.formats import HEAD_BYTES, decompressed, encoding_of, format_of
-from isles.workers.data.layouts import Layouts, Tokens
+from isles.workers.data.layouts import Document, Layouts, Tokens
 from isles.workers.data.notes import Notes
 from isles.workers.data.readers import (
     BLOCK_SIZE,
@@ -24,6 +24,8 @@ from isles.workers.data.readers import (
     Records,
     batch_records,
     file_records,
+    is_json,
+    text_blocks,
     token_header,
 )
 from isles.workers.data.settings import DataSettings
@@ -37,10 +39,20 @@ FIRST_PROBE_BYTES: Final = 1024
 ROW_GROUP_BYTES_MAX: Final = 8 << 20
 """Larger row groups are read in pieces, column by column."""
 COLUMN_BUFFER_BYTES: Final = 1 << 20
+PROBED_LINES: Final = 64
+"""Lines of a JSON file, within its first `PART_BYTES_MAX`, that decide whether it has one record per line."""
 HEADS_CACHED: Final = 256
 FOOTERS_CACHED: Final = 8
 
 Skip = Callable[[UsageError], None]
+
+
+class _Form(NamedTuple):
+    """How to read a text or JSON file. It is decided from the file's start, for all its spans."""
+
+    is_json_lines: bool
+    is_divisible: bool
+    """Whether it can be cut at any line break."""
 
 
 class _Range(io.RawIOBase):
@@ -101,6 +113,8 @@ class SpanReader:
         self.store = store
         self._settings = settings
         self._head = lru_cache(HEADS_CACHED)(lambda file: store.read(file, 0, min(file.size, HEAD_BYTES)))
+        self._layouts = Layouts(settings)
+        self._form = lru_cache(HEADS_CACHED)(self._read_form)
         self._footer = lru_cache(FOOTERS_CACHED)(self._read_footer)
 
     def records(self, span: Span, notes: Notes, skip: Skip, request_bytes: int = REQUEST_BYTES) -> Records:
@@ -110,35 +124,59 @@ class SpanReader:
         """
         file, start, end = span
         path = Path(file.name)
-        kind, is_lines = format_of(path), False
+        kind = format_of(path)
         if kind == "parquet":
             content = _Range(self.store, file, 0, file.size)
             with content.keeping_failure():
                 yield from self._row_groups(span, content)
-            return
-        if end - start < file.size:
-            head = self._head(file)
-            is_lines = kind == "json" and _is_json_lines(path, head)
-            if kind in ("npy", "bin") and _is_plain(head):
-                yield file.name, Tokens(self._tokens(span, request_bytes))
-                return
-            if is_lines or (kind in ("text", "other") and _is_plain(head) and encoding_of(head) == "utf-8-sig"):
-                start = self._line_start(file, start, end)
-                end = self._line_start(file, end, file.size) if start < end else end
-            else:  # such as UTF-16 or one JSON array, which only the first span can read
-                start, end = (end, end) if start else (0, file.size)
-        if start == end:
-            return
-        with self._open(file, start, end, request_bytes) as opened:
-            if kind != "json":
-                yield from file_records(path, opened, Layouts(self._settings), notes)
-                return
-            with decompressed(opened) as stream:
-                if is_lines or _is_json_lines(path, stream.peek(HEAD_BYTES)[:HEAD_BYTES]):
-                    yield from _json_lines(file.name + f" after byte {start:,}" * bool(start), stream, skip)
+        elif end - start == file.size or not self.is_divisible(file):
+            if not start:  # of a file such as one JSON array, the other spans are empty
+                yield from self._whole_file(file, notes, skip, request_bytes)
+        elif kind in ("npy", "bin"):
+            yield file.name, Tokens(self._tokens(span, request_bytes))
+        elif (start := self._line_start(file, start, end)) < end:
+            with self._open(file, start, self._line_start(file, end, file.size), request_bytes) as opened:
+                if self._form(file).is_json_lines:
+                    yield from self._json_lines(file.name + f" after byte {start:,}" * bool(start), opened, skip)
                 else:
-                    opened.seek(0)
-                    yield from file_records(path, opened, Layouts(self._settings), notes)
+                    with io.TextIOWrapper(opened, "utf-8-sig", errors="surrogateescape") as text:
+                        yield file.name, Document(text_blocks(path, text))
+
+    def is_divisible(self, file: File) -> bool:
+        """Return whether more than one span of a file can have records."""
+        kind = format_of(Path(file.name))
+        if kind == "parquet":
+            return bool(self._footer(file).num_row_groups > 1)
+        return _is_plain(self._head(file)) if kind in ("npy", "bin") else self._form(file).is_divisible
+
+    def _whole_file(self, file: File, notes: Notes, skip: Skip, request_bytes: int) -> Records:
+        path = Path(file.name)
+        with self._open(file, 0, file.size, request_bytes) as opened, decompressed(opened) as start:
+            is_lines = format_of(path) not in ("npy", "bin") and self._form_of(path, start).is_json_lines
+            opened.seek(0)
+            if is_lines:
+                with decompressed(opened) as stream:
+                    yield from self._json_lines(file.name, stream, skip)
+            else:
+                yield from file_records(path, opened, self._layouts, notes)
+
+    def _read_form(self, file: File) -> _Form:
+        with self._open(file, 0, file.size, BLOCK_SIZE) as opened, decompressed(opened) as stream:
+            return self._form_of(Path(file.name), stream) if stream is opened else _Form(False, False)
+
+    def _form_of(self, path: Path, stream: Any) -> _Form:
+        head = stream.peek(HEAD_BYTES)[:HEAD_BYTES]
+        encoding = encoding_of(head)
+        if format_of(path) != "json" and not (encoding and is_json(head.decode(encoding, "ignore"), self._layouts)):
+            return _Form(False, encoding == "utf-8-sig")
+        is_lines = encoding in (None, "utf-8-sig") and _is_json_lines(path, stream)
+        return _Form(is_lines, is_lines)
+
+    def _json_lines(self, name: str, stream: Any, skip: Skip) -> Records:
+        """Yield the records of JSONL. A line may hold an array of them, as it may without streaming."""
+        for place, value in _line_values(name, stream, skip):
+            is_array = isinstance(value, list) and not (value and self._layouts.is_message(value[0]))
+            yield from ((place, record) for record in (value if is_array else [value]))
 
     def _open(self, file: File, start: int, end: int, request_bytes: int) -> Any:
         return io.BufferedReader(_Range(self.store, file, start, end), max(HEAD_BYTES, min(end - start, request_bytes)))
@@ -204,19 +242,33 @@ def _is_plain(head: bytes) -> bool:
         return stream is file
 
 
-def _is_json_lines(path: Path, head: bytes) -> bool:
-    """Return whether a file has one JSON object per line in UTF-8, judging by its first line."""
-    line, _, rest = head.removeprefix(codecs.BOM_UTF8).lstrip().partition(b"\n")
-    if not line.startswith(b"{") or b"\0" in head:
-        return False
-    if not rest.strip():  # a .json file may be one object that holds the records
-        return ".json" not in map(str.lower, path.suffixes[-2:])
-    with suppress(ValueError, RecursionError):
-        return isinstance(json.loads(line), dict)
+def _is_json_lines(path: Path, stream: Any) -> bool:
+    """Return whether a JSON file in UTF-8 has one value per line, even if some of its first lines are malformed.
+
+    A line that is a whole value shows this, unless punctuation follows it, which puts it inside a larger value.
+    """
+    room, num_lines, is_value = PART_BYTES_MAX, 0, False
+    while room and num_lines < PROBED_LINES:
+        if not (raw := stream.readline(room)):
+            return is_value and num_lines > 1  # a single line may be an array or object that holds all records
+        room -= len(raw)
+        if not (line := raw.removeprefix(codecs.BOM_UTF8).strip()):
+            continue
+        if is_value and line[0] not in b",:]}":
+            return True
+        if not room and not num_lines:  # the first line is too long to judge, so the name decides
+            return (
+                line.startswith(b"{")
+                and format_of(path) == "json"
+                and ".json" not in map(str.lower, path.suffixes[-2:])
+            )
+        num_lines, is_value = num_lines + 1, False
+        with suppress(ValueError, RecursionError):
+            is_value = isinstance(json.loads(line), dict | list | str)
     return False
 
 
-def _json_lines(name: str, stream: Any, skip: Skip) -> Records:
+def _line_values(name: str, stream: Any, skip: Skip) -> Records:
     for number, line in enumerate(iter(lambda: stream.readline(RECORD_CHARS_MAX), b""), 1):
         place = f"{name}, line {number}"
         if len(line) == RECORD_CHARS_MAX and not line.endswith(b"\n"):

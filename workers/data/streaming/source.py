@@ -11,7 +11,7 @@ constants here decide what stored cursors mean, so changing one needs a new `dat
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 from threading import Lock
@@ -50,9 +50,11 @@ SAMPLE_CHARS: Final = 128 << 10
 HELD_OUT_SHARE: Final = 0.02
 """Limit of the sample's size, as a share of a small source's bytes."""
 WARNINGS_MAX: Final = 20
-"""Warnings about skipped data that are shown in full. After them, only every doubling of their number is."""
+"""Warnings about skipped records that are shown in full. After them, only every doubling of their number is."""
 
 Pairs = list[tuple[str, Any]]
+SkipRest = Callable[[str, UsageError], None]
+"""Called with the name of a file that cannot be read any further, and the cause."""
 _Item = TypeVar("_Item")
 
 
@@ -130,6 +132,8 @@ class StreamedSource:
         self._sample_chars = max(1, min(SAMPLE_CHARS, limit))
         self._holds_out = holds_out
         self._num_warnings = 0
+        self._damaged: set[tuple[int, str]] = set()
+        """The parts and files whose early end was reported."""
 
     def sample(self, notes: Notes) -> list[bytes]:
         """Return the examples of the fixed sample. Raises UsageError if one of its records is malformed."""
@@ -139,9 +143,17 @@ class StreamedSource:
 
         examples = []
         for index in self._sampled:
-            with closing(self._records(index, notes, refuse, 2 * SAMPLE_CHARS)) as records:
+            with closing(
+                self._records(index, notes, refuse, lambda _, error: refuse(error), 2 * SAMPLE_CHARS)
+            ) as records:
                 examples += self._converter.examples(next(_in_blocks(records, self._sample_chars))[0], refuse)
         return examples
+
+    def indivisible_files(self) -> list[File]:
+        """Return the files of the sample that have several parts, of which only one has records."""
+        spans = (span for index in self._sampled for span in self.parts[index])
+        files = {span.file for span in spans if span.end - span.start < span.file.size}
+        return sorted(file for file in files if not self._reader.is_divisible(file))
 
     def blocks(self, shard: int, cursor: int, seed: int) -> Iterator[Block]:
         """Yield a shard's blocks, from the one that holds `cursor` to the end of its pass."""
@@ -163,7 +175,12 @@ class StreamedSource:
             if self._num_warnings <= WARNINGS_MAX or self._num_warnings.bit_count() == 1:
                 problems.append(f"Skipped malformed data ({self._num_warnings:,} so far): {error}")
 
-        records = self._records(index, notes, skip, REQUEST_BYTES)
+        def skip_rest(name: str, error: UsageError) -> None:
+            if (index, name) not in self._damaged:
+                self._damaged.add((index, name))
+                problems.append(f"Skipped the rest of {name}, or of one part of it: {error}")
+
+        records = self._records(index, notes, skip, skip_rest, REQUEST_BYTES)
         for number, (block, is_last) in enumerate(
             _in_blocks(records, self._sample_chars if is_sampled else BLOCK_CHARS)
         ):
@@ -186,12 +203,12 @@ class StreamedSource:
             yield Block(first, end if is_last else first + EXAMPLES_MAX, examples, warnings)
 
     def _records(
-        self, index: int, notes: Notes, skip: Skip, request_bytes: int
+        self, index: int, notes: Notes, skip: Skip, skip_rest: SkipRest, request_bytes: int
     ) -> Generator[tuple[str, Any], None, None]:
         """Yield a part's records. A damaged file ends early, since the run pins it and it cannot be repaired."""
 
         def guarded(name: str, items: Any) -> Iterator[Any]:
-            with _skipping(name, skip):
+            with _skipping(name, skip_rest):
                 yield from items
 
         for span in self.parts[index]:
@@ -202,14 +219,14 @@ class StreamedSource:
 
 
 @contextmanager
-def _skipping(name: str, skip: Skip) -> Iterator[None]:
+def _skipping(name: str, skip_rest: SkipRest) -> Iterator[None]:
     try:
         with reading(Path(name)):
             yield
     except SourceError:
         raise
     except UsageError as error:
-        skip(error)
+        skip_rest(name, error)
 
 
 def _in_blocks(records: Records, room: int) -> Iterator[tuple[Pairs, bool]]:

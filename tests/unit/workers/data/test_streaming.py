@@ -89,6 +89,8 @@ FILES = {
     "array.json": json.dumps([{"text": text} for text in documents()]).encode(),
     "object.json": json.dumps({"data": [{"text": text} for text in documents()]}).encode(),
     "pretty.jsonl": "\n".join(json.dumps({"text": text}, indent=1) for text in documents()).encode(),
+    "rows.json": b"[\n" + jsonl(documents(), ",\n")[:-2] + b"\n]\n",
+    "arrays.jsonl": b"[" + jsonl(documents(), "]\n[")[:-1],
     "a.jsonl.gz": gzip.compress(jsonl(documents())),
     "a.json.zst": zstandard.compress(jsonl(documents())),
     "misnamed.jsonl": gzip.compress(jsonl(documents()), compresslevel=0),
@@ -108,6 +110,13 @@ def test_each_document_is_either_trained_once_or_held_out(stream, write, monkeyp
 @pytest.mark.parametrize("name", ["a.jsonl", "a.txt", "groups.parquet"])
 def test_one_large_file_has_many_shards(stream, write, name):
     assert stream(write(name, FILES[name])).mixture.sources[0].num_shards >= 5
+
+
+@pytest.mark.parametrize("name", ["array.json", "wide.jsonl", "one-group.parquet", "groups.parquet", "a.jsonl"])
+def test_a_large_file_that_only_one_learner_can_read_gets_a_warning(stream, write, monkeypatch, name):
+    monkeypatch.setattr("isles.workers.data.streaming.dataset.PART_BYTES_MAX", 50_000)
+    is_warned = "Only one learner" in " ".join(stream(write(name, FILES[name])).warnings)
+    assert is_warned == (name not in ("groups.parquet", "a.jsonl"))
 
 
 def test_small_files_share_parts(stream, write):
@@ -197,6 +206,65 @@ def test_malformed_records_stop_a_start_but_only_warn_during_training(stream, wr
     warnings = " ".join(text for block in blocks_of(data) for text in block.warnings)
     assert all(part in warnings for part in ("invalid JSON", "cannot tell what to train on", "not a Unicode"))
     assert_read_once(data)
+
+
+def warnings_of(data):
+    return [text for block in blocks_of(data) for text in block.warnings]
+
+
+CHATS = [[{"role": "user", "content": "?"}, {"role": "assistant", "content": text}] for text in documents(300, COUNT)]
+LINES = {
+    "objects": jsonl(documents(300, COUNT)),
+    "long": jsonl(["y" * 9000, *documents(300, COUNT)]),
+    "chats": "".join(json.dumps(chat) + "\n" for chat in CHATS).encode(),
+    "strings": "".join(json.dumps(text) + "\n" for text in documents(300, COUNT)).encode(),
+}
+
+
+@pytest.mark.parametrize(
+    ("name", "kind", "position"),
+    [
+        *(("b.jsonl", kind, 0) for kind in LINES),
+        ("b.jsonl", "chats", 5),
+        ("b.json.gz", "long", 5),
+        ("b.json", "long", 5),
+        ("b.txt", "objects", 5),
+    ],
+)
+def test_a_malformed_line_loses_no_other_record(stream, write, monkeypatch, name, kind, position):
+    monkeypatch.setattr(source_module, "SAMPLE_PARTS", 1)
+    lines = LINES[kind].splitlines(keepends=True)
+    content = b"".join([*lines[:position], b'{"text": "cut\n', *lines[position:]])
+    write("corpus/a.jsonl", FILES["a.jsonl"])
+    write(f"corpus/{name}", gzip.compress(content) if name.endswith(".gz") else content)
+    data = stream("corpus")
+    assert sum(f"{name}, line {position + 1}: invalid JSON" in text for text in warnings_of(data)) == 1
+    assert_read_once(data, COUNT + 300)
+
+
+def test_each_file_that_ends_early_is_reported_once(stream, write, monkeypatch):
+    monkeypatch.setattr(source_module, "SAMPLE_PARTS", 1)
+    monkeypatch.setattr(source_module, "WARNINGS_MAX", 0)
+    write("corpus/a.jsonl", FILES["a.jsonl"])
+    for number in range(7):
+        write(f"corpus/b{number}.json", '[{"text": "one"}, oops, {"text": "two"}]')
+    data = stream("corpus")
+    assert re.findall(r"Skipped the rest of b(\d)\.json", " ".join(warnings_of(data))) == list("0123456")
+    assert not warnings_of(data)
+
+
+@pytest.mark.parametrize("name", ["export", "export.txt"])
+@pytest.mark.parametrize("like", ["a.jsonl", "rows.json", "pretty.jsonl", "object.json"])
+def test_json_is_recognised_without_its_extension(stream, write, name, like):
+    data = stream(write(name, FILES[like]))
+    assert_read_once(data)
+    assert not any(b'"text"' in bytes(ids.tolist()) for ids in trained(data))
+
+
+def test_a_text_file_stays_text_where_a_part_looks_like_json(stream, write):
+    data = stream(write("a.txt", b"Some examples:\n" + jsonl(documents(), "\nand\n")))
+    assert_read_once(data)
+    assert not warnings_of(data)
 
 
 def test_a_truncated_file_is_read_up_to_the_damage_and_reported(stream, write):
