@@ -200,7 +200,10 @@ class StreamSupply:
         """
         leases, timeout = self.leases, self._settings.join_timeout_seconds
         if leases.adopt(now):
-            self._has_data |= leases.num_adopted > 0  # from then on, it trains even without a broker
+            if self._is_deterministic:  # shards must not join at a step that depends on time
+                self._has_data = leases.num_adopted >= self._settings.num_shards
+            else:
+                self._has_data |= leases.num_adopted > 0  # from then on, it trains even without a broker
             is_urgent = self._is_deterministic and self._stream.finished_shards()  # the step must not depend on time
             leases.request(self._settings.num_shards, None if is_urgent else now)
         if self._has_data and not (self._is_deterministic and leases.is_asking):

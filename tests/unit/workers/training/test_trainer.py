@@ -343,6 +343,18 @@ def test_a_deterministic_run_exchanges_shards_at_the_same_steps_however_long_the
     assert runs[0][3] == {2: 1, 3: 1}
 
 
+@pytest.mark.parametrize("num_served", [0, 1])
+def test_a_deterministic_run_takes_no_step_without_all_its_shards(num_served):
+    class FewShards(FakeLearner):
+        def request_shards(self, num_wanted, returned, **options):
+            super().request_shards(num_wanted - (len(self.requests) >= num_served), returned, **options)
+
+    harness = Harness(FewShards(num_steps_max=50), is_deterministic=True, num_shards=2)
+    with pytest.raises(UnreachableError, match="got no data shard"):
+        harness.trainer.train()
+    assert {len(cursors) for _, cursors in harness.learner.taken} == ({2} if num_served else set())
+
+
 def test_a_shard_that_is_leased_straight_back_is_read_for_another_pass():
     harness = Harness(FakeLearner(num_steps_max=5), is_deterministic=True, num_shards=1)
     reader = ShardReader(torch.zeros(9, dtype=torch.uint8), ShardPlan(9, 4, num_shards=1), 1)
