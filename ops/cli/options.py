@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -29,7 +30,7 @@ from isles.proto.config.loader import (
 )
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError
-from isles.workers.data.settings import DataSettings
+from isles.workers.data.settings import DataSettings, split_sources
 from isles.workers.tasks.base import BUILT_IN_TASKS
 
 SOURCES_TEXT: Final = (
@@ -99,6 +100,13 @@ FLAG_ALIASES: Final = {
 """Other accepted spellings: flags of earlier releases and of other trainers."""
 
 METAVARS: Final = {"integer": "N", "number": "X", "boolean": "BOOL", "string": "TEXT", "array": "LIST"}
+
+
+@dataclass(frozen=True, slots=True)
+class _RepeatedFlag(Override):
+    """A flag that was given several times. Its `value` has a line for each."""
+
+    last: str = ""
 
 
 class SettingOption(click.Option):
@@ -231,7 +239,9 @@ def flag_overrides(parameters: Iterable[click.Parameter], values: Mapping[str, A
             and value != ()
         ):
             text = "\n".join(value) if parameter.multiple else str(value).lower() if isinstance(value, bool) else value
-            stated.append(Override(public_key(parameter.key), text, f"the flag {parameter.flag}"))
+            given = public_key(parameter.key), text, f"the flag {parameter.flag}"
+            is_repeated = parameter.multiple and len(value) > 1
+            stated.append(_RepeatedFlag(*given, last=value[-1]) if is_repeated else Override(*given))
     return stated
 
 
@@ -247,8 +257,13 @@ def load_config(
     run = resolve(
         section_models(has_own_task=True), known=["run"], file=file, environment=os.environ, flags=flags
     ).section("run", RunSettings)
-    models = section_models(has_own_task=run.task not in BUILT_IN_TASKS)
+    has_own_task = run.task not in BUILT_IN_TASKS
+    models = section_models(has_own_task=has_own_task)
+    if has_own_task:  # only the built-in tasks mix sources
+        flags = [replace(one, value=one.last) if isinstance(one, _RepeatedFlag) else one for one in flags]
     config = resolve(models, known=known, file=file, environment=os.environ, flags=flags)
+    if isinstance(task := config.sections.get("task"), DataSettings) and (merged := _merge_repeats(task, config)):
+        config = resolve(models, known=config.sections, file=file, environment=os.environ, flags=[*flags, *merged])
     for one in assigned:
         section = one.key.partition(".")[0]
         if section not in config.sections:
@@ -257,6 +272,23 @@ def load_config(
                 f"{', '.join(config.sections)}."
             )
     return config
+
+
+def _merge_repeats(task: DataSettings, config: Config) -> list[Override]:
+    """Return overrides by which a source that flags repeat without weights counts once, at its last revision."""
+    if task.data_weights or not task.data:
+        return []
+    names, revisions = split_sources(task.data), split_sources(task.data_revision)
+    values = {"task.data": list(dict.fromkeys(names))}
+    if len(set(names)) == 1:
+        values["task.data_revision"] = revisions[-1:]
+    elif len(revisions) == len(names):
+        values["task.data_revision"] = list(dict(zip(names, revisions, strict=True)).values())
+    return [
+        replace(one, value="\n".join(lines))
+        for key, lines in values.items()
+        if isinstance(one := config.stated.get(key), _RepeatedFlag)
+    ]
 
 
 def _flag(section: str, name: str, own: str) -> str:

@@ -48,6 +48,23 @@ def test_repeated_flags_and_arrays_mean_the_same(tmp_path):
     assert ([one.data for one in flags.per_source()], flags.weights()) == (["a", "b c"], [0.8, 0.2])
 
 
+@pytest.mark.parametrize(
+    ("flags", "data", "revision"),
+    [
+        ("--task=mine:build --data=a --data=b --data-revision=x --data-revision=y", "b", "y"),
+        ("--task=mine:build --data=a\nb --data-revision=x", "a\nb", "x"),
+        ("--data=a --data=a", "a", ""),
+        ("--data=a --data-revision=x --data-revision=y", "a", "y"),
+        ("--data=a --data=b --data=a --data-revision=x", "a\nb", "x"),
+        ("--data=a --data=b --data=a --data-revision=x --data-revision= --data-revision=y", "a\nb", "y\n"),
+        ("--data=a --data=a --data-weights=1,2", "a\na", ""),
+    ],
+)
+def test_a_repeated_flag_overrides_where_it_cannot_mean_a_mixture(flags, data, revision):
+    task = config_of(*flags.split(" ")).sections["task"]
+    assert (task.data, task.data_revision) == (data, revision)
+
+
 def test_a_signed_url_reaches_children_only_through_the_environment():
     config = config_of("--data=s3://bucket/a", f"--data={SIGNED}")
     assert 'data = "s3://bucket/a\\nhttps://host.invalid/a.jsonl?***"' in config.to_toml()
