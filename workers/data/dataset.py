@@ -28,7 +28,13 @@ from isles.workers.data.preparation import Builder, write_splits
 from isles.workers.data.prepared import PreparedData as PreparedData  # noqa: PLC0414 - part of this module's API
 from isles.workers.data.readers import image_columns, reading, table_batches
 from isles.workers.data.settings import DataSettings
-from isles.workers.data.sources import NoFilesError, Sources, find_sources, suggest_streaming_files
+from isles.workers.data.sources import (
+    NoFilesError,
+    Sources,
+    check_disjoint_files,
+    find_sources,
+    suggest_streaming_files,
+)
 from isles.workers.data.store import Examples, validation_rows
 
 
@@ -64,7 +70,13 @@ def load_text(
 
         return open_streams(settings, builder, context)
     weights, each = settings.weights(), settings.per_source()
-    parts = [_load(one, key, builder, lambda _: text.decode_example, images=False) for one in each]
+    notes = [Notes() for _ in each]
+    found = [find_sources(one, own, images=False) for one, own in zip(each, notes, strict=True)]
+    check_disjoint_files(settings, found)
+    parts = [
+        _load(*source, key, builder, lambda _: text.decode_example, images=False)
+        for source in zip(each, found, notes, strict=True)
+    ]
     if len(parts) == 1:
         return parts[0]
     return combine([one.data for one in each], parts, weights, has_eval=bool(settings.eval_data))
@@ -84,7 +96,8 @@ def load_images(settings: DataSettings) -> PreparedData:
     def decoder(labels: list[str]) -> Callable[[bytes], Any]:
         return partial(decode_example, {label: index for index, label in enumerate(labels)})
 
-    return _load(settings, "images", partial(ImageBuilder, settings), decoder, images=True)
+    sources = find_sources(settings, notes := Notes(), images=True)
+    return _load(settings, sources, notes, "images", partial(ImageBuilder, settings), decoder, images=True)
 
 
 def holds_images(settings: DataSettings) -> bool:
@@ -104,14 +117,14 @@ def holds_images(settings: DataSettings) -> bool:
 
 def _load(
     settings: DataSettings,
+    sources: Sources,
+    notes: Notes,
     key: object,
     make_builder: Callable[[Notes], Builder],
     make_decoder: Callable[[list[str]], Callable[[bytes], Any]],
     *,
     images: bool,
 ) -> PreparedData:
-    notes = Notes()
-    sources = find_sources(settings, notes, images=images)
     # `settings` may be a subclass with training options, and the files and `key` stand for names and revisions.
     names = set(DataSettings.model_fields) - {
         "data",

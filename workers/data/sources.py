@@ -8,7 +8,7 @@ import os
 import re
 import sys
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, TypeVar
@@ -19,7 +19,7 @@ from isles.workers.data.formats import RECORD_FORMATS, format_of, why_unsupporte
 from isles.workers.data.hub import HUB_NAME, HubDataset, card_splits
 from isles.workers.data.label_tables import TABLE_NAMES, label_tables, tables_above
 from isles.workers.data.notes import Notes
-from isles.workers.data.settings import DataSettings, is_url, joined_pins
+from isles.workers.data.settings import DataSettings, is_url, joined_pins, split_sources
 
 SPLIT_WORDS: Final = {
     "train": {"train", "training"},
@@ -69,6 +69,7 @@ def find_sources(settings: DataSettings, notes: Notes, *, images: bool) -> Sourc
         raise UsageError("No training data was given. Pass --data with a file, folder, glob or Hub dataset name.")
     if len(each := settings.per_source()) > 1:
         found = [find_sources(one, notes, images=images) for one in each]
+        check_disjoint_files(settings, found, has_tables=True)
         train = [path for one in found for path in one.train]
         validation = [path for one in found for path in one.validation]
         return Sources(
@@ -102,6 +103,37 @@ def find_sources(settings: DataSettings, notes: Notes, *, images: bool) -> Sourc
     for files in (sources.train, sources.validation):  # one table may label both splits
         files.extend(sorted({table for path in files if tables for table in tables_above(path, tables)}))
     return sources
+
+
+def check_disjoint(
+    names: Sequence[str], train: Sequence[Mapping[Hashable, str]], validation: Sequence[Mapping[Hashable, str]]
+) -> None:
+    """Raise UsageError if one source has a training file of another, which could then train on its validation data.
+
+    `train` and `validation` hold the file names of each source, by a key that is equal for the same file.
+    """
+    owners = {key: index for index, files in enumerate(train) for key in files}
+    for index, name in enumerate(names):
+        for key, file in (*train[index].items(), *validation[index].items()):
+            if (owner := owners.get(key, index)) != index:
+                raise UsageError(
+                    f"--data {name} and --data {names[owner]} share the file {file}, so one could train on the "
+                    "other's validation data. Pass sources without common files, or add --eval-data."
+                )
+
+
+def check_disjoint_files(settings: DataSettings, found: Sequence[Sources], *, has_tables: bool = False) -> None:
+    """Apply `check_disjoint` to the files of each source, unless `--eval-data` replaces their validation data.
+
+    With `has_tables`, sources may share the tables that label their images.
+    """
+
+    def resolved(files: list[Path]) -> dict[Hashable, str]:
+        return {path.resolve(): str(path) for path in files if not (has_tables and path.name in TABLE_NAMES)}
+
+    if len(found) > 1 and not settings.eval_data:
+        train, validation = [resolved(one.train) for one in found], [resolved(one.validation) for one in found]
+        check_disjoint(split_sources(settings.data), train, validation)
 
 
 def suggest_streaming_files(name: str, files: list[Path]) -> None:

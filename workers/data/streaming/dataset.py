@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -15,10 +15,11 @@ from isles.workers.data.mixture import Selection, WeightedSources, interleaved, 
 from isles.workers.data.notes import Notes, counted
 from isles.workers.data.prepared import PreparedData
 from isles.workers.data.settings import DataSettings, joined_pins
+from isles.workers.data.sources import check_disjoint
 from isles.workers.data.streaming.listing import Listing, list_source
 from isles.workers.data.streaming.parts import PART_BYTES_MAX
 from isles.workers.data.streaming.source import Converter, StreamedSource
-from isles.workers.data.streaming.stores import File, FolderStore
+from isles.workers.data.streaming.stores import File
 from isles.workers.data.text import TOKEN_TYPE, TextBuilder, decode_example
 
 
@@ -51,6 +52,12 @@ def open_streams(settings: DataSettings, make_builder: Callable[[Notes], TextBui
     evaluation = list_source(settings, "eval_data", notes) if settings.eval_data else None
     if evaluation is not None:
         listings = [_without(listing, evaluation, notes) for listing in listings]
+    elif len(listings) > 1:
+        check_disjoint(
+            [one.store.label for one in listings],
+            [_by_identity(one, one.train) for one in listings],
+            [_by_identity(one, one.validation) for one in listings],
+        )
     converter, labels = Converter(make_builder(notes), notes), short_labels([one.data for one in each])
     sources, samples, validation, previews = [], [], [], []
 
@@ -114,17 +121,15 @@ def open_streams(settings: DataSettings, make_builder: Callable[[Notes], TextBui
     )
 
 
+def _by_identity(listing: Listing, files: Sequence[File]) -> dict[Hashable, str]:
+    return {listing.store.identity(file): file.name for file in files}
+
+
 def _without(listing: Listing, evaluation: Listing, notes: Notes) -> Listing:
     """Do not train on the files of `--eval-data`, which may lie within a source under another relative name."""
-
-    def identity(owner: Listing, file: File) -> object:
-        if isinstance(owner.store, FolderStore):
-            return (owner.store.root / file.name).resolve()
-        return file.name.rpartition("/")[2], file.size, file.version
-
-    taken, rest = {identity(evaluation, file) for file in evaluation.validation}, []
+    taken, rest = set(map(evaluation.store.identity, evaluation.validation)), []
     for file in listing.train:
-        if identity(listing, file) in taken:
+        if listing.store.identity(file) in taken:
             notes.add("Held out", "training file", "also named by --eval-data", file.name)
         else:
             rest.append(file)

@@ -5,13 +5,14 @@ from __future__ import annotations
 import os
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from isles.proto.config.credentials import without_secrets
 from isles.workers.data.hub_retry import asked_seconds
 from isles.workers.data.streaming.retry import SourceError, TemporaryError, changed, retrying
 
@@ -67,6 +68,10 @@ class Store(ABC):
     def place(self, file: File) -> str:
         return f"{file.name} of {self.label}"
 
+    def identity(self, file: File) -> Hashable:
+        """Return a value that is equal for the same file in another source, whatever its relative name."""
+        return file.name.rpartition("/")[2], file.size, file.version
+
     @abstractmethod
     def _read(self, file: File, start: int, end: int) -> bytes: ...
 
@@ -81,6 +86,9 @@ class FolderStore(Store):
     def describe(self, path: Path) -> File:
         stat = path.stat()
         return File(os.path.relpath(path, self.root), stat.st_size, str(stat.st_mtime_ns))
+
+    def identity(self, file: File) -> Hashable:
+        return (self.root / file.name).resolve()
 
     def _read(self, file: File, start: int, end: int) -> bytes:
         try:
@@ -223,6 +231,12 @@ class WebStore(Store):
         """Look up a file with a GET of one byte, since a presigned URL allows no HEAD."""
         request = partial(self._get, File(name, -1, ""), 0, 1)
         return retrying(request, self.place(File(name, 0, "")), is_first_contact=True)[0]
+
+    def identity(self, file: File) -> Hashable:
+        if self._is_pinned:
+            return super().identity(file)
+        # The version may be only a time, which different files of one size can share.
+        return without_secrets(self._url_of(file.name)).partition("?")[0], file.size, file.version
 
     def _read(self, file: File, start: int, end: int) -> bytes:
         return self._get(file, start, end)[1]

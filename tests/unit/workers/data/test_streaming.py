@@ -198,6 +198,28 @@ def test_supplied_validation_data_is_not_trained_on(stream, write, settings):
     assert sorted(numbers(ids for ids, _ in data.validation)) == list(range(COUNT, COUNT + 50))
 
 
+@pytest.mark.parametrize("streaming", [True, False])
+@pytest.mark.parametrize("other", ["corpus/sub", "link.jsonl", "corpus/validation.jsonl"])
+def test_sources_that_share_a_file_need_separate_validation_data(load, write, streaming, other):
+    for name in ("corpus/train.jsonl", "corpus/sub/b.jsonl", "corpus/validation.jsonl", "own.jsonl"):
+        write(name, jsonl(documents(50)))
+    Path("link.jsonl").symlink_to("corpus/train.jsonl")
+    with pytest.raises(UsageError, match=f"--data corpus and --data {other} share the file"):
+        load(f"corpus\n{other}", streaming=streaming)
+    assert len(load(f"corpus\n{other}", streaming=streaming, eval_data="own.jsonl").mixture.labels) == 2
+
+
+def test_web_files_are_told_apart_by_their_address(stream, write, server):
+    for name, first in (("a/0.jsonl", 180), ("a/1.jsonl", 270), ("b/0.jsonl", 360)):
+        os.utime(write(f"served/{name}", jsonl(documents(90, first))), (1, 1))
+    url = f"{server.endpoint}/files"
+    assert stream(f"{url}/a/0.jsonl\n{url}/b/0.jsonl").counts["num_files"] == 2
+    server.signature = SECRET
+    with pytest.raises(UsageError, match="share the file") as caught:
+        stream(f"{url}/a/{{0..1}}.jsonl?{SECRET}\n{url}/a/1.jsonl?{SECRET}")
+    assert "5ecre7" not in str(caught.value)
+
+
 def test_malformed_records_stop_a_start_but_only_warn_during_training(stream, write):
     lines = jsonl(documents()).splitlines(keepends=True)
     with pytest.raises(UsageError, match=r"a\.jsonl, line 2: invalid JSON"):
