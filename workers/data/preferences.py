@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+from itertools import islice
 from os.path import commonprefix
 from typing import Any, Final
 
@@ -86,6 +87,19 @@ def _shared(first: list[Any], second: list[Any]) -> int:
     return next((index for index, (one, other) in pairs if _said(one) != _said(other)), min(len(first), len(second)))
 
 
+def class_records(records: Sequence[Any]) -> list[Any]:
+    """Return, for each column that could hold labels, the first record which shows that it holds classes or scores."""
+    return [one for name in LABELS for one in islice((one for one in records if _has_class(one, name)), 1)]
+
+
+def _has_class(record: Any, name: str) -> bool:
+    values = (item for key, item in record.items() if column_key(key) == name) if isinstance(record, dict) else ()
+    return any(
+        not isinstance(item, RecordError) and column_key(str(item)) not in MISSING and as_flag(item) is None
+        for item in values
+    )
+
+
 class AnswerLabels:
     """Finds the records whose answer is labelled as bad, as in the unpaired preference data of KTO."""
 
@@ -136,10 +150,5 @@ class AnswerLabels:
         if self._given or name == "weight" or str(value).strip().lower() in ("true", "false"):
             return True
         if name not in self._is_binary:
-            rows = (record for record in self._records() if isinstance(record, dict))
-            values = (item for row in rows for key, item in row.items() if column_key(key) == name)
-            others = (
-                item for item in values if not isinstance(item, RecordError) and column_key(str(item)) not in MISSING
-            )
-            self._is_binary[name] = all(as_flag(item) is not None for item in others)
+            self._is_binary[name] = not any(_has_class(record, name) for record in self._records())
         return self._is_binary[name]

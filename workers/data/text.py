@@ -114,9 +114,12 @@ class TextBuilder:
         yield last
         self._position = Position()
 
-    def convert(self, records: Sequence[tuple[str, Any]]) -> Iterator[bytes]:
-        """Yield the examples of (place, record) pairs, ending with the last, short window."""
-        self._layouts.start_file(lambda: (record for _, record in records))
+    def convert(self, records: Sequence[tuple[str, Any]], others: Sequence[Any] = ()) -> Iterator[bytes]:
+        """Yield the examples of (place, record) pairs, ending with the last, short window.
+
+        `others` are further records of the source, which only count in decisions about a whole column.
+        """
+        self._layouts.start_file(lambda: chain(others, (record for _, record in records)))
         steps = (step for place, record in records for step in self._plan_record(record, place))
         with closing(encode_ahead(steps, self._encoder)) as ready:
             for step, known in ready:

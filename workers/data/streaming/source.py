@@ -25,6 +25,7 @@ from isles.proto.messages import COUNT_MAX, SHARDS_MAX
 from isles.workers.data.blocks import Block
 from isles.workers.data.layouts import Document, Tokens
 from isles.workers.data.notes import Notes
+from isles.workers.data.preferences import class_records
 from isles.workers.data.readers import Records, reading
 from isles.workers.data.sampler import shuffled_index
 from isles.workers.data.settings import DataSettings
@@ -67,14 +68,15 @@ class Converter:
         self._lock = Lock()
         self._reported = (0, 0)
 
-    def examples(self, records: Pairs, skip: Skip) -> list[bytes]:
-        """Tokenise and pack records. `skip` is called for each one that is malformed."""
+    def examples(self, records: Pairs, others: Sequence[Any], skip: Skip) -> list[bytes]:
+        """Tokenise and pack records as `TextBuilder.convert` does. `skip` is called for each one that is malformed."""
         with self._lock:
             try:
-                return list(self.builder.convert(records))
+                return list(self.builder.convert(records, others))
             except UsageError:
                 list(self.builder.convert([]))  # drops the half-packed window
-                return list(self.builder.convert([record for record in records if self._is_usable(record, skip)]))
+                usable = [record for record in records if self._is_usable(record, others, skip)]
+                return list(self.builder.convert(usable, others))
 
     def new_warnings(self) -> tuple[str, ...]:
         """Return the warnings if there is a new kind, or if their count has doubled."""
@@ -85,9 +87,9 @@ class Converter:
             self._reported = len(sentences), total
             return sentences
 
-    def _is_usable(self, record: tuple[str, Any], skip: Skip) -> bool:
+    def _is_usable(self, record: tuple[str, Any], others: Sequence[Any], skip: Skip) -> bool:
         try:
-            list(self.builder.convert([record]))
+            list(self.builder.convert([record], others))
         except UsageError as error:
             list(self.builder.convert([]))
             skip(error)
@@ -131,23 +133,26 @@ class StreamedSource:
         limit = int(HELD_OUT_SHARE * self.parts.num_bytes / len(self._sampled)) if holds_out else SAMPLE_CHARS
         self._sample_chars = max(1, min(SAMPLE_CHARS, limit))
         self._holds_out = holds_out
+        self._classes: list[Any] = []
+        """Records of the sample which show that a column holds classes, although a block may have only 0 and 1."""
         self._num_warnings = 0
         self._damaged: set[tuple[int, str]] = set()
         """The parts and files whose early end was reported."""
 
     def sample(self, notes: Notes) -> list[bytes]:
-        """Return the examples of the fixed sample. Raises UsageError if one of its records is malformed."""
+        """Return the examples of the fixed sample. Call it before `blocks`. Raises UsageError if it is malformed."""
 
         def refuse(error: UsageError) -> None:
             raise UsageError(f"{self._reader.store.label}: {error}") from None
 
-        examples = []
+        blocks = []
         for index in self._sampled:
             with closing(
                 self._records(index, notes, refuse, lambda _, error: refuse(error), 2 * SAMPLE_CHARS)
             ) as records:
-                examples += self._converter.examples(next(_in_blocks(records, self._sample_chars))[0], refuse)
-        return examples
+                blocks.append(next(_in_blocks(records, self._sample_chars))[0])
+        self._classes = class_records([record for block in blocks for _, record in block])
+        return [example for block in blocks for example in self._converter.examples(block, self._classes, refuse)]
 
     def indivisible_files(self) -> list[File]:
         """Return the files of the sample that have several parts, of which only one has records."""
@@ -189,7 +194,8 @@ class StreamedSource:
             first, examples = start + number * EXAMPLES_MAX, []
             if number >= max(num_skipped, is_sampled):
                 key = f"{seed} {index} {first}"
-                examples = _shuffled(self._converter.examples(_shuffled(block, key), skip), f"{key} examples")
+                examples = self._converter.examples(_shuffled(block, key), self._classes, skip)
+                examples = _shuffled(examples, f"{key} examples")
             block.clear()
             if len(examples) >= EXAMPLES_MAX or number + 1 >= BLOCKS_MAX:
                 place = self._reader.store.place(self.parts[index][0].file)

@@ -220,6 +220,15 @@ def test_web_files_are_told_apart_by_their_address(stream, write, server):
     assert "5ecre7" not in str(caught.value)
 
 
+@pytest.mark.parametrize(("num_classes", "first"), [(5, 0), (2, 300)])
+def test_the_sample_tells_sorted_classes_from_labels_of_bad_answers(stream, write, num_classes, first):
+    rows = [
+        {"question": "?", "answer": text, "label": at * num_classes // 600} for at, text in enumerate(documents(600))
+    ]
+    data = stream(write("a.jsonl", rows))
+    assert sorted(numbers([*trained(data), *(ids for ids, _ in data.validation)])) == list(range(first, 600))
+
+
 def test_malformed_records_stop_a_start_but_only_warn_during_training(stream, write):
     lines = jsonl(documents()).splitlines(keepends=True)
     with pytest.raises(UsageError, match=r"a\.jsonl, line 2: invalid JSON"):
