@@ -2,6 +2,7 @@
 site_name: isles
 site_description: Train one PyTorch model on machines that are far apart and may fail at any moment.
 hooks: [docs/site_hooks.py]
+extra_css: [site.css]
 exclude_docs: |
   *.py
   *.toml
