@@ -16,7 +16,7 @@ def test_a_capped_run_survives_a_crash_stays_automatic_and_replays_exactly(small
         wanted = full_rounds() + count
         small_run.wait_for(process, lambda: full_rounds() >= wanted, "full rounds")
 
-    flags = ("--workers=us=2", "--tokens=10M", "--keep-tape", "--set=up.has_evaluator=false")
+    flags = ("--workers=us=2", "--tokens=10M", "--keep-history", "--set=up.has_evaluator=false")
     process = small_run.start(*small_run.task, *flags, "--sync.bandwidth-mbit=0.02")
     wait_for_full_rounds(process, 6)
     assert [small_run.count(worker, "broker.joined") for worker in ("us-0", "us-1")] == [1, 1]

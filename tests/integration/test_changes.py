@@ -22,7 +22,7 @@ CHANGES = {
 
 
 def test_resume_with_new_settings_and_workers_rejects_nothing(small_run: Any) -> None:
-    process = small_run.begin("--workers=us=2", "--rounds=1000", "--keep-tape")
+    process = small_run.begin("--workers=us=2", "--rounds=1000", "--keep-history")
     small_run.wait_for(process, lambda: small_run.count("broker", "round.committed") >= 8, "round 8")
     os.kill(small_run.pid("outer"), signal.SIGSTOP)  # from now on contributions stay pending
     small_run.wait_for(process, lambda: num_pending(small_run) == 4, "pending work of both workers in both fragments")
@@ -94,7 +94,7 @@ def test_change_command_updates_a_stopped_store(small_run: Any, tmp_path: Path) 
 
 @pytest.mark.long
 def test_live_run_follows_a_raised_budget_and_replays(small_run: Any) -> None:
-    process = small_run.begin("--workers=us=1", "--rounds=100", "--sync.outer-schedule=linear", "--keep-tape")
+    process = small_run.begin("--workers=us=1", "--rounds=100", "--sync.outer-schedule=linear", "--keep-history")
     small_run.wait_for(process, lambda: small_run.count("broker", "round.committed") >= 8, "round 8")
     worker = small_run.pid("us-0")
     os.kill(worker, signal.SIGSTOP)
