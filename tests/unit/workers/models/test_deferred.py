@@ -108,7 +108,7 @@ def changing_a_source(layer, ordinary):
         lambda layer, _: layer.to("meta"),
     ],
 )
-def test_unloggable_value_raises(change):
+def test_initialisation_that_cannot_be_recorded_raises(change):
     def build():
         change(layer := nn.Linear(30, 30), ordinary)
         return layer
