@@ -12,7 +12,7 @@ from isles.workers.training.run_plan import plan_budget, plan_sync
 
 def plan(settings, num_ranks=1, **members):
     config = resolve(section_models(), flags=map(from_assignment, settings.split()))
-    task = SimpleNamespace(**{"tokens_per_batch": 10, "tokens_per_epoch": 2000} | members)
+    task = SimpleNamespace(settings={}, **{"tokens_per_batch": 10, "tokens_per_epoch": 2000} | members)
     budget = plan_budget(config, task)
     return budget, plan_sync(config, task, budget, num_ranks)
 
