@@ -14,7 +14,6 @@ from pydantic import (
     ByteSize,
     ConfigDict,
     Field,
-    ModelWrapValidatorHandler,
     PrivateAttr,
     TypeAdapter,
     ValidationError,
@@ -22,6 +21,7 @@ from pydantic import (
     field_validator,
     model_validator,
 )
+from pydantic.functional_validators import ModelWrapValidatorHandler
 
 from isles.proto.auth.invites import apply_invite, gives_addresses
 from isles.proto.client.route import RELAY_TIMEOUT_SECONDS, Route
