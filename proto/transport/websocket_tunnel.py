@@ -193,8 +193,11 @@ class EventLoop(asyncio.SelectorEventLoop):
         return await asyncio.wrap_future(found)
 
     def default_exception_handler(self, context: dict[str, Any]) -> None:
-        """Keep failures of single connections out of the JSON log on standard error."""
-        if not isinstance(context.get("exception"), OSError):
+        """Keep failures of single connections out of the JSON log on standard error.
+
+        websockets raises EOFError in a callback if a proxy closes the connection. The attempt is reported separately.
+        """
+        if not isinstance(context.get("exception"), OSError | EOFError):
             super().default_exception_handler(context)
 
 
