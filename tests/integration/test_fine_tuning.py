@@ -75,7 +75,7 @@ def test_a_lora_run_trains_exactly_its_epochs_and_leaves_usable_models(small_run
     assert not [path for path in small_run.run_dir.rglob("*") if path.is_file() and b"hf_secret" in path.read_bytes()]
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_a_mixture_of_experts_survives_kills_and_trains_further_epochs(small_run, tiny_model, chat_file):
     held_out = chat_file(range(50, 56), "held-out.jsonl")
     flags = (f"--model={tiny_model('mixtral')}", f"--data={chat_file()}", f"--eval-data={held_out}", "--lr=0.003")
