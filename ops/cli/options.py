@@ -74,6 +74,7 @@ TRAINING_SETTINGS: Final = (
 """Common training options. Their flag is `--field-name`, without the section."""
 
 SHORT_FLAGS: Final = {
+    "up.copy_paths": "--copy",
     **{key: flag_name(key, key.partition(".")[0]) for key in TRAINING_SETTINGS},
     "log.level": "--log-level",
     "log.file": "--log-file",

@@ -66,7 +66,7 @@ def build(name: str) -> click.Command:
     local = [name for name in UpSettings.model_fields if name not in remote]
     parameters: list[click.Parameter] = [
         *setting_options("up", "Local processes", own="up", only=local),
-        *setting_options("up", "SSH hosts", own="up", only=remote, flags={"up.copy_paths": "--copy"}),
+        *setting_options("up", "SSH hosts", own="up", only=remote),
         *setting_options("broker", "Other machines (see `isles invite`)", own="broker", only=("bind", "port")),
         *setting_options("task", "Model and data", own="up"),
         *setting_options("evaluator", "Run", own="up", only=("save_every", "save_best")),
