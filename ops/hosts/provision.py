@@ -25,7 +25,7 @@ Progress = Callable[[str], None]
 
 @dataclass(frozen=True)
 class Installation:
-    """What to install. Hosts keep one environment for each distinct value. Paths are relative to the host's folder."""
+    """The packages of one environment on a host. Paths are relative to the host's folder."""
 
     wheel: str
     extras: str

@@ -61,7 +61,7 @@ REGION_COLOURS: Final = ("cyan", "magenta", "yellow", "green", "blue", "red")
 
 @dataclass
 class HostView:
-    """What is shown of a host that is not connected."""
+    """The displayed state of a host that is not connected."""
 
     activity: str = ""
     """The current step of its set-up, with any details after a colon."""

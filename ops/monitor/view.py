@@ -93,7 +93,7 @@ class SourceView:
 
     name: str
     share: float
-    """Of the tokens that the learners have trained on since their processes started."""
+    """This source's fraction of the tokens that the learners have trained on since their processes started."""
     passes: int = 1
     """Above 1, the source repeats."""
 

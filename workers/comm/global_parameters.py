@@ -157,7 +157,7 @@ class ModelParameters(GlobalParameters):
         super().__init__(record)
         self._model = model
         self._digests: dict[FragmentId, str] = {}
-        """Of the fragments that are in the model."""
+        """The digest of each fragment that the model holds."""
         self._changing: set[FragmentId] = set()
         """The fragments that were found changed. From their next version on, they are kept beside the model."""
 

@@ -83,7 +83,7 @@ class _Feed:
     num_empty: int = 0
     """Shards that were loaded before the first example."""
     empty: set[int] = field(default_factory=set)
-    """Those among them whose pass ends at `empty_end`. Each pass deals the data to other shards."""
+    """The empty shards whose pass ends at `empty_end`. Each pass deals the data to other shards."""
     empty_end: int = 0
     num_drawn: int = 0
     tokens: int = 0

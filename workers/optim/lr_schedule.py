@@ -26,7 +26,7 @@ class LearningRateSchedule:
     start_fraction: float = 0.1
     """The first rate as a fraction of the peak, in (0, 1]: a rate of zero would waste the first steps."""
     kind: SchedulerType = "cosine"
-    """What follows the warm-up. `wsd` (warm-up, stable, decay) holds the peak, then falls linearly."""
+    """The schedule after the warm-up. `wsd` (warm-up, stable, decay) holds the peak, then falls linearly."""
     decay_fraction: float = 0.2
     """Fraction at the end of the run over which `wsd` falls, in (0, 1 - `warmup_fraction`]."""
 

@@ -69,7 +69,6 @@ def measure(settings):
     }
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 @pytest.mark.parametrize(
     ("from_scratch", "layer_bytes", "std"),
     [

@@ -192,9 +192,9 @@ def test_keepalives_fill_silence_and_notifications_are_numbered(broker: BrokerHa
 
 
 def test_garbage_is_refused_and_logged(broker: BrokerHarness) -> None:
-    broker.handle(GarbageArrived(Channel.BULK, b"somebody", "a header of 3 bytes is no msgpack"))
+    broker.handle(GarbageArrived(Channel.BULK, b"client", "a header of 3 bytes is no msgpack"))
     answer = broker.sent[-1]
-    assert (answer.channel, answer.connection) == (Channel.BULK, b"somebody")
+    assert (answer.channel, answer.connection) == (Channel.BULK, b"client")
     assert isinstance(answer.message, Error)
     assert answer.message.code == "bad-message"
     assert broker.logs[-1].event == "message.refused"
