@@ -25,6 +25,20 @@ with socket.create_connection(("127.0.0.1", int(sys.argv[1]))) as own:
     sys.stdin.read()
 """
 
+PARENT = """
+import socket, subprocess, sys
+with socket.create_server(("127.0.0.1", 0)) as server:
+    child = subprocess.Popen([sys.executable, "-c", sys.argv[1], str(server.getsockname()[1])])
+    connection, _ = server.accept()
+    stream = connection.makefile("rb")
+    stream.read(100_000)
+    connection.sendall(b"z")
+    stream.read(1)
+    print(child.pid, flush=True)
+    child.wait()
+"""
+"""Receives a sender's bytes in a new process. The test process may have connections left from other tests."""
+
 
 @pytest.fixture(autouse=True)
 def _importable(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -56,12 +70,17 @@ def test_socket_bytes_of_a_process_are_counted(sender: int) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts the bytes of a connection for others")
-def test_traffic_within_a_process_tree_is_not_counted(sender: int) -> None:
+def test_traffic_within_a_process_tree_is_not_counted() -> None:
     from benchmarks.peers.sockets import SocketBytes, tree
 
-    assert sender in tree(os.getpid())
-    counted = SocketBytes(os.getpid())
-    assert (counted.sent, counted.received) == (0, 0)
+    command = [sys.executable, "-c", PARENT, SENDER]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:
+        assert parent.stdout is not None
+        child = int(parent.stdout.readline())
+        assert tree(parent.pid) == {parent.pid, child}
+        assert SocketBytes(child).sent == 100_001
+        counted = SocketBytes(parent.pid)
+        assert (counted.sent, counted.received) == (0, 0)
 
 
 def rows(*walls: float, **extra: list[Any]) -> list[Any]:

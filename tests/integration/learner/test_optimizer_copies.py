@@ -56,11 +56,17 @@ def test_idle_learner_does_not_undo_peer_progress(make_cluster: Any, rule: str) 
             while idle.version < version:
                 idle.learner._running.comm_thread.mailbox.wait(0.01)
                 take_empty_step(idle)
+        cluster.kill_outer()  # a newer version would move the anchors in the background
+        heads = {one.fragment: one.version for one in cluster.status().fragments}
+        while idle.learner.versions != heads:
+            idle.learner._running.comm_thread.mailbox.wait(0.01)
+            take_empty_step(idle)
         executor = idle.learner._running.executor
         for fragment, held in executor.deltas.held.items():
             assert torch.allclose(executor._flat.gather(fragment), held.values, atol=1e-5)
         assert not torch.allclose(idle.values, first, atol=1e-3)
         assert distances(idle).abs().max() < 1e-5
+        cluster.start_outer()  # the learners drain when they close
 
 
 def test_copies_follow_a_reset_from_a_stale_checkpoint(cluster: Any, tmp_path: Path) -> None:
