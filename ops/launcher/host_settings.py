@@ -6,7 +6,7 @@ import glob
 import os
 import re
 import shutil
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -29,8 +29,13 @@ PATH_SETTINGS: Final = {"requirements", "ssh_config", "torch_source"}
 
 
 def listed(text: str) -> list[str]:
-    """Split a comma-separated setting."""
-    return [part.strip() for part in text.split(",") if part.strip()]
+    """Split a setting at commas, or at line ends if it has any."""
+    return [part.strip() for part in text.split("\n" if "\n" in text else ",") if part.strip()]
+
+
+def _joined(parts: Sequence[str]) -> str:
+    """Return the text that `listed` splits into `parts`."""
+    return "".join(f"{part}\n" for part in parts) if any("," in part for part in parts) else ",".join(parts)
 
 
 def hosts_of(up: UpSettings) -> dict[str, Host]:
@@ -56,10 +61,11 @@ def with_hosts(config: Config, requested: Config) -> Config:
             "process lists. Put them in ~/.netrc on each host instead."
         )
     derived = {f"up.{name}": absolute(one) for name, one in up.model_dump(include=PATH_SETTINGS).items() if one}
-    derived["up.copy_paths"] = ",".join(map(absolute, listed(up.copy_paths)))
+    derived["up.copy_paths"] = _joined([absolute(path) for path in listed(up.copy_paths)])
     if up.hosts.startswith("@"):
         derived["up.hosts"] = f"@{absolute(up.hosts[1:])}"
-    if "run.learners" not in requested.stated:
+    has_new_workers = not requested.stated.keys().isdisjoint({"up.hosts", "up.workers"})
+    if "run.learners" not in (requested if has_new_workers else config).stated:
         derived["run.learners"] = str(max(1, len(up.worker_ids) + len(hosts_of(up))))
     wants_cuda = config.section("worker", WorkerSettings).device.startswith("cuda")
     if wants_cuda and "evaluator.device" not in requested.stated and not count_gpus():

@@ -76,6 +76,23 @@ def test_a_stored_run_keeps_its_hosts_from_any_folder_until_others_are_given(fol
     assert list(configure(folder, "up.hosts=", "up.workers=1").sections["up"].worker_ids) == ["local-0"]
 
 
+def test_a_stored_run_keeps_its_number_of_learners_until_other_workers_are_given(folder):
+    folder.path.mkdir()
+    folder.config.write_text(configure(folder, "up.hosts=a,b", "run.learners=7").to_toml())
+    requests = [(), ("up.hosts=a,b,c",), ("up.workers=2",)]
+    assert [configure(folder, *flags).sections["run"].learners for flags in requests] == [7, 3, 4]
+
+
+@pytest.mark.parametrize("names", [["a.txt"], ["a.txt", "b.txt"]])
+def test_files_are_copied_from_a_folder_with_a_comma_in_its_name(folder, tmp_path, monkeypatch, names):
+    touch(*(f"Smith, Jo/{name}" for name in names))
+    monkeypatch.chdir(tmp_path / "Smith, Jo")
+    planner = make_planner(folder, f"up.copy_paths={','.join(names)}", script=["x"])
+    assert copied(planner.plan(HOST)) == names
+    folder.config.write_text(planner.config.to_toml())
+    assert copied(make_planner(folder, script=["x"]).plan(HOST)) == names
+
+
 def test_the_evaluator_does_not_ask_for_a_gpu_that_only_the_hosts_have(folder):
     assert make_planner(folder, "worker.device=cuda").config.sections["evaluator"].device == "auto"
 
