@@ -82,6 +82,11 @@ class HostLink:
         self._thread = threading.Thread(target=self._run, name=f"host {host.worker}", daemon=True)
         self._thread.start()
 
+    @property
+    def is_set_up(self) -> bool:
+        """Whether a new connection has nothing to copy or install, as far as is known."""
+        return self._provisioner.is_set_up
+
     def start_worker(self) -> None:
         """Start the worker, or adopt one that is running."""
         self._wanted = (secrets.token_hex(8), "run")

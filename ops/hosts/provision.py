@@ -71,6 +71,8 @@ class Provisioner:
     def __init__(self, plan: HostPlan, on_progress: Progress) -> None:
         self._plan, self._on_progress = plan, on_progress
         self._signature = ""
+        self.is_set_up = False
+        """Whether the host has been set up and has lost no file since, so that `set_up` only checks it."""
 
     def set_up(self, connection: SshConnection, facts: Facts) -> Job:
         """Copy, install and start the agent, after which the connection carries a tunnel. Raises HostError."""
@@ -79,7 +81,10 @@ class Provisioner:
         root = connection.reply(Opened).root
         try:
             uploads = [plan.wheel, *find_uploads(plan.patterns)]
-            copy_files(connection, uploads, list(map(remote_name, plan.patterns)), self._on_progress)
+            patterns = list(map(remote_name, plan.patterns))
+            missing = find_missing(connection, uploads, patterns, self._on_progress)
+            self.is_set_up &= not missing
+            send_files(connection, missing, self._on_progress)
         except OSError as error:
             raise SetupError(f"Cannot read {error.filename} here ({error.strerror}). Check the file.") from error
         self._install(connection, facts)
@@ -91,6 +96,7 @@ class Provisioner:
         self._on_progress("starting")
         connection.request("attach", arguments=[plan.agent, f"{root}/{plan.worker_folder}", self._signature])
         connection.reply(Done, self._on_progress)
+        self.is_set_up = True
         return plan.make_job(root, num_gpus)
 
     def _install(self, connection: SshConnection, facts: Facts) -> None:
@@ -105,28 +111,36 @@ class Provisioner:
         wheel = Upload.of_wheel(
             f"uv-{self._plan.worker_folder.replace('/', '-')}.whl", download_uv(facts.system, facts.machine)
         )
-        copy_files(connection, [wheel], [], self._on_progress)
+        send_files(connection, find_missing(connection, [wheel], [], self._on_progress), self._on_progress)
         if not install(wheel.name):
             raise SetupError("uv does not run there. Choose a --host-dir on a disk that is not mounted with noexec.")
 
 
-def copy_files(
+def find_missing(
     connection: SshConnection, uploads: Sequence[Upload], patterns: Sequence[str], on_progress: Progress
-) -> None:
-    """Send the files that the host lacks. It deletes earlier copies that match `patterns` but are not in `uploads`."""
+) -> list[tuple[Upload, int]]:
+    """Begin a copy, which `send_files` must finish. Return the files that the host lacks, with the bytes that it has.
+
+    The host deletes earlier copies that match `patterns` but are not in `uploads`.
+    """
     files = [[one.name, one.size, one.stamp, one.mode] for one in uploads]
     connection.request("copy", files=files, patterns=patterns)
     limit = LINE_BYTES_MAX + REPLY_BYTES_PER_FILE * len(uploads)
     missing = connection.reply(Missing, on_progress, limit).files
     if len(missing) > len(uploads) or any(n >= len(uploads) or offset > uploads[n].size for n, offset in missing):
         raise HostError("The host asked for a file that it was not offered.")
-    total, sent, began_at = sum(uploads[n].size - offset for n, offset in missing), 0, time.monotonic()
-    for index, offset in missing:
-        with uploads[index].open() as file:
+    return [(uploads[index], offset) for index, offset in missing]
+
+
+def send_files(connection: SshConnection, missing: Sequence[tuple[Upload, int]], on_progress: Progress) -> None:
+    """Send the result of `find_missing`."""
+    total, sent, began_at = sum(upload.size - offset for upload, offset in missing), 0, time.monotonic()
+    for upload, offset in missing:
+        with upload.open() as file:
             file.seek(offset)
-            while left := uploads[index].size - file.tell():
+            while left := upload.size - file.tell():
                 if not (data := file.read(min(left, SEND_BYTES))):
-                    raise HostError(f"{uploads[index].content!s} became shorter while it was being copied.")
+                    raise HostError(f"{upload.content!s} became shorter while it was being copied.")
                 speed = bytes_text(sent / max(time.monotonic() - began_at, 1.0))
                 on_progress(f"copying {bytes_text(total)}: {100 * sent // total} %, {speed}/s")
                 connection.write(data)

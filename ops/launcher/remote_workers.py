@@ -189,7 +189,7 @@ class RemoteWorkers:
         shown.activity = link.activity
         events: list[Event] = []
         if shown.activity not in ("", CONNECTING):
-            if not entry.has_setup_failed:  # repeated failures must not hold off the stall timeout
+            if not (entry.has_setup_failed or link.is_set_up):  # repeated attempts must not hold off the stall timeout
                 events.append(HostChanged(name, "preparing"))
             if (step := shown.activity.partition(":")[0]) != entry.step:
                 entry.step = step

@@ -277,6 +277,8 @@ class RestartPolicy:
     rounds: int = -1
     _pause_detector: PauseDetector = field(default_factory=lambda: PauseDetector(0.0))
     _progressed_at: float = 0.0
+    _reconnect_deadline: float | None = None
+    """Until when a host that connects again restarts the stall timeout; None until one does after the last progress."""
     _cycle_seconds: float = 0.0
     """Longest cycle reported since the last round, so that a restarting learner does not shorten the timeout."""
     _completed_at: float | None = None
@@ -374,13 +376,23 @@ class RestartPolicy:
             child.host, child.restart_at, child.is_running = "removed", None, is_draining
             return self._terminate([child], now) if is_draining else []
         else:
+            is_reconnection = event.state == "connected" and child.has_started and child.host != "preparing"
             child.host, child.host_error = event.state, event.error
             child.was_cut_off |= event.state != "connected"
             if event.error:
                 self.last_warning = f"{child.name}: {event.error}"
+            elif is_reconnection:
+                self._note_reconnection(now)
             else:
-                self._progressed_at = now
+                self._progressed_at, self._reconnect_deadline = now, None
         return []
+
+    def _note_reconnection(self, now: float) -> None:
+        """Give a host that is back the time for a round, unless hosts have been reconnecting for long without one."""
+        if self._reconnect_deadline is None:
+            self._reconnect_deadline = self._progressed_at + max(self.stall_seconds, self.unreachable_seconds)
+        if now <= self._reconnect_deadline:
+            self._progressed_at = now
 
     def _handle_exit(self, child: Child, code: int, message: str, now: float) -> None:
         child.is_running, child.ended_at, child.last_code = False, now, code
@@ -451,7 +463,7 @@ class RestartPolicy:
         if observed.rounds != self.rounds:
             self._has_committed = self.rounds >= 0
             self.rounds, self._progressed_at = observed.rounds, now
-            self._cycle_seconds = 0.0
+            self._cycle_seconds, self._reconnect_deadline = 0.0, None
         self._cycle_seconds = max(self._cycle_seconds, observed.cycle_seconds)
         self.progress = observed.progress
         self._invited = sorted(name for name, live in observed.is_live.items() if live and name not in self.children)
@@ -504,6 +516,8 @@ class RestartPolicy:
     def _extend_deadlines(self, seconds: float) -> None:
         """Extend all deadlines by the time that the launcher was suspended."""
         self._progressed_at += seconds
+        if self._reconnect_deadline is not None:
+            self._reconnect_deadline += seconds
         if self._completed_at is not None:
             self._completed_at += seconds
         for child in self.children.values():

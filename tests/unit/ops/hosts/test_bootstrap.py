@@ -12,7 +12,7 @@ import pytest
 from isles.ops.hosts import bootstrap
 from isles.ops.hosts.errors import HostError, SetupError
 from isles.ops.hosts.messages import Done, Environment, Missing
-from isles.ops.hosts.provision import Installation, copy_files
+from isles.ops.hosts.provision import Installation, find_missing, send_files
 from isles.ops.hosts.uploads import Upload, find_uploads, remote_name
 
 UV = """
@@ -20,6 +20,10 @@ case "$*" in --version) echo uv 0.9.0; exit;; esac
 echo "$* index $UV_DEFAULT_INDEX" >>"$HOME/calls"
 case "$*" in {failing}) echo "error: {error}"; exit 2;; venv*) mkdir "$5/bin"; ln -s {python} "$5/bin/python";; esac
 """
+
+
+def copy_files(connection, uploads, patterns, on_progress):
+    send_files(connection, find_missing(connection, uploads, patterns, on_progress), on_progress)
 
 
 def install(host, failing="never", error="no luck", **changes):

@@ -13,9 +13,10 @@ import pytest
 from isles.ops.hosts.link import Connected, Failed, HostLink
 from isles.ops.hosts.logs import LogSink
 from isles.ops.hosts.messages import Job
-from isles.ops.hosts.provision import HostPlan, Installation
+from isles.ops.hosts.provision import HostPlan, Installation, Provisioner
 from isles.ops.hosts.uploads import Upload
 from isles.ops.hosts.wheel import build_wheel
+from isles.ops.launcher.host_plans import AGENT
 from isles.ops.run_dir import RunFolder
 from isles.proto.transport.address import Address
 
@@ -60,8 +61,7 @@ class Launcher:
             return Job(**fixed, command=["python", "-c", WORKER], directory=root, num_ranks=num_ranks)
 
         installation = Installation(self._wheel.name, "", "", interpreter=sys.executable)
-        agent = "isles.ops.launcher.host_agent"
-        plan = HostPlan("", self._wheel, installation, [], "/", range(0), False, agent, "runs/r", signature, make_job)
+        plan = HostPlan("", self._wheel, installation, [], "/", range(0), False, AGENT, "runs/r", signature, make_job)
         address = Address("127.0.0.1", *[self._broker.getsockname()[1]] * 3)
         link = HostLink(self._host.host, plan, "", address, LogSink(self.folder, self._host.host), None)
         self._stack.callback(link.join, 100)
@@ -130,3 +130,24 @@ def test_deleting_the_folder_on_a_host_ends_its_worker_and_sets_the_host_up_agai
     assert (link.worker_exit(), is_gone(pid)) == ((True, None), True)
     link.start_worker()
     assert launcher.greeting()[0] != pid
+
+
+def test_only_a_host_that_lacks_files_counts_as_being_set_up(fake_host):
+    wheel = Upload.of_wheel(*build_wheel())
+    installation = Installation(wheel.name, "", "", interpreter=sys.executable)
+    plan = HostPlan("", wheel, installation, [], "/", range(0), False, AGENT, "runs/r", "a", lambda *_: None)
+    seen = []
+    provisioner = Provisioner(plan, lambda text: seen.append((text, provisioner.is_set_up)))
+
+    def is_set_up_when_starting():
+        login = fake_host.log_in()
+        provisioner.set_up(login.connection, login.facts)
+        login.connection.close()
+        return dict(seen)["starting"]
+
+    try:
+        assert [is_set_up_when_starting(), is_set_up_when_starting()] == [False, True]
+        os.rename(fake_host.root, fake_host.home / "deleted")
+        assert not is_set_up_when_starting()
+    finally:
+        shutil.rmtree(fake_host.home, ignore_errors=True)  # ends the agents

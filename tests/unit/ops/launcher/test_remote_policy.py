@@ -86,6 +86,32 @@ def test_the_run_waits_for_a_cut_off_worker_as_long_as_it_trains_on():
     assert run.policy.text.startswith("no round was committed for 1800 s")
 
 
+def reconnect_until_the_end(run, seconds):
+    for _ in range(seconds // 100):
+        if run.policy.status is None:
+            run.host("a", "unreachable", "reset")
+            run.wait(100)
+            run.host("a", "connected")
+
+
+def test_a_host_that_keeps_reconnecting_without_a_round_stalls_the_run():
+    run = training("a")
+    reconnect_until_the_end(run, 10_000)
+    assert run.policy.text.startswith("no round was committed")
+    assert run.now == 1800 + 900
+
+
+def test_a_round_or_a_new_setup_gives_a_reconnecting_host_more_time():
+    run = training("a")
+    reconnect_until_the_end(run, 2600)
+    run.observe(rounds=2)
+    reconnect_until_the_end(run, 2600)
+    run.wait(5000, HostChanged("a", "preparing"))
+    run.host("a", "connected")
+    reconnect_until_the_end(run, 2600)
+    assert run.policy.status is None
+
+
 def test_a_worker_restarts_only_once_its_host_is_connected():
     run = training("a", "b")
     run.host("a", "unreachable", "timeout")
