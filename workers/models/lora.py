@@ -10,6 +10,7 @@ from typing import Any, Protocol
 from torch import nn
 
 from isles.proto.errors import ConfigError
+from isles.workers.bitsandbytes_import import import_bitsandbytes
 from isles.workers.models import structure
 from isles.workers.models.expert_adapters import keep_expert_adapters_apart
 from isles.workers.models.lora_targets import checked_names, named_modules, short_names, target_options
@@ -40,6 +41,7 @@ def add_lora(model: Any, rank: int, source: ModelSource, settings: LoraSettings,
     Raises:
         ConfigError: If the model has no layer that can take an adapter, or lacks a module that `settings` names.
     """
+    import_bitsandbytes()
     import peft
 
     heads = classifier_heads(model) if source.is_image_classifier else {}

@@ -14,6 +14,7 @@ from torch.nn import functional
 
 from isles.proto.digests import digest_of
 from isles.proto.sizing import bytes_text
+from isles.workers.bitsandbytes_import import import_bitsandbytes
 from isles.workers.extras import require_extra
 from isles.workers.models.casting import compute_dtype
 from isles.workers.tensors.inspection import declare_digest
@@ -40,6 +41,7 @@ def is_4bit(config: Any) -> bool:
 def loading_options(config: Any, dtype: torch.dtype, device: torch.device) -> dict[str, Any]:
     """Return the arguments of `from_pretrained` that put a model on `device` in 4 bits, one tensor at a time."""
     require_extra("bitsandbytes", "--load-in-4bit")
+    import_bitsandbytes()
     own = {"quantization_config": transformers.BitsAndBytesConfig(**FORMAT, bnb_4bit_compute_dtype=dtype)}
     return {"device_map": {"": str(device)}, **({} if is_4bit(config) else own)}
 

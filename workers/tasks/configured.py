@@ -15,6 +15,7 @@ from torch.optim import AdamW, Optimizer
 
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import Scalar
+from isles.workers.bitsandbytes_import import import_bitsandbytes
 from isles.workers.data.sampler import ExampleSampler
 from isles.workers.extras import require_extra
 from isles.workers.models.causal_loss import IGNORE_INDEX
@@ -77,6 +78,7 @@ class ConfiguredTask:
         groups = [group for group in groups if group["params"]]
         if settings.optimizer == "adamw_8bit":
             require_extra("bitsandbytes", "--optimizer adamw_8bit")
+            import_bitsandbytes()
             from isles.workers.optim.adamw_8bit import AdamW8bitWithEmbeddings
 
             optimizer: Optimizer = AdamW8bitWithEmbeddings(model, groups, lr=settings.learning_rate, betas=betas)
