@@ -1,5 +1,6 @@
 """`isles up --hosts` through real sshd. Except in the soak test, the hosts use this environment's packages."""
 
+import json
 import os
 import signal
 import subprocess
@@ -7,6 +8,8 @@ import sys
 from importlib.metadata import version
 
 import pytest
+
+from support.data_server import DataServer
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 
@@ -194,6 +197,27 @@ def test_a_passphrase_and_a_new_host_key_are_asked_for_on_the_terminal(site, sma
             screen.write(answer)
         assert process.wait(240) == 1
     assert_nothing_is_left(site, host)
+
+
+@pytest.mark.soak
+def test_hosts_stream_a_mixture_of_a_signed_url_and_a_copied_folder(site, small_run, tiny_model, tmp_path):
+    hosts, signature = [site.add_on_loopback(name) for name in ("gpu1", "gpu2")], "sig=5ecre7"
+    for name in ("served", "code"):
+        (tmp_path / name).mkdir()
+        lines = (json.dumps({"text": f"{name} document {number} " * 4}) + "\n" for number in range(20_000))
+        (tmp_path / name / "a.jsonl").write_text("".join(lines))
+    with DataServer(tmp_path / "served") as server:
+        server.signature = signature
+        data = (f"--data={server.endpoint}/files/a.jsonl?{signature}", "--data=code", "--data-weights=0.8,0.2")
+        task = (f"--model={tiny_model()}", "--from-scratch", "--streaming", "--tokens=1M", "--lr=0.01", *data)
+        flags = ("--step-seconds=0.05", "--hosts=us=gpu1,eu=gpu2", "--copy=code", *host_flags(site))
+        summary = small_run.finish(small_run.start(*task, *flags))
+    assert summary["val_loss_last"] < 2  # an untrained model has ln 257 = 5.55
+    assert all(accepted(small_run, learner) for learner in ("us-gpu1", "eu-gpu2"))
+    assert small_run.isles("check", small_run.run_dir).returncode == 0
+    assert_nothing_is_left(site, *hosts)
+    files = [path for folder in (tmp_path, site.folder) for path in folder.rglob("*") if path.is_file()]
+    assert [path for path in files if signature.encode() in path.read_bytes()] == []
 
 
 @pytest.mark.soak
