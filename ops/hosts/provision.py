@@ -72,7 +72,7 @@ class Provisioner:
         self._plan, self._on_progress = plan, on_progress
         self._signature = ""
         self.is_set_up = False
-        """Whether the host has been set up and has lost no file since, so that `set_up` only checks it."""
+        """Whether the host has been set up and has lacked no file or package since, so that `set_up` only checks it."""
 
     def set_up(self, connection: SshConnection, facts: Facts) -> Job:
         """Copy, install and start the agent, after which the connection carries a tunnel. Raises HostError."""
@@ -100,10 +100,14 @@ class Provisioner:
         return plan.make_job(root, num_gpus)
 
     def _install(self, connection: SshConnection, facts: Facts) -> None:
+        def on_step(text: str) -> None:  # a ready environment reports none; a new driver needs another one
+            self.is_set_up = False
+            self._on_progress(text)
+
         def install(uv: str) -> bool:
             directory = remote_name(self._plan.directory)
             connection.request("install", plan=asdict(self._plan.installation), directory=directory, uv=uv)
-            return connection.reply(Done, self._on_progress).is_done
+            return connection.reply(Done, on_step).is_done
 
         if install(""):
             return

@@ -46,7 +46,7 @@ def hosts_of(up: UpSettings) -> dict[str, Host]:
     return hosts
 
 
-def with_hosts(config: Config, requested: Config) -> Config:
+def with_hosts(config: Config, requested: Config, *, has_started: bool = False) -> Config:
     """Count the hosts as learners, keep the evaluator off a GPU that only they have, and make paths absolute."""
     up = config.section("up", UpSettings)
     if not up.hosts:
@@ -65,6 +65,7 @@ def with_hosts(config: Config, requested: Config) -> Config:
     if up.hosts.startswith("@"):
         derived["up.hosts"] = f"@{absolute(up.hosts[1:])}"
     has_new_workers = not requested.stated.keys().isdisjoint({"up.hosts", "up.workers"})
+    has_new_workers |= up.hosts.startswith("@") and not has_started  # the file may have changed since a failed start
     if "run.learners" not in (requested if has_new_workers else config).stated:
         derived["run.learners"] = str(max(1, len(up.worker_ids) + len(hosts_of(up))))
     wants_cuda = config.section("worker", WorkerSettings).device.startswith("cuda")

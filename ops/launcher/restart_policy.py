@@ -278,7 +278,7 @@ class RestartPolicy:
     _pause_detector: PauseDetector = field(default_factory=lambda: PauseDetector(0.0))
     _progressed_at: float = 0.0
     _reconnect_deadline: float | None = None
-    """Until when a host that connects again restarts the stall timeout; None until one does after the last progress."""
+    """Reconnections restart the stall timeout until one comes after this time. Progress clears it."""
     _cycle_seconds: float = 0.0
     """Longest cycle reported since the last round, so that a restarting learner does not shorten the timeout."""
     _completed_at: float | None = None
@@ -390,8 +390,9 @@ class RestartPolicy:
     def _note_reconnection(self, now: float) -> None:
         """Give a host that is back the time for a round, unless hosts have been reconnecting for long without one."""
         if self._reconnect_deadline is None:
-            self._reconnect_deadline = self._progressed_at + max(self.stall_seconds, self.unreachable_seconds)
-        if now <= self._reconnect_deadline:
+            seconds = max(self.stall_seconds, self.unreachable_seconds, STALL_CYCLES * self._cycle_seconds)
+            self._reconnect_deadline = self._progressed_at + seconds
+        if self._progressed_at <= self._reconnect_deadline:
             self._progressed_at = now
 
     def _handle_exit(self, child: Child, code: int, message: str, now: float) -> None:
@@ -501,7 +502,7 @@ class RestartPolicy:
     def _handle_busy(self, busy: Child, has_grown: bool, now: float) -> None:
         """Restart the start-up or shutdown timeouts. A worker's I/O in a started run may be mere training."""
         if not self._has_committed and (self.rounds < 0 or has_grown or busy.role != "worker"):
-            self._progressed_at = now
+            self._progressed_at, self._reconnect_deadline = now, None
         if self.status == "failed" or (self.status is None and self._completed_at is None):
             return
         self._busy_until = self._busy_until or now + BUSY_SECONDS_MAX
@@ -540,6 +541,8 @@ class RestartPolicy:
         text = (
             f"no round was committed for {seconds:g} s" if has_begun else f"no worker started the run in {seconds:g} s"
         )
+        if self._reconnect_deadline is not None:
+            text += " after a host reconnected"
         return f"{text}; {self.last_warning}" if self.last_warning else text
 
     def _close(self, status: Status, text: str, now: float) -> None:

@@ -93,7 +93,7 @@ def start_run(
         is_finished = _is_finished(summary, record, has_script=bool(script))
         is_over = is_finished and not (BUDGET_KEYS | SOURCE_KEYS) & requested.stated.keys()  # its data may be gone
         if not is_over:
-            config = with_hosts(config, requested)
+            config = with_hosts(config, requested, has_started=record is not None)
             _check_machine(config, per_worker)
         if not is_finished:
             check_hosts(config, logins)

@@ -12,7 +12,7 @@ import pytest
 from isles.ops.hosts import bootstrap
 from isles.ops.hosts.errors import HostError, SetupError
 from isles.ops.hosts.messages import Done, Environment, Missing
-from isles.ops.hosts.provision import Installation, find_missing, send_files
+from isles.ops.hosts.provision import HostPlan, Installation, Provisioner, find_missing, send_files
 from isles.ops.hosts.uploads import Upload, find_uploads, remote_name
 
 UV = """
@@ -116,6 +116,19 @@ def test_isles_is_installed_from_its_wheel_once_with_the_index_of_pip(fake_host,
     assert wanted.with_suffix(".txt").read_text() == "peft==1.0"
     assert len(calls(fake_host)) == 3
     assert calls(fake_host)[-1].endswith("--torch-backend=auto index file:///mirror")
+
+
+def test_a_host_with_a_new_driver_counts_as_being_set_up_again(fake_host):
+    fake_host.add_program("uv", UV.format(failing="never", error="", python=sys.executable))
+    wheel, installation = Upload.of_wheel("isles.whl", b""), Installation("wheels/isles.whl", "hf", "3.12")
+    plan = HostPlan("", wheel, installation, [], "/", range(0), False, "", "runs/r", "", None)
+    provisioner, found = Provisioner(plan, lambda _: None), []
+    for driver in ("570.1", "570.1", "580.2"):
+        fake_host.add_program("nvidia-smi", f"echo A100, {driver}")
+        provisioner.is_set_up = True
+        provisioner._install(fake_host.open(), None)
+        found.append(provisioner.is_set_up)
+    assert found == [False, True, False]
 
 
 def test_python_is_fetched_only_if_the_host_has_none_and_torch_falls_back_to_the_index(fake_host):

@@ -76,11 +76,19 @@ def test_a_stored_run_keeps_its_hosts_from_any_folder_until_others_are_given(fol
     assert list(configure(folder, "up.hosts=", "up.workers=1").sections["up"].worker_ids) == ["local-0"]
 
 
-def test_a_stored_run_keeps_its_number_of_learners_until_other_workers_are_given(folder):
+def test_a_stored_run_keeps_its_number_of_learners_unless_workers_are_given(folder):
     folder.path.mkdir()
     folder.config.write_text(configure(folder, "up.hosts=a,b", "run.learners=7").to_toml())
     requests = [(), ("up.hosts=a,b,c",), ("up.workers=2",)]
     assert [configure(folder, *flags).sections["run"].learners for flags in requests] == [7, 3, 4]
+
+
+def test_learners_follow_a_list_of_hosts_that_changed_before_the_run_started(folder):
+    Path("hosts").write_text("a")
+    folder.path.mkdir()
+    folder.config.write_text(configure(folder, "up.hosts=@hosts").to_toml())
+    Path("hosts").write_text("a\nb\nc")
+    assert configure(folder).sections["run"].learners == 3
 
 
 @pytest.mark.parametrize("names", [["a.txt"], ["a.txt", "b.txt"]])

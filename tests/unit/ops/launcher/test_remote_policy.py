@@ -97,8 +97,16 @@ def reconnect_until_the_end(run, seconds):
 def test_a_host_that_keeps_reconnecting_without_a_round_stalls_the_run():
     run = training("a")
     reconnect_until_the_end(run, 10_000)
-    assert run.policy.text.startswith("no round was committed")
-    assert run.now == 1800 + 900
+    assert run.policy.text == "no round was committed for 900 s after a host reconnected; a: reset"
+    assert run.now == 1900 + 900
+
+
+def test_a_host_that_is_back_from_a_second_long_outage_gets_time_for_a_round():
+    run = training("a")
+    for _ in range(2):
+        run.host("a", "unreachable", "timeout")
+        assert run.wait(1000) + run.host("a", "connected") + run.wait(5) == []
+    assert run.wait(800) == []
 
 
 def test_a_round_or_a_new_setup_gives_a_reconnecting_host_more_time():
