@@ -93,8 +93,12 @@ _PROPERTIES: Final = {name: member for name, member in vars(View).items() if isi
 
 
 def pack_view(view: View) -> list[Any]:
-    """Read all properties, in the order of their definition."""
-    return [member.__get__(view) for member in _PROPERTIES.values()]
+    """Read all properties, in the order of their definition, and again if the budget is raised meanwhile."""
+    while True:
+        budget = view.budget
+        values = [member.__get__(view) for member in _PROPERTIES.values()]
+        if view.budget == budget:
+            return values
 
 
 def unpack_view(values: Sequence[Any]) -> View:

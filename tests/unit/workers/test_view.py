@@ -1,0 +1,32 @@
+"""The copy of a learner's properties that its other ranks get."""
+
+from unittest.mock import MagicMock
+
+from isles.proto.run_record import Budget
+from isles.workers.session.view import View, pack_view, unpack_view
+
+
+class RaisedMeanwhile:
+    """A run whose budget is doubled once its progress has been read."""
+
+    def __init__(self):
+        self.record = MagicMock(run="main", budget=Budget(tokens=10))
+
+    @property
+    def progress(self):
+        found, self.record.budget = self.merged_progress, Budget(tokens=20)
+        return found
+
+    @property
+    def merged_progress(self):
+        return 10 / self.record.budget.tokens
+
+    @property
+    def budget_reached(self):
+        return self.merged_progress >= 1
+
+
+def test_all_properties_follow_a_budget_that_is_raised_while_they_are_read(monkeypatch):
+    monkeypatch.setattr("isles.workers.session.view.SavedState", MagicMock())
+    copy = unpack_view(pack_view(View(MagicMock(run=RaisedMeanwhile()))))
+    assert (copy.budget["tokens"], copy.progress, copy.budget_reached) == (20, 0.5, False)
