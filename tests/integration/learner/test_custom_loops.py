@@ -18,7 +18,7 @@ from isles.proto.errors import ConfigError, FencedError, ManifestError, UsageErr
 from isles.proto.messages import Channel, Fenced
 from isles.proto.transport.memory import MemoryClient
 from isles.workers.comm.thread import CommThread
-from isles.workers.session import startup
+from isles.workers.session import checkpoint_schedule, startup
 from isles.workers.session.local import LocalSession
 from isles.workers.tensors.snapshots import Snapshotter
 
@@ -69,6 +69,7 @@ def test_fenced_error_is_raised_on_every_step(make_cluster: Callable[..., Any]) 
 def test_interrupted_checkpoint_blocks_further_steps(
     make_cluster: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
+    monkeypatch.setattr(checkpoint_schedule, "TIME_FRACTION_MAX", float("inf"))  # a slow capture delays no other
     toy = make_cluster().make(checkpoint_dir=tmp_path, checkpoint_seconds=0.0)
 
     def continue_after_interrupt() -> None:

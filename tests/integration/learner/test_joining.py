@@ -12,6 +12,7 @@ import torch
 from isles.proto.errors import ManifestError, ManifestMismatchError, RefusedError, UnreachableError
 from isles.proto.observability.logs import SilentLogger
 from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.runtime.clock import SystemClock
 from isles.workers.comm import join
 
 
@@ -52,9 +53,18 @@ def test_learner_without_run_settings_waits_for_the_run(cluster: Any) -> None:
     first.learner.close()
 
 
-def test_waiting_for_a_run_times_out(cluster: Any) -> None:
+def test_waiting_for_a_run_times_out(cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    clock, wait, seconds_left = SystemClock(), join.Joiner._wait_for_start, []
+    monkeypatch.setattr(clock, "now", lambda: time.monotonic() + 1000 * len(seconds_left))
+
+    def skip_ahead(joiner: join.Joiner, seconds: float) -> None:
+        seconds_left.append(seconds)
+        wait(joiner, min(seconds, 0.01))
+
+    monkeypatch.setattr(join.Joiner, "_wait_for_start", skip_ahead)
     with pytest.raises(UnreachableError, match="no run yet"):
-        cluster.make(run="", sync=None, budget=None, join_timeout_seconds=0.2).learner.start()
+        cluster.make(run="", sync=None, budget=None, join_timeout_seconds=1500.0, clock=clock).learner.start()
+    assert [seconds > 0 for seconds in seconds_left] == [True, True, False]
 
 
 def test_joining_without_a_broker_times_out_with_advice(cluster: Any) -> None:
@@ -69,8 +79,9 @@ def test_stop_ends_the_wait_for_a_broker(cluster: Any) -> None:
         cluster.make(join_timeout_seconds=3600.0, should_stop=lambda: True).learner.start()
 
 
-def test_stop_ends_the_wait_for_a_run_and_leaves(cluster: Any) -> None:
-    stop = threading.Event()
+def test_stop_ends_the_wait_for_a_run_and_leaves(cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    stop, is_waiting, wait = threading.Event(), threading.Event(), join.Joiner._wait_for_start
+    monkeypatch.setattr(join.Joiner, "_wait_for_start", lambda *arguments: is_waiting.set() or wait(*arguments))
     waiting = cluster.make(run="", sync=None, budget=None, join_timeout_seconds=3600.0, should_stop=stop.is_set)
     failed: list[UnreachableError] = []
 
@@ -82,9 +93,8 @@ def test_stop_ends_the_wait_for_a_run_and_leaves(cluster: Any) -> None:
 
     thread = threading.Thread(target=start)
     thread.start()
-    deadline = time.monotonic() + 60.0
-    while not cluster.status().learners:
-        assert time.monotonic() < deadline, "the learner did not join"
+    assert is_waiting.wait(60.0), "the learner did not join"
+    assert cluster.status().learners
     stop.set()
     thread.join()
     assert "stopped before" in str(failed[0])

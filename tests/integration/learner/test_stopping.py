@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from isles.proto.errors import UnreachableError
+from isles.workers.comm.queues import Mailbox
 
 WAIT_SECONDS = 30.0
 """Timeout of a wait. No test relies on its expiry."""
@@ -43,7 +44,16 @@ def has_started(toy: Any) -> bool:
 
 
 @pytest.mark.parametrize("has_run", [False, True])
-def test_stop_ends_every_wait_during_start(cluster: Any, has_run: bool) -> None:
+def test_stop_ends_every_wait_during_start(cluster: Any, monkeypatch: pytest.MonkeyPatch, has_run: bool) -> None:
+    take, seen = Mailbox.take, set()
+
+    def take_late(mailbox: Mailbox) -> Any:
+        """Deliver nothing at first, so that the learner always has to wait for the parameters."""
+        is_first = mailbox not in seen
+        seen.add(mailbox)
+        return () if is_first else take(mailbox)
+
+    monkeypatch.setattr(Mailbox, "take", take_late)
     cluster.kill_broker()
     cluster.lease_seconds = 0.3
     cluster.start_broker()

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from isles.ops.cli import main
+from isles.ops.cli import doctor, main
 from isles.proto.auth.key_files import client_file
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(480)]
@@ -28,7 +28,11 @@ def test_all_checks_pass_through_a_relay(make_region: Any, initialise: Any, caps
     assert "run trial" in found["answer"]["text"]
 
 
-def test_relay_without_its_broker_is_diagnosed(make_region: Any, capsys: pytest.CaptureFixture[str]) -> None:
+def test_relay_without_its_broker_is_diagnosed(
+    make_region: Any, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    examine_ports = doctor._examine_ports  # only the wait for an answer is meant to expire
+    monkeypatch.setattr(doctor, "_examine_ports", lambda address, key, _: examine_ports(address, key, 90.0))
     region = make_region()
     region.cut()
     code, found = examine(capsys, region, "--timeout", "1")

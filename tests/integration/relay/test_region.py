@@ -99,9 +99,10 @@ def test_queued_offer_is_forwarded_after_sigkill(
     region.heal()
     region.relay.start()
     region.home.logs.wait_for("contribution.accepted", learner="us-1", number=0)
-    assert region.at_home().fetch(blob_of(data)) == data
+    operator = region.at_home()
+    assert operator.fetch(blob_of(data)) == data
     region.relay.logs.wait_for("contribution.forwarded", learner="us-1", answer="accepted")
-    assert list((region.relay.store / "offers").iterdir()) == []
+    operator.poll_until(lambda: not any((region.relay.store / "offers").iterdir()), "the removal of the offer")
 
 
 def test_repeated_relay_kills_lose_no_acknowledged_offer(
