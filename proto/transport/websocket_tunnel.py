@@ -178,6 +178,14 @@ class EventLoop(asyncio.SelectorEventLoop):
         async with asyncio.timeout(CONNECT_SECONDS):
             await super().sock_connect(sock, address)
 
+    async def start_tls(self, transport: Any, *arguments: Any, **options: Any) -> Any:
+        """Leave no socket open after a cancelled handshake: closing a proxy's own TLS would wait for its answer."""
+        try:
+            return await super().start_tls(transport, *arguments, **options)
+        except BaseException:
+            abort(transport)
+            raise
+
     async def getaddrinfo(self, host: Any, port: Any, **options: Any) -> Any:
         """Resolve a name in a daemon thread. The default pool would delay an exit, and refuses work during one."""
         found: concurrent.futures.Future[Any] = concurrent.futures.Future()
