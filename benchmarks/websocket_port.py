@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import socket
 import sys
 import tempfile
 import time
@@ -31,6 +30,7 @@ from benchmarks.scale.processes import read_cost, wait_for_address
 from isles.brokers.store.store import BLOBS_NAME
 from isles.ops.admin.key_dir import KeyFolder
 from isles.ops.launcher.child_process import ChildProcess, child_environment
+from isles.ops.run_dir import choose_address
 
 RATIO_MIN: Final = 0.7
 STOP_SECONDS: Final = 20.0
@@ -81,8 +81,7 @@ class Uploader:
 
 def compare(folder: Path, mebibytes: int, num_pairs: int) -> float:
     """Print one row of the table, and return its ratio."""
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    port = choose_address("").control_port  # not an ephemeral one, which a connection could take meanwhile
     os.environ["no_proxy"] = "127.0.0.1"
     size = mebibytes * MIB
     with broker(folder, port) as running, ExitStack() as stack:

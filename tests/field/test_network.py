@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +33,7 @@ from isles.proto.messages import (
 )
 from isles.proto.observability.logs import ListLogger
 from isles.proto.runtime.clock import ManualClock, SystemClock
+from isles.proto.transport import connection_limits
 from isles.proto.transport.address import Address
 from isles.proto.transport.connection_limits import ARRIVALS_MAX, SEND_HIGH_WATER
 from isles.proto.transport.interface import Arrival
@@ -313,12 +315,15 @@ def test_control_does_not_wait_behind_bulk(pair: tuple[ZmqBroker, ZmqClient]) ->
 
 
 @pytest.mark.parametrize("channel", [Channel.CONTROL, Channel.BULK])
-def test_sends_to_a_stalled_reader_are_bounded(pair: tuple[ZmqBroker, ZmqClient], channel: Channel) -> None:
-    broker, client = pair
-    connection = wait_until_connected(client, broker, channel)
-    payload = b"x" * 4000
-    taken = 0
-    while broker.send(channel, connection, b"header", payload):
-        taken += 1
-        assert taken < 4 * SEND_HIGH_WATER, "memory grows with a slow reader"
+def test_sends_to_a_stalled_reader_are_bounded(monkeypatch: pytest.MonkeyPatch, channel: Channel) -> None:
+    with closing(ZmqBroker("127.0.0.1")) as broker:
+        # Without a limit, the client's I/O thread keeps reading although the client never polls.
+        monkeypatch.setattr(connection_limits, "RECEIVE_HIGH_WATER", 1)
+        with closing(ZmqClient(broker.address)) as client:
+            connection = wait_until_connected(client, broker, channel)
+            payload = b"x" * 4000
+            taken = 0
+            while broker.send(channel, connection, b"header", payload):
+                taken += 1
+                assert taken < 4 * SEND_HIGH_WATER, "memory grows with a slow reader"
     assert taken >= 1

@@ -16,12 +16,13 @@ import pyarrow.parquet as pq
 import pytest
 import transformers
 
+from isles.ops.run_dir import choose_address
 from isles.proto.errors import UsageError
 from isles.workers.data.dataset import load_text
 from isles.workers.data.settings import DataSettings
 from support.architectures import byte_tokenizer
 from support.data_server import COMMIT, DATASET, DataServer
-from support.servers import FaultyS3, free_ports
+from support.servers import FaultyS3
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -30,8 +31,10 @@ WEB_FILES, WEB_ROWS, CODE_FILES, CODE_ROWS = 8, 40_000, 4, 150
 COUNTING_WORKER = """
 import sys
 from isles.ops.cli.main import main
+from isles.workers.comm import thread
 from isles.workers.training.step import InnerStep
 
+thread.LOST_SECONDS = 300  # a worker that takes its broker for lost repeats documents
 record, train_on = open(sys.argv.pop(1), "a", buffering=1), InnerStep.train_on
 
 def counting(self, batches, num_own):
@@ -102,7 +105,7 @@ def test_three_workers_stream_a_mixture_through_a_kill_a_joiner_and_server_error
     record_property,
     outage_seconds,
 ):
-    port, started = free_ports(1)[0], {}
+    port, started = choose_address("").control_port, {}
     address = f"--broker=127.0.0.1:{port}"
 
     def start(name, *arguments):

@@ -173,7 +173,8 @@ def test_doctor_names_the_hop_that_fails(chain, monkeypatch, capsys):
             (f"ws://127.0.0.1:{plain}", "", None, "key", "--key"),
         ):
             monkeypatch.setenv("https_proxy", through)
-            assert main.run(["doctor", "--json", "--broker", address, *([f"--key={key}"] if key else [])]) == 1
+            flags = ["--timeout=60", f"--broker={address}", *([f"--key={key}"] if key else [])]
+            assert main.run(["doctor", "--json", *flags]) == 1
             output = capsys.readouterr()
             [wrong] = [one for one in json.loads(output.out)["findings"] if one["verdict"] == "wrong"]
             assert (wrong["check"], text in f"{wrong['text']} {wrong['advice']}") == (hop, True), (address, wrong)

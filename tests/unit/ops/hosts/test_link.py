@@ -24,7 +24,8 @@ pytestmark = pytest.mark.long
 
 WORKER = """
 import os, signal, socket, sys
-signal.signal(signal.SIGTERM, lambda *_: sys.exit(print("drained") or 7))
+code = 0 if os.environ.get("RANK") == "1" else 7  # a rank that fails has the others killed
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(print("drained") or code))
 port = int(os.environ["ISLES_WORKER__BROKER"].rpartition(",")[2])
 connection = socket.create_connection(("127.0.0.1", port))
 connection.sendall(f"{os.getpid()} {os.environ.get('RANK')}".encode())
