@@ -179,7 +179,10 @@ class SpanReader:
             yield from ((place, record) for record in (value if is_array else [value]))
 
     def _open(self, file: File, start: int, end: int, request_bytes: int) -> Any:
-        return io.BufferedReader(_Range(self.store, file, start, end), max(HEAD_BYTES, min(end - start, request_bytes)))
+        content = _Range(self.store, file, start, end)
+        if end - start <= request_bytes:  # a buffered reader that has reached the end would fetch it again after a seek
+            content.preload(0, end - start)
+        return io.BufferedReader(content, max(HEAD_BYTES, min(end - start, request_bytes)))
 
     def _line_start(self, file: File, offset: int, limit: int) -> int:
         """Return the first offset from `offset` on at which a line begins, or `limit` if none does before it."""

@@ -409,6 +409,17 @@ def test_a_gs_object_is_read_with_the_variables_of_its_client(stream, write, ser
     assert_read_once(stream("gs://files/a.jsonl"))
 
 
+@pytest.mark.parametrize("suffix", ["jsonl", "jsonl.gz"])
+def test_a_small_file_takes_one_request(stream, write, server, suffix):
+    for number in range(100):
+        text = jsonl(documents(15, 15 * number))
+        write(f"served/{number:03}.{suffix}", gzip.compress(text) if suffix.endswith("gz") else text)
+    data = stream(f"{server.endpoint}/files/{{000..099}}.{suffix}")
+    server.sent.clear()
+    assert_read_once(data)
+    assert sorted(name for name, *_ in server.sent) == [f"{number:03}.{suffix}" for number in range(100)]
+
+
 def test_a_server_without_range_requests_is_refused(stream, write, server):
     write("served/a.jsonl", FILES["a.jsonl"])
     server.has_ranges = False
