@@ -7,6 +7,7 @@ states, so its result is bit-equal to that of running the program.
 from __future__ import annotations
 
 import itertools
+import mmap
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -16,7 +17,6 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from isles.proto.codec.torch_codec import HOST
 from isles.workers.tensors.dtensors import Box, cut
 
 _NUMBERS: Final = itertools.count()
@@ -126,8 +126,18 @@ def _call(operation: Operation, storages: dict[Memory, torch.UntypedStorage]) ->
 
 def _tensor(view: View, storages: dict[Memory, torch.UntypedStorage]) -> Tensor:
     if view.memory not in storages:
-        storages[view.memory] = torch.empty(view.memory.size_bytes, dtype=torch.uint8, device=HOST).untyped_storage()
+        storages[view.memory] = _allocate(view.memory.size_bytes)
     return view.on(storages[view.memory])
+
+
+def _allocate(size_bytes: int) -> torch.UntypedStorage:
+    """Return memory that goes back to the system when it is freed.
+
+    glibc would put up to 32 MiB in its heap, where the log's small objects split the gap that a freed tensor leaves.
+    Each later tensor would then take new memory: 2.7 GB in all for a 12 B model.
+    """
+    pages = mmap.mmap(-1, max(1, size_bytes), flags=mmap.MAP_PRIVATE)
+    return torch.frombuffer(pages, dtype=torch.uint8).untyped_storage()
 
 
 @contextmanager

@@ -24,11 +24,11 @@ LAYER_BYTES = 4 * 272_640_000
 EMBEDDING_BYTES = 4 * VOCABULARY * CONFIG["hidden_size"]
 
 
-def write_checkpoint(folder):
+def write_checkpoint(folder, **changes):
     """Write a bf16 checkpoint of zeros as sparse files, which take no disk space."""
     from support.architectures import byte_tokenizer
 
-    config = transformers.MistralConfig(**CONFIG, vocab_size=VOCABULARY)
+    config = transformers.MistralConfig(**CONFIG | {"vocab_size": VOCABULARY} | changes)
     config.save_pretrained(folder)
     byte_tokenizer().save_pretrained(folder)
     with torch.device("meta"):
@@ -88,6 +88,20 @@ def test_a_rank_allocates_only_its_shard_and_one_layer(
     assert found["shard_bytes"] == 4 * found["values"] // NUM_RANKS
     assert found["peak_bytes"] <= found["shard_bytes"] + layer_bytes + LIBRARY_BYTES
     assert math.isclose(found["std"], std, rel_tol=0.01)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_drawing_many_small_tensors_takes_the_memory_of_one(tmp_path, monkeypatch, chat_file):
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "hf-home"))
+    write_checkpoint(
+        tmp_path / "base", hidden_size=1024, intermediate_size=1024, num_attention_heads=8, vocab_size=1024
+    )
+    settings = {"model": str(tmp_path / "base"), "data": str(chat_file()), "from_scratch": True}
+    command = [sys.executable, "-P", __file__, json.dumps(settings)]
+    found = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
+    assert 4 * found["values"] > 1e9
+    assert found["peak_bytes"] <= found["shard_bytes"] + LIBRARY_BYTES
 
 
 if __name__ == "__main__":
