@@ -19,6 +19,7 @@ import transformers
 from isles.ops.run_dir import choose_address
 from isles.proto.errors import UsageError
 from isles.workers.data.dataset import load_text
+from isles.workers.data.readers import BLOCK_SIZE
 from isles.workers.data.settings import DataSettings
 from support.architectures import byte_tokenizer
 from support.data_server import COMMIT, DATASET, DataServer
@@ -183,9 +184,13 @@ def test_three_workers_stream_a_mixture_through_a_kill_a_joiner_and_server_error
     assert share < 0.21  # lower while the killed worker holds the last shards of a pass
     assert [one["name"] for one in status["sources"]] == [web.rpartition("/")[2], "code"]
     assert status["sources"][1]["share"] == pytest.approx(share, abs=0.05)
-    # Each of four workers reads the 8 parts of the sample at up to two starts, and 8 more ahead, of 256.
-    assert num_bytes < trained_bytes + 4 * 1.25 * 24 / 256 * corpus_bytes
-    assert s3.secret not in "".join(path.read_text() for path in tmp_path.glob("*.log"))
+    logs = "".join(path.read_text() for path in tmp_path.glob("*.log"))
+    num_starts = logs.count('"data.prepared"')  # a worker starts again if another one has created the run meanwhile
+    assert 4 <= num_starts <= 6
+    # A start reads the first block of each file and the 8 parts of the sample. Four workers read 8 parts ahead, of 256.
+    num_parts = 8 * num_starts + 4 * 8
+    assert num_bytes < trained_bytes + num_starts * WEB_FILES * BLOCK_SIZE + 1.25 * num_parts / 256 * corpus_bytes
+    assert s3.secret not in logs
 
 
 @pytest.mark.long
