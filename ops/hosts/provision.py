@@ -100,7 +100,8 @@ class Provisioner:
         return plan.make_job(root, num_gpus)
 
     def _install(self, connection: SshConnection, facts: Facts) -> None:
-        def on_step(text: str) -> None:  # a ready environment reports none; a new driver needs another one
+        def on_step(text: str) -> None:
+            """Called only if the host installs packages, as it does after a driver update."""
             self.is_set_up = False
             self._on_progress(text)
 
@@ -123,7 +124,7 @@ class Provisioner:
 def find_missing(
     connection: SshConnection, uploads: Sequence[Upload], patterns: Sequence[str], on_progress: Progress
 ) -> list[tuple[Upload, int]]:
-    """Begin a copy, which `send_files` must finish. Return the files that the host lacks, with the bytes that it has.
+    """Begin a copy, which `send_files` must finish. Return each missing file and the offset to resume from.
 
     The host deletes earlier copies that match `patterns` but are not in `uploads`.
     """

@@ -133,8 +133,7 @@ def _tensor(view: View, storages: dict[Memory, torch.UntypedStorage]) -> Tensor:
 def _allocate(size_bytes: int) -> torch.UntypedStorage:
     """Return memory that goes back to the system when it is freed.
 
-    glibc would put up to 32 MiB in its heap, where the log's small objects split the gap that a freed tensor leaves.
-    Each later tensor would then take new memory: 2.7 GB in all for a 12 B model.
+    glibc allocates tensors of up to 32 MiB on its heap, which they fragment: by 2.7 GB for a 12 B model.
     """
     pages = mmap.mmap(-1, max(1, size_bytes), flags=mmap.MAP_PRIVATE)
     return torch.frombuffer(pages, dtype=torch.uint8).untyped_storage()
