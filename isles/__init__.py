@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from isles.workers.learner import Learner
     from isles.workers.tasks.base import Task
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 __all__ = ["Budget", "IslesError", "Learner", "SyncSettings", "Task", "__version__"]
 
 # In a checkout this folder holds no subpackage, and must not hide those of an installed copy.
