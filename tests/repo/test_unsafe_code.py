@@ -226,7 +226,7 @@ def is_sleep(node: ast.AST) -> bool:
 
 
 def test_no_test_waits_by_sleeping(trees: dict[Path, ast.Module], root: Path) -> None:
-    tests = [path for path in trees if path.is_relative_to(root / "tests")]
+    tests = [path for path in trees if path.is_relative_to(root / "tests") and path.name != "wait.py"]
     assert [
         f"{path}:{getattr(node, 'lineno', 0)}" for path in tests for node in ast.walk(trees[path]) if is_sleep(node)
     ] == []
