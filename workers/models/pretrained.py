@@ -182,8 +182,8 @@ class ModelSource:
     ) -> Any:
         """Build the model on the CPU, or in 4 bits on a device. New weights are drawn from torch's global generator."""
         is_image, auto = self.is_image_classifier, self._auto_class
-        # An explicit None overrides a config that names an attention kernel on the Hub, which is remote code.
-        options = {"dtype": dtype, "attn_implementation": None, **self._options}
+        # An explicit None overrides a config that names a kernel on the Hub, which is remote code.
+        options = {"dtype": dtype, "attn_implementation": None, "experts_implementation": None, **self._options}
         with self._loading("weights"):
             if from_scratch:
                 return auto.from_config(unquantised(config), **options)
@@ -192,6 +192,7 @@ class ModelSource:
                 self._weight_files[0].parent,
                 config=config,
                 use_safetensors=True,
+                use_kernels=False,
                 ignore_mismatched_sizes=is_image,
                 output_loading_info=True,
                 **options,
