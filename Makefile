@@ -8,7 +8,7 @@
 #                  python3* that is new enough
 #   RUN_DIR        run folder of `make demo`
 #   UP_FLAGS       its further flags
-#   TEST_FLAGS     further flags of pytest for test, long, check and soak
+#   TEST_FLAGS     further flags of pytest for test, long, gpu, check and soak
 #   ONLY           a part of the name of the programs that `make bench` runs
 #   BENCH_FLAGS    their flags
 
@@ -31,7 +31,13 @@ BENCHMARKS = $(sort $(wildcard benchmarks/*.py benchmarks/*/run.py))
 TORCH_FLAGS = $(if $(TORCH_SOURCE),$(if $(findstring ://,$(TORCH_SOURCE)),--extra-index-url,--find-links) "$(TORCH_SOURCE)")
 PIP_INSTALL = $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt $(TORCH_FLAGS)
 
-.PHONY: help setup demo test long lint check types docs site soak bench clean
+# Run pytest with the first flags, and then tests/gpu, which needs its own process, with the second. Exit code 5 means
+# that TEST_FLAGS selected nothing, which is allowed in one of the two.
+PYTEST_WITH_GPUS = export OMP_NUM_THREADS=$${OMP_NUM_THREADS:-1}; \
+  $(BIN)/pytest $(1) $(TEST_FLAGS); plain=$$?; $(BIN)/pytest tests/gpu $(2) $(TEST_FLAGS); \
+  case $$plain$$? in 00 | 05 | 50) ;; *) exit 1 ;; esac
+
+.PHONY: help setup demo test long gpu lint check types docs site soak bench clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-8s %s\n", $$1, $$2}' Makefile
@@ -47,7 +53,10 @@ test: setup ## the tests, in some minutes
 	@OMP_NUM_THREADS=$${OMP_NUM_THREADS:-1} $(BIN)/pytest -n 3 $(TEST_FLAGS)
 
 long: setup ## tests that take a minute, download, or need the programs of .ci/install-programs
-	@OMP_NUM_THREADS=$${OMP_NUM_THREADS:-1} $(BIN)/pytest -n 3 -m "long and not soak" $(TEST_FLAGS)
+	@$(call PYTEST_WITH_GPUS,-n 3 -m "long and not soak",-n 2)
+
+gpu: setup ## the tests of tests/gpu on this machine's real GPUs
+	@$(BIN)/pytest tests/gpu --real-gpu $(TEST_FLAGS)
 
 lint: setup types ## ruff on all code, mypy on the source
 	$(BIN)/ruff check .
@@ -71,7 +80,7 @@ site: setup ## build the manual into site/; a broken link fails the build
 	@$(BIN)/mkdocs build --strict
 
 soak: setup ## the tests that take minutes
-	@OMP_NUM_THREADS=$${OMP_NUM_THREADS:-1} $(BIN)/pytest -m soak --timeout 3600 $(TEST_FLAGS)
+	@$(call PYTEST_WITH_GPUS,-m soak --timeout 3600,-m soak --timeout 3600)
 
 bench: $(VENV)/.installed-train ## run the programs in benchmarks/ (ONLY=..., BENCH_FLAGS=...)
 	@set -- $(foreach program,$(BENCHMARKS),$(if $(findstring $(ONLY),$(program)),$(program))); \

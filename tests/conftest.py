@@ -10,6 +10,8 @@ from hypothesis import settings
 
 from support.servers import postgres, postgres_server, s3, s3_server  # noqa: F401 - fixtures
 
+collect_ignore = ["gpu"]  # needs a process of its own: `pytest tests/gpu`
+
 settings.register_profile("isles", deadline=None)
 settings.load_profile("isles")
 

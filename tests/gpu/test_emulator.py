@@ -1,0 +1,36 @@
+"""The emulated GPU refuses what a GPU refuses, so that the other tests here can fail."""
+
+import pytest
+import torch
+
+
+def test_devices_cannot_be_mixed():
+    values = torch.ones(4, device="cuda")
+    assert (values + values).tolist() == [2, 2, 2, 2]
+    with pytest.raises(RuntimeError, match="same device"):
+        values + torch.ones(4)
+    with pytest.raises(TypeError, match="cuda"):
+        values.numpy()
+
+
+def test_autocast_follows_the_rules_of_cuda():
+    values = torch.ones(4, 4, device="cuda")
+    with torch.autocast("cuda", torch.float16):
+        product = values @ values
+        assert (product.dtype, product.softmax(0).dtype) == (torch.float16, torch.float32)
+
+
+def test_a_full_card_runs_out_of_memory(emulator):
+    emulator.configure(capability="7.5", memory_bytes=510_000_000)
+    assert torch.cuda.get_device_capability() == (7, 5)
+    with pytest.raises(torch.OutOfMemoryError):
+        torch.empty(10_000_000, device="cuda")
+
+
+def test_transfers_and_waits_are_counted(emulator):
+    causes = []
+    emulator.on_sync(causes.append)
+    with emulator.counting() as counts:
+        torch.ones(4).cuda().sum().item()
+    assert (counts["bytes upload"], counts["sync"], counts["kernel aten::sum"]) == (16, 2, 1)
+    assert causes == ["upload", "_local_scalar_dense"]

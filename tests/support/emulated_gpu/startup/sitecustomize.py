@@ -1,0 +1,5 @@
+"""Start the emulated GPU in every Python process that has this folder on its PYTHONPATH."""
+
+from support.emulated_gpu import imports
+
+imports.install()
