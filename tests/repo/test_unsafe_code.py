@@ -58,6 +58,7 @@ NAMES_BY_VALUE = {
     "proto/manifest.py": "fields of a tensor",
     "proto/config/timeouts.py": "settings of the table of timeouts",
     "workers/checkpoint.py": "fields of a checkpoint",
+    "workers/private_names.py": "its tables of other libraries' names",
     "workers/tensors/inspection.py": "a parameter of the caller's own module",
     "workers/tensors/flat.py": "dtypes, which a manifest has only from a closed table",
     "workers/models/gpt.py": "fields of the task",

@@ -12,6 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from isles.proto.digests import digest_of
+from isles.workers.private_names import encode_plus_of
 
 PIECE_CHARS: Final = 1 << 16
 """Long documents are tokenised in pieces, because a tokenizer needs over 100 bytes of memory per character."""
@@ -63,7 +64,7 @@ def _is_plain_backend(tokenizer: Any) -> bool:
         return False
     from transformers import PreTrainedTokenizerFast
 
-    own, plain = ((kind.__call__, kind._encode_plus) for kind in (type(tokenizer), PreTrainedTokenizerFast))  # noqa: SLF001
+    own, plain = ((kind.__call__, encode_plus_of(kind)) for kind in (type(tokenizer), PreTrainedTokenizerFast))
     return own == plain
 
 

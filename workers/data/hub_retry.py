@@ -55,7 +55,8 @@ def with_retries(call: Callable[[], _Result], failure: str) -> _Result:
 def temporary_error(error: BaseException) -> tuple[str, float] | None:
     """Return what the Hub did and the seconds that it asks to wait, or None if a retry would not help."""
     from huggingface_hub.errors import HfHubHTTPError
-    from huggingface_hub.utils import httpx  # type: ignore[attr-defined]
+
+    from isles.workers.private_names import httpx
 
     for cause in _causes(error):
         if isinstance(cause, HfHubHTTPError | httpx.HTTPStatusError):
@@ -70,7 +71,8 @@ def temporary_error(error: BaseException) -> tuple[str, float] | None:
 def is_offline(error: BaseException) -> bool:
     """Return whether the Hub could not be reached at all, or HF_HUB_OFFLINE forbids trying."""
     from huggingface_hub.errors import OfflineModeIsEnabled
-    from huggingface_hub.utils import httpx  # type: ignore[attr-defined]
+
+    from isles.workers.private_names import httpx
 
     return any(isinstance(cause, httpx.TransportError | OfflineModeIsEnabled) for cause in _causes(error))
 

@@ -20,7 +20,8 @@ from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from torch.utils.data import DataLoader
-from torch.utils.data._utils.worker import _worker_loop
+
+from isles.workers.private_names import loader_worker_loop
 
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 PARENT_POLL_SECONDS: Final = 1.0
@@ -69,7 +70,7 @@ def _choose_signals() -> None:
 
 def _filter_signals(_: object) -> None:
     """Run in each process that `multiprocessing` forks. Only a blocked signal reveals its sender to Python."""
-    if _FILTERED and vars(multiprocessing.current_process()).get("_target") is _worker_loop:
+    if _FILTERED and vars(multiprocessing.current_process()).get("_target") is loader_worker_loop:
         signal.pthread_sigmask(signal.SIG_BLOCK, _FILTERED)
         Thread(target=_obey_parent, args=(os.getppid(), set(_FILTERED)), name="signals", daemon=True).start()
 

@@ -23,6 +23,7 @@ from torch import distributed as dist
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.digests import digest_of
 from isles.proto.errors import UnreachableError, UsageError
+from isles.workers import private_names
 from isles.workers.distributed.connection import RANK_SECONDS, Connection, Tag
 
 LEADER: Final = 0
@@ -153,7 +154,7 @@ def _meet(ranks: Sequence[int], timeout_seconds: float) -> Any:
     a digest of all nonces that it sees. Only a rank that is here now can have the same digest.
     """
     c10d: Any = dist.distributed_c10d
-    default = c10d._get_default_store()  # noqa: SLF001 - torch has no other name for it
+    default = private_names.default_store()
     store = c10d.PrefixStore(f"isles/{digest_of(repr(ranks).encode())}", default)
     own, nonce, published = dist.get_rank(), secrets.token_hex(16), ABSENT
     store.set(str(own), f"{nonce} {published}")

@@ -17,6 +17,7 @@ from typing import Any, Final
 import torch
 
 from isles.proto.codec.torch_codec import HOST
+from isles.workers.private_names import gloo_devices_of
 from isles.workers.tensors.fork_safety import keep_after_fork
 
 RANK_SECONDS: Final = 1800.0
@@ -46,7 +47,7 @@ class Connection:
         self.gloo = gloo
         """None once it is closed."""
         self._peers = peers
-        self._num_interfaces = len(gloo.options._devices)  # noqa: SLF001 - torch has no other name for them
+        self._num_interfaces = len(gloo_devices_of(gloo))
         self._pid = os.getpid()
         self._closed = Event()
         self._threads: list[Thread] = []

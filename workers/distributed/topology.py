@@ -11,6 +11,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from isles.proto.errors import ManifestError, UsageError
+from isles.workers.private_names import fsdp_groups_of
 from isles.workers.tensors.dtensors import is_dtensor
 
 
@@ -135,9 +136,7 @@ def _with_subclasses(base: type[nn.Module]) -> list[type]:
 
 def _fsdp_meshes(module: Any) -> list[Any]:
     """Return the meshes over which FSDP2 averages gradients. Placements do not tell them from tensor parallel ones."""
-    state = vars(module._get_fsdp_state())  # noqa: SLF001 - torch has no public way
-    groups = state["_fsdp_param_groups"] if "_fsdp_param_groups" in state else [state["_fsdp_param_group"]]
-    return [group.mesh_info.mesh for group in groups if group is not None]
+    return [group.mesh_info.mesh for group in fsdp_groups_of(module)]
 
 
 def _peers(mesh: Any, *prefixes: str) -> list[int]:

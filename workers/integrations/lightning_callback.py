@@ -1,6 +1,7 @@
 """Make a Lightning `Trainer` a learner of a run."""
 
 # Lightning has no public way to replace a loader, to defer SIGTERM or to trigger a checkpoint callback.
+# `private_names` lists the members that this file uses.
 # ruff: noqa: SLF001
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from isles.workers.integrations.script import Script, ScriptData
 from isles.workers.integrations.session import Session, check_options, own_folder
 from isles.workers.integrations.sigterm import DeferredSigterm
 from isles.workers.learner import Learner
+from isles.workers.private_names import LIGHTNING_CHECKPOINT, LIGHTNING_TRAINER, member
 
 STRATEGIES: Final = (strategies.SingleDeviceStrategy, strategies.DDPStrategy, strategies.ModelParallelStrategy)
 """Matched exactly, because the DeepSpeed and XLA strategies are subclasses."""
@@ -195,6 +197,11 @@ def _save_once(trainer: Any, saver: Any, *, has_new_weights: bool) -> None:
 
 
 def _check_supported(trainer: Any, module: Any) -> None:
+    for path in LIGHTNING_TRAINER:
+        member("lightning", path, trainer)
+    for saver in trainer.checkpoint_callbacks:
+        for path in LIGHTNING_CHECKPOINT if isinstance(saver, callbacks.ModelCheckpoint) else ():
+            member("lightning", path, saver)
     strategy = type(trainer.strategy)
     conflicts = [type(one).__name__ for one in trainer.callbacks if isinstance(one, CONFLICTING_CALLBACKS)]
     for is_used, what, remedy in (

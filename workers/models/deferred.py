@@ -20,11 +20,11 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves, tree_map_only
 
 from isles.proto.codec.torch_codec import HOST
+from isles.workers import private_names
 from isles.workers.models.replay import Memory, Operation, View, compute, run
+from isles.workers.private_names import TorchDispatchMode, schema_of, tree_leaves, tree_map_only
 from isles.workers.tensors.dtensors import Box, cut
 
 DEFERRED_VALUES_MIN: Final = 1 << 16
@@ -32,7 +32,7 @@ DEFERRED_VALUES_MIN: Final = 1 << 16
 META: Final = torch.device("meta")
 OVERWRITING: Final = frozenset({"aten::normal_", "aten::uniform_", "aten::fill_", "aten::zero_", "aten::copy_"})
 """In-place operators that do not read their target. Operators have no tag for this; a missing one only costs time."""
-SET_DATA: Final = vars(torch._C.TensorBase)["data"].__set__  # noqa: SLF001
+SET_DATA: Final = private_names.set_tensor_data
 SERIAL_LOADING: Final = "HF_DEACTIVATE_ASYNC_LOAD"
 """Makes transformers load weights in the calling thread, which is the only one whose operations are logged."""
 
@@ -89,7 +89,7 @@ def _replace_tensors(model: nn.Module, recorder: _Recorder) -> None:
 class _Deferred(Tensor):
     """A tensor with meta storage that claims to be on the host. Reading its memory directly is an error."""
 
-    __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]  # noqa: SLF001
+    __torch_function__ = private_names.disabled_torch_function
 
     @classmethod
     def __torch_dispatch__(cls, function: Any, types: Any, arguments: Any = (), options: Any = None) -> Any:  # type: ignore[override]
@@ -153,7 +153,7 @@ class _Recorder(TorchDispatchMode):
     def _create(self, function: Any, call: Any) -> Any:
         """Return the deferred result of an operation, or None if it is small or its shape depends on values."""
         arguments, options = tree_map_only(Tensor, self._on_meta, call)
-        if any(one.name == "device" and one.kwarg_only for one in function._schema.arguments):  # noqa: SLF001
+        if any(one.name == "device" and one.kwarg_only for one in schema_of(function).arguments):
             options["device"] = META
         elif not any(isinstance(one, Tensor) for one in tree_leaves(call)):
             return None
@@ -184,7 +184,7 @@ class _Recorder(TorchDispatchMode):
             self.refuse(f"{function} is not supported for large tensors")
         memory = self.view(target).memory
         is_whole = target.is_contiguous() and target.nbytes == memory.size_bytes
-        is_overwritten = is_whole and function._schema.name in OVERWRITING  # noqa: SLF001
+        is_overwritten = is_whole and schema_of(function).name in OVERWRITING
         memory.last_write = self._log(function, call, tree_leaves(call)[is_overwritten:], [])
         return target
 
@@ -216,7 +216,7 @@ class _Recorder(TorchDispatchMode):
         return torch.empty_strided(tensor.shape, tensor.stride(), dtype=tensor.dtype, device=META)
 
     def _disguise(self, meta: Tensor) -> Tensor:
-        make: Any = Tensor._make_subclass  # noqa: SLF001 - as torch's FakeTensor does
+        make = private_names.make_subclass  # as torch's FakeTensor does
         tensor = cast(Tensor, make(_Deferred, meta, False, dispatch_device=True, device_for_backend_keys=HOST))
         self.living[id(tensor)] = tensor
         return tensor
@@ -228,7 +228,7 @@ class _Recorder(TorchDispatchMode):
 
 def _written(function: Any, arguments: Sequence[Any], options: dict[str, Any]) -> list[Tensor]:
     """Return the tensors that an operator changes in place."""
-    declared = function._schema.arguments  # noqa: SLF001 - torch has no other name for it
+    declared = schema_of(function).arguments
     given = dict(zip((one.name for one in declared), arguments, strict=False)) | options
     changed = [given.get(one.name) for one in declared if one.alias_info is not None and one.alias_info.is_write]
     return [one for one in tree_leaves(changed) if isinstance(one, Tensor)]

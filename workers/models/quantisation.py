@@ -105,11 +105,11 @@ def _quantised_layers(model: nn.Module) -> dict[str, Any]:
 def use_stand_ins(model: Any, config: Any) -> None:
     """Replace the layers of a model on the meta device that transformers would load in 4 bits."""
     from transformers.pytorch_utils import Conv1D
-    from transformers.quantizers.base import HfQuantizer
-    from transformers.quantizers.quantizers_utils import should_convert_module
+
+    from isles.workers.private_names import modules_to_not_convert, should_convert_module
 
     stated = copy.copy(stored_format(config).get("llm_int8_skip_modules"))
-    skipped = HfQuantizer.get_modules_to_not_convert(model, stated, getattr(model, "_keep_in_fp32_modules", None))
+    skipped = modules_to_not_convert(model, stated, getattr(model, "_keep_in_fp32_modules", None))
     for name, layer in list(model.named_modules()):
         if type(layer) in (nn.Linear, Conv1D) and should_convert_module(name, skipped):
             model.set_submodule(name, StandIn4bit(layer))

@@ -15,8 +15,8 @@ from typing import Any, Final
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_leaves, tree_map_only
 
+from isles.workers.private_names import to_copy_operator, tree_leaves, tree_map_only
 from isles.workers.tensors.dtensors import Box, cut
 
 _NUMBERS: Final = itertools.count()
@@ -89,7 +89,7 @@ def compute(view: View, box: Box | None = None) -> Tensor:
 
 
 def _is_cast_of_stored(write: Operation, view: View) -> bool:
-    if write.function is not torch.ops.aten._to_copy.default or write.needs:  # noqa: SLF001 - the operator's name
+    if write.function is not to_copy_operator or write.needs:
         return False
     return isinstance(write.arguments[0][0], Tensor) and vars(write.results[0]) == vars(view)
 

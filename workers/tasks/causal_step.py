@@ -10,11 +10,11 @@ from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor, nn
-from torch._subclasses.fake_tensor import is_fake
 
 from isles.workers.models.causal_loss import Abilities, CausalLoss, MicroBatch
 from isles.workers.models.expert_adapters import extend_grouped_products
 from isles.workers.models.packing import LENGTHS_ARGUMENT, enable_packed_attention
+from isles.workers.private_names import is_fake
 from isles.workers.tasks.configured import Batch, TextTask, select_rows
 from isles.workers.tasks.micro_batches import MicroBatchLimit, Part, group_by_length, pack
 
@@ -29,7 +29,7 @@ class _HiddenLengths:
 @cache
 def _leave_packed_attention_uncompiled() -> None:
     """It calls a fused kernel for each example of a row, so compiled code would depend on their number and lengths."""
-    from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
+    from isles.workers.private_names import ALL_ATTENTION_FUNCTIONS
 
     enable_packed_attention()
     attend = ALL_ATTENTION_FUNCTIONS["sdpa"]

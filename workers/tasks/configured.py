@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.utils.rnn import pad_sequence
 from torch.optim import AdamW, Optimizer
 
@@ -21,6 +20,7 @@ from isles.workers.extras import require_extra
 from isles.workers.models.causal_loss import IGNORE_INDEX
 from isles.workers.optim.lr_schedule import LearningRateSchedule
 from isles.workers.optim.muon import Muon, parameter_groups
+from isles.workers.private_names import BatchNorm
 from isles.workers.tasks.base import Batches, Task
 from isles.workers.tasks.micro_batches import MicroBatchLimit, Part, group_by_length
 from isles.workers.tasks.settings import TaskSettings
@@ -127,7 +127,7 @@ class MicroBatchTask(ConfiguredTask, ABC):
 
     def can_split(self, model: nn.Module) -> bool:
         """Return whether splitting keeps the gradient, which it does not with statistics of the batch."""
-        return not any(isinstance(module, _BatchNorm) for module in model.modules())
+        return not any(isinstance(module, BatchNorm) for module in model.modules())
 
     def can_checkpoint(self, model: nn.Module) -> bool:
         """Return whether `set_checkpointing` has an effect."""

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeGuard
 import torch
 
 from isles.proto.errors import ManifestError
+from isles.workers.private_names import local_tensor_of
 
 if TYPE_CHECKING:
     from torch.distributed.tensor import DTensor
@@ -25,7 +26,7 @@ def is_dtensor(value: object) -> TypeGuard[DTensor]:
 
 def local(tensor: torch.Tensor) -> torch.Tensor:
     """Return this rank's values, sharing their memory. Do not keep the result: FSDP2 may replace it."""
-    return tensor._local_tensor if is_dtensor(tensor) else tensor  # noqa: SLF001 - to_local() goes through autograd
+    return local_tensor_of(tensor) if is_dtensor(tensor) else tensor  # to_local() goes through autograd
 
 
 def whole_box(shape: Sequence[int]) -> Box:

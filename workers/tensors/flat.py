@@ -11,6 +11,7 @@ from torch import nn
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.manifest import Manifest, TensorSlice
 from isles.proto.sizing import FRAGMENT_VALUES
+from isles.workers import private_names
 from isles.workers.tensors.copier import BLOCKING, Copier
 from isles.workers.tensors.inspection import BufferSlot, ModelTensors, allows_threads
 from isles.workers.tensors.slots import Parts, TensorSlot, add_residuals, read_exact, subtract_exact, write_exact
@@ -167,7 +168,7 @@ class FlatModel:
             return
         self._before_write(fragment)
         if (native_params := self._exact_on_host(fragment)) is not None:
-            torch._foreach_sub_(native_params, correction.parts)
+            private_names.foreach_sub(native_params, correction.parts)
         else:
             subtract_exact(list(zip(self._slots[fragment], correction.parts, strict=True)), self.copier)
 
@@ -232,7 +233,7 @@ class FlatModel:
 @torch.no_grad()
 def copy_parts(out: FlatViews, native_params: list[torch.Tensor]) -> None:
     """Copy live tensors into a vector in one torch call, which releases the GIL."""
-    torch._foreach_copy_(out.parts, native_params)
+    private_names.foreach_copy(out.parts, native_params)
 
 
 def _copied(tensor: torch.Tensor) -> torch.Tensor:

@@ -19,6 +19,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from isles.proto.errors import UsageError
+from isles.workers import private_names
 from isles.workers.tensors.dtensors import local
 from isles.workers.tensors.inspection import ModelTensors
 
@@ -100,7 +101,7 @@ class LoadWatch:
         for module in self._tensors.model.modules():
             if any(self._watched(module)):
                 self._hooks.append(base.register_state_dict_pre_hook(module, on_save))
-                self._hooks.append(base._register_load_state_dict_pre_hook(module, on_load, with_module=True))  # noqa: SLF001 - see above
+                self._hooks.append(private_names.register_load_hook(module, on_load, with_module=True))
         for optimizer in self._optimizers:
             if hasattr(optimizer, "_optimizer_step_pre_hooks"):
                 self._hooks.append(optimizer.register_step_pre_hook(self._on_step))

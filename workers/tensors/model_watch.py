@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from isles.proto.errors import ManifestError
+from isles.workers.private_names import version_counter_of
 from isles.workers.tensors.inspection import ModelTensors, allows_threads, check_optimizer, values_digest
 from isles.workers.tensors.names import named_tensors
 
@@ -107,4 +108,4 @@ class ModelWatch:
 
 def _num_changes(parameter: Tensor) -> int:
     """Return the number of in-place modifications, excluding those through `.data`."""
-    return parameter._version  # noqa: SLF001 - torch has no other name for it
+    return int(version_counter_of(parameter))

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from isles.proto.errors import ConfigError
+from isles.workers import private_names
 from isles.workers.models.blocks import find_blocks
 from isles.workers.tensors.memory import is_out_of_memory
 
@@ -49,7 +50,7 @@ def compile_blocks(model: nn.Module, *, can_checkpoint: bool) -> str:
     if not units:
         return "Nothing is compiled: the model has no repeated blocks."
     # Gradient checkpointing must recompute with the variant of the forward pass, and not with a newer one.
-    getattr(torch._C._dynamo.eval_frame, "_set_lru_cache", lambda _: None)(False)  # noqa: SLF001
+    private_names.set_dynamo_lru_cache(False)
     for unit in units:
         forward = partial(_run, unit.forward, torch.compile(unit.forward, backend=BACKEND))
         unit.forward = update_wrapper(forward, unit.forward)
@@ -62,7 +63,7 @@ def explain_compile_errors() -> Iterator[None]:
     """Raise ConfigError if compiling fails in the block."""
     try:
         yield
-    except torch._dynamo.exc.TorchDynamoException as error:  # noqa: SLF001
+    except private_names.TorchDynamoException as error:
         if is_out_of_memory(error):
             raise
         raise ConfigError(f"--torch-compile cannot compile this model: {_cause(error)}. Leave out the flag.") from error
@@ -83,7 +84,7 @@ def _run(eager: Callable[..., Any], compiled: Callable[..., Any], /, *inputs: An
     if not torch.is_grad_enabled():  # too rare to be worth more variants
         return eager(*inputs, **options)
     # DDP's gradients overlap with the backward pass without splitting graphs, since each block has its own.
-    with torch._dynamo.config.patch(cache_size_limit=VARIANTS_MAX, optimize_ddp=False):  # noqa: SLF001
+    with private_names.patch_dynamo_config(cache_size_limit=VARIANTS_MAX, optimize_ddp=False):
         return compiled(*inputs, **options)
 
 

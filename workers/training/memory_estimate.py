@@ -15,11 +15,11 @@ from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
-from torch._subclasses.fake_tensor import DataDependentOutputException, DynamicOutputShapeException, FakeTensorMode
 
 from isles.workers.models.blocks import find_blocks
 from isles.workers.models.causal_loss import CHUNK_LOGITS
 from isles.workers.optim.muon import parameter_groups
+from isles.workers.private_names import DataDependentOutputException, DynamicOutputShapeException, FakeTensorMode
 from isles.workers.settings import Parallel, Precision
 from isles.workers.tasks.configured import VALIDATION_LIMIT, MicroBatchTask
 from isles.workers.training.precision import AUTOCAST_DTYPES, autocast

@@ -11,9 +11,8 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch._subclasses.fake_tensor import is_fake
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves
+
+from isles.workers.private_names import TorchDispatchMode, is_fake, tree_leaves
 
 
 class TooManyOperationsError(Exception):

@@ -219,7 +219,7 @@ class WebStore(Store):
         *,
         is_pinned: bool = False,
     ) -> None:
-        from huggingface_hub.utils import httpx  # type: ignore[attr-defined]
+        from isles.workers.private_names import httpx
 
         super().__init__(label)
         self._url_of, self._remedy, self._is_pinned = url_of, remedy, is_pinned

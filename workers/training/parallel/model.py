@@ -10,13 +10,12 @@ from typing import Any, TypeVar
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils._pytree import tree_map_only
 
 from isles.proto.errors import ConfigError
 from isles.workers.models.blocks import find_blocks
 from isles.workers.models.deferred import DeferredModel
+from isles.workers.private_names import BatchNorm, apply_of, base_of, tree_map_only
 from isles.workers.tensors.dtensors import box_of, local
 from isles.workers.training.parallel.ranks import SINGLE, Ranks
 
@@ -146,7 +145,7 @@ class ShardedModel(LocalModel):
                 raise ConfigError(f"FSDP cannot shard the scalar {name!r}. Give it shape (1,), or use --parallel ddp.")
         policy = MixedPrecisionPolicy()
         # BatchNorm needs its weights in the dtype of its running statistics.
-        if dtype is not None and not any(isinstance(one, _BatchNorm) for one in module.modules()):
+        if dtype is not None and not any(isinstance(one, BatchNorm) for one in module.modules()):
             policy = MixedPrecisionPolicy(dtype, reduce_dtype=torch.float32, cast_forward_inputs=False)
         for number, block in enumerate(find_blocks(module)):
             block.register_forward_hook(_copy_views)
@@ -184,7 +183,8 @@ class ShardedModel(LocalModel):
 @torch.no_grad()
 def _fill_shards(root: Any, deferred: DeferredModel, device: torch.device) -> None:
     """Allocate this rank's slice of each parameter, and give it its values."""
-    root._apply(lambda one: torch.empty_like(one, device=device) if one.is_meta else one)  # noqa: SLF001 - to_empty would clear the buffers
+    # to_empty would clear the buffers.
+    apply_of(root)(lambda one: torch.empty_like(one, device=device) if one.is_meta else one)
     for name, parameter in deferred.module.named_parameters():
         if local(parameter).numel():
             local(parameter).copy_(deferred.take(name, box_of(name, parameter)))
@@ -192,4 +192,4 @@ def _fill_shards(root: Any, deferred: DeferredModel, device: torch.device) -> No
 
 def _copy_views(_block: nn.Module, _inputs: object, output: Any) -> Any:
     """Copy outputs that are views: an in-place operation on one would silently drop FSDP2's backward hook."""
-    return tree_map_only(Tensor, lambda one: one if one._base is None else one.clone(), output)  # noqa: SLF001
+    return tree_map_only(Tensor, lambda one: one if base_of(one) is None else one.clone(), output)

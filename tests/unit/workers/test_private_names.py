@@ -1,0 +1,47 @@
+"""A private name that a library drops gives a fallback or a clear error, and never breaks the import of `Learner`."""
+
+import subprocess
+import sys
+
+import pytest
+import torch
+
+from isles.proto.errors import UsageError
+from isles.workers import private_names
+from isles.workers.bitsandbytes_import import import_bitsandbytes
+
+WITHOUT_ANY = """
+from isles.workers import private_names
+for table in (private_names.GLOBALS, private_names.MEMBERS):
+    table |= {name: f"{place}_renamed" for name, place in table.items()}
+from isles import Learner
+"""
+
+
+@pytest.mark.parametrize("name", private_names.GLOBALS)
+def test_the_pinned_libraries_have_each_name(name):
+    import_bitsandbytes()
+    assert getattr(private_names, name) is not private_names.FALLBACKS.get(name)
+
+
+def test_a_missing_global_is_reported_with_the_library_and_its_version(monkeypatch):
+    monkeypatch.delattr(torch, "_foreach_sub_")
+    with pytest.raises(UsageError) as raised:
+        from isles.workers.private_names import foreach_sub  # noqa: F401
+    assert f"torch {torch.__version__} has no torch._foreach_sub_" in str(raised.value)
+
+
+def test_a_missing_member_is_reported_with_the_library_and_its_version():
+    with pytest.raises(UsageError) as raised:
+        private_names.local_tensor_of(torch.ones(1))
+    assert f"torch {torch.__version__} has no Tensor._local_tensor" in str(raised.value)
+
+
+def test_a_missing_module_gives_the_fallback(monkeypatch):
+    monkeypatch.setitem(sys.modules, "torch.utils.data._utils.worker", None)
+    assert private_names.loader_worker_loop is private_names.FALLBACKS["loader_worker_loop"]
+
+
+@pytest.mark.slow
+def test_the_learner_is_imported_without_any_of_them():
+    subprocess.run([sys.executable, "-P", "-c", WITHOUT_ANY], check=True)

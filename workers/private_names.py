@@ -1,0 +1,141 @@
+"""Every private or undocumented name of another library that isles looks up.
+
+Use a key of `GLOBALS` or `MEMBERS` as an attribute of this module. If a release has dropped the name, that gives its
+entry in `FALLBACKS`, or a UsageError that names the library and its version. Nothing is imported before it is asked
+for, so code that `Learner` imports must look up a global without a fallback only when it needs it.
+
+The tables in which `nn.Module` keeps its parameters, buffers and hooks are not listed. All of torch's ecosystem reads
+them.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from functools import partial, reduce
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, Final
+
+from isles.proto.errors import UsageError
+
+if TYPE_CHECKING:
+    from torch.utils._python_dispatch import TorchDispatchMode as TorchDispatchMode  # noqa: PLC0414
+
+GLOBALS: Final = {
+    "BatchNorm": "torch.nn.modules.batchnorm:_BatchNorm",
+    "DataDependentOutputException": "torch._subclasses.fake_tensor:DataDependentOutputException",
+    "DynamicOutputShapeException": "torch._subclasses.fake_tensor:DynamicOutputShapeException",
+    "FakeTensorMode": "torch._subclasses.fake_tensor:FakeTensorMode",
+    "TorchDispatchMode": "torch.utils._python_dispatch:TorchDispatchMode",
+    "TorchDynamoException": "torch._dynamo.exc:TorchDynamoException",
+    "default_store": "torch.distributed.distributed_c10d:_get_default_store",
+    "disabled_torch_function": "torch._C:_disabled_torch_function_impl",
+    "foreach_add": "torch:_foreach_add_",
+    "foreach_copy": "torch:_foreach_copy_",
+    "foreach_lerp": "torch:_foreach_lerp_",
+    "foreach_mul": "torch:_foreach_mul_",
+    "foreach_sub": "torch:_foreach_sub_",
+    "is_fake": "torch._subclasses.fake_tensor:is_fake",
+    "loader_worker_loop": "torch.utils.data._utils.worker:_worker_loop",
+    "make_subclass": "torch:Tensor._make_subclass",
+    "patch_dynamo_config": "torch._dynamo.config:patch",
+    "register_load_hook": "torch.nn:Module._register_load_state_dict_pre_hook",
+    "set_dynamo_lru_cache": "torch._C:_dynamo.eval_frame._set_lru_cache",
+    "set_tensor_data": "torch._C:TensorBase.data.__set__",
+    "to_copy_operator": "torch:ops.aten._to_copy.default",
+    "tree_leaves": "torch.utils._pytree:tree_leaves",
+    "tree_map_only": "torch.utils._pytree:tree_map_only",
+    "ALL_ATTENTION_FUNCTIONS": "transformers.modeling_utils:ALL_ATTENTION_FUNCTIONS",
+    "get_hub_kernel": "transformers.integrations.hub_kernels:get_kernel",
+    "grouped_linear": "transformers.integrations.moe:_grouped_linear",
+    "grouped_mm_experts_forward": "transformers.integrations.moe:grouped_mm_experts_forward",
+    "modules_to_not_convert": "transformers.quantizers.base:HfQuantizer.get_modules_to_not_convert",
+    "register_hub_kernels": "transformers.integrations.hub_kernels:register_kernel_mapping_transformers",
+    "should_convert_module": "transformers.quantizers.quantizers_utils:should_convert_module",
+    "ParamWrapper": "peft.tuners.lora.layer:ParamWrapper",
+    "TrainableTokensLayer": "peft.tuners.trainable_tokens:TrainableTokensLayer",
+    "get_delta_factors": "peft.tuners.lora.layer:ParamWrapper.get_delta_factors",
+    "httpx": "huggingface_hub.utils:httpx",
+}
+"""Functions, classes and other objects, as `module:path`."""
+
+MEMBERS: Final = {
+    "apply_of": "torch:_apply",
+    "base_of": "torch:_base",
+    "gloo_devices_of": "torch:options._devices",
+    "local_tensor_of": "torch:_local_tensor",
+    "schema_of": "torch:_schema",
+    "version_counter_of": "torch:_version",
+    "encode_plus_of": "transformers:_encode_plus",
+}
+"""Attributes of objects, as `library:path`. Each key is a function that takes the object."""
+
+FALLBACKS: Final[dict[str, Any]] = {
+    "loader_worker_loop": object(),  # no process runs it, so a loader's workers keep their own signal handling
+    "set_dynamo_lru_cache": lambda _: None,  # releases without it do not reorder compiled variants
+}
+
+LIGHTNING_TRAINER: Final = (
+    "_signal_connector._original_handlers",
+    "_signal_connector.received_sigterm",
+    "fit_loop._data_fetcher",
+    "fit_loop.epoch_loop.val_loop",
+)
+LIGHTNING_CHECKPOINT: Final = (
+    "_every_n_train_steps",
+    "_last_global_step_saved",
+    "_monitor_candidates",
+    "_save_last_checkpoint",
+    "_save_topk_checkpoint",
+    "_train_time_interval",
+)
+"""The callback needs some of these only after the last step, so it checks them all before the first."""
+
+
+def __getattr__(name: str) -> Any:
+    if name in MEMBERS:
+        return partial(member, *MEMBERS[name].split(":"))
+    if name not in GLOBALS:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    module, path = GLOBALS[name].split(":")
+    library = module.partition(".")[0]
+    import_module(library)  # a library that is not installed has its own message
+    try:
+        return reduce(getattr, path.split("."), import_module(module))
+    except (ImportError, AttributeError) as error:
+        if name in FALLBACKS:
+            return FALLBACKS[name]
+        raise _unsupported(library, f"{module}.{path}") from error
+
+
+def member(library: str, path: str, owner: object) -> Any:
+    """Return the attribute at the dotted `path` of an object of `library`. Raises UsageError if it has none."""
+    try:
+        return reduce(getattr, path.split("."), owner)
+    except AttributeError as error:
+        raise _unsupported(library, f"{type(owner).__name__}.{path}") from error
+
+
+def fsdp_groups_of(module: object) -> list[Any]:
+    """Return the parameter groups of a module that FSDP2 shards. Older releases have at most one."""
+    state = member("torch", "_get_fsdp_state", module)()
+    groups = vars(state).get("_fsdp_param_groups")
+    if groups is None:
+        groups = [member("torch", "_fsdp_param_group", state)]
+    return [group for group in groups if group is not None]
+
+
+def replace(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
+    """Make the library call `function` instead of one of its module-level functions in `GLOBALS`. Return the latter."""
+    former: Callable[..., Any] = __getattr__(name)
+    module, path = GLOBALS[name].split(":")
+    setattr(import_module(module), path, function)
+    return former
+
+
+def _unsupported(library: str, name: str) -> UsageError:
+    version = getattr(sys.modules.get(library), "__version__", "of unknown version")
+    return UsageError(
+        f"{library} {version} has no {name}, which isles needs. Install the version in constraints.txt of the isles "
+        "checkout, or update isles."
+    )
