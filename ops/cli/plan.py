@@ -50,7 +50,8 @@ TEXT: Final = """Estimate the links, cores, outers, memory, disk space and egres
 With --model, H is 48 and P is that of a new run. Otherwise the defaults are the published case: 5B parameters,
 8 sites, 1 s steps, H = 24 and 24 fragments. The output compares with data parallel training.
 
-With --gpu-memory, it also shows how a worker would fit --model into a GPU, and exits with 1 if it cannot.
+With --gpu-memory, it answers whether --model fits into a GPU, and exits with 1 if it does not. The other estimates
+follow if you also describe the sites, as with --sites.
 """
 
 
@@ -121,7 +122,7 @@ def _run(
 
         rates = measure_rates(settings.parameters // settings.num_fragments, settings.sync)
         settings = settings.model_copy(update={"rates": rates})
-    _print(settings, gpu, is_json=is_json)
+    _print(settings, gpu, is_json=is_json, has_sites=gpu is None or bool(given) or measure)
     if plot is not None:
         from isles.ops.planning.capacity.plot import draw
 
@@ -150,7 +151,7 @@ def _plan_model(
     return with_model(settings, task), plan_gpu(task, worker, gpu_bytes, up.ranks) if gpu_bytes else None
 
 
-def _print(settings: PlanSettings, gpu: GpuPlan | None, *, is_json: bool) -> None:
+def _print(settings: PlanSettings, gpu: GpuPlan | None, *, is_json: bool, has_sites: bool) -> None:
     from isles.ops.format import make_console
     from isles.ops.planning.capacity import report
 
@@ -158,7 +159,8 @@ def _print(settings: PlanSettings, gpu: GpuPlan | None, *, is_json: bool) -> Non
         click.echo(report.as_json(settings, **({"gpu": gpu.as_json()} if gpu else {})))
         return
     console = make_console()
-    for part in (*report.render(settings), *(gpu.render() if gpu else ())):
+    sites = report.render(settings) if has_sites else ["For links, host memory, disk space and cost, add --sites N."]
+    for part in (*(gpu.render() if gpu else ()), *sites):
         console.print(part, soft_wrap=True)
 
 

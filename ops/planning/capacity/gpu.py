@@ -47,14 +47,15 @@ class GpuPlan:
         """Format the plan for a terminal."""
         from rich.text import Text
 
+        gpu = f"a GPU of {gibibytes(self.gpu_bytes)}"
         if self.parts is None or self.total_bytes is None:
-            return [Text(self.text, style="red")]
-        table = make_table((f"on a GPU of {gibibytes(self.gpu_bytes)}",), ("memory",))
+            return [Text(f"Training does not fit into {gpu}.", style="bold red"), Text(self.text), Text()]
+        table = make_table((f"on {gpu}",), ("memory",))
         for name, size in self.parts.items():
             table.add_row(name.replace("_", " "), gibibytes(size))
         table.add_section()
         table.add_row("total", gibibytes(self.total_bytes))
-        return [Text(self.text), table]
+        return [Text(f"Training fits into {gpu}.", style="bold green"), Text(self.text), table]
 
 
 def plan_gpu(task: MicroBatchTask, settings: WorkerSettings, gpu_bytes: int, num_ranks: int) -> GpuPlan:

@@ -109,6 +109,14 @@ def test_an_8b_lora_run_fits_beside_its_evaluator(llama_8b, capsys, gibibytes, f
     assert gpu["peak_bytes"] + gpu["parts"]["evaluator"] < gpu["total_bytes"] < 0.95 * gibibytes * GIB
 
 
+@pytest.mark.parametrize("flags", [[], ["--sites=2"]])
+def test_the_plan_for_a_gpu_answers_first_and_adds_the_sites_on_request(tiny_model, capsys, flags):
+    assert run(["plan", f"--model={tiny_model()}", "--gpu-memory=24GiB", *flags]) == 0
+    output = capsys.readouterr().out
+    assert output.startswith("Training fits into a GPU of 24.0 GiB.\n")
+    assert ("egress" in output.lower()) == bool(flags)
+
+
 def test_a_run_that_cannot_fit_is_refused_with_flags_that_fit(llama_8b, capsys):
     assert run(["plan", "--model", llama_8b, "--gpu-memory=12GiB", "--json"]) == 1
     assert (
