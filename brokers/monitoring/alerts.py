@@ -7,7 +7,7 @@ persisted; a restarted broker detects them again.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from isles.brokers.core.events import Log
@@ -21,6 +21,8 @@ from isles.proto.run_record import SyncSettings
 
 ALONE_CYCLES: Final = 10
 """Cycles with one sole contributor before it counts as isolated. A peer joins or recovers from a crash in fewer."""
+SINGLE_CYCLES: Final = 5
+"""Cycles' worth of single-participant rounds before their alert. A late start or a few slow steps cause fewer."""
 EXPIRED_IN_A_ROW: Final = 3
 """Consecutive expired contributions before a learner counts as stale. After an absence only the first few expire,
 because later ones are based on the newest version.
@@ -55,11 +57,13 @@ class Alerts:
     _until: dict[tuple[str, str], float] = field(default_factory=dict)
     """Expiry times of alerts that have no resolving event."""
     _num_single: int = 0
-    """Single-participant rounds since their alert fired."""
+    """Single-participant rounds since the last full cycle without one."""
     _num_shared: int = 0
     """Rounds since the last single-participant round."""
     _only: str = ""
     """The sole contributor to recent rounds."""
+    _has_others: bool = False
+    """Whether other learners were training at the last round."""
     _num_only: int = 0
     """Consecutive rounds with only that contributor."""
     _expired: dict[str, tuple[ContributionId, int]] = field(default_factory=dict)
@@ -127,15 +131,17 @@ class Alerts:
         if len(learners) == 1 and others:
             self._num_shared = 0
             self._num_single += 1
+            if self._num_single < SINGLE_CYCLES * cycle:
+                return []
             [learner] = learners
             remedy = (
-                "check their links and step times, or raise sync.grace_min_seconds up to 10"  # it stays automatic
+                "to wait longer for them, raise sync.grace_min_seconds up to 10"  # it stays automatic
                 if is_automatic
                 else "check sync.overlap_steps and sync.grace_max_seconds"
             )
             text = (
-                f"A round included only {learner} although {_few(others)} also trained. They missed the grace "
-                f"window; {remedy}."
+                f"Many rounds have one participant, the last only {learner} although {_few(others)} also trained. "
+                f"Slower learners miss the grace window, and their work goes into later rounds; {remedy}."
             )
             return self._begin(name, "", text, unix, **where, learner=learner, num_others=len(others))
         self._num_shared += 1
@@ -148,20 +154,22 @@ class Alerts:
         self, learners: Collection[str], training: Collection[str], cycle: int, unix: float
     ) -> list[Log]:
         name = "learner.alone"
-        if set(learners) != {self._only}:
+        others = set(training) - set(learners)
+        has_newcomers, self._has_others = bool(others) and not self._has_others, bool(others)
+        if set(learners) != {self._only} or has_newcomers:
             ended = self._end(name, self._only, "learner.accompanied", learner=self._only)
             self._only, self._num_only = next(iter(learners)) if len(learners) == 1 else "", 1
             return ended
         self._num_only += 1
         if self._num_only < ALONE_CYCLES * cycle:
             return []
-        others = set(training) - {self._only}
         who = f"{_few(others)} also trained but submitted nothing" if others else "no other learner trains"
         text = (
             f"Learner {self._only} was the only contributor in the last {ALONE_CYCLES} cycles: {who}. If you expect "
             "other learners, check the broker address that they use."
         )
-        return self._begin(name, self._only, text, unix, learner=self._only, num_cycles=ALONE_CYCLES)
+        begun = self._begin(name, self._only, text, unix, learner=self._only, num_cycles=ALONE_CYCLES)
+        return begun if others else [replace(entry, level="info") for entry in begun]  # one worker may be the plan
 
     # --------------------------------------------------------------------------------------------------- contributions
 

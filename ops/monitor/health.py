@@ -181,7 +181,7 @@ def _alerts(view: RunView, status: Status) -> Iterator[Finding]:
             yield Finding("relay.silent", "warning", text, remedy, names, since)
     for alert in status.warnings:
         text, stop, remedy = alert.text.partition(". ")
-        is_expected = alert.name == "learner.alone" and sum(region.num_working for region in view.regions) == 1
+        is_expected = alert.name == "learner.alone" and sum(region.num_working for region in view.regions) <= 1
         subjects = (alert.subject,) if alert.subject else ()
         finding = Finding(alert.name, "warning", text + stop.strip(), remedy, subjects, alert.since_unix)
         if alert.name in BLOCKING_ALERTS:

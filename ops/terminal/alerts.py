@@ -32,5 +32,6 @@ def finding_lines(findings: Iterable[Finding], unix: float, *, num_max: int | No
 
 
 def alert_lines(status: Status, *, num_max: int | None = None) -> list[str]:
-    """Return the alerts in a single status reply. Missing required learners come first."""
-    return finding_lines(broker_alerts(ViewBuilder("").build(status), status), status.unix, num_max=num_max)
+    """Return the problems in a single status reply. Missing required learners come first."""
+    problems = [one for one in broker_alerts(ViewBuilder("").build(status), status) if one.level != "info"]
+    return finding_lines(problems, status.unix, num_max=num_max)

@@ -15,6 +15,7 @@ from isles.brokers.monitoring.alerts import (
     EXPIRED_IN_A_ROW,
     OTHER_STORE_ALERTS_MAX,
     SHOWN_SECONDS,
+    SINGLE_CYCLES,
     WARNINGS_MAX,
     Alerts,
 )
@@ -71,25 +72,45 @@ def case() -> AlertsHarness:
 
 
 def test_the_single_participant_alert_fires_once_and_resolves(case: AlertsHarness) -> None:
-    for learners in ("a", "ab", "b", "ac", "a"):
+    for learners in ("ab", "a", "ac", "b") * SINGLE_CYCLES:
+        assert case.logged == []
+        case.commit(*learners)
+    for learners in ("ab", "b", "ac", "a"):
         case.commit(*learners)
     assert case.logged == ["round.alone"]
     assert case.shown == [("round.alone", "")]
     case.commit("a", "b")
     case.commit("a", "b", "c")
     assert case.logged == ["round.alone", "round.shared"]
-    assert case.logs[-1].fields["num_rounds"] == 3
+    assert case.logs[-1].fields["num_rounds"] == 2 * SINGLE_CYCLES + 2
     assert case.shown == []
 
 
 @pytest.mark.parametrize("features", [(), tuple(FIXED_BY)])
 def test_remedies_name_no_setting_that_ends_automatic_synchronisation(case, features):
-    case.warnings.record_commit(["a"], ALL_NAMES, {"fragment": 0, "version": 1}, SYNC, 1.0, features)
+    for _ in range(SINGLE_CYCLES * SYNC.num_fragments):
+        case.warnings.record_commit(["a"], ALL_NAMES, {"fragment": 0, "version": 1}, SYNC, 1.0, features)
     for number in range(EXPIRED_IN_A_ROW):
         case.warnings.record_expiry(ContributionId("b", 0, "aa" * 8, number), 70, 2.0, features)
     named = [{key for key in automatic_keys(FIXED_BY) if key in one.text} for one in case.warnings.infos()]
     fixed = [{"sync.overlap_steps", "sync.grace_max_seconds"}, {"sync.interval_steps"}]
     assert named == ([set(), set()] if features else fixed)
+
+
+def test_occasional_single_participant_rounds_are_normal(case):
+    for learners in ("a", "b", "ab", "ab") * 50:
+        case.commit(*learners)
+    assert case.logged == []
+
+
+def test_a_single_worker_and_a_late_second_one_cause_no_warning(case):
+    for _ in range(2 * ALONE_CYCLES * SYNC.num_fragments):
+        case.commit("a", training=("a",))
+    case.commit("a", training=("a", "b"))
+    assert [(log.level, log.event) for log in case.logs] == [("info", "learner.alone"), ("info", "learner.accompanied")]
+    for _ in range(ALONE_CYCLES * SYNC.num_fragments):
+        case.commit("a", training=("a", "b"))
+    assert (case.logs[-1].level, case.logs[-1].event) == ("warning", "learner.alone")
 
 
 def test_a_lone_learner_raises_no_single_participant_alert(case: AlertsHarness) -> None:
@@ -209,7 +230,9 @@ def test_an_alert_is_shown_in_the_status_and_logged_once(
     outer: FakeClient,
     offered: Callable[..., Contribution],
     merge: Callable[..., object],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    monkeypatch.setattr("isles.brokers.monitoring.alerts.SINGLE_CYCLES", 0)
     other = broker.client("worker", "eu-1", "e1" * 8)
     other.join()
     for client in (worker, other):
