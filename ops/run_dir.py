@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import os
 import secrets
 import shutil
@@ -34,7 +35,9 @@ PORT_TRIES: Final = 64
 FIRST_PORTS: Final = range(18_000, 29_000, 3)
 """Below the ephemeral range, where any outgoing connection could take a port before the broker binds it."""
 ERROR_TAIL_BYTES: Final = 8192
-FIRST_NAMES: Final = frozenset({"lock", "logs", "workers", "store", "keys", "state.json.tmp"})
+EPOCH_FILE: Final = "tokens_per_epoch"
+"""Lets a resumed run speak of epochs. It is no key of `state.json`, in which released versions refuse new keys."""
+FIRST_NAMES: Final = frozenset({"lock", "logs", "workers", "store", "keys", "state.json.tmp", EPOCH_FILE})
 """Entries that a run folder may contain before its state is first written."""
 
 
@@ -212,6 +215,20 @@ class RunFolder:
 
     def write_state(self, state: State) -> None:
         atomic_write(self.path / "state.json", json.dumps(asdict(state), indent=2) + "\n")
+
+    def read_epoch_size(self) -> float:
+        """Return the tokens of an epoch if the budget was last given in epochs, otherwise 0."""
+        try:
+            size = float((self.path / EPOCH_FILE).read_text(encoding="utf-8"))
+        except (OSError, ValueError):
+            return 0.0
+        return size if 0 < size < math.inf else 0.0
+
+    def write_epoch_size(self, tokens_per_epoch: float) -> None:
+        if tokens_per_epoch:
+            atomic_write(self.path / EPOCH_FILE, f"{tokens_per_epoch}\n")
+        else:
+            (self.path / EPOCH_FILE).unlink(missing_ok=True)
 
     def read_summary(self) -> dict[str, Any] | None:
         """Read the summary of the last completed start. Return None if it is missing or unreadable."""

@@ -1,4 +1,4 @@
-"""Pick from the children's logs what `isles up` displays: warnings, errors, devices and automatic choices."""
+"""Pick from the children's logs what `isles up` displays: warnings, errors, start-up steps and choices."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ from pathlib import Path
 from typing import Final
 
 from isles.ops.format import counted
+from isles.ops.launcher.activities import START_EVENTS
 from isles.ops.monitor.logs import Line, LogReader
+from isles.proto.run_record import BUDGET_MAX
 
 READ_BYTES_MAX: Final = 1 << 20
 """Maximum bytes read from one log per poll. A healthy process logs less in the second between polls."""
@@ -41,6 +43,10 @@ class ChildLogs:
         """Process -> the progress of its join, until the reader removes it."""
         self.devices: dict[str, str] = {}
         """Process -> the device that it last reported."""
+        self.start_events: list[tuple[str, str]] = []
+        """Each process and event that marks a step of its start, until the reader removes them."""
+        self.tokens_per_step: dict[str, int] = {}
+        """Worker -> the size of its optimizer steps."""
         self.choices: dict[str, str] = {}
         """Each distinct choice of the `model.prepared` and `memory.planned` events -> its text, in order."""
 
@@ -55,7 +61,12 @@ class ChildLogs:
         for child, reader in self._readers.items():
             for line in reader.read(READ_BYTES_MAX):
                 has_room = len(self.choices) < CHOICES_MAX
-                if line["event"] == "device.selected":
+                if line["event"] in START_EVENTS:
+                    self.start_events.append((child, line["event"]))
+                if line["event"] == "steps.planned":
+                    if isinstance(size := line.get("tokens_per_step"), int) and 0 < size <= BUDGET_MAX:
+                        self.tokens_per_step[child] = size
+                elif line["event"] == "device.selected":
                     self.devices[child] = _device_text(line)
                 elif line["event"] == "join.progressed":
                     self.joining[child] = str(line.get("text"))
@@ -76,7 +87,7 @@ def _device_text(line: Line) -> str:
 
 
 def _warned(child: str, line: Line) -> LoggedWarning | None:
-    if line["event"] == "data.warning":  # `isles up` prints these before it starts any process
+    if line["event"] in ("data.warning", "steps.few"):  # `isles up` prints these itself, once for all workers
         return None
     level = line.get("level")
     return LoggedWarning(child, level, _text(line)) if isinstance(level, str) and level in LEVELS else None

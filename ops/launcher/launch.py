@@ -197,6 +197,7 @@ class Launch:
             regions=self.config.section("up", UpSettings).regions,
             started_at=now,
             task=self._task,
+            tokens_per_epoch=self.folder.read_epoch_size(),
             restarts_before=sum(self.state.restarts.values()),
         )
         if self.changes:
@@ -241,6 +242,8 @@ class Launch:
             culprit=culprit,
             task=self._task,
             num_fragments=(record.sync if record else self.config.section("sync", SyncSettings)).num_fragments,
+            record=record,
+            train_loss=poller.view.train_loss if poller.view else None,
         )
         logger.info("run.finished", status=summary.status, summary=summary.model_dump(mode="json"))
         self.folder.tidy()

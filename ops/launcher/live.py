@@ -5,11 +5,13 @@ A terminal is redrawn in place, other outputs get periodic lines, and `--json` s
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from statistics import fmean
 from typing import Final, Protocol
 
 from rich.console import Console, Group, RenderableType
@@ -20,7 +22,6 @@ from rich.text import Text
 
 from isles.ops.format import (
     amount,
-    bytes_text,
     counted,
     loss_unit,
     make_table,
@@ -30,9 +31,9 @@ from isles.ops.format import (
     sparkline,
 )
 from isles.ops.hosts.link import CONNECTING
+from isles.ops.launcher.activities import SCRIPT, activities_text
 from isles.ops.launcher.child_logs import LoggedWarning
 from isles.ops.launcher.restart_policy import Child
-from isles.ops.launcher.summary import bits_down, bits_up
 from isles.ops.monitor.loss_curve import LossCurve
 from isles.ops.monitor.view import Finding, LearnerView, RunView
 from isles.ops.terminal.alerts import SHOWN_MAX, finding_label, finding_lines
@@ -45,12 +46,16 @@ from isles.workers.tasks.base import BUILT_IN
 REDRAW_SECONDS: Final = 0.25
 LINE_SECONDS: Final = 10.0
 """Interval between progress lines if the output is not a terminal."""
+CHANGE_SECONDS: Final = 2.0
+REPEAT_SECONDS: Final = 60.0
+"""While a run starts or ends, a line is printed this soon if it has changed, and this late if it has not."""
 EVENTS_SHOWN: Final = 5
 HOSTS_SHOWN: Final = 8
 EVENTS_KEPT: Final = 256
 """Enough for all events between two updates, even if every process of a large run dies at once."""
-BAR_WIDTH: Final = 24
-SPARK_WIDTH: Final = 24
+LABEL_WIDTH: Final = len("validation loss")
+BAR_WIDTH: Final = 16
+SPARK_WIDTH: Final = 16
 STALE_SECONDS: Final = 5.0
 """The status is marked as stale after this long without a reply from the broker."""
 STOPPED_BY_LAUNCHER: Final = frozenset({"learners.missing", "outer.missing"})
@@ -104,6 +109,12 @@ class View:
     """One message for each child without which the run goes on. They stay on the screen."""
     hosts: dict[str, HostView] = field(default_factory=dict)
     """Remote worker -> its host."""
+    activities: dict[str, str] = field(default_factory=dict)
+    """Process -> what it is doing while it starts. Empty or missing once it is at work."""
+    notices: list[str] = field(default_factory=list)
+    """Lines that are printed once, and stay in the terminal after the run."""
+    tokens_per_epoch: float = 0.0
+    """0 unless the user counts in epochs."""
 
     def warn(self, now: float, warned: LoggedWarning) -> None:
         """Record a child's warning."""
@@ -121,10 +132,50 @@ class View:
 
     @property
     def findings(self) -> list[Finding]:
-        """The problems that `isles status` would report, except those caused by the shutdown."""
+        """The problems that `isles status` would report, except those that a start or shutdown causes."""
         expected = frozenset() if self.phase == "training" else STOPPED_BY_LAUNCHER
+        if any(self.children[name].role == "worker" and text != SCRIPT for name, text in self.starting.items()):
+            expected |= {"learners.missing"}
         findings = self.run.health.findings if self.run is not None else ()
         return [one for one in findings if one.level != "info" and one.name not in expected]
+
+    @property
+    def starting(self) -> dict[str, str]:
+        """The activity of each running process that is not at work yet."""
+        running = (name for name, child in self.children.items() if child.is_running and child.is_reachable)
+        return {name: self.activities[name] for name in running if self.activities.get(name)}
+
+    @property
+    def shown_phase(self) -> str:
+        """The phase, which stays `starting` until a worker has taken a step."""
+        starting = self.starting
+        workers = [name for name, child in self.children.items() if child.role == "worker" and child.is_running]
+        is_starting = workers and all(name in starting for name in workers) and not self.tokens_per_second
+        return "starting" if self.phase == "training" and is_starting else self.phase
+
+    @property
+    def tokens_per_second(self) -> float:
+        """The speed of all learners, without the figures that a restarted worker has left behind."""
+        learners = self.run.learners if self.run else ()
+        return sum(one.tokens_per_second for one in learners if not self.activities.get(one.learner))
+
+    @property
+    def train_loss(self) -> float | None:
+        if self.run is None:
+            return None
+        if self.run.train_loss is not None:
+            return self.run.train_loss
+        losses = [one.loss for one in self.run.learners if one.loss is not None]
+        return fmean(losses) if losses else None
+
+    @property
+    def seconds_left(self) -> float | None:
+        """The estimate from recent rounds or, before there are two, from the workers' speed."""
+        if self.run is None or self.shown_phase != "training" or self.run.health.verdict not in ("healthy", "warning"):
+            return None
+        if self.run.eta_seconds is not None or not (self.budget.tokens and self.tokens_per_second):
+            return self.run.eta_seconds
+        return self.budget.tokens * (1 - self.run.progress) / self.tokens_per_second
 
     def is_stale(self, now: float) -> bool:
         """Return whether the broker has stopped answering."""
@@ -158,9 +209,11 @@ class LineDisplay:
 
     def __init__(self, console: Console) -> None:
         self._console = console
-        self._printed_at: float | None = None
+        self._ticked_at: float | None = None
+        self._printed_at = -math.inf
         self._last_event: tuple[float, str] | None = None
-        self._num_warned = self._num_failures = 0
+        self._line = ""
+        self._num_warned = self._num_failures = self._num_notices = 0
         self._devices: dict[str, str] = {}
         self._host_errors: dict[str, str] = {}
         self._host_steps: dict[str, str] = {}
@@ -175,17 +228,26 @@ class LineDisplay:
         for text in view.failures[self._num_failures :]:
             self._print(now - view.started_at, f"warning: {text}")
         self._num_failures = len(view.failures)
-        if self._printed_at is None or now - self._printed_at >= LINE_SECONDS:
-            self._printed_at = now
+        for text in view.notices[self._num_notices :]:
+            self._print(now - view.started_at, text)
+        self._num_notices = len(view.notices)
+        is_due = self._ticked_at is None or now - self._ticked_at >= LINE_SECONDS
+        if is_due:
+            self._ticked_at = now
             if view.warned is not None and view.num_warned > self._num_warned:
                 others = view.num_warned - self._num_warned - 1
                 self._num_warned = view.num_warned
                 self._print(view.warned_at - view.started_at, warning_line(view.warned, others))
-            self._print(now - view.started_at, progress_line(view))
+        line = progress_line(view, now)
+        if view.shown_phase != "training":
+            is_due = now - self._printed_at >= (REPEAT_SECONDS if line == self._line else CHANGE_SECONDS)
+        if is_due:
+            self._line, self._printed_at = line, now
+            self._print(now - view.started_at, line)
 
     def _print_hosts(self, view: View, now: float) -> None:
         """Print each new error and each new step, and repeat a step with its details as often as the progress."""
-        is_due = self._printed_at is not None and now - self._printed_at >= LINE_SECONDS
+        is_due = self._ticked_at is not None and now - self._ticked_at >= LINE_SECONDS
         for name, host in view.hosts.items():
             if host.error and host.error != self._host_errors.get(name):
                 self._print(now - view.started_at, f"warning: {name}: {host.error}")
@@ -216,8 +278,12 @@ class LiveDisplay:
         self._live = Live(console=console, auto_refresh=False, transient=True)
         self._live.start()
         self._drawn_at: float | None = None
+        self._num_notices = 0
 
     def update(self, view: View, now: float) -> None:
+        for text in view.notices[self._num_notices :]:
+            self._live.console.print(Text(text, style="yellow" if text.startswith("warning") else ""))
+        self._num_notices = len(view.notices)
         if self._drawn_at is None or now - self._drawn_at >= REDRAW_SECONDS:
             self._drawn_at = now
             self._live.update(render(view, now), refresh=True)
@@ -241,36 +307,51 @@ def clock_text(seconds: float) -> str:
     return f"{int(seconds) // 60:3d}:{int(seconds) % 60:02d}"
 
 
-def progress_line(view: View) -> str:
+def progress_line(view: View, now: float) -> str:
     """Format the state of the run as one line."""
-    status = view.status
-    phase = f"{view.phase}, waiting for {view.awaited}" if view.awaited else view.phase
+    status, phase = view.status, view.shown_phase
+    if phase == "starting" and view.starting:
+        phase += f": {activities_text(view.starting)}"
+    elif view.awaited:
+        phase += f": waiting for {view.awaited}"
     if status is None:
         return phase
-    totals = status.totals
-    live = sum(learner.is_live for learner in status.learners)
-    parts = [
-        f"{percent(status.progress)}",
-        f"{amount(totals.tokens_merged)} tokens",
-        f"{counted(totals.rounds_committed, 'round')} of {totals.participation_mean:.1f}",
-        f"loss {_loss_text(view)}",
-        f"{bits_up(status):.2f} bits up, {bits_down(status):.2f} down",
-        f"{counted(live, 'learner')} live",
-    ]
+    if view.shown_phase != "training":
+        return ", ".join([phase, *_problems(view, status)])
+    parts = [percent(status.progress), _done_text(view, status)]
+    if view.train_loss is not None:
+        parts.append(f"training loss {view.train_loss:.3f}")
+    if len(points := view.curve.points) > 1:
+        parts.append(f"validation loss {points[0].value:.3f} -> {view.curve.last:.3f}")
+    if (left := view.seconds_left) is not None and not view.is_stale(now):
+        parts.append(f"{seconds_text(left)} left")
+    parts.append(counted(sum(learner.is_live for learner in status.learners), "worker"))
     if status.relays:
         parts.append(f"{counted(sum(relay.is_live for relay in status.relays), 'relay')} linked")
     if view.num_restarts:
         parts.append(counted(view.num_restarts, "restart"))
+    return ", ".join([*parts, *_problems(view, status)])
+
+
+def _problems(view: View, status: Status) -> list[str]:
     if labels := [finding_label(one, status.unix) for one in view.findings]:
-        parts.append(f"{counted(len(labels), 'warning')}: {', '.join(labels)}")
-    elif waiting := _waiting_text(view):
-        parts.append(waiting)
-    return ", ".join(parts if view.phase == "training" else [phase, *parts])
+        return [f"{counted(len(labels), 'warning')}: {', '.join(labels)}"]
+    return [waiting] if (waiting := _waiting_text(view)) else []
+
+
+def _done_text(view: View, status: Status) -> str:
+    """Format the progress in the unit that the user gave the budget in."""
+    totals, budget = status.totals, view.budget
+    if budget.tokens is None:
+        return f"{amount(totals.rounds_committed)} of {counted(budget.amount, 'round')}"
+    if size := view.tokens_per_epoch:
+        return f"epoch {totals.tokens_merged / size:.2f} of {budget.tokens / size:.4g}"
+    return f"{amount(totals.tokens_merged)} of {amount(budget.tokens)} tokens"
 
 
 def _waiting_text(view: View) -> str:
     """Return why a run that has just started does not merge yet, or an empty string."""
-    if view.run is None or view.phase != "training" or view.run.health.verdict != "waiting":
+    if view.run is None or view.shown_phase != "training" or view.run.health.verdict != "waiting":
         return ""
     return view.run.health.summary
 
@@ -281,13 +362,6 @@ def warning_line(warned: LoggedWarning, num_others: int) -> str:
     return f"{warned.level} of {warned.child}: {warned.text}{more}"
 
 
-def _loss_text(view: View) -> str:
-    points = view.curve.points
-    if not points:
-        return "not yet known"
-    return f"{points[0].value:.3f}" + (f" -> {view.curve.last:.3f}" if len(points) > 1 else "")
-
-
 # ---------------------------------------------------------------------------------------------------------- live screen
 
 
@@ -296,7 +370,7 @@ def render(view: View, now: float) -> RenderableType:
     parts: list[RenderableType] = [_title(view, now), Text()]
     if view.devices:
         devices = ", ".join(sorted(set(view.devices.values())))
-        parts.append(Text.assemble(("device  ", "dim"), devices, no_wrap=True, overflow="ellipsis"))
+        parts.append(Text.assemble((f"{'device':{LABEL_WIDTH}}  ", "dim"), devices, no_wrap=True, overflow="ellipsis"))
     if view.status is not None:
         parts += [_metrics(view, view.status), Text()]
     parts += [_process_table(view, now), *_host_lines(view)]
@@ -379,10 +453,9 @@ def _title(view: View, now: float) -> Text:
     title = Text.assemble(("isles", "bold cyan"))
     if view.status is not None:
         title.append(f" {view.status.run}", style="bold")
-    title.append(f"  {view.phase}", style="green")
+    title.append(f"  {view.shown_phase}", style="green")
     title.append(f"  {seconds_text(now - view.started_at)}", style="dim")
-    left = view.run.eta_seconds if view.run and view.phase == "training" and not view.is_stale(now) else None
-    if left is not None:
+    if (left := view.seconds_left) is not None and not view.is_stale(now):
         title.append(f", {seconds_text(left)} left", style="dim")
     title.append(f"  {view.run_dir}", style="dim")
     if view.status_at is not None and view.is_stale(now):
@@ -392,48 +465,32 @@ def _title(view: View, now: float) -> Text:
 
 
 def _metrics(view: View, status: Status) -> RenderableType:
-    totals = status.totals
     grid = Table.grid(padding=(0, 2))
-    grid.add_column(style="dim", no_wrap=True, min_width=6)
+    grid.add_column(style="dim", no_wrap=True, min_width=LABEL_WIDTH)
     grid.add_column(no_wrap=True)
-    if view.budget.tokens:
-        done = f"{amount(totals.tokens_merged)} of {amount(view.budget.tokens)}"
-    else:
-        budget = counted(view.budget.rounds or 0, "round")
-        done = f"{amount(totals.tokens_merged)} in {totals.rounds_committed} of {budget}"
-    speed = view.run.tokens_per_second if view.run else 0.0
     bar = Table.grid(padding=(0, 2))
     bar.add_row(
         ProgressBar(total=1.0, completed=status.progress, width=BAR_WIDTH),
         Text(percent(status.progress), style="bold"),
-        Text(f"{done}, {rate(speed)}/s"),
+        Text(_done_text(view, status)),
     )
-    grid.add_row("tokens", bar)
-    grid.add_row("loss", _loss(view))
-    live = sum(learner.is_live for learner in status.learners)
-    grid.add_row(
-        "rounds",
-        f"{totals.rounds_committed} committed, {totals.participation_mean:.1f} participants of {live} live, "
-        f"fraction {totals.fraction_mean:.2f}, staleness {totals.staleness_mean:.2f}",
-    )
-    pending = sum(status.num_pending.values())
-    grid.add_row(
-        "work", f"{totals.merged} merged, {pending} pending, {totals.expired} expired, {totals.rejected} rejected"
-    )
-    grid.add_row(
-        "wire",
-        f"{bits_up(status):.2f} bits up and {bits_down(status):.2f} down per parameter, "
-        f"{bytes_text(totals.bytes_up)} up, {bytes_text(totals.bytes_down)} down",
-    )
+    grid.add_row("progress", bar)
+    if view.tokens_per_second:
+        grid.add_row("speed", f"{rate(view.tokens_per_second)} tokens/s")
+    if view.run is not None and view.train_loss is not None:
+        curve = sparkline([point.value for point in view.run.history.train_loss], SPARK_WIDTH)
+        grid.add_row("training loss", Text.assemble((f"{view.train_loss:.3f}  ", "bold"), (curve, "cyan")))
+    if view.curve.points:
+        grid.add_row("validation loss", _validation_loss(view))
     return grid
 
 
-def _loss(view: View) -> Text:
+def _validation_loss(view: View) -> Text:
     points = view.curve.points
-    if not points:
-        return Text("not yet known", style="dim")
     text = Text.assemble(f"{points[0].value:.3f}")
-    if len(points) > 1:
+    if len(points) == 1:
+        text.append(f" at {amount(points[0].tokens)} tokens" if points[0].tokens else " before training", style="dim")
+    else:
         text.append(" → ", style="dim")
         text.append(f"{view.curve.last:.3f}", style="bold green")
         text.append(f"{loss_unit(view.task, view.curve.accuracy)}  ", style="dim")
@@ -451,6 +508,7 @@ def _process_table(view: View, now: float) -> RenderableType:
     order = list(dict.fromkeys(view.regions.values()))
     active = view.faults.active if view.faults is not None else ()
     hit = {name: fault for fault in active for name in fault.processes}
+    starting = view.starting
     for child in view.children.values():
         region = view.regions.get(child.name, "")
         learner = learners.get(child.name) if child.role == "worker" else None
@@ -460,6 +518,8 @@ def _process_table(view: View, now: float) -> RenderableType:
         peer = learner or relay
         silent_seconds = max(0.0, view.unix - seen_unix[child.name]) if peer and child.name in seen_unix else None
         state = child_state(child, peer, now, silent_seconds)
+        if child.name in starting and child.killed_at is None:
+            state = f"[yellow]{starting[child.name]}[/]"
         if not child.is_reachable and not child.failure:
             state = _host_state(child, view.hosts.get(child.name), now)
         if child.is_running and child.name in hit and _is_hit(child, hit[child.name]):

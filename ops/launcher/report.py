@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from shlex import quote
 from shutil import which
-from typing import Any
+from typing import Any, Final
 
 import click
 from rich.text import Text
@@ -22,8 +22,10 @@ from isles.ops.monitor.loss_curve import LossCurve
 from isles.ops.run_dir import RunFolder, atomic_write
 from isles.proto.errors import UsageError
 from isles.proto.messages import Status
-from isles.proto.run_record import Budget
+from isles.proto.run_record import Budget, RunRecord
 from isles.workers.tasks.base import BUILT_IN, PRETRAINED
+
+TOKEN_UNITS: Final = {"B": 10**9, "M": 10**6, "k": 10**3}
 
 
 class RunFailedError(UsageError):
@@ -44,6 +46,8 @@ def write_summary(
     culprit: str,
     task: str,
     num_fragments: int,
+    record: RunRecord | None = None,
+    train_loss: float | None = None,
 ) -> Summary:
     """Write `summary.json` from the broker's last status. `culprit` names the child that failed the run, if any."""
     text = end.text
@@ -68,6 +72,8 @@ def write_summary(
         corpus_digest=corpus_digest,
         warnings=end.warnings,
         has_lost_evaluator=end.has_lost_evaluator,
+        record=record,
+        train_loss=train_loss,
     )
     atomic_write(folder.summary, summary.model_dump_json(indent=2) + "\n")
     return summary
@@ -100,20 +106,36 @@ def next_steps(folder: RunFolder, status: str, task: str, budget: Budget) -> lis
     script = "" if task else " -- COMMAND"
     if status != "finished":
         return [("resume", f"{isles} up --run-dir {run_dir}{script}"), ("logs", str(folder.logs))]
-    longer = f"--tokens {2 * budget.tokens}" if budget.tokens else f"--rounds {2 * (budget.rounds or 1)}"
+    longer = _doubled(budget, folder.read_epoch_size())
     if script:
         return [("parameters", str(folder.model)), ("train longer", f"{isles} up --run-dir {run_dir} {longer}{script}")]
     another, best = quote(f"{folder.path}-2"), folder.intermediate_models / "best"
+    is_adapter = task == PRETRAINED and (folder.model_dir / "adapter_config.json").exists()
+    merge = f"{isles} export --run-dir {run_dir} --merge --output {quote(str(folder.path / 'merged'))}"
+    result = ("adapter" if is_adapter else "model", str(folder.model_dir))
     return [
-        ("model", str(folder.model_dir)) if task == PRETRAINED else ("parameters", str(folder.model)),
+        result if task == PRETRAINED else ("parameters", str(folder.model)),
         *([("best model", str(best))] if best.exists() else []),
         ("sample", f"{isles} sample --run-dir {run_dir} {_prompt(task)}"),
+        *([("merge into base", merge)] if is_adapter else []),
         ("train longer", f"{isles} up --run-dir {run_dir} {longer}"),
+        ("details", f"{isles} status --run-dir {run_dir}"),
         (
             "start over",
             f"{isles} up --run-dir {another}{' ...' if task == PRETRAINED else ''}, or delete {folder.path} first",
         ),
     ]
+
+
+def _doubled(budget: Budget, tokens_per_epoch: float) -> str:
+    """Return the flag for twice the budget, in the unit that the user gave it in."""
+    if budget.tokens is None:
+        return f"--rounds {2 * budget.amount}"
+    if tokens_per_epoch:
+        return f"--epochs {float(f'{2 * budget.tokens / tokens_per_epoch:.3g}'):.10g}"
+    tokens = 2 * budget.tokens
+    short = (f"{tokens // size}{suffix}" for suffix, size in TOKEN_UNITS.items() if tokens % size == 0)
+    return f"--tokens {next(short, tokens)}"
 
 
 def _prompt(task: str) -> str:

@@ -70,7 +70,7 @@ TERMINATED: Final = -15
 AWAITED: Final[dict[Role | Literal["finalize"], str]] = {
     "worker": "{names} to submit remaining work",
     "evaluator": "the last validation",
-    "finalize": "the parameters to be written to a file",
+    "finalize": "the model to be saved",
     "outer": "{names} to end",
     "relay": "{names} to end",
     "broker": "{names} to close the store",

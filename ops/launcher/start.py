@@ -53,6 +53,7 @@ from isles.workers.tasks.base import PRETRAINED
 from isles.workers.tasks.discovery import check_task
 from isles.workers.tasks.sharing import SOURCES
 from isles.workers.training.run_task import task_name
+from isles.workers.training.step_count import counts_in_epochs
 
 SOURCE_KEYS: Final = frozenset(f"task.{name}" for pair in SOURCES.items() for name in pair)
 """Settings that name the model and the data."""
@@ -98,6 +99,8 @@ def start_run(
         if not is_finished:
             check_hosts(config, logins)
         budget = _budget(config) if is_over or script else prepare(config, record, per_worker)
+        has_new_budget = record is None or bool(BUDGET_KEYS & requested.stated.keys())
+        epoch_size = _epoch_size(config, budget) if has_new_budget else folder.read_epoch_size()
         if record is not None and "run.epochs" in config.stated:
             config = with_token_budget(config, budget)
             check_budget(record, config)
@@ -120,6 +123,7 @@ def start_run(
         config = bind_to_folder(folder, state, config, has_port="broker.port" in requested.stated)
         if new is not None and changes:
             write_record(folder.store, new)
+        folder.write_epoch_size(0.0 if script else epoch_size)
         from isles.ops.launcher.launch import Launch
 
         planned = plan_script(script, folder, state, config, new) if script else None
@@ -169,6 +173,11 @@ def _report_finished(
             "effect. Also raise the budget with --tokens, --rounds or --epochs."
         )
     return print_saved_summary(folder, summary, _budget(config), is_json=is_json)
+
+
+def _epoch_size(config: Config, budget: Budget) -> float:
+    """Return the tokens of an epoch if `budget` was given in epochs, otherwise 0."""
+    return budget.amount / (config.section("run", RunSettings).epochs or 1.0) if counts_in_epochs(config) else 0.0
 
 
 def _budget(config: Config) -> Budget:

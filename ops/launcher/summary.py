@@ -8,7 +8,10 @@ from typing import Any, Final, Literal, TypeVar
 from pydantic import BaseModel, ConfigDict
 
 from isles.ops.monitor.loss_curve import LossCurve
+from isles.ops.monitor.wire_bits import bits_down, bits_up
+from isles.proto.manifest import Manifest
 from isles.proto.messages import RelayInfo, Status
+from isles.proto.run_record import RunRecord
 
 LOSSES_MAX: Final = 200
 """Maximum loss points in a summary: enough to plot, and under 20 KB."""
@@ -74,6 +77,8 @@ class Summary(BaseModel):
     """
     val_accuracy_last: float | None = None
     """Accuracy of the same parameters, for classification tasks."""
+    train_loss_last: float | None = None
+    """Mean loss of the workers' last steps."""
     participation_mean: float = 0.0
     staleness_mean: float = 0.0
     fraction_mean: float = 0.0
@@ -87,6 +92,11 @@ class Summary(BaseModel):
     restarts: int = 0
     restarts_by_process: dict[str, int] = {}
     num_parameters: int = 0
+    """Trained parameters."""
+    num_frozen_parameters: int | None = None
+    """None if unknown, as for weights that are packed into 4 bits."""
+    is_adapter: bool = False
+    """Whether the trained parameters are a LoRA adapter."""
     num_fragments: int = 0
     """Number of parameter fragments."""
     has_buffers: bool = False
@@ -114,23 +124,6 @@ def chosen_evenly(values: Sequence[_T], num_max: int) -> list[_T]:
     return [values[round(n * step)] for n in range(num_max)]
 
 
-def bits_up(status: Status) -> float:
-    """Return the payload bits per parameter in a contribution, assuming equal fragment sizes."""
-    totals, num_fragments = status.totals, len(status.fragments)
-    accepted = totals.merged + totals.rejected + sum(status.num_pending.values())
-    return _ratio(8 * totals.bytes_up * num_fragments, status.num_parameters * accepted)
-
-
-def bits_down(status: Status) -> float:
-    """Return the payload bits per parameter in a published update, assuming equal fragment sizes."""
-    num_versions = sum(head.version for head in status.fragments)
-    return _ratio(8 * status.totals.update_bytes * len(status.fragments), status.num_parameters * num_versions)
-
-
-def _ratio(above: float, below: float) -> float:
-    return above / below if below else 0.0
-
-
 def summarise(
     status: Status | None,
     curve: LossCurve,
@@ -145,6 +138,8 @@ def summarise(
     corpus_digest: str = "",
     warnings: Sequence[str] = (),
     has_lost_evaluator: bool = False,
+    record: RunRecord | None = None,
+    train_loss: float | None = None,
 ) -> Summary:
     """Build the summary from the launcher's own data and the broker's last status, if there is one.
 
@@ -160,6 +155,8 @@ def summarise(
         "restarts_by_process": {name: count for name, count in sorted(restarts.items()) if count},
         "task": task,
         "corpus_digest": corpus_digest,
+        "train_loss_last": train_loss,
+        **({} if record is None else _model_fields(record)),
     }
     chosen = chosen_evenly(curve.points, LOSSES_MAX)
     own["losses"] = tuple(Loss(tokens=point.tokens, value=point.value) for point in chosen)
@@ -168,6 +165,15 @@ def summarise(
     if has_lost_evaluator and not summary.is_validated:
         return summary.model_copy(update={"val_loss_last": None, "val_accuracy_last": None})
     return summary
+
+
+def _model_fields(record: RunRecord) -> dict[str, Any]:
+    frozen = [spec for spec in Manifest.from_text(record.manifest).tensors if spec.role == "frozen"]
+    is_packed = record.task_settings.get("load_in_4bit") or any("int" in spec.dtype for spec in frozen)
+    return {
+        "num_frozen_parameters": None if is_packed else sum(spec.num_values for spec in frozen),
+        "is_adapter": bool(record.task_settings.get("lora_rank")),
+    }
 
 
 def _broker_fields(status: Status, num_fragments: int) -> dict[str, Any]:

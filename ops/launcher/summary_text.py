@@ -8,7 +8,7 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from isles.ops.format import amount, bytes_text, fragments_text, loss_unit, percent, seconds_text, sparkline
+from isles.ops.format import amount, bytes_text, loss_unit, percent, seconds_text, sparkline
 from isles.ops.launcher.summary import RelayLink, Summary
 
 SPARK_WIDTH: Final = 24
@@ -32,7 +32,7 @@ def render_summary(summary: Summary) -> RenderableType:
 
 def _summary_grid(summary: Summary) -> Table:
     grid = Table.grid(padding=(0, 2))
-    grid.add_column(style="dim", no_wrap=True)
+    grid.add_column(style="dim", no_wrap=True, min_width=len("  validation loss"))
     grid.add_column()
     if summary.val_loss_last is not None:
         first = "unknown" if summary.val_loss_first is None else f"{summary.val_loss_first:.3f}"
@@ -51,34 +51,31 @@ def _summary_grid(summary: Summary) -> Table:
         last = summary.losses[-1]
         text = f"unknown for the final model; it was {last.value:.3f} at {amount(last.tokens)} tokens"
         grid.add_row("  validation loss", Text(text, style="yellow"))
+    if summary.train_loss_last is not None:
+        grid.add_row("  training loss", f"{summary.train_loss_last:.3f}")
     fraction = summary.tokens_merged / summary.tokens_produced if summary.tokens_produced else 0.0
     grid.add_row(
         "  tokens",
         f"{amount(summary.tokens_merged)} merged of {amount(summary.tokens_produced)} produced ({percent(fraction)})",
     )
-    grid.add_row(
-        "  rounds",
-        f"{summary.rounds_committed} of {summary.participation_mean:.1f} contributions, "
-        f"fraction {summary.fraction_mean:.2f}, staleness {summary.staleness_mean:.2f}",
-    )
     outcomes = summary.contributions
-    grid.add_row(
-        "  contributions", f"{outcomes.merged} merged, {outcomes.rejected} rejected, {outcomes.expired} expired"
-    )
-    grid.add_row(
-        "  wire",
-        f"{summary.bits_per_parameter_up:.2f} bits per parameter up, {summary.bits_per_parameter_down:.2f} down",
-    )
-    grid.add_row(
-        "  bytes",
-        f"{bytes_text(summary.bytes_up)} up, {bytes_text(summary.bytes_down)} down",
-    )
+    if outcomes.rejected or outcomes.expired:
+        grid.add_row(
+            "  contributions", f"{outcomes.merged} merged, {outcomes.rejected} rejected, {outcomes.expired} expired"
+        )
+    grid.add_row("  traffic", f"{bytes_text(summary.bytes_up)} up, {bytes_text(summary.bytes_down)} down")
     if summary.relays:
         grid.add_row("  relays", "\n".join(_link(relay) for relay in summary.relays))
-    fragments = fragments_text(summary.num_fragments, has_buffers=summary.has_buffers)
-    grid.add_row("  model", f"{amount(summary.num_parameters)} parameters in {fragments}")
+    grid.add_row("  trained", _trained(summary))
     grid.add_row("  restarts", _restarts(summary))
     return grid
+
+
+def _trained(summary: Summary) -> str:
+    trained, frozen = f"{amount(summary.num_parameters)} parameters", summary.num_frozen_parameters
+    if summary.is_adapter:
+        return f"a LoRA adapter of {trained}, on a frozen base model" + (f" of {amount(frozen)}" if frozen else "")
+    return trained + (f"; {amount(frozen)} more are frozen" if frozen else "")
 
 
 def _restarts(summary: Summary) -> str:

@@ -10,6 +10,7 @@ from types import FrameType
 from typing import Final, Self
 
 from isles.ops.hosts.agent import Worker
+from isles.ops.launcher.activities import FIRST, SCRIPT, activity_after
 from isles.ops.launcher.child_logs import ChildLogs
 from isles.ops.launcher.child_process import ChildProcess, ScriptProcess
 from isles.ops.launcher.failure_text import failure_text, host_remedy
@@ -36,6 +37,7 @@ from isles.ops.launcher.restart_policy import (
     describe_exit,
 )
 from isles.ops.launcher.script import Script
+from isles.ops.launcher.step_notice import StepNotice
 from isles.ops.monitor.activity import ActivityMonitor
 from isles.ops.monitor.client import BrokerEndpoint, key_in
 from isles.ops.monitor.health import automatic_cycle_seconds
@@ -159,6 +161,7 @@ class Supervisor:
         self._live: frozenset[str] = frozenset()
         self._logs = ChildLogs({name: folder.log(name) for name in commands})
         self._num_choices_shown = 0
+        self._step_notice = StepNotice(view.tokens_per_epoch)
         self._began_at = self._written_at = self._logs_read_at = clock.now()
         self._is_state_refused = self._is_refused = False
         self._wall_before, self._restarts_before = state.wall_seconds, dict(state.restarts)
@@ -279,6 +282,9 @@ class Supervisor:
             match instruction:
                 case Start(child):
                     self._start(child)
+                    role = self._policy.children[child].role
+                    is_script = self._script is not None and role == "worker"
+                    self._view.activities[child] = SCRIPT if is_script else activity_after(role, FIRST, "")
                 case Terminate(child) if child in self._running:
                     self._running[child].terminate()
                 case Kill(child) if child in self._running:
@@ -382,7 +388,8 @@ class Supervisor:
         began_unix = self._clock.unix() - (now - self._began_at)
         for report in self._poller.reports:
             if report.unix >= began_unix:  # older reports belong to earlier starts
-                self._view.note(now, f"{report.name.replace('_', ' ')} {report.value:.4f}")
+                when = "" if any(report.versions.values()) else " before training"
+                self._view.note(now, f"{report.name.replace('_', ' ')} {report.value:.4f}{when}")
 
     def _departure_text(self, learner: str) -> str:
         """Describe a learner that is no longer live, which may simply have finished."""
@@ -411,6 +418,32 @@ class Supervisor:
                 if not self._is_refused:
                     self._policy.last_warning = f"last {warning_line(warned, 0)}"
 
+    def _note_start(self) -> None:
+        """Follow what each process does until it is at work, and announce the run's optimizer steps."""
+        view, children = self._view, self._policy.children
+        for name, event in self._logs.start_events:
+            if name in children:
+                view.activities[name] = activity_after(children[name].role, event, view.activities.get(name, ""))
+        self._logs.start_events.clear()
+        for learner in view.run.learners if view.run else ():
+            if learner.learner in self._live and learner.state != "starting" and self._has_spoken(learner.learner):
+                view.activities.pop(learner.learner, None)
+        if self._policy.status is None:
+            workers = [
+                name
+                for name, child in children.items()
+                if child.role == "worker" and not child.failure and child.host != "removed"
+            ]
+            view.notices += self._step_notice.poll(view.budget, workers, self._logs.tokens_per_step, view.status)
+
+    def _has_spoken(self, name: str) -> bool:
+        """Return whether the broker's record of a worker is about its present process, which a lease outlives."""
+        child, status = self._policy.children.get(name), self._view.status
+        if child is None or status is None:
+            return False
+        started_unix = self._clock.unix() - (self._clock.now() - child.started_at)
+        return any(one.learner == name and one.last_seen_unix >= started_unix for one in status.learners)
+
     def _note_refusal(self) -> None:
         """Report once that the broker refused the launcher. Without status updates, the run then fails as stalled."""
         refusal = self._poller.refusal
@@ -436,6 +469,7 @@ class Supervisor:
         view.faults = self._faults.shown()
         view.run, view.status_at, view.curve = self._poller.view, self._poller.status_at, self._poller.curve
         view.unix = self._clock.unix()
+        self._note_start()
         view.awaited = self._policy.awaited
         if view.awaited or self._policy.status is not None:
             view.phase = PHASES[self._policy.status or "finished"]

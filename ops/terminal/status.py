@@ -25,6 +25,7 @@ from isles.ops.format import (
 )
 from isles.ops.monitor.sync_text import describe_sync
 from isles.ops.monitor.view import Finding, LearnerView, RunView, TimelineEvent
+from isles.ops.monitor.wire_bits import bits_down, bits_up
 from isles.ops.terminal.alerts import finding_label
 from isles.proto.messages import LOSS_METRIC, Status
 from isles.proto.observability.data_metrics import SOURCE_METRIC
@@ -146,13 +147,14 @@ def _totals(status: Status, *, is_live: bool) -> Text:
     uptime = f", broker up for {seconds_text(status.uptime_seconds)}" if is_live else ""
     if status.store is not None and status.store.num_standbys is not None:
         uptime += f", {counted(status.store.num_standbys, 'standby broker')}"
+    wire = f"; {bits_up(status):.2f} bits per parameter up, {bits_down(status):.2f} down"
     unused = f", {totals.unused} unused" if totals.unused else ""
     return Text(
         f"{learners}, {amount(status.num_parameters)} parameters{uptime}\n"
         f"{_settings_line(status.settings_epoch)}"
         f"{counted(totals.merged, 'contribution')} merged, {sum(status.num_pending.values())} pending, "
         f"{totals.rejected} rejected, {totals.expired} expired{unused}\n"
-        f"{bytes_text(totals.bytes_up)} up, {bytes_text(totals.bytes_down)} down"
+        f"{bytes_text(totals.bytes_up)} up, {bytes_text(totals.bytes_down)} down{wire if totals.merged else ''}"
     )
 
 
@@ -167,7 +169,8 @@ def _metric_lines(view: RunView) -> list[Text]:
         up, down = bytes_text(view.bytes_up_per_second), bytes_text(view.bytes_down_per_second)
         lines.append(f"{rate(view.tokens_per_second)} tokens/s, {up}/s up, {down}/s down")
     if view.goodput is not None and view.participation is not None:
-        lines.append(f"goodput {percent(view.goodput)}, {view.participation:.1f} contributions per round")
+        merging = f"fraction {view.totals.fraction_mean:.2f}, staleness {view.totals.staleness_mean:.2f}"
+        lines.append(f"goodput {percent(view.goodput)}, {view.participation:.1f} contributions per round, {merging}")
     lines += [f"{part.name:<16}{part.value} ({part.mode})" for part in describe_sync(view.sync)]
     for name, last, series in (
         ("training loss", view.train_loss, history.train_loss),

@@ -134,10 +134,13 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "gpu.unusable": ("text",),
     "data.prepared": ("text",),
     "data.warning": ("text",),
+    "steps.planned": ("tokens_per_step", "num_steps", "text"),
+    "steps.few": ("num_steps", "text"),
     "model.prepared": ("text",),
     "memory.planned": ("text", "micro_batch_size", "gradient_checkpointing"),
     "memory.exceeded": ("text", "micro_batch_size", "gradient_checkpointing"),
     # evaluator
+    "evaluator.ready": (),
     "model.unsaved": ("text",),
     "model.saved": ("path", "tokens"),
     "validation.not_finite": ("text",),

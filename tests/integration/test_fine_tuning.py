@@ -54,6 +54,9 @@ def test_a_lora_run_trains_exactly_its_epochs_and_leaves_usable_models(small_run
     process = small_run.start(*flags, single, "--workers=US=2", "--epochs=2", "--save-every=2k", "--save-best")
     output, _ = process.communicate(timeout=800)
     assert output.count("LoRA trains") == 1
+    for part in ("loading libraries", "for each of 2 workers", "too few to learn much", "a LoRA adapter of", "--merge"):
+        assert part in output, part
+    assert f"up --run-dir {small_run.run_dir} --epochs 4\n" in output
     for worker in ("us-0", "us-1"):  # the one that loses the race to start the run may adopt another batch size
         plans = {one["peak_bytes"] for one in small_run.events(worker) if one["event"] == "memory.planned"}
         assert output.count(f"{worker}: Micro-batches of up to") == len(plans) > 0

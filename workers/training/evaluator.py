@@ -347,6 +347,7 @@ def serve(config: Config, *, logger: Logger, should_stop: Event) -> int:
                 offload_blocks(model, lambda values: values.to(device))
             else:
                 model = build_on(task, record.seed, device)
+        logger.info("evaluator.ready")
         os.nice(settings.niceness)
         evaluator = Evaluator(
             connection,

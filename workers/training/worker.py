@@ -48,6 +48,7 @@ from isles.workers.training.run_task import (
     task_name,
 )
 from isles.workers.training.step import InnerStep
+from isles.workers.training.step_count import log_steps
 from isles.workers.training.trainer import Trainer
 
 LOCKSTEP_SETTINGS: Final = {
@@ -251,6 +252,8 @@ class _Worker:
         def before_weights(task: Task) -> None:
             log_device(self.device, self.logger, precision=self._precision(task))
             summary, warnings = data_messages(task)
+            budget = plan_budget(self.config, task) if record is None else record.budget
+            log_steps(self.config, task, budget, self.ranks.size, self.logger)
             if summary:
                 self.logger.info("data.prepared", text=summary)
             for text in warnings:

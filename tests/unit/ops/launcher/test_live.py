@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -23,11 +24,12 @@ from isles.ops.launcher.live import (
     render,
 )
 from isles.ops.launcher.restart_policy import Child
-from isles.ops.launcher.summary import summarise
+from isles.ops.launcher.summary import Contributions, summarise
 from isles.ops.launcher.summary_text import render_summary
 from isles.ops.monitor.loss_curve import LossCurve
 from isles.ops.monitor.view_builder import ViewBuilder
 from isles.ops.terminal.faults import ActiveFault, FaultProgress
+from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import (
     LearnerActivity,
     LearnerInfo,
@@ -113,8 +115,9 @@ def text_of(renderable: object, width: int = 110) -> str:
     return console.file.getvalue()
 
 
-def test_the_screen_shows_progress_loss_participants_bits_and_every_process(view: View) -> None:
+def test_the_screen_shows_progress_losses_and_every_process(view: View) -> None:
     view.note(40.0, "us-0 died (signal 9), started again")
+    view.run = replace(view.run, train_loss=3.125)
     text = text_of(render(view, 50.0))
     for part in (
         "demo",
@@ -123,8 +126,7 @@ def test_the_screen_shows_progress_loss_participants_bits_and_every_process(view
         "25.0 %",
         "250 k of 1.00 M",
         "5.500 → 3.250 nats per byte",
-        "2.0 participants of 1",
-        "4.00 bits up and 4.00 down per parameter",
+        "training loss    3.125",
         "broker",
         "us-0",
         "4,321",
@@ -132,10 +134,12 @@ def test_the_screen_shows_progress_loss_participants_bits_and_every_process(view
         "0:30  us-0 died (signal 9)",
     ):
         assert part in text, part
+    assert "round" not in text
+    assert "bits" not in text
 
 
 def test_time_left_is_shown_while_the_estimate_is_current(view: View) -> None:
-    assert "left" not in text_of(render(view, 50.0))
+    assert "2 min 54 s left" in text_of(render(view, 50.0))  # 750,000 tokens at 4,321 a second
     view.run = replace(view.run, eta_seconds=75.0)
     assert "1 min 15 s left" in text_of(render(view, 50.0))
     assert "left" not in text_of(render(view, 59.0))  # the broker has stopped answering
@@ -187,22 +191,26 @@ def test_running_worker_has_the_state_that_isles_status_shows(presence, is_live,
 def test_missing_processes_are_reported_except_during_shutdown(view):
     status = view.status.changed(num_required=2, fragments=())
     view.run = run_view(status)
-    assert progress_line(view).endswith("The run is starting. Rounds wait: 1 of 2 required learners are live.")
+    assert progress_line(view, 50.0).endswith("The run is starting. Rounds wait: 1 of 2 required learners are live.")
     view.run = run_view(status.changed(uptime_seconds=100))
-    assert progress_line(view).endswith("1 warning: learners.missing")
+    assert progress_line(view, 50.0).endswith("1 warning: learners.missing")
     assert "learners.missing: Rounds wait: 1 of 2" in text_of(render(view, 50.0))
     view.phase = "draining"
-    assert "learners.missing" not in progress_line(view) + text_of(render(view, 50.0))
+    assert "learners.missing" not in progress_line(view, 50.0) + text_of(render(view, 50.0))
 
 
 def test_progress_line(view: View) -> None:
-    line = progress_line(view)
-    assert line.startswith("25.0 %, 250 k tokens, 3 rounds of 2.0, loss 5.500 -> 3.250, 4.00 bits up, 4.00 down")
-    assert line.endswith("1 learner live, 2 restarts")
-    view.phase = "draining"
-    assert progress_line(view).startswith("draining, 25.0 %")
-    view.awaited = "us-0 to submit remaining work"
-    assert progress_line(view).startswith("draining, waiting for us-0 to submit remaining work, 25.0 %")
+    view.run = replace(view.run, train_loss=3.125, eta_seconds=75.0)
+    assert progress_line(view, 50.0) == (
+        "25.0 %, 250 k of 1.00 M tokens, training loss 3.125, validation loss 5.500 -> 3.250, 1 min 15 s left, "
+        "1 worker, 2 restarts"
+    )
+    view.tokens_per_epoch = 500_000
+    assert progress_line(view, 50.0).startswith("25.0 %, epoch 0.50 of 2, ")
+    view.budget = Budget(rounds=12)
+    assert progress_line(view, 50.0).startswith("25.0 %, 3 of 12 rounds, ")
+    view.phase, view.awaited = "draining", "us-0 to submit remaining work"
+    assert progress_line(view, 50.0) == "draining: waiting for us-0 to submit remaining work"
     assert "waiting for us-0 to submit remaining work" in text_of(render(view, 50.0), width=80)
 
 
@@ -220,6 +228,46 @@ def test_line_display_prints_progress_periodically_and_events_at_once(view: View
     display.update(view, 50.0 + LINE_SECONDS)
     assert console.file.getvalue().count("\n") == 3
     display.close()
+
+
+def test_the_untrained_loss_is_not_shown_as_the_present_one(view):
+    view.curve = LossCurve.of([report(1, 5.5)])
+    assert "5.500" not in progress_line(view, 50.0)
+    assert "5.500 before training" in text_of(render(view, 50.0))
+
+
+def test_a_start_is_printed_when_it_advances_and_repeated_once_a_minute(view):
+    console = Console(file=io.StringIO(), width=200)
+    display, view.run, view.phase = LineDisplay(console), None, "starting"
+    for second in range(10, 100):
+        view.activities["us-0"] = "loading libraries" if second < 15 else "loading the model"
+        display.update(view, float(second))
+    assert console.file.getvalue().splitlines() == [
+        "  0:00  starting: us-0 loading libraries",
+        "  0:05  starting: us-0 loading the model",
+        "  1:05  starting: us-0 loading the model",
+    ]
+
+
+def test_a_resumed_run_is_starting_without_a_warning_while_its_workers_load(view):
+    view.run = run_view(view.status.changed(learners=(), uptime_seconds=100))
+    assert progress_line(view, 50.0).endswith("1 warning: learners.missing")
+    view.activities["us-0"] = "loading the model"
+    assert progress_line(view, 50.0) == "starting: us-0 loading the model"
+    text = text_of(render(view, 50.0), width=80)
+    assert "loading the model" in line_of(text, "us-0")
+    assert "missing" not in text
+
+
+@pytest.mark.parametrize("kind", [LineDisplay, LiveDisplay])
+def test_a_notice_is_printed_once(view, kind):
+    console = Console(file=io.StringIO(), width=200, force_terminal=kind is LiveDisplay)
+    display = kind(console)
+    view.notices.append("the run has about 9 optimizer steps")
+    for now in (50.0, 70.0):
+        display.update(view, now)
+    display.close()
+    assert console.file.getvalue().count("9 optimizer steps") == 1
 
 
 def test_line_display_keeps_a_burst_of_events(view: View) -> None:
@@ -320,6 +368,7 @@ def test_summary_shows_the_results(view: View) -> None:
         text="the budget is reached",
         wall_seconds=125.0,
         restarts={"us-0": 2},
+        train_loss=3.125,
         **TRAINED,
     )
     text = text_of(render_summary(summary))
@@ -327,12 +376,30 @@ def test_summary_shows_the_results(view: View) -> None:
         "Finished after 2 min 05 s: the budget is reached.",
         "5.500 → 3.250 nats per byte",
         "250 k merged of 260 k produced",
-        "6 merged, 0 rejected, 0 expired",
-        "4.00 bits per parameter up",
-        "1,000 parameters in 1 fragment",
+        "training loss    3.125",
+        "1,000 parameters",
         "2 (us-0 2)",
     ):
         assert part in text, part
+    assert "rejected" not in text
+    troubled = summary.model_copy(update={"contributions": Contributions(merged=6, rejected=1)})
+    assert "6 merged, 1 rejected, 0 expired" in text_of(render_summary(troubled))
+
+
+@pytest.mark.parametrize(
+    ("settings", "dtype", "expected"),
+    [
+        ({"lora_rank": 8}, "bfloat16", "a LoRA adapter of 1,000 parameters, on a frozen base model of 6.00 M"),
+        ({"lora_rank": 8, "load_in_4bit": True}, "uint8", "a LoRA adapter of 1,000 parameters, on a frozen base model"),
+        ({}, "float32", "1,000 parameters; 6.00 M more are frozen"),
+    ],
+)
+def test_summary_tells_trained_from_frozen_parameters(view, settings, dtype, expected):
+    specs = [TensorSpec("a", (1000,), "float32", "parameter"), TensorSpec("b", (2000, 3000), dtype, "frozen")]
+    record = SimpleNamespace(manifest=Manifest.build(specs, {}, 1).to_text(), task_settings=settings)
+    ending = {"ended": "finished", "text": "", "wall_seconds": 1.0, "restarts": {}}
+    summary = summarise(view.status, view.curve, **ending, **TRAINED, record=record)
+    assert line_of(text_of(render_summary(summary)), "trained").split(maxsplit=1)[1] == expected
 
 
 def test_summary_marks_a_loss_of_earlier_parameters(view: View) -> None:
@@ -356,12 +423,12 @@ def test_custom_task_loss_has_no_unit(view: View) -> None:
         assert "nats" not in text
 
 
-def test_summary_lists_buffers_beside_fragments(view: View) -> None:
+def test_summary_does_not_count_buffers_as_a_fragment(view: View) -> None:
     assert view.status is not None
     both = tuple(VersionInfo(fragment=n, version=3, parameters_digest="0" * 64) for n in range(2))
     status = view.status.model_copy(update={"fragments": both})
     summary = summarise(status, LossCurve(), ended="finished", text="", wall_seconds=1.0, restarts={}, **TRAINED)
-    assert "1,000 parameters in 1 fragment and buffers" in text_of(render_summary(summary))
+    assert (summary.num_fragments, summary.has_buffers) == (1, True)
 
 
 def test_summary_counts_earlier_starts() -> None:
@@ -378,7 +445,7 @@ def test_a_run_that_never_began_has_a_headline_only() -> None:
 
 def test_both_displays_show_the_device(view):
     view.devices = {"us-0": "cpu (2 threads)", "us-1": "cpu (2 threads)"}
-    assert line_of(text_of(render(view, 50.0)), "device") == "device  cpu (2 threads)"
+    assert line_of(text_of(render(view, 50.0)), "device").split(maxsplit=1) == ["device", "cpu (2 threads)"]
     console = Console(file=io.StringIO(), width=200)
     display = LineDisplay(console)
     display.update(view, 50.0)

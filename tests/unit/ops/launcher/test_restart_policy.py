@@ -126,7 +126,7 @@ def test_awaited_text_follows_the_shutdown_stages(harness: Harness) -> None:
         "us-0 and eu-0 to submit remaining work",
         "eu-0 to submit remaining work",
         "the last validation",
-        "the parameters to be written to a file",
+        "the model to be saved",
         "outer to end",
         "broker to close the store",
         "",

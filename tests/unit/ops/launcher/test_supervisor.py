@@ -103,7 +103,7 @@ def test_metrics_of_earlier_starts_are_not_shown(harness: Harness) -> None:
         )
         for seq, seconds in ((1, -1000.0), (2, -1.0), (3, 4.0))
     )
-    assert harness.observe(seen_at=99.0) == ["validation loss 3.0000"]
+    assert harness.observe(seen_at=99.0) == ["validation loss 3.0000 before training"]
 
 
 def test_a_worker_that_ended_by_itself_has_finished(harness: Harness) -> None:

@@ -75,7 +75,7 @@ def test_up_shows_alerts_on_screen_and_in_progress_lines(status: Status) -> None
     assert isinstance(console.file, io.StringIO)
     lines = [line for line in console.file.getvalue().splitlines() if "learner.outdated" in line]
     assert len(lines) == 1
-    assert "2 warnings: round.alone for 1 min 00 s, learner.outdated us-1" in progress_line(view)
+    assert "2 warnings: round.alone for 1 min 00 s, learner.outdated us-1" in progress_line(view, 0.0)
 
 
 def test_status_shows_alerts_in_text_and_json(status: Status) -> None:

@@ -1,0 +1,68 @@
+"""Tell how many optimizer steps a run has, from the step sizes that its workers report. Performs no I/O.
+
+Only a worker knows its size: a host has as many ranks as GPUs, and a task may count tokens in its own way.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from statistics import fmean
+
+from isles.ops.format import amount, counted
+from isles.proto.messages import Status
+from isles.proto.run_record import Budget
+from isles.workers.training.step_count import StepCount
+
+
+class StepNotice:
+    """Announces the count once, and again if a raised budget or other workers change it."""
+
+    def __init__(self, tokens_per_epoch: float) -> None:
+        """`tokens_per_epoch` is 0 unless the user counts in epochs."""
+        self._tokens_per_epoch = tokens_per_epoch
+        self._num_announced: int | None = None
+
+    def poll(
+        self, budget: Budget, workers: Collection[str], tokens_per_step: Mapping[str, int], status: Status | None
+    ) -> list[str]:
+        """Return the lines to print now.
+
+        Args:
+            budget: The run's budget.
+            workers: The workers that are expected to train.
+            tokens_per_step: Worker -> the size of its steps, for those that have reported it.
+            status: The broker's status, or None if there is no run yet.
+        """
+        sizes = [tokens_per_step[name] for name in workers if name in tokens_per_step]
+        progress = status.progress if status else 0.0
+        # A slow host must not delay the first notice beyond the start of training.
+        is_due = len(sizes) == len(workers) or (self._num_announced is None and _is_training(status))
+        if not sizes or not is_due or progress >= 1:
+            return []
+        if budget.tokens:
+            count = StepCount(budget, fmean(sizes), self._tokens_per_epoch)
+        elif status and status.sync:
+            count = StepCount(budget, len(status.fragments) / (status.sync.interval_steps * len(workers)))
+        else:
+            return []
+        if count.num_steps == self._num_announced:
+            return []
+        self._num_announced = count.num_steps
+        line = _describe(count.num_steps, progress, len(workers), sizes)
+        return [line, f"warning: {count.warning}"] if count.warning else [line]
+
+
+def _is_training(status: Status | None) -> bool:
+    return status is not None and any(learner.is_live and learner.steps for learner in status.learners)
+
+
+def _describe(num_steps: int, progress: float, num_workers: int, sizes: Collection[int]) -> str:
+    size = amount(min(sizes)) + (f" to {amount(max(sizes))}" if max(sizes) > min(sizes) else "")
+    parts = [f"the run has about {counted(num_steps, 'optimizer step')} of {size} tokens"]
+    num_left = round(num_steps * (1 - progress))
+    if num_left < num_steps:
+        parts.append(f"{amount(num_left)} still to go")
+    if num_workers > 1:
+        share = num_left / num_workers
+        parts.append(f"{amount(share) if share >= 1 else 'at most 1'} for each of {num_workers} workers")
+    return ", ".join(parts)
