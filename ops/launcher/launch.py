@@ -202,6 +202,9 @@ class Launch:
         )
         if self.changes:
             view.note(now, f"changed: {format_changes(self.changes)}")
+            if "run.tokens" in self.changes and view.tokens_per_epoch:
+                before, after = (tokens / view.tokens_per_epoch for tokens in self.changes["run.tokens"])
+                view.note(now, f"budget raised from {before:.4g} to {after:.4g} epochs")
         if self.script:
             view.note(now, f"the script's output is in {self.folder.errors('WORKER')}")
             if self.script.settings.keys().isdisjoint({"run.tokens", "run.rounds"}):

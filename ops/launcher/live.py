@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -499,7 +499,9 @@ def _validation_loss(view: View) -> Text:
 
 
 def _process_table(view: View, now: float) -> RenderableType:
-    table = make_table(("process", "region", "state"), (*LEARNER_COLUMNS, "silent", "restarts"))
+    starting = view.starting
+    columns = LEARNER_COLUMNS[:-1] if starting else LEARNER_COLUMNS  # an activity needs the room, at 80 columns
+    table = make_table(("process", "region", "state"), (*columns, "silent", "restarts"))
     learners = {learner.learner: learner for learner in view.run.learners} if view.run is not None else {}
     relays = {relay.relay: relay for relay in view.status.relays} if view.status is not None else {}
     seen_unix = {name: relay.last_seen_unix for name, relay in relays.items()}
@@ -508,7 +510,6 @@ def _process_table(view: View, now: float) -> RenderableType:
     order = list(dict.fromkeys(view.regions.values()))
     active = view.faults.active if view.faults is not None else ()
     hit = {name: fault for fault in active for name in fault.processes}
-    starting = view.starting
     for child in view.children.values():
         region = view.regions.get(child.name, "")
         learner = learners.get(child.name) if child.role == "worker" else None
@@ -519,20 +520,20 @@ def _process_table(view: View, now: float) -> RenderableType:
         silent_seconds = max(0.0, view.unix - seen_unix[child.name]) if peer and child.name in seen_unix else None
         state = child_state(child, peer, now, silent_seconds)
         if child.name in starting and child.killed_at is None:
-            state = f"[yellow]{starting[child.name]}[/]"
+            state, learner, silent_seconds = f"[yellow]{starting[child.name]}[/]", None, None
         if not child.is_reachable and not child.failure:
             state = _host_state(child, view.hosts.get(child.name), now)
         if child.is_running and child.name in hit and _is_hit(child, hit[child.name]):
             state = f"[bold yellow]{hit[child.name].state}, {_seconds_left(hit[child.name], now)}[/]"
         table.add_row(
             child.name, f"[{colour}]{region}[/]" if colour else region, state,
-            *_learner_cells(learner, silent_seconds), restarts,
+            *_learner_cells(learner, columns, silent_seconds), restarts,
         )  # fmt: skip
     return table
 
 
-def _learner_cells(learner: LearnerView | None, silent_seconds: float | None) -> list[str]:
-    cells = [COLUMNS[name](learner) if learner else "" for name in LEARNER_COLUMNS]
+def _learner_cells(learner: LearnerView | None, columns: Sequence[str], silent_seconds: float | None) -> list[str]:
+    cells = [COLUMNS[name](learner) if learner else "" for name in columns]
     if silent_seconds is None:
         return [*cells, ""]
     silent = seconds_text(silent_seconds)

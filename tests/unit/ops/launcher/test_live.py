@@ -259,6 +259,14 @@ def test_a_resumed_run_is_starting_without_a_warning_while_its_workers_load(view
     assert "missing" not in text
 
 
+def test_a_restarting_worker_shows_its_activity_whole_and_no_old_figures(view):
+    view.children["evaluator"] = Child("evaluator", "evaluator", is_running=True)
+    view.activities = {"us-0": "planning memory use", "evaluator": "waiting for a worker"}
+    text = text_of(render(view, 50.0), width=80)
+    assert line_of(text, "us-0").split() == ["us-0", "us", "planning", "memory", "use", "2"]
+    assert "…" not in text
+
+
 @pytest.mark.parametrize("kind", [LineDisplay, LiveDisplay])
 def test_a_notice_is_printed_once(view, kind):
     console = Console(file=io.StringIO(), width=200, force_terminal=kind is LiveDisplay)
