@@ -43,6 +43,22 @@ PARTIAL_SECONDS = 7 * 86_400.0
 READ_BYTES = 1 << 20
 UV_VERSION_MIN = (0, 8)
 GPU_DRIVER_FILES = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")
+LEGACY_BACKEND = "cu126"
+LEGACY_DRIVER_MIN = 525
+LEGACY_CAPABILITY_MAX = 9.0
+CAPABILITY_MIN = 7.5
+"""Newer builds of torch have no kernels for cards below this compute capability, such as the V100 and the P100."""
+PROBE = """
+import torch
+count = torch.cuda.device_count() * torch.cuda.is_available()
+print("gpus:", count, flush=True)
+for index in {torch.cuda.get_device_capability(index): index for index in range(count)}.values():
+    try:
+        torch.ones(1, device=torch.device("cuda", index)).item()
+    except RuntimeError as error:  # a full or busy GPU is the worker's to report
+        if "no kernel image" in str(error) or "invalid device function" in str(error):
+            print("no kernels: torch", torch.__version__, "has no kernels for the", torch.cuda.get_device_name(index))
+"""
 NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)
 DISK_REMEDY = "Free space there, or choose another disk with --host-dir."
 INDEX_REMEDY = "Check that the host reaches a package index, and see --torch-source and --host-python."
@@ -94,6 +110,17 @@ def query(*command: str) -> str:
     except (OSError, subprocess.SubprocessError):
         return ""
     return output.decode(errors="replace").strip()
+
+
+def torch_backend(drivers: Sequence[str]) -> str:
+    """Choose uv's `--torch-backend`. Its `auto` goes by the driver alone, which may be new although the card is old."""
+    listing = query("nvidia-smi", "--query-gpu=compute_cap", "--format=csv,noheader")
+    capabilities = [float(text) for text in re.findall(r"^ *(\d+\.\d+) *$", listing, re.MULTILINE)]
+    releases = [int(text) for driver in drivers for text in re.findall(r"^ *(\d+)\.", driver)]
+    if not capabilities or not releases or min(releases) < LEGACY_DRIVER_MIN:
+        return "auto"
+    is_legacy = min(capabilities) < CAPABILITY_MIN and max(capabilities) <= LEGACY_CAPABILITY_MAX
+    return LEGACY_BACKEND if is_legacy else "auto"
 
 
 def digest(*values: object) -> str:
@@ -228,7 +255,7 @@ class Installer:
             path.unlink()
         return bool(query(str(self._uv), "--version"))
 
-    def install(self, folder: Path, plan: Any) -> None:
+    def install(self, folder: Path, plan: Any, backend: str) -> None:
         """Create an environment in `folder`, preferring the launcher's versions of Python and of all packages."""
         uv, lock, wanted = str(self._uv), folder / "requirements.txt", folder / "requirements.in"
         create = [uv, "venv", "--no-project", "--python-preference=system", "--allow-existing", str(folder), "--python"]
@@ -243,7 +270,7 @@ class Installer:
         lock.write_text("\n".join(plan["preferences"]), encoding="utf-8")
         files = [str(self._root / name) for name in plan["requirement_files"]]
         resolve = [*self._compile(folder, lock), str(wanted), *files]
-        sources = self._torch_sources(folder, plan)
+        sources = self._torch_sources(folder, plan, backend)
         source = sources[self._first_of("resolving packages", [resolve + flags for flags in sources], INDEX_REMEDY)]
         # The user's files are given again because they may name package indexes, which the lock file leaves out.
         inputs = [f"--requirement={path}" for path in (str(lock), *files)]
@@ -254,11 +281,11 @@ class Installer:
         """Start a command that resolves requirements into `lock`, preferring the versions that are in it."""
         return [str(self._uv), "pip", "compile", "--quiet", "--python", str(folder), "--output-file", str(lock)]
 
-    def _torch_sources(self, folder: Path, plan: Any) -> "list[list[str]]":
+    def _torch_sources(self, folder: Path, plan: Any, backend: str) -> "list[list[str]]":
         """List the flags that select a build of torch, best first. uv's own choice needs PyTorch's index."""
         source = plan["torch_source"]
         if "://" not in source:
-            return [["--find-links", str(self._root / source)]] if source else [["--torch-backend=auto"], []]
+            return [["--find-links", str(self._root / source)]] if source else [[f"--torch-backend={backend}"], []]
         # An index for an old driver lacks new releases, so the default index would win unless torch is pinned first.
         wanted, pin = folder / "torch.in", folder / "torch.txt"
         wanted.write_text("torch", encoding="utf-8")
@@ -351,7 +378,10 @@ class Session:
     def _install(self, request: Any) -> Any:
         """Install unless an earlier session has. The result is not done if the launcher must first send uv."""
         plan, drivers = request["plan"], sorted({line.rpartition(",")[2] for line in self._gpus})
-        folder = self.root / "envs" / digest(plan, platform.machine(), platform.libc_ver(), sys.version, drivers)
+        backend = torch_backend(drivers)
+        folder = (
+            self.root / "envs" / digest(plan, platform.machine(), platform.libc_ver(), sys.version, drivers, backend)
+        )
         ready, given = folder / "ready", os.path.expanduser(plan["interpreter"])
         self._python = (shutil.which(given) or given) if given else str(folder / "bin" / "python")
         if given and not query(self._python, "-P", "-V"):
@@ -372,7 +402,7 @@ class Session:
                     with zipfile.ZipFile(self.root / plan["wheel"]) as archive:
                         archive.extractall(folder)
                 elif installer.find_uv(request["uv"]):
-                    installer.install(folder, plan)
+                    installer.install(folder, plan, backend)
                 else:
                     return {"is_done": False}
                 ready.touch()
@@ -382,20 +412,24 @@ class Session:
         return {}
 
     def _probe(self, request: Any) -> Any:
-        """Count the GPUs that torch can use."""
+        """Count the GPUs that torch can use, and run a kernel on each kind."""
         if request["gpus"]:
             os.environ["CUDA_VISIBLE_DEVICES"] = request["gpus"]
         is_hidden = os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1")
         if not request["wants_gpus"] or is_hidden or not (self._gpus or any(map(os.path.exists, GPU_DRIVER_FILES))):
             return {"num_gpus": 0}
-        program = "import torch; print('gpus:', torch.cuda.device_count() * torch.cuda.is_available())"
-        _, output = Installer(self.root).run("checking the GPUs", [self._python, "-P", "-c", program])
+        _, output = Installer(self.root).run("checking the GPUs", [self._python, "-P", "-c", PROBE])
         count = int((re.findall(r"^gpus: (\d+)$", output, re.MULTILINE) or [0])[0])
         if self._gpus and not count:
             reason = " ".join(re.sub(r"gpus: 0", "", output).split())[-300:]
             raise StepError(
                 f"torch cannot use the GPUs ({self._gpus[0]}){': ' if reason else ''}{reason}. Check the GPU indices, "
                 "choose a build for this driver with --torch-source, or pass --device cpu."
+            )
+        for cause in re.findall(r"^no kernels: (.*)$", output, re.MULTILINE):
+            raise StepError(
+                f"{cause}. Choose a build for this card with --torch-source, such as CUDA 12.6 for a V100 or P100, or "
+                "leave the card out."
             )
         return {"num_gpus": count}
 

@@ -16,6 +16,8 @@ from isles.workers.settings import RANK_VARIABLE, parse_device
 DEVICE_FILES: Final = Path("/dev")
 GPU_FILE_PATTERNS: Final = ("nvidia[0-9]*", "kfd")
 """Device files of the NVIDIA and AMD drivers. They exist whichever build of torch is installed."""
+NO_KERNEL_MARKERS: Final = ("no kernel image", "invalid device function")
+"""How CUDA and ROCm say that a program was built for other cards."""
 
 
 def choose_device(name: str) -> torch.device:
@@ -50,7 +52,22 @@ def choose_device(name: str) -> torch.device:
             "CUDA_VISIBLE_DEVICES."
         )
     torch.cuda.set_device(index)
-    return torch.device(kind, index)
+    check_kernels(device := torch.device(kind, index))
+    return device
+
+
+def check_kernels(device: torch.device) -> None:
+    """Run one kernel. Raises ConfigError if this build of torch has none for the GPU, which it still counts."""
+    try:
+        torch.ones(1, device=device).item()
+    except RuntimeError as error:
+        if not any(marker in str(error) for marker in NO_KERNEL_MARKERS):
+            return  # such as a full GPU, which the caller meets and handles by itself
+        major, minor = torch.cuda.get_device_capability(device)
+        raise ConfigError(
+            f"torch {torch.__version__} has no kernels for {device}, a {torch.cuda.get_device_name(device)} of compute "
+            f"capability {major}.{minor}. Install a build of torch for this card, such as CUDA 12.6 for a V100 or P100."
+        ) from error
 
 
 def choose_rank_device(name: str) -> torch.device:

@@ -67,6 +67,7 @@ def test_the_processes_of_a_machine_take_its_gpus_in_turn(
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 4)
     current: list[int] = []
     monkeypatch.setattr(torch.cuda, "set_device", current.append)
+    monkeypatch.setattr("isles.workers.tensors.device.check_kernels", lambda device: None)
     monkeypatch.setenv(RANK_VARIABLE, rank)
     for name in ("auto", "cuda"):
         assert choose_device(name) == torch.device("cuda", index)

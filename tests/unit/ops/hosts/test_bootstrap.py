@@ -138,6 +138,35 @@ def test_python_is_fetched_only_if_the_host_has_none_and_torch_falls_back_to_the
     assert ["torch-backend" in call for call in calls(fake_host)[3:]] == [True, False, False]
 
 
+@pytest.mark.parametrize(
+    ("driver", "capabilities", "backend"),
+    [
+        ("580.95.05", "7.0 7.0", "cu126"),
+        ("535.1", "6.1 9.0", "cu126"),
+        ("580.95.05", "7.5", "auto"),
+        ("580.95.05", "6.1 12.0", "auto"),  # CUDA 12.6 has no kernels for the second card
+        ("515.1", "7.0", "auto"),
+        ("580.95.05", "[N/A]", "auto"),
+    ],
+)
+def test_an_old_card_gets_a_torch_with_kernels_for_it(fake_host, driver, capabilities, backend):
+    answers = f"*compute_cap*) set -f; printf '%s\\n' {capabilities};; *) echo GPU, {driver};;"
+    fake_host.add_program("nvidia-smi", f'case "$*" in {answers} esac')
+    install(fake_host)
+    assert f"--torch-backend={backend} " in calls(fake_host)[-1]
+
+
+def test_a_torch_without_kernels_for_the_card_is_named(fake_host):
+    fake_host.add_program("nvidia-smi", "echo Tesla V100, 580.1")
+    connection = install(fake_host)
+    [python] = fake_host.root.glob("envs/*/bin/python")
+    fake_host.add_program("torch", "echo gpus: 1; echo no kernels: torch 2.13 has no kernels for the Tesla V100")
+    (fake_host.programs / "torch").replace(python)
+    connection.request("probe", gpus="", wants_gpus=True)
+    with pytest.raises(SetupError, match=r"torch 2\.13 has no kernels for the Tesla V100\. .*--torch-source"):
+        connection.reply(Environment)
+
+
 def test_a_torch_index_replaces_the_automatic_choice(fake_host):
     install(fake_host, torch_source="file:///torch")
     assert "--index file:///torch" in calls(fake_host)[-1]

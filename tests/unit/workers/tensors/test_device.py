@@ -15,6 +15,7 @@ def current(monkeypatch):
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 4)
     monkeypatch.setattr(torch.cuda, "set_device", indices.append)
+    monkeypatch.setattr("isles.workers.tensors.device.check_kernels", lambda device: None)
     return indices
 
 
