@@ -170,6 +170,10 @@ class WorkerSettings(_ClientSettings):
     torch_compile: bool = Field(
         default=False, description="compile the repeated blocks of a built-in task's model with torch.compile"
     )
+    use_kernels: bool = Field(
+        default=False,
+        description="download GPU kernels for --model from the Hugging Face Hub and run them; never taken from the run",
+    )
     step_seconds: NotNegative = Field(default=0.0, description="minimum seconds per inner step; 0 = full speed")
     num_shards: Annotated[int, Field(ge=1, le=SHARDS_MAX)] = Field(
         default=16, description="number of data shards to lease at a time"

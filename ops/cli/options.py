@@ -67,6 +67,7 @@ TRAINING_SETTINGS: Final = (
     "worker.memory_limit",
     "worker.micro_batch_size",
     "worker.torch_compile",
+    "worker.use_kernels",
     "worker.gradient_accumulation",
     "evaluator.save_every",
     "evaluator.save_best",

@@ -83,6 +83,7 @@ def build(name: str) -> click.Command:
                 "memory_limit",
                 "micro_batch_size",
                 "torch_compile",
+                "use_kernels",
             ),
             flags={"worker.device": "--device"},
         ),

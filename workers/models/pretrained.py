@@ -22,6 +22,7 @@ from isles.proto.errors import IslesError, UnreachableError, UsageError
 from isles.workers.data.chat_template import read_chat_template
 from isles.workers.data.hub_retry import with_retries
 from isles.workers.data.settings import HUB_PREFIX
+from isles.workers.models.hub_kernels import without_hub_kernels
 from isles.workers.models.quantisation import is_4bit, loading_options, stored_format, unquantised
 from isles.workers.models.structure import is_multimodal
 from isles.workers.models.token_rows import untrained_tokens
@@ -184,7 +185,7 @@ class ModelSource:
         is_image, auto = self.is_image_classifier, self._auto_class
         # An explicit None overrides a config that names a kernel on the Hub, which is remote code.
         options = {"dtype": dtype, "attn_implementation": None, "experts_implementation": None, **self._options}
-        with self._loading("weights"):
+        with self._loading("weights"), without_hub_kernels():
             if from_scratch:
                 return auto.from_config(unquantised(config), **options)
             options |= loading_options(config, dtype, in_4bit_on) if in_4bit_on else {}

@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from isles.proto.errors import ConfigError
 from isles.workers.data.mixed_stream import MixedStream
 from isles.workers.data.sampler import ExampleSampler
+from isles.workers.models.hub_kernels import use_hub_kernels
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.base import Batches, Task
 from isles.workers.tasks.configured import MicroBatchTask
@@ -82,10 +83,12 @@ class InnerStep:
         self._plan: MemoryPlan | None = None
         self.notes: list[str] = []
         """Sentences for the log on how the model is trained."""
+        if settings.use_kernels:  # first, so that the task's checks cover the kernels
+            self.notes.append(use_hub_kernels(self._model.module, self._device, is_compiled=settings.torch_compile))
         if isinstance(task, MicroBatchTask):
             self._adopt(plan or initial_plan(task, self._model.module, settings.micro_batch_size))
             with torch.no_grad(), self._autocast():
-                self.notes = self._model.infer(partial(task.inspect, self._model.module))
+                self.notes += self._model.infer(partial(task.inspect, self._model.module))
         self._compiling: Callable[[], AbstractContextManager[None]] = nullcontext
         if settings.torch_compile:
             self._compile()

@@ -64,6 +64,13 @@ def test_all_blocks_of_the_gpt_share_one_graph(graphs):
     assert compare(task, graphs=graphs, micro_batch_size=2) == [2] * NUM_STEPS  # with the check of the compiler
 
 
+def test_a_change_of_mode_keeps_every_unit_compiled(tiny_model, chat_file):
+    model = load_task("hf", {"model": str(tiny_model()), "data": str(chat_file())}).build_model(1)
+    assert "Compiling 8 parts" in compilation.compile_blocks(model, can_checkpoint=True)
+    model.train().eval().train()
+    assert sum("forward" in vars(module) for module in model.modules()) == 8
+
+
 @pytest.fixture
 def chats(tmp_path):
     """Chats of such unequal lengths that packed rows hold one to six of them."""

@@ -1,0 +1,56 @@
+"""GPU kernels from the Hugging Face Hub. They are downloaded code, so they run only under `--use-kernels`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import NoReturn
+
+import torch
+from torch import nn
+
+from isles.proto.errors import ConfigError, IslesError
+from isles.workers import private_names
+from isles.workers.tensors.memory import is_out_of_memory
+
+
+@contextmanager
+def without_hub_kernels() -> Iterator[None]:
+    """Keep a model that is being built from fetching a kernel by itself, as RWKV does. It then uses its own code."""
+    download = private_names.replace("get_hub_kernel", _refuse)
+    try:
+        yield
+    finally:
+        private_names.replace("get_hub_kernel", download)
+
+
+def use_hub_kernels(model: nn.Module, device: torch.device, *, is_compiled: bool) -> str:
+    """Replace the layers that transformers has kernels for, once. Return a sentence for the log.
+
+    transformers' own switch replaces them again at each change between `train()` and `eval()`. That would undo
+    `torch.compile`, and could need the Hub in the middle of a run.
+
+    Raises:
+        ConfigError: If the kernels cannot be downloaded or loaded.
+    """
+    try:
+        from kernels import Mode, get_kernelized_layers, kernelize, use_kernel_mapping
+
+        with use_kernel_mapping(private_names.hub_kernel_mapping()):
+            kernelize(model, mode=Mode.TRAINING | Mode.TORCH_COMPILE if is_compiled else Mode.TRAINING, device=device)
+    except Exception as error:
+        if isinstance(error, IslesError) or is_out_of_memory(error):
+            raise
+        cause = " ".join(str(error).split())[:300].rstrip(".")
+        raise ConfigError(
+            f"--use-kernels cannot load the Hub's kernels for {device}: {cause}. Check the connection to the Hub, or "
+            "leave out the flag."
+        ) from error
+    found = get_kernelized_layers(model)
+    if not (count := len(found.layers) + len(found.funcs)):
+        return f"--use-kernels has no effect: the Hub has no kernels for this model on {device}."
+    return f"{count} layers and functions run kernels from the Hub."
+
+
+def _refuse(name: str, *_arguments: object, **_options: object) -> NoReturn:
+    raise FileNotFoundError(f"isles does not download the kernel {name}.")
