@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from traceback import walk_tb
 from typing import Any, Final
 
 import torch
@@ -15,11 +16,16 @@ from isles.workers.tensors.memory import is_out_of_memory
 LENGTH: Final = 12
 PREFIX: Final = 5
 """The two rows of the check have this many tokens in common."""
+MODEL_CODE: Final = ("transformers.models.", "transformers.loss.", "transformers_modules.")
+"""The packages with the code of models, the last for those that bring their own."""
 
 
 @torch.no_grad()
-def find_fault(model: Any) -> str:
+def find_fault(model: Any, *, reports_errors: bool = False) -> str:
     """Return why training `model`, which may have adapters, would give a wrong result; empty if it would not.
+
+    An error counts only if the model's own code rejects its input. Others, as of a driver or a library, are raised,
+    unless `reports_errors` asks for their description.
 
     Raises:
         ConfigError: If the model overflows in the fp16 of the current autocast context.
@@ -45,8 +51,20 @@ def find_fault(model: Any) -> str:
     except Exception as error:
         if isinstance(error, ConfigError) or is_out_of_memory(error):
             raise
-        return f"it does not run on text alone ({type(error).__name__}: {' '.join(str(error).split()):.200})"
+        cause = f"{type(error).__name__}: {' '.join(str(error).split()):.200}"
+        if _is_rejected_input(error):
+            return f"it does not run on text alone ({cause})"
+        if reports_errors:
+            return f"a trial with a few tokens failed ({cause})"
+        raise
     return ""
+
+
+def _is_rejected_input(error: Exception) -> bool:
+    """Return whether the model's code raised the error about an argument, itself or through a function of torch."""
+    modules = [str(frame.f_globals.get("__name__")) for frame, _ in walk_tb(error.__traceback__)]
+    innermost = next(name for name in reversed(modules) if not name.startswith("torch."))
+    return isinstance(error, ValueError | TypeError) and innermost.startswith(MODEL_CODE)
 
 
 def _sees_future(model: Any, ids: Tensor, padding: int) -> bool:

@@ -20,6 +20,7 @@ from torch.utils.checkpoint import checkpoint
 
 from isles.workers.models.casting import HALF_DTYPES, compute_dtype, recast_in_backward
 from isles.workers.models.packing import LENGTHS_ARGUMENT, enable_packed_attention
+from isles.workers.models.structure import reports_routes
 from isles.workers.tensors.memory import is_out_of_memory
 
 IGNORE_INDEX: Final = -100
@@ -91,7 +92,7 @@ class CausalLoss:
         self._model = model.get_base_model() if hasattr(model, "get_base_model") else model
         self._abilities = abilities
         enable_packed_attention()
-        self._router_weight = router_weight(self._model.config)
+        self._router_weight = router_weight(self._model)
 
     def __call__(self, batch: MicroBatch) -> Tensor:
         """Return the mean cross-entropy; in training mode, plus the load-balancing loss of a mixture of experts."""
@@ -251,8 +252,14 @@ def probing(model: Any) -> Iterator[None]:
             module.training = is_training
 
 
-def router_weight(config: Any) -> float:
+def router_weight(model: Any) -> float:
     """Return the coefficient of the load-balancing loss; 0 for a model without one."""
+    weight = stated_router_weight(model.config)
+    return weight if weight and reports_routes(model) else 0.0
+
+
+def stated_router_weight(config: Any) -> float:
+    """Return the config's coefficient. The dense members of a family with experts have one too."""
     return float(getattr(config.get_text_config(), "router_aux_loss_coef", 0) or 0)
 
 

@@ -101,6 +101,23 @@ def routers(model: Any) -> set[nn.Module]:
     return found
 
 
+def reports_routes(model: nn.Module) -> bool:
+    """Return whether a model has a layer whose router logits transformers records. Assume so if it names no kind."""
+    is_named = False
+    for owner in (module for module in model.modules() if isinstance(module, transformers.PreTrainedModel)):
+        if recorder := owner.can_record_outputs.get("router_logits"):
+            is_named = True
+            if any(_is_recorded(recorder, path, layer) for path, layer in owner.named_modules()):
+                return True
+    return not is_named
+
+
+def _is_recorded(recorder: Any, path: str, layer: nn.Module) -> bool:
+    kind, name = getattr(recorder, "target_class", recorder), getattr(recorder, "layer_name", None)
+    is_of_kind = not isinstance(kind, type) or isinstance(layer, kind)
+    return is_of_kind and (name is None or f".{name.strip('.')}." in f".{path}.")
+
+
 def _expert_counts(module: nn.Module) -> set[int]:
     if isinstance(module, nn.ModuleList) and len(module) > 1 and len(set(map(type, module))) == 1:
         return {len(module)}

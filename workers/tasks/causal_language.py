@@ -19,7 +19,7 @@ from isles.workers.data.dataset import PreparedData, load_text
 from isles.workers.data.notes import Notes
 from isles.workers.models.casting import without_casts
 from isles.workers.models.causal_checks import find_fault
-from isles.workers.models.causal_loss import router_weight
+from isles.workers.models.causal_loss import router_weight, stated_router_weight
 from isles.workers.models.pretrained import ModelSource
 from isles.workers.tasks.causal_step import CausalStep
 from isles.workers.tasks.configured import Batch
@@ -125,7 +125,7 @@ class CausalLanguageTask(PretrainedTask, CausalStep):
 
     def inspect(self, model: Any) -> list[str]:
         """Describe the training. Raises UsageError for a model that would silently learn something else."""
-        if fault := find_fault(model):
+        if fault := find_fault(model, reports_errors=self._settings.model_version == 1):
             fault = f"--model {self._source.name} cannot be trained to predict the next token: {fault}."
             if self._settings.model_version > 1:
                 raise UsageError(f"{fault} Use another model, or a custom task (--task module:function).")
@@ -162,9 +162,9 @@ class CausalLanguageTask(PretrainedTask, CausalStep):
             tokenizer.chat_template = self._template or DEFAULT_CHAT_TEMPLATE
         return tokenizer
 
-    @property
+    @cached_property
     def has_batch_loss(self) -> bool:
-        return bool(router_weight(self._source.config))
+        return bool(stated_router_weight(self._source.config) and router_weight(self.build_skeleton()))
 
     def _save_processor(self, folder: Path) -> None:
         self._tokenizer.save_pretrained(folder)

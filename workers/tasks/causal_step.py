@@ -11,7 +11,7 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor, nn
 
-from isles.workers.models.causal_loss import Abilities, CausalLoss, MicroBatch
+from isles.workers.models.causal_loss import Abilities, CausalLoss, MicroBatch, router_weight
 from isles.workers.models.expert_adapters import extend_grouped_products
 from isles.workers.models.packing import LENGTHS_ARGUMENT, enable_packed_attention
 from isles.workers.private_names import is_fake
@@ -89,7 +89,7 @@ class CausalStep(TextTask):
         return [Part(piece, len(piece.trained) / total) for piece in pieces]
 
     def couples_examples(self, model: Any) -> bool:
-        return self.has_batch_loss and model.training and self.abilities(model).chunked_loss
+        return bool(router_weight(model)) and model.training and self.abilities(model).chunked_loss
 
     def link(self, model: nn.Module, parts: Sequence[Part]) -> list[Part]:
         num_own = sum(part.share > 0 for part in parts)

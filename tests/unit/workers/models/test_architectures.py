@@ -1,6 +1,5 @@
 """Each architecture trains with its own loss and exports with it, or is refused. `make soak` runs all of them."""
 
-import json
 import re
 import warnings
 
@@ -9,36 +8,17 @@ import torch
 
 from isles.proto.errors import UsageError
 from isles.workers.settings import WorkerSettings
-from isles.workers.tasks.discovery import load_task
 from isles.workers.tensors.inspection import describe
 from isles.workers.training.memory_estimate import MemoryEstimator, StepShape
 from isles.workers.training.step import InnerStep
-from support.architectures import CAUSAL, auto_class, byte_tokenizer, tiny_architecture
+from support.architecture_sweep import REFUSED, TRAINED, load, make_task, next_token_loss, own_loss
 
 pytestmark = pytest.mark.slow
 
-KINDS = ["gemma3", "gpt2", "gpt_oss", "llama4_text", "falcon_h1"]
-"""Multimodal and tied; Conv1D layers; stacked experts; experts and a router with their own code; a Mamba hybrid."""
-ONLY_MULTIMODAL = ["glm4v", "llava", "mistral3", "mistral4", "qwen2_5_vl", "qwen2_vl", "qwen3_vl", "qwen3_vl_moe"]
-REASONS = {
-    "neither a causal language model": "bert big_bird camembert data2vec-text electra ernie megatron-bert rembert "
-    "roberta roberta-prelayernorm roc_bert roformer xlm xlm-roberta xlm-roberta-xl xmod",
-    "does not compare each position with the next token": "bart bigbird_pegasus blenderbot blenderbot-small marian "
-    "mbart mvp pegasus plbart prophetnet trocr whisper",
-    "depends on later tokens": "bert-generation cpmant xlnet",
-    "does not run on text alone": "gemma4_unified_assistant git",
-}
-REFUSED = {kind: reason for reason, kinds in REASONS.items() for kind in kinds.split()}
-UNTRIED = (
-    "bailing_hybrid blt cohere_compass_text dbrx dory dots3_note dots3_note_text emu3 gemma3n gemma4_assistant "
-    "kolibri1_1 musicgen musicgen_melody qwen4_exp qwen4_exp_text reformer zamba zamba2"
-)
-"""`tiny_architecture` gives no working model of these. The vision tower of gemma3n needs timm."""
+KINDS = ["gemma3", "gpt2", "gpt_oss", "llama4_text", "falcon_h1", "granitemoehybrid:dense"]
+"""Multimodal and tied; Conv1D layers; stacked experts; experts and a router with their own code; a Mamba hybrid;
+a router's settings without a router."""
 MODES = {"full": (0, torch.float32), "lora": (4, torch.float32), "lora-bf16": (4, torch.bfloat16)}
-TEMPLATE = (
-    "{% for turn in messages %}<|turn|>{{ turn.role[0] }}{{ turn.content }}</s>{% endfor %}"
-    "{% if add_generation_prompt %}<|turn|>a{% endif %}"
-)
 
 
 @pytest.fixture(autouse=True)
@@ -47,29 +27,10 @@ def _own_cache(tmp_path, monkeypatch):
     warnings.filterwarnings("ignore", module="transformers|torch")  # deprecations in the models' own code
 
 
-def make_task(kind, folder, rank, dtype):
-    """Save a checkpoint in which the token that starts a turn is untrained."""
-    model, tokenizer = tiny_architecture(kind), byte_tokenizer(["<|turn|>"], TEMPLATE)
-    with torch.no_grad():
-        for table in (one for one in model.parameters() if one.dim() == 2 and len(one) == 320):
-            table[259] = table[260]
-    model.to(dtype).save_pretrained(folder / "base")
-    tokenizer.save_pretrained(folder / "base")
-    turns = [[("user", f"Bay {number}?"), ("assistant", "far " * (1 + number))] for number in range(4)]
-    chats = [{"messages": [{"role": role, "content": text} for role, text in chat]} for chat in turns]
-    (data := folder / "chats.jsonl").write_text("".join(json.dumps(chat) + "\n" for chat in chats))
-    settings = {"model": str(folder / "base"), "data": str(data), "eval_data": str(data), "context": 64}
-    return load_task("hf", settings | {"lora_rank": rank, "learning_rate": 0.01})
-
-
-def load(kind, folder):
-    return auto_class(kind).from_pretrained(folder, dtype=torch.float32)
-
-
 def check(kind, mode, folder):
     """Return the task, the trained model and the memory estimate."""
     rank, dtype = MODES[mode]
-    task = make_task(kind, folder, rank, dtype)
+    task = make_task(kind, folder, dtype, lora_rank=rank)
     estimate = MemoryEstimator(task, StepShape("bf16")).step(2, checkpointing=True)
     model = task.build_model(1).train()
     describe(model)
@@ -77,7 +38,7 @@ def check(kind, mode, folder):
     batch = task.batches(dict.fromkeys(range(4), 0), seed=1).next_batch()
 
     published = load(kind, folder / "base").train()
-    own = published(**batch, use_cache=False, **({"output_router_logits": True} if task.has_batch_loss else {})).loss
+    own = own_loss(published, batch)
     before = task.validation_loss(model.eval())
     model.train()
     result = step.train_on([batch], 1)
@@ -97,13 +58,8 @@ def check(kind, mode, folder):
     tolerance = 0.1 * abs(loss - before) if dtype == torch.bfloat16 else 5e-5  # merging rounds to 16 bits
     for merge in (False, True) if rank else (False,):
         task.save(model, output := folder / f"merged-{merge}", merge=merge)
-        with torch.no_grad():
-            loaded = load(kind, output)
-            logits = loaded(
-                input_ids=batch["input_ids"], attention_mask=batch["attention_mask"], use_cache=False
-            ).logits
-        reloaded = torch.nn.functional.cross_entropy(logits[:, :-1].mT, batch["labels"][:, 1:])
-        assert reloaded.item() == pytest.approx(loss, abs=tolerance)
+        loaded = load(kind, output)
+        assert next_token_loss(loaded, batch) == pytest.approx(loss, abs=tolerance)
     assert type(loaded) is type(published)
     return task, model, estimate
 
@@ -123,7 +79,7 @@ def test_each_kind_of_architecture_trains_with_lora(kind, tmp_path):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("mode", MODES)
-@pytest.mark.parametrize("kind", sorted({*CAUSAL, *ONLY_MULTIMODAL} - {*REFUSED, *UNTRIED.split()}))
+@pytest.mark.parametrize("kind", TRAINED)
 def test_every_architecture_trains_and_exports(kind, mode, tmp_path):
     check(kind, mode, tmp_path)
 
