@@ -9,8 +9,8 @@ from typing import Final
 
 from isles.proto.errors import UsageError
 
-HF_REQUIREMENT: Final = re.compile(r"""([\w-]+)>=([\d.]+) *; *extra == ["']hf["']""")
-"""A lower bound of the `hf` extra in the package's metadata."""
+HF_REQUIREMENT: Final = re.compile(r"""([\w-]+)(?:<[\d.]+,)?>=([\d.]+)(?:,<[\d.]+)? *; *extra == ["']hf["']""")
+"""A lower bound of the `hf` extra in the package's metadata. Only pip enforces the upper ones."""
 
 
 def check_hf_versions() -> None:

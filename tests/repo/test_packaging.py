@@ -10,6 +10,8 @@ from importlib.metadata import distribution
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 import isles
 
 IMPORT_NAMES = {"pyzmq": "zmq"}
@@ -65,6 +67,16 @@ def test_every_requirement_is_pinned(project: dict[str, Any], root: Path) -> Non
     wanted = project["project"]["dependencies"] + extras["plot"] + extras["relay"] + extras["train"] + extras["dev"]
     wanted += [line for line in extras["hf"] + extras["lightning"] + extras["trl"] if requirement_name(line) != "isles"]
     assert {requirement_name(line) for line in wanted} <= {requirement_name(pin) for pin in pins}
+
+
+@pytest.mark.parametrize("name", ["peft", "transformers"])
+def test_only_the_hf_extra_caps_the_minor_release(name: str, project: dict[str, Any], root: Path) -> None:
+    major, minor = re.findall(rf"^{name}==(\d+)\.(\d+)", (root / "constraints.txt").read_text(), re.MULTILINE)[0]
+    extras = project["project"]["optional-dependencies"]
+    lines = [(extra, line) for extra in extras for line in extras[extra] if requirement_name(line) == name]
+    assert [(extra, line.partition("<")[2]) for extra, line in lines if "<" in line] == [
+        ("hf", f"{major}.{int(minor) + 1}")
+    ]
 
 
 def test_the_base_requirements_hold_no_tensor_library(project: dict[str, Any]) -> None:

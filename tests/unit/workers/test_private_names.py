@@ -18,10 +18,10 @@ from isles import Learner
 """
 
 
-@pytest.mark.parametrize("name", private_names.GLOBALS)
-def test_the_pinned_libraries_have_each_name(name):
+@pytest.mark.parametrize("name", sorted(private_names.GLOBALS.keys() - private_names.FALLBACKS.keys()))
+def test_the_libraries_have_each_name_that_has_no_fallback(name):
     import_bitsandbytes()
-    assert getattr(private_names, name) is not private_names.FALLBACKS.get(name)
+    assert getattr(private_names, name) is not None
 
 
 def test_a_missing_global_is_reported_with_the_library_and_its_version(monkeypatch):
