@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from concurrent.futures import Executor, ThreadPoolExecutor
 from functools import partial
-from queue import Empty, SimpleQueue
+from queue import SimpleQueue
 from typing import Final, TypeVar
 
 from isles.proto.automatic import AUTO_CODEC, CODECS
@@ -248,11 +248,9 @@ class CommThread:
         return seconds
 
     def _run_commands(self) -> None:
-        while True:
-            try:
-                command = self._commands.get_nowait()
-            except Empty:
-                return
+        """Run the commands that are queued now. Later ones wait for the next turn, or they could prevent polling."""
+        for _ in range(self._commands.qsize()):
+            command = self._commands.get_nowait()  # only this thread takes commands
             match command:
                 case Encode():
                     self._encode(command)

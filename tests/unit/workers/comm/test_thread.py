@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from isles.proto.client.connection import Connection
-from isles.proto.client.protocol import Fetched, Refused
+from isles.proto.client.protocol import Answered, Fetched, Refused
 from isles.proto.client.protocol import Welcomed as ClientWelcomed
 from isles.proto.codec.torch_codec import decode, encode
 from isles.proto.digests import digest_of
@@ -44,7 +44,7 @@ from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import ManualClock
 from isles.proto.transport.memory import MemoryBroker
 from isles.workers.comm.global_parameters import parameters_digest
-from isles.workers.comm.queues import DropPayload, FetchVersion, LeaveRun, RequestShards
+from isles.workers.comm.queues import DropPayload, FetchVersion, LeaveRun, ReportProgress, RequestShards
 from isles.workers.sync.events import PayloadEncoded, PayloadFailed, StepTimesReported, SyncRequested, VersionArrived
 
 ID = ContributionId("us-0", 0, "aaaaaaaa", 1)
@@ -395,3 +395,22 @@ def test_thread_failure_reaches_the_mailbox_and_closes_the_connection(harness: A
     harness.comm_thread._thread.join()
     assert isinstance(harness.comm_thread.mailbox.failure, IslesError)
     assert harness.connection.is_closed
+
+
+def test_replies_are_handled_while_commands_keep_arriving(harness: Any) -> None:
+    comm_thread, connection = harness.comm_thread, harness.connection
+    commands_left = 100
+
+    def report_and_get_another_command() -> Progress:
+        nonlocal commands_left
+        if commands_left:
+            commands_left -= 1
+            comm_thread.submit(ReportProgress())
+        return Progress(steps=7)
+
+    comm_thread._progress = report_and_get_another_command
+    connection.poll = lambda _: [Answered(Leave(), Done())]  # ends the loop
+    comm_thread.submit(ReportProgress())
+    comm_thread._run()
+    assert connection.is_closed
+    assert commands_left == 98, "one command and one heartbeat come before the first poll"
