@@ -8,12 +8,28 @@ import json
 import pytest
 from hypothesis import settings
 
+from support.leaks import leak_watch, record_starts  # noqa: F401 - fixture
 from support.servers import postgres, postgres_server, s3, s3_server  # noqa: F401 - fixtures
+from support.wait import TIME_SCALE
 
 collect_ignore = ["gpu"]  # needs a process of its own: `pytest tests/gpu`
 
 settings.register_profile("isles", deadline=None)
 settings.load_profile("isles")
+record_starts()
+
+
+def pytest_collection_modifyitems(config, items):
+    """Scale each test's timeout like the limit of its waits."""
+    if TIME_SCALE == 1:
+        return
+    default_seconds = config.getoption("timeout")
+    if default_seconds is None:
+        default_seconds = float(config.getini("timeout"))
+    for item in items:
+        marker = item.get_closest_marker("timeout")
+        seconds = marker.args[0] if marker else default_seconds
+        item.add_marker(pytest.mark.timeout(TIME_SCALE * seconds), append=False)
 
 
 def pytest_collection_finish():

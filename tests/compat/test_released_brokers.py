@@ -13,9 +13,11 @@ from isles.brokers.store.urls import BlobsUrl, IndexUrl
 from isles.ops.admin.store_adopt import adopt_store
 from isles.ops.audit.lost_blobs import check_bucket
 from support.broker_harness import blob_of
-from support.broker_pair import WAIT_SECONDS, BrokerPair, free_ports, probe, wait_for
+from support.broker_pair import BrokerPair, probe
+from support.ports import free_ports
 from support.releases import ARCHIVES, check_out
 from support.replicas import Dump
+from support.wait import WAIT_SECONDS, until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
@@ -83,7 +85,7 @@ class Run:
                     store.index.delete_blob(digest)
                     store.blobs.delete(digest)
                 store.sweep()
-                return wait_for(lambda: store.check() or store.remote.take_survey(), "the listing")
+                return until(lambda: store.check() or store.remote.take_survey(), "the listing")
 
     def has(self, data):
         return any(blob_of(data).digest in key for key in self.s3.keys(self.blobs))
@@ -137,13 +139,13 @@ def test_brokers_of_both_versions_take_turns_on_a_released_run(run, s3, tmp_path
     with tarfile.open(ARCHIVES / "2d94610.tar.xz") as archive:
         archive.extractall(tmp_path, filter="tar")
     subprocess.run([*ISLES, "store", "copy", "run", run.index, "--blobs", run.blobs], check=True, **run.options)
-    port, flags = free_ports(), ("--failover-seconds", "3600")
+    port, flags = free_ports(4)[0], ("--failover-seconds", "3600")
 
     def start_release(role):
         places = "--index", run.index, "--blobs", run.blobs, "--keys", pair.keys.path, "--store", "release-cache"
         ports = f"--port={port}", f"--health-port={port + 3}"
         pair.processes.append(subprocess.Popen([*ISLES, "broker", *places, *ports, *flags], **run.options))
-        wait_for(lambda: probe(port + 3, "/healthz") == (200, role), f"the release to be {role}")
+        until(lambda: probe(port + 3, "/healthz") == (200, role), f"the release to be {role}")
         return pair.processes[-1]
 
     def stop(process):
@@ -157,7 +159,7 @@ def test_brokers_of_both_versions_take_turns_on_a_released_run(run, s3, tmp_path
         assert pair.active() == "a"
         old = start_release("standby")
         stop(pair.brokers.pop("a"))
-        wait_for(lambda: probe(port + 3, "/active") == (200, "active"), "the release to take over")
+        until(lambda: probe(port + 3, "/active") == (200, "active"), "the release to take over")
         stop(old)
         pair.start_broker("b", *flags)
         assert pair.active() == "b"

@@ -6,17 +6,17 @@ import pkgutil
 import signal
 import subprocess
 import sys
-from contextlib import suppress
 
 import click
 import pytest
 from safetensors.numpy import load_file
 
 from isles.ops.cli.main import isles as top_command
-from isles.ops.run_dir import choose_address
 from isles.ops.settings import section_models
 from isles.proto.observability.events import EVENTS
+from support.ports import free_address
 from support.releases import ISLES, check_out, parameter_names, unpack
+from support.wait import until
 
 pytestmark = pytest.mark.timeout(400)
 FIRST, SECOND = "2d94610", "a192928"
@@ -159,14 +159,14 @@ def test_the_released_minimal_task_trains(release):
     ],
 )
 def test_a_released_example_script_learns_and_finishes_its_run(release, script, loss_max):
-    address, launcher = choose_address(""), []
+    address, launcher = free_address(), []
     environment = os.environ | {"ISLES_WORKER__BROKER": str(address), "HF_HUB_OFFLINE": "1"}
     services = [["broker", f"--port={address.control_port}"], ["outer", f"--broker={address}"]]
     processes = [subprocess.Popen([*ISLES, *arguments]) for arguments in services]
     try:
         if script.startswith("multi_gpu"):
             launcher = ["-m", "torch.distributed.run", "--nproc-per-node=2", "--master-addr=127.0.0.1"]
-            launcher.append(f"--master-port={choose_address('').control_port}")
+            launcher.append(f"--master-port={free_address().control_port}")
             environment |= {
                 "ISLES_RUN__TOKENS": "100000",
                 "GLOO_SOCKET_IFNAME": "lo0" if sys.platform == "darwin" else "lo",
@@ -185,7 +185,7 @@ def test_a_released_example_script_learns_and_finishes_its_run(release, script, 
 @pytest.mark.long
 @of_releases(FIRST, SECOND)
 def test_the_released_example_loop_trains_beside_a_learner_of_the_release(release, tmp_path):
-    address, old = choose_address(""), check_out(release, tmp_path / "old")
+    address, old = free_address(), check_out(release, tmp_path / "old")
     services = [
         ["broker", f"--port={address.control_port}", "--log-file=broker.jsonl"],
         ["outer", f"--broker={address}"],
@@ -195,9 +195,7 @@ def test_the_released_example_loop_trains_beside_a_learner_of_the_release(releas
         for name, environment in {"new": None, "old": old}.items():
             loop = [sys.executable, "examples/own_loop.py", name, str(address), "500000"]
             processes.append(learner := subprocess.Popen(loop, env=environment, stdout=subprocess.PIPE, text=True))
-            while learner.poll() is None and name not in contributors(tmp_path / "broker.jsonl"):
-                with suppress(subprocess.TimeoutExpired):
-                    learner.wait(0.02)
+            until(lambda name=name: name in contributors(tmp_path / "broker.jsonl"), f"work of {name}", [learner])
             # The first learner pauses while the second starts, or it would use up the budget alone.
             processes[2].send_signal(signal.SIGSTOP if name == "new" else signal.SIGCONT)
         errors = [float(learner.communicate()[0].removeprefix("error ")) for learner in processes[2:]]

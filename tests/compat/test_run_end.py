@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import pytest
 
 from isles.ops.cli.main import run
-from isles.ops.run_dir import choose_address
+from support.ports import free_address
 from support.releases import ISLES, check_out
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
@@ -47,7 +47,7 @@ for line in sys.stdin:
 @pytest.mark.parametrize("release", ["2d94610", "a192928"])
 def test_a_run_that_a_release_finished_changes_only_under_a_raised_budget(release, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    address, old = choose_address(""), check_out(release, tmp_path / "old")
+    address, old = free_address(), check_out(release, tmp_path / "old")
     broker = ["broker", f"--port={address.control_port}", "--store=store", "--log-file=broker.jsonl"]
 
     def isles(*arguments, code=0):

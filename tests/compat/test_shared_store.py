@@ -1,4 +1,4 @@
-"""A run stored by a release moves to PostgreSQL and S3, finishes there, and moves back."""
+"""Runs of releases finish in PostgreSQL and S3, whether they were stored there or move there from a folder."""
 
 import json
 import subprocess
@@ -9,14 +9,19 @@ import pytest
 from safetensors.numpy import load_file
 
 from isles.ops.cli.main import run
-from isles.ops.run_dir import choose_address
+from support.ports import free_address
 from support.releases import ARCHIVES, ISLES
+from support.wait import WAIT_SECONDS
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
 
 def files(folder):
     return {path: path.read_bytes() for path in Path(folder).rglob("*") if path.is_file()}
+
+
+def weights(file):
+    return {name: values.tobytes() for name, values in load_file(file).items()}
 
 
 def test_a_released_run_finishes_in_postgres_and_s3(postgres, s3, tmp_path, monkeypatch, capsys):
@@ -33,9 +38,6 @@ def test_a_released_run_finishes_in_postgres_and_s3(postgres, s3, tmp_path, monk
             processes.append(subprocess.Popen([*ISLES, *arguments], stderr=log))
         return processes[-1]
 
-    def weights(file):
-        return {name: values.tobytes() for name, values in load_file(file).items()}
-
     with tarfile.open(ARCHIVES / "2d94610.tar.xz") as archive:
         archive.extractall(tmp_path, filter="tar")
     monkeypatch.chdir(tmp_path)
@@ -47,7 +49,7 @@ def test_a_released_run_finishes_in_postgres_and_s3(postgres, s3, tmp_path, monk
     assert weights("half.safetensors") == weights("run/model.safetensors")
     assert "6000 -> 7000" in isles("change", "--store", index, "--tokens=7000")
 
-    address = choose_address("")
+    address = free_address()
     Path("log").write_text(Path("run/logs/broker.jsonl").read_text())
     try:
         start("broker", f"--index={index}", f"--blobs={blobs}", f"--port={address.control_port}", "--keys=run/keys")
@@ -55,7 +57,9 @@ def test_a_released_run_finishes_in_postgres_and_s3(postgres, s3, tmp_path, monk
         flags = (
             "--id=us-0 --key=run/keys/us-0.key --checkpoint-dir=run/workers --task.corpus=corpus --step-seconds=0.02"
         )
-        assert start("worker", f"--broker={address}", *flags.split()).wait(300) == 0, Path("log").read_text()[-3000:]
+        assert start("worker", f"--broker={address}", *flags.split()).wait(WAIT_SECONDS) == 0, Path("log").read_text()[
+            -3000:
+        ]
         status = json.loads(isles("status", f"--broker={address}", "--key=run/keys/operator.key", "--json"))
         assert status["progress"] == 1
         assert status["totals"]["tokens_merged"] >= 7000
@@ -64,7 +68,7 @@ def test_a_released_run_finishes_in_postgres_and_s3(postgres, s3, tmp_path, monk
     finally:
         for process in reversed(processes):
             process.terminate()
-            process.wait(60)
+            process.wait(WAIT_SECONDS)
 
     for place, output in ((index, "shared.safetensors"), ("backup", "backup.safetensors")):
         isles("history", place)

@@ -41,11 +41,10 @@ from isles.proto.transport.memory import MemoryBroker
 from isles.proto.transport.zmq_transport import ZmqBroker, ZmqClient
 from isles.workers.comm.global_parameters import ask
 from isles.workers.comm.run_record import say_hello
+from support.wait import WAIT_SECONDS, until
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = ("brokers", "ops", "outer", "proto", "workers")
-WAIT_SECONDS = 20.0
-"""Timeout of a wait. No test relies on its expiry."""
 UNREACHABLE = "tcp://127.0.0.1:1"
 ADVICE = "Check that it is running and that its three ports"
 
@@ -290,12 +289,13 @@ def pair() -> Iterator[tuple[ZmqBroker, ZmqClient]]:
 
 def wait_until_connected(client: ZmqClient, broker: ZmqBroker, channel: Channel) -> bytes:
     """Send until the broker receives a message, and return the client's connection ID."""
-    for _ in range(1000):
+
+    def send() -> list[Any]:
         client.send(channel, b"hello")
         client.poll(0.0)
-        if arrivals := broker.poll(0.01):
-            return arrivals[0].connection
-    pytest.fail("the client did not connect")
+        return broker.poll(0.01)
+
+    return until(send, "the client to connect", pause_seconds=0)[0].connection
 
 
 def test_control_does_not_wait_behind_bulk(pair: tuple[ZmqBroker, ZmqClient]) -> None:

@@ -26,12 +26,12 @@ from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address
 from isles.proto.transport.curve_auth import configure_curve_client
 from isles.proto.transport.zmq_transport import ZmqClient
+from support.connections import next_event
+from support.wait import WAIT_SECONDS, until
 
 if TYPE_CHECKING:
     from tests.fuzz.conftest import Mutator
 
-WAIT_SECONDS = 60.0
-"""Timeout of every wait, far above the normal duration."""
 BROKER_BYTES_MAX = 400 << 20
 """Limit on the broker's peak resident memory.
 
@@ -114,23 +114,13 @@ class Target:
 
     def check_honest(self) -> None:
         """Check that the honest client gets a reply."""
-        clock = SystemClock()
-        deadline = clock.now() + WAIT_SECONDS
         self.honest.ask(AskHeads())
-        while clock.now() < deadline:
-            for event in self.honest.poll(0.5):
-                if isinstance(event, Answered):
-                    assert isinstance(event.reply, Heads)
-                    return
-        pytest.fail("the honest client was not answered")
+        answered = next_event(self.honest, lambda event: isinstance(event, Answered), "the honest client's answer")
+        assert isinstance(answered.reply, Heads)
 
     def wait_for(self, event: str) -> None:
         """Wait until the broker logs the event."""
-        clock = SystemClock()
-        deadline = clock.now() + WAIT_SECONDS
-        while event not in self.events():
-            assert clock.now() < deadline, self.logs
-            self.honest.poll(0.05)
+        until(lambda: event in self.events(), event, between=lambda: self.honest.poll(0.05), details=lambda: self.logs)
 
     def check(self) -> None:
         """Check that the broker serves the honest client, stays within its memory limit and logs no internal error."""

@@ -13,14 +13,14 @@ from typing import Any
 
 import pytest
 
+from support.wait import WAIT_SECONDS, until
+
 ISLES = Path(sys.executable).with_name("isles")
 TASK = (
     "--task.layers=1", "--task.width=32", "--task.heads=1", "--task.context=32", "--task.batch-size=4",
     "--task.validation-windows=8",
 )  # fmt: skip
 SYNC_FLAGS = ("--sync.num-fragments=2", "--sync.interval-steps=6", "--set=evaluator.every_seconds_min=0.5")
-RUN_SECONDS = 240
-"""Timeout far above a run's duration, so that a hang fails only its own test."""
 
 
 class SmallRun:
@@ -41,7 +41,7 @@ class SmallRun:
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
-            timeout=RUN_SECONDS,
+            timeout=WAIT_SECONDS,
             check=False,
         )
 
@@ -72,7 +72,7 @@ class SmallRun:
 
     def finish(self, process: subprocess.Popen[str]) -> dict[str, Any]:
         """Wait for exit code 0 and return the run summary."""
-        _, err = process.communicate(timeout=RUN_SECONDS)
+        _, err = process.communicate(timeout=WAIT_SECONDS)
         assert process.returncode == 0, err
         summary: dict[str, Any] = json.loads((self.run_dir / "summary.json").read_text(encoding="utf-8"))
         return summary
@@ -90,16 +90,7 @@ class SmallRun:
 
     def wait_for(self, process: subprocess.Popen[str], condition: Callable[[], bool], description: str) -> None:
         """Poll until `condition` holds. Fail if the process exits or the timeout expires first."""
-        for _ in range(10 * RUN_SECONDS):
-            if condition():
-                return
-            try:
-                process.wait(0.1)
-            except subprocess.TimeoutExpired:
-                continue
-            break
-        if not condition():
-            pytest.fail(f"{description} did not happen; `up` {'runs' if process.poll() is None else 'ended'}")
+        until(condition, description, [process])
 
     def pid(self, child: str) -> int:
         """Return the PID of a child's latest start."""

@@ -48,10 +48,12 @@ from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address
 from isles.proto.transport.zmq_transport import ZmqClient
 from support.broker_harness import blob_of
+from support.connections import next_event
+from support.ports import free_address
+from support.wait import WAIT_SECONDS, until
 
 NUM_FRAGMENTS = 8
 NUM_KILLS = 10
-WAIT_SECONDS = 60.0
 PARAMETERS = b"parameters " * 1000
 
 
@@ -125,31 +127,20 @@ def connect() -> Iterator[Callable[..., Connection]]:
         connection.close()
 
 
-def wait(connection: Connection, predicate: Callable[[Any], bool]) -> Any:
-    """Wait for the next matching event."""
-    clock = SystemClock()
-    deadline = clock.now() + WAIT_SECONDS
-    while clock.now() < deadline:
-        for event in connection.poll(1.0):
-            if predicate(event):
-                return event
-    raise AssertionError("nothing came")
-
-
 def take_answers(connection: Connection, num_wanted: int) -> list[Message]:
     """Collect at least `num_wanted` replies. One poll may return several."""
-    clock = SystemClock()
-    deadline = clock.now() + WAIT_SECONDS
     answers: list[Message] = []
-    while len(answers) < num_wanted:
-        assert clock.now() < deadline, f"{len(answers)} of {num_wanted} answers came"
-        answers += [event.reply for event in connection.poll(1.0) if isinstance(event, Answered)]
+
+    def poll() -> None:
+        answers.extend(event.reply for event in connection.poll(1.0) if isinstance(event, Answered))
+
+    until(lambda: len(answers) >= num_wanted, f"{num_wanted} answers", between=poll, details=lambda: len(answers))
     return answers
 
 
 def ask(connection: Connection, message: Message, payload: bytes | None = None) -> Message:
     connection.ask(message, payload)
-    answered = wait(connection, lambda event: isinstance(event, Answered) and event.ask is message)
+    answered = next_event(connection, lambda event: isinstance(event, Answered) and event.ask is message)
     reply: Message = answered.reply
     return reply
 
@@ -191,7 +182,7 @@ def contribution_of(learner: str, fragment: int, data: bytes) -> Contribution:
 
 def fetch(connection: Connection, blob: BlobRef) -> bytes:
     connection.fetch(blob, bytes_max=1 << 30)
-    event = wait(connection, lambda event: isinstance(event, Fetched | FetchFailed))
+    event = next_event(connection, lambda event: isinstance(event, Fetched | FetchFailed))
     assert isinstance(event, Fetched), event
     return bytes(event.data)
 
@@ -298,7 +289,8 @@ def test_incompatible_client_is_refused(
 
 
 def test_client_reconnects_to_a_restarted_broker(broker: BrokerProcess, connect: Callable[..., Connection]) -> None:
-    address = start_on_free_ports(broker)
+    broker.port = free_address().control_port
+    address = broker.start()
     connection = connect(address)
     before = welcome(connection).broker_incarnation
     initialise(connection)
@@ -306,31 +298,13 @@ def test_client_reconnects_to_a_restarted_broker(broker: BrokerProcess, connect:
     connection.ask(Offer(contribution=contribution_of("us-1", 3, data)), data)
     broker.stop(signal.SIGKILL)
     assert broker.start() == address
-    answered = wait(connection, lambda event: isinstance(event, Answered) and isinstance(event.ask, Offer))
+    answered = next_event(connection, lambda event: isinstance(event, Answered) and isinstance(event.ask, Offer))
     assert isinstance(answered.reply, Accepted)
     heads = ask(connection, AskHeads())
     assert isinstance(heads, Heads)
     assert heads.broker_incarnation != before
     assert [row.id.fragment for row in heads.rows] == [3]
     assert fetch(connection, blob_of(data)) == data
-
-
-def start_on_free_ports(broker: BrokerProcess) -> Address:
-    """Start the broker on three consecutive free ports."""
-    rng = random.Random()
-    for _ in range(20):
-        broker.port = rng.randrange(20_000, 32_000)
-        probes: list[zmq.Socket[bytes]] = [zmq.Context.instance().socket(zmq.REP) for _ in range(3)]
-        try:
-            for number, probe in enumerate(probes):
-                probe.bind(f"tcp://127.0.0.1:{broker.port + number}")
-        except zmq.ZMQError:
-            continue
-        finally:
-            for probe in probes:
-                probe.close(0)
-        return broker.start()
-    raise AssertionError("no free ports")
 
 
 def test_second_broker_on_a_store_is_refused(broker: BrokerProcess, connect: Callable[..., Connection]) -> None:

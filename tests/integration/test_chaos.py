@@ -6,17 +6,16 @@ import json
 import os
 import signal
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
 from isles.ops.chaos.plan import KINDS, MOMENTARY_KINDS
+from support.wait import WAIT_SECONDS
 
 if TYPE_CHECKING:
     from tests.integration.conftest import SmallRun
 
-RUN_SECONDS: Final = 240
-"""Timeout far above a run's duration, so that a hang fails only its own test."""
 
 LEASES = (
     "--set=broker.heartbeat_seconds=0.5", "--set=broker.learner_lease_seconds=2", "--set=broker.outer_lease_seconds=2"
@@ -24,7 +23,7 @@ LEASES = (
 FLAGS = ("--workers=us=1,eu=1", "--rounds=100000", "--no-has-evaluator", *LEASES)
 BEYOND_THE_LEASE = 4.0
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(2 * RUN_SECONDS)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 
 def write_plan(path: Path, *faults: dict[str, Any]) -> Path:
@@ -54,7 +53,7 @@ def run_with_fault(run: SmallRun, kind: str, *flags: str, **fault: Any) -> dict[
 
     run.wait_for(process, has_recovered, "a round of all workers after the fault")
     process.send_signal(signal.SIGINT)
-    out, err = process.communicate(timeout=RUN_SECONDS)
+    out, err = process.communicate(timeout=WAIT_SECONDS)
     assert process.returncode == 130, out + err
     report: dict[str, Any] = json.loads((run.run_dir / "chaos.json").read_text(encoding="utf-8"))
     assert unmet(report) == []
@@ -155,7 +154,7 @@ def test_chaos_command_attaches_to_a_run_and_refuses_invalid_plans(small_run: Sm
     assert [one["promise"] for one in unmet(found)] == ["the tape replays bit by bit"]
     assert (found["is_going_on"], any(one["at_end"] for one in found["findings"])) == (True, True)
     process.send_signal(signal.SIGINT)
-    process.communicate(timeout=RUN_SECONDS)
+    process.communicate(timeout=WAIT_SECONDS)
     gone = small_run.isles("chaos", plan, "--run-dir", small_run.run_dir)
     assert (gone.returncode, "no `isles up` is running" in gone.stderr) == (2, True)
 
@@ -194,7 +193,7 @@ def test_plan_with_every_fault_kind_passes_the_audit(small_run: SmallRun) -> Non
     small_run.wait_for(process, has_progressed, "rounds after the last fault")
     if process.poll() is None:
         process.send_signal(signal.SIGINT)
-    out, err = process.communicate(timeout=RUN_SECONDS)
+    out, err = process.communicate(timeout=WAIT_SECONDS)
     report = json.loads((small_run.run_dir / "chaos.json").read_text(encoding="utf-8"))
     assert report["is_kept"], out + err
     assert [one["failure"] for one in report["faults"]] == [""] * len(report["faults"])
@@ -210,7 +209,7 @@ def test_unrecoverable_payload_ends_the_run_with_one_error(small_run: SmallRun) 
         path.write_bytes(bytes(path.stat().st_size))
     starts = [one["pid"] for one in small_run.events("up") if one.get("child") == "outer"]
     os.kill(starts[-1], signal.SIGKILL)
-    out, err = process.communicate(timeout=RUN_SECONDS)
+    out, err = process.communicate(timeout=WAIT_SECONDS)
     assert process.returncode == 1, out + err
     (message,) = [line for line in err.splitlines() if line.startswith("isles: ")]
     assert "outer cannot run (exit code 6, 3 times)" in message
@@ -228,7 +227,7 @@ def test_audit_passes_after_a_crash_and_detects_a_forged_log(small_run: SmallRun
     rounds = small_run.count("broker", "round.committed")
     small_run.wait_for(process, lambda: small_run.count("broker", "round.committed") >= rounds + 4, "new rounds")
     process.send_signal(signal.SIGINT)
-    process.communicate(timeout=RUN_SECONDS)
+    process.communicate(timeout=WAIT_SECONDS)
     found = small_run.ask("check", small_run.run_dir)
     assert unmet(found) == []
     assert max(one["version"] for one in small_run.events("broker") if one["event"] == "round.committed") > max(before)

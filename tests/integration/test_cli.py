@@ -19,6 +19,7 @@ from isles.ops.cli.options import SHORT_FLAGS
 from isles.ops.settings import section_models
 from isles.proto.config.loader import flag_name, public_key
 from isles.workers.tasks.discovery import load_task
+from support.wait import WAIT_SECONDS, until
 
 ISLES = Path(sys.executable).with_name("isles")
 CPU_SECONDS_MAX = 0.3
@@ -32,7 +33,7 @@ def isles(*arguments: str, cwd: Path, **variables: str) -> subprocess.CompletedP
         env=environment | {"COLUMNS": "200"} | variables,
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=WAIT_SECONDS,
         check=False,
     )
 
@@ -47,7 +48,7 @@ def error_line(result: subprocess.CompletedProcess[str]) -> str:
 
 def cpu_seconds(*command: object) -> float:
     before = resource.getrusage(resource.RUSAGE_CHILDREN)
-    subprocess.run([str(part) for part in command], check=True, capture_output=True, timeout=60)
+    subprocess.run([str(part) for part in command], check=True, capture_output=True, timeout=WAIT_SECONDS)
     after = resource.getrusage(resource.RUSAGE_CHILDREN)
     return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
@@ -62,7 +63,7 @@ def test_help_imports_no_heavy_module() -> None:
         "heavy = {'pydantic', 'torch', 'numpy', 'zmq', 'structlog', 'rich', 'msgpack'} & set(sys.modules)\n"
         "assert not heavy, heavy\nsys.exit(code)"
     )
-    subprocess.run([sys.executable, "-P", "-c", program], check=True, capture_output=True, timeout=60)
+    subprocess.run([sys.executable, "-P", "-c", program], check=True, capture_output=True, timeout=WAIT_SECONDS)
 
 
 @pytest.mark.parametrize("command", sorted(COMMANDS))
@@ -72,7 +73,7 @@ def test_command_help_imports_no_tensor_library(command: str) -> None:
         "heavy = {'torch', 'numpy', 'zmq', 'structlog'} & set(sys.modules)\n"
         "assert not heavy, heavy\nsys.exit(code)"
     )
-    subprocess.run([sys.executable, "-P", "-c", program], check=True, capture_output=True, timeout=60)
+    subprocess.run([sys.executable, "-P", "-c", program], check=True, capture_output=True, timeout=WAIT_SECONDS)
 
 
 @pytest.mark.parametrize(
@@ -197,15 +198,8 @@ def broker(tmp_path: Path) -> Iterator[tuple[subprocess.Popen[bytes], str]]:
 
 
 def wait_for_address(process: subprocess.Popen[bytes], path: Path) -> str:
-    for _ in range(600):
-        if path.exists():
-            return path.read_text(encoding="utf-8").strip()
-        try:
-            process.wait(0.05)
-        except subprocess.TimeoutExpired:
-            continue
-        break
-    pytest.fail(f"the broker ended with {process.returncode} and wrote no address")
+    until(path.exists, "the broker's address", [process])
+    return path.read_text(encoding="utf-8").strip()
 
 
 def test_status_shows_an_answering_broker_and_exits_with_0(
@@ -249,7 +243,7 @@ def test_stop_signal_gives_exit_code_0_and_is_logged(
 ) -> None:
     process, _ = broker
     process.send_signal(number)
-    assert process.wait(30) == 0
+    assert process.wait(WAIT_SECONDS) == 0
     events = [json.loads(line)["event"] for line in (tmp_path / "broker.jsonl").read_text().splitlines()]
     assert (events[0], events[-1]) == ("process.started", "process.stopped")
 
@@ -271,4 +265,4 @@ def test_a_process_ends_when_its_supervisor_is_gone(tmp_path: Path) -> None:
         wait_for_address(process, tmp_path / "store" / "address")
         assert process.stdin is not None
         process.stdin.close()
-        assert process.wait(30) == 0
+        assert process.wait(WAIT_SECONDS) == 0

@@ -6,7 +6,6 @@ import re
 import struct
 import subprocess
 import sys
-import time
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from string import Template
@@ -20,14 +19,14 @@ from isles.ops.format import amount, counted
 from isles.ops.monitor.client import BrokerEndpoint
 from isles.ops.monitor.stored_run import read_stored_run
 from isles.proto.messages import Done, Report
-from support.broker_pair import free_ports
+from support.ports import free_ports
+from support.wait import WAIT_SECONDS, until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 ROOT = Path(__file__).resolve().parents[2]
 MONITORING = ROOT / "deploy" / "monitoring"
 ISLES = Path(sys.executable).with_name("isles")
-WAIT_SECONDS = 120
 TOKEN = "test-token"
 MARKUP = '<img src="x" onerror="alert(1)"><b>a\\b</b>'
 LEARNER = f"""
@@ -53,7 +52,7 @@ class Deployment(ExitStack):
         super().__init__()
         self.folder = folder
         self.store = folder / "store"
-        self.port = free_ports()
+        self.port = free_ports(4)[0]
 
     def start(self, name, *command):
         environment = {key: value for key, value in os.environ.items() if not key.startswith(("ISLES_", "WANDB_"))}
@@ -67,14 +66,15 @@ class Deployment(ExitStack):
         return process
 
     def until(self, process, check):
-        deadline = time.monotonic() + WAIT_SECONDS
-        while process.poll() is None and time.monotonic() < deadline:
+        def attempt():
             with suppress(OSError):
-                if result := check():
-                    return result
-            with suppress(subprocess.TimeoutExpired):
-                process.wait(0.25)
-        pytest.fail("\n".join(f"{log.name}: {log.read_text()[-1500:]}" for log in self.folder.glob("*.log")))
+                return check()
+            return None
+
+        def logs():
+            return "\n".join(f"{log.name}: {log.read_text()[-1500:]}" for log in self.folder.glob("*.log"))
+
+        return until(attempt, "a running service", [process], details=logs, pause_seconds=0.25)
 
     def printed(self, process, name, pattern):
         return self.until(process, lambda: re.search(pattern, (self.folder / f"{name}.log").read_text()))[1]
@@ -112,7 +112,7 @@ def stop(process):
 
 def test_the_page_follows_a_run_through_a_dead_worker_and_restarts(deployment, monkeypatch):
     monkeypatch.syspath_prepend(ROOT)
-    from benchmarks.measure.browser import open_browser, wait_for
+    from benchmarks.measure.browser import open_browser
 
     broker = deployment.start_broker()
     dashboard, port = deployment.start_dashboard(f"--broker={deployment.address}", port=deployment.port + 3)
@@ -122,35 +122,35 @@ def test_the_page_follows_a_run_through_a_dead_worker_and_restarts(deployment, m
         return browser.execute_script("return document.querySelector('#loss-charts .plot').data[0].y")
 
     browser.get(f"http://127.0.0.1:{port}/")
-    wait_for(browser, "#token").send_keys(f"{TOKEN}\n")
-    wait_for(browser, "#health", "has no run yet")
+    until(browser, "#token").send_keys(f"{TOKEN}\n")
+    until(browser, "#health", "has no run yet")
     browser.get_log("browser")  # discards the sign-in page's 401
     outer, survivor, victim = deployment.train("us-0", "eu-0")
     for name in ("us-0", "eu-0"):
         for text in ("training", "cpu", "2.500", "1.00e-3", "s ago"):
-            wait_for(browser, f'[data-learner="{name}"]', text)
-    wait_for(browser, "#verdict", "Healthy")
-    wait_for(browser, "#progress", "Finishes around")
+            until(browser, f'[data-learner="{name}"]', text)
+    until(browser, "#verdict", "Healthy")
+    until(browser, "#progress", "Finishes around")
     deployment.report_validation_loss(2.75)
-    wait_for(browser, "#loss", "validation 2.750")
-    wait_for(browser, "#loss-charts .js-line")
+    until(browser, "#loss", "validation 2.750")
+    until(browser, "#loss-charts .js-line")
 
-    wait_for(browser, "#metric-charts h2", MARKUP)
+    until(browser, "#metric-charts h2", MARKUP)
     assert browser.find_elements("css selector", "main img, #metric-charts b") == []
 
     victim.kill()
-    wait_for(browser, "#events", "learner.expired")  # so that the silence is not a late heartbeat
-    wait_for(browser, '[data-learner="eu-0"].bad', "silent")
-    wait_for(browser, "#findings", "restart the worker")
-    wait_for(browser, "#working", "1 of 2")
+    until(browser, "#events", "learner.expired")  # so that the silence is not a late heartbeat
+    until(browser, '[data-learner="eu-0"].bad', "silent")
+    until(browser, "#findings", "restart the worker")
+    until(browser, "#working", "1 of 2")
 
     broker.kill()
-    wait_for(browser, "#verdict", "Broker unreachable")
+    until(browser, "#verdict", "Broker unreachable")
     points = len(loss_curve())
     broker = deployment.start_broker()
-    wait_for(browser, "#verdict", "Needs attention")
-    wait_for(browser, '[data-learner="us-0"]', "training")
-    wait_for(browser, "#events", "eu-0 stopped sending heartbeats")
+    until(browser, "#verdict", "Needs attention")
+    until(browser, '[data-learner="us-0"]', "training")
+    until(browser, "#events", "eu-0 stopped sending heartbeats")
     deployment.until(broker, lambda: len(loss_curve()) > points)
     assert [one for one in browser.get_log("browser") if one["level"] == "SEVERE"] == []
 
@@ -158,21 +158,21 @@ def test_the_page_follows_a_run_through_a_dead_worker_and_restarts(deployment, m
     assert survivor.wait(WAIT_SECONDS) == 0
     for process in (outer, broker, dashboard):
         stop(process)
-    wait_for(browser, "#verdict", "Disconnected")
+    until(browser, "#verdict", "Disconnected")
     dashboard, _ = deployment.start_dashboard(deployment.store, port=port)
-    wait_for(browser, "#verdict", "Stopped")
+    until(browser, "#verdict", "Stopped")
     with read_store(deployment.store) as store:
         [head] = store.index.heads()
     assert head.version > 0
-    wait_for(browser, "#merged", f"{amount(head.tokens_total)} tokens merged in {counted(head.version, 'round')}")
+    until(browser, "#merged", f"{amount(head.tokens_total)} tokens merged in {counted(head.version, 'round')}")
     stored = read_stored_run(deployment.store).history.train_loss
     deployment.until(dashboard, lambda: loss_curve() == [2.5] * len(stored))
 
-    wait_for(browser, "#learner-filter").send_keys("eu")
+    until(browser, "#learner-filter").send_keys("eu")
     assert len(browser.find_elements("css selector", "[data-learner]")) == 1
     background = "return getComputedStyle(document.body).backgroundColor"
     before = browser.execute_script(background)
-    wait_for(browser, "#theme").click()
+    until(browser, "#theme").click()
     assert browser.execute_script(background) != before
     phone = {"width": 360, "height": 740, "deviceScaleFactor": 1, "mobile": True}
     browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", phone)

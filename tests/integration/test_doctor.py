@@ -26,11 +26,11 @@ from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address
 from isles.proto.transport.zmq_transport import ZmqClient
 from support.broker_harness import blob_of
+from support.wait import WAIT_SECONDS
 
 HOST = "127.0.0.1"
 TIMEOUT = "1"
 """Timeout in seconds for endpoints that never answer."""
-WAIT_SECONDS = 60.0
 PARAMETERS = bytes(range(256)) * (5 << 12)
 """5 MiB, as one fragment's parameters."""
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -24,9 +23,8 @@ from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.dial import dial
 from isles.workers.comm.run_record import requesting_id
 from isles.workers.identity import IDENTITY_NAME, IdentityLock, lock_assigned_id
-
-WAIT_SECONDS = 30.0
-"""Timeout of every wait, far above the normal duration."""
+from support.connections import next_event
+from support.wait import WAIT_SECONDS
 
 
 class StartLogger(ListLogger):
@@ -89,12 +87,7 @@ class BrokerThread:
 
 
 def wait_for(connection: Connection, kind: type[Any]) -> Any:
-    deadline = time.monotonic() + WAIT_SECONDS
-    while time.monotonic() < deadline:
-        for event in connection.poll(0.05):
-            if isinstance(event, kind):
-                return event
-    raise AssertionError(f"no {kind.__name__} came")
+    return next_event(connection, lambda event: isinstance(event, kind), kind.__name__)
 
 
 @pytest.fixture

@@ -3,7 +3,6 @@
 import json
 import os
 import signal
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -11,6 +10,7 @@ import torch
 
 from isles.workers.models.quantisation import FORMAT
 from isles.workers.tasks.discovery import load_task
+from support.wait import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -60,13 +60,18 @@ def train_unequal_workers(run, base, data, held_out, limit, *flags):
     files = (f"--model={base}", f"--data={data}", f"--eval-data={held_out}")
     process = run.start(*files, "--workers=us=2", f"--set=worker.us-1.memory_limit={limit}", *flags)
     is_paused = False
+
+    def has_trained():
+        nonlocal is_paused
+        if run.count("us-1", "learner.progressed") and run.count("broker", "round.committed"):
+            return True
+        if not is_paused and run.count("us-0", "learner.joined"):  # or it may finish while us-1 still plans
+            os.kill(run.pid("us-0"), signal.SIGSTOP)
+            is_paused = True
+        return False
+
     try:
-        while not (run.count("us-1", "learner.progressed") and run.count("broker", "round.committed")):
-            if not is_paused and run.count("us-0", "learner.joined"):  # or it may finish while us-1 still plans
-                os.kill(run.pid("us-0"), signal.SIGSTOP)
-                is_paused = True
-            with pytest.raises(subprocess.TimeoutExpired):
-                process.wait(0.1)
+        until(has_trained, "a round of us-1", [process], seconds=3000)
         os.kill(run.pid("us-1"), signal.SIGKILL)
     finally:
         if is_paused:

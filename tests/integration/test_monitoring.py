@@ -6,6 +6,7 @@ import signal
 import pytest
 
 from isles.ops.monitor.source import RunSource
+from support.wait import WAIT_SECONDS
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
@@ -34,7 +35,7 @@ def test_metrics_silence_and_history_through_a_relay_and_a_broker_crash(small_ru
         rounds = source.view.totals.rounds_committed
         wait("more rounds", lambda view: view.totals.rounds_committed > rounds + 2)
         up.terminate()
-        up.communicate(timeout=120)
+        up.communicate(timeout=WAIT_SECONDS)
     with RunSource(small_run.run_dir) as source:
         after = source.first(60)
     assert (after.health.verdict, after.learners[0].state) == ("stopped", "left")

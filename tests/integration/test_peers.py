@@ -12,6 +12,8 @@ from typing import Any
 
 import pytest
 
+from support.wait import WAIT_SECONDS
+
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAM = ROOT / "benchmarks" / "peers" / "run.py"
 PLAN = {"name": "", "index": 0, "width": 8, "record": "", "interval": 2, "num_steps": 7}
@@ -141,7 +143,7 @@ def test_benchmark_runs_without_peers(tmp_path: Path) -> None:
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
     command = [sys.executable, "-P", str(PROGRAM), "--short"]
     result = subprocess.run(
-        command, capture_output=True, text=True, check=False, timeout=240, cwd=ROOT, env=environment
+        command, capture_output=True, text=True, check=False, timeout=WAIT_SECONDS, cwd=ROOT, env=environment
     )
     assert result.returncode == 0, result.stderr
     assert result.stdout.count("goes on, all is merged") == 2

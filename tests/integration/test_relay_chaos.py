@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import pytest
 
+from support.wait import WAIT_SECONDS
+
 if TYPE_CHECKING:
     from tests.integration.conftest import SmallRun
 
-RUN_SECONDS: Final = 240
-"""Timeout far above a run's duration, so that a hang fails only its own test."""
 FLAGS: Final = ("--workers=us=1,eu=1", "--relays", "--rounds=100000", "--no-has-evaluator")
 CUT_SECONDS: Final = 10.0
 """Long enough for a relay to report its link as lost, plus some rounds."""
@@ -24,7 +24,7 @@ FAULTS: Final = (
 )
 """No fault targets a process that an earlier one killed, since a restart is slow on a loaded machine."""
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(2 * RUN_SECONDS)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 
 def has_recovered(run: SmallRun, seen: int) -> bool:
@@ -44,7 +44,7 @@ def test_relay_faults_lose_no_work(small_run: SmallRun) -> None:
     seen = len(small_run.events("broker"))
     small_run.wait_for(process, lambda: has_recovered(small_run, seen), "a round of all workers after the faults")
     process.send_signal(signal.SIGINT)
-    out, err = process.communicate(timeout=RUN_SECONDS)
+    out, err = process.communicate(timeout=WAIT_SECONDS)
     assert process.returncode == 130, out + err
     report: dict[str, Any] = json.loads((small_run.run_dir / "chaos.json").read_text(encoding="utf-8"))
     assert [one for one in report["findings"] if one["verdict"] != "holds"] == []
@@ -72,4 +72,4 @@ def test_chaos_command_targets_a_running_relay(small_run: SmallRun) -> None:
         "",
     )
     process.send_signal(signal.SIGINT)
-    process.communicate(timeout=RUN_SECONDS)
+    process.communicate(timeout=WAIT_SECONDS)

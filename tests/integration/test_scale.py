@@ -8,13 +8,15 @@ from pathlib import Path
 
 import pytest
 
+from support.wait import WAIT_SECONDS
+
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAM = ROOT / "benchmarks" / "scale" / "run.py"
 
 
 def run(*arguments: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-P", str(PROGRAM), "--short", *arguments]
-    return subprocess.run(command, capture_output=True, text=True, check=False, timeout=240, cwd=ROOT)
+    return subprocess.run(command, capture_output=True, text=True, check=False, timeout=WAIT_SECONDS, cwd=ROOT)
 
 
 @pytest.mark.long

@@ -13,8 +13,9 @@ from isles.ops.monitor.client import BrokerEndpoint
 from isles.proto.auth.key_files import write_client_key
 from isles.proto.errors import RefusedError
 from isles.proto.messages import AskStatus
-from support.broker_pair import WAIT_SECONDS, BrokerPair, wait_for
+from support.broker_pair import BrokerPair
 from support.servers import FaultyS3
+from support.wait import WAIT_SECONDS, until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -101,7 +102,7 @@ def freeze_and_wake(pair, training):
 def restart_the_database(pair, training, postgres):
     postgres.stop()
     try:
-        wait_for(lambda: all(pair.probe(name) == (200, "standby") for name in "ab"), "both brokers to stand by")
+        until(lambda: all(pair.probe(name) == (200, "standby") for name in "ab"), "both brokers to stand by")
         training.wait_for_steps()
     finally:
         postgres.start()
@@ -171,7 +172,7 @@ def test_invitations_and_revocations_outlive_both_brokers(pair):
     write_client_key(invited, KeyFolder(pair.folder / "a/keys", pair.index).issue("invited", "operator", 1))
     pair.start("keys", "revoke", "by-index", "--keys", "a/keys", "--index", pair.index).output()
     KeyFolder(pair.folder / "b/keys").revoke("by-folder")
-    wait_for(lambda: len(KeyFolder(pair.folder / "a/keys").allowed().keys) == 1, "the standby's revocation")
+    until(lambda: len(KeyFolder(pair.folder / "a/keys").allowed().keys) == 1, "the standby's revocation")
     for name in "ab":
         pair.destroy(name)
     pair.start_broker("b")  # with the original folder

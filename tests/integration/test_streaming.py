@@ -8,7 +8,7 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from functools import partial
 
 import pyarrow as pa
@@ -16,18 +16,18 @@ import pyarrow.parquet as pq
 import pytest
 import transformers
 
-from isles.ops.run_dir import choose_address
 from isles.proto.errors import UsageError
 from isles.workers.data.dataset import load_text
 from isles.workers.data.readers import BLOCK_SIZE
 from isles.workers.data.settings import DataSettings
 from support.architectures import byte_tokenizer
 from support.data_server import COMMIT, DATASET, DataServer
+from support.ports import free_address
 from support.servers import FaultyS3
+from support.wait import WAIT_SECONDS, time_limit, until
 
 pytestmark = pytest.mark.timeout(900)
 
-WAIT_SECONDS = 300
 WEB_FILES, WEB_ROWS, CODE_FILES, CODE_ROWS = 8, 40_000, 4, 150
 COUNTING_WORKER = """
 import sys
@@ -106,7 +106,7 @@ def test_three_workers_stream_a_mixture_through_a_kill_a_joiner_and_server_error
     record_property,
     outage_seconds,
 ):
-    port, started = choose_address("").control_port, {}
+    port, started = free_address().control_port, {}
     address = f"--broker=127.0.0.1:{port}"
 
     def start(name, *arguments):
@@ -129,14 +129,11 @@ def test_three_workers_stream_a_mixture_through_a_kill_a_joiner_and_server_error
         ages = [one["last_contribution_seconds"] for one in learners if one["learner"] == name]
         return ages[0] is not None and ages[0] < elapsed
 
-    def wait_until(condition):
-        deadline = time.monotonic() + WAIT_SECONDS
-        while not condition():
-            for name, process in started.items():
-                assert process.poll() is None, (tmp_path / f"{name}.log").read_text()[-3000:]
-            assert time.monotonic() < deadline
-            with suppress(subprocess.TimeoutExpired):
-                started["broker"].wait(0.05)
+    def log_ends():
+        return "\n".join(f"{name}: {(tmp_path / f'{name}.log').read_text()[-1500:]}" for name in started)
+
+    def wait_until(condition, what):
+        until(condition, what, started.values(), details=log_ends)
 
     with FaultyS3(s3) as proxy, ExitStack() as stack:
         start("broker", "broker", f"--store={small_run.store}", f"--port={port}", "--learner-lease-seconds=15")
@@ -150,18 +147,18 @@ def test_three_workers_stream_a_mixture_through_a_kill_a_joiner_and_server_error
         )
         for name in "abc":
             start_worker(name, f"--data={DATASET}", "--data-weights=0.8,0.2", *new_run)
-        wait_until(lambda: all(len(seen(name)) > 100 for name in "abc"))
+        wait_until(lambda: all(len(seen(name)) > 100 for name in "abc"), "the first documents")
         submitted = set(seen("c"))
         for _ in range(3):  # with two fragments, one of three contributions was taken after those steps
-            wait_until(partial(has_contributed, "c", time.monotonic()))
+            wait_until(partial(has_contributed, "c", time.monotonic()), "a contribution of c")
         started.pop("c").kill()
-        proxy.is_failing, hub.fault, ends_at = True, lambda _: 503, time.monotonic() + outage_seconds
+        proxy.is_failing, hub.fault, is_over = True, lambda _: 503, time_limit(outage_seconds)
         start_worker("d")  # takes the Hub dataset from the run
-        wait_until(lambda: time.monotonic() > ends_at and proxy.num_failed and hub.num_failed)
+        wait_until(lambda: is_over() and proxy.num_failed and hub.num_failed, "the outage")
         during = small_run.ask("status", address)
         proxy.is_failing, hub.fault, before = False, lambda _: None, {name: len(seen(name)) for name in "abd"}
-        wait_until(lambda: all(len(seen(name)) > before[name] + 400 for name in "abd"))
-        wait_until(lambda: max(Counter(one for name in "abd" for one in seen(name)).values()) > 1)
+        wait_until(lambda: all(len(seen(name)) > before[name] + 400 for name in "abd"), "training after the outage")
+        wait_until(lambda: max(Counter(one for name in "abd" for one in seen(name)).values()) > 1, "the second pass")
         for name in "abd":
             started[name].send_signal(signal.SIGTERM)
         assert [started[name].wait(WAIT_SECONDS) for name in "abd"] == [0, 0, 0]

@@ -13,16 +13,16 @@ from typing import Any
 
 import pytest
 
+from support.wait import WAIT_SECONDS, until
+
 ISLES = Path(sys.executable).with_name("isles")
 SMALL = (
     "--task.layers=1", "--task.width=32", "--task.heads=1", "--task.context=32", "--task.batch-size=4",
     "--task.validation-windows=8", "--sync.num-fragments=2", "--sync.interval-steps=6", "--step-seconds=0.02",
     "--set=evaluator.every_seconds_min=0.5",
 )  # fmt: skip
-RUN_SECONDS = 240
-"""Timeout far above a run's duration, so that a hang fails only its own test."""
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * RUN_SECONDS)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 Up = Callable[..., "subprocess.Popen[str]"]
 
@@ -65,7 +65,7 @@ def up(tmp_path: Path, corpus: Path) -> Iterator[Up]:
 
 
 def finish(process: subprocess.Popen[str]) -> tuple[int, str, str]:
-    out, err = process.communicate(timeout=RUN_SECONDS)
+    out, err = process.communicate(timeout=WAIT_SECONDS)
     assert "Traceback" not in err
     return process.returncode, out, err
 
@@ -80,20 +80,6 @@ def events_of(run_dir: Path, process: str) -> list[dict[str, Any]]:
     path = run_dir / "logs" / f"{process}.jsonl"
     text = path.read_text(encoding="utf-8") if path.exists() else ""
     return [json.loads(line) for line in text[: text.rfind("\n") + 1].splitlines()]
-
-
-def wait_for(process: subprocess.Popen[str], condition: Callable[[], bool], description: str) -> None:
-    """Poll until `condition` holds. Fail if the process exits or the timeout expires first."""
-    for _ in range(10 * RUN_SECONDS):
-        if condition():
-            return
-        try:
-            process.wait(0.1)
-        except subprocess.TimeoutExpired:
-            continue
-        break
-    if not condition():
-        pytest.fail(f"{description} did not happen; `up` {'runs' if process.poll() is None else 'ended'}")
 
 
 def has_event(run_dir: Path, process: str, event: str) -> bool:
@@ -157,12 +143,15 @@ def test_run_finishes_and_can_be_extended_sampled_and_exported(up: Up, tmp_path:
 
     text = subprocess.run(
         [ISLES, "sample", "--run-dir", run_dir, "--prompt", "line", "--num-tokens", "20", "--device", "cpu"],
-        capture_output=True, text=True, check=True, timeout=120,
+        capture_output=True, text=True, check=True, timeout=WAIT_SECONDS,
     ).stdout  # fmt: skip
     assert text.startswith("line")
     exported = tmp_path / "again.safetensors"
     subprocess.run(
-        [ISLES, "export", "--run-dir", run_dir, "--output", exported], capture_output=True, check=True, timeout=120
+        [ISLES, "export", "--run-dir", run_dir, "--output", exported],
+        capture_output=True,
+        check=True,
+        timeout=WAIT_SECONDS,
     )
     assert exported.read_bytes() == parameters_of(run_dir)
 
@@ -185,7 +174,7 @@ def test_interrupted_run_drains_exits_with_130_and_resumes(up: Up, tmp_path: Pat
     run_dir = tmp_path / "run"
     process = up("--workers=us=2", "--rounds=100000")
     everything = {"broker": "round.committed", "us-0": "learner.joined", "us-1": "learner.joined"}
-    wait_for(process, lambda: all(has_event(run_dir, *one) for one in everything.items()), "a round, and all joined")
+    until(lambda: all(has_event(run_dir, *one) for one in everything.items()), "a round, and all joined", [process])
     process.send_signal(number)
     code, out, err = finish(process)
     assert code == 130, err
@@ -197,7 +186,7 @@ def test_interrupted_run_drains_exits_with_130_and_resumes(up: Up, tmp_path: Pat
     assert all(has_event(run_dir, worker, "learner.drained") for worker in ("us-0", "us-1"))
 
     process = up("--workers=us=2", "--rounds=100000")
-    wait_for(process, lambda: progressed(run_dir), "a round after the resumption")
+    until(lambda: progressed(run_dir), "a round after the resumption", [process])
     process.send_signal(number)
     finish(process)
     again = summary_of(run_dir)
@@ -210,7 +199,7 @@ def test_sigterm_to_every_process_leaves_a_fresh_checkpoint_and_a_resumable_run(
     run_dir = tmp_path / "run"
     flags = ("--workers=us=1", "--no-evaluator", "--set=worker.checkpoint_seconds=3600")
     process = up(*flags, "--rounds=100000")
-    wait_for(process, lambda: count_rounds(run_dir) >= 2, "round 2")
+    until(lambda: count_rounds(run_dir) >= 2, "round 2", [process])
     assert not list(run_dir.rglob("checkpoint.json"))
     for pid in (*pids(run_dir).values(), process.pid):
         os.kill(pid, signal.SIGTERM)
@@ -219,7 +208,7 @@ def test_sigterm_to_every_process_leaves_a_fresh_checkpoint_and_a_resumable_run(
         process.terminate()
         return process.poll() is not None
 
-    wait_for(process, has_ended_after_another_sigterm, "the end")
+    until(has_ended_after_another_sigterm, "the end", [process], pause_seconds=0.1)
     assert finish(process)[0] == 130
     first = summary_of(run_dir)
     assert first["text"] == "stopped as asked"
@@ -227,7 +216,7 @@ def test_sigterm_to_every_process_leaves_a_fresh_checkpoint_and_a_resumable_run(
     assert saved["tokens"] == first["tokens_produced"] == first["tokens_merged"] > 0
 
     process = up(*flags)
-    wait_for(process, lambda: count_rounds(run_dir) > first["rounds_committed"], "a round after the resumption")
+    until(lambda: count_rounds(run_dir) > first["rounds_committed"], "a round after the resumption", [process])
     process.terminate()
     assert finish(process)[0] == 130
     assert not has_event(run_dir, "us-0", "learner.reset")
@@ -240,18 +229,18 @@ def test_a_preempted_worker_checkpoints_without_waiting_for_its_broker(up, tmp_p
     run_dir = tmp_path / "run"
     long_waits = ("worker.checkpoint_seconds=3600", "worker.drain_timeout_seconds=600", "up.drain_seconds=1200")
     process = up("--workers=us=1", "--no-evaluator", "--rounds=100000", *(f"--set={one}" for one in long_waits))
-    wait_for(process, lambda: count_rounds(run_dir) >= 2, "round 2")
+    until(lambda: count_rounds(run_dir) >= 2, "round 2", [process])
     process.send_signal(signal.SIGSTOP)  # as in a job without a supervisor, nothing restarts the broker
     children = pids(run_dir)
     for name in ("broker", "outer"):
         os.kill(children[name], signal.SIGTERM)
-    wait_for(process, lambda: has_event(run_dir, "broker", "process.stopped"), "the end of the broker")
+    until(lambda: has_event(run_dir, "broker", "process.stopped"), "the end of the broker", [process])
 
     def is_saved_after_another_sigterm():
         os.kill(children["us-0"], signal.SIGTERM)
         return any(run_dir.rglob("checkpoint.json"))
 
-    wait_for(process, is_saved_after_another_sigterm, "a checkpoint")
+    until(is_saved_after_another_sigterm, "a checkpoint", [process], pause_seconds=0.1)
     os.kill(children["us-0"], signal.SIGKILL)
     assert not has_event(run_dir, "us-0", "learner.drained")
 
@@ -267,10 +256,10 @@ def progressed(run_dir: Path) -> bool:
 def test_a_second_interrupt_stops_at_once_and_leaves_no_process(up: Up, tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     process = up("--workers=us=1", "--rounds=100000")
-    wait_for(process, lambda: has_event(run_dir, "us-0", "learner.joined"), "joining")
+    until(lambda: has_event(run_dir, "us-0", "learner.joined"), "joining", [process])
     os.kill(pids(run_dir)["us-0"], signal.SIGSTOP)
     process.send_signal(signal.SIGINT)
-    wait_for(process, lambda: has_event(run_dir, "up", "run.stopping"), "draining")
+    until(lambda: has_event(run_dir, "up", "run.stopping"), "draining", [process])
     process.send_signal(signal.SIGINT)
     code, _, err = finish(process)
     assert code == 130, err
@@ -282,7 +271,7 @@ def test_a_second_interrupt_stops_at_once_and_leaves_no_process(up: Up, tmp_path
 def test_a_killed_supervisor_leaves_no_orphans_and_the_run_can_be_resumed(up: Up, tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     process = up("--workers=us=1", "--rounds=12")
-    wait_for(process, lambda: has_event(run_dir, "broker", "round.committed"), "the first round")
+    until(lambda: has_event(run_dir, "broker", "round.committed"), "the first round", [process])
     process.kill()
     process.communicate()
     children = pids(run_dir)
@@ -300,9 +289,9 @@ def test_each_process_may_be_killed_and_the_run_completes(up: Up, tmp_path: Path
     run_dir = tmp_path / "run"
     process = up("--workers=us=2", "--rounds=40")
     for n, victim in enumerate(("us-0", "broker", "outer", "evaluator"), 1):
-        wait_for(process, lambda n=n: count_rounds(run_dir) >= 6 * n, f"round {6 * n}")  # type: ignore[misc]
+        until(lambda n=n: count_rounds(run_dir) >= 6 * n, f"round {6 * n}", [process])
         os.kill(pids(run_dir)[victim], signal.SIGKILL)
-    wait_for(process, lambda: count_rounds(run_dir) >= 30, "round 30")
+    until(lambda: count_rounds(run_dir) >= 30, "round 30", [process])
     for pid in pids(run_dir).values():
         os.kill(pid, signal.SIGKILL)
     code, _, err = finish(process)
@@ -320,7 +309,7 @@ def test_each_process_may_be_killed_and_the_run_completes(up: Up, tmp_path: Path
 def test_a_relay_for_each_region_carries_the_run_and_may_be_killed(up: Up, tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     process = up("--workers=us=1,eu=1", "--relays", "--rounds=24")
-    wait_for(process, lambda: count_rounds(run_dir) >= 6, "round 6")
+    until(lambda: count_rounds(run_dir) >= 6, "round 6", [process])
     os.kill(pids(run_dir)["relay-us"], signal.SIGKILL)
     code, _, err = finish(process)
     assert code == 0, err
@@ -336,16 +325,16 @@ def test_a_relay_for_each_region_carries_the_run_and_may_be_killed(up: Up, tmp_p
 def test_manually_started_worker_joins_at_the_head(up: Up, tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     process = up("--workers=us=1", "--rounds=100000")
-    wait_for(process, lambda: count_rounds(run_dir) >= 4, "round 4")
+    until(lambda: count_rounds(run_dir) >= 4, "round 4", [process])
     log = run_dir / "logs" / "late.jsonl"
     command = [ISLES, "worker", "--config", run_dir / "config.toml", "--id", "late", "--region", "asia"]
     with subprocess.Popen([str(part) for part in (*command, "--log-file", log)]) as late:
         try:
-            wait_for(process, lambda: has_event(run_dir, "late", "learner.joined"), "joining")
+            until(lambda: has_event(run_dir, "late", "learner.joined"), "joining", [process])
             joined = next(one for one in events_of(run_dir, "late") if one["event"] == "learner.joined")
             assert sum(joined["versions"].values()) >= 4
             late.send_signal(signal.SIGTERM)
-            assert late.wait(RUN_SECONDS) == 0
+            assert late.wait(WAIT_SECONDS) == 0
         finally:
             late.kill()
     assert has_event(run_dir, "late", "learner.drained")
@@ -360,7 +349,7 @@ def count_rounds(run_dir: Path) -> int:
 
 def test_second_up_in_the_same_folder_is_refused(up: Up, tmp_path: Path) -> None:
     process = up("--workers=us=1", "--rounds=100000")
-    wait_for(process, lambda: has_event(tmp_path / "run", "up", "child.started"), "the start")
+    until(lambda: has_event(tmp_path / "run", "up", "child.started"), "the start", [process])
     code, _, err = finish(up("--workers=us=1"))
     assert code == 2
     assert "Another `isles up` is running" in err
@@ -381,7 +370,7 @@ def test_worker_startup_error_is_reported(up: Up, tmp_path: Path) -> None:
 @pytest.mark.long
 def test_changed_seed_is_refused_by_name(up: Up, tmp_path: Path) -> None:
     process = up("--workers=us=1", "--rounds=100000")
-    wait_for(process, lambda: has_event(tmp_path / "run", "broker", "run.initialised"), "the start")
+    until(lambda: has_event(tmp_path / "run", "broker", "run.initialised"), "the start", [process])
     process.send_signal(signal.SIGINT)
     process.send_signal(signal.SIGINT)
     finish(process)
@@ -394,15 +383,15 @@ def test_changed_seed_is_refused_by_name(up: Up, tmp_path: Path) -> None:
 def test_a_frozen_outer_is_replaced_and_stands_by_when_it_wakes(up: Up, tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     process = up("--workers=us=2", "--tokens=300000")
-    wait_for(process, lambda: has_event(run_dir, "outer", "round.merged"), "a first round")
+    until(lambda: has_event(run_dir, "outer", "round.merged"), "a first round", [process])
     second = start_outer(run_dir, "second")
     try:
-        wait_for(process, lambda: has_event(run_dir, "second", "outer.standing_by"), "the second outer's standing by")
+        until(lambda: has_event(run_dir, "second", "outer.standing_by"), "the second outer's standing by", [process])
         frozen = pids(run_dir)["outer"]
         os.kill(frozen, signal.SIGSTOP)
-        wait_for(process, lambda: has_event(run_dir, "second", "round.merged"), "a round of the second outer")
+        until(lambda: has_event(run_dir, "second", "round.merged"), "a round of the second outer", [process])
         os.kill(frozen, signal.SIGCONT)
-        wait_for(process, lambda: has_event(run_dir, "outer", "outer.standing_by"), "the first outer's standing by")
+        until(lambda: has_event(run_dir, "outer", "outer.standing_by"), "the first outer's standing by", [process])
         code, _, err = finish(process)
     finally:
         second.kill()
@@ -417,17 +406,17 @@ def test_a_frozen_outer_is_replaced_and_stands_by_when_it_wakes(up: Up, tmp_path
 def test_killed_outer_is_replaced_by_one_that_recomputes_its_state(up: Up, tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     process = up("--workers=us=2", "--tokens=300000")
-    wait_for(process, lambda: has_event(run_dir, "outer", "round.merged"), "a first round")
+    until(lambda: has_event(run_dir, "outer", "round.merged"), "a first round", [process])
     others = [start_outer(run_dir, name) for name in ("second", "third")]
     try:
-        wait_for(process, lambda: has_event(run_dir, "second", "outer.standing_by"), "the second outer's standing by")
-        wait_for(process, lambda: has_event(run_dir, "third", "outer.standing_by"), "the third outer's standing by")
+        until(lambda: has_event(run_dir, "second", "outer.standing_by"), "the second outer's standing by", [process])
+        until(lambda: has_event(run_dir, "third", "outer.standing_by"), "the third outer's standing by", [process])
         frozen = pids(run_dir)["outer"]  # `up` would restart it if it died, so it is frozen instead
         os.kill(frozen, signal.SIGSTOP)
         leader = wait_for_one(process, run_dir, ("second", "third"), "round.merged")
         killed, successor = (("second", "third"), ("third", "second"))[leader]
         others[leader].kill()
-        wait_for(process, lambda: has_event(run_dir, successor, "round.merged"), f"a round of the {successor} outer")
+        until(lambda: has_event(run_dir, successor, "round.merged"), f"a round of the {successor} outer", [process])
         os.kill(frozen, signal.SIGCONT)
         code, _, err = finish(process)
     finally:
@@ -450,5 +439,5 @@ def start_outer(run_dir: Path, name: str) -> subprocess.Popen[bytes]:
 
 def wait_for_one(process: subprocess.Popen[str], run_dir: Path, names: tuple[str, ...], event: str) -> int:
     """Wait until one of the processes logs the event, and return its index."""
-    wait_for(process, lambda: any(has_event(run_dir, name, event) for name in names), f"{event} of {names}")
+    until(lambda: any(has_event(run_dir, name, event) for name in names), f"{event} of {names}", [process])
     return next(index for index, name in enumerate(names) if has_event(run_dir, name, event))

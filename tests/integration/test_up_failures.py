@@ -4,6 +4,8 @@ import json
 
 import pytest
 
+from support.wait import WAIT_SECONDS
+
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(600)]
 
 TASK = """
@@ -40,7 +42,7 @@ def test_a_run_finishes_without_its_evaluator_and_one_worker(small_run, tmp_path
     process = small_run.start(*FLAGS, "--workers=us=2")
     small_run.wait_for(process, lambda: small_run.count("up", "child.abandoned") > 0, "the end of us-1")
     (tmp_path / "may-train").touch()
-    output, error = process.communicate(timeout=300)
+    output, error = process.communicate(timeout=WAIT_SECONDS)
     assert process.returncode == 0, error
     summary = json.loads((small_run.run_dir / "summary.json").read_text())
     assert (summary["status"], summary["restarts_by_process"]) == ("finished", {"us-1": 2})

@@ -10,17 +10,16 @@ from pathlib import Path
 
 import pytest
 
-from isles.ops.run_dir import choose_address
+from support.ports import free_address
+from support.wait import WAIT_SECONDS
 
 ISLES = [sys.executable, "-P", "-m", "isles.ops.cli.main"]
-END_SECONDS = 20.0
-RUN_SECONDS = 100.0
 
 
 @pytest.fixture
 def address(tmp_path: Path) -> Iterator[str]:
     """Start a broker and an outer, and yield the broker's address."""
-    address = choose_address("")
+    address = free_address()
     port = str(address.control_port)
     commands = [["broker", "--store", "store", "--port", port], ["outer", "--broker", str(address)]]
     processes = [
@@ -31,7 +30,7 @@ def address(tmp_path: Path) -> Iterator[str]:
     for process in reversed(processes):
         process.terminate()
     try:
-        codes = [process.wait(END_SECONDS) for process in processes]
+        codes = [process.wait(WAIT_SECONDS) for process in processes]
     finally:
         for process in processes:
             process.kill()
@@ -46,7 +45,7 @@ def test_example_loop_finishes_with_two_learners(address: str, root: Path, tmp_p
         for name in ("us-0", "eu-0")
     ]
     try:
-        printed = [learner.communicate(timeout=RUN_SECONDS)[0] for learner in learners]
+        printed = [learner.communicate(timeout=WAIT_SECONDS)[0] for learner in learners]
     finally:
         for learner in learners:
             learner.kill()
@@ -55,7 +54,7 @@ def test_example_loop_finishes_with_two_learners(address: str, root: Path, tmp_p
 
 
 @pytest.mark.long
-@pytest.mark.timeout(4 * RUN_SECONDS)
+@pytest.mark.timeout(400)
 @pytest.mark.parametrize(
     ("example", "metric", "low", "high"),
     [
@@ -76,7 +75,7 @@ def test_framework_example_learns_and_finishes(address, root, tmp_path, example,
         env=os.environ | variables,
         capture_output=True,
         text=True,
-        timeout=3 * RUN_SECONDS,
+        timeout=WAIT_SECONDS,
         check=False,
     )
     assert result.returncode == 0, result.stderr

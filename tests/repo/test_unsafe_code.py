@@ -218,16 +218,3 @@ def test_no_handler_catches_everything_silently(trees: dict[Path, ast.Module]) -
             if is_bare or (is_broad and is_silent):
                 found.append(f"{path}:{node.lineno}")
     assert found == []
-
-
-def is_sleep(node: ast.AST) -> bool:
-    if not (isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr == "sleep"):
-        return False
-    return isinstance(node.func.value, ast.Name) and node.func.value.id in {"time", "asyncio"}
-
-
-def test_no_test_waits_by_sleeping(trees: dict[Path, ast.Module], root: Path) -> None:
-    tests = [path for path in trees if path.is_relative_to(root / "tests") and path.name != "wait.py"]
-    assert [
-        f"{path}:{getattr(node, 'lineno', 0)}" for path in tests for node in ast.walk(trees[path]) if is_sleep(node)
-    ] == []

@@ -31,6 +31,7 @@ from isles.ops.simulation.faults import (
 from isles.ops.simulation.mutations import MUTATIONS, without_leases
 from isles.ops.simulation.seeds import run_seed
 from isles.ops.simulation.simulator import Report, Simulator
+from support.wait import WAIT_SECONDS
 
 SEEDS_PER_BLOCK = 5
 BLOCKS = 8
@@ -137,7 +138,7 @@ def test_seed_is_reproducible_across_processes() -> None:
             capture_output=True,
             text=True,
             check=True,
-            timeout=120,
+            timeout=WAIT_SECONDS,
         ).stdout
         for hash_seed in ("1", "2")
     }
@@ -151,7 +152,7 @@ def test_the_printed_command_replays_a_failure_exactly(capsys: pytest.CaptureFix
     [arguments] = re.findall("replay it with: isles (.*)", output)
     code = f"import sys; from isles.ops.cli.main import run; sys.exit(run({arguments.split()}))"
     command = [sys.executable, "-P", "-c", code]
-    replayed = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
+    replayed = subprocess.run(command, capture_output=True, text=True, check=False, timeout=WAIT_SECONDS)
     assert replayed.returncode == 1
     first, again = (re.findall("fails after .*\n.*", text) for text in (output, replayed.stdout))
     assert first == again != []

@@ -5,38 +5,17 @@ from __future__ import annotations
 import http.client
 import json
 import os
-import secrets
 import shutil
 import subprocess
 import sys
-import threading
-import time
 from contextlib import closing
 from pathlib import Path
 
 from isles.ops.admin.key_dir import KeyFolder
-from isles.ops.run_dir import bind_error
+from support.ports import free_ports
+from support.wait import WAIT_SECONDS, until
 
 ISLES = Path(sys.executable).with_name("isles")
-WAIT_SECONDS = 180
-"""Bound of every wait, for a loaded machine."""
-
-
-def wait_for(find, what):
-    """Poll until `find` returns a true value, and return it."""
-    deadline = time.monotonic() + WAIT_SECONDS
-    while not (found := find()):
-        assert time.monotonic() < deadline, f"timed out waiting for {what}"
-        threading.Event().wait(0.1)
-    return found
-
-
-def free_ports():
-    """Return the first of four free ports below the ephemeral range, since a standby does not hold its ports."""
-    while True:
-        first = 12_000 + 4 * secrets.randbelow(1500)
-        if not any(bind_error("127.0.0.1", port) for port in range(first, first + 4)):
-            return first
 
 
 def probe(port, path):
@@ -68,12 +47,8 @@ class Process(subprocess.Popen):
 
     def wait_for(self, *names, after=0):
         """Wait until there are more than `after` such events, and return the next."""
-
-        def find():
-            assert self.poll() is None, self.log.read_text()[-3000:]
-            return self.events(*names)[after:]
-
-        return wait_for(find, f"{names} in {self.log}")[0]
+        found = until(lambda: self.events(*names)[after:], names, [self], details=lambda: self.log.read_text()[-3000:])
+        return found[0]
 
     def wait_for_next(self, name):
         return self.wait_for(name, after=len(self.events(name)))
@@ -91,7 +66,7 @@ class BrokerPair:
         self.folder, self.index, self.blobs = folder, index, blobs
         self.keys = KeyFolder(folder / "keys")
         self.keys.make(0)
-        self.ports = {"a": free_ports(), "b": free_ports()}
+        self.ports = {"a": free_ports(4)[0], "b": free_ports(4)[0]}
         self.address = ",".join(f"tcp://127.0.0.1:{port}" for port in self.ports.values())
         self.brokers, self.processes = {}, []
         kept = {name: value for name, value in os.environ.items() if not name.startswith(("ISLES_", "AWS_", "PG"))}
@@ -124,7 +99,7 @@ class BrokerPair:
 
     def active(self):
         """Wait for an active broker, and return its name."""
-        return wait_for(lambda: [name for name in self.brokers if self.probe(name) == (200, "active")], "a broker")[0]
+        return until(lambda: [name for name in self.brokers if self.probe(name) == (200, "active")], "a broker")[0]
 
     def close(self):
         for process in self.processes:

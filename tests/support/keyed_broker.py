@@ -2,16 +2,14 @@
 
 import secrets
 import threading
-import time
 from contextlib import closing, contextmanager
 
 from isles.proto.auth.key_files import generate_pair
 from isles.proto.auth.keys import BrokerKey, ClientKey
 from isles.proto.messages import Channel
 from isles.proto.transport.zmq_transport import ZmqBroker
+from support.wait import time_limit, until
 
-WAIT_SECONDS = 60
-"""Bounds a wait; no test passes because of it."""
 RETRY_SECONDS = 2
 
 
@@ -44,29 +42,23 @@ def echo_broker(key, allowed, *, prepare=lambda broker: None, notice=b"notice"):
             thread.join()
 
 
-def until(step):
-    """Call `step`, which must block briefly, until it returns a true value. Return that value."""
-    deadline = time.monotonic() + WAIT_SECONDS
-    while not (result := step()):
-        assert time.monotonic() < deadline, "timed out"
-    return result
-
-
 def receive(client, channel, header):
     """Poll until a message with this header arrives, and return it."""
-    return until(
-        lambda: next((one for one in client.poll(0.02) if (one.channel, one.header) == (channel, header)), None)
-    )
+
+    def find():
+        return next((one for one in client.poll(0.02) if (one.channel, one.header) == (channel, header)), None)
+
+    return until(find, header, pause_seconds=0)
 
 
 def echo(client, channel=Channel.CONTROL, payload=None):
     """Send a new message, repeat it as the protocol would, and return the reply."""
-    header, due = secrets.token_bytes(8), 0
+    header, is_due = secrets.token_bytes(8), None
 
     def step():
-        nonlocal due
-        if time.monotonic() >= due and client.send(channel, header, payload):
-            due = time.monotonic() + RETRY_SECONDS
+        nonlocal is_due
+        if (is_due is None or is_due()) and client.send(channel, header, payload):
+            is_due = time_limit(RETRY_SECONDS)
         return next((one for one in client.poll(0.02) if one.header == header), None)
 
-    return until(step)
+    return until(step, "the echo", pause_seconds=0)

@@ -1,10 +1,13 @@
 """Run the code of a release, and record what later versions must keep working.
 
-    python -P tests/support/releases.py COMMIT
+    PYTHONPATH=tests python -P -m support.releases COMMIT
 
 writes tests/compat/releases/COMMIT.tar.xz: the release's examples, a list of its names, flags, settings and events, and
 the small runs in `RUNS`, which it stopped half-way. Their data and base model are generated here, and their keys
 protect nothing. The archive of a release is written once: keys and timing differ each time.
+
+From 0.3.0 on, the archive also has the results with which the release finished its deterministic runs, in `finished/`,
+and a store in PostgreSQL and S3, in `shared/`. Recording it needs the servers of `make long`.
 """
 
 import importlib
@@ -18,8 +21,10 @@ import sys
 import tarfile
 import tempfile
 import tomllib
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
+
+from support.wait import WAIT_SECONDS, until
 
 ROOT = Path(__file__).resolve().parents[2]
 ARCHIVES = ROOT / "tests" / "compat" / "releases"
@@ -36,11 +41,21 @@ workers.gpt_task workers.learner workers.models.gpt workers.schedule workers.tas
 SECOND_MODULES = """integrations proto.auth.proofs proto.client.route proto.observability.logs proto.run_record
 proto.runtime.clock workers.tasks.base workers.tasks.discovery workers.tasks.gpt workers.tasks.settings
 workers.training.lr_schedule"""
-PUBLIC = {"2d94610": FIRST_MODULES, "a192928": f"{FIRST_MODULES} {SECOND_MODULES}"}
-EVENT_MODULES = {"2d94610": "isles.proto.events", "a192928": "isles.proto.observability.events"}
+PUBLIC = {
+    "2d94610": FIRST_MODULES,
+    "a192928": f"{FIRST_MODULES} {SECOND_MODULES}",
+    "f0f8e32c": f"{FIRST_MODULES} {SECOND_MODULES} workers.optim.lr_schedule",
+}
+EVENT_MODULES = {
+    "2d94610": "isles.proto.events",
+    "a192928": "isles.proto.observability.events",
+    "f0f8e32c": "isles.proto.observability.events",
+}
 
 GPT = "--tokens=6000 --task.corpus=corpus --task.layers=1 --task.width=8 --task.heads=1 --task.context=8"
 FIXED = "--sync.interval-steps=8 --sync.num-fragments=2"
+DETERMINISTIC = "--deterministic"
+REPEATABLE = f"--workers=us=1 --no-evaluator --model=base --data=chats.jsonl {FIXED} {DETERMINISTIC}"
 RUNS = {
     "2d94610": {"run": f"--workers=us=2 --relays {GPT} {FIXED}"},
     "a192928": {
@@ -48,8 +63,16 @@ RUNS = {
         "lora": f"--workers=us=1 --no-evaluator --model=base --data=chats.jsonl --lora-rank=2 --epochs=1 {FIXED}",
         "sharded": f"--workers=us=1 --no-evaluator --ranks=2 --parallel=fsdp {GPT} {FIXED}",
     },
+    "f0f8e32c": {
+        "run": f"--workers=us=2 {GPT} --sync.num-fragments=2",
+        "streamed": f"{REPEATABLE} --streaming --tokens=9000 --context=32 --learning-rate=0.003",
+        "qlora": f"{REPEATABLE} --load-in-4bit --lora-rank=2 --epochs=1 --learning-rate=0.003",
+    },
 }
 """Release -> run folder -> flags of `isles up`."""
+SHARED_STORES = {"f0f8e32c"}
+"""Releases that also continued their `run` in PostgreSQL and S3."""
+SHARED_SCHEMA, SHARED_BLOBS = "released-run", "s3://runs/released"
 
 
 def check_out(commit, folder):
@@ -135,15 +158,79 @@ def write_inputs(folder):
     model.bfloat16().save_pretrained(folder / "base")
 
 
+def count_rounds(log):
+    return log.read_text().count("round.committed") if log.exists() else 0
+
+
 def run_half_way(folder, name, flags, environment):
     command = [*ISLES, "up", f"--run-dir={name}", "--keep-tape", "--step-seconds=0.05", *flags.split()]
     log = folder / name / "logs" / "broker.jsonl"
     with subprocess.Popen(command, cwd=folder, env=environment) as process:
-        while process.poll() is None and (not log.exists() or log.read_text().count("round.committed") < NUM_ROUNDS):
-            with suppress(subprocess.TimeoutExpired):
-                process.wait(0.05)
-        process.terminate()
+        try:
+            until(lambda: count_rounds(log) >= NUM_ROUNDS, f"the rounds of {name}", [process])
+        finally:
+            process.terminate()
     assert 0 < json.loads((folder / name / "summary.json").read_text())["progress"] < 1, name
+
+
+def finish_a_copy(folder, name, environment):
+    """Keep the summary and weights with which the release finishes a run, and leave the run as it was."""
+    run, stopped, results = folder / name, folder / "stopped", folder / "finished" / name
+    shutil.copytree(run, stopped)
+    subprocess.run([*ISLES, "up", f"--run-dir={name}"], cwd=folder, env=environment, check=True)
+    results.mkdir(parents=True)
+    for path in (run / "summary.json", *run.glob("model/*.safetensors")):
+        shutil.copy(path, results)
+    shutil.rmtree(run)
+    stopped.rename(run)
+
+
+def train_on_shared_store(index, folder, is_done, environment=None):
+    """Run a broker on a copy of `run` in a shared store, with an outer and a worker, until `is_done(log, worker)`."""
+    from support.ports import free_address
+
+    address, log = free_address(), folder / "shared" / "broker.jsonl"
+    with ExitStack() as stack:
+
+        def start(*arguments):
+            process = subprocess.Popen([*ISLES, *arguments], cwd=folder, env=environment)
+            stack.callback(process.wait, WAIT_SECONDS)
+            stack.callback(process.terminate)
+            return process
+
+        places = (f"--index={index}", f"--blobs={SHARED_BLOBS}", "--store=cache", "--keys=run/keys")
+        broker = start("broker", *places, f"--port={address.control_port}", f"--log-file={log}")
+        outer = start("outer", f"--broker={address}", "--key=run/keys/outer.key")
+        own = ("--id=us-0", "--key=run/keys/us-0.key", "--checkpoint-dir=shared/workers", "--task.corpus=corpus")
+        worker = start("worker", f"--broker={address}", *own, "--step-seconds=0.02")
+        until(lambda: is_done(log, worker), "the training", [broker, outer, worker])
+    return worker.returncode
+
+
+def record_shared_store(folder, environment):
+    """Let the release continue a copy of `run` in PostgreSQL and S3. Keep a dump, the objects and its own reports."""
+    from support.replicas import Dump
+    from support.servers import S3, Postgres
+
+    shared = folder / "shared"
+    shutil.copytree(folder / "run" / "workers", shared / "workers")
+    shutil.copy(folder / "run" / "logs" / "broker.jsonl", shared)
+    num_rounds = count_rounds(shared / "broker.jsonl") + 2
+    with Postgres() as postgres, S3() as s3:
+        index, environment = postgres.url(SHARED_SCHEMA), environment | s3.environment
+
+        def isles(*arguments):
+            return subprocess.check_output([*ISLES, *arguments], cwd=folder, env=environment)
+
+        isles("store", "copy", "run", index, f"--blobs={SHARED_BLOBS}")
+        train_on_shared_store(index, folder, lambda log, _: count_rounds(log) >= num_rounds, environment)
+        (shared / "history.json").write_bytes(isles("history", index, "--json"))
+        isles("export", index, "--output=shared/model.safetensors")
+        (shared / "index.sql").write_text(Dump(postgres, index).text)
+        for key in s3.keys(SHARED_BLOBS):
+            (path := shared / "objects" / key).parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(bytes(s3.client(SHARED_BLOBS).get(key).bytes()))
+    shutil.rmtree(folder / "cache")
 
 
 def without_owner(entry):
@@ -152,17 +239,22 @@ def without_owner(entry):
 
 def record(commit, temporary):
     environment = check_out(commit, temporary / "code") | {"HF_HOME": str(temporary / "cache")}
-    # The release reads its version from the installed metadata, which would otherwise be that of the working version.
     project = tomllib.loads((temporary / "code" / "isles" / "pyproject.toml").read_text())["project"]
-    (metadata := temporary / "code" / "isles.dist-info").mkdir()
-    (metadata / "METADATA").write_text(f"Name: isles\nVersion: {project['version']}\n")
+    if "version" in project:  # the release reads it from the installed metadata, which is that of the working version
+        (metadata := temporary / "code" / "isles.dist-info").mkdir()
+        (metadata / "METADATA").write_text(f"Name: isles\nVersion: {project['version']}\n")
     folder = temporary / "archive"
     shutil.copytree(temporary / "code" / "isles" / "examples", folder / "examples")
-    describe = [sys.executable, "-P", __file__, "--interface", commit]
-    (folder / "interface.json").write_bytes(subprocess.check_output(describe, env=environment))
+    describe = [sys.executable, "-P", "-m", "support.releases", "--interface", commit]
+    paths = {"PYTHONPATH": os.pathsep.join([environment["PYTHONPATH"], str(ROOT / "tests")])}
+    (folder / "interface.json").write_bytes(subprocess.check_output(describe, env=environment | paths))
     write_inputs(folder)
     for name, flags in RUNS[commit].items():
         run_half_way(folder, name, flags, environment)
+        if DETERMINISTIC in flags:
+            finish_a_copy(folder, name, environment)
+    if commit in SHARED_STORES:
+        record_shared_store(folder, environment)
     replace_in_texts(folder, bytes(folder), PLACEHOLDER)
     local = (bytes(temporary), bytes(ROOT), os.fsencode(sys.prefix))
     leaks = [path for path in folder.rglob("*") if path.is_file() and any(one in path.read_bytes() for one in local)]

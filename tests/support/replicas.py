@@ -5,15 +5,16 @@ import shutil
 import subprocess
 from urllib.parse import parse_qs, urlsplit
 
-from support.servers import Postgres, find_program, free_ports
+from support.ports import free_ports
+from support.servers import Postgres, find_program
 
 
 class Dump:
-    """A run's schema as pg_dump saves it."""
+    """A run's schema as pg_dump saves it, or as it saved it earlier in `text`."""
 
-    def __init__(self, postgres, url):
+    def __init__(self, postgres, url, text=None):
         self.postgres, [self.schema] = postgres, parse_qs(urlsplit(str(url)).query)["schema"]
-        self.text = self._run("pg_dump", f"--schema={self.schema}")
+        self.text = text or self._run("pg_dump", f"--schema={self.schema}")
 
     def restore(self, schema=None):
         """Restore the dump into a new schema, or in place of an existing one. Return its URL."""

@@ -4,15 +4,12 @@ import http.client
 import json
 import os
 import pwd
-import random
 import secrets
 import shutil
 import signal
-import socket
 import subprocess
 import tempfile
 import threading
-import time
 from contextlib import closing, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -20,8 +17,8 @@ from urllib.parse import urlsplit
 
 import pytest
 
-HOST = "127.0.0.1"
-START_SECONDS = 120
+from support.ports import HOST, free_ports
+from support.wait import WAIT_SECONDS, until
 
 
 def find_program(name):
@@ -29,16 +26,6 @@ def find_program(name):
     found = shutil.which(name) or (debian and str(debian[-1]))
     assert found, f"{name} is not on PATH; .ci/run shows how to install it"
     return found
-
-
-def free_ports(count):
-    """Choose ports below the ephemeral range, so that no client takes one while its server restarts."""
-    ports = set()
-    while len(ports) < count:
-        with socket.socket() as probe, suppress(OSError):
-            probe.bind((HOST, port := random.SystemRandom().randrange(12_000, 30_000)))
-            ports.add(port)
-    return list(ports)
 
 
 class Server:
@@ -66,20 +53,16 @@ class Server:
         """Start the server unless it is running, and wait until it answers."""
         if self.process is not None and self.process.poll() is None:
             return
-        log, deadline = self.folder / "server.log", time.monotonic() + START_SECONDS
+        log = self.folder / "server.log"
         with log.open("ab") as file:
             self.process = subprocess.Popen(self.command(), stdout=file, stderr=file, **self.options)
-        while not self.is_ready():
-            with suppress(subprocess.TimeoutExpired):
-                self.process.wait(0.1)
-            if self.process.poll() is not None or time.monotonic() > deadline:
-                raise AssertionError(f"{type(self).__name__} did not start:\n{log.read_text()[-3000:]}")
+        until(self.is_ready, type(self).__name__, [self.process], details=lambda: log.read_text()[-3000:])
 
     def stop(self):
         """Stop the server at once, like a crash."""
         if self.process is not None:
             self.process.send_signal(self.stop_signal)
-            self.process.wait(START_SECONDS)
+            self.process.wait(WAIT_SECONDS)
 
     def restart(self):
         self.stop()

@@ -14,18 +14,22 @@ FIRST_PAUSE_SECONDS = 0.002
 LONGEST_PAUSE_SECONDS = 0.1
 
 
-def until(condition, what, processes=(), *, details=None, pause_seconds=None):
+def until(condition, what, processes=(), *, between=None, pause_seconds=None, details=None, seconds=None):
     """Call `condition` until it returns a true value, and return that value.
 
     Args:
         condition: A function without arguments.
         what: Completes "waiting for ..." in the failure.
         processes: `Popen` objects that must keep running. The wait fails as soon as one has exited.
-        details: A function whose result, such as a log, is shown on any failure, also on the test's own timeout.
+        between: A function to call instead of pausing, such as a training step or a poll of a socket.
         pause_seconds: A fixed pause between calls. Use 0 if `condition` blocks or does the work itself. By default
             the pause grows, so that short waits end early and long ones cost little.
+        details: A function whose result, such as a log, is shown on any failure, also on the test's own timeout.
+        seconds: A limit above `WAIT_SECONDS`, for work that takes many minutes.
     """
-    deadline, growing_seconds = time.monotonic() + WAIT_SECONDS, FIRST_PAUSE_SECONDS
+    limit_seconds = max(WAIT_SECONDS, (seconds or 0) * TIME_SCALE)
+    deadline = time.monotonic() + limit_seconds
+    growing_seconds = FIRST_PAUSE_SECONDS
     try:
         while True:
             # Look at these first: a process may fulfil the condition and exit right afterwards.
@@ -36,11 +40,25 @@ def until(condition, what, processes=(), *, details=None, pause_seconds=None):
             if exited:
                 raise AssertionError(f"{exited[0].args} exited with {exited[0].returncode}.")
             if is_late:
-                raise AssertionError(f"Timed out after {WAIT_SECONDS:g} s.")
-            time.sleep(growing_seconds if pause_seconds is None else pause_seconds)
+                raise AssertionError(f"Timed out after {limit_seconds:g} s.")
+            if between is not None:
+                between()
+            else:
+                time.sleep(growing_seconds if pause_seconds is None else pause_seconds)
             growing_seconds = min(2 * growing_seconds, LONGEST_PAUSE_SECONDS)
     except BaseException as error:
         error.add_note(f"The test was waiting for {what}.")
         if details is not None:
             error.add_note(str(details()))
         raise
+
+
+def time_limit(seconds=WAIT_SECONDS):
+    """Return a function that says whether `seconds` have passed, for a loop that `until` cannot drive."""
+    deadline = time.monotonic() + seconds
+    return lambda: time.monotonic() > deadline
+
+
+def stay_busy(seconds):
+    """Stand in for slow work, in a test of a real timeout. Never use it to wait for something to happen."""
+    time.sleep(seconds)

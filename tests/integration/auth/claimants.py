@@ -24,8 +24,7 @@ from isles.proto.messages import Welcome
 from isles.proto.transport.zmq_transport import ZmqClient
 from isles.workers import identity
 from isles.workers.comm import run_record
-
-WAIT_SECONDS = 60.0
+from support.wait import WAIT_SECONDS
 
 
 def emit(**fields: object) -> None:

@@ -16,14 +16,14 @@ from typing import IO, Any, Final
 import pytest
 
 from isles.ops.admin.key_dir import KeyFolder
-from isles.proto.client.connection import ClientEvent, Connection
+from isles.proto.client.connection import Connection
 from isles.proto.client.protocol import Answered, Refused, Welcomed
 from isles.proto.messages import AskStatus, Hello, Message, Role, Status, Welcome
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.dial import dial
+from support.connections import next_event
+from support.wait import WAIT_SECONDS
 
-WAIT_SECONDS: Final = 90.0
-"""Timeout of every wait, far above the normal duration."""
 NAMES: Final = (
     ("service", "worker"),
     ("us-1", "worker"),
@@ -158,15 +158,7 @@ class BrokerProcess:
 
 def wait_for(connection: Connection, kind: type[Any], predicate: Callable[[Any], bool] = lambda _: True) -> Any:
     """Wait for the next matching client event."""
-    clock = SystemClock()
-    deadline = clock.now() + WAIT_SECONDS
-    seen: list[ClientEvent] = []
-    while clock.now() < deadline:
-        for event in connection.poll(0.1):
-            if isinstance(event, kind) and predicate(event):
-                return event
-            seen.append(event)
-    raise AssertionError(f"no {kind.__name__} came, only {seen[-5:]}")
+    return next_event(connection, lambda event: isinstance(event, kind) and predicate(event), kind)
 
 
 def ask(connection: Connection, message: Message, payload: bytes | None = None) -> Message:

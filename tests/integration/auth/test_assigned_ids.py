@@ -43,6 +43,7 @@ class Claimants:
     def __init__(self, lines: Callable[[Any], JsonLines]) -> None:
         program = Path(__file__).with_name("claimants.py")
         environment = {key: value for key, value in os.environ.items() if not key.startswith("ISLES_")}
+        environment["PYTHONPATH"] = str(Path(__file__).parents[2])
         self._process = subprocess.Popen(
             [sys.executable, "-P", str(program)],
             stdin=subprocess.PIPE,

@@ -27,11 +27,11 @@ from isles.proto.transport import zmq_transport
 from isles.proto.transport.dial import dial
 from isles.workers import Learner
 from support.broker_harness import blob_of
+from support.wait import WAIT_SECONDS, until
 
 if TYPE_CHECKING:
     from tests.integration.auth.conftest import BrokerProcess
 
-WAIT_SECONDS = 60.0
 LONG_BYTES = 24 << 20
 """Three credit windows, so that an upload stalls partway unless its client polls."""
 
@@ -142,17 +142,16 @@ class Training:
             log=logger,
         )
 
+    def step(self) -> None:
+        inputs = torch.randn(16, 4)
+        ((self.model(inputs) - inputs.sum(1, keepdim=True)) ** 2).mean().backward()
+        self.optimizer.step()
+        self.optimizer.zero_grad()
+        self.learner.step(tokens=10)
+        self.learner._running.comm_thread.mailbox.wait(0.01)
+
     def until(self, is_done: Callable[[], bool]) -> None:
-        clock = SystemClock()
-        deadline = clock.now() + WAIT_SECONDS
-        while not is_done():
-            assert clock.now() < deadline, "timed out while training"
-            inputs = torch.randn(16, 4)
-            ((self.model(inputs) - inputs.sum(1, keepdim=True)) ** 2).mean().backward()
-            self.optimizer.step()
-            self.optimizer.zero_grad()
-            self.learner.step(tokens=10)
-            self.learner._running.comm_thread.mailbox.wait(0.01)
+        until(is_done, "the training", between=self.step)
 
     def for_versions(self, num: int) -> None:
         """Train until `num` more versions exist."""

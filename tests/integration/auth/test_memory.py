@@ -23,12 +23,12 @@ from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address
 from isles.proto.transport.curve_auth import configure_curve_client
 from isles.proto.transport.zmq_transport import ZmqClient
+from support.wait import WAIT_SECONDS
 
 if TYPE_CHECKING:
     from tests.integration.auth.conftest import BrokerProcess, JsonLines
 
 MIB = 1 << 20
-WAIT_SECONDS = 90.0
 WAITING_BYTES_MAX = 64 * MIB
 """The smallest allowed value."""
 GROWTH_BYTES_MAX = 3 * WAITING_BYTES_MAX

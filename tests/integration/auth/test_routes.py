@@ -24,8 +24,8 @@ from isles.proto.errors import ConfigError
 from isles.proto.messages import AskHeads, Heads, Hello, Progress
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address
+from support.wait import until
 
-WAIT_SECONDS = 90.0
 RELAY_TIMEOUT_SECONDS = 2.0
 REFUSING = LinkShape(is_refusing=True)
 BLACKHOLE = LinkShape(is_blackhole=True)
@@ -65,8 +65,10 @@ class Worker:
 
     def wait_for(self, predicate: Callable[[ClientEvent], bool]) -> ClientEvent:
         clock = SystemClock()
-        deadline, heartbeat_at = clock.now() + WAIT_SECONDS, 0.0
-        while clock.now() < deadline:
+        heartbeat_at = 0.0
+
+        def matching_events() -> list[ClientEvent]:
+            nonlocal heartbeat_at
             if clock.now() >= heartbeat_at and self.connection.client.session:
                 heartbeat_at = clock.now() + 0.5
                 self.connection.client.forget(lambda ask: isinstance(ask, Progress))
@@ -74,8 +76,10 @@ class Worker:
             for event in self.connection.poll(0.1):
                 assert not isinstance(event, Refused), event
                 if predicate(event):
-                    return event
-        raise AssertionError(f"nothing came; routes taken: {self.routes}")
+                    return [event]
+            return []
+
+        return until(matching_events, "an event", details=lambda: f"Routes taken: {self.routes}", pause_seconds=0)[0]
 
     def join(self) -> str:
         """Wait for the next WELCOME and return its session."""

@@ -5,14 +5,12 @@ import secrets
 import signal
 import subprocess
 import sys
-import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
 
-WAIT_SECONDS = 240
-"""Timeout of every wait, far above the normal duration."""
+from support.wait import WAIT_SECONDS, until
 
 
 class Process(subprocess.Popen):
@@ -32,13 +30,7 @@ class Process(subprocess.Popen):
         return self._log.read_text(errors="replace")
 
     def until(self, condition):
-        deadline = time.monotonic() + WAIT_SECONDS
-        while not (found := condition()):
-            assert self.returncode is None, self.output
-            assert time.monotonic() < deadline, self.output
-            with suppress(subprocess.TimeoutExpired):
-                self.wait(0.1)
-        return found
+        return until(condition, "a running command", [self], details=lambda: self.output)
 
     def expect(self, text):
         self.until(lambda: text in self.output)

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from isles.ops.run_dir import choose_address
+from support.ports import free_address
 
 pytestmark = pytest.mark.long
 
@@ -43,7 +43,7 @@ def test_learners_share_an_invite_by_argument_and_by_variable(start, tmp_path, m
 
     from isles import Budget, Learner, SyncSettings
 
-    address, invite = choose_address(""), str(tmp_path / "eu.invite")
+    address, invite = free_address(), str(tmp_path / "eu.invite")
     start("isles", "keys", "new", "outer", "--role=outer").finish()
     start("isles", "invite", "--region=eu", "--name=eu", f"--broker={address}").finish()
     start("isles", "broker", "--keys=keys", f"--port={address.control_port}")

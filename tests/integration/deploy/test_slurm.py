@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from isles.ops.run_dir import choose_address
+from support.ports import free_address
 
 STAND_INS = {
     "srun": """
@@ -37,7 +37,7 @@ def sbatch(start, deploy, tmp_path):
             (tmp_path / "bin" / name).write_text(f"#!/bin/bash\n{text}\n")
             (tmp_path / "bin" / name).chmod(0o755)
         variables = {f"SLURM_{name}": value for name, value in JOB.items()}
-        port = str(choose_address("").control_port)
+        port = str(free_address().control_port)
         return start("bash", deploy / "learner.sbatch", *arguments, MASTER_PORT=port, **variables)
 
     return submit
@@ -87,7 +87,7 @@ def test_training_without_a_broker_is_limited(sbatch):
 
 @pytest.mark.long
 def test_two_ranks_stop_before_the_time_limit_and_resume_as_the_same_learner(sbatch, start):
-    address = choose_address("")
+    address = free_address()
     start("isles", "keys", "new", "outer", "--role=outer").finish()
     start("isles", "invite", "--region=eu", "--name=eu", f"--broker={address}").finish()
     start("isles", "broker", "--keys=keys", f"--port={address.control_port}")

@@ -8,7 +8,6 @@ import socketserver
 import ssl
 import sys
 import threading
-import time
 from contextlib import ExitStack, closing, suppress
 
 import pytest
@@ -18,8 +17,10 @@ from isles.proto.auth.key_files import read_client_key, write_client_key
 from isles.proto.auth.keys import Invite
 from isles.proto.messages import Channel
 from isles.proto.transport.dial import dial
-from support.keyed_broker import echo, echo_broker, make_keys, until
-from support.servers import find_program, free_ports
+from support.keyed_broker import echo, echo_broker, make_keys
+from support.ports import free_ports
+from support.servers import find_program
+from support.wait import time_limit, until
 
 pytestmark = pytest.mark.long
 
@@ -190,8 +191,8 @@ def test_idle_connections_outlast_the_timeouts_of_both_proxies(chain, certificat
         payload = os.urandom(2 << 20)
         echo(client)
         assert echo(client, Channel.BULK, payload).payload == payload
-        deadline = time.monotonic() + 20  # both time out after 15 s
-        until(lambda: not client.poll(0.5) and time.monotonic() > deadline)
+        is_over = time_limit(20)  # both time out after 15 s
+        until(lambda: not client.poll(0.5) and is_over(), "the idle time to pass", pause_seconds=0)
         echo(client, Channel.BULK)
     assert (invite.parent / "proxy.log").read_text().count("CONNECT localhost") == len(Channel)
 

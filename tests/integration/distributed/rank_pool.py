@@ -11,7 +11,10 @@ from pathlib import Path
 import torch
 from torch import distributed as dist
 
-WAIT_SECONDS = 100
+from support.wait import TIME_SCALE
+
+COLLECTIVE_SECONDS = 100 * TIME_SCALE
+"""Timeout of the process groups. It is below a test's timeout, so that a stuck rank reports where it waits."""
 
 
 class RankPool:
@@ -60,7 +63,7 @@ def serve(rank, size, rendezvous):
     has_gpus = torch.cuda.device_count() >= size
     if has_gpus:
         torch.cuda.set_device(rank)
-    backend, timeout = "nccl" if has_gpus else "gloo", timedelta(seconds=WAIT_SECONDS)
+    backend, timeout = "nccl" if has_gpus else "gloo", timedelta(seconds=COLLECTIVE_SECONDS)
     dist.init_process_group(backend, f"file://{rendezvous}", timeout, size, rank)
     for line in sys.stdin:
         module, name, arguments = json.loads(line)

@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 import torch
 from integration.distributed.forms import Job
-from integration.distributed.rank_pool import WAIT_SECONDS
+from integration.distributed.rank_pool import COLLECTIVE_SECONDS
 from integration.distributed.test_ranks import run, train
 from torch import distributed as dist
 
@@ -24,6 +24,7 @@ from isles.workers.tensors.dtensors import local
 from isles.workers.tensors.snapshots import BackgroundCopies
 from isles.workers.training.parallel.model import LocalModel
 from isles.workers.training.parallel.ranks import Ranks
+from support.wait import stay_busy
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -67,7 +68,7 @@ def train_during_a_slow_gather(folder, slow_rank):
     may_send, gather, submit, seen = threading.Event(), Transfer.gather, BackgroundCopies.submit, []
 
     def held(*arguments):
-        assert dist.get_rank() != slow_rank or may_send.wait(WAIT_SECONDS)
+        assert dist.get_rank() != slow_rank or may_send.wait(COLLECTIVE_SECONDS)
         gather(*arguments)
         seen.append(arguments[1])
 
@@ -103,7 +104,7 @@ def wait_for_busy_ranks():
     """Each rank in turn works for longer than the limit, here in a wait that nothing ends."""
 
     def work():
-        threading.Event().wait(1.25 * connection.RANK_SECONDS)
+        stay_busy(1.25 * connection.RANK_SECONDS)
         return "done"
 
     with (
@@ -111,7 +112,7 @@ def wait_for_busy_ranks():
         mock.patch("isles.workers.distributed.calls.RANK_SECONDS", 8.0),
         mock.patch("isles.workers.distributed.channel.RANK_SECONDS", 8.0),
     ):
-        calls = Calls(Channel([0, 1], WAIT_SECONDS))
+        calls = Calls(Channel([0, 1], COLLECTIVE_SECONDS))
         results = [calls.call("hash", tuple, lambda _: work())]
         results += calls.call("download", work if dist.get_rank() else str, list)
         dist.barrier()
@@ -130,7 +131,7 @@ def wait_for_a_frozen_leader(num_interfaces):
         mock.patch.multiple(connection, RANK_SECONDS=1.0, KEEP_ALIVE_SECONDS=0.01),
         mock.patch.dict(os.environ, GLOO_SOCKET_IFNAME=",".join([os.environ["GLOO_SOCKET_IFNAME"]] * num_interfaces)),
     ):
-        calls = Calls(Channel([0, 1], WAIT_SECONDS))
+        calls = Calls(Channel([0, 1], COLLECTIVE_SECONDS))
         dist.barrier()  # the leader has connected too
         if dist.get_rank() == 1:
             os.kill(pids[0], signal.SIGSTOP)
@@ -150,7 +151,7 @@ def test_a_frozen_leader_is_noticed(ranks, num_interfaces):
 
 def hang_within_a_step(hung):
     with mock.patch("isles.workers.training.parallel.ranks.RANK_SECONDS", 0.1):
-        model = LocalModel(torch.nn.Identity(), Ranks(dist.get_rank(), 2, Calls(Channel([0, 1], WAIT_SECONDS))))
+        model = LocalModel(torch.nn.Identity(), Ranks(dist.get_rank(), 2, Calls(Channel([0, 1], COLLECTIVE_SECONDS))))
     dist.barrier()
     if dist.get_rank() != hung:
         with pytest.raises(UnreachableError, match="lost another rank"):
@@ -165,7 +166,7 @@ def test_a_rank_that_hangs_within_a_step_of_the_worker_is_noticed(ranks, hung):
 
 def wait_for_a_hung_follower():
     with mock.patch("isles.workers.distributed.calls.RANK_SECONDS", 0.1):
-        calls = Calls(Channel([0, 1], WAIT_SECONDS))
+        calls = Calls(Channel([0, 1], COLLECTIVE_SECONDS))
     dist.barrier()
     if dist.get_rank() == 0:
         with pytest.raises(UnreachableError, match="lost another rank"):

@@ -8,12 +8,13 @@ from pathlib import Path
 import pytest
 import torch
 from integration.distributed.forms import BATCH, Job, device
-from integration.distributed.rank_pool import WAIT_SECONDS, RankPool
+from integration.distributed.rank_pool import RankPool
 from torch import distributed as dist
 
 from isles import Budget, SyncSettings
-from isles.ops.run_dir import choose_address
 from isles.proto.observability.logs import make_logger
+from support.ports import free_address
+from support.wait import WAIT_SECONDS
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
@@ -24,7 +25,7 @@ JOBS = []
 
 @pytest.fixture
 def address(tmp_path):
-    address = choose_address("")
+    address = free_address()
     commands = {"broker": ["--store=store", f"--port={address.control_port}"], "outer": [f"--broker={address}"]}
     with ExitStack() as stack:
         for name, arguments in commands.items():
@@ -94,7 +95,7 @@ def test_learners_of_three_shapes_survive_the_death_of_ranks(tmp_path, address):
             pool.submit(train, 10**6)
             pool.results()
             pool.processes[victim].kill()
-            assert pool.processes[1 - victim].wait(2 * WAIT_SECONDS) != 0
+            assert pool.processes[1 - victim].wait(WAIT_SECONDS) != 0
             train_together()
             pools[form] = launch(form, f"{form}-second")
             steps[form], other = pools[form].results()
@@ -113,7 +114,7 @@ def test_the_example_runs_under_torchrun(tmp_path, address, monkeypatch):
     monkeypatch.setenv("ISLES_RUN__TOKENS", "100000")
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", "--master-addr=127.0.0.1"]
     example = Path(__file__).parents[3] / "examples" / "multi_gpu.py"
-    command = [*torchrun, f"--master-port={choose_address('').control_port}", example, "fsdp"]
+    command = [*torchrun, f"--master-port={free_address().control_port}", example, "fsdp"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     assert float(done.stdout.rpartition("error ")[2]) < 0.3

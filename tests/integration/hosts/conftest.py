@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from isles.ops.run_dir import choose_address
+from support.ports import free_address
+from support.wait import until
 
 SSHD_CONFIG = """\
 ListenAddress {address}:{port}
@@ -39,7 +40,6 @@ Host {name}
     GlobalKnownHostsFile none
     HostKeyAlias test-host
 """
-WAIT_SECONDS = 240
 HIDE_AND_RUN = 'mount -t tmpfs hidden "$0" && exec "$@"'
 
 
@@ -76,9 +76,7 @@ class Host:
         log = self.site.folder / f"{self.name}.log"
         with log.open("wb") as file:
             self._sshd = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=file, stderr=file)
-        while "Server listening" not in log.read_text():
-            with suppress(subprocess.TimeoutExpired):
-                pytest.fail(f"sshd ended with {self._sshd.wait(0.05)}: {log.read_text()}")
+        until(lambda: "Server listening" in log.read_text(), "sshd", [self._sshd], details=log.read_text)
 
     def processes(self):
         """Return the command lines of the processes that sshd's sessions started, by process ID."""
@@ -90,12 +88,7 @@ class Host:
         return found
 
     def wait_until_idle(self):
-        for _ in range(10 * WAIT_SECONDS):
-            if not self.processes():
-                return
-            with suppress(subprocess.TimeoutExpired):
-                self._sshd.wait(0.1)
-        pytest.fail(f"{self.name} still runs {self.processes()}")
+        until(lambda: not self.processes(), f"the end of all processes on {self.name}", details=self.processes)
 
     def power_off(self):
         self._sshd.kill()
@@ -128,7 +121,7 @@ class Site:
         self.config.touch()
 
     def add_on_loopback(self, name, variables=""):
-        host = Host(self, name, "127.0.0.1", choose_address("").control_port, variables=variables)
+        host = Host(self, name, "127.0.0.1", free_address().control_port, variables=variables)
         self._stack.callback(host.power_off)
         return host
 

@@ -10,6 +10,7 @@ from importlib.metadata import version
 import pytest
 
 from support.data_server import DataServer
+from support.wait import WAIT_SECONDS
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 
@@ -96,7 +97,7 @@ def test_a_fine_tune_finishes_through_a_cut_link_a_wiped_host_and_a_killed_launc
     assert run.ask("status", run.run_dir)["regions"].keys() == {"us", "eu"}
 
     second.send_signal(signal.SIGINT)
-    second.communicate(timeout=240)
+    second.communicate(timeout=WAIT_SECONDS)
     assert second.returncode == 130
     assert [run.count(learner, "learner.drained") for learner in learners] == [1, 1]
     assert_nothing_is_left(site, one, two)
@@ -195,7 +196,7 @@ def test_a_passphrase_and_a_new_host_key_are_asked_for_on_the_terminal(site, sma
             while prompt not in output:
                 output += screen.read(1)
             screen.write(answer)
-        assert process.wait(240) == 1
+        assert process.wait(WAIT_SECONDS) == 1
     assert_nothing_is_left(site, host)
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import secrets
 import threading
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import TracebackType
@@ -43,9 +42,7 @@ from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.memory import MemoryBroker
 from isles.workers import Learner
 from isles.workers.comm.global_parameters import GlobalParameters, ParameterFetcher
-
-WAIT_SECONDS = 30.0
-"""Timeout of every wait, far above the normal duration."""
+from support.wait import WAIT_SECONDS, until
 
 SYNC = SyncSettings(
     num_fragments=2, interval_steps=4, codec_up="int8", codec_down="int8", merge_rule="mean", grace_max_seconds=0.01
@@ -96,11 +93,11 @@ class Toy:
             self.learner.step(tokens=10, cursor=cursor)
 
     def train_until(self, is_done: Callable[[], bool], cursor: dict[int, int] | None = None) -> None:
-        deadline = time.monotonic() + WAIT_SECONDS
-        while not is_done():
-            assert time.monotonic() < deadline, "timed out while training"
+        def step() -> None:
             self.train(cursor=cursor)
             self.learner._running.comm_thread.mailbox.wait(0.01)
+
+        until(is_done, "the training", between=step)
 
     def train_to(self, version: int) -> None:
         self.train_until(lambda: self.version >= version)

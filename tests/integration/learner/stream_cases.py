@@ -21,6 +21,7 @@ from isles.workers.tensors.snapshots import Snapshotter
 from isles.workers.tensors.staging import Staging
 from support import fake_device
 from support.fake_device import DEVICE, usage
+from support.wait import WAIT_SECONDS
 
 BUFFER_BYTES = 256
 
@@ -131,7 +132,7 @@ def test_the_training_thread_moves_nothing_and_the_device_holds_two_fragments(dt
                 flat.subtract(fragment, correction)
             for fragment in fragments:
                 snapshots.take(fragment, lambda _: taken.release(), is_last=fragment == fragments[-1])
-                assert taken.acquire(timeout=60)
+                assert taken.acquire(timeout=WAIT_SECONDS)
     snapshots.close()
     assert usage.moved["MainThread"] == usage.pageable == 0
     assert usage.moved.total() == bytes_per_value * sum(flat.num_values)

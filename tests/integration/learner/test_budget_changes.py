@@ -1,14 +1,12 @@
 """A learner whose own budget differs from the run's, and a budget that is raised while it trains."""
 
-import time
-
 import pytest
-from integration.learner.conftest import WAIT_SECONDS
 from integration.learner.test_epochs import Worker, count, flush_until
 
 from isles import Budget
 from isles.proto.messages import RaiseBudget
 from isles.proto.observability.logs import ListLogger
+from support.wait import until
 
 
 @pytest.mark.parametrize(
@@ -55,9 +53,8 @@ def test_the_built_in_trainer_reads_the_added_epochs_on_the_longer_schedule(make
         rates.append(worker.trainer._optimizer.param_groups[0]["lr"])
         if len(worker.seen) == 20:
             cluster.ask(RaiseBudget(budget=Budget(tokens=120)))
-            deadline = time.monotonic() + WAIT_SECONDS
-            while worker.learner.record.budget.tokens == 40 and time.monotonic() < deadline:
-                worker.learner._running.comm_thread.mailbox.wait(0.01)
+            mailbox = worker.learner._running.comm_thread.mailbox
+            until(lambda: worker.learner.record.budget.tokens != 40, "the budget", between=lambda: mailbox.wait(0.01))
 
     worker.on_batch = raise_at_half
     assert count(worker) == dict.fromkeys(range(40), 3)

@@ -20,10 +20,11 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, WeightedRandomSampler
 
 from isles import Budget
-from isles.ops.run_dir import choose_address
 from isles.proto.errors import BrokerLostError, UsageError
 from isles.proto.messages import AskStatus, RaiseBudget
 from isles.proto.observability.logs import ListLogger
+from support.ports import free_address
+from support.wait import WAIT_SECONDS
 
 pytestmark = [
     pytest.mark.long,
@@ -138,7 +139,7 @@ def final_weight(cluster, script):
 
 
 def test_two_learners_at_once_read_different_examples(script, make_cluster):
-    cluster, both_train = make_cluster(), threading.Barrier(2, timeout=60)
+    cluster, both_train = make_cluster(), threading.Barrier(2, timeout=WAIT_SECONDS)
     pair = [script(cluster, name, size=2000) for name in ("us-0", "eu-0")]
     is_training = threading.Event()
 
@@ -152,7 +153,7 @@ def test_two_learners_at_once_read_different_examples(script, make_cluster):
         one.net.register_forward_pre_hook(meet)
     with ThreadPoolExecutor(2) as pool:
         first = pool.submit(pair[0].train, steps=30)
-        assert is_training.wait(60)
+        assert is_training.wait(WAIT_SECONDS)
         pool.submit(pair[1].train, steps=30).result()
         first.result()
     seen = pair[0].net.seen + pair[1].net.seen
@@ -272,7 +273,7 @@ def test_lightning_takes_a_token_counter_and_leaves_the_loader_unchanged(scripts
 @pytest.mark.timeout(400)
 def test_two_ranks_form_one_learner(tmp_path):
     here = Path(__file__).parent
-    launch = ["--nproc-per-node=2", "--master-addr=127.0.0.1", f"--master-port={choose_address('').control_port}"]
+    launch = ["--nproc-per-node=2", "--master-addr=127.0.0.1", f"--master-port={free_address().control_port}"]
     command = [sys.executable, "-m", "torch.distributed.run", *launch, here / "callback_ranks.py"]
     loopback = "lo0" if sys.platform == "darwin" else "lo"
     variables = {"PYTHONPATH": str(here.parents[1]), "GLOO_SOCKET_IFNAME": loopback, "NCCL_SOCKET_IFNAME": loopback}

@@ -14,10 +14,9 @@ from isles.proto.errors import RefusedError
 from isles.proto.observability.logs import ListLogger
 from isles.proto.run_record import Budget
 from isles.workers.optim.lr_schedule import LearningRateSchedule
+from support.wait import WAIT_SECONDS
 
 SHARD = 3
-WAIT_SECONDS = 30.0
-"""Timeout of a wait. No test relies on its expiry."""
 
 
 def train(toy: Any, num_steps: int) -> None:

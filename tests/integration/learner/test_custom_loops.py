@@ -120,23 +120,18 @@ def test_interrupted_drain_checkpoints_all_work(cluster: Any, monkeypatch: pytes
         assert torch.equal(again.values, values)
 
 
-def comm_threads() -> list[threading.Thread]:
-    """Return the running comm threads, whose heartbeats keep a learner live."""
-    return [thread for thread in threading.enumerate() if thread.name.startswith("comm_thread-")]
-
-
 @pytest.mark.parametrize(
     ("owner", "name"),
     [(CommThread, "start"), (Snapshotter, "start"), (startup, "await_heads"), (LocalSession, "request_shards")],
     ids=lambda one: getattr(one, "__name__", one),
 )
 def test_interrupted_start_leaves_no_comm_thread(
-    cluster: Any, monkeypatch: pytest.MonkeyPatch, owner: Any, name: str
+    cluster: Any, monkeypatch: pytest.MonkeyPatch, owner: Any, name: str, leak_watch: Any
 ) -> None:
     raise_once(monkeypatch, owner, name, KeyboardInterrupt())
     with pytest.raises(KeyboardInterrupt):
         cluster.make(num_shards=1).learner.start()
-    assert not comm_threads()
+    assert not leak_watch.threads("comm_thread-")
 
 
 def test_failed_comm_thread_start_closes_the_connection(cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -154,14 +149,16 @@ def test_failed_comm_thread_start_closes_the_connection(cluster: Any, monkeypatc
     assert not connection.send(Channel.CONTROL, b"")
 
 
-def test_interrupted_close_leaves_no_comm_thread(cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_close_leaves_no_comm_thread(
+    cluster: Any, monkeypatch: pytest.MonkeyPatch, leak_watch: Any
+) -> None:
     toy = cluster.make()
     toy.learner.start()
     toy.train()
     raise_once(monkeypatch, toy.learner._running.executor.snapshots, "close", KeyboardInterrupt())
     with pytest.raises(KeyboardInterrupt):
         toy.learner.close()
-    assert not comm_threads()
+    assert not leak_watch.threads("comm_thread-")
 
 
 def test_step_after_an_interrupted_loop_is_refused(cluster: Any) -> None:

@@ -1,6 +1,5 @@
 """Epochs and budgets, counted example by example against a real broker and outer."""
 
-import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from threading import Barrier
@@ -19,8 +18,7 @@ from isles.workers.data.shards import ShardPlan, ShardReader
 from isles.workers.optim.lr_schedule import LearningRateSchedule
 from isles.workers.settings import WorkerSettings
 from isles.workers.training.trainer import Trainer
-
-WAIT_SECONDS = 60
+from support.wait import WAIT_SECONDS, time_limit, until
 
 
 class Worker:
@@ -37,7 +35,7 @@ class Worker:
         toy = cluster.make(name, budget=Budget(tokens=int(size * epochs)), checkpoint_dir=folder)
         self.learner = toy.learner
         self.learner.start()
-        deadline = time.monotonic() + WAIT_SECONDS
+        is_late = time_limit()
         self.trainer = Trainer(
             toy.learner,
             self,
@@ -47,7 +45,7 @@ class Worker:
             WorkerSettings(**settings),
             name=name,
             logger=SilentLogger(),
-            should_stop=lambda: len(self.seen) >= self.stop_after or time.monotonic() > deadline,
+            should_stop=lambda: len(self.seen) >= self.stop_after or is_late(),
             clock=SystemClock(),
             is_deterministic=cluster.sync.is_deterministic,
             rate_fractions=[1.0],
@@ -76,10 +74,7 @@ def count(*workers):
 
 
 def flush_until(learner, is_reached):
-    deadline = time.monotonic() + WAIT_SECONDS
-    while not is_reached():
-        assert time.monotonic() < deadline
-        learner.flush(0.02)
+    until(is_reached, "the flushed learner", between=lambda: learner.flush(0.02))
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,6 @@ from threading import Event, Semaphore
 
 import pytest
 import torch
-from integration.learner.conftest import WAIT_SECONDS
 from torch import nn
 
 from isles import Budget
@@ -16,6 +15,7 @@ from isles.proto.observability.logs import ListLogger
 from isles.proto.runtime.clock import SystemClock
 from isles.workers.comm import run_end
 from isles.workers.session import local
+from support.wait import WAIT_SECONDS
 
 BUDGET = Budget(tokens=200)
 """Twenty steps."""

@@ -14,6 +14,7 @@ from isles.proto.observability.logs import SilentLogger
 from isles.proto.run_record import Budget, SyncSettings
 from isles.proto.runtime.clock import SystemClock
 from isles.workers.comm import join
+from support.wait import WAIT_SECONDS
 
 
 def test_new_learner_does_not_overwrite_an_existing_run(cluster: Any) -> None:
@@ -93,7 +94,7 @@ def test_stop_ends_the_wait_for_a_run_and_leaves(cluster: Any, monkeypatch: pyte
 
     thread = threading.Thread(target=start)
     thread.start()
-    assert is_waiting.wait(60.0), "the learner did not join"
+    assert is_waiting.wait(WAIT_SECONDS), "the learner did not join"
     assert cluster.status().learners
     stop.set()
     thread.join()

@@ -30,6 +30,7 @@ from isles.proto.sizing import ModelSize
 from isles.workers.comm import version_builder
 from isles.workers.comm.global_parameters import ParameterFetcher
 from isles.workers.comm.join import NewRun
+from support.wait import WAIT_SECONDS
 
 WIDTH, NUM_LAYERS = 160, 10
 MODEL_BYTES = 3.6 * NUM_LAYERS * WIDTH**2
@@ -169,7 +170,7 @@ def test_a_learner_without_a_budget_waits_while_another_uploads(link):
     with ThreadPoolExecutor(1) as pool:
         started = pool.submit(waiting.learner.start)
         with first:
-            started.result(60)
+            started.result(WAIT_SECONDS)
     waiting.learner.close()
     assert waiting.learner.record == first.learner.record
 

@@ -13,9 +13,9 @@ from isles import Budget, Learner
 from isles.integrations import LeasedSampler
 from isles.proto.errors import UsageError
 from isles.workers.data.sampler import ExampleSampler
+from support.wait import WAIT_SECONDS
 
 pytestmark = pytest.mark.filterwarnings("ignore:This (DataLoader will create|process .* is multi-threaded)")
-WAIT_SECONDS = 60
 
 
 class Reader:

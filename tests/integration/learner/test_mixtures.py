@@ -2,8 +2,6 @@
 
 import gzip
 import json
-import threading
-import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
@@ -22,8 +20,8 @@ from isles.workers.optim.lr_schedule import LearningRateSchedule
 from isles.workers.settings import WorkerSettings
 from isles.workers.training.trainer import Trainer
 from support.data_server import DataServer
+from support.wait import time_limit, until
 
-WAIT_SECONDS = 120
 LENGTHS = {"a": 10, "b": 40}
 """Tokens of a document, by source."""
 
@@ -62,7 +60,7 @@ class Worker:
         toy = cluster.make(name, budget=Budget(tokens=tokens))
         self.learner, self.batches = toy.learner, data.mixture.batches(batch_size, names_of, 1, {})
         self.learner.start()
-        deadline = time.monotonic() + WAIT_SECONDS
+        is_late = time_limit()
         self.trainer = Trainer(
             toy.learner,
             self,
@@ -72,7 +70,7 @@ class Worker:
             WorkerSettings(**settings),
             name=name,
             logger=self.logger,
-            should_stop=lambda: len(self.seen) >= self.stop_after or time.monotonic() > deadline,
+            should_stop=lambda: len(self.seen) >= self.stop_after or is_late(),
             clock=SystemClock(),
             is_deterministic=cluster.sync.is_deterministic,
             rate_fractions=[1.0],
@@ -197,7 +195,9 @@ def test_a_disconnected_learner_goes_on(make_cluster, load, monkeypatch):
     assert not events
 
 
-def test_a_learner_that_waits_for_its_source_is_idle_and_can_stop(make_cluster, load, tmp_path, monkeypatch):
+def test_a_learner_that_waits_for_its_source_is_idle_and_can_stop(
+    make_cluster, load, tmp_path, monkeypatch, leak_watch
+):
     monkeypatch.setattr("isles.workers.training.data_supply.LOADING_SECONDS", 0.1)
     monkeypatch.setattr(retry, "FIRST_DELAY_SECONDS", 1000.0)
     with DataServer(tmp_path) as server:
@@ -206,14 +206,15 @@ def test_a_learner_that_waits_for_its_source_is_idle_and_can_stop(make_cluster, 
         worker.on_batch = lambda: setattr(server, "fault", lambda _: 503)
         with ThreadPoolExecutor(1) as pool:
             done = pool.submit(worker.finish)
-            while not (
-                done.done() or (cluster.status().totals.tokens_merged and cluster.status().learners[0].is_draining)
-            ):
-                threading.Event().wait(0.05)
+
+            def is_idle():
+                return cluster.status().totals.tokens_merged and cluster.status().learners[0].is_draining
+
+            until(lambda: done.done() or is_idle(), "the learner to submit its work")
             assert not done.done()
             worker.stop_after = 0
             done.result()
-    assert not any(one.name == "data-loader" for one in threading.enumerate())
+    assert not leak_watch.threads("data-loader")
 
 
 def test_a_source_with_only_its_validation_sample_is_an_error(make_cluster, load):

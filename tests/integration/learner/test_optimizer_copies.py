@@ -11,6 +11,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from support.wait import until
+
 
 class ScheduleFree(Optimizer):
     """Steps from `z` and sets the parameter to the running average of `z`.
@@ -51,16 +53,17 @@ def test_idle_learner_does_not_undo_peer_progress(make_cluster: Any, rule: str) 
     with cluster.make("us-0") as busy, cluster.make("us-1", optimizer=ScheduleFree) as idle:
         take_empty_step(idle)
         first = idle.values
-        for version in range(1, 4):
-            busy.train_to(version)
-            while idle.version < version:
-                idle.learner._running.comm_thread.mailbox.wait(0.01)
-                take_empty_step(idle)
-        cluster.kill_outer()  # a newer version would move the anchors in the background
-        heads = {one.fragment: one.version for one in cluster.status().fragments}
-        while idle.learner.versions != heads:
+
+        def step_without_work():
             idle.learner._running.comm_thread.mailbox.wait(0.01)
             take_empty_step(idle)
+
+        for version in range(1, 4):
+            busy.train_to(version)
+            until(lambda version=version: idle.version >= version, f"version {version}", between=step_without_work)
+        cluster.kill_outer()  # a newer version would move the anchors in the background
+        heads = {one.fragment: one.version for one in cluster.status().fragments}
+        until(lambda: idle.learner.versions == heads, "the newest versions", between=step_without_work)
         executor = idle.learner._running.executor
         for fragment, held in executor.deltas.held.items():
             assert torch.allclose(executor._flat.gather(fragment), held.values, atol=1e-5)

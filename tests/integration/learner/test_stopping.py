@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -11,9 +10,8 @@ import pytest
 
 from isles.proto.errors import UnreachableError
 from isles.workers.comm.queues import Mailbox
+from support.wait import until
 
-WAIT_SECONDS = 30.0
-"""Timeout of a wait. No test relies on its expiry."""
 POLLS_MAX = 200
 """Far more calls of `should_stop` than a start makes."""
 
@@ -68,9 +66,8 @@ def test_stop_ends_every_wait_during_start(cluster: Any, monkeypatch: pytest.Mon
     else:
         pytest.fail("it never started")
     assert num_polls > 2, "the start has several waits"
-    deadline = time.monotonic() + WAIT_SECONDS
-    while live_learners(cluster) - {toy.name}:  # a learner that stopped before its WELCOME stays live for one lease
-        assert time.monotonic() < deadline
+    # A learner that stopped before its WELCOME stays live for one lease.
+    until(lambda: not live_learners(cluster) - {toy.name}, "the stopped learners to leave")
     toy.learner.close()
 
 

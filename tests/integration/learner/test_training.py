@@ -191,7 +191,7 @@ def test_step_is_refused_before_start_and_after_drain(cluster: Any) -> None:
             toy.learner.step(tokens=1)
 
 
-def test_error_in_the_loop_stops_the_comm_thread(cluster: Any) -> None:
+def test_error_in_the_loop_stops_the_comm_thread(cluster: Any, leak_watch: Any) -> None:
     class OwnError(Exception):
         pass
 
@@ -202,7 +202,7 @@ def test_error_in_the_loop_stops_the_comm_thread(cluster: Any) -> None:
 
     with pytest.raises(OwnError):
         fail()
-    assert not [thread for thread in threading.enumerate() if thread.name.startswith("comm_thread")]
+    assert not leak_watch.threads("comm_thread")
 
 
 def test_blocked_time_is_counted(cluster: Any) -> None:

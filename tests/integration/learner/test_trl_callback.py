@@ -10,6 +10,7 @@ import torch
 from safetensors.torch import load_file
 
 from isles import Budget
+from support.wait import WAIT_SECONDS
 
 pytestmark = [
     pytest.mark.long,
@@ -66,7 +67,7 @@ def test_prompts_whose_completions_were_not_all_trained_on_go_to_the_next_learne
 
 
 def test_two_learners_train_on_different_prompts_against_one_reference(script, scripts, cluster, tmp_path):
-    both_train, is_training = threading.Barrier(2, timeout=60), threading.Event()
+    both_train, is_training = threading.Barrier(2, timeout=WAIT_SECONDS), threading.Event()
     pair = [script(cluster, name, size=64) for name in ("us-0", "eu-0")]
 
     def meet(args, state, control, **_):
@@ -78,7 +79,7 @@ def test_two_learners_train_on_different_prompts_against_one_reference(script, s
         one.on_step_begin = meet
     with ThreadPoolExecutor(2) as pool:
         first = pool.submit(pair[0].train, max_steps=14, beta=0.1)
-        assert is_training.wait(60)
+        assert is_training.wait(WAIT_SECONDS)
         pool.submit(pair[1].train, max_steps=14, beta=0.1).result()
         first.result()
     prompts = pair[0].prompts + pair[1].prompts

@@ -13,7 +13,8 @@ import torch
 
 from isles.ops.chaos.targets import birth_of
 from isles.ops.launcher.rank_group import LOOPBACK_INTERFACE
-from isles.ops.run_dir import choose_address
+from support.ports import free_address
+from support.wait import WAIT_SECONDS
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(900)]
 DEVICE = "--device=cuda" if torch.cuda.device_count() >= 3 else "--device=cpu"
@@ -64,7 +65,7 @@ if "RANK" in os.environ:
 
 
 def torchrun(*arguments, cwd=None):
-    rendezvous = ("--master-addr=127.0.0.1", f"--master-port={choose_address('').control_port}")
+    rendezvous = ("--master-addr=127.0.0.1", f"--master-port={free_address().control_port}")
     command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", *rendezvous, *map(str, arguments)]
     loopback = dict.fromkeys(("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"), LOOPBACK_INTERFACE)
     with subprocess.Popen(command, cwd=cwd, env=os.environ | loopback) as process:
@@ -117,7 +118,7 @@ def test_a_sharded_worker_survives_a_dead_rank_and_resumes_with_other_ranks(smal
 
     def stop():
         process.send_signal(signal.SIGINT)
-        assert process.wait(240) == 130
+        assert process.wait(WAIT_SECONDS) == 130
         return [one for one in run.events("us-0") if one["event"] == "learner.drained"][-1]
 
     await_training(1)

@@ -45,12 +45,10 @@ from isles.proto.messages import (
     Welcome,
 )
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
-from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address
 from support.broker_harness import blob_of
+from support.wait import WAIT_SECONDS, until
 
-WAIT_SECONDS: Final = 90.0
-"""Timeout of every wait, far above the normal duration."""
 POLL_SECONDS: Final = 0.25
 ISLES: Final = Path(sys.executable).with_name("isles")
 LINK: Final = "relay"
@@ -148,14 +146,8 @@ class RegionClient:
 
     def wait_for(self, predicate: Callable[[Any], bool]) -> Any:
         """Return the first matching event, waiting for it if necessary."""
-        clock = SystemClock()
-        deadline = clock.now() + WAIT_SECONDS
-        while clock.now() < deadline:
-            for event in self.received:
-                if predicate(event):
-                    return event
-            self.received += self.connection.poll(1.0)
-        raise AssertionError(f"{self.id} did not receive the event, only {self.received[-5:]}")
+        self.poll_until(lambda: any(map(predicate, self.received)), f"an event for {self.id}")
+        return next(filter(predicate, self.received))
 
     def answer(self, ask: Message) -> Message:
         """Wait for the final reply to this request."""
@@ -183,11 +175,11 @@ class RegionClient:
 
     def poll_until(self, is_done: Callable[[], bool], description: str) -> None:
         """Poll the connection until `is_done` returns True."""
-        clock = SystemClock()
-        deadline = clock.now() + WAIT_SECONDS
-        while not is_done():
-            assert clock.now() < deadline, f"{description} did not happen"
+
+        def poll() -> None:
             self.received += self.connection.poll(POLL_SECONDS)
+
+        until(is_done, description, between=poll, details=lambda: self.received[-5:])
 
     def close(self) -> None:
         self.connection.close()

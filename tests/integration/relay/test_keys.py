@@ -9,6 +9,7 @@ import pytest
 
 from isles.proto.client.protocol import Refused
 from isles.proto.messages import Accepted, Offer, pack, unpack
+from support.wait import WAIT_SECONDS
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(480)]
 PAYLOAD = b"a delta " * 50_000
@@ -103,5 +104,5 @@ def test_revoked_relay_exits(make_region: Any, initialise: Any) -> None:
     region = make_region(has_keys=True)
     initialise(region.worker())
     region.keys.revoke("relay")
-    assert region.relay.process.wait(90.0) == 3
+    assert region.relay.process.wait(WAIT_SECONDS) == 3
     region.relay.logs.close()

@@ -8,6 +8,8 @@ import sys
 
 import pytest
 
+from support.wait import WAIT_SECONDS
+
 CHUNKS = """
 import resource
 from isles.brokers.allocator import keep_freed_memory
@@ -25,5 +27,7 @@ print(faults() - before)
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only the allocator of glibc is asked to")
 def test_the_memory_of_freed_chunks_is_used_again() -> None:
-    found = subprocess.run([sys.executable, "-c", CHUNKS], capture_output=True, text=True, check=True, timeout=60)
+    found = subprocess.run(
+        [sys.executable, "-c", CHUNKS], capture_output=True, text=True, check=True, timeout=WAIT_SECONDS
+    )
     assert int(found.stdout) < 2048, "fewer pages than the first four chunks have"

@@ -6,12 +6,13 @@ import pytest
 
 from isles.brokers.health import serve_health
 from isles.proto.errors import ConfigError
-from support.broker_pair import free_ports, probe
+from support.broker_pair import probe
+from support.ports import free_ports
 
 
 @pytest.mark.parametrize(("role", "status"), [("active", 200), ("standby", 503)])
 def test_both_roles_are_healthy_and_one_is_active(role, status, capsys):
-    port = free_ports()
+    port = free_ports(4)[0]
     with serve_health("127.0.0.1", port, lambda: role == "active"):
         assert probe(port, "/healthz") == (200, role)
         assert probe(port, "/active") == (status, role)
@@ -22,6 +23,6 @@ def test_both_roles_are_healthy_and_one_is_active(role, status, capsys):
 
 
 def test_a_stalled_broker_fails_both_probes():
-    port = free_ports()
+    port = free_ports(4)[0]
     with serve_health("127.0.0.1", port, lambda: True, lambda: True):
         assert [probe(port, path) for path in ("/healthz", "/active")] == [(503, "stalled")] * 2

@@ -11,8 +11,9 @@ from isles.brokers.settings import BrokerSettings
 from isles.proto.messages import Channel
 from isles.proto.observability.logs import SilentLogger
 from isles.proto.transport.dial import dial_with_key
-from support.keyed_broker import WAIT_SECONDS, make_keys, until
-from support.servers import free_ports
+from support.keyed_broker import make_keys
+from support.ports import free_ports
+from support.wait import WAIT_SECONDS, until
 
 
 def test_the_websocket_port_is_open_only_while_the_broker_is_active(monkeypatch):
@@ -37,4 +38,4 @@ def test_the_websocket_port_is_open_only_while_the_broker_is_active(monkeypatch)
                     client.send(Channel.CONTROL, b"hello")
                     return broker.poll(0.02)
 
-                assert until(exchange)[0].key == worker.public
+                assert until(exchange, "a message", pause_seconds=0)[0].key == worker.public

@@ -54,6 +54,7 @@ from isles.proto.run_record import RunRecord
 from isles.proto.runtime.clock import ManualClock, SystemClock
 from isles.proto.transport.memory import MemoryBroker
 from support.broker_harness import blob_of
+from support.wait import WAIT_SECONDS
 
 
 class ServiceHarness:
@@ -318,7 +319,7 @@ def test_run_serves_until_stopped(tmp_path: Path, record: RunRecord) -> None:
     finally:
         stop.set()
         transport.wake()
-        thread.join(30)
+        thread.join(WAIT_SECONDS)
     assert not thread.is_alive()
     Store.open(tmp_path).close()
 

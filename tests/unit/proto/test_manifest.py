@@ -30,6 +30,7 @@ from isles.proto.manifest import (
     codecs_of,
 )
 from isles.proto.run_record import SyncSettings
+from support.wait import WAIT_SECONDS
 
 
 def parameter(name: str, *shape: int, dtype: str = "float32", role: Role = "parameter") -> TensorSpec:
@@ -435,4 +436,4 @@ def test_another_split_of_the_same_model_is_a_difference() -> None:
 
 def test_the_manifest_is_plain_python() -> None:
     check = "import sys, isles.proto.manifest; sys.exit(bool({'torch', 'numpy', 'zmq'} & sys.modules.keys()))"
-    assert subprocess.run([sys.executable, "-c", check], check=False, timeout=60).returncode == 0
+    assert subprocess.run([sys.executable, "-c", check], check=False, timeout=WAIT_SECONDS).returncode == 0

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import threading
 from typing import Any
 
 import pytest
@@ -20,13 +19,12 @@ def make_learner(**arguments: Any) -> Learner:
     return Learner(model, torch.optim.SGD(model.parameters(), lr=0.1), **{"learner": "us-0", **arguments})
 
 
-def test_the_constructor_starts_nothing() -> None:
+def test_the_constructor_starts_nothing(leak_watch: Any) -> None:
     def connect() -> None:
         raise AssertionError("a connection was made")
 
-    before = threading.active_count()
     make_learner(connect=connect)
-    assert threading.active_count() == before
+    assert not leak_watch.running()
 
 
 def test_use_before_start_is_refused() -> None:

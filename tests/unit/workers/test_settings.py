@@ -15,6 +15,7 @@ from isles.proto.transport.address import DEFAULT_BROKER
 from isles.workers.identity import host_name, lock_learner_id
 from isles.workers.settings import RANK_VARIABLE, EvaluatorSettings, WorkerSettings
 from isles.workers.tensors.device import choose_device
+from support.wait import WAIT_SECONDS
 
 
 @pytest.mark.parametrize("model", [WorkerSettings, EvaluatorSettings])
@@ -131,7 +132,7 @@ print(lock_learner_id("us-0", Path(sys.argv[1]), host="node7").name)
 
 def test_forked_data_loader_does_not_keep_the_id_lock(tmp_path: Path) -> None:
     command = [sys.executable, "-P", "-c", FORK, str(tmp_path)]
-    result = subprocess.run(command, check=False, capture_output=True, text=True, timeout=60)
+    result = subprocess.run(command, check=False, capture_output=True, text=True, timeout=WAIT_SECONDS)
     assert result.stdout == "us-0\n", result.stderr
 
 

@@ -26,8 +26,8 @@ from isles.ops.audit.lost_blobs import check_bucket
 from isles.ops.cli.main import run as isles
 from isles.proto.errors import StoreError, StoreLockedError
 from support.broker_harness import BrokerHarness, blob_of
-from support.broker_pair import wait_for
 from support.replicas import Clone, Dump, UnsyncedPostgres
+from support.wait import until
 
 pytestmark = pytest.mark.long
 
@@ -346,7 +346,7 @@ def test_a_run_outlives_the_expiry_of_its_oldest_objects(
 
     store = cluster(run.blobs, postgres.url(run.place.schema)).open()
     store.sweep()
-    assert wait_for(store.remote.take_survey, "the listing").missing == {first}
+    assert until(store.remote.take_survey, "the listing").missing == {first}
     assert "isles-store" not in check_bucket(run.place).text
 
 

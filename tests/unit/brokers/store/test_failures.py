@@ -16,8 +16,10 @@ from isles.ops.monitor.client import BrokerEndpoint
 from isles.proto.messages import AskStatus, Status
 from isles.proto.observability.logs import ListLogger
 from support.broker_harness import blob_of
-from support.broker_pair import WAIT_SECONDS, free_ports, probe, wait_for
+from support.broker_pair import probe
+from support.ports import free_ports
 from support.servers import FaultyS3
+from support.wait import WAIT_SECONDS, until
 
 pytestmark = pytest.mark.long
 EXPIRED = b"<Error><Code>ExpiredToken</Code><Token-0>the-session-token</Token-0></Error>"
@@ -58,7 +60,7 @@ def start(run, postgres, tmp_path, monkeypatch):
     monkeypatch.setattr("isles.brokers.store.cluster.standbys.SILENT_SECONDS", 600.0)
 
     def start(**changes):
-        port, logger, stop = free_ports(), ListLogger(), threading.Event()
+        port, logger, stop = free_ports(4)[0], ListLogger(), threading.Event()
         places = {"index": postgres.url(run.place.schema), "blobs": str(run.blobs), "store": tmp_path / str(port)}
         settings = BrokerSettings(port=port, health_port=port + 3, failover_seconds=600, **places | changes)
         done = stack.enter_context(ThreadPoolExecutor(1)).submit(_Server(settings, logger, stop).serve_shared)
@@ -68,7 +70,7 @@ def start(run, postgres, tmp_path, monkeypatch):
             assert not done.done(), done.exception()
             return set(names) & set(logger.events())
 
-        wait_for(lambda: has_logged("broker.started", "broker.standby"), "the broker")
+        until(lambda: has_logged("broker.started", "broker.standby"), "the broker")
         return SimpleNamespace(port=port, stop=lambda: (stop.set(), done.result(WAIT_SECONDS)), has_logged=has_logged)
 
     with ExitStack() as stack:
@@ -88,7 +90,7 @@ def alerts(broker, *names):
         texts = {one.name: one.text for one in ask(broker).warnings if one.name != "store.filling"}
         return texts.keys() == set(names) and [texts]
 
-    return wait_for(find, names)[0]
+    return until(find, names)[0]
 
 
 @pytest.mark.parametrize(
@@ -103,8 +105,8 @@ def test_brokers_step_down_after_an_sql_error_and_recover(run, start, postgres, 
     brokers = start(), start()
     with postgres.connect() as database:
         database.execute(fault.format(f'"{run.place.schema}"'))
-        wait_for(lambda: brokers[0].has_logged("broker.demoted"), "the demotion")
-        wait_for(lambda: probe(brokers[0].port + 3, "/active") == (503, "standby"), "the probe")
+        until(lambda: brokers[0].has_logged("broker.demoted"), "the demotion")
+        until(lambda: probe(brokers[0].port + 3, "/active") == (503, "standby"), "the probe")
         database.execute(repair.format(f'"{run.place.schema}"'))
 
     def serving():
@@ -113,7 +115,7 @@ def test_brokers_step_down_after_an_sql_error_and_recover(run, start, postgres, 
 
     both = SimpleNamespace(port=f"{brokers[0].port},tcp://127.0.0.1:{brokers[1].port}")
     assert isinstance(ask(both), Status)
-    assert len(wait_for(serving, "an active broker")) == 1
+    assert len(until(serving, "an active broker")) == 1
 
 
 def test_refused_deletes_and_expired_credentials_are_separate_alerts(run, start, proxy, s3):
@@ -125,7 +127,7 @@ def test_refused_deletes_and_expired_credentials_are_separate_alerts(run, start,
     proxy.is_denying = True
     broker = start()
     assert "(AccessDenied), so the bucket grows" in alerts(broker, "store.deletes_refused")["store.deletes_refused"]
-    wait_for(lambda: ask(broker).store.num_deletions_waiting == 1, "the deletion")
+    until(lambda: ask(broker).store.num_deletions_waiting == 1, "the deletion")
 
     proxy.failure, proxy.is_failing = (400, EXPIRED), True
     text = alerts(broker, "store.deletes_refused", "store.unavailable")["store.unavailable"]
@@ -155,7 +157,7 @@ def test_a_blob_that_the_bucket_lost_is_an_alert_before_anyone_reads_it(run, sta
 
 def test_a_lost_standby_is_an_alert_until_it_is_replaced(start):
     def wait_for_standbys(broker, count):
-        wait_for(lambda: ask(broker).store.num_standbys == count, f"{count} standbys")
+        until(lambda: ask(broker).store.num_standbys == count, f"{count} standbys")
 
     first = start()
     assert ask(first).store.num_standbys == 0
@@ -175,8 +177,8 @@ def test_a_broker_that_loses_s3_hands_over(start, proxy, monkeypatch):
     start()
     second = start()
     proxy.failure, proxy.is_failing = (400, EXPIRED), True
-    wait_for(lambda: second.has_logged("broker.started"), "the takeover")
-    wait_for(lambda: ask(second).store.num_standbys == 1, "the first broker to stand by")
+    until(lambda: second.has_logged("broker.started"), "the takeover")
+    until(lambda: ask(second).store.num_standbys == 1, "the first broker to stand by")
     alerts(second, "store.unavailable")
     assert not second.has_logged("broker.demoted")
 

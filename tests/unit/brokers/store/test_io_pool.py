@@ -25,6 +25,7 @@ from isles.brokers.store.blobs import FolderBlobs, MemoryBlobs
 from isles.brokers.store.io_pool import DiskThreads, InlineDisk
 from isles.proto.errors import StoreError
 from support.broker_harness import blob_of
+from support.wait import WAIT_SECONDS
 
 DATA = bytes(range(256)) * 64
 
@@ -43,7 +44,7 @@ def test_disk_threads_keep_the_order_of_operations(tmp_path: Path) -> None:
     disk.submit(WriteChunk(2, blob, 0, DATA[:7]))
     disk.submit(AbandonUpload(2, blob))
     for _ in range(6):
-        woken.get(timeout=30)
+        woken.get(timeout=WAIT_SECONDS)
     events = disk.completed()
     disk.close()
     assert events[:4] == [
@@ -69,7 +70,7 @@ def test_a_failed_fsync_is_raised_in_the_main_thread(tmp_path: Path, monkeypatch
     disk.submit(WriteChunk(1, blob_of(DATA), 0, DATA))
     disk.submit(FinishUpload(1, blob_of(DATA)))
     for _ in range(2):
-        woken.get(timeout=30)
+        woken.get(timeout=WAIT_SECONDS)
     with pytest.raises(StoreError):
         disk.completed()
     disk.close()
@@ -85,7 +86,7 @@ def test_any_disk_thread_error_is_raised_in_the_main_thread(error: Exception) ->
     disk = DiskThreads(Failing(), 1, lambda: woken.put(None))
     disk.start()
     disk.submit(WriteChunk(1, blob_of(DATA), 0, DATA))
-    woken.get(timeout=30)
+    woken.get(timeout=WAIT_SECONDS)
     with pytest.raises(StoreError, match=f"WriteChunk: {type(error).__name__}"):
         disk.completed()
     disk.close()

@@ -23,8 +23,8 @@ from isles.ops.monitor.history_reader import StoreHistoryReader
 from isles.proto.errors import ConfigError, IslesError, PayloadError, StoreError, StoreLockedError, UsageError
 from isles.proto.messages import VersionInfo
 from support.broker_harness import blob_of
-from support.broker_pair import wait_for
 from support.servers import FaultyS3
+from support.wait import WAIT_SECONDS, until
 
 pytestmark = pytest.mark.long
 DATA = b"payload"
@@ -67,9 +67,9 @@ def test_brokers_that_start_together_create_one_store_and_lose_no_update(postgre
     def start(name):
         shared = closed(SharedStore(*urls))
         shared.exists()
-        barrier.wait(60)
+        barrier.wait(WAIT_SECONDS)
         shared.prepare()
-        barrier.wait(60)
+        barrier.wait(WAIT_SECONDS)
         epoch = shared.acquire(name, 600)
         for _ in range(10):
             shared.update_value("list", lambda old: (old or b"") + name.encode())
@@ -135,13 +135,13 @@ def test_a_late_delete_spares_a_new_upload_of_the_same_digest(cluster, s3, has_t
     def delete_late(names):
         if BLOB.digest in names[0]:
             is_frozen.set()
-            is_awake.wait(60)
+            is_awake.wait(WAIT_SECONDS)
         delete(names)
 
     old.blobs._bucket.delete = delete_late
     old.index.delete_blob(BLOB.digest)
     old.blobs.delete(BLOB.digest)
-    assert is_frozen.wait(60)
+    assert is_frozen.wait(WAIT_SECONDS)
     put(run.open() if has_takeover else old)
     assert len(blob_keys(s3, run)) == 2
     is_awake.set()
@@ -167,7 +167,7 @@ def test_a_sweep_deletes_only_orphans_of_earlier_epochs_and_only_after_the_delay
     before = blob_keys(s3, run)
     assert orphan in before
     store.sweep()
-    wait_for(lambda: (survey := store.remote.take_survey()) and survey.num_swept == 1, "the sweep")
+    until(lambda: (survey := store.remote.take_survey()) and survey.num_swept == 1, "the sweep")
     store.close()
     assert before - blob_keys(s3, run) == {orphan}
 
@@ -258,18 +258,17 @@ def test_calls_wait_for_the_end_of_an_s3_outage(cluster, s3, act, status):
         put(run.open())
         for is_interrupted in (True, False):
             proxy.is_failing = False
-            store, is_done = run.open(), threading.Event()
+            store = run.open()
             proxy.is_failing, proxy.failure = True, (status, b"")
             call = pool.submit(act, store)
-            call.add_done_callback(lambda _, is_done=is_done: is_done.set())
-            while not store.outage:
-                assert not is_done.wait(0.02)
+            until(lambda store=store, call=call: store.outage or call.done(), "the outage")
+            assert not call.done()
             if is_interrupted:
                 store.interrupt()
-                assert isinstance(call.exception(60), StoreUnavailableError)
+                assert isinstance(call.exception(WAIT_SECONDS), StoreUnavailableError)
         proxy.is_failing = False
-        assert call.exception(60) is None
-        wait_for(lambda: not store.outage, "the end of the outage")
+        assert call.exception(WAIT_SECONDS) is None
+        until(lambda: not store.outage, "the end of the outage")
         assert read(run.open()) == DATA
 
 

@@ -14,9 +14,8 @@ from isles.ops.chaos.proxy import Network
 from isles.ops.chaos.scheduler import CLEAR, LinkShape
 from isles.proto.errors import UsageError
 from isles.proto.transport.address import Address
+from support.wait import WAIT_SECONDS
 
-TIMEOUT_SECONDS = 20.0
-"""Far longer than any operation in these tests."""
 SHORT_SECONDS = 0.2
 """Long enough that an unhindered byte would have come."""
 
@@ -66,8 +65,8 @@ def network(echo: Echo) -> Iterator[Network]:
 
 
 def dial(network: Network, worker: str = "us-0") -> socket.socket:
-    found = socket.create_connection(("127.0.0.1", network.addresses[worker].control_port), TIMEOUT_SECONDS)
-    found.settimeout(TIMEOUT_SECONDS)
+    found = socket.create_connection(("127.0.0.1", network.addresses[worker].control_port), WAIT_SECONDS)
+    found.settimeout(WAIT_SECONDS)
     return found
 
 
@@ -102,7 +101,7 @@ def test_each_worker_has_three_ports_to_the_broker(network: Network) -> None:
     ports = [port for one in network.addresses.values() for port in (one.control_port, one.bulk_port, one.events_port)]
     assert len(set(ports)) == 6
     for port in ports:
-        with socket.create_connection(("127.0.0.1", port), TIMEOUT_SECONDS) as connection:
+        with socket.create_connection(("127.0.0.1", port), WAIT_SECONDS) as connection:
             connection.sendall(b"hello")
             assert receive(connection, 5) == b"hello"
 
@@ -121,7 +120,7 @@ def test_a_large_payload_passes_unchanged(network: Network) -> None:
         sender = threading.Thread(target=connection.sendall, args=(payload,))
         sender.start()
         assert receive(connection, len(payload)) == payload
-        sender.join(TIMEOUT_SECONDS)
+        sender.join(WAIT_SECONDS)
 
 
 def test_delay_applies_in_both_directions(network: Network) -> None:
@@ -155,7 +154,7 @@ def test_a_blackhole_holds_everything_back_and_loses_nothing(network: Network) -
         other.sendall(b"elsewhere")
         assert receive(other, 9) == b"elsewhere"
         network.shape("us-0", CLEAR)
-        connection.settimeout(TIMEOUT_SECONDS)
+        connection.settimeout(WAIT_SECONDS)
         assert receive(connection, 7) == b"into it"
 
 

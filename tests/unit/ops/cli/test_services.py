@@ -18,6 +18,7 @@ from isles.proto.auth.key_files import client_file
 from isles.proto.config.loader import Override
 from isles.proto.errors import ConfigError
 from isles.workers.settings import WorkerSettings
+from support.wait import WAIT_SECONDS
 
 
 def test_unnamed_outers_get_distinct_log_names() -> None:
@@ -85,7 +86,7 @@ print(should_stop.is_set())
 
 def test_second_signal_during_the_handler_does_not_deadlock() -> None:
     command = [sys.executable, "-P", "-c", TWO_SIGNALS_AT_ONCE]
-    result = subprocess.run(command, check=True, capture_output=True, text=True, timeout=60)
+    result = subprocess.run(command, check=True, capture_output=True, text=True, timeout=WAIT_SECONDS)
     assert result.stdout.strip() == "True"
 
 
@@ -111,7 +112,7 @@ print(child.exitcode)
 
 def test_forked_data_loader_can_be_terminated() -> None:
     command = [sys.executable, "-P", "-c", CHILD_OF_A_LIBRARY]
-    result = subprocess.run(command, check=True, capture_output=True, text=True, timeout=60)
+    result = subprocess.run(command, check=True, capture_output=True, text=True, timeout=WAIT_SECONDS)
     assert result.stdout.strip() == str(-signal.SIGTERM)
 
 
@@ -137,7 +138,7 @@ def test_process_exits_with_its_parent_even_at_the_thread_limit() -> None:
         try:
             assert child.stdout.readline() == b"ready\n"
             child.stdin.close()
-            assert child.wait(timeout=20) == -signal.SIGTERM
+            assert child.wait(timeout=WAIT_SECONDS) == -signal.SIGTERM
         finally:
             child.kill()
 

@@ -19,6 +19,7 @@ from isles.ops.dashboard.access import read_token
 from isles.ops.dashboard.service import Dashboard
 from isles.ops.monitor.view import Health, History, Point, RunView
 from isles.ops.settings import section_models
+from support.wait import WAIT_SECONDS
 
 VIEW = RunView("here", Health("healthy", "Fine."), run="private-run", history=History(train_loss=(Point(1, 20, 3.5),)))
 PRIVATE_PATHS = ("/", "/api/state", "/api/history", "/api/events", "/metrics")
@@ -33,7 +34,7 @@ def serve():
 
 
 def fetch(board, path, method="GET", body=None, **headers):
-    with closing(HTTPConnection("127.0.0.1", board.port, timeout=60)) as connection:
+    with closing(HTTPConnection("127.0.0.1", board.port, timeout=WAIT_SECONDS)) as connection:
         connection.request(method, path, body, {name.replace("_", "-"): value for name, value in headers.items()})
         response = connection.getresponse()
         response.body = response.read()

@@ -8,6 +8,7 @@ import pytest
 from isles.ops.dashboard.sinks import SinkWriter, TensorBoardSink
 from isles.ops.monitor.view import Health, History, Point, RunView
 from isles.proto.errors import UsageError
+from support.wait import WAIT_SECONDS
 
 
 def view_of(num_points, store="aa"):
@@ -37,7 +38,7 @@ def test_a_failure_is_reported_and_its_points_are_written_later(tmp_path):
     (tmp_path / "demo-aa").touch()
     warnings = Queue()
     with closing(SinkWriter(TensorBoardSink(tmp_path), lambda: view_of(2), warnings.put)):
-        assert "Writing to TensorBoard failed" in warnings.get(timeout=100)
+        assert "Writing to TensorBoard failed" in warnings.get(timeout=WAIT_SECONDS)
         (tmp_path / "demo-aa").unlink()
     assert read(tmp_path / "demo-aa") == [(100, 0, 4), (101, 10, 3)]
 

@@ -4,7 +4,6 @@ import os
 import shutil
 import socket
 import sys
-import threading
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -19,6 +18,7 @@ from isles.ops.hosts.wheel import build_wheel
 from isles.ops.launcher.host_plans import AGENT
 from isles.ops.run_dir import RunFolder
 from isles.proto.transport.address import Address
+from support.wait import WAIT_SECONDS, until
 
 pytestmark = pytest.mark.long
 
@@ -33,21 +33,13 @@ signal.pause()
 """
 
 
-def until(condition):
-    for _ in range(2000):
-        if found := condition():
-            return found
-        threading.Event().wait(0.05)
-    pytest.fail("timed out")
-
-
 class Launcher:
     def __init__(self, host, folder, stack):
         self._host, self._stack, self._wheel = host, stack, Upload.of_wheel(*build_wheel())
         self.folder = RunFolder(folder)
         self.folder.logs.mkdir(parents=True)
         self._broker = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
-        self._broker.settimeout(100)
+        self._broker.settimeout(WAIT_SECONDS)
 
     def connect(self, signature="a", num_ranks=1):
         def make_job(root, _num_gpus):
@@ -70,7 +62,7 @@ class Launcher:
         return link, self.next_change(link)
 
     def next_change(self, link):
-        return until(lambda: link.changes).popleft()
+        return until(lambda: link.changes, "a change of the link").popleft()
 
     def greeting(self):
         """Return the process ID and rank of the next worker that reaches the broker."""
@@ -91,7 +83,7 @@ def is_gone(pid):
 
 def abandon(link):
     link.abort()
-    assert link.join(100)
+    assert link.join(WAIT_SECONDS)
 
 
 def test_the_ranks_of_a_worker_outlive_a_launcher_and_are_adopted_and_drained_by_the_next(launcher):
@@ -105,7 +97,7 @@ def test_the_ranks_of_a_worker_outlive_a_launcher_and_are_adopted_and_drained_by
     assert change.has_worker
     second.start_worker()
     second.signal_worker("terminate")
-    until(lambda: second.worker_exit()[0])
+    until(lambda: second.worker_exit()[0], "the worker's exit")
     assert second.worker_exit() == (True, 7)
     assert launcher.folder.errors("us-gpu1").read_text().startswith("drained\n")
 

@@ -9,6 +9,7 @@ import pytest
 
 from isles.ops.launcher.child_process import THREAD_VARIABLES, ChildProcess, child_environment, isles_command
 from isles.proto.errors import ConfigError
+from support.wait import WAIT_SECONDS
 
 
 def test_a_command_line_names_the_role_of_its_process() -> None:
@@ -43,7 +44,7 @@ def test_a_kill_by_the_kernel_counts_as_out_of_memory(tmp_path, monkeypatch, oom
     child = ChildProcess([], output=tmp_path / "output", environment=os.environ)
     monkeypatch.setattr("isles.ops.launcher.child_process.count_oom_kills", lambda: oom_kills)
     child.kill()
-    child.wait(30)
+    child.wait(WAIT_SECONDS)
     child.close()
     assert child.poll() == code
     assert ("--batch-size" in (tmp_path / "output").read_text()) == bool(oom_kills)

@@ -8,6 +8,7 @@ import pytest
 from isles.ops.launcher.child_process import ScriptProcess
 from isles.ops.launcher.rank_group import RankGroup
 from isles.ops.run_dir import RunFolder
+from support.wait import WAIT_SECONDS
 
 
 @pytest.fixture
@@ -40,7 +41,7 @@ def group_of(folder, *lines):
 )
 def test_the_exit_code_is_that_of_the_cause(folder, lines, code, words):
     with group_of(folder, *lines) as group:
-        group.wait(60)
+        group.wait(WAIT_SECONDS)
         assert (group.poll(), folder.last_output("us-0")) == (code, words)
 
 
@@ -48,18 +49,18 @@ def test_the_exit_code_is_that_of_the_cause(folder, lines, code, words):
 def test_a_failure_kills_the_other_ranks_and_keeps_its_code(folder, monkeypatch, code):
     monkeypatch.setattr("isles.ops.launcher.rank_group.CAUSE_SECONDS", 0)
     with group_of(folder, "exec sleep 600", f"exit {code}") as group:
-        group._ranks[1].wait(60)
+        group._ranks[1].wait(WAIT_SECONDS)
         group.poll()
-        group._ranks[0]._process.wait(60)
+        group._ranks[0]._process.wait(WAIT_SECONDS)
         assert group.poll() == code
 
 
 def test_a_rank_may_outlast_those_that_succeeded(folder):
     with group_of(folder, "exec sleep 600", "true") as group:
-        group._ranks[1].wait(60)
+        group._ranks[1].wait(WAIT_SECONDS)
         assert group.poll() is None
         group.terminate()
-        group.wait(60)
+        group.wait(WAIT_SECONDS)
         assert group.poll() == -15
 
 
@@ -75,4 +76,4 @@ def test_no_descendant_of_a_script_is_left(tmp_path, victim):
             script._guard.stdin.close()
             script._guard.stdin = None
         assert end.read() == ""  # returns once `sleep` is dead
-        script.wait(60)
+        script.wait(WAIT_SECONDS)

@@ -3,7 +3,6 @@
 import json
 import tarfile
 import threading
-import time
 from contextlib import contextmanager
 
 import pytest
@@ -16,11 +15,12 @@ from isles.ops.monitor.client import BrokerEndpoint
 from isles.ops.monitor.series import POINTS_MAX, ThinnedSeries, Trends
 from isles.ops.monitor.source import RunSource
 from isles.ops.monitor.view import Point
-from isles.ops.run_dir import choose_address, ports_of
 from isles.proto.messages import Sample
 from isles.proto.observability.logs import SilentLogger
 from isles.proto.run_record import Budget
+from support.ports import free_address
 from support.releases import ARCHIVES
+from support.wait import WAIT_SECONDS, until
 
 
 @pytest.fixture
@@ -41,14 +41,17 @@ def broker(store, address, **settings):
         yield
     finally:
         stop.set()
-        thread.join(60)
+        thread.join(WAIT_SECONDS)
 
 
-def until(source, is_there):
-    view, deadline = source.view, time.monotonic() + 60
-    while not is_there(view):
-        assert time.monotonic() < deadline, view.health
+def view_with(source, is_there):
+    view = source.view
+
+    def advance():
+        nonlocal view
         view = source.wait(view.revision, 1)
+
+    until(lambda: is_there(view), "a view", between=advance, details=lambda: view.health)
     return view
 
 
@@ -76,27 +79,27 @@ def test_a_folder_without_a_run_is_refused(tmp_path, capsys):
 
 @pytest.mark.slow
 def test_a_folder_is_followed_through_stops_and_new_addresses(released):
-    first = choose_address("")
+    first = free_address()
     with RunSource(released) as source:
         stored = source.first(60)
-        for count, address in enumerate((first, choose_address("", taken=set(ports_of(first)))), 1):
+        for count, address in enumerate((first, free_address()), 1):
             with broker(released / "store", address, keys=released / "keys"):
-                view = until(source, lambda view, count=count: view.is_live and len(view.events) >= count)
+                view = view_with(source, lambda view, count=count: view.is_live and len(view.events) >= count)
                 assert (view.totals, view.history.validation_loss) == (stored.totals, stored.history.validation_loss)
-            view = until(source, lambda view: view.health.verdict == "stopped")
+            view = view_with(source, lambda view: view.health.verdict == "stopped")
     assert [(one.seq, one.event) for one in view.events] == [(1, "broker.started"), (2, "broker.started")]
 
 
 @pytest.mark.slow
 def test_metrics_survive_an_outage_but_not_a_change_of_run(released, tmp_path):
-    address = choose_address("")
+    address = free_address()
     with RunSource(BrokerEndpoint(str(address))) as source:
         with broker(released / "store", address):
             assert (losses := source.first(60).history.validation_loss)
-        view = until(source, lambda view: view.health.verdict == "unreachable")
+        view = view_with(source, lambda view: view.health.verdict == "unreachable")
         assert (view.is_live, view.history.validation_loss) == (False, losses)
         with broker(tmp_path / "empty", address):
-            assert until(source, lambda view: view.is_live and not view.run).history.validation_loss == ()
+            assert view_with(source, lambda view: view.is_live and not view.run).history.validation_loss == ()
 
 
 def test_evaluations_are_thinned_evenly_and_keep_both_ends():

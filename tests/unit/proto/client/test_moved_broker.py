@@ -16,7 +16,8 @@ from isles.proto.transport.dial import InviteFollower
 from isles.proto.transport.hop_failures import HOP_FAILURES
 from isles.workers.environment import FROM_ENV, resolve_connection
 from isles.workers.settings import WorkerSettings
-from support.keyed_broker import echo, echo_broker, make_keys, receive, until
+from support.keyed_broker import echo, echo_broker, make_keys, receive
+from support.wait import until
 
 HELLO = Hello(role="worker", id="eu", incarnation="ab" * 8)
 
@@ -52,7 +53,7 @@ def test_a_client_follows_its_invite_past_a_half_written_file(keys, invite, is_r
             echo(client)
         with closing(client):
             path.write_text('name = "e')
-            until(lambda: not client.poll(0.1) and client._is_silent())
+            until(lambda: not client.poll(0.1) and client._is_silent(), "silence", pause_seconds=0)
             assert follower.address == str(old.address)
             invite(*((old.address, new.address) if is_relay else (new.address,)))
             receive(client, Channel.EVENTS, b"new")
@@ -84,7 +85,11 @@ def test_a_connection_reports_the_address_that_it_moved_to(keys, invite):
         with closing(route.connect(HELLO)) as connection:
             assert connection.address == str(first.address)
             invite(second.address)
-            until(lambda: not connection.poll(0.02) and connection.address == str(second.address))
+            until(
+                lambda: not connection.poll(0.02) and connection.address == str(second.address),
+                "the new address",
+                pause_seconds=0,
+            )
         with closing(route.connect(HELLO)) as later:
             assert later.address == str(second.address)
 

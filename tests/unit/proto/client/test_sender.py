@@ -14,8 +14,8 @@ from isles.proto.runtime.clock import ManualClock
 from isles.proto.transport.address import Address
 from isles.proto.transport.memory import MemoryBroker
 from isles.proto.transport.zmq_transport import ZmqBroker, ZmqClient
-from support.keyed_broker import until
-from support.servers import free_ports
+from support.ports import free_ports
+from support.wait import until
 
 HELLO = Hello(role="operator", id="me", incarnation="ab" * 8)
 WELCOME = Welcome(new_session="cd" * 8, protocol=(1, 0), broker_incarnation="ee" * 8, seq=0, limits=Limits())
@@ -50,16 +50,16 @@ def test_an_upload_starts_once_the_bulk_port_answers():
         with closing(connection := Connection(HELLO, transport := ZmqClient(address), ManualClock())):
 
             def answer(reply):
-                [arrival] = until(lambda: (connection.poll(0), control.poll(0.02))[1])
+                [arrival] = until(lambda: (connection.poll(0), control.poll(0.02))[1], "HELLO", pause_seconds=0)
                 reply = reply.addressed(request=unpack(arrival.header).request)
                 control.send(Channel.CONTROL, arrival.connection, pack(reply))
 
-            until(lambda: transport._channels[Channel.CONTROL].poll(20, zmq.POLLOUT))
+            until(lambda: transport._channels[Channel.CONTROL].poll(20, zmq.POLLOUT), "the control channel")
             connection.ask(AskHeads(), PAYLOAD)
             connection.start()
             answer(WELCOME)
             answer(Grant(transfer=1, offset=0, credit_chunks=8))
-            until(lambda: (connection.poll(0.02), connection._sender._held)[1])
+            until(lambda: (connection.poll(0.02), connection._sender._held)[1], "a held message", pause_seconds=0)
             with closing(ZmqBroker("127.0.0.1", (0, bulk_port, 0))) as bulk:
                 received = bytearray()
 
@@ -68,7 +68,7 @@ def test_an_upload_starts_once_the_bulk_port_answers():
                     received.extend(b"".join(one.payload for one in bulk.poll(0)))
                     return len(received) >= len(PAYLOAD)
 
-                until(receive)
+                until(receive, "the messages", pause_seconds=0)
             assert received == PAYLOAD
             assert connection.take_dropped() == {}
 

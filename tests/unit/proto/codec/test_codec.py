@@ -20,6 +20,7 @@ from isles.proto.codec.numpy_codec import CHUNK_VALUES
 from isles.proto.codec.registry import STEP_BLOCK_VALUES
 from isles.proto.codec.scales import STEP_MAGNITUDE_MAX
 from isles.proto.errors import ConfigError, NonFiniteError, RangeError
+from support.wait import WAIT_SECONDS
 
 Vector = npt.NDArray[np.float32]
 LEVELS = {"int8": 127, "int4": 7}
@@ -302,4 +303,4 @@ def test_gaussian_values_take_about_their_entropy(name: str, bits_max: float) ->
 
 def test_the_package_does_not_import_torch() -> None:
     check = "import sys, isles.proto.codec; sys.exit('torch' in sys.modules)"
-    assert subprocess.run([sys.executable, "-c", check], check=False, timeout=60).returncode == 0
+    assert subprocess.run([sys.executable, "-c", check], check=False, timeout=WAIT_SECONDS).returncode == 0

@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from isles.proto.codec import parallel
+from support.wait import WAIT_SECONDS
 
 
 @pytest.fixture(autouse=True)
@@ -15,7 +16,7 @@ def _three_cores(monkeypatch):
 
 
 def test_each_core_gets_a_thread_that_ends_with_the_call():
-    barrier = threading.Barrier(3, timeout=60)
+    barrier = threading.Barrier(3, timeout=WAIT_SECONDS)
 
     def task(number):
         barrier.wait()
@@ -30,7 +31,7 @@ def test_the_error_of_the_first_task_wins_even_if_it_comes_later():
     second_failed = threading.Event()
 
     def first():
-        assert second_failed.wait(60)
+        assert second_failed.wait(WAIT_SECONDS)
         raise KeyError
 
     def second():

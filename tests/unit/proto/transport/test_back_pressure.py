@@ -13,9 +13,9 @@ from isles.proto.transport import connection_limits, connection_monitor, sockets
 from isles.proto.transport.address import Address
 from isles.proto.transport.connection_limits import BULK_SEND_BYTES_MAX, BULK_SEND_HIGH_WATER_MIN
 from isles.proto.transport.zmq_transport import ZmqBroker, ZmqClient
+from support.wait import WAIT_SECONDS
 
 CHUNK = 1 << 20
-WAIT_SECONDS = 60.0
 IN_THE_NETWORK_MAX = 64 * CHUNK
 """Far above what the kernel buffers of one connection on loopback hold."""
 QUIET_MILLISECONDS = 500

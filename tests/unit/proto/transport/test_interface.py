@@ -13,9 +13,7 @@ from isles.proto.transport.address import Address, is_loopback
 from isles.proto.transport.interface import Arrival, BrokerTransport, ClientTransport
 from isles.proto.transport.memory import MemoryBroker
 from isles.proto.transport.zmq_transport import ZmqBroker, ZmqClient
-
-TIMEOUT_SECONDS = 10.0
-"""Seconds before a test fails. No test passes because of this limit."""
+from support.wait import WAIT_SECONDS, until
 
 Pair = tuple[BrokerTransport, Callable[[], ClientTransport]]
 
@@ -45,19 +43,11 @@ def pair(request: pytest.FixtureRequest) -> Iterator[Pair]:
 
 
 def send_until_taken(client: ClientTransport, channel: Channel, header: bytes, payload: bytes | None = None) -> None:
-    for _ in range(1000):
-        if client.send(channel, header, payload):
-            return
-        client.poll(0.01)
-    pytest.fail("the transport never took the message")
+    until(lambda: client.send(channel, header, payload), "the transport", between=lambda: client.poll(0.01))
 
 
 def next_arrivals(side: BrokerTransport | ClientTransport) -> list[Arrival]:
-    for _ in range(100):
-        arrivals = side.poll(TIMEOUT_SECONDS / 100)
-        if arrivals:
-            return arrivals
-    pytest.fail("nothing arrived")
+    return until(lambda: side.poll(0.1), "a message", pause_seconds=0)
 
 
 @pytest.mark.parametrize("channel", [Channel.CONTROL, Channel.BULK])
@@ -95,13 +85,13 @@ def test_a_send_to_a_closed_connection_returns_false(pair: Pair) -> None:
 def test_a_notification_reaches_every_subscriber(pair: Pair) -> None:
     broker, connect = pair
     clients = [connect(), connect()]
+
+    def publish() -> None:  # notifications are lost until the subscription arrives
+        broker.publish(b"hint")
+        broker.poll(0.0)
+
     for client in clients:
-        for _ in range(1000):  # notifications are lost until the subscription arrives
-            broker.publish(b"hint")
-            broker.poll(0.0)
-            arrivals = client.poll(0.01)
-            if arrivals:
-                break
+        arrivals = until(lambda client=client: client.poll(0.01), "a notification", between=publish)
         assert arrivals[0].channel is Channel.EVENTS
 
 
@@ -110,7 +100,7 @@ def test_wake_ends_a_poll_from_another_thread(pair: Pair) -> None:
     for side in (broker, connect()):
         thread = threading.Thread(target=side.wake)
         thread.start()
-        assert side.poll(TIMEOUT_SECONDS) == []
+        assert side.poll(WAIT_SECONDS) == []
         thread.join()
 
 

@@ -35,8 +35,9 @@ from isles.proto.transport.hop_failures import HOP_FAILURES, HopFailure
 from isles.proto.transport.websocket_dial import DialError
 from isles.proto.transport.websocket_tunnel import MESSAGE_BYTES_MAX, SUBPROTOCOL, LoopThread
 from isles.proto.transport.zmq_transport import ZmqBroker
-from support.keyed_broker import WAIT_SECONDS, echo, echo_broker, make_keys, receive, until
-from support.servers import free_ports
+from support.keyed_broker import echo, echo_broker, make_keys, receive
+from support.ports import free_ports
+from support.wait import WAIT_SECONDS, stay_busy, until
 
 
 @pytest.fixture(autouse=True)
@@ -76,7 +77,7 @@ def dial(keys):
 
 
 def poll_until(client, condition):
-    return until(lambda: (client.poll(0.02), condition())[1])
+    return until(lambda: (client.poll(0.02), condition())[1], "the polled client", pause_seconds=0)
 
 
 def open_raw(address, path="control"):
@@ -101,16 +102,16 @@ def receive_to_end(raw):
 
 
 @pytest.mark.parametrize("is_abstract", [True, False])
-def test_all_channels_pass_under_any_prefix_and_nothing_is_left(keys, monkeypatch, is_abstract):
+def test_all_channels_pass_under_any_prefix_and_nothing_is_left(keys, monkeypatch, leak_watch, is_abstract):
     monkeypatch.setattr(websocket_bridge, "HAS_ABSTRACT_SOCKETS", is_abstract)
-    before, payload = set(threading.enumerate()), os.urandom(2 << 20)
+    payload = os.urandom(2 << 20)
     with serve(keys) as served, closing(dial_with_key(f"{served.address}/any/prefix/", keys[1])) as client:
         folder = Path(client._bridge._prefix)
         assert is_abstract or folder.stat().st_mode & 0o777 == 0o700
         echo(client)
         assert echo(client, Channel.BULK, payload).payload == payload
         receive(client, Channel.EVENTS, b"notice")
-        threads = [one for one in set(threading.enumerate()) - before if one.name.startswith("websocket")]
+        threads = leak_watch.threads("websocket")
     assert [one.is_alive() for one in threads] == [False, False]
     assert not folder.exists()
 
@@ -216,13 +217,13 @@ def test_a_forked_child_neither_breaks_the_tunnels_nor_keeps_them_open(served, d
     if (child := os.fork()) == 0:
         client._bridge.close()
         os.write(is_ready, b"x")
-        threading.Event().wait(WAIT_SECONDS)
+        stay_busy(WAIT_SECONDS)
         os._exit(0)
     try:
         os.read(ready, 1)
         echo(client)
         client.close()
-        until(lambda: not threading.Event().wait(0.02) and not served.port._connections)
+        until(lambda: not served.port._connections, "the tunnels to close")
         assert os.waitpid(child, os.WNOHANG) == (0, 0)
     finally:
         os.kill(child, 9)
@@ -347,7 +348,7 @@ def test_a_full_port_closes_the_oldest_connection_without_a_key(served, dial):
     served.port._connections_max = 4
     with open_raw(served.address) as oldest, open_raw(served.address):
         receive_to_end(oldest)
-        until(lambda: cuts.update(served.broker.take_cuts()) or cuts)
+        until(lambda: cuts.update(served.broker.take_cuts()) or cuts, "a cut")
     assert cuts == {"surplus": 1}
     assert established <= served.port._connections
 

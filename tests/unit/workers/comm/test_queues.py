@@ -10,6 +10,7 @@ from isles.proto.ids import ContributionId
 from isles.proto.messages import Merged
 from isles.workers.comm.queues import Mailbox
 from isles.workers.sync.events import PayloadEncoded, SyncRequested, VersionArrived
+from support.wait import WAIT_SECONDS
 
 ID = ContributionId("us-0", 0, "aaaaaaaa", 1)
 
@@ -72,6 +73,6 @@ print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), mailbox.is_quiet, mail
 
 def test_mailbox_fails_in_a_forked_child() -> None:
     result = subprocess.run(
-        [sys.executable, "-P", "-c", FORK], check=False, capture_output=True, text=True, timeout=120
+        [sys.executable, "-P", "-c", FORK], check=False, capture_output=True, text=True, timeout=WAIT_SECONDS
     )
     assert result.stdout == "0 True None\n", result.stderr

@@ -50,9 +50,8 @@ from isles.workers.sync.delta_buffers import DeltaBuffers
 from isles.workers.sync.events import PayloadEncoded, SubmitDelta, VersionArrived
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import describe
+from support.wait import WAIT_SECONDS, until
 
-TIMEOUT_SECONDS = 20.0
-"""Longest wait before a test fails."""
 NUM_HEARTBEATS = 5
 ID = ContributionId("us-0", 0, "aaaaaaaa", 1)
 SYNC = SyncSettings(num_fragments=1, codec_up="int8", codec_down="int8")
@@ -142,11 +141,12 @@ class Harness:
 
     def serve(self, is_done: Callable[[], bool]) -> None:
         """Answer requests until `is_done` returns true."""
-        deadline = SystemClock().now() + TIMEOUT_SECONDS
-        while not is_done():
-            assert SystemClock().now() < deadline, "timed out"
+
+        def answer_arrivals() -> None:
             for arrival in self.broker.poll(0.05):
                 self.answer(arrival)
+
+        until(is_done, "the communication thread", between=answer_arrivals)
 
     def answer(self, arrival: Arrival) -> None:
         message, self.peer = unpack(arrival.header), arrival.connection
@@ -276,6 +276,6 @@ def test_thread_exits_silently_at_interpreter_shutdown(harness: Harness, monkeyp
     monkeypatch.setattr(harness.work, "submit", refuse)
     instruction = SubmitDelta(0, ID._replace(number=2), 0, 30, 3, 1.5, {})
     harness.comm_thread.submit(Encode(instruction, PendingDelta(torch.zeros(harness.count)), torch.ones(harness.count)))
-    harness.comm_thread._thread.join(TIMEOUT_SECONDS)
+    harness.comm_thread._thread.join(WAIT_SECONDS)
     assert not harness.comm_thread._thread.is_alive()
     assert (died, harness.comm_thread.mailbox.failure) == ([], None)

@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader
 
 from isles.workers.data import loader_signals
 from isles.workers.data.loader_signals import STOP_SIGNALS, protect_loader_workers, shield_spawned_workers
+from support.wait import WAIT_SECONDS
 
 pytestmark = pytest.mark.filterwarnings("ignore:This (DataLoader will create|process .* is multi-threaded)")
 
@@ -40,7 +41,7 @@ def test_a_worker_survives_a_handled_signal_but_obeys_its_parent(number):
     assert [next(batches) for _ in range(5)] == [pid] * 5
     [worker] = batches._workers
     worker.terminate()
-    worker.join(30)
+    worker.join(WAIT_SECONDS)
     assert worker.exitcode == 0
 
 

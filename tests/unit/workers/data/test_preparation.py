@@ -20,6 +20,7 @@ from isles.workers.data import encoder, lookahead, preparation, text
 from isles.workers.data.cache import CHECKPOINT_NAME, cache_root
 from isles.workers.data.notes import Notes
 from isles.workers.data.settings import DataSettings
+from support.wait import WAIT_SECONDS
 
 FIELDS = ("digest", "warnings", "summary", "counts", "previews", "stop_token_ids", "special_token_ids", "chat_template")
 RECORDED = {
@@ -102,7 +103,9 @@ def test_any_batch_size_gives_the_recorded_result(
 
 
 @pytest.mark.parametrize(("version", "has_tokenizer"), [(1, False), (2, True)])
-def test_an_interruption_after_every_step_changes_nothing(corpus, load, tokenizer, monkeypatch, version, has_tokenizer):
+def test_an_interruption_after_every_step_changes_nothing(
+    corpus, load, tokenizer, monkeypatch, leak_watch, version, has_tokenizer
+):
     corpus |= {"tokenizer": tokenizer if has_tokenizer else None, "data_version": version}
     expected = outcome(load(**corpus))
     monkeypatch.setenv("HF_HOME", "second")
@@ -119,7 +122,7 @@ def test_an_interruption_after_every_step_changes_nothing(corpus, load, tokenize
     assert positions == sorted(positions)
     assert {(1, 2, 0, 2), (1, 4, 0, 1), (2, 0, 1, 1)} <= set(positions)  # within a text, tokens and the second split
     assert not checkpoints()
-    assert not [thread for thread in threading.enumerate() if thread.name.startswith("tokenise")]
+    assert not leak_watch.threads("tokenise")
 
 
 KILLED = """
@@ -177,7 +180,7 @@ def test_the_first_error_is_reported_and_leaves_nothing(write, load, tokenizer, 
 
 def test_every_allowed_core_tokenises_and_reading_stays_close(tokenizer, monkeypatch):
     monkeypatch.setattr(lookahead, "available_cores", lambda: 3)
-    batching, together, read = encoder.Encoder(tokenizer), threading.Barrier(3, timeout=60), []
+    batching, together, read = encoder.Encoder(tokenizer), threading.Barrier(3, timeout=WAIT_SECONDS), []
     encode = batching.encode_batch
 
     def in_threes(texts, **options):

@@ -19,10 +19,10 @@ from isles.workers.sync.delta import PendingDelta, Subtract
 from isles.workers.sync.delta_buffers import DeltaBuffers
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import describe
+from support.wait import WAIT_SECONDS
 
 RULES: tuple[ApplyRule, ...] = ("rebase", "overwrite", "blend", "hybrid")
 OWN = ContributionId("us-0", 0, "aaaaaaaa", 1)
-TIMEOUT_SECONDS = 20.0
 
 
 def make_flat(model: nn.Module) -> FlatModel:
@@ -209,13 +209,13 @@ def test_a_held_lock_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     def hold() -> None:
         with harness.deltas._locks[0]:
             has_begun.set()
-            may_end.wait(TIMEOUT_SECONDS)
+            may_end.wait(WAIT_SECONDS)
 
     thread = threading.Thread(target=hold)
     thread.start()
-    assert has_begun.wait(TIMEOUT_SECONDS)
+    assert has_begun.wait(WAIT_SECONDS)
     with pytest.raises(UnreachableError, match=r"fragment 0 within 0\.01 s"):
         harness.deltas.follow(0, is_own=False)
     may_end.set()
-    thread.join(TIMEOUT_SECONDS)
+    thread.join(WAIT_SECONDS)
     harness.deltas.follow(0, is_own=False)

@@ -14,6 +14,7 @@ from isles.proto.errors import ConfigError, UsageError
 from isles.workers.tasks.base import BUILT_IN, REQUIRED, Task, is_task_name
 from isles.workers.tasks.discovery import load_task
 from isles.workers.tasks.settings import TaskSettings, parse_settings
+from support.wait import WAIT_SECONDS
 
 SMALL = {"layers": 1, "width": 16, "heads": 1, "context": 8, "batch_size": 2, "validation_windows": 40}
 
@@ -51,7 +52,7 @@ def own_module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def test_settings_and_built_in_task_need_no_tensor_library_until_a_task_is_made() -> None:
     program = "import isles.workers.tasks.base, sys; sys.exit('torch' in sys.modules or 'numpy' in sys.modules)"
-    assert subprocess.run([sys.executable, "-c", program], check=False, timeout=60).returncode == 0
+    assert subprocess.run([sys.executable, "-c", program], check=False, timeout=WAIT_SECONDS).returncode == 0
 
 
 def test_a_model_follows_from_settings_and_seed(task: Task) -> None:

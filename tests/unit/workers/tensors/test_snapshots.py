@@ -22,8 +22,7 @@ from isles.workers.tensors import snapshots
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import describe
 from isles.workers.tensors.snapshots import SnapshotJob, Snapshotter, SnapshotThread
-
-WAIT_SECONDS = 60.0
+from support.wait import WAIT_SECONDS
 
 
 class IdleThread(SnapshotThread):
@@ -355,7 +354,9 @@ copies.finish()
 
 
 def test_a_forked_child_waits_for_no_snapshot() -> None:
-    result = subprocess.run([sys.executable, "-P", "-c", FORK], check=False, capture_output=True, text=True, timeout=50)
+    result = subprocess.run(
+        [sys.executable, "-P", "-c", FORK], check=False, capture_output=True, text=True, timeout=WAIT_SECONDS
+    )
     assert result.stdout == "0 1\n", result.stderr
 
 

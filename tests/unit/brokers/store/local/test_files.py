@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from isles.brokers.store.local.files import SYNC_AHEAD_BYTES, DiskFiles
+from support.wait import WAIT_SECONDS
 
 PIECE = bytes(SYNC_AHEAD_BYTES // 4)
-TIMEOUT_SECONDS = 20.0
 
 
 @pytest.fixture
@@ -30,7 +30,7 @@ def syncs(monkeypatch: pytest.MonkeyPatch) -> queue.Queue[int]:
 
 
 def wait_until_idle(files: DiskFiles) -> None:
-    assert files._may_sync_ahead.acquire(timeout=TIMEOUT_SECONDS)
+    assert files._may_sync_ahead.acquire(timeout=WAIT_SECONDS)
     files._may_sync_ahead.release()
 
 
@@ -40,7 +40,7 @@ def test_a_long_file_is_synced_while_it_is_written(tmp_path: Path, syncs: queue.
         for _ in range(4):
             assert syncs.empty()
             files.write(file, PIECE)
-        assert syncs.get(timeout=TIMEOUT_SECONDS) == SYNC_AHEAD_BYTES
+        assert syncs.get(timeout=WAIT_SECONDS) == SYNC_AHEAD_BYTES
 
 
 def test_data_written_during_a_sync_is_synced_afterwards(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -49,17 +49,17 @@ def test_data_written_during_a_sync_is_synced_afterwards(tmp_path: Path, monkeyp
 
     def fsync(handle: int) -> None:
         begun.put(os.fstat(handle).st_size)
-        assert may_end.acquire(timeout=TIMEOUT_SECONDS)
+        assert may_end.acquire(timeout=WAIT_SECONDS)
 
     monkeypatch.setattr(os, "fsync", fsync)
     files = DiskFiles()
     with files.create(tmp_path / "long") as file:
         files.write(file, 4 * PIECE)
-        assert begun.get(timeout=TIMEOUT_SECONDS) == SYNC_AHEAD_BYTES
+        assert begun.get(timeout=WAIT_SECONDS) == SYNC_AHEAD_BYTES
         files.write(file, 4 * PIECE)
         files.write(file, 5 * PIECE)
         may_end.release(2)
-        assert begun.get(timeout=TIMEOUT_SECONDS) == 13 * len(PIECE)
+        assert begun.get(timeout=WAIT_SECONDS) == 13 * len(PIECE)
         wait_until_idle(files)
     assert begun.empty()
 
@@ -69,7 +69,7 @@ def test_a_failed_background_sync_is_retried_and_reported(tmp_path: Path, syncs:
     with files.create(tmp_path / "long") as file:
         for number in range(1, 4):
             files.write(file, 4 * PIECE)
-            assert syncs.get(timeout=TIMEOUT_SECONDS) == number * SYNC_AHEAD_BYTES
+            assert syncs.get(timeout=WAIT_SECONDS) == number * SYNC_AHEAD_BYTES
             wait_until_idle(files)
         with pytest.raises(OSError, match="I/O error"):
             files.sync(file)
@@ -82,7 +82,7 @@ def test_a_deleted_file_does_not_stop_background_syncing(tmp_path: Path, syncs: 
         files.write(file, 4 * PIECE)
     with files.create(tmp_path / "next") as file:
         files.write(file, 4 * PIECE)
-        assert syncs.get(timeout=TIMEOUT_SECONDS) == SYNC_AHEAD_BYTES
+        assert syncs.get(timeout=WAIT_SECONDS) == SYNC_AHEAD_BYTES
 
 
 def test_a_write_succeeds_if_no_thread_can_be_started(
@@ -98,7 +98,7 @@ def test_a_write_succeeds_if_no_thread_can_be_started(
             files.write(file, 4 * PIECE)
         files.write(file, 4 * PIECE)
         for number in (1, 2):
-            assert syncs.get(timeout=TIMEOUT_SECONDS) == number * SYNC_AHEAD_BYTES
+            assert syncs.get(timeout=WAIT_SECONDS) == number * SYNC_AHEAD_BYTES
 
 
 def test_syncing_ahead_leaves_no_descriptor_open(tmp_path: Path) -> None:

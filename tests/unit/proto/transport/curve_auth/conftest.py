@@ -23,9 +23,8 @@ from isles.proto.transport import handshake, zmq_transport
 from isles.proto.transport.address import Address
 from isles.proto.transport.interface import Arrival
 from isles.proto.transport.zmq_transport import ZmqBroker, ZmqClient
+from support.wait import until
 
-POLLS_MAX = 1500
-"""Polls of a few milliseconds before a test fails. No test passes because of this limit."""
 POLL_SECONDS = 0.005
 DUPLEX_CHANNELS = (Channel.CONTROL, Channel.BULK)
 
@@ -82,11 +81,7 @@ class AuthHarness:
         self.arrivals += self.broker.poll(POLL_SECONDS)
 
     def until(self, is_done: Callable[[], bool]) -> None:
-        for _ in range(POLLS_MAX):
-            if is_done():
-                return
-            self.poll()
-        pytest.fail("it never happened")
+        until(is_done, "the polled sockets", between=self.poll)
 
     def send(self, client: ZmqClient, channel: Channel = Channel.CONTROL) -> Arrival:
         """Send a message from the client under its current key, and return the arrival."""
