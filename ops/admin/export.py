@@ -146,6 +146,7 @@ def write_model(
     *,
     merge: bool,
     reports: Sequence[ReportInfo] = (),
+    dtype: str = "",
 ) -> str:
     """Write a folder for `from_pretrained` and return a message.
 
@@ -155,7 +156,9 @@ def write_model(
 
     record = parameters.record
     task = load_task(PRETRAINED, adopt(record.task_settings, own))
-    save_pretrained(task, parameters, output, file=file, merge=merge, shard_bytes=shard_bytes, reports=reports)
+    save_pretrained(
+        task, parameters, output, file=file, merge=merge, shard_bytes=shard_bytes, reports=reports, dtype=dtype
+    )
     return f"wrote the {'LoRA adapter' if record.task_settings.get('lora_rank') and not merge else 'model'} to {output}"
 
 

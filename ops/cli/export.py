@@ -6,6 +6,7 @@ import os
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
+from typing import Final
 
 import click
 
@@ -22,6 +23,17 @@ from isles.ops.launcher.temporary_broker import broker_of
 from isles.ops.monitor.client import BrokerEndpoint, key_option
 from isles.proto.config.loader import variable_name
 from isles.workers.tasks.base import PRETRAINED, SHARD_BYTES
+
+DTYPE_NAMES: Final = {
+    "auto": "auto",
+    "float32": "fp32",
+    "bfloat16": "bf16",
+    "float16": "fp16",
+    "fp32": "fp32",
+    "bf16": "bf16",
+    "fp16": "fp16",
+}
+"""The names of transformers, and those of `isles up --dtype`."""
 
 
 def build(name: str) -> click.Command:
@@ -53,6 +65,13 @@ def build(name: str) -> click.Command:
     @click.option("--shard-bytes", type=Number(1), help="Write a folder of files up to this size.  [default: 5e9]")
     @click.option("--merge", is_flag=True, help="Merge a LoRA adapter into its base model.")
     @click.option(
+        "--dtype",
+        type=click.Choice(list(DTYPE_NAMES)),
+        metavar="TYPE",
+        help="float32, bfloat16, float16, or auto for the base model's type. 16 bits are rounded stochastically, which "
+        "keeps small updates.  [default: the base's type in the run with --merge, else float32]",
+    )
+    @click.option(
         "--model",
         default="",
         envvar=variable_name("task.model"),
@@ -82,6 +101,7 @@ def build(name: str) -> click.Command:
         shard_bytes: int | None,
         timeout: float,
         merge: bool,
+        dtype: str | None,
         model: str,
         chat_template: str,
         trust_remote_code: bool,
@@ -108,8 +128,9 @@ def build(name: str) -> click.Command:
             file = None
             if parameters.record.task == PRETRAINED and not is_file:
                 model_output = path
-            elif merge:
-                raise click.UsageError("--merge needs a run of --model, and a folder as --output")
+            elif merge or dtype:
+                flag = "--merge" if merge else "--dtype"
+                raise click.UsageError(f"{flag} needs a run of --model, and a folder as --output")
             elif shard_bytes or output.endswith(os.sep):
                 click.echo(write_parameters(parameters, path, shard_bytes or SHARD_BYTES))
             else:
@@ -117,7 +138,10 @@ def build(name: str) -> click.Command:
             if model_output is not None:
                 own = local_settings(run_dir, model, chat_template) | {"trust_remote_code": trust_remote_code}
                 size, reports = shard_bytes or SHARD_BYTES, read_reports()
-                click.echo(write_model(parameters, model_output, own, file, size, merge=merge, reports=reports))
+                dtype = DTYPE_NAMES[dtype] if dtype else ""
+                click.echo(
+                    write_model(parameters, model_output, own, file, size, merge=merge, reports=reports, dtype=dtype)
+                )
         return 0
 
     export.params.insert(1, key_option())

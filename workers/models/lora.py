@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import warnings
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
+from pathlib import Path
 from typing import Any, Protocol
 
 from torch import nn
@@ -77,6 +79,18 @@ def add_lora(model: Any, rank: int, source: ModelSource, settings: LoraSettings,
         if parameter.requires_grad:
             parameter.data = parameter.data.float()  # small updates of a 16-bit weight are rounded away
     return wrapped
+
+
+def save_adapter(wrapped: Any, folder: Path) -> None:
+    """Write the adapter in peft's format, with the same bytes each time."""
+    wrapped.save_pretrained(folder, save_embedding_layers=False)
+    (folder / "README.md").unlink(missing_ok=True)  # peft's card is empty, and may name a local path
+    path = folder / "adapter_config.json"
+    entries = json.loads(path.read_bytes())
+    for key in ("target_modules", "target_parameters", "exclude_modules", "modules_to_save"):
+        if isinstance(entries.get(key), list):
+            entries[key].sort()  # peft writes sets, whose order differs between processes
+    path.write_text(json.dumps(entries, indent=2, sort_keys=True) + "\n", encoding="utf-8")
 
 
 def _options(model: Any, rank: int, source: ModelSource, settings: LoraSettings) -> dict[str, Any]:

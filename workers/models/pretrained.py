@@ -23,6 +23,7 @@ from isles.workers.data.chat_template import read_chat_template
 from isles.workers.data.hub_retry import with_retries
 from isles.workers.data.settings import HUB_PREFIX
 from isles.workers.models.hub_kernels import without_hub_kernels
+from isles.workers.models.published_configs import TOKENIZER_FILES, write_tokenizer
 from isles.workers.models.quantisation import is_4bit, loading_options, stored_format, unquantised
 from isles.workers.models.structure import is_multimodal
 from isles.workers.models.token_rows import untrained_tokens
@@ -33,16 +34,7 @@ CONFIG_FILES: Final = (
     "generation_config.json",
     "preprocessor_config.json",
     "processor_config.json",
-    "tokenizer*",
-    "tokenization*.json",
-    "special_tokens_map.json",
-    "added_tokens.json",
-    "chat_template.*",
-    "vocab.*",
-    "merges.txt",
-    "tekken.json",
-    "*.model",
-    "*.tiktoken",
+    *TOKENIZER_FILES,
 )
 """The digest of a model covers these and the weights, so stored runs depend on this list."""
 COMPANION_FILES: Final = ("*processor*.json", "[Ll][Ii][Cc][Ee][Nn][CcSs][Ee]*", "NOTICE*", "Notice*", "USE_POLICY*")
@@ -141,13 +133,24 @@ class ModelSource:
     @cached_property
     def tokenizer(self) -> Any:
         with self._loading("tokenizer"):
-            tokenizer = transformers.AutoTokenizer.from_pretrained(self.folder, **self._options)
+            tokenizer = self._read_tokenizer(self.folder)
         # Without tokenizer files, transformers builds an empty tokenizer instead of failing.
         if len(tokenizer) <= len(tokenizer.all_special_tokens) + 1:
             raise UsageError(f"--model {self.name} has no tokenizer files. Add them with tokenizer.save_pretrained().")
         if self.is_whole and not tokenizer.chat_template and (path := self.folder / "chat_template.json").is_file():
             tokenizer.chat_template = read_chat_template(str(path))  # where a multimodal processor keeps it
         return tokenizer
+
+    def save_tokenizer(self, tokenizer: Any, folder: Path) -> None:
+        """Write `tokenizer`, which is this model's but for its chat template, as the published files if possible."""
+        write_tokenizer(tokenizer, self._tokenizer_folders, folder, self._read_tokenizer)
+
+    @property
+    def _tokenizer_folders(self) -> list[Path]:
+        return [self.folder]
+
+    def _read_tokenizer(self, folder: Path, **options: Any) -> Any:
+        return transformers.AutoTokenizer.from_pretrained(folder, **self._options, **options)
 
     @cached_property
     def image_processor(self) -> Any:

@@ -17,7 +17,7 @@ from isles.workers.data.chat import CHAT_LAYOUTS, DEFAULT_CHAT_TEMPLATE, ChatRen
 from isles.workers.data.chat_template import read_chat_template
 from isles.workers.data.dataset import PreparedData, load_text
 from isles.workers.data.notes import Notes
-from isles.workers.models.casting import without_casts
+from isles.workers.models.casting import cast_on_use
 from isles.workers.models.causal_checks import find_fault
 from isles.workers.models.causal_loss import router_weight, stated_router_weight
 from isles.workers.models.pretrained import ModelSource
@@ -167,7 +167,7 @@ class CausalLanguageTask(PretrainedTask, CausalStep):
         return bool(stated_router_weight(self._source.config) and router_weight(self.build_skeleton()))
 
     def _save_processor(self, folder: Path) -> None:
-        self._tokenizer.save_pretrained(folder)
+        self._source.save_tokenizer(self._tokenizer, folder)
 
     def _adapt(self, model: Any) -> None:
         """Stop generation at the end of a turn too, which is not a base model's EOS token."""
@@ -179,7 +179,12 @@ class CausalLanguageTask(PretrainedTask, CausalStep):
             model.generation_config.eos_token_id = sorted(ends)
 
     def sample(self, model: Any, prompt: str, num_tokens: int, *, temperature: float, seed: int) -> str:
-        """Answer `prompt` as the assistant if the run trained on chats; otherwise continue it."""
+        """Answer `prompt` as the assistant if the run trained on chats; otherwise continue it.
+
+        Computes in fp32, casting one layer at a time. In 16 bits, small outputs of an adapter would be rounded away.
+        """
+        if self._settings.dtype != "fp32" and not self._has_casts:
+            cast_on_use(model)
         tokenizer = self._tokenizer
         if self._is_chat:
             turn = [{"role": "user", "content": prompt}]
@@ -191,14 +196,13 @@ class CausalLanguageTask(PretrainedTask, CausalStep):
             raise UsageError(f"The prompt has {len(ids)} tokens, but the model takes {limit}. Shorten --prompt.")
         inputs = torch.tensor([ids], device=model.device)
         torch.manual_seed(seed)
-        with without_casts(model):
-            output = model.generate(
-                input_ids=inputs,
-                attention_mask=torch.ones_like(inputs),
-                max_new_tokens=min(num_tokens, limit - len(ids)),
-                do_sample=temperature > 0,
-                **({"temperature": temperature} if temperature > 0 else {}),
-            )
+        output = model.generate(
+            input_ids=inputs,
+            attention_mask=torch.ones_like(inputs),
+            max_new_tokens=min(num_tokens, limit - len(ids)),
+            do_sample=temperature > 0,
+            **({"temperature": temperature} if temperature > 0 else {}),
+        )
         # Decoded with the prompt, since some tokenizers drop the leading space of a text.
         before, after = (str(tokenizer.decode(one, skip_special_tokens=True)) for one in (ids, output[0]))
         return ("\n" if self._is_chat else "") + after[len(before) :]

@@ -16,9 +16,11 @@ from isles.proto.errors import ConfigError, UsageError
 from isles.proto.run_record import Scalar
 from isles.workers.data.dataset import PreparedData, load_images
 from isles.workers.models.pretrained import classifier_heads
+from isles.workers.models.published_configs import copy_code, write_config
+from isles.workers.models.published_files import copy_missing
 from isles.workers.tasks.configured import Batch
 from isles.workers.tasks.micro_batches import MicroBatchLimit, Part, row_ranges
-from isles.workers.tasks.pretrained_base import PretrainedTask, in_pieces
+from isles.workers.tasks.pretrained_base import DTYPES, PretrainedTask, in_pieces
 
 
 class ImageClassificationTask(PretrainedTask):
@@ -57,9 +59,13 @@ class ImageClassificationTask(PretrainedTask):
         return config
 
     def _save_processor(self, folder: Path) -> None:
-        self._source.image_processor.save_pretrained(folder)
+        source = self._source
+        processors = [path for path in source.companion_files if "processor" in path.name]
+        copy_missing(processors, folder)
+        copy_code(processors, folder)
         if not (folder / "config.json").exists():  # an adapter has no other place for the class names
-            self._config().save_pretrained(folder / "base_config")
+            (place := folder / "base_config").mkdir(exist_ok=True)
+            write_config(self._config(), source.config, source.folder, place, DTYPES[self._settings.dtype])
 
     def _adapt(self, model: Any) -> None:
         """Reset a head that was trained for other classes, even if their number is the same."""
@@ -108,13 +114,13 @@ class ImageClassificationTask(PretrainedTask):
 
     @torch.no_grad()
     def sample(self, model: nn.Module, prompt: str, num_tokens: int, *, temperature: float, seed: int) -> str:
-        """Classify the image whose path is `prompt`."""
+        """Classify the image whose path is `prompt`. Converts a 16-bit model to fp32."""
         try:
             with Image.open(prompt) as image:
                 pixels = self._pixels([ImageOps.exif_transpose(image).convert("RGB")])
         except OSError as error:
             raise UsageError(f"Cannot read {prompt!r} ({error}). Pass an image file as --prompt.") from error
-        probability, label = _logits(model, pixels)[0].softmax(dim=0).max(dim=0)
+        probability, label = _logits(model.float(), pixels)[0].softmax(dim=0).max(dim=0)
         return f": {self._classes[int(label)]} ({float(probability):.0%})"
 
 

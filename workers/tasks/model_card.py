@@ -29,8 +29,13 @@ SHOWN_IF_SET: Final = (
 )
 
 
-def model_card(record: RunRecord, tokens: float, loss: float | None, *, is_adapter: bool) -> str:
-    """Return the card for weights that were trained on `tokens` and have the validation loss `loss`, if known."""
+def model_card(
+    record: RunRecord, tokens: float, loss: float | None, *, is_adapter: bool, is_rounded: bool = False
+) -> str:
+    """Return the card for weights that were trained on `tokens` and have the validation loss `loss`, if known.
+
+    `is_rounded` says that the weights were then rounded to 16 bits, so that `loss` is not theirs.
+    """
     settings = record.task_settings
     model = _hub_name(settings.get("model"), "model")
     datasets = [_hub_name(source, "data") for source in split_sources(settings.get("data"))]
@@ -50,8 +55,12 @@ def model_card(record: RunRecord, tokens: float, loss: float | None, *, is_adapt
         "Architecture of" if is_new else "Base model": base,
         "Data": "; ".join(f"`{name}`, revision `{revision:.12}`" if name else other for name, revision in sources),
         f"Trained {unit}s": f"{round(tokens):,}",
-        **({} if loss is None else {"Validation loss": f"{loss:.4f} nats per {unit}"}),
     }
+    if is_rounded:
+        rows["Weights"] = "Rounded stochastically to 16 bits, and not validated after that"
+    elif loss is not None:
+        condition = ", on the base model in 4 bits" if is_adapter and settings.get("load_in_4bit") else ""
+        rows["Validation loss"] = f"{loss:.4f} nats per {unit}{condition}"
     names = [*(SHOWN if is_text else SHOWN[1:]), *(name for name in SHOWN_IF_SET if settings.get(name))]
     rows |= {f"`{name}`": str(settings.get(name, implied(name))) for name in names}
     with_lora = "A LoRA adapter" if is_adapter else "A model with a merged LoRA adapter"

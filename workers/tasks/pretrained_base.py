@@ -14,14 +14,16 @@ from typing import Any, Final
 import torch
 from torch import nn
 
-from isles.proto.errors import ConfigError
+from isles.proto.errors import ConfigError, UsageError
 from isles.proto.run_record import Scalar
 from isles.workers.data.settings import HUB_PREFIX
 from isles.workers.models.casting import cast_on_use
-from isles.workers.models.lora import add_lora, describe_lora
+from isles.workers.models.lora import add_lora, describe_lora, save_adapter
 from isles.workers.models.pretrained import ModelSource
+from isles.workers.models.published_configs import copy_code, is_tokenizer_file, write_config, write_generation_config
 from isles.workers.models.published_files import add_unused_weights, copy_missing
 from isles.workers.models.quantisation import dequantise, describe_quantised, is_4bit, prepare_quantised, use_stand_ins
+from isles.workers.models.rounding import convert_weights, merge_adapters
 from isles.workers.models.structure import freeze_other_towers, other_towers
 from isles.workers.tasks.base import SHARD_BYTES
 from isles.workers.tasks.configured import DataTask
@@ -134,10 +136,15 @@ class PretrainedTask(DataTask):
             built = add_lora(model, settings.lora_rank, self._source, settings, tokens)
         elif self._source.is_whole:
             freeze_other_towers(model)
-        is_cast = settings.dtype != "fp32" and settings.model_version > 1  # version 1 computes in the stored type
-        if (is_cast or settings.load_in_4bit) and not self._source.is_image_classifier:
+        if self._has_casts:
             cast_on_use(built)
         return built
+
+    @property
+    def _has_casts(self) -> bool:
+        settings = self._settings
+        is_cast = settings.dtype != "fp32" and settings.model_version > 1  # version 1 computes in the stored type
+        return (is_cast or settings.load_in_4bit) and not self._source.is_image_classifier
 
     def can_checkpoint(self, model: Any) -> bool:
         return bool(model.supports_gradient_checkpointing) and self.can_split(model)  # BatchNorm would count twice
@@ -167,40 +174,56 @@ class PretrainedTask(DataTask):
         skeleton: nn.Module = model
         return skeleton
 
-    def save(self, model: Any, folder: Path, *, merge: bool = False, shard_bytes: int = SHARD_BYTES) -> None:
-        """Write a folder for `from_pretrained`. `merge` folds a LoRA adapter into `model`, which changes it."""
-        source = self._source
+    def save(
+        self, model: Any, folder: Path, *, merge: bool = False, shard_bytes: int = SHARD_BYTES, dtype: str = ""
+    ) -> None:
+        """Write a folder for `from_pretrained`.
+
+        `merge` folds a LoRA adapter into `model`, and `dtype` converts it as `saved_dtype` says. Both change `model`.
+        """
+        source, saved_dtype = self._source, self.saved_dtype(merge=merge, dtype=dtype)
         if self._settings.lora_rank and not merge:
-            model.save_pretrained(folder, save_embedding_layers=False)
-            (folder / "README.md").unlink(missing_ok=True)  # peft's card is empty, and may name a local path
+            save_adapter(model, folder)
         else:
-            model = self._merged(model) if self._settings.lora_rank else model
+            if self._settings.lora_rank:
+                model = merge_adapters(self._dequantised(model) if self._settings.load_in_4bit else model, saved_dtype)
+            elif saved_dtype != torch.float32:
+                convert_weights(model, saved_dtype)
             _save_weights(model, folder, shard_bytes)
             if source.is_whole:
                 add_unused_weights(model, source.tensor_files, folder)
+            if model.config.model_type == source.config.model_type:  # not just the text half of a multimodal model
+                write_config(model.config, source.config, source.folder, folder, saved_dtype)
         if model.can_generate():
-            model.generation_config.to_json_file(folder / "generation_config.json", use_diff=True)
+            write_generation_config(model.generation_config, source.folder, folder)
         self._save_processor(folder)
         if source.is_whole:
-            is_replaced = bool(self._settings.chat_template)
-            files = (one for one in source.companion_files if not (is_replaced and one.stem == "chat_template"))
-            copy_missing(files, folder)
+            companions = [path for path in source.companion_files if not is_tokenizer_file(path)]
+            copy_missing(companions, folder)
+            copy_code(companions, folder)
 
-    def _merged(self, trained: Any) -> Any:
-        model: Any = self._dequantised(trained) if self._settings.load_in_4bit else trained
-        for name, parameter in model.named_parameters():
-            if parameter.requires_grad and "lora_" not in name:  # a fully trained module is in fp32
-                parameter.data = parameter.data.to(DTYPES[self._settings.dtype])
-        return model.merge_and_unload()
+    def saved_dtype(self, *, merge: bool, dtype: str) -> torch.dtype:
+        """Return the type of the saved weights. Raises UsageError if `dtype` is given for an adapter.
+
+        `dtype` is a key of `DTYPES`, `auto` for the type of the base checkpoint, or empty for the type of the run.
+        """
+        if self._settings.lora_rank and not merge:
+            if dtype not in ("", "fp32"):
+                raise UsageError("--dtype needs --merge in a LoRA run, because an adapter is always float32.")
+            return torch.float32
+        if dtype == "auto":
+            stored: torch.dtype = self._source.config.dtype or self._source.config.get_text_config().dtype
+            return stored if stored in DTYPES.values() else torch.float32
+        return DTYPES[dtype or self._settings.dtype]
 
     def _dequantised(self, trained: Any) -> nn.Module:
         """Put the adapters of `trained` on the values of the 4-bit weights, whose errors they have learnt to offset."""
         base = self._load(0, HOST)
         dequantise(base)
+        model = self._wrap(base)
         for path, tower in other_towers(trained.get_base_model()).items():
             if all(one.is_floating_point() for one in tower.parameters()):  # as published, without rounding errors
                 base.set_submodule(path, tower)
-        model = self._wrap(base)
         adapters = {name: one for name, one in trained.named_parameters() if one.requires_grad}
         assert not model.load_state_dict(adapters, strict=False).unexpected_keys
         return model

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
+import torch
 from safetensors import SafetensorError
 from safetensors.torch import load_file
 from torch import nn
@@ -77,12 +78,14 @@ def save_pretrained(
     merge: bool,
     shard_bytes: int,
     reports: Sequence[ReportInfo] = (),
+    dtype: str = "",
 ) -> None:
     """Write a folder for `from_pretrained`. `file` is an export of `parameters`, if there is one. Raises UsageError.
 
     transformers must do the writing, since it renames and splits some tensors. It gets them as a memory-mapped file.
-    The model card gives the validation loss if `reports` has one for exactly these versions.
+    The model card gives the validation loss if `reports` has one for exactly these versions, and nothing is rounded.
     """
+    is_rounded = task.saved_dtype(merge=merge, dtype=dtype) != torch.float32
     with _replacing_folder(parameters, output) as partial, tempfile.TemporaryDirectory(dir=partial) as scratch:
         _check_space(parameters, output, num_copies=1 if file else 2)
         manifest = parameters.manifest
@@ -101,14 +104,17 @@ def save_pretrained(
                     "workers' version of transformers."
                 )
         model.load_state_dict(tensors, strict=False, assign=is_whole)
-        task.save(model, partial, merge=merge, shard_bytes=shard_bytes)
-        _write_card(parameters, partial, reports)
+        task.save(model, partial, merge=merge, shard_bytes=shard_bytes, dtype=dtype)
+        _write_card(parameters, partial, reports, is_rounded=is_rounded)
 
 
-def _write_card(parameters: GlobalParameters, folder: Path, reports: Sequence[ReportInfo]) -> None:
+def _write_card(
+    parameters: GlobalParameters, folder: Path, reports: Sequence[ReportInfo], *, is_rounded: bool = False
+) -> None:
     losses = [one.value for one in reports if one.name == LOSS_NAME and one.versions == parameters.versions]
     is_adapter = (folder / "adapter_config.json").exists()
-    card = model_card(parameters.record, parameters.tokens, losses[-1] if losses else None, is_adapter=is_adapter)
+    loss = losses[-1] if losses else None
+    card = model_card(parameters.record, parameters.tokens, loss, is_adapter=is_adapter, is_rounded=is_rounded)
     (folder / CARD_FILE).write_text(card, encoding="utf-8")
 
 
