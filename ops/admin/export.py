@@ -162,12 +162,15 @@ def write_model(
     return f"wrote the {'LoRA adapter' if record.task_settings.get('lora_rank') and not merge else 'model'} to {output}"
 
 
-def local_settings(run_dir: Path | IndexUrl | None, model: str = "", chat_template: str = "") -> dict[str, Scalar]:
-    """Return the given `--model` and `--chat-template`, or else those with which `isles up` was started in a folder."""
+def local_settings(
+    run_dir: Path | IndexUrl | None, model: str = "", chat_template: str = "", base_model: str = ""
+) -> dict[str, Scalar]:
+    """Return the given paths of the model's files, or else those with which `isles up` was started in a folder."""
     if isinstance(run_dir, Path) and (run_dir / "config.toml").is_file():
         config = resolve(section_models(has_own_task=True), known=["task"], file=run_dir / "config.toml")
         model = model or str(getattr(config.sections["task"], "model", ""))
+        base_model = base_model or str(getattr(config.sections["task"], "base_model", ""))
         if not chat_template and (original := getattr(config.sections["task"], "chat_template", "")):
             saved = RunFolder(run_dir).model_dir / "chat_template.jinja"  # the original may have been edited since
             chat_template = str(saved if saved.is_file() else original)
-    return {"model": model, "chat_template": chat_template}
+    return {"model": model, "base_model": base_model, "chat_template": chat_template}

@@ -110,7 +110,7 @@ def _declared_workers() -> int:
 
 def _unmounted_input() -> str | None:
     """Find a model, data or template setting that is clearly a local path, but does not exist in the container."""
-    for key in ("task.model", "task.data", "task.eval_data", "task.chat_template"):
+    for key in ("task.model", "task.base_model", "task.data", "task.eval_data", "task.chat_template"):
         for path in os.environ.get(variable_name(key), "").split("\n"):
             is_glob = any(character in path for character in "*?[")
             if path.startswith(("/", ".", "~")) and not is_glob and not os.access(path, os.R_OK):

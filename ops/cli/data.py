@@ -82,9 +82,9 @@ def _load(
             return load_images(settings)
         # Token files are shown for any vocabulary, and records are shown whole unless a context was asked for.
         return load_text(settings, None, context or BYTE_WINDOW, vocab_size=1 << 31, truncate=context is not None)
-    from isles.workers.models.pretrained import ModelSource
+    from isles.workers.models.adapter_source import open_model
 
-    source = ModelSource(model, revision, trust_remote_code)
+    source = open_model(model, revision, trust_remote_code)
     if source.is_image_classifier:
         return load_images(settings)
     return load_text(settings, source.tokenizer, source.context(context), vocab_size=source.vocab_size)

@@ -76,7 +76,14 @@ def build(name: str) -> click.Command:
         default="",
         envvar=variable_name("task.model"),
         metavar="DIR",
-        help="Local copy of the base model, if the run was started from a folder on another machine.",
+        help="Local copy of the run's --model, if the run was started from a folder on another machine.",
+    )
+    @click.option(
+        "--base-model",
+        default="",
+        envvar=variable_name("task.base_model"),
+        metavar="DIR",
+        help="Local copy of the adapter's base model, if the run's --model was a LoRA adapter.",
     )
     @click.option(
         "--chat-template",
@@ -103,6 +110,7 @@ def build(name: str) -> click.Command:
         merge: bool,
         dtype: str | None,
         model: str,
+        base_model: str,
         chat_template: str,
         trust_remote_code: bool,
         model_output: Path | None,
@@ -136,7 +144,9 @@ def build(name: str) -> click.Command:
             else:
                 click.echo(write_parameters(parameters, file := path))
             if model_output is not None:
-                own = local_settings(run_dir, model, chat_template) | {"trust_remote_code": trust_remote_code}
+                own = local_settings(run_dir, model, chat_template, base_model) | {
+                    "trust_remote_code": trust_remote_code
+                }
                 size, reports = shard_bytes or SHARD_BYTES, read_reports()
                 dtype = DTYPE_NAMES[dtype] if dtype else ""
                 click.echo(

@@ -45,6 +45,7 @@ NUMBER_MAX: Final = 2**53 - 1
 TRAINING_SETTINGS: Final = (
     "task.model",
     "task.revision",
+    "task.base_model",
     "task.lora_rank",
     "task.lora_alpha",
     "task.lora_dropout",

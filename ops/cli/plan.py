@@ -40,7 +40,7 @@ GROUPS: Final[dict[str, tuple[str, ...]]] = {
 
 TASK_FIELDS: Final = (
     "lora_rank", "lora_target_modules", "lora_modules_to_save", "load_in_4bit", "from_scratch", "context", "batch_size",
-    "optimizer", "gradient_checkpointing",
+    "optimizer", "gradient_checkpointing", "base_model",
 )  # fmt: skip
 WORKER_FIELDS: Final = ("precision", "gradient_accumulation", "micro_batch_size")
 TRAINING_HEADING: Final = "Training, as in `isles up` (need --model)"

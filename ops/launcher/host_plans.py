@@ -29,6 +29,7 @@ from isles.proto.digests import digest_of
 from isles.workers.data.cache import fingerprint
 from isles.workers.data.settings import split_sources
 from isles.workers.data.sources import SPLIT_WORDS
+from isles.workers.models.adapter_files import ADAPTER_FILES
 from isles.workers.settings import EVALUATOR_DEVICE_VARIABLE, WORKER_DEVICES_VARIABLE, WorkerSettings
 from isles.workers.tasks.base import BUILT_IN, BUILT_IN_TASKS, PRETRAINED
 from isles.workers.training.run_task import task_name
@@ -36,7 +37,7 @@ from isles.workers.training.run_task import task_name
 BROKER_TIMEOUT_SECONDS: Final = 1800.0
 """Default of `worker.broker_timeout_seconds` on a host, where no supervisor would stop a worker without a launcher."""
 AGENT: Final = "isles.ops.launcher.host_agent"
-PATH_SETTINGS: Final = ("corpus", "model", "data", "eval_data", "chat_template")
+PATH_SETTINGS: Final = ("corpus", "model", "base_model", "data", "eval_data", "chat_template")
 LOCAL_KEYS: Final = frozenset({"worker.broker", "worker.key", "worker.checkpoint_dir", "worker.relay", "log.file"})
 """Settings whose values mean something only on this machine."""
 
@@ -185,7 +186,7 @@ class HostPlanner:
             return []
         if setting == "corpus" and is_built_in and not self.config.sections["task"].model_dump()["corpus"]:
             return self._default_corpus[1]
-        if setting == "model" and is_built_in and os.path.isdir(source):
+        if setting in ("model", "base_model") and is_built_in and os.path.isdir(source):
             return [os.path.join(glob.escape(source), name) for name in self._model_files]
         folder = source.rpartition(":")[0]  # FOLDER:CONFIG selects one config of a dataset
         patterns = _local_patterns(source) or (_local_patterns(folder) if os.path.isdir(folder) else [])
@@ -202,7 +203,7 @@ class HostPlanner:
 
         task = self.config.sections["task"].model_dump()
         optional = [*(() if task["from_scratch"] else WEIGHT_FILES), *(["*.py"] if task["trust_remote_code"] else ())]
-        return [*CONFIG_FILES, *COMPANION_FILES, *optional]
+        return [*CONFIG_FILES, *COMPANION_FILES, *ADAPTER_FILES, *optional]
 
     @cached_property
     def _named_patterns(self) -> list[str]:

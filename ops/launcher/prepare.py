@@ -14,6 +14,7 @@ from isles.proto.config.loader import Config
 from isles.proto.config.settings import RunSettings
 from isles.proto.run_record import Budget, RunRecord
 from isles.workers.data.settings import split_sources
+from isles.workers.models.adapter_files import local_base_of
 from isles.workers.tasks.base import BUILT_IN, BUILT_IN_TASKS, PRETRAINED, Task
 from isles.workers.tasks.settings import TaskSettings
 from isles.workers.tasks.sharing import ALWAYS_RECORDED, MODEL_ONLY, SOURCES
@@ -74,6 +75,8 @@ def with_absolute_paths(config: Config) -> Config:
     if not isinstance(task, TaskSettings):
         return config
     paths = {name: absolute(getattr(task, name)) for name in (*SOURCES, "chat_template") if getattr(task, name)}
+    if not task.base_model and (base := local_base_of(paths.get("model", ""))):
+        paths["base_model"] = base
     run = config.sections["run"].model_copy(update={"task": task_name(config)})
     return replace(config, sections={**config.sections, "run": run, "task": task.model_copy(update=paths)})
 
@@ -87,6 +90,8 @@ def derived_keys(config: Config) -> set[str]:
             keys.add("task.learning_rate")
     if name == PRETRAINED:
         keys |= {f"sync.{key}" for key in type(config.sections["sync"]).model_fields}
+        if config.section("task", TaskSettings).base_model:  # found by `with_absolute_paths`
+            keys.discard("task.base_model")
     return keys - config.stated.keys()
 
 
@@ -94,4 +99,11 @@ def model_flags(config: Config) -> list[str]:
     """Return the flags with which `isles export` finds the run's base model and chat template on this machine."""
     settings = config.section("task", TaskSettings)
     template = ["--chat-template", settings.chat_template] if settings.chat_template else []
-    return ["--model", settings.model, *template, *(["--trust-remote-code"] if settings.trust_remote_code else [])]
+    base = ["--base-model", settings.base_model] if settings.base_model else []
+    return [
+        "--model",
+        settings.model,
+        *base,
+        *template,
+        *(["--trust-remote-code"] if settings.trust_remote_code else []),
+    ]

@@ -6,6 +6,7 @@ import sys
 
 import pytest
 import torch
+import transformers
 from safetensors.torch import load_file
 
 from isles.proto.run_record import RunRecord
@@ -82,5 +83,16 @@ def test_stored_runs_continue_and_new_runs_refuse_released_workers(tmp_path, cha
             for old in (folder / f"old-{merge}").iterdir():
                 if old.suffix == ".safetensors":
                     torch.testing.assert_close(load_file(new / old.name), load_file(old), rtol=0, atol=0)
-                elif old.name != "adapter_config.json":  # peft writes its sets in any order
-                    assert (new / old.name).read_text() == old.read_text(), (kind, old.name)
+                else:
+                    assert (new / old.name).is_file(), (kind, old.name)
+            assert as_loaded(new) == as_loaded(folder / f"old-{merge}"), kind
+
+
+def as_loaded(folder):
+    """Return what transformers reads from a result, whose files are now the base's own where they can be."""
+    tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
+    found = [tokenizer.backend_tokenizer.to_str(), tokenizer.special_tokens_map, tokenizer.chat_template]
+    found.append(transformers.GenerationConfig.from_pretrained(folder).to_dict() | {"_from_model_config": None})
+    if (folder / "config.json").exists():
+        found.append(transformers.AutoConfig.from_pretrained(folder).to_dict() | {"_name_or_path": None})
+    return found

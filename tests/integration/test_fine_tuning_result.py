@@ -46,12 +46,13 @@ def test_a_sharded_run_resumes_elsewhere_and_gives_a_result_that_stops(tmp_path,
     template = run / "model" / "chat_template.jinja"
     flags = ["--merge", "--model", elsewhere, "--chat-template", template]
     isles(tmp_path, "export", "--run-dir", run / "store", "--output=merged", *flags)
+    isles(tmp_path, "export", "--run-dir", run / "store", "--output=exact", "--dtype=float32", *flags)
     loss = json.loads((run / "summary.json").read_text())["val_loss_last"]
-    for folder in (run / "model", tmp_path / "merged"):
+    for folder in (run / "model", tmp_path / "merged", tmp_path / "exact"):
         tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
         inputs = tokenizer.apply_chat_template(chats[3][:1], add_generation_prompt=True, return_tensors="pt")
         loaded = transformers.AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
         assert tokenizer.decode(loaded.generate(**inputs, max_new_tokens=9)[0]) == "u:3?<|over|>a:ok<|over|>"
         card = ModelCard.load(folder / "README.md")
-        assert f"| Validation loss | {loss:.4f} nats per token |" in card.text
+        assert (f"| Validation loss | {loss:.4f} nats per token |" in card.text) == (folder.name != "merged")
         assert tmp_path.name not in card.content

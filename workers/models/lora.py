@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import warnings
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -43,27 +43,42 @@ def add_lora(model: Any, rank: int, source: ModelSource, settings: LoraSettings,
     Raises:
         ConfigError: If the model has no layer that can take an adapter, or lacks a module that `settings` names.
     """
+    options = _options(model, rank, source, settings) | {"r": rank, "lora_dropout": settings.lora_dropout}
+    if tokens and (tables := _token_tables(model, options)):
+        options["trainable_token_indices"] = {name: sorted(tokens) for name in tables}
+    keeps_apart, widens_all = "target_parameters" in options, bool(settings.lora_modules_to_save or tokens)
+    try:
+        return wrap_with_lora(model, source, options, keeps_apart=keeps_apart, widens_all=widens_all)
+    except ValueError as error:
+        remedy = "Change --lora-target-modules." if settings.lora_target_modules else "Leave out --lora-rank."
+        raise ConfigError(f"Cannot add LoRA to --model {source.name}: {error} {remedy}") from error
+
+
+def wrap_with_lora(
+    model: Any, source: ModelSource, options: Mapping[str, Any], *, keeps_apart: bool, widens_all: bool
+) -> Any:
+    """Add the adapters that these arguments of peft's LoraConfig describe. Raises ValueError if peft refuses them.
+
+    `keeps_apart` runs expert adapters and trained rows beside the frozen weights, and `widens_all` makes trained rows
+    and modules fp32 too.
+    """
     import_bitsandbytes()
     import peft
 
     heads = classifier_heads(model) if source.is_image_classifier else {}
-    options = _options(model, rank, source, settings)
-    if tokens and (tables := _token_tables(model, options)):
-        options["trainable_token_indices"] = {name: sorted(tokens) for name in tables}
     # peft refuses dropout for the whole model if it has stacked experts, which cannot have any.
-    dropout = 0.0 if options.get("target_parameters") else settings.lora_dropout
+    wanted_dropout = options["lora_dropout"]
+    dropout = 0.0 if options.get("target_parameters") else wanted_dropout
     model.name_or_path = str(source.folder) if source.is_local else source.name  # the adapter refers to it
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", message="fan_in_fan_out")  # peft corrects it for GPT-2's layers
         warnings.filterwarnings("ignore", message="Unsupported layer type")  # of stacked experts, which it does wrap
-        try:
-            config = peft.LoraConfig(r=rank, lora_dropout=dropout, **options)
-            wrapped = peft.get_peft_model(model, config, revision=source.revision or None)
-        except ValueError as error:
-            remedy = "Change --lora-target-modules." if settings.lora_target_modules else "Leave out --lora-rank."
-            raise ConfigError(f"Cannot add LoRA to --model {source.name}: {error} {remedy}") from error
-    if "target_parameters" in options:
-        wrapped.active_peft_config.target_modules = set(options["target_modules"])  # peft shortens a long list
+        config = peft.LoraConfig(**{**options, "lora_dropout": dropout})
+        wrapped = peft.get_peft_model(model, config, revision=source.revision or None)
+    if keeps_apart:
+        is_converted = config.target_parameters and not options.get("target_parameters")  # from separate experts
+        if isinstance(targets := options.get("target_modules"), list) and not is_converted:
+            wrapped.active_peft_config.target_modules = set(targets)  # peft shortens a long list
         keep_expert_adapters_apart(wrapped)
         keep_rows_apart(wrapped)
     # peft trains a copy of each head. The unused original is frozen, so it must be bit-equal on every machine, which
@@ -73,9 +88,9 @@ def add_lora(model: Any, rank: int, source: ModelSource, settings: LoraSettings,
     for module in list(wrapped.modules()):
         if isinstance(module, nn.BatchNorm1d | nn.BatchNorm2d):
             module.momentum = 0.0  # an adapter does not store running statistics
-        if dropout != settings.lora_dropout and _is_adapter(module) and not hasattr(module, "parameter_name"):
-            module.lora_dropout[wrapped.active_adapter] = nn.Dropout(settings.lora_dropout)
-    for parameter in wrapped.parameters() if settings.lora_modules_to_save or tokens else ():
+        if dropout != wanted_dropout and _is_adapter(module) and not hasattr(module, "parameter_name"):
+            module.lora_dropout[wrapped.active_adapter] = nn.Dropout(wanted_dropout)
+    for parameter in wrapped.parameters() if widens_all else ():
         if parameter.requires_grad:
             parameter.data = parameter.data.float()  # small updates of a 16-bit weight are rounded away
     return wrapped

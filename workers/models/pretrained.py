@@ -22,6 +22,7 @@ from isles.proto.errors import IslesError, UnreachableError, UsageError
 from isles.workers.data.chat_template import read_chat_template
 from isles.workers.data.hub_retry import with_retries
 from isles.workers.data.settings import HUB_PREFIX
+from isles.workers.models.adapter_files import ADAPTER_CONFIG
 from isles.workers.models.hub_kernels import without_hub_kernels
 from isles.workers.models.published_configs import TOKENIZER_FILES, write_tokenizer
 from isles.workers.models.quantisation import is_4bit, loading_options, stored_format, unquantised
@@ -70,14 +71,19 @@ class ModelSource:
         transformers.logging.disable_progress_bar()
 
     @cached_property
+    def published_folder(self) -> Path:
+        """The folder with the small files, whether they are those of a model or of an adapter."""
+        if self.is_local:
+            return Path(self.name).expanduser().resolve()
+        code = ("*.py",) if self._options["trust_remote_code"] else ()
+        companions = COMPANION_FILES if self.is_whole else ()
+        return self._download((*CONFIG_FILES, ADAPTER_CONFIG, *code, *companions), self._revision)
+
+    @cached_property
     def folder(self) -> Path:
         """The folder with the config and the tokenizer."""
-        if self.is_local:
-            folder = Path(self.name).expanduser().resolve()
-        else:
-            code = ("*.py",) if self._options["trust_remote_code"] else ()
-            folder = self._download(CONFIG_FILES + code + (COMPANION_FILES if self.is_whole else ()), self._revision)
-        if (folder / "adapter_config.json").exists():
+        folder = self.published_folder
+        if (folder / ADAPTER_CONFIG).exists():
             raise UsageError(f"--model {self.name} is a LoRA adapter. Merge it first with `isles export --merge`.")
         if not (folder / "config.json").is_file():
             raise UsageError(f"--model {self.name} has no config.json. Pass a folder written by save_pretrained().")
@@ -152,11 +158,22 @@ class ModelSource:
     def _read_tokenizer(self, folder: Path, **options: Any) -> Any:
         return transformers.AutoTokenizer.from_pretrained(folder, **self._options, **options)
 
+    @property
+    def classes(self) -> list[str]:
+        """The classes of an image classifier's head."""
+        return [name for _, name in sorted(self.config.id2label.items())]
+
+    @property
+    def processor_folder(self) -> Path:
+        return self.folder
+
     @cached_property
     def image_processor(self) -> Any:
         """The Pillow implementation, so that results do not depend on whether torchvision is installed."""
         with self._loading("image processor"):
-            return transformers.AutoImageProcessor.from_pretrained(self.folder, backend="pil", **self._options)
+            return transformers.AutoImageProcessor.from_pretrained(
+                self.processor_folder, backend="pil", **self._options
+            )
 
     @property
     def positions_max(self) -> int:
@@ -258,7 +275,8 @@ class ModelSource:
             transformers.logging.enable_progress_bar()
 
         def download() -> Path:
-            options: dict[str, Any] = {"allow_patterns": list(patterns), "ignore_patterns": ["*/*"]}
+            ignored = [] if all("/" in pattern for pattern in patterns) else ["*/*"]
+            options: dict[str, Any] = {"allow_patterns": list(patterns), "ignore_patterns": ignored}
             return Path(huggingface_hub.snapshot_download(self.name, revision=revision or None, **options))
 
         try:

@@ -33,8 +33,9 @@ def round_stochastically(values: Tensor, dtype: torch.dtype, name: str) -> Tenso
         return values.to(dtype)
     generator = np.random.default_rng(zlib.crc32(name.encode()))
     rounded = _round_to_nearest(values.contiguous(), dtype, name)
-    pieces = zip(values.reshape(-1).split(VALUES_AT_A_TIME), rounded.view(-1).split(VALUES_AT_A_TIME), strict=True)
-    for exact, nearest in pieces:
+    flat = values.reshape(-1)
+    for start in range(0, len(flat), VALUES_AT_A_TIME):
+        exact, nearest = (whole[start : start + VALUES_AT_A_TIME] for whole in (flat, rounded.view(-1)))
         magnitude = nearest.float().abs()
         error = exact.float().abs() - magnitude
         bits, step = nearest.view(torch.int16), error.sign().to(torch.int16)  # neighbours differ by 1 in their bits

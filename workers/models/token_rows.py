@@ -71,7 +71,8 @@ def _trained(layer: Any, device: torch.device) -> tuple[Tensor, Tensor]:
 
 def _look_up(layer: Any, tokens: Tensor) -> Tensor:
     (ids, rows), frozen = _trained(layer, tokens.device), layer.base_layer(tokens)
-    place = torch.searchsorted(ids, tokens.contiguous()).clamp(max=len(ids) - 1)
+    ordered, order = ids.sort()  # another tool's adapter may list them in any order
+    place = order[torch.searchsorted(ordered, tokens.contiguous()).clamp(max=len(ids) - 1)]
     scale = torch.as_tensor(getattr(layer.base_layer, "embed_scale", 1.0)).to(layer.base_layer.weight.dtype)
     trained = functional.embedding(place, rows) * scale
     return torch.where((ids[place] == tokens)[..., None], trained.to(frozen.dtype), frozen)

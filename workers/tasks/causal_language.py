@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Mapping, Sequence
 from functools import cached_property
+from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
@@ -81,7 +82,7 @@ class CausalLanguageTask(PretrainedTask, CausalStep):
 
     @cached_property
     def _trained_tokens(self) -> list[int]:
-        if self._metadata or not self._settings.lora_rank or self._settings.model_version == 1:
+        if self._metadata or self._adapter or not self._settings.lora_rank or self._settings.model_version == 1:
             return self._recorded_list(TRAINED_TOKENS)
         candidates = [*self.data.special_token_ids, *self._replaced_stops.values()]
         if self.private_data:  # other sites may use more of the template, such as its tool calls
@@ -135,7 +136,13 @@ class CausalLanguageTask(PretrainedTask, CausalStep):
             remedy = "To train their rows in this architecture, name its output head in --lora-modules-to-save."
             outcome = "Their embedding rows train too." if is_trained else remedy
             sentences.append(f"The base model has not learnt the tokens {self._shown(self._trained_tokens)}. {outcome}")
-        if self.private_data and self._settings.lora_rank and self._settings.model_version > 1:
+        if self._adapter:
+            if frozen := self._frozen_untrained_tokens(model):
+                sentences.append(
+                    f"The base model has not learnt the tokens {self._shown(frozen)}, and the adapter does not train "
+                    "their rows. To train them, merge it and train a new adapter on the result."
+                )
+        elif self.private_data and self._settings.lora_rank and self._settings.model_version > 1:
             others = set(self.data.special_token_ids) - set(self._trained_tokens)
             if frozen := self._source.untrained_tokens(sorted(others)):
                 sentences.append(
@@ -148,6 +155,14 @@ class CausalLanguageTask(PretrainedTask, CausalStep):
                 f"it learns to end its replies with {self._shown(list(replaced.values())[:1])}."
             )
         return sentences
+
+    def _frozen_untrained_tokens(self, model: Any) -> list[int]:
+        """Return the data's untrained tokens whose rows a continued adapter does not have."""
+        rows = model.active_peft_config.trainable_token_indices or []
+        if not rows and any(one.requires_grad for one in model.get_output_embeddings().parameters()):
+            return []
+        trained = set(chain(*rows.values()) if isinstance(rows, dict) else rows)
+        return self._source.untrained_tokens(sorted(set(self.data.special_token_ids) - trained))
 
     def _shown(self, tokens: list[int]) -> str:
         more = f" and {len(tokens) - TOKENS_SHOWN} more" if len(tokens) > TOKENS_SHOWN else ""

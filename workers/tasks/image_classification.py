@@ -40,7 +40,7 @@ class ImageClassificationTask(PretrainedTask):
         """The model's own classes if they include the data's, so that its trained head is kept; else the data's."""
         if self._metadata:
             return self._recorded_list("meta_classes")
-        own = [name for _, name in sorted(self._source.config.id2label.items())]
+        own = self._source.classes
         if not self._settings.data:  # for `isles plan`
             return own
         return own if self.is_fine_tuning and set(self.data.labels) <= set(own) else list(self.data.labels)
@@ -60,7 +60,7 @@ class ImageClassificationTask(PretrainedTask):
 
     def _save_processor(self, folder: Path) -> None:
         source = self._source
-        processors = [path for path in source.companion_files if "processor" in path.name]
+        processors = sorted(source.processor_folder.glob("*processor_config.json"))
         copy_missing(processors, folder)
         copy_code(processors, folder)
         if not (folder / "config.json").exists():  # an adapter has no other place for the class names
@@ -73,6 +73,11 @@ class ImageClassificationTask(PretrainedTask):
             for parameter in (one for head in classifier_heads(model).values() for one in head.parameters()):
                 if len(parameter) == len(self._classes):
                     nn.init.normal_(parameter, std=0.02 if parameter.dim() > 1 else 0.0)
+
+    def inspect(self, model: Any) -> list[str]:
+        is_replaced = self._adapter and self._classes != self._source.classes
+        note = "The adapter does not name the classes of this data, so its head is replaced by a new one."
+        return [*super().inspect(model), *([note] if is_replaced else [])]
 
     def _pixels(self, images: list[Any]) -> Tensor:
         pixels: Tensor = self._source.image_processor(images, return_tensors="pt")["pixel_values"]

@@ -9,7 +9,7 @@ from typing import Final
 
 from isles.proto.run_record import RunRecord, Scalar
 from isles.workers.data.settings import split_sources
-from isles.workers.tasks.sharing import HUB_PREFIXES, implied
+from isles.workers.tasks.sharing import CONTINUES_ADAPTER, HUB_PREFIXES, SOURCES, implied
 
 CARD_FILE: Final = "README.md"
 HUB_NAME: Final = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*", re.ASCII)
@@ -37,7 +37,9 @@ def model_card(
     `is_rounded` says that the weights were then rounded to 16 bits, so that `loss` is not theirs.
     """
     settings = record.task_settings
-    model = _hub_name(settings.get("model"), "model")
+    is_continued = bool(settings.get(CONTINUES_ADAPTER))
+    source = "base_model" if is_continued else "model"
+    model, adapter = _hub_name(settings.get(source), "model"), _hub_name(settings.get("model"), "model")
     datasets = [_hub_name(source, "data") for source in split_sources(settings.get("data"))]
     other = "streamed files" if settings.get("streaming") else "local files"
     sources = zip(datasets, chain(split_sources(settings.get("data_revision")), repeat("")), strict=False)
@@ -49,10 +51,12 @@ def model_card(
         "datasets": list(filter(None, datasets)),
         "tags": ["isles"],
     }
-    base = f"`{model}`, revision `{settings.get('revision')!s:.12}`" if model else "a local model"
+    base = f"`{model}`, revision `{settings.get(SOURCES[source])!s:.12}`" if model else "a local model"
+    start = f"`{adapter}`, revision `{settings.get('revision')!s:.12}`" if adapter else "a local adapter"
     unit = "token" if is_text else "image"
     rows = {
         "Architecture of" if is_new else "Base model": base,
+        **({"Continued from": start} if is_continued else {}),
         "Data": "; ".join(f"`{name}`, revision `{revision:.12}`" if name else other for name, revision in sources),
         f"Trained {unit}s": f"{round(tokens):,}",
     }

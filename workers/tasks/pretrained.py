@@ -7,6 +7,7 @@ from typing import Final
 
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import Scalar
+from isles.workers.models.adapter_source import AdaptedSource, Adapter, open_model
 from isles.workers.models.pretrained import ModelSource
 from isles.workers.models.quantisation import is_4bit
 from isles.workers.tasks.causal_language import CausalLanguageTask
@@ -20,6 +21,13 @@ METADATA_PREFIX: Final = "meta_"
 
 FULL_RATE, LORA_RATE, SCRATCH_RATE = 5e-5, 2e-4, 6e-4
 """Default peak learning rates."""
+ADAPTER_KEYS: Final = {
+    "lora_rank": "r",
+    "lora_alpha": "lora_alpha",
+    "lora_target_modules": "target_modules",
+    "lora_modules_to_save": "modules_to_save",
+}
+"""Setting -> the entry of adapter_config.json that fixes it."""
 
 
 def make_pretrained_task(values: Mapping[str, Scalar]) -> CausalLanguageTask | ImageClassificationTask:
@@ -36,12 +44,20 @@ def make_pretrained_task(values: Mapping[str, Scalar]) -> CausalLanguageTask | I
     settings.refuse(GPT_ONLY, "applies only to the built-in GPT. Leave it out with --model.")
     if settings.lora_rank and settings.from_scratch:
         raise ConfigError("--lora-rank with --from-scratch would freeze random weights. Pass only one of them.")
+    source = open_model(
+        settings.model,
+        settings.revision,
+        settings.trust_remote_code,
+        is_whole=settings.model_version > 1 and not settings.from_scratch,
+        base_model=settings.base_model,
+        base_revision=settings.base_revision,
+    )
+    if isinstance(source, AdaptedSource):
+        settings = _with_adapter_options(settings, source.adapter, is_new_run=not metadata)
     if not settings.lora_rank:
         reason = "needs --lora-rank: small updates of 16-bit weights are rounded away. Use --precision bf16 instead."
         settings.refuse(frozenset({"dtype"}), reason)
         settings.refuse(LORA_ONLY, "needs --lora-rank.")
-    is_whole = settings.model_version > 1 and not settings.from_scratch
-    source = ModelSource(settings.model, settings.revision, settings.trust_remote_code, is_whole=is_whole)
     rate = SCRATCH_RATE if settings.from_scratch else LORA_RATE if settings.lora_rank else FULL_RATE
     defaults = {"learning_rate": rate} | ({} if settings.from_scratch else {"weight_decay": 0.0})
     given = settings.model_dump(exclude_unset=True)
@@ -50,6 +66,24 @@ def make_pretrained_task(values: Mapping[str, Scalar]) -> CausalLanguageTask | I
         return ImageClassificationTask(parse_settings(defaults | given), source, metadata)
     given["context"] = source.context(given.get("context"))
     return CausalLanguageTask(parse_settings(defaults | _weight_format(settings, source) | given), source, metadata)
+
+
+def _with_adapter_options(settings: TaskSettings, adapter: Adapter, *, is_new_run: bool) -> TaskSettings:
+    """Take the adapter's rank, alpha and dropout. Raises ConfigError for a setting that contradicts the adapter."""
+    settings.refuse(frozenset({"from_scratch"}), f"would discard the adapter {adapter.name}. Pass its base as --model.")
+    given, entries = settings.model_dump(exclude_unset=True), adapter.entries
+    for name, key in ADAPTER_KEYS.items():
+        value, own = given.get(name), entries.get(key)
+        if isinstance(value, str) and not isinstance(own, str):
+            value, own = (",".join(sorted(set(names))) for names in (value.replace(",", " ").split(), own or ()))
+        is_given = bool(value) or (name == "lora_rank" and name in given)
+        if is_given and value != own:
+            raise ConfigError(
+                f"--{name.replace('_', '-')} {given[name]} contradicts the adapter {adapter.name}, which has "
+                f"{own or 'none'}. Leave the flag out, or merge the adapter and train a new one on the result."
+            )
+    dropout = {"lora_dropout": entries["lora_dropout"] or 0.0} if is_new_run else {}  # a record omits a dropout of 0
+    return parse_settings(dropout | given | {"lora_rank": entries["r"], "lora_alpha": entries["lora_alpha"]})
 
 
 def _weight_format(settings: TaskSettings, source: ModelSource) -> dict[str, Scalar]:

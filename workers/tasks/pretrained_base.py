@@ -17,7 +17,9 @@ from torch import nn
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.run_record import Scalar
 from isles.workers.data.settings import HUB_PREFIX
+from isles.workers.models.adapter_source import AdaptedSource
 from isles.workers.models.casting import cast_on_use
+from isles.workers.models.continued_lora import continue_lora
 from isles.workers.models.lora import add_lora, describe_lora, save_adapter
 from isles.workers.models.pretrained import ModelSource
 from isles.workers.models.published_configs import copy_code, is_tokenizer_file, write_config, write_generation_config
@@ -28,7 +30,7 @@ from isles.workers.models.structure import freeze_other_towers, other_towers
 from isles.workers.tasks.base import SHARD_BYTES
 from isles.workers.tasks.configured import DataTask
 from isles.workers.tasks.settings import TaskSettings
-from isles.workers.tasks.sharing import GPT_ONLY
+from isles.workers.tasks.sharing import CONTINUES_ADAPTER, GPT_ONLY, SOURCES
 
 SCALAR_LENGTH_MAX: Final = 4096
 """Longest text in the run record."""
@@ -44,13 +46,15 @@ class PretrainedTask(DataTask):
     def __init__(self, settings: TaskSettings, source: ModelSource, metadata: Mapping[str, Scalar]) -> None:
         super().__init__(settings)
         self._source = source
+        self._adapter = source.adapter if isinstance(source, AdaptedSource) else None
         self._metadata = metadata
 
     def check_model(self) -> None:
         """Raise ConfigError if the model's files are not those of the run. Downloads the weights."""
         if (expected := self._metadata.get("meta_model_digest")) and expected != self._model_digest:
+            name = f"{self._adapter.name} with its base {self._source.name}" if self._adapter else self._source.name
             raise ConfigError(
-                f"--model {self._source.name} has content digest {self._model_digest[:12]}, but the run's model has "
+                f"--model {name} has content digest {self._model_digest[:12]}, but the run's model has "
                 f"{expected!s:.12}. Use an exact copy of its config, tokenizer and weight files."
             )
 
@@ -89,8 +93,13 @@ class PretrainedTask(DataTask):
     @property
     def shared_settings(self) -> dict[str, Scalar]:
         shared = {name: value for name, value in super().shared_settings.items() if name not in GPT_ONLY}
-        if not self._source.is_local:
-            shared |= {"model": HUB_PREFIX + self._source.name, "revision": self._source.revision}
+        sources = {"model": self._source}
+        if self._adapter:
+            sources = {"model": self._adapter, "base_model": self._source}
+            shared[CONTINUES_ADAPTER] = True
+        for name, source in sources.items():
+            if not source.is_local:
+                shared |= {name: HUB_PREFIX + source.name, SOURCES[name]: source.revision}
         return {**shared, **self._data_metadata(), "meta_model_digest": self._model_digest}
 
     def build_model(self, seed: int) -> nn.Module:
@@ -109,7 +118,7 @@ class PretrainedTask(DataTask):
             model = self._source.load(self._config(), DTYPES[self._settings.dtype], from_scratch=True)
             if self._settings.load_in_4bit:
                 use_stand_ins(model, self._source.config)
-            return self._wrap(model, with_rows=False)  # choosing the rows takes weights, and they are only a few
+            return self._wrap(model, with_weights=False)  # so without trained rows, which are only a few
 
     def _load(self, seed: int, in_4bit_on: torch.device | None) -> Any:
         self.check_model()
@@ -123,7 +132,7 @@ class PretrainedTask(DataTask):
         self._adapt(model)
         return model
 
-    def _wrap(self, model: Any, *, with_rows: bool = True) -> nn.Module:
+    def _wrap(self, model: Any, *, with_weights: bool = True) -> nn.Module:
         """Add checkpointing, adapters and casts, as the settings ask."""
         settings = self._settings
         if settings.gradient_checkpointing:
@@ -131,8 +140,10 @@ class PretrainedTask(DataTask):
                 raise ConfigError(f"{type(model).__name__} does not support --gradient-checkpointing. Leave it out.")
             self.set_checkpointing(model, True)
         built: nn.Module = model
-        if settings.lora_rank:
-            tokens = self._trained_tokens if with_rows else []
+        if isinstance(self._source, AdaptedSource):
+            built = continue_lora(model, self._source, settings.lora_dropout, with_weights=with_weights)
+        elif settings.lora_rank:
+            tokens = self._trained_tokens if with_weights else []
             built = add_lora(model, settings.lora_rank, self._source, settings, tokens)
         elif self._source.is_whole:
             freeze_other_towers(model)
@@ -159,6 +170,8 @@ class PretrainedTask(DataTask):
     def inspect(self, model: Any) -> list[str]:
         settings = self._settings
         sentences = describe_lora(model) if settings.lora_rank else []
+        if self._adapter:
+            sentences.insert(0, f"The adapter {self._adapter.name} trains further, on its base {self._source.name}.")
         if self._source.is_whole and (towers := other_towers(model.get_base_model() if settings.lora_rank else model)):
             sentences.append(f"Only the text half of this multimodal model trains. Frozen: {', '.join(towers)}.")
         return [*sentences, *([describe_quantised(model)] if settings.load_in_4bit else []), *super().inspect(model)]

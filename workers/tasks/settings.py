@@ -88,8 +88,12 @@ class TaskSettings(DataSettings, _TrainingSettings):
     private_data: bool = Field(
         default=False, description="each worker trains on its own data, without digest check or shard leases"
     )
-    model: Text = Field(default="", description="causal language model or image classifier: a Hub name or a folder")
+    model: Text = Field(
+        default="", description="causal language model, image classifier or LoRA adapter: a Hub name or a folder"
+    )
     revision: Text = Field(default="", description="branch, tag or commit of a Hub model; the run pins the commit")
+    base_model: Text = Field(default="", description="base of an adapter given as --model; empty = the one it names")
+    base_revision: Text = Field(default="", description="branch, tag or commit of that base model on the Hub")
     lora_rank: Annotated[int, Field(ge=0, le=4096)] = Field(
         default=0, description="train LoRA adapters of this rank on linear layers and experts; 0 = train all weights"
     )

@@ -17,9 +17,19 @@ from isles.proto.run_record import Scalar
 from isles.workers.data.settings import HUB_PREFIX, split_sources
 from isles.workers.tasks.settings import TaskSettings
 
-SOURCES: Final = {"model": "revision", "data": "data_revision", "eval_data": "eval_data_revision"}
+SOURCES: Final = {
+    "model": "revision",
+    "base_model": "base_revision",
+    "data": "data_revision",
+    "eval_data": "eval_data_revision",
+}
 """Settings that name a local path or a Hub repository, each with the setting for its revision."""
-HUB_PREFIXES: Final = {"model": HUB_PREFIX, "data": f"{HUB_PREFIX}datasets/", "eval_data": f"{HUB_PREFIX}datasets/"}
+HUB_PREFIXES: Final = {
+    "model": HUB_PREFIX,
+    "base_model": HUB_PREFIX,
+    "data": f"{HUB_PREFIX}datasets/",
+    "eval_data": f"{HUB_PREFIX}datasets/",
+}
 
 LOCAL: Final = frozenset(
     {"corpus", "chat_template", "gradient_checkpointing", "trust_remote_code", *SOURCES, *SOURCES.values()}
@@ -31,11 +41,20 @@ CUSTOM_PER_WORKER: Final = frozenset({"batch_size", "data", "eval_data", "trust_
 """The same for a custom task, unless the task lists them in its own `settings`."""
 DEFAULT_BATCH_SIZE: Final = "meta_batch_size"
 """In the record of a custom task: the batch size of workers that are given none."""
+CONTINUES_ADAPTER: Final = "meta_continues_adapter"
+"""In the record of a run whose `--model` is a LoRA adapter."""
 GPT_ONLY: Final = frozenset({"corpus", "layers", "width", "heads"})
 LORA_ONLY: Final = frozenset(
     {"lora_alpha", "lora_dropout", "lora_target_modules", "lora_modules_to_save", "load_in_4bit"}
 )
-MODEL_ONLY: Final = LORA_ONLY | {"revision", "lora_rank", "dtype", "gradient_checkpointing"}
+MODEL_ONLY: Final = LORA_ONLY | {
+    "revision",
+    "base_model",
+    "base_revision",
+    "lora_rank",
+    "dtype",
+    "gradient_checkpointing",
+}
 ALWAYS_RECORDED: Final = frozenset(
     {
         "layers", "width", "heads", "context", "batch_size", "learning_rate", "warmup_fraction", "floor_fraction",
