@@ -92,7 +92,7 @@ def as_loaded(folder):
     """Return what transformers reads from a result, whose files are now the base's own where they can be."""
     tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
     found = [tokenizer.backend_tokenizer.to_str(), tokenizer.special_tokens_map, tokenizer.chat_template]
-    found.append(transformers.GenerationConfig.from_pretrained(folder).to_dict() | {"_from_model_config": None})
-    if (folder / "config.json").exists():
+    if not (folder / "adapter_config.json").exists():
+        found.append(transformers.GenerationConfig.from_pretrained(folder).to_dict() | {"_from_model_config": None})
         found.append(transformers.AutoConfig.from_pretrained(folder).to_dict() | {"_name_or_path": None})
     return found

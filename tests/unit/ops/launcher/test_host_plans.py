@@ -253,3 +253,12 @@ def test_progress_and_errors_of_hosts_are_shown_as_plain_text():
         display.update(view, now)
     lines = [line.split(maxsplit=1)[1] for line in console.file.getvalue().splitlines()]
     assert lines == ["a: copying 2 GB: 40 %", "warning: b: [/red] is full. Free it.", "starting"]
+
+
+def test_an_adapter_is_copied_with_the_base_model_that_it_names(folder):
+    files = ["adapter/adapter_config.json", "adapter/adapter_model.safetensors", "base/config.json"]
+    touch(*files, "adapter/optimizer.pt", "chats.jsonl")
+    Path(files[0]).write_text('{"peft_type": "LORA", "base_model_name_or_path": "base"}')
+    planner = make_planner(folder, "task.model=adapter", "task.data=chats.jsonl")
+    assert copied(planner.plan(HOST)) == [*files, "chats.jsonl"]
+    assert tomllib.loads(planner.config.to_toml(planner.unset))["task"]["base_model"] == str(Path("base").absolute())
