@@ -94,5 +94,8 @@ def as_loaded(folder):
     found = [tokenizer.backend_tokenizer.to_str(), tokenizer.special_tokens_map, tokenizer.chat_template]
     if not (folder / "adapter_config.json").exists():
         found.append(transformers.GenerationConfig.from_pretrained(folder).to_dict() | {"_from_model_config": None})
-        found.append(transformers.AutoConfig.from_pretrained(folder).to_dict() | {"_name_or_path": None})
+        config = transformers.AutoConfig.from_pretrained(folder)
+        for name in config.sub_configs:
+            getattr(config, name).dtype = getattr(config, name).dtype or config.dtype  # as on loading the weights
+        found.append(config.to_dict() | {"_name_or_path": None})
     return found

@@ -8,11 +8,11 @@ of an fp32 copy of the model.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from inspect import isfunction
 from typing import Any, Final, NamedTuple
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor, nn
@@ -25,7 +25,6 @@ _sources: WeakKeyDictionary[torch.UntypedStorage, Tensor] = WeakKeyDictionary()
 """The memory of each living cast -> the weight that it was made from."""
 _replaced: WeakKeyDictionary[nn.Module, list[tuple[dict[str, Any], str, Any]]] = WeakKeyDictionary()
 """Each running layer -> the entries to restore when it returns."""
-_enabled: WeakSet[nn.Module] = WeakSet()
 
 
 def compute_dtype(device: torch.device) -> torch.dtype:
@@ -37,7 +36,6 @@ def compute_dtype(device: torch.device) -> torch.dtype:
 def cast_on_use(model: nn.Module) -> None:
     """Make every layer of `model` cast its frozen 16-bit weights to the compute type while it runs."""
     for layer in _layers(model, set(find_blocks(model))):
-        _enabled.add(layer)
         if isinstance(layer, nn.Embedding):  # casting the rows that are looked up is cheaper
             layer.register_forward_hook(_cast_rows)
         else:
@@ -45,17 +43,6 @@ def cast_on_use(model: nn.Module) -> None:
             layer.register_forward_hook(_restore, always_call=True)
             for name in _other_entries(layer):
                 setattr(layer, name, partial(_call_with_casts, layer, name))
-
-
-@contextmanager
-def without_casts(model: nn.Module) -> Iterator[None]:
-    """Compute in the stored type. Generation is limited by memory bandwidth, so casts would slow it down."""
-    layers = [module for module in model.modules() if module in _enabled]
-    _enabled.difference_update(layers)
-    try:
-        yield
-    finally:
-        _enabled.update(layers)
 
 
 def recast_in_backward(model: nn.Module) -> AbstractContextManager[Any]:
@@ -100,8 +87,6 @@ def _call_with_casts(layer: nn.Module, name: str, *inputs: Any, **options: Any) 
 def _cast_weights(layer: nn.Module, inputs: tuple[Any, ...], options: dict[str, Any]) -> Any:
     """Cast 16-bit inputs too: some models convert an input to the stored type of the layer that gets it."""
     replaced = _replaced.setdefault(layer, [])
-    if layer not in _enabled:
-        return None
     dtype = compute_dtype(next(layer.parameters()).device)
     for module in layer.modules():
         attributes, table = vars(module), vars(module)["_parameters"]
@@ -139,9 +124,9 @@ def _restore(layer: nn.Module, _inputs: object, _output: object) -> None:
         table[name] = value
 
 
-def _cast_rows(layer: nn.Module, _inputs: object, rows: Tensor) -> Tensor:
+def _cast_rows(_layer: nn.Module, _inputs: object, rows: Tensor) -> Tensor:
     is_other_type = rows.dtype in HALF_DTYPES and rows.dtype != compute_dtype(rows.device)
-    return rows.float() if is_other_type and layer in _enabled else rows
+    return rows.float() if is_other_type else rows
 
 
 class _Saved(NamedTuple):
