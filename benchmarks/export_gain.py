@@ -1,6 +1,6 @@
 """Measure how much of a short fine-tune's fall in validation loss survives an export in 16 bits.
 
-    python benchmarks/export_gain.py --model HuggingFaceTB/SmolLM2-135M-Instruct --modes lora qlora full
+    python benchmarks/export_gain.py --model HuggingFaceTB/SmolLM2-135M-Instruct --modes lora full
 
 The base is first saved in bf16. Each mode trains in one process at its default peak rate. Each result is then loaded
 by transformers and evaluated in fp32, so that only the rounding of the weights counts.

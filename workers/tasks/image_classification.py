@@ -61,6 +61,8 @@ class ImageClassificationTask(PretrainedTask):
     def _save_processor(self, folder: Path) -> None:
         source = self._source
         processors = sorted(source.processor_folder.glob("*processor_config.json"))
+        if not processors:  # it was built from the config
+            source.image_processor.save_pretrained(folder)
         copy_missing(processors, folder)
         copy_code(processors, folder)
         if not (folder / "config.json").exists():  # an adapter has no other place for the class names
