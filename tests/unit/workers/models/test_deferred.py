@@ -7,12 +7,12 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 from torch import nn
-from unit.workers.models.test_architectures import ONLY_MULTIMODAL, REFUSED, UNTRIED
 
 from isles.proto.errors import UsageError
 from isles.workers.models.deferred import DeferredModel, NotDeferrableError
 from isles.workers.tasks.discovery import load_task
 from isles.workers.tensors.dtensors import cut, shard_box, whole_box
+from support.architecture_sweep import ONLY_MULTIMODAL, REFUSED, UNTRIED
 from support.architectures import CAUSAL, byte_tokenizer, tiny_architecture
 
 MODES = {
