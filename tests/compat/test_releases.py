@@ -8,6 +8,7 @@ import subprocess
 import sys
 
 import click
+import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
@@ -19,7 +20,7 @@ from support.releases import ISLES, check_out, parameter_names, unpack
 from support.wait import until
 
 pytestmark = pytest.mark.timeout(400)
-FIRST, SECOND = "2d94610", "a192928"
+FIRST, SECOND, THIRD = "2d94610", "a192928", "f0f8e32c"
 
 
 def of_releases(*commits):
@@ -54,7 +55,7 @@ def isles(*arguments):
     return result.stdout
 
 
-@of_releases(FIRST, long(SECOND))  # the callbacks import their frameworks
+@of_releases(FIRST, long(SECOND), long(THIRD))  # the callbacks import their frameworks
 def test_released_names_resolve_and_take_their_arguments(interface):
     assert len(interface["names"]) > 200
     lost = {
@@ -63,7 +64,7 @@ def test_released_names_resolve_and_take_their_arguments(interface):
     assert {name: arguments for name, arguments in lost.items() if arguments} == {}
 
 
-@of_releases(FIRST, SECOND)
+@of_releases(FIRST, SECOND, THIRD)
 def test_released_commands_take_their_flags(interface):
     for words, flags in interface["flags"].items():
         command = top_command
@@ -73,7 +74,7 @@ def test_released_commands_take_their_flags(interface):
         assert set(flags) - known == set(), words
 
 
-@of_releases(FIRST, SECOND)
+@of_releases(FIRST, SECOND, THIRD)
 def test_released_settings_and_events_keep_their_fields(interface):
     for section, names in interface["settings"].items():
         assert set(names) <= section_models()[section].model_fields.keys()
@@ -101,7 +102,7 @@ def resume(folder):
 
 
 @pytest.mark.slow
-@of_releases(FIRST, long(SECOND))
+@of_releases(FIRST, long(SECOND), soak(THIRD))  # test_shared_store.py continues the third one too
 def test_a_stored_run_resumes_with_its_settings_and_replays(release, tmp_path):
     resume(tmp_path / "run")
 
@@ -120,6 +121,25 @@ def test_a_stored_lora_run_trains_on_exactly_the_rest_of_its_epoch(release, tmp_
     assert all((after[name] != before[name]).any() for name in before)
 
 
+def flat_weights(folder):
+    [file] = folder.glob("*.safetensors")
+    return np.concatenate([values.ravel() for _, values in sorted(load_file(file).items())])
+
+
+@pytest.mark.long
+@of_releases(THIRD)
+@pytest.mark.parametrize("name", ["streamed", "qlora"])
+def test_a_stored_run_ends_with_the_weights_that_its_release_reached(release, tmp_path, name):
+    finished, stopped = tmp_path / "finished" / name, flat_weights(tmp_path / name / "model")
+    summary, _ = resume(tmp_path / name)
+    expected = json.loads((finished / "summary.json").read_text())
+    for key in ("tokens_merged", "rounds_committed", "contributions", "num_parameters"):
+        assert summary[key] == expected[key], key
+    # The run is deterministic, but processors round differently, and the codec can turn that into whole steps.
+    error = np.linalg.norm(flat_weights(tmp_path / name / "model") - flat_weights(finished))
+    assert error <= 0.1 * np.linalg.norm(flat_weights(finished) - stopped)
+
+
 @pytest.mark.long
 @of_releases(SECOND)
 def test_a_sharded_learner_continues_with_the_optimizer_state_of_its_checkpoint(release, tmp_path):
@@ -131,7 +151,7 @@ def test_a_sharded_learner_continues_with_the_optimizer_state_of_its_checkpoint(
 
 
 @pytest.mark.long
-@of_releases(FIRST, SECOND)
+@of_releases(FIRST, SECOND, soak(THIRD))
 def test_the_released_example_task_trains(release):
     flags = ("--task=examples.own_task:make", "--run-dir=spirals", "--workers=us=1", "--rounds=60")
     summary = json.loads(isles("up", *flags, "--json"))
@@ -183,7 +203,7 @@ def test_a_released_example_script_learns_and_finishes_its_run(release, script, 
 
 
 @pytest.mark.long
-@of_releases(FIRST, SECOND)
+@of_releases(FIRST, SECOND, soak(THIRD))
 def test_the_released_example_loop_trains_beside_a_learner_of_the_release(release, tmp_path):
     address, old = free_address(), check_out(release, tmp_path / "old")
     services = [

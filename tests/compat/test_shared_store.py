@@ -10,7 +10,8 @@ from safetensors.numpy import load_file
 
 from isles.ops.cli.main import run
 from support.ports import free_address
-from support.releases import ARCHIVES, ISLES
+from support.releases import ARCHIVES, ISLES, SHARED_BLOBS, SHARED_SCHEMA, train_on_shared_store, unpack
+from support.replicas import Dump
 from support.wait import WAIT_SECONDS
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
@@ -79,3 +80,43 @@ def test_a_released_run_finishes_in_postgres_and_s3(postgres, s3, tmp_path, monk
     isles("store", "copy", "backup", index, "--blobs", blobs, code=2)
     secrets = [secret.encode() for secret in (postgres.password, s3.key, s3.secret)]
     assert [path for path, data in files(".").items() if any(secret in data for secret in secrets)] == []
+
+
+def includes(new, old):
+    """Return whether JSON output has all of an older one. It may have gained keys."""
+    if isinstance(old, dict):
+        return all(key in new and includes(new[key], value) for key, value in old.items())
+    if isinstance(old, list):
+        return len(new) == len(old) and all(map(includes, new, old))
+    return new == old
+
+
+def test_a_store_that_a_release_wrote_to_postgres_and_s3_opens_and_finishes(
+    postgres, s3, tmp_path, monkeypatch, capsys
+):
+    def isles(*arguments):
+        code, printed = run(arguments), capsys.readouterr()
+        assert code == 0, printed
+        return printed.out
+
+    unpack("f0f8e32c", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    objects = Path("shared/objects")
+    for path, content in files(objects).items():
+        s3.client(SHARED_BLOBS).put(path.relative_to(objects).as_posix(), content)
+    index = Dump(postgres, postgres.url(SHARED_SCHEMA), Path("shared/index.sql").read_text()).restore()
+
+    before = json.loads(Path("shared/history.json").read_text())
+    assert includes(json.loads(isles("history", index, "--json")), before)
+    isles("export", index, "--output=half.safetensors")
+    assert weights("half.safetensors") == weights("shared/model.safetensors")
+
+    isles("store", "adopt", index)  # the dump is in another database
+    assert train_on_shared_store(index, tmp_path, lambda _, worker: worker.poll() is not None) == 0
+    after = json.loads(isles("history", index, "--json"))
+    assert includes(after["settings"], before["settings"])
+    assert after["automatic"] == before["automatic"]
+    for old, new in zip(before["fragments"], after["fragments"], strict=True):
+        assert old["versions"][-1]["tokens_total"] < 6000 <= new["versions"][-1]["tokens_total"]
+    isles("check", index, "--log=shared/broker.jsonl")
+    assert isles("replay", index).count("recomputed, bit-equal") == 2
