@@ -20,6 +20,7 @@ class DataServer(ThreadingHTTPServer):
         fault: Called with each path. Returns a status to answer with, "cut" to break off the reply, or None.
         signature: If set, the query that plain files need.
         sent: The name, start and size of every range of a file that was sent.
+        authorised: The paths that were requested with a token.
     """
 
     request_queue_size = 128
@@ -29,6 +30,7 @@ class DataServer(ThreadingHTTPServer):
         self.folder, self.page_size, self.endpoint = folder, page_size, f"http://127.0.0.1:{self.server_port}"
         self.fault, self.signature, self.has_ranges = lambda path: None, "", True
         self.sent, self.num_pages, self.num_failed = [], 0, 0
+        self.authorised = []
         self._tree = None
 
     def __enter__(self):
@@ -88,6 +90,8 @@ class _Handler(BaseHTTPRequestHandler):
         server, url = self.server, urlsplit(self.path)
         path, query = unquote(url.path), parse_qs(url.query)
         form = parse_qs(self.rfile.read(int(self.headers.get("Content-Length", 0))).decode())
+        if "Authorization" in self.headers:
+            server.authorised.append(path)
         fault = server.fault(path)
         server.num_failed += bool(fault)
         if isinstance(fault, int):

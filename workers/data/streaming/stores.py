@@ -6,7 +6,7 @@ import os
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import closing, contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -17,6 +17,8 @@ from isles.workers.data.hub_retry import asked_seconds
 from isles.workers.data.streaming.retry import SourceError, TemporaryError, changed, retrying
 
 REQUEST_SECONDS: Final = 60
+TARGETS_MAX: Final = 4096
+"""Remembered redirects of one source, at about a kilobyte each. A worker reads far fewer files at a time."""
 ENDPOINT_VARIABLES: Final = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
 ROLE_VARIABLES: Final = ("AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_CONTAINER_CREDENTIALS_FULL_URI")
 BUCKET_CAUSES: Final = re.compile(
@@ -207,7 +209,8 @@ class WebStore(Store):
         url_of: Returns the URL of a file's name.
         remedy: The advice when access is refused.
         headers: Sent with each request. httpx drops the authorisation on a redirect to another host.
-        is_pinned: Whether the URLs name an immutable revision, so that versions need no check.
+        is_pinned: Whether the URLs name an immutable revision, so that versions need no check. The target of a
+            redirect is then used for as long as it answers, since the Hub limits the requests that it redirects.
     """
 
     def __init__(
@@ -226,6 +229,8 @@ class WebStore(Store):
         self._httpx = httpx
         headers = {**(headers or {}), "Accept-Encoding": "identity"}
         self._client = httpx.Client(headers=headers, follow_redirects=True, timeout=REQUEST_SECONDS)
+        self._targets: dict[str, Any] = {}
+        """File name -> the last request of a redirect."""
 
     def describe(self, name: str) -> File:
         """Look up a file with a GET of one byte, since a presigned URL allows no HEAD."""
@@ -243,15 +248,31 @@ class WebStore(Store):
 
     def _get(self, file: File, start: int, end: int) -> tuple[File, bytes]:
         try:
-            with self._client.stream(
-                "GET", self._url_of(file.name), headers={"Range": f"bytes={start}-{end - 1}"}
-            ) as reply:
+            with closing(self._open(file.name, f"bytes={start}-{end - 1}")) as reply:
                 found = self._check(file, start, reply.status_code, reply.headers)
                 return found, b"".join(reply.iter_raw()) if found.size else b""
         except (self._httpx.InvalidURL, self._httpx.UnsupportedProtocol, self._httpx.TooManyRedirects) as error:
             raise SourceError(f"Cannot read {self.place(file)} ({type(error).__name__}). Check the URL.") from None
         except self._httpx.HTTPError as error:
             raise TemporaryError(type(error).__name__, has_answered=False) from None
+
+    def _open(self, name: str, span: str) -> Any:
+        """Request a range, and return the reply before its body is read."""
+        if (target := self._targets.get(name)) is not None:
+            headers = {**target.headers, "range": span}  # not the client's, whose token is only for the first host
+            request = self._httpx.Request("GET", target.url, headers=headers, extensions=target.extensions)
+            with suppress(self._httpx.HTTPError):
+                if (reply := self._client.send(request, stream=True)).status_code in (206, 429):
+                    return reply
+                reply.close()
+            self._targets.pop(name, None)  # its signature may have expired
+        request = self._client.build_request("GET", self._url_of(name), headers={"Range": span})
+        reply = self._client.send(request, stream=True)
+        if self._is_pinned and reply.history and reply.status_code == 206:
+            if len(self._targets) >= TARGETS_MAX:
+                self._targets.clear()
+            self._targets[name] = reply.request
+        return reply
 
     def _check(self, file: File, start: int, status: int, headers: Mapping[str, str]) -> File:
         """Return the file that a reply describes, before its body is read. An unlisted `file` has the size -1."""

@@ -21,7 +21,7 @@ from isles.proto.errors import UnreachableError, UsageError
 from isles.workers.data import sources
 from isles.workers.data.streaming import parts, records, retry
 from isles.workers.data.streaming import source as source_module
-from isles.workers.data.streaming.stores import File
+from isles.workers.data.streaming.stores import File, WebStore
 from isles.workers.data.text import decode_example
 from support.data_server import COMMIT, DATASET, DataServer
 
@@ -442,6 +442,18 @@ def test_a_hub_dataset_is_listed_in_pages_and_pinned(stream, hub):
     assert hub.num_pages >= 4
     assert not list(Path("hf").rglob("*.parquet"))
     assert_read_once(data)
+
+
+def test_the_hub_is_asked_for_a_file_again_only_when_its_redirect_has_expired(write, server):
+    write("served/a.bin", bytes(range(100)))
+    paths, faults = [], [None] * 4 + [403] + [None] * 3
+    server.fault = lambda path: paths.append(path.split("/")[1]) or faults.pop(0)
+    url = f"http://localhost:{server.server_port}/datasets/{DATASET}/resolve/{COMMIT}/a.bin"
+    store = WebStore("hub", lambda _: url, "", {"Authorization": "Bearer secret"}, is_pinned=True)
+    for start in range(5):
+        assert store.read(File("a.bin", 100, ""), start, start + 2) == bytes([start, start + 1])
+    assert paths == ["datasets", "cdn", "cdn", "cdn", "cdn", "datasets", "cdn", "cdn"]
+    assert {path.split("/")[1] for path in server.authorised} == {"datasets"}
 
 
 @pytest.mark.soak
