@@ -92,14 +92,19 @@ class _CountingSampler(ExampleSampler):
         self, joined: JoinedSources, batch_size: int, collate: Collate, seed: int, shards: Mapping[int, int]
     ) -> None:
         self._labels, self._tokens = joined.labels, [0] * len(joined.labels)
+        self._source_of = joined.examples.source_of
 
-        def load(indices: list[int]) -> Any:
+        def load(indices: list[int]) -> tuple[Any, list[int]]:
             examples = [joined.examples[index] for index in indices]
-            for index, (ids, _) in zip(indices, examples, strict=True):
-                self._tokens[joined.examples.source_of(index)] += len(ids)
-            return collate(examples)
+            return collate(examples), [len(ids) for ids, _ in examples]
 
         super().__init__(len(joined.examples), batch_size, load, seed=seed, shards=shards)
+
+    def collate(self, indices: list[int]) -> Any:
+        batch, lengths = super().collate(indices)
+        for index, length in zip(indices, lengths, strict=True):
+            self._tokens[self._source_of(index)] += length
+        return batch
 
     def metrics(self) -> dict[str, float]:
         return source_metrics(self._labels, self._tokens)

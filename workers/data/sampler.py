@@ -11,8 +11,10 @@ The last slot of some shards is empty, and their cursors skip it.
 
 from __future__ import annotations
 
+import copy
 import hashlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from typing import Any, Final
 
 from isles.proto.errors import UsageError
@@ -71,7 +73,8 @@ class ExampleSampler:
         self.batch_size = batch_size
         self.num_shards = min(NUM_SHARDS, num_examples)
         self.slots_per_pass = -(-num_examples // self.num_shards)
-        self.collate = collate
+        self._load = collate
+        self._prepared: dict[tuple[int, ...], Any] = {}
         self._seed = seed
         self._cursors: dict[int, int] = {}
         self._ends: dict[int, int] = {}
@@ -124,6 +127,23 @@ class ExampleSampler:
             UsageError: If no shard is held.
         """
         return self.collate(self.next_indices())
+
+    def collate(self, indices: list[int]) -> Any:
+        """Return the batch of these examples, which `prepare` may have built already."""
+        batch = self._prepared.pop(tuple(indices), None)
+        return self._load(indices) if batch is None else batch
+
+    def preview(self) -> ExampleSampler:
+        """Return a copy that draws the same examples next, without moving this sampler's cursors."""
+        twin = copy.copy(self)
+        twin._cursors = self.cursors  # noqa: SLF001 - same class
+        return twin
+
+    def prepare(self, groups: Iterable[list[int]]) -> None:
+        """Build batches ahead, in place of earlier ones. Nothing counts as read, so the leases may still change."""
+        self._prepared = {}
+        with suppress(Exception):  # `collate` raises it again, if these examples are drawn after all
+            self._prepared = {tuple(indices): self._load(indices) for indices in groups}
 
     def next_indices(self) -> list[int]:
         """Advance as `next_batch` does, without loading the examples."""

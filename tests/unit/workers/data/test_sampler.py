@@ -75,3 +75,23 @@ def test_no_data_is_an_error():
         ExampleSampler(0, 4, list, seed=1)
     with pytest.raises(UsageError, match="no data shard"):
         ExampleSampler(4, 4, list, seed=1).next_batch()
+
+
+def test_a_batch_that_is_prepared_ahead_is_not_read_and_yields_to_new_leases():
+    loads = []
+    sampler = ExampleSampler(40, 4, lambda indices: loads.append(indices) or indices, seed=1)
+    sampler.replace(dict.fromkeys(range(12), 0))
+    expected = holding_all(40)
+    sampler.prepare([sampler.preview().next_indices()])
+    assert sampler.num_unread == 12
+    assert [sampler.next_batch()] == loads == [expected.next_batch()]
+    sampler.prepare([sampler.preview().next_indices()])
+    sampler.replace(dict.fromkeys(range(8, 12), 0))
+    assert sampler.next_batch() == read_all(expected)[4:8]
+
+
+def test_an_example_that_cannot_be_loaded_fails_only_when_it_is_drawn():
+    sampler = ExampleSampler(4, 4, lambda _: 1 / 0, seed=1, shards={0: 0})
+    sampler.prepare([sampler.preview().next_indices()])
+    with pytest.raises(ZeroDivisionError):
+        sampler.next_batch()
