@@ -20,6 +20,7 @@ from isles.workers.data.settings import HUB_PREFIX
 from isles.workers.models.adapter_source import AdaptedSource
 from isles.workers.models.casting import cast_on_use
 from isles.workers.models.continued_lora import continue_lora
+from isles.workers.models.expert_adapters import autocast_experts
 from isles.workers.models.lora import add_lora, describe_lora, save_adapter
 from isles.workers.models.pretrained import ModelSource
 from isles.workers.models.published_configs import copy_code, is_tokenizer_file, write_config, write_generation_config
@@ -36,6 +37,8 @@ SCALAR_LENGTH_MAX: Final = 4096
 """Longest text in the run record."""
 DTYPES: Final = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
 HOST: Final = torch.device("cpu")
+AUTOCAST_EXPERTS: Final = "meta_autocast_experts"
+"""In the record of a run whose fp32 experts follow autocast. Earlier runs multiply them in fp32."""
 
 
 class PretrainedTask(DataTask):
@@ -100,7 +103,13 @@ class PretrainedTask(DataTask):
         for name, source in sources.items():
             if not source.is_local:
                 shared |= {name: HUB_PREFIX + source.name, SOURCES[name]: source.revision}
+        if self._autocasts_experts:
+            shared[AUTOCAST_EXPERTS] = True
         return {**shared, **self._data_metadata(), "meta_model_digest": self._model_digest}
+
+    @property
+    def _autocasts_experts(self) -> bool:
+        return AUTOCAST_EXPERTS in self._metadata if self._metadata else self._settings.model_version > 1
 
     def build_model(self, seed: int) -> nn.Module:
         return self.build_on(seed, HOST)
@@ -149,6 +158,8 @@ class PretrainedTask(DataTask):
             freeze_other_towers(model)
         if self._has_casts:
             cast_on_use(built)
+        if self._autocasts_experts:
+            autocast_experts(built)
         return built
 
     @property

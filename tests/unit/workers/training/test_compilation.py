@@ -93,6 +93,7 @@ NO_DROPOUT = {"attn_pdrop": 0, "embd_pdrop": 0, "resid_pdrop": 0}
         pytest.param("gemma2", {"head_dim": 16}, {}, True, marks=pytest.mark.soak),
         pytest.param("mistral", {"sliding_window": 60}, {"lora_rank": 2}, True, marks=pytest.mark.soak),
         pytest.param("mixtral", {"router_aux_loss_coef": 1.0}, {}, True, marks=pytest.mark.soak),
+        pytest.param("mixtral", {}, LORA, False, marks=pytest.mark.soak),
     ],
 )
 def test_chats_of_any_length_need_few_graphs(tiny_model, chats, graphs, kind, changes, settings, checkpointing):
