@@ -46,6 +46,8 @@ GLOBALS: Final = {
     "tree_leaves": "torch.utils._pytree:tree_leaves",
     "tree_map_only": "torch.utils._pytree:tree_map_only",
     "ALL_ATTENTION_FUNCTIONS": "transformers.modeling_utils:ALL_ATTENTION_FUNCTIONS",
+    "ALL_MASK_ATTENTION_FUNCTIONS": "transformers.masking_utils:ALL_MASK_ATTENTION_FUNCTIONS",
+    "find_packed_sequence_indices": "transformers.masking_utils:find_packed_sequence_indices",
     "get_hub_kernel": "transformers.integrations.hub_kernels:get_kernel",
     "grouped_linear": "transformers.integrations.moe:_grouped_linear",
     "grouped_mm_experts_forward": "transformers.integrations.moe:grouped_mm_experts_forward",
@@ -71,6 +73,7 @@ MEMBERS: Final = {
 """Attributes of objects, as `library:path`. Each key is a function that takes the object."""
 
 FALLBACKS: Final[dict[str, Any]] = {
+    "find_packed_sequence_indices": None,  # its replacement is never called, so each forward pass waits for the device
     "loader_worker_loop": object(),  # no process runs it, so a loader's workers keep their own signal handling
     "set_dynamo_lru_cache": lambda _: None,  # releases without it do not reorder compiled variants
 }

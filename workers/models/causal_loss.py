@@ -19,9 +19,10 @@ from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 
 from isles.workers.models.casting import HALF_DTYPES, compute_dtype, recast_in_backward
-from isles.workers.models.packing import LENGTHS_ARGUMENT, enable_packed_attention
+from isles.workers.models.packing import LENGTHS_ARGUMENT, enable_packed_attention, known_layout
 from isles.workers.models.structure import reports_routes
 from isles.workers.tensors.memory import is_out_of_memory
+from isles.workers.tensors.uploads import upload
 
 IGNORE_INDEX: Final = -100
 """The label of a token that is not trained; torch's cross-entropy skips it."""
@@ -121,12 +122,11 @@ class CausalLoss:
         return bool(self._router_weight and self._model.training)
 
     def _forward(self, batch: MicroBatch, **more: Tensor) -> Any:
-        device = self._model.device
-        inputs = {
-            name: one.to(device) if isinstance(one, Tensor) else one for name, one in {**batch.inputs, **more}.items()
-        }
+        device, inputs = self._model.device, {**batch.inputs, **more}
+        inputs |= {name: upload(value, device) for name, value in inputs.items() if isinstance(value, Tensor)}
         router = {"output_router_logits": self._model.training} if self._router_weight else {}
-        return self._model(**inputs, **router, use_cache=False)
+        with known_layout(is_packed=LENGTHS_ARGUMENT in inputs):
+            return self._model(**inputs, **router, use_cache=False)
 
     @contextmanager
     def _decoder_calls(self) -> Iterator[list[tuple[Any, Any]]]:
@@ -161,8 +161,8 @@ class CausalLoss:
             logits = self._run_head(decoder, kind(last_hidden_state=hidden[None])).logits[0]
             return functional.cross_entropy(logits.float(), targets, reduction="sum")
 
-        hidden = output[0].flatten(0, 1).index_select(0, batch.trained.to(device))
-        targets = batch.labels.flatten()[batch.trained + 1].to(device)
+        hidden = output[0].flatten(0, 1).index_select(0, upload(batch.trained, device))
+        targets = upload(batch.labels.flatten()[batch.trained + 1], device)
         size = max(CHUNK_POSITIONS_MIN, CHUNK_LOGITS // self._model.config.get_text_config().vocab_size)
         *chunks, last = zip(torch.split(hidden, size), torch.split(targets, size), strict=True)
         # The backward pass starts with the last chunk, so that one need not be recomputed.
@@ -170,7 +170,7 @@ class CausalLoss:
         return torch.stack([*sums, summed(*last)]).sum() / len(targets)
 
     def _routes(self, output: Any, batch: MicroBatch) -> list[Tensor]:
-        real = batch.real.to(output[0].device)
+        real = upload(batch.real, output[0].device)
         return [logits.flatten(0, -2).index_select(0, real) for logits in output.router_logits]
 
     def _router_loss(self, decoder: Any, output: Any, batch: MicroBatch) -> Tensor:

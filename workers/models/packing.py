@@ -1,12 +1,16 @@
 """Attention over several examples that are packed into one row.
 
 transformers keeps packed examples apart with a mask, which costs the square of the row's length and rules out the fused
-causal kernels. Here each example attends on its own, without a mask unless it needs one.
+causal kernels. Here each example attends on its own, without a mask unless it needs one. What transformers would read
+back from the device to build its mask is known on the host, so a forward pass never waits for the device.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import cache, partial
 from itertools import accumulate
 from types import SimpleNamespace
@@ -14,21 +18,59 @@ from typing import Any, Final
 
 import torch
 from torch import Tensor
-from torch._subclasses.fake_tensor import is_fake
+from torch.nn import functional
 
+from isles.workers import private_names
 from isles.workers.models.casting import HALF_DTYPES, compute_dtype
+from isles.workers.private_names import is_fake
 
 FLASH_CAPABILITY_MIN: Final = 8
 LENGTHS_ARGUMENT: Final = "example_lengths"
 """A model passes keyword arguments that it does not know on to its attention function."""
+CAUSAL_LENGTH: Final = "isles_causal_length"
+"""An attribute of a packed row's mask: for an example of up to this length, it is merely causal."""
+
+_is_packed: ContextVar[bool | None] = ContextVar("is_packed", default=None)
 
 
 @cache
 def enable_packed_attention() -> None:
     """Teach transformers' SDPA attention `LENGTHS_ARGUMENT`. Calls without that argument give the same results."""
-    from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
+    attention, masks = private_names.ALL_ATTENTION_FUNCTIONS, private_names.ALL_MASK_ATTENTION_FUNCTIONS
+    attention["sdpa"] = partial(_attend, attention["sdpa"])
+    masks["sdpa"] = partial(_make_mask, masks["sdpa"])
+    find = private_names.find_packed_sequence_indices
+    private_names.replace("find_packed_sequence_indices", partial(_number_examples, find))
 
-    ALL_ATTENTION_FUNCTIONS["sdpa"] = partial(_attend, ALL_ATTENTION_FUNCTIONS["sdpa"])
+
+@contextmanager
+def known_layout(*, is_packed: bool) -> Iterator[None]:
+    """Tell transformers whether the rows of a forward pass are packed."""
+    token = _is_packed.set(is_packed)
+    try:
+        yield
+    finally:
+        _is_packed.reset(token)
+
+
+def _layout() -> bool | None:
+    """Return None outside `known_layout`, as in other code that is compiled and cannot read a context variable."""
+    return None if torch.compiler.is_compiling() else _is_packed.get()
+
+
+def _number_examples(find: Any, position_ids: Tensor) -> Any:
+    """Return the number of each position's example in its row; None if no row is packed."""
+    if (is_packed := _layout()) is None:
+        return find(position_ids)
+    return functional.pad((position_ids.diff() != 1).cumsum(-1), (1, 0)) if is_packed else None
+
+
+def _make_mask(make: Any, *inputs: Any, **options: Any) -> Any:
+    """`local_size` is the size of a window or chunk, and `use_vmap` says that the model adds a rule of its own."""
+    mask = make(*inputs, **options)
+    if mask is not None and _layout() and options.get("use_vmap") is False:
+        setattr(mask, CAUSAL_LENGTH, options.get("local_size") or math.inf)
+    return mask
 
 
 def _attend(
@@ -63,8 +105,8 @@ def _example_masks(mask: Any, lengths: Sequence[int], window: int | None) -> lis
     parts = [mask[..., end - length : end, end - length : end] for length, end in zip(lengths, ends, strict=True)]
     if mask.dtype != torch.bool:
         return parts
-    if is_fake(mask):
-        return [part if window and part.shape[-1] > window else None for part in parts]
+    if causal_length := getattr(mask, CAUSAL_LENGTH, (window or math.inf) if is_fake(mask) else None):
+        return [part if part.shape[-1] > causal_length else None for part in parts]
     if not hasattr(mask, "causal_parts"):  # all layers share the mask, so the device is asked once
         mask.causal_parts = torch.stack([(part == torch.ones_like(part).tril()).all() for part in parts]).tolist()
     return [None if is_causal else part for part, is_causal in zip(parts, mask.causal_parts, strict=True)]

@@ -20,6 +20,7 @@ from isles.workers.tasks.configured import Batch, MicroBatchTask, TextTask
 from isles.workers.tasks.micro_batches import MicroBatchLimit, Part, row_ranges
 from isles.workers.tasks.settings import TaskSettings
 from isles.workers.tasks.sharing import MODEL_ONLY, recorded
+from isles.workers.tensors.uploads import upload
 
 if TYPE_CHECKING:
     from isles.workers.data.dataset import PreparedData
@@ -69,7 +70,7 @@ class GPTDataTask(_GPTModel, TextTask):
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         model = _checked(model)
         device = model.embedding.weight.device
-        return model.loss(batch["input_ids"][:, :-1].to(device), batch["labels"][:, 1:].to(device))
+        return model.loss(upload(batch["input_ids"][:, :-1], device), upload(batch["labels"][:, 1:], device))
 
 
 class GPTTask(_GPTModel):
@@ -123,7 +124,7 @@ class GPTTask(_GPTModel):
         model = _checked(model)
         device = model.embedding.weight.device
         inputs, targets = batch
-        return model.loss(inputs.to(device), targets.to(device))
+        return model.loss(upload(inputs, device), upload(targets, device))
 
     @torch.no_grad()
     def validation_loss(self, model: nn.Module) -> float:

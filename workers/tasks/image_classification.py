@@ -21,6 +21,7 @@ from isles.workers.models.published_files import copy_missing
 from isles.workers.tasks.configured import Batch
 from isles.workers.tasks.micro_batches import MicroBatchLimit, Part, row_ranges
 from isles.workers.tasks.pretrained_base import DTYPES, PretrainedTask, in_pieces
+from isles.workers.tensors.uploads import upload
 
 
 class ImageClassificationTask(PretrainedTask):
@@ -106,7 +107,7 @@ class ImageClassificationTask(PretrainedTask):
         return {"pixel_values": pixels, "labels": torch.zeros(size, dtype=torch.long)}
 
     def loss(self, model: Any, batch: Batch) -> Tensor:
-        return functional.cross_entropy(_logits(model, batch["pixel_values"]), batch["labels"].to(model.device))
+        return functional.cross_entropy(_logits(model, batch["pixel_values"]), upload(batch["labels"], model.device))
 
     @torch.no_grad()
     def validation_metrics(self, model: nn.Module) -> dict[str, float]:
@@ -132,5 +133,5 @@ class ImageClassificationTask(PretrainedTask):
 
 
 def _logits(model: Any, pixels: Tensor) -> Tensor:
-    logits: Tensor = model(pixel_values=pixels.to(model.device, model.dtype)).logits
+    logits: Tensor = model(pixel_values=upload(pixels, model.device).to(model.dtype)).logits
     return logits.float()

@@ -24,6 +24,7 @@ FAMILIES = {
     "gpt2": ({"attn_pdrop": 0, "embd_pdrop": 0, "resid_pdrop": 0}, Abilities()),
     "opt": ({"dropout": 0, "ffn_dim": 64, "word_embed_proj_dim": 16, "pad_token_id": 0}, Abilities()),
     "mistral": ({"sliding_window": 60}, Abilities()),
+    "llama4_text": ({"attention_chunk_size": 60, "intermediate_size_mlp": 64, "head_dim": 16}, Abilities()),
     "gemma2": ({"final_logit_softcapping": 0.5, "head_dim": 16}, Abilities(packing=False)),
     "granite": ({"logits_scaling": 4.0}, Abilities()),
     "cohere": ({"logit_scale": 3.0}, Abilities()),
