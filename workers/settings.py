@@ -149,6 +149,9 @@ class WorkerSettings(_ClientSettings):
         default="auto",
         description="autocast precision; auto is bf16 (fp16 on older GPUs) for --model on CUDA, and fp32 otherwise",
     )
+    tf32: bool = Field(
+        default=False, description="train with TensorFloat-32 for fp32 matrix products, on Ampere and newer GPUs"
+    )
     parallel: Parallel = Field(
         default="none",
         description="under torchrun, train one model on all ranks with DDP or FSDP2; none = one learner per process",
@@ -233,8 +236,8 @@ class EvaluatorSettings(_ClientSettings):
     threads: Threads = Field(default=1, description="CPU threads per tensor operation; 0 = torch's default")
     offload: bool = Field(
         default=False,
-        description="keep the model in host memory and move one layer at a time to the device; if unset, a model "
-        "that would take over a tenth of a GPU is offloaded",
+        description="keep the model in host memory and move one layer at a time to the device; if unset, only if "
+        "the model does not fit beside a worker",
     )
     every_cycles: Annotated[int, Field(ge=1, le=1_000_000)] = Field(
         default=1, description="new versions of every fragment between evaluations"

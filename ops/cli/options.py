@@ -65,6 +65,7 @@ TRAINING_SETTINGS: Final = (
     *(f"task.{name}" for name in DataSettings.model_fields),
     "run.epochs",
     "worker.precision",
+    "worker.tf32",
     "worker.memory_limit",
     "worker.micro_batch_size",
     "worker.torch_compile",

@@ -79,6 +79,7 @@ def build(name: str) -> click.Command:
                 "step_seconds",
                 "device",
                 "precision",
+                "tf32",
                 "gradient_accumulation",
                 "memory_limit",
                 "micro_batch_size",

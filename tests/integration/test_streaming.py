@@ -38,9 +38,9 @@ from isles.workers.training.step import InnerStep
 thread.LOST_SECONDS = 300  # a worker that takes its broker for lost repeats documents
 record, train_on = open(sys.argv.pop(1), "a", buffering=1), InnerStep.train_on
 
-def counting(self, batches, num_own):
+def counting(self, batches, *rest):
     record.write("".join(bytes(row[:8].tolist()).decode() + "\\n" for one in batches for row in one["input_ids"]))
-    return train_on(self, batches, num_own)
+    return train_on(self, batches, *rest)
 
 InnerStep.train_on = counting
 sys.exit(main())

@@ -49,8 +49,6 @@ def _leave_packed_attention_uncompiled() -> None:
 class CausalStep(TextTask):
     """The part of a task that runs the model, with the shortcuts that the model was found to allow."""
 
-    _is_compiled = False
-
     @cached_property
     def _abilities(self) -> WeakKeyDictionary[nn.Module, Abilities]:
         return WeakKeyDictionary()
@@ -71,7 +69,10 @@ class CausalStep(TextTask):
 
     def before_compiling(self) -> None:
         _leave_packed_attention_uncompiled()
-        self._is_compiled = True
+        super().before_compiling()
+
+    def has_fixed_shape(self, batch: MicroBatch) -> bool:
+        return LENGTHS_ARGUMENT not in batch.inputs and super().has_fixed_shape(batch.inputs)
 
     def split(self, model: nn.Module, batch: Batch, limit: MicroBatchLimit) -> list[Part]:
         abilities, lengths = self.abilities(model), batch["attention_mask"].sum(dim=1).tolist()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
@@ -25,12 +26,15 @@ from isles.workers.tasks.base import Batches, Task
 from isles.workers.tasks.micro_batches import MicroBatchLimit, Part, group_by_length
 from isles.workers.tasks.settings import TaskSettings
 from isles.workers.tasks.sharing import recorded
+from isles.workers.tensors.memory import is_out_of_memory
 
 if TYPE_CHECKING:
     from isles.workers.data.dataset import PreparedData
 
 VALIDATION_LIMIT: Final = MicroBatchLimit(tokens=4096)
 """Enough tokens per forward pass for full speed, and few enough to fit beside a worker."""
+VALIDATION_POOL_TOKENS: Final = 1 << 18
+"""On a GPU, examples of up to this many padded tokens are divided into passes together: 6 MiB on the host."""
 
 Batch = dict[str, Tensor]
 
@@ -102,6 +106,11 @@ class MicroBatchTask(ConfiguredTask, ABC):
     def example_tokens_max(self) -> int:
         """Tokens of the longest example."""
 
+    @property
+    def validation_size(self) -> int:
+        """The size of the largest forward pass of a validation."""
+        return max(1, min(self._settings.batch_size, VALIDATION_LIMIT.tokens // self.example_tokens_max))
+
     @abstractmethod
     def build_model(self, seed: int) -> nn.Module: ...
 
@@ -138,6 +147,10 @@ class MicroBatchTask(ConfiguredTask, ABC):
 
     def before_compiling(self) -> None:
         """Keep code out of `torch.compile` that would be compiled again for every batch."""
+
+    def has_fixed_shape(self, batch: Any) -> bool:
+        """Return whether a micro-batch has the full length, so that kernels that are planned for it are used again."""
+        return True
 
     def inspect(self, model: nn.Module) -> list[str]:
         """Return sentences for the log on how the model is trained. May run the model, without gradients."""
@@ -215,14 +228,16 @@ class DataTask(MicroBatchTask):
 
         return ExampleSampler(len(examples), self._settings.batch_size, collate, seed=seed, shards=shards)
 
-    def _validation_batches(self) -> Iterator[Batch]:
+    def _validation_batches(self, size: int = 0) -> Iterator[Batch]:
         examples = self.data.validation
-        for indices in validation_indices(len(examples), self._settings):
+        for indices in validation_indices(len(examples), self._settings, size):
             yield self._collate([examples[index] for index in indices])
 
 
 class TextTask(DataTask):
     """Next-token prediction on examples of unequal length, padded on the right."""
+
+    _is_compiled = False
 
     @cached_property
     def example_tokens_max(self) -> int:
@@ -237,6 +252,13 @@ class TextTask(DataTask):
             return [Part(batch, 1.0)]
         pieces = [select_rows(batch, rows) for rows in group_by_length(batch["attention_mask"].sum(1).tolist(), limit)]
         return [Part(piece, self.count_targets(piece) / self.count_targets(batch)) for piece in pieces]
+
+    def before_compiling(self) -> None:
+        self._is_compiled = True
+
+    def has_fixed_shape(self, batch: Any) -> bool:
+        # Compiled code would keep the kernel for all other lengths.
+        return not self._is_compiled and batch["input_ids"].shape[1] == self.example_tokens_max
 
     def largest_batch(self, size: int) -> Any:
         return self._collate([([0] * self.example_tokens_max,) * 2] * size)
@@ -255,15 +277,33 @@ class TextTask(DataTask):
     def count_targets(self, batch: Batch) -> int:
         return int((batch["labels"][:, 1:] != IGNORE_INDEX).sum())
 
+    @property
+    def validation_size(self) -> int:
+        return max(1, min(self._settings.validation_windows, VALIDATION_LIMIT.tokens // self.example_tokens_max))
+
     @torch.no_grad()
     def validation_loss(self, model: nn.Module) -> float:
-        """Return nats per trained token, which does not depend on the batch size."""
+        """Return nats per trained token, which does not depend on the batch size. Halves passes that do not fit."""
+        tokens = VALIDATION_LIMIT.tokens
+        while True:
+            try:
+                return self._validate(model, MicroBatchLimit(tokens=tokens))
+            except RuntimeError as error:
+                if not is_out_of_memory(error) or tokens <= self.example_tokens_max:
+                    raise
+            tokens //= 2
+            gc.collect()  # the traceback held the activations
+
+    def _validate(self, model: nn.Module, limit: MicroBatchLimit) -> float:
+        """On a GPU the passes are filled across batches, because each pass of an offloaded model uploads it again."""
+        is_on_host = next(model.parameters()).device.type == "cpu"
+        pool = 0 if is_on_host else VALIDATION_POOL_TOKENS // self._settings.context
         losses = [
-            (float(self.loss(model, part.batch)), part.share * self.count_targets(batch))
-            for batch in self._validation_batches()
-            for part in self.split(model, batch, VALIDATION_LIMIT)
+            (self.loss(model, part.batch), part.share * self.count_targets(batch))
+            for batch in self._validation_batches(pool)
+            for part in self.split(model, batch, limit)
         ]
-        return weighted_mean(losses)
+        return weighted_mean([(float(loss), weight) for loss, weight in losses])
 
 
 def build_on(task: Task, seed: int, device: torch.device) -> nn.Module:
@@ -277,12 +317,15 @@ def select_rows(batch: Batch, rows: list[int]) -> Batch:
     return {name: values[rows, :length] for name, values in batch.items()}
 
 
-def validation_indices(num_examples: int, settings: TaskSettings) -> Iterator[list[int]]:
-    """Yield batches of at most `validation_windows` indices in all, evenly spaced over the validation set."""
-    count = min(num_examples, settings.validation_windows)
+def validation_indices(num_examples: int, settings: TaskSettings, size: int = 0) -> Iterator[list[int]]:
+    """Yield batches of at most `validation_windows` indices in all, evenly spaced over the validation set.
+
+    A batch has `size` indices, or by default the task's batch size.
+    """
+    count, size = min(num_examples, settings.validation_windows), size or settings.batch_size
     indices = [number * num_examples // count for number in range(count)]
-    for first in range(0, count, settings.batch_size):
-        yield indices[first : first + settings.batch_size]
+    for first in range(0, count, size):
+        yield indices[first : first + size]
 
 
 def weighted_mean(parts: Sequence[tuple[float, float]]) -> float:

@@ -23,6 +23,8 @@ NO_KERNEL_MARKERS: Final = ("no kernel image", "invalid device function")
 def choose_device(name: str) -> torch.device:
     """Resolve a device name. A CUDA device also becomes the current device of the calling thread.
 
+    cuDNN's attention is turned off. It builds a plan for each new shape, which can take longer than a training step.
+
     Args:
         name: `auto`, `cpu`, `mps`, `cuda` or `cuda:N`, in any case. `auto` is the first available of cuda, mps and
             cpu. Without an index, the GPU is `LOCAL_RANK` (or `SLURM_LOCALID`) modulo the number of GPUs.
@@ -52,6 +54,7 @@ def choose_device(name: str) -> torch.device:
             "CUDA_VISIBLE_DEVICES."
         )
     torch.cuda.set_device(index)
+    torch.backends.cuda.enable_cudnn_sdp(False)
     check_kernels(device := torch.device(kind, index))
     return device
 

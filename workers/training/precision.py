@@ -1,8 +1,9 @@
-"""Choose the type in which a device computes."""
+"""Choose the type and the kernels with which a device computes."""
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, Final
 
 import torch
@@ -10,6 +11,7 @@ import torch
 from isles.workers.settings import Precision
 
 AUTOCAST_DTYPES: Final = {"bf16": torch.bfloat16, "fp16": torch.float16}
+TF32_CAPABILITY_MIN: Final = 8
 
 
 def choose_precision(precision: Precision, device: torch.device, task: object) -> Precision:
@@ -28,3 +30,29 @@ def autocast(precision: Precision, device: torch.device) -> AbstractContextManag
     """
     dtype = AUTOCAST_DTYPES.get(precision)
     return nullcontext() if dtype is None else torch.autocast(device.type, dtype, cache_enabled=torch.is_grad_enabled())
+
+
+def has_tf32(device: torch.device) -> bool:
+    """Return whether a device can multiply fp32 matrices with TensorFloat-32."""
+    return device.type == "cuda" and torch.cuda.get_device_capability(device)[0] >= TF32_CAPABILITY_MIN
+
+
+@contextmanager
+def tf32_products() -> Iterator[None]:
+    """Allow TensorFloat-32 in the block. The checks of a model stay outside, since they expect fp32's rounding."""
+    was_allowed, torch.backends.cuda.matmul.allow_tf32 = torch.backends.cuda.matmul.allow_tf32, True
+    try:
+        yield
+    finally:
+        torch.backends.cuda.matmul.allow_tf32 = was_allowed
+
+
+@contextmanager
+def cudnn_attention() -> Iterator[None]:
+    """Allow cuDNN's attention in the block, which must hold both passes. It pays only if the shapes recur."""
+    was_allowed = torch.backends.cuda.cudnn_sdp_enabled()  # type: ignore[no-untyped-call]
+    torch.backends.cuda.enable_cudnn_sdp(True)
+    try:
+        yield
+    finally:
+        torch.backends.cuda.enable_cudnn_sdp(was_allowed)

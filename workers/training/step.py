@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn.utils import clip_grads_with_norm_
 from torch.optim import Optimizer
 
 from isles.proto.errors import ConfigError
@@ -23,11 +24,12 @@ from isles.workers.tasks.base import Batches, Task
 from isles.workers.tasks.configured import MicroBatchTask
 from isles.workers.tasks.micro_batches import Part
 from isles.workers.tensors.memory import is_out_of_memory
+from isles.workers.tensors.uploads import upload
 from isles.workers.training.compilation import check_compiler, compile_blocks, explain_compile_errors
 from isles.workers.training.device_memory import release_cache
 from isles.workers.training.memory_plan import MemoryPlan, initial_plan
-from isles.workers.training.parallel.model import LocalModel
-from isles.workers.training.precision import autocast, choose_precision
+from isles.workers.training.parallel.model import LocalModel, read_together
+from isles.workers.training.precision import autocast, choose_precision, cudnn_attention, has_tf32, tf32_products
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +58,7 @@ class InnerStep:
         plan: How to split the batches of a built-in task. By default, only as the settings ask.
         on_out_of_memory: Called with a leaner plan before a step that ran out of memory is repeated with it. With
             several ranks it must raise, since the others cannot repeat the step.
+        find_memory: Called if there is no leaner plan. If it returns True, the step is repeated.
     """
 
     def __init__(
@@ -66,6 +69,7 @@ class InnerStep:
         settings: WorkerSettings,
         plan: MemoryPlan | None = None,
         on_out_of_memory: Callable[[MemoryPlan], None] = lambda _: None,
+        find_memory: Callable[[], bool] = lambda: False,
     ) -> None:
         self._task = task
         self._model = model if isinstance(model, LocalModel) else LocalModel(model)
@@ -79,6 +83,7 @@ class InnerStep:
         self._count_tokens = getattr(task, "count_tokens", lambda _: task.tokens_per_batch)
         self._count_targets = getattr(task, "count_targets", self._count_tokens)
         self._on_out_of_memory = on_out_of_memory
+        self._find_memory = find_memory
         self._splitter: Any = task
         self._plan: MemoryPlan | None = None
         self.notes: list[str] = []
@@ -89,6 +94,11 @@ class InnerStep:
             self._adopt(plan or initial_plan(task, self._model.module, settings.micro_batch_size))
             with torch.no_grad(), self._autocast():
                 self.notes += self._model.infer(partial(task.inspect, self._model.module))
+        self._uses_tf32 = settings.tf32 and has_tf32(self._device)
+        if settings.tf32 and not self._uses_tf32:
+            self.notes.append(
+                f"--tf32 has no effect on {self._device}. It needs a GPU of compute capability 8 or more."
+            )
         self._compiling: Callable[[], AbstractContextManager[None]] = nullcontext
         if settings.torch_compile:
             self._compile()
@@ -107,13 +117,13 @@ class InnerStep:
 
     def run(self, stream: Batches) -> StepResult:
         """Train on the next batches of `stream`; fewer than usual if the stream reports `is_exhausted`."""
-        return self.train_on(*self.draw(stream))
+        return self.train_on(*self.draw(stream), stream)
 
-    def train_on(self, batches: list[Any], num_own: int) -> StepResult:
-        """Train on the result of `draw`."""
+    def train_on(self, batches: list[Any], num_own: int, stream: Batches | None = None) -> StepResult:
+        """Train on the result of `draw`. While a GPU computes, the next batches of `stream` are prepared."""
         weights = self._weigh(batches, num_own)
         tokens = sum(int(self._count_tokens(batch)) for batch in batches[:num_own])
-        result = self._try_step(batches, weights, tokens)
+        result = self._try_step(batches, weights, tokens, stream)
         # An fp16 overflow lowers the loss scale. The same batches are tried again, so that no example is skipped.
         while not result.is_applied and math.isfinite(result.loss) and self._scaler.get_scale() > 1:
             result = self._try_step(batches, weights, tokens)
@@ -125,6 +135,11 @@ class InnerStep:
         Every rank advances its stream over the batches of all ranks, which keeps the cursors equal. All must run the
         same number of backward passes, so a rank that is one batch short repeats another rank's, with weight 0.
         """
+        drawn, num_own = self._advance(stream)
+        return list(map(stream.collate, drawn)) if isinstance(stream, ExampleSampler | MixedStream) else drawn, num_own
+
+    def _advance(self, stream: Batches) -> tuple[list[Any], int]:
+        """Do what `draw` does, but leave the examples of a built-in stream uncollated."""
         draw: Callable[[], Any] = stream.next_batch
         if isinstance(stream, ExampleSampler | MixedStream):
             draw = stream.next_indices if isinstance(stream, ExampleSampler) else stream.next_examples
@@ -133,9 +148,13 @@ class InnerStep:
             drawn.append(draw())
         own = drawn[self._ranks.rank :: self._ranks.size]
         padded = [*own, drawn[-1]] if len(own) * self._ranks.size < len(drawn) else own
-        return list(map(stream.collate, padded)) if isinstance(stream, ExampleSampler | MixedStream) else padded, len(
-            own
-        )
+        return padded, len(own)
+
+    def _prepare_next(self, stream: Batches | None) -> None:
+        """Load the batches that `draw` will probably return. A custom task's loading may have side effects."""
+        is_useful = self._device.type != "cpu" and isinstance(self._task, MicroBatchTask)
+        if is_useful and isinstance(stream, ExampleSampler) and not stream.is_exhausted:
+            stream.prepare(self._advance(stream.preview())[0])
 
     def _weigh(self, batches: list[Any], num_own: int) -> list[float]:
         """Return the loss factors that give the mean over all targets of all ranks, as one large batch would."""
@@ -145,16 +164,18 @@ class InnerStep:
         total = max(1, int(self._ranks.gather(sum(counts)).sum()))
         return [count * self._ranks.size / total for count in counts]  # DDP and FSDP2 divide by the number of ranks
 
-    def _try_step(self, batches: list[Any], weights: list[float], tokens: int) -> StepResult:
+    def _try_step(
+        self, batches: list[Any], weights: list[float], tokens: int, stream: Batches | None = None
+    ) -> StepResult:
         loss = self._backward_within_memory(batches, weights)
         self._scaler.unscale_(self._optimizer)
+        self._prepare_next(stream)
         loss, norm = self._model.measure(loss, self._gradients())
         if self._task.gradient_norm_max > 0:
-            torch.nn.utils.clip_grads_with_norm_(self._parameters, self._task.gradient_norm_max, norm)
-        loss_value, norm_value = torch.stack((loss, norm.to(loss.device).float())).tolist()
-        result = StepResult(tokens, loss_value, norm_value)
+            clip_grads_with_norm_(self._parameters, self._task.gradient_norm_max, upload(norm, self._device))
+        result = StepResult(tokens, *read_together(loss, norm))  # the step's one wait for the device
         if result.is_applied:
-            self._scaler.step(self._optimizer)
+            self._optimizer.step()  # the scaler's own `step` would wait again, to learn what the norm has shown
         self._scaler.update(None if result.is_applied else max(1.0, self._scaler.get_scale() / 2))
         self._optimizer.zero_grad(set_to_none=True)
         return result
@@ -163,17 +184,20 @@ class InnerStep:
         """Run `_backward`, and again with a leaner plan whenever it runs out of memory."""
         while True:
             try:
-                with self._compiling():
+                with self._compiling(), tf32_products() if self._uses_tf32 else nullcontext():
                     return self._backward(batches, weights)
             except (MemoryError, RuntimeError) as error:
-                if not is_out_of_memory(error) or self._plan is None or (plan := self._plan.leaner()) is None:
+                if not is_out_of_memory(error) or self._plan is None:
+                    raise
+                if (plan := self._plan.leaner()) is None and not self._find_memory():
                     raise
             # Outside the handler, whose traceback holds the activations.
-            self._on_out_of_memory(plan)
+            if plan is not None:
+                self._on_out_of_memory(plan)
+                self._adopt(plan)
             self._model.module.zero_grad(set_to_none=True)
             gc.collect()
             release_cache(self._device)
-            self._adopt(plan)
 
     def _adopt(self, plan: MemoryPlan) -> None:
         self._plan = plan
@@ -197,7 +221,7 @@ class InnerStep:
         passes = [(part.batch, weight * part.share) for batch, weight in pairs for part in self._split(batch)]
         losses = []
         for number, (batch, weight) in enumerate(passes, start=1):
-            with self._model.accumulating() if number < len(passes) else nullcontext():
+            with self._model.accumulating() if number < len(passes) else nullcontext(), self._attention(batch):
                 with self._autocast():
                     loss = self._model.forward(partial(self._task.loss, self._model.module, batch))
                 if weight != 1:
@@ -205,6 +229,10 @@ class InnerStep:
                 self._scaler.scale(loss).backward()  # type: ignore[no-untyped-call]
             losses.append(loss.detach().float())
         return torch.stack(losses).sum()
+
+    def _attention(self, batch: Any) -> AbstractContextManager[None]:
+        is_fixed = self._device.type == "cuda" and self._plan is not None and self._splitter.has_fixed_shape(batch)
+        return cudnn_attention() if is_fixed else nullcontext()
 
     def _autocast(self) -> AbstractContextManager[Any]:
         return autocast(self._precision, self._device)

@@ -224,7 +224,7 @@ class Trainer:
 
     def _take_inner_step(self, batches: list[Any], num_own: int) -> StepResult:
         """Take one optimizer step, or skip it if it is not finite."""
-        result = self._inner_step.train_on(batches, num_own)
+        result = self._inner_step.train_on(batches, num_own, self._batches)
         if not result.is_applied:
             self._count_skipped(result.loss, result.gradient_norm)
             return result

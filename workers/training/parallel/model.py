@@ -77,7 +77,7 @@ class ReplicatedModel(LocalModel):
         return context
 
     def measure(self, loss: Tensor, gradients: list[Tensor]) -> tuple[Tensor, Tensor]:
-        losses, norms = self.ranks.gather(*map(float, super().measure(loss, gradients))).T
+        losses, norms = self.ranks.gather(*read_together(*super().measure(loss, gradients))).T
         return losses.mean().float(), norms.max().float()
 
 
@@ -173,11 +173,16 @@ class ShardedModel(LocalModel):
 
     def measure(self, loss: Tensor, gradients: list[Any]) -> tuple[Tensor, Tensor]:
         _, norm = super().measure(loss, [gradient.to_local() for gradient in gradients])
-        losses, norms, calls = self.ranks.gather(float(loss), float(norm), hash(tuple(self._calls))).T
+        losses, norms, calls = self.ranks.gather(*read_together(loss, norm), hash(tuple(self._calls))).T
         self._calls.clear()
         if calls.min() != calls.max():  # blocks of equal size would silently mix their weights
             raise ConfigError("The ranks ran different blocks of the model, which FSDP cannot do. Use --parallel ddp.")
         return losses.mean().float(), norms.square().sum().sqrt().float()
+
+
+def read_together(loss: Tensor, norm: Tensor) -> list[float]:
+    """Return both values, with one wait for the device."""
+    return torch.stack((loss, norm.to(loss.device).float())).tolist()
 
 
 @torch.no_grad()
