@@ -38,6 +38,7 @@ from isles.workers.data.streaming.retry import PATIENCE, Patience
 from isles.workers.hf_versions import check_hf_versions
 from isles.workers.tasks.discovery import check_task
 from isles.workers.tasks.settings import TaskSettings
+from isles.workers.training.allocator import use_expandable_segments
 
 PARENT_GRACE_SECONDS: Final = 5.0
 """Time to shut down after the supervisor dies. The process then exits itself, since nothing else would kill it."""
@@ -72,6 +73,7 @@ def _serve_outer(config: Config, logger: Logger, should_stop: threading.Event) -
 
 
 def _serve_worker(config: Config, logger: Logger, should_stop: threading.Event) -> int:
+    use_expandable_segments()
     check_task(config.section("run", RunSettings).task)
     with _without_garbage_collection():
         from isles.workers.training.worker import serve
@@ -83,6 +85,7 @@ def _serve_worker(config: Config, logger: Logger, should_stop: threading.Event) 
 
 
 def _serve_evaluator(config: Config, logger: Logger, should_stop: threading.Event) -> int:
+    use_expandable_segments()
     check_task(config.section("run", RunSettings).task)
     with _without_garbage_collection():
         from isles.workers.training.evaluator import serve

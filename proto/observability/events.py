@@ -146,6 +146,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "validation.not_finite": ("text",),
     "validation.rising": ("text",),
     "validation.recovered": (),
+    "validation.retried": ("text",),
     "loss.evaluated": ("value", "versions", "tokens"),
     # up, change
     "run.awaited": ("seconds",),

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import copy
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, Final
 
 import torch
@@ -44,6 +45,27 @@ def loading_options(config: Any, dtype: torch.dtype, device: torch.device) -> di
     import_bitsandbytes()
     own = {"quantization_config": transformers.BitsAndBytesConfig(**FORMAT, bnb_4bit_compute_dtype=dtype)}
     return {"device_map": {"": str(device)}, **({} if is_4bit(config) else own)}
+
+
+@contextmanager
+def quantising_on(device: torch.device) -> Iterator[None]:
+    """While a model is loaded into host memory, quantise each tensor on `device`. A CPU takes minutes for 8B."""
+    require_extra("bitsandbytes", "--load-in-4bit")
+    import_bitsandbytes()
+    from bitsandbytes import functional as kernels
+
+    quantise = kernels.quantize_4bit
+
+    def quantise_there(values: Tensor, *inputs: Any, **options: Any) -> tuple[Tensor, Any]:
+        packed, scales = quantise(values.to(device), *inputs, **options)
+        scales.to(values.device)
+        return packed.to(values.device), scales
+
+    vars(kernels)["quantize_4bit"] = quantise_there
+    try:
+        yield
+    finally:
+        vars(kernels)["quantize_4bit"] = quantise
 
 
 def prepare_quantised(model: nn.Module, source_digest: str) -> None:

@@ -16,8 +16,6 @@ CONTEXT_BYTES: Final = 600_000_000
 """GPU memory that the driver and the kernels take in each process."""
 USABLE_FRACTION: Final = 0.93
 """The rest of a GPU's memory is left for fragmentation and the workspaces of kernels."""
-RESIDENT_FRACTION_MAX: Final = 0.1
-"""An evaluator that would take more of a GPU keeps its model in host memory."""
 
 
 @dataclass(frozen=True)
@@ -31,6 +29,7 @@ class DeviceMemory:
         num_workers: Training processes on the device, including this one.
         has_evaluator: Whether an evaluator may need room on it.
         is_busy: Whether another process uses it, or will.
+        is_spare: Whether it is idle and no worker is expected on it, so that an evaluator may fill it.
     """
 
     kind: str
@@ -39,6 +38,7 @@ class DeviceMemory:
     num_workers: int = 1
     has_evaluator: bool = False
     is_busy: bool = False
+    is_spare: bool = False
 
     @classmethod
     def of_gpu(cls, total: int, *, num_workers: int = 1, has_evaluator: bool = True) -> DeviceMemory:
@@ -53,8 +53,12 @@ class DeviceMemory:
         """Return one worker's part, if the evaluator's tensors take `evaluator_bytes`."""
         if self.kind == "cpu":
             return self.free // self.num_workers
+        return min(self.free, self.allotment(evaluator_bytes))
+
+    def allotment(self, evaluator_bytes: int) -> int:
+        """Return one worker's part of a GPU that no other program uses."""
         others = evaluator_bytes + CONTEXT_BYTES if evaluator_bytes else 0
-        return max(0, min(self.free, (self.total - others) // self.num_workers - CONTEXT_BYTES))
+        return max(0, (self.total - others) // self.num_workers - CONTEXT_BYTES)
 
 
 def measure_device(device: torch.device, environment: Mapping[str, str] = os.environ) -> DeviceMemory:
@@ -65,7 +69,8 @@ def measure_device(device: torch.device, environment: Mapping[str, str] = os.env
         free, total = torch.cuda.mem_get_info(device)
         free += torch.cuda.memory_reserved(device)
         is_busy = num_listed > 0 or total - free > 3 * CONTEXT_BYTES  # more than this process and a desktop take
-        return DeviceMemory("cuda", total, free, num_workers, has_evaluator, is_busy)
+        is_spare = not is_busy and bool(device.index or environment.get(WORKER_DEVICES_VARIABLE))
+        return DeviceMemory("cuda", total, free, num_workers, has_evaluator, is_busy, is_spare)
     if device.type == "mps":
         total = torch.mps.recommended_max_memory()
         return DeviceMemory("mps", total, total, num_workers, has_evaluator)

@@ -20,7 +20,7 @@ from isles.proto.client.progress import StallTimer
 from isles.proto.client.protocol import Notified
 from isles.proto.config.loader import Config
 from isles.proto.config.timeouts import broker_timeouts, check_times, times_of
-from isles.proto.errors import OutOfMemoryError, PayloadError, UnreachableError
+from isles.proto.errors import PayloadError, UnreachableError
 from isles.proto.ids import FRAGMENTS_MAX, FragmentId, Version
 from isles.proto.manifest import Manifest
 from isles.proto.messages import AskHeads, AskStatus, Done, Heads, Leave, Report, ReportInfo, Status
@@ -30,17 +30,14 @@ from isles.proto.run_record import RunRecord
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.workers.comm.global_parameters import ASK_SECONDS, GlobalParameters, ModelParameters, ParameterFetcher, ask
 from isles.workers.comm.run_record import connect, say_hello
-from isles.workers.models.blocks import offload_blocks
 from isles.workers.settings import EvaluatorSettings
 from isles.workers.tasks.base import PRETRAINED, Task
-from isles.workers.tasks.configured import MicroBatchTask, build_on
 from isles.workers.tensors.device import choose_device, log_device
 from isles.workers.tensors.inspection import check_frozen
-from isles.workers.tensors.memory import explain_out_of_memory
-from isles.workers.training.device_memory import measure_device, release_cache
+from isles.workers.tensors.memory import explain_out_of_memory, is_out_of_memory
+from isles.workers.training.device_memory import release_cache
+from isles.workers.training.evaluator_model import RETRY_SECONDS, free_memory, load_model, postponed_text
 from isles.workers.training.kept_models import KeptModels
-from isles.workers.training.memory_estimate import StepShape
-from isles.workers.training.memory_plan import NO_ROOM, MemoryPlanner
 from isles.workers.training.precision import autocast, choose_precision
 from isles.workers.training.run_task import explicit_settings, make_task, own_task_settings, task_name
 
@@ -153,6 +150,8 @@ class Evaluator:
         self._trend = LossTrend()
         self._alert = ""
         self._lost_at: float | None = None
+        self._retry_at = -math.inf
+        """After running out of memory, when to try again; until a validation succeeds."""
         model.eval()
 
     def run(self) -> None:
@@ -167,8 +166,20 @@ class Evaluator:
         self.finish()
 
     def poll(self) -> None:
-        """Poll the heads and evaluate if due. Raises the same errors as `run`."""
-        self._attempt(self._poll)
+        """Poll the heads and evaluate if due, or later if memory runs out. Raises the same errors as `run`."""
+        if self._clock.now() < self._retry_at:
+            return
+        try:
+            self._attempt(self._poll)
+        except RuntimeError as error:
+            if not is_out_of_memory(error):
+                raise
+        else:
+            return
+        free_memory(self._device)
+        if self._retry_at == -math.inf:
+            self._logger.warning("validation.retried", text=postponed_text(self._device))
+        self._retry_at = self._clock.now() + RETRY_SECONDS
 
     def finish(self) -> None:
         """Report the final metrics if time allows, and leave. Raises the same errors as `run`."""
@@ -251,6 +262,7 @@ class Evaluator:
         if self._precision == "fp16" and not math.isfinite(metrics.get("loss", 0.0)):  # this model overflows in fp16
             self._precision = "fp32"
             metrics = self._validate()
+        self._retry_at = -math.inf
         self._kept.keep_if_best(parameters, metrics.get("loss", math.nan))
         release_cache(self._device)
         self._schedule.note_evaluated(parameters.versions, begun_at, self._clock.now() - loaded_at)
@@ -342,11 +354,7 @@ def serve(config: Config, *, logger: Logger, should_stop: Event) -> int:
         log_device(device, logger)
         task = make_task(record, task_name(config), own_task_settings(config))
         with explain_out_of_memory(device):
-            if _should_offload(task, settings, device):
-                model = task.build_model(record.seed)
-                offload_blocks(model, lambda values: values.to(device))
-            else:
-                model = build_on(task, record.seed, device)
+            model = load_model(task, record.seed, settings, device, logger, should_stop)
         logger.info("evaluator.ready")
         os.nice(settings.niceness)
         evaluator = Evaluator(
@@ -367,21 +375,6 @@ def serve(config: Config, *, logger: Logger, should_stop: Event) -> int:
     finally:
         connection.close()
     return 0
-
-
-def _should_offload(task: Task, settings: EvaluatorSettings, device: torch.device) -> bool:
-    """Decide from the sizes alone, as a worker on the same GPU does when it leaves room for the evaluator.
-
-    Raises:
-        OutOfMemoryError: If there is no room, since taking it could make the worker fail instead.
-    """
-    if "offload" in settings.model_fields_set or device.type != "cuda" or not isinstance(task, MicroBatchTask):
-        return settings.offload
-    memory = measure_device(device)
-    planner = MemoryPlanner(task, StepShape(choose_precision("auto", device, task)), memory)
-    if memory.is_busy and planner.crowds_out_evaluator:
-        raise OutOfMemoryError(NO_ROOM)
-    return planner.offloads_evaluator
 
 
 def _await_record(connection: Connection, settings: EvaluatorSettings, should_stop: Callable[[], bool]) -> RunRecord:

@@ -18,10 +18,11 @@ from torch import Tensor, nn
 
 from isles.workers.models.blocks import find_blocks
 from isles.workers.models.causal_loss import CHUNK_LOGITS
+from isles.workers.models.expert_adapters import FOLLOWS_AUTOCAST
 from isles.workers.optim.muon import parameter_groups
 from isles.workers.private_names import DataDependentOutputException, DynamicOutputShapeException, FakeTensorMode
 from isles.workers.settings import Parallel, Precision
-from isles.workers.tasks.configured import VALIDATION_LIMIT, MicroBatchTask
+from isles.workers.tasks.configured import MicroBatchTask
 from isles.workers.training.precision import AUTOCAST_DTYPES, autocast
 from isles.workers.training.tensor_memory import TensorMemory, TooManyOperationsError, skipping_repeats
 
@@ -101,6 +102,16 @@ class MemoryEstimator:
         absent = sum(self._block_bytes) - max(self._block_bytes, default=0) if offload else 0
         return self.weight_bytes - absent + self._validation_activations
 
+    @property
+    def unsharded_bytes(self) -> int:
+        """Weights, gradients and optimizer state of a single process."""
+        return self.weight_bytes + self.trained_bytes + self._state_bytes
+
+    def unsharded_step_bytes(self, size: int) -> int:
+        """Estimate a step of a single process without checkpointing, whatever the batch size."""
+        traced = self._trace(size, checkpointing=False, has_gradients=True)
+        return self.unsharded_bytes + (self.rough_activations(size, False) if traced is None else traced)
+
     def rough_activations(self, size: int, checkpointing: bool) -> int:
         """Estimate a step's activations from the sizes of the layers, without running the model."""
         value_bytes = 2 if self._shape.precision in AUTOCAST_DTYPES else 4
@@ -136,7 +147,7 @@ class MemoryEstimator:
 
     @cached_property
     def _validation_activations(self) -> int:
-        size = max(1, min(self.task.config.batch_size, VALIDATION_LIMIT.tokens // self.task.example_tokens_max))
+        size = self.task.validation_size
         with torch.no_grad():
             traced = self._trace(size, checkpointing=False, has_gradients=False)
         return self.rough_activations(size, checkpointing=True) if traced is None else traced
@@ -177,6 +188,7 @@ class MemoryEstimator:
             for one in self.model.parameters():
                 values = torch.empty(one.shape, dtype=gathered if gathered and one.is_floating_point() else one.dtype)
                 fakes[one] = nn.Parameter(values, one.requires_grad)
+                setattr(fakes[one], FOLLOWS_AUTOCAST, getattr(one, FOLLOWS_AUTOCAST, False))
             fakes |= {one: torch.empty(one.shape, dtype=one.dtype) for one in self.model.buffers()}
         for module in self.model.modules():
             for table in (vars(module)["_parameters"], vars(module)["_buffers"]):

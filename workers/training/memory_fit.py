@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -54,6 +55,8 @@ class MemoryFit:
         self._logger = logger
         self._conditions: list[object] = []
         """A saved plan applies only while these are the same."""
+        self._planner: MemoryPlanner | None = None
+        self._is_held_to_share = False
 
     def choose(self, task: Task) -> None:
         """Make the plan, without reading weights. Collective. Raises OutOfMemoryError if nothing fits."""
@@ -78,11 +81,32 @@ class MemoryFit:
             # The built-in GPT starts in less time than an estimate takes, and is split if it runs out of memory.
             self.plan = self._with_saved(initial_plan(task, torch.nn.Module(), settings.micro_batch_size))
             return
-        planner = make_planner(task, settings, shape, memory)
+        self._planner = planner = make_planner(task, settings, shape, memory)
         self.plan = plan = self._with_saved(planner.choose())
+        # Ranks cannot repeat a step, so with their last plan they do not wait for `give_up_share`.
+        if not settings.memory_limit and (self._ranks.size == 1 or plan.leaner() is not None):
+            enforce_limit(device, limit := planner.allocator_limit(plan))
+            self._is_held_to_share = limit > 0
         log = self._logger.info if planner.peak(plan) <= planner.budget else self._logger.warning
         fields = {"peak_bytes": planner.peak(plan), "budget_bytes": planner.budget, **plan.log_fields}
         log("memory.planned", text=planner.describe(plan), **fields)
+
+    def fits_size(self, size: int) -> bool:
+        """Return whether the plan would also fit with micro-batches of this size. Without an estimate, any does."""
+        planner, plan = self._planner, self.plan
+        if planner is None or plan is None or size <= plan.size:
+            return True
+        return planner.peak(replace(plan, size=size)) <= planner.budget
+
+    def give_up_share(self) -> bool:
+        """Let a worker whose leanest plan exceeds its share use the whole GPU. Return whether that gives it more."""
+        if not self._is_held_to_share or self._ranks.size > 1 or self.plan is None:
+            return False
+        self._is_held_to_share = False
+        enforce_limit(self._device, measure_device(self._device).total)
+        text = f"Out of memory on {self._device}. Repeating the step with the room that was left for other processes."
+        self._logger.warning("memory.exceeded", text=text, **self.plan.at_most(1, checkpointing=True).log_fields)
+        return True
 
     def on_exceeded(self, plan: MemoryPlan) -> None:
         """Report that a step ran out of memory and needs `plan`.

@@ -11,11 +11,11 @@ from isles.proto.errors import ConfigError, IslesError, OutOfMemoryError
 from isles.proto.run_record import Scalar
 from isles.workers.models.casting import HALF_DTYPES
 from isles.workers.tasks.base import BUILT_IN, PRETRAINED
-from isles.workers.tasks.configured import MicroBatchTask
+from isles.workers.tasks.configured import VALIDATION_LIMIT, MicroBatchTask, TextTask
 from isles.workers.tasks.discovery import load_task
 from isles.workers.tasks.micro_batches import MicroBatchLimit
 from isles.workers.tasks.sharing import GPT_ONLY
-from isles.workers.training.device_memory import RESIDENT_FRACTION_MAX, DeviceMemory
+from isles.workers.training.device_memory import DeviceMemory
 from isles.workers.training.memory_estimate import Estimate, MemoryEstimator, StepShape
 
 CPU_TOKENS: Final = 1024
@@ -23,10 +23,10 @@ CPU_TOKENS: Final = 1024
 COPY_FRACTION: Final = 1 / 4
 """The buffer for background copies holds two fragments, which is at most this fraction of the trained weights."""
 COPY_DEVICE_FRACTION_MAX: Final = 1 / 16
-NO_ROOM: Final = (
-    "A worker needs this GPU for itself, so the evaluator does not run on it. For validation losses, give it another "
-    "with --set evaluator.device=cuda:N, or use --load-in-4bit in a new run."
-)
+SMALL_EVALUATOR_FRACTION: Final = 0.1
+"""An evaluator that takes no more of a GPU always keeps its model there."""
+REFERENCE_SIZE: Final = 4
+"""A larger one does if a worker still has room for this many of the longest examples, the default batch."""
 SUGGESTED_RANK: Final = 16
 CONTEXT_MIN: Final = 256
 RANKS_SUGGESTED: Final = (2, 4, 8, 16, 32, 64)
@@ -155,7 +155,7 @@ class MemoryPlanner:
         peak = f"{'roughly ' * self.estimate(plan).is_rough}{gibibytes(self.peak(plan))}"
         text = f"{plan.text[0].upper()}{plan.text[1:]}; estimated peak {peak} of {gibibytes(self.budget)} available."
         if self._device.has_evaluator and self.crowds_out_evaluator:
-            return f"{text} {NO_ROOM}"
+            return f"{text} {self.no_room_text}"
         return text if self.peak(plan) <= self.budget else f"{text} That may be too little."
 
     @cached_property
@@ -169,17 +169,48 @@ class MemoryPlanner:
     @property
     def copy_bytes(self) -> int:
         """The buffer that a single process reserves on a GPU for background copies."""
-        if self._device.kind != "cuda" or self._shape.num_ranks > 1:
-            return 0
-        return round(min(self._estimator.trained_bytes * COPY_FRACTION, self._device.total * COPY_DEVICE_FRACTION_MAX))
+        return self._copy_bytes_alone if self._device.kind == "cuda" and self._shape.num_ranks == 1 else 0
 
     @property
+    def _copy_bytes_alone(self) -> int:
+        return round(min(self._estimator.trained_bytes * COPY_FRACTION, self._device.total * COPY_DEVICE_FRACTION_MAX))
+
+    def allocator_limit(self, plan: MemoryPlan) -> int:
+        """Return the bytes beyond which this worker would take the room of a neighbour; 0 if it should not be held."""
+        has_neighbours = self._device.kind == "cuda" and (self.evaluator_bytes or self._device.num_workers > 1)
+        return self._device.allotment(self.evaluator_bytes) if has_neighbours and self.peak(plan) <= self.budget else 0
+
+    @cached_property
     def offloads_evaluator(self) -> bool:
-        """Whether an evaluator on this device keeps its model in host memory."""
-        resident_max = RESIDENT_FRACTION_MAX * self._device.total
-        is_large = self._estimator.weight_bytes > resident_max
-        return self._device.kind == "cuda" and (
-            is_large or self._estimator.validation_bytes(offload=False) > resident_max
+        """Whether an evaluator beside a worker keeps its model in host memory.
+
+        Both decide this on their own and must agree, so the worker's batch size, precision and ranks play no part.
+        """
+        device, estimator = self._device, self._estimator
+        if device.kind != "cuda":
+            return False
+        if self._shape.precision != "bf16" or self._shape.is_sharded:
+            estimator = MemoryEstimator(self._task, StepShape("bf16"))
+        resident = estimator.validation_bytes(offload=False)
+        if resident <= SMALL_EVALUATOR_FRACTION * device.total:
+            return False
+        room = device.allotment(resident) * device.usable_fraction - self._copy_bytes_alone
+        size = max(1, min(REFERENCE_SIZE, VALIDATION_LIMIT.tokens // self._task.example_tokens_max))
+        return estimator.unsharded_bytes > room or estimator.unsharded_step_bytes(size) > room
+
+    @property
+    def fits_evaluator_alone(self) -> bool:
+        """Whether the whole model can be validated in the memory that is free."""
+        return self._estimator.validation_bytes(offload=False) <= self._device.free * self._device.usable_fraction
+
+    @property
+    def no_room_text(self) -> str:
+        """Say what to do if `crowds_out_evaluator`."""
+        config = self._task.config
+        can_quantise = config.lora_rank and not config.load_in_4bit and isinstance(self._task, TextTask)
+        return (
+            "A worker needs this GPU for itself, so the evaluator does not run on it. For validation losses, give it "
+            f"another with --set evaluator.device=cuda:N{', or use --load-in-4bit in a new run' * bool(can_quantise)}."
         )
 
     @property

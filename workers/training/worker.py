@@ -9,7 +9,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from threading import Event
-from typing import Final, Literal
+from typing import Final, Literal, cast
 
 import torch
 from torch import nn
@@ -34,6 +34,8 @@ from isles.workers.tensors.device import choose_device, choose_rank_device, log_
 from isles.workers.tensors.memory import explain_out_of_memory
 from isles.workers.tensors.optimizers import single_optimizer
 from isles.workers.training.await_run import read_or_await
+from isles.workers.training.batch_advice import BatchShape, batch_size_advice
+from isles.workers.training.device_memory import release_cache
 from isles.workers.training.memory_fit import MemoryFit
 from isles.workers.training.parallel.model import LocalModel, ReplicatedModel, ShardedModel
 from isles.workers.training.parallel.ranks import SINGLE, Ranks, count_ranks, join_ranks
@@ -180,7 +182,8 @@ class _Worker:
         model = self._build_model(task, seed)
         optimizer = single_optimizer(task.make_optimizer(model.module))
         shares = rate_fractions(optimizer)  # before a checkpoint overwrites the rates
-        inner_step = InnerStep(task, model, optimizer, self.settings, fit.plan, fit.on_exceeded)
+        inner_step = InnerStep(task, model, optimizer, self.settings, fit.plan, fit.on_exceeded, fit.give_up_share)
+        release_cache(self.device)  # loading and quantising leave blocks of sizes that no step uses
         for text in inner_step.notes:
             self.logger.info("model.prepared", text=text)
         with self._make_learner(record, task, model.module, optimizer, sync, budget) as learner, _loading(batches):
@@ -194,6 +197,8 @@ class _Worker:
                 task.corpus_digest,
             ):
                 return "another run"
+            if record is None:
+                self._suggest_batch_size(task, budget, fit)
             torch.manual_seed(learner_seed(seed, self.identity.name, learner.num_steps) + self.ranks.rank)
             trainer = Trainer(
                 learner,
@@ -222,6 +227,18 @@ class _Worker:
                     "running."
                 )
             return "unfinished" if budget_reached and not learner.is_finished else "done"
+
+    def _suggest_batch_size(self, task: Task, budget: Budget, fit: MemoryFit) -> None:
+        settings = self.settings
+        if self.device.type != "cuda" or not isinstance(task, MicroBatchTask) or settings.micro_batch_size:
+            return
+        num_learners = self.config.section("run", RunSettings).learners
+        batches_at_once = settings.gradient_accumulation * self.ranks.size * num_learners
+        tokens_per_batch = cast(Task, task).tokens_per_batch
+        num_steps = (budget.tokens or 0) // (tokens_per_batch * batches_at_once)
+        shape = BatchShape(task.config.batch_size, tokens_per_batch, task.example_tokens_max)
+        if text := batch_size_advice(shape, num_steps, fit.fits_size):
+            self.logger.info("model.prepared", text=text)
 
     def _check_ranks(self, task: Task, batches: Batches, seed: int, sync: SyncSettings) -> None:
         """Ranks on other machines have their own command lines and files, but must advance one stream in lockstep."""

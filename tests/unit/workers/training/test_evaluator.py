@@ -20,6 +20,7 @@ from isles.proto.observability.logs import ListLogger, Logger, SilentLogger
 from isles.workers.settings import EvaluatorSettings
 from isles.workers.tensors.inspection import describe
 from isles.workers.training.evaluator import Evaluator
+from isles.workers.training.evaluator_model import RETRY_SECONDS
 
 
 class SumTask:
@@ -74,6 +75,24 @@ def test_version_0_is_always_evaluated_first(broker: Any) -> None:
     assert broker.reports[0].versions == {0: 0, 1: 0}
     assert broker.reports[0].value == task.losses[0]
     assert broker.reports[0].tokens == 0.0
+
+
+def test_an_evaluator_that_runs_out_of_memory_tries_again_later(broker):
+    def fail(_model):
+        attempts.append(broker.clock.now())
+        raise torch.OutOfMemoryError("CUDA out of memory.")
+
+    attempts, task, logger = [], SumTask(), ListLogger()
+    task.validation_loss = fail
+    evaluator = start(broker, task, logger)
+    for _ in range(2):
+        evaluator.poll()
+        evaluator.poll()
+        broker.clock.advance(RETRY_SECONDS)
+    assert (len(attempts), broker.reports, logger.events()) == (2, [], ["validation.retried"])
+    del task.validation_loss
+    evaluator.poll()
+    assert [report.versions for report in broker.reports] == [{0: 0, 1: 0}]
 
 
 def test_each_cycle_is_evaluated_with_its_versions_and_tokens(broker: Any) -> None:

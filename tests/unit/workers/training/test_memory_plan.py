@@ -15,7 +15,7 @@ from isles.proto.observability.logs import make_logger
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.workers.settings import EvaluatorSettings, WorkerSettings
 from isles.workers.tasks.discovery import load_task
-from isles.workers.training import evaluator
+from isles.workers.training import evaluator_model
 from isles.workers.training.device_memory import CONTEXT_BYTES, DeviceMemory, neighbours
 from isles.workers.training.memory_estimate import MemoryEstimator, StepShape
 from isles.workers.training.memory_fit import MemoryFit, make_planner
@@ -131,13 +131,31 @@ def test_a_card_that_fits_only_the_worker_goes_to_the_worker(llama_8b, monkeypat
     plan = planner.choose()
     assert planner.peak(plan) <= planner.budget < gpu.free
     assert (planner.evaluator_bytes, "evaluator.device" in planner.describe(plan)) == (0, True)
-    monkeypatch.setattr(evaluator, "choose_precision", lambda *_: "bf16")
-    monkeypatch.setattr(evaluator, "MemoryPlanner", lambda *_: planner)
-    monkeypatch.setattr(evaluator, "measure_device", lambda _: gpu)
-    assert evaluator._should_offload(task, EvaluatorSettings(), torch.device("cuda"))
-    monkeypatch.setattr(evaluator, "measure_device", lambda _: replace(gpu, is_busy=True))
-    with pytest.raises(OutOfMemoryError, match="needs this GPU for itself"):
-        evaluator._should_offload(task, EvaluatorSettings(), torch.device("cuda"))
+    monkeypatch.setattr(evaluator_model, "choose_precision", lambda *_: "bf16")
+    monkeypatch.setattr(evaluator_model, "MemoryPlanner", lambda *_: planner)
+    monkeypatch.setattr(evaluator_model, "measure_device", lambda _: gpu)
+    assert evaluator_model.should_offload(task, EvaluatorSettings(), torch.device("cuda"))
+    monkeypatch.setattr(evaluator_model, "measure_device", lambda _: replace(gpu, is_spare=True))
+    assert not evaluator_model.should_offload(task, EvaluatorSettings(), torch.device("cuda"))
+    monkeypatch.setattr(evaluator_model, "measure_device", lambda _: replace(gpu, is_busy=True))
+    with pytest.raises(OutOfMemoryError, match=r"needs this GPU for itself.*--load-in-4bit"):
+        evaluator_model.should_offload(task, EvaluatorSettings(), torch.device("cuda"))
+
+
+@pytest.mark.parametrize("settings", [{"lora_rank": 16, "load_in_4bit": True}, {}])
+def test_4_bits_are_advised_only_to_a_run_that_can_add_them(tiny_model, settings):
+    task = load_task("hf", {"model": str(tiny_model()), **settings})
+    text = MemoryPlanner(task, StepShape("bf16"), DeviceMemory.of_gpu(GIB)).no_room_text
+    assert text.endswith("--set evaluator.device=cuda:N.")
+
+
+def test_every_kind_of_worker_leaves_room_for_a_model_that_fits_beside_it(tmp_path):
+    transformers.LlamaConfig(**LLAMA_8B | {"num_hidden_layers": 3}).save_pretrained(tmp_path)
+    gpu = DeviceMemory.of_gpu(24 * GIB)
+    for batch_size, shape in [(4, StepShape("bf16")), (64, StepShape("bf16", 1, 2, "fsdp"))]:
+        task = load_task("hf", {"model": str(tmp_path), "lora_rank": 16, "batch_size": batch_size})
+        assert MemoryPlanner(task, shape, gpu).evaluator_bytes > 2 * 1.7e9  # all its bf16 weights
+    assert MemoryPlanner(task, StepShape("bf16"), DeviceMemory.of_gpu(10 * GIB)).offloads_evaluator
 
 
 def test_validation_under_autocast_keeps_no_cast_of_the_weights():
