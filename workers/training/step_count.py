@@ -15,7 +15,7 @@ from isles.workers.tasks.base import PRETRAINED, Task
 from isles.workers.training.run_task import task_name
 
 STEPS_MIN: Final = 50
-"""At the default rates, a shorter run barely changes a model's answers, even on a simple task."""
+"""A rule of thumb. At the default rate, LoRA needs about this many for the loss on `examples/chats.jsonl` to settle."""
 
 
 @dataclass(frozen=True)
