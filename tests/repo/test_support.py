@@ -40,6 +40,9 @@ def start_shared():
 
 def test_shared(start_shared):
     start_shared()
+
+def test_shared_by_name(request):
+    request.getfixturevalue("start_shared")()
 """
 
 
@@ -105,4 +108,4 @@ def test_only_the_test_that_leaks_fails(tmp_path, root):
     errors = [line.split()[1] for line in output.splitlines() if line.startswith("ERROR ")]
     assert errors == ["test_leaking.py::test_thread", "test_leaking.py::test_process"], output
     assert "<Thread(forgotten" in output
-    assert "4 passed, 2 errors" in output
+    assert "5 passed, 2 errors" in output

@@ -1,7 +1,7 @@
 """Fail the test that leaves a thread or a child process running, instead of the later test that it would disturb.
 
 Only what this project's code starts counts. Libraries keep threads and servers for the life of the process, and a test
-cannot end those. Neither does it count what a module's or session's fixture starts, even if a test asks for it.
+cannot end those. A module's or session's fixture owns whatever the code in its file starts, even during a test.
 
 With `TEST_LEAK_REPORT=FILE`, leaks are appended to that file and fail no test.
 """
@@ -58,12 +58,12 @@ class Watch:
 
     current = None
 
-    def __init__(self, shared_files=frozenset()):
-        """Begin in the test's thread. Starts that pass through one of `shared_files` are ignored."""
-        self._shared_files = shared_files
+    def __init__(self, request):
+        """Begin in the thread of the test that `request` belongs to."""
+        self._request = request
         self._older_threads = set(threading.enumerate()) - {threading.current_thread()}
         self._starts = []
-        """Weak references, since some pools end when they are collected, each with the place of its start."""
+        """Each start's object, place and calling files. References are weak: some pools end when they are collected."""
 
     def record(self, started):
         """Note that the calling code has started a thread or process."""
@@ -71,12 +71,19 @@ class Watch:
             return
         frames = list(callers(inspect.currentframe().f_back))
         files = [frame.f_code.co_filename for frame in frames]
-        if files and is_project_file(files[0]) and self._shared_files.isdisjoint(files):
-            self._starts.append((weakref.ref(started), f"{files[0].removeprefix(ROOT)}:{frames[0].f_lineno}"))
+        if files and is_project_file(files[0]):
+            place = f"{files[0].removeprefix(ROOT)}:{frames[0].f_lineno}"
+            self._starts.append((weakref.ref(started), place, files))
+
+    def _shared_files(self):
+        """Return the files of the fixtures that outlive the test, including those that it has requested by name."""
+        definitions = self._request._fixture_defs.values()
+        return {inspect.getfile(definition.func) for definition in definitions if definition.scope != "function"}
 
     def running(self):
         """Map each thread and process that still runs to the place of its start."""
-        starts = [(reference(), place) for reference, place in self._starts.copy()]
+        shared = self._shared_files()
+        starts = [(reference(), place) for reference, place, files in self._starts.copy() if shared.isdisjoint(files)]
         return {started: place for started, place in starts if started is not None and is_running(started)}
 
     def threads(self, prefix=""):
@@ -114,18 +121,11 @@ def record_starts():
         setattr(owner, name, recording(getattr(owner, name)))
 
 
-def shared_fixture_files(item):
-    """Return the files of the test's fixtures that outlive it and have a teardown."""
-    definitions = [definition for named in item._fixtureinfo.name2fixturedefs.values() for definition in named]
-    functions = [definition.func for definition in definitions if definition.scope != "function"]
-    return {function.__code__.co_filename for function in functions if inspect.isgeneratorfunction(function)}
-
-
 @pytest.fixture(autouse=True)
 def leak_watch(request):
     """The `Watch` of this test. It is checked after the teardown of the test's other fixtures."""
     num_failed = request.session.testsfailed
-    Watch.current = watch = Watch(shared_fixture_files(request.node))
+    Watch.current = watch = Watch(request)
     yield watch
     try:
         has_failed = request.session.testsfailed > num_failed  # then leaks are expected, and would hide the cause
