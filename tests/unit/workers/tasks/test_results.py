@@ -87,6 +87,15 @@ def test_a_16_bit_result_keeps_changes_below_one_step(tiny_model, chat_file, tmp
     assert (kept @ wanted / (wanted @ wanted)).item() == pytest.approx(1, abs=0.1)
 
 
+def test_weights_assigned_to_a_skeleton_round_as_the_trained_model_s_do(tiny_model, chat_file, tmp_path):
+    task = task_of(tiny_model(dtype=torch.bfloat16, tie_word_embeddings=True), chat_file())
+    model, skeleton = nudged(task, 1e-5), task.build_skeleton()
+    skeleton.load_state_dict(model.state_dict(), assign=True)  # as `isles export` does; it unties the parameters
+    task.save(skeleton, tmp_path / "skeleton", dtype="auto")
+    task.save(model, tmp_path / "model", dtype="auto")
+    assert contents(tmp_path / "skeleton") == contents(tmp_path / "model")
+
+
 @pytest.mark.filterwarnings("ignore:.*tie_word_embeddings")
 def test_merging_an_adapter_on_a_tied_head_leaves_the_embeddings(tiny_model, chat_file, tmp_path):
     task = task_of(tiny_model(tie_word_embeddings=True), chat_file(), lora_rank=4, lora_target_modules="lm_head")
