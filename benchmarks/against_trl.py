@@ -21,7 +21,7 @@ import torch
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.measure.host import announce
-from isles.workers.data.sampler import ExampleSampler
+from isles.workers.data.sampling.sampler import ExampleSampler
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.discovery import load_task
 from isles.workers.tasks.micro_batches import MicroBatchLimit, group_by_length, pack

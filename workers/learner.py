@@ -28,7 +28,7 @@ from isles.proto.observability.logs import Logger
 from isles.proto.run_record import Budget, RunRecord, Scalar, SyncSettings
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.proto.transport.interface import ClientTransport
-from isles.workers.data.loader_signals import protect_loader_workers
+from isles.workers.data.sampling.loader_signals import protect_loader_workers
 from isles.workers.environment import (
     FROM_ENV,
     FromEnv,

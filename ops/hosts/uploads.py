@@ -17,7 +17,7 @@ from typing import BinaryIO, Final
 
 from isles.proto.auth.key_files import BROKER_FILE
 from isles.proto.digests import digest_of
-from isles.workers.data.cache import fingerprint
+from isles.workers.data.storage.cache import fingerprint
 from isles.workers.identity import host_name
 
 SECRET_SUFFIXES: Final = (".key", ".invite")

@@ -26,9 +26,9 @@ from isles.ops.settings import UpSettings
 from isles.proto.auth.key_files import client_file, read_broker_key
 from isles.proto.config.loader import Config, variable_name
 from isles.proto.digests import digest_of
-from isles.workers.data.cache import fingerprint
 from isles.workers.data.settings import split_sources
 from isles.workers.data.sources import SPLIT_WORDS
+from isles.workers.data.storage.cache import fingerprint
 from isles.workers.models.adapter_files import ADAPTER_FILES
 from isles.workers.settings import EVALUATOR_DEVICE_VARIABLE, WORKER_DEVICES_VARIABLE, WorkerSettings
 from isles.workers.tasks.base import BUILT_IN, BUILT_IN_TASKS, PRETRAINED
@@ -191,7 +191,7 @@ class HostPlanner:
         folder = source.rpartition(":")[0]  # FOLDER:CONFIG selects one config of a dataset
         patterns = _local_patterns(source) or (_local_patterns(folder) if os.path.isdir(folder) else [])
         if os.path.isdir(source) and any(Path(source).name.lower() in words for words in SPLIT_WORDS.values()):
-            from isles.workers.data.label_tables import TABLE_NAMES
+            from isles.workers.data.formats.label_tables import TABLE_NAMES
 
             patterns += [glob.escape(str(Path(source).absolute().with_name(name))) for name in TABLE_NAMES]
         return patterns

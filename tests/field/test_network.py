@@ -73,7 +73,7 @@ STARTERS = {
     "ops/launcher/child_process.py": "everything that `isles up` supervises, with a log of its own",
     "ops/cli/simulate.py": "git, for the current commit",
     "ops/simulation/seeds.py": "a pool that runs seeds in parallel",
-    "workers/data/loader_signals.py": "starts none; sets the signal mask of the DataLoader workers that torch forks",
+    "workers/data/sampling/loader_signals.py": "starts none; sets the signal mask of the DataLoader workers",
 }
 """Files that may start processes, with the reason. No training process has a hidden helper process."""
 

@@ -18,7 +18,7 @@ import transformers
 
 from isles.proto.errors import UsageError
 from isles.workers.data.dataset import load_text
-from isles.workers.data.readers import BLOCK_SIZE
+from isles.workers.data.formats.readers import BLOCK_SIZE
 from isles.workers.data.settings import DataSettings
 from support.architectures import byte_tokenizer
 from support.data_server import COMMIT, DATASET, DataServer

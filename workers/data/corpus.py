@@ -20,7 +20,7 @@ from torch import Tensor
 
 from isles.proto.digests import begin_digest
 from isles.proto.errors import UsageError
-from isles.workers.data.formats import COMPRESSION_SUFFIXES, format_of
+from isles.workers.data.formats.detection import COMPRESSION_SUFFIXES, format_of
 from isles.workers.data.notes import Notes
 
 HELD_OUT_SHARE: Final = 0.05

@@ -17,16 +17,14 @@ from typing import Any
 from isles.proto.digests import digest_of
 from isles.proto.errors import UsageError
 from isles.workers.data import text
-from isles.workers.data.cache import cached, fingerprint
-from isles.workers.data.chat_template import read_chat_template
+from isles.workers.data.chats.template import read_chat_template
 from isles.workers.data.encoder import tokenizer_fingerprint
-from isles.workers.data.formats import format_of
-from isles.workers.data.layouts import Layouts
-from isles.workers.data.mixture import combine
+from isles.workers.data.formats.detection import format_of
+from isles.workers.data.formats.readers import image_columns, reading, table_batches
 from isles.workers.data.notes import Notes, counted
-from isles.workers.data.preparation import Builder, write_splits
 from isles.workers.data.prepared import PreparedData as PreparedData  # noqa: PLC0414 - part of this module's API
-from isles.workers.data.readers import image_columns, reading, table_batches
+from isles.workers.data.records.layouts import Layouts
+from isles.workers.data.sampling.mixture import combine
 from isles.workers.data.settings import DataSettings
 from isles.workers.data.sources import (
     NoFilesError,
@@ -35,7 +33,9 @@ from isles.workers.data.sources import (
     find_sources,
     suggest_streaming_files,
 )
-from isles.workers.data.store import Examples, validation_rows
+from isles.workers.data.storage.cache import cached, fingerprint
+from isles.workers.data.storage.preparation import Builder, write_splits
+from isles.workers.data.storage.store import Examples, validation_rows
 
 
 def load_text(

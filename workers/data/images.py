@@ -16,15 +16,15 @@ import numpy as np
 from PIL import Image, ImageOps
 
 from isles.proto.errors import UsageError
-from isles.workers.data.fields import Report
-from isles.workers.data.formats import format_of
-from isles.workers.data.label_tables import OTHER_LABELS, TABLE_NAMES, LabelTables, label_names
+from isles.workers.data.formats.detection import format_of
+from isles.workers.data.formats.label_tables import OTHER_LABELS, TABLE_NAMES, LabelTables, label_names
+from isles.workers.data.formats.readers import image_columns, reading, table_batches
 from isles.workers.data.notes import Notes
-from isles.workers.data.progress import ReadProgress
-from isles.workers.data.readers import image_columns, reading, table_batches
+from isles.workers.data.records.fields import Report
+from isles.workers.data.records.values import column_key
 from isles.workers.data.settings import DataSettings
+from isles.workers.data.storage.progress import ReadProgress
 from isles.workers.data.text import PREVIEW_RECORDS
-from isles.workers.data.values import column_key
 
 IMAGE_FORMATS: Final = ("JPEG", "PNG", "BMP", "GIF", "TIFF", "WEBP", "PPM", "AVIF")
 """The decoders that may be used. Others, such as EPS, start external programs."""

@@ -15,9 +15,9 @@ from typing import Final, TypeVar
 
 from isles.proto.config.credentials import without_secrets
 from isles.proto.errors import UsageError
-from isles.workers.data.formats import RECORD_FORMATS, format_of, why_unsupported
+from isles.workers.data.formats.detection import RECORD_FORMATS, format_of, why_unsupported
+from isles.workers.data.formats.label_tables import TABLE_NAMES, label_tables, tables_above
 from isles.workers.data.hub import HUB_NAME, HubDataset, card_splits
-from isles.workers.data.label_tables import TABLE_NAMES, label_tables, tables_above
 from isles.workers.data.notes import Notes
 from isles.workers.data.settings import DataSettings, is_url, joined_pins, split_sources
 

@@ -18,16 +18,16 @@ from typing import Any, Final
 import numpy as np
 
 from isles.proto.errors import UsageError
-from isles.workers.data.chat import ChatExamples, ChatRenderer, Example
-from isles.workers.data.chat_template import template_of
+from isles.workers.data.chats.renderer import ChatExamples, ChatRenderer, Example
+from isles.workers.data.chats.template import template_of
 from isles.workers.data.encoder import PIECE_CHARS, Encoded, Encoder, Ids, Mask
-from isles.workers.data.layouts import IGNORED_LABEL, Chat, Completion, Content, Document, Layouts
+from isles.workers.data.formats.readers import read_records, reading
 from isles.workers.data.lookahead import Position, Step, encode_ahead
 from isles.workers.data.notes import DeferredNotes, Notes, RecordError
-from isles.workers.data.progress import ReadProgress
-from isles.workers.data.readers import read_records, reading
+from isles.workers.data.records.layouts import IGNORED_LABEL, Chat, Completion, Content, Document, Layouts
 from isles.workers.data.settings import DataSettings
-from isles.workers.data.store import Continuation
+from isles.workers.data.storage.progress import ReadProgress
+from isles.workers.data.storage.store import Continuation
 
 TOKEN_TYPE: Final = np.dtype("<i4")
 PREVIEW_RECORDS: Final = 20

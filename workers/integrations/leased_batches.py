@@ -19,7 +19,7 @@ from fractions import Fraction
 from typing import Any, Final
 
 from isles.proto.messages import COUNT_MAX
-from isles.workers.data.sampler import ExampleSampler, shuffled_index
+from isles.workers.data.sampling.sampler import ExampleSampler, shuffled_index
 from isles.workers.learner import Learner
 from isles.workers.leases import STEPS_AHEAD, ShardLeases, StallTimer
 

@@ -18,7 +18,7 @@ from lightning.pytorch.utilities.exceptions import SIGTERMException
 from lightning.pytorch.utilities.model_helpers import is_overridden
 
 from isles.proto.errors import UsageError
-from isles.workers.data.loader_signals import protect_loader_workers
+from isles.workers.data.sampling.loader_signals import protect_loader_workers
 from isles.workers.integrations.loaders import check_divisible, count_text_tokens, indivisible
 from isles.workers.integrations.schedulers import DrivenScheduler
 from isles.workers.integrations.script import Script, ScriptData

@@ -17,7 +17,7 @@ from torch.utils.data import (
 )
 
 from isles.proto.errors import UsageError
-from isles.workers.data.sampler import shuffled_index
+from isles.workers.data.sampling.sampler import shuffled_index
 from isles.workers.learner import Learner
 
 SAMPLE_EXAMPLES: Final = 256

@@ -8,7 +8,7 @@ from typing import Any
 from torch.utils.data import DataLoader, IterableDataset, Sampler
 
 from isles.proto.errors import UsageError
-from isles.workers.data.loader_signals import shield_spawned_workers
+from isles.workers.data.sampling.loader_signals import shield_spawned_workers
 from isles.workers.integrations.leased_batches import LeasedBatches
 from isles.workers.integrations.loaders import check_prefetching
 from isles.workers.learner import Learner

@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader
 from isles.proto.errors import UsageError
 from isles.proto.run_record import Budget, RunRecord, Scalar
 from isles.workers.comm.run_end import PEER_STEP_SECONDS_MAX
-from isles.workers.data.loader_signals import shield_spawned_workers
+from isles.workers.data.sampling.loader_signals import shield_spawned_workers
 from isles.workers.environment import default_budget, worker_settings
 from isles.workers.identity import learner_seed
 from isles.workers.integrations.epoch_sampler import EpochSampler

@@ -19,7 +19,7 @@ from transformers.models.auto import modeling_auto
 
 from isles.proto.digests import begin_digest
 from isles.proto.errors import IslesError, UnreachableError, UsageError
-from isles.workers.data.chat_template import read_chat_template
+from isles.workers.data.chats.template import read_chat_template
 from isles.workers.data.hub_retry import with_retries
 from isles.workers.data.settings import HUB_PREFIX
 from isles.workers.models.adapter_files import ADAPTER_CONFIG

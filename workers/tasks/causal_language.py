@@ -14,8 +14,8 @@ import torch
 from isles.proto.digests import digest_of
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.run_record import Scalar
-from isles.workers.data.chat import CHAT_LAYOUTS, DEFAULT_CHAT_TEMPLATE, ChatRenderer
-from isles.workers.data.chat_template import read_chat_template
+from isles.workers.data.chats.renderer import CHAT_LAYOUTS, DEFAULT_CHAT_TEMPLATE, ChatRenderer
+from isles.workers.data.chats.template import read_chat_template
 from isles.workers.data.dataset import PreparedData, load_text
 from isles.workers.data.notes import Notes
 from isles.workers.models.casting import cast_on_use

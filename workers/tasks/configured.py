@@ -16,7 +16,7 @@ from torch.optim import AdamW, Optimizer
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import Scalar
 from isles.workers.bitsandbytes_import import import_bitsandbytes
-from isles.workers.data.sampler import ExampleSampler
+from isles.workers.data.sampling.sampler import ExampleSampler
 from isles.workers.extras import require_extra
 from isles.workers.models.causal_loss import IGNORE_INDEX
 from isles.workers.optim.lr_schedule import LearningRateSchedule

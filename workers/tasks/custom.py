@@ -13,7 +13,7 @@ from torch.utils.data import Subset, default_collate
 
 from isles.proto.errors import UsageError
 from isles.proto.run_record import Scalar
-from isles.workers.data.sampler import ExampleSampler
+from isles.workers.data.sampling.sampler import ExampleSampler
 from isles.workers.optim.lr_schedule import LearningRateSchedule
 from isles.workers.tasks.base import Batches, defines
 from isles.workers.tasks.configured import ConfiguredTask, validation_indices, weighted_mean

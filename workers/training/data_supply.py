@@ -11,9 +11,9 @@ from isles.proto.errors import UnreachableError
 from isles.proto.messages import ShardGroup
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import Budget
-from isles.workers.data.blocks import BlockLoader
-from isles.workers.data.mixed_stream import MixedStream
-from isles.workers.data.sampler import ExampleSampler
+from isles.workers.data.sampling.blocks import BlockLoader
+from isles.workers.data.sampling.mixed_stream import MixedStream
+from isles.workers.data.sampling.sampler import ExampleSampler
 from isles.workers.data.shards import NUM_SHARDS
 from isles.workers.learner import Learner
 from isles.workers.leases import STEPS_AHEAD, ShardLeases

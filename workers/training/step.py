@@ -16,8 +16,8 @@ from torch.nn.utils import clip_grads_with_norm_
 from torch.optim import Optimizer
 
 from isles.proto.errors import ConfigError
-from isles.workers.data.mixed_stream import MixedStream
-from isles.workers.data.sampler import ExampleSampler
+from isles.workers.data.sampling.mixed_stream import MixedStream
+from isles.workers.data.sampling.sampler import ExampleSampler
 from isles.workers.models.hub_kernels import use_hub_kernels
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.base import Batches, Task

@@ -24,8 +24,8 @@ from isles.proto.observability.data_metrics import WAIT_METRIC
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import Budget
 from isles.proto.runtime.clock import Clock
-from isles.workers.data.mixed_stream import MixedStream
-from isles.workers.data.sampler import ExampleSampler
+from isles.workers.data.sampling.mixed_stream import MixedStream
+from isles.workers.data.sampling.sampler import ExampleSampler
 from isles.workers.data.shards import NUM_SHARDS, ShardReader
 from isles.workers.learner import Learner
 from isles.workers.leases import StallTimer

@@ -23,8 +23,8 @@ from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import SystemClock
 from isles.workers.comm.learner_id import acquire_identity
 from isles.workers.comm.run_record import read_run_record
-from isles.workers.data.mixed_stream import MixedStream
-from isles.workers.data.sampler import ExampleSampler
+from isles.workers.data.sampling.mixed_stream import MixedStream
+from isles.workers.data.sampling.sampler import ExampleSampler
 from isles.workers.identity import IdentityLock, learner_seed
 from isles.workers.learner import Learner
 from isles.workers.settings import WorkerSettings

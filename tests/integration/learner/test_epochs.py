@@ -13,7 +13,7 @@ from isles.proto.observability.logs import SilentLogger
 from isles.proto.run_record import Budget
 from isles.proto.runtime.clock import SystemClock
 from isles.workers.comm import thread
-from isles.workers.data.sampler import ExampleSampler
+from isles.workers.data.sampling.sampler import ExampleSampler
 from isles.workers.data.shards import ShardPlan, ShardReader
 from isles.workers.optim.lr_schedule import LearningRateSchedule
 from isles.workers.settings import WorkerSettings

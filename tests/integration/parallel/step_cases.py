@@ -13,7 +13,7 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 
 from isles.proto.errors import ConfigError, FencedError, UsageError
-from isles.workers.data.sampler import ExampleSampler
+from isles.workers.data.sampling.sampler import ExampleSampler
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.discovery import load_task
 from isles.workers.tensors.device import choose_rank_device

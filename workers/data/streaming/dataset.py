@@ -10,10 +10,10 @@ from typing import Any
 from isles.proto.digests import digest_of
 from isles.proto.errors import UsageError
 from isles.proto.messages import SHARDS_MAX
-from isles.workers.data.mixed_stream import SHARDS_PER_INTERLEAVED
-from isles.workers.data.mixture import Selection, WeightedSources, interleaved, mixed_validation, short_labels
 from isles.workers.data.notes import Notes, counted
 from isles.workers.data.prepared import PreparedData
+from isles.workers.data.sampling.mixed_stream import SHARDS_PER_INTERLEAVED
+from isles.workers.data.sampling.mixture import Selection, WeightedSources, interleaved, mixed_validation, short_labels
 from isles.workers.data.settings import DataSettings, joined_pins
 from isles.workers.data.sources import check_disjoint
 from isles.workers.data.streaming.listing import Listing, list_source

@@ -17,7 +17,7 @@ from urllib.parse import unquote, urlsplit
 from isles.proto.config.credentials import REDACTED, without_secrets
 from isles.proto.digests import begin_digest, digest_of
 from isles.proto.errors import UnreachableError, UsageError
-from isles.workers.data.formats import format_of, is_compressed
+from isles.workers.data.formats.detection import format_of, is_compressed
 from isles.workers.data.hub import HubDataset
 from isles.workers.data.hub_retry import temporary_error
 from isles.workers.data.notes import Notes

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from isles.workers.data.formats import format_of, is_compressed
+from isles.workers.data.formats.detection import format_of, is_compressed
 from isles.workers.data.streaming.stores import File
 
 PART_BYTES_MAX: Final = 2 << 20

@@ -14,10 +14,8 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from isles.proto.errors import IslesError, UsageError
-from isles.workers.data.formats import HEAD_BYTES, decompressed, encoding_of, format_of
-from isles.workers.data.layouts import Document, Layouts, Tokens
-from isles.workers.data.notes import Notes
-from isles.workers.data.readers import (
+from isles.workers.data.formats.detection import HEAD_BYTES, decompressed, encoding_of, format_of
+from isles.workers.data.formats.readers import (
     BLOCK_SIZE,
     RECORD_CHARS_MAX,
     TABLE_BATCH_ROWS,
@@ -28,6 +26,8 @@ from isles.workers.data.readers import (
     text_blocks,
     token_header,
 )
+from isles.workers.data.notes import Notes
+from isles.workers.data.records.layouts import Document, Layouts, Tokens
 from isles.workers.data.settings import DataSettings
 from isles.workers.data.streaming.parts import PART_BYTES_MAX, Span
 from isles.workers.data.streaming.stores import File, Store

@@ -22,12 +22,12 @@ import numpy as np
 from isles.proto.digests import digest_of
 from isles.proto.errors import UsageError
 from isles.proto.messages import COUNT_MAX, SHARDS_MAX
-from isles.workers.data.blocks import Block
-from isles.workers.data.layouts import Document, Tokens
+from isles.workers.data.formats.readers import Records, reading
 from isles.workers.data.notes import Notes
-from isles.workers.data.preferences import class_records
-from isles.workers.data.readers import Records, reading
-from isles.workers.data.sampler import shuffled_index
+from isles.workers.data.records.layouts import Document, Tokens
+from isles.workers.data.records.preferences import class_records
+from isles.workers.data.sampling.blocks import Block
+from isles.workers.data.sampling.sampler import shuffled_index
 from isles.workers.data.settings import DataSettings
 from isles.workers.data.streaming.parts import PART_BYTES_MAX, Parts
 from isles.workers.data.streaming.records import REQUEST_BYTES, Skip, SpanReader

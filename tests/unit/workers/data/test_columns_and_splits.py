@@ -3,7 +3,7 @@
 import pytest
 
 from isles.workers.data.dataset import load_text
-from isles.workers.data.layouts import Layouts
+from isles.workers.data.records.layouts import Layouts
 from isles.workers.data.settings import DataSettings
 
 

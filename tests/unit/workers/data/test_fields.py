@@ -8,8 +8,8 @@ import pytest
 
 from isles.ops.cli.main import run
 from isles.proto.errors import UsageError
-from isles.workers.data.layouts import Chat, Completion, Layouts, is_trained
 from isles.workers.data.notes import FIELDS_MAX, Notes, RecordError
+from isles.workers.data.records.layouts import Chat, Completion, Layouts, is_trained
 from isles.workers.data.settings import DataSettings
 
 

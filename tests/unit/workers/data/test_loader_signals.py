@@ -8,8 +8,8 @@ import sys
 import pytest
 from torch.utils.data import DataLoader
 
-from isles.workers.data import loader_signals
-from isles.workers.data.loader_signals import STOP_SIGNALS, protect_loader_workers, shield_spawned_workers
+from isles.workers.data.sampling import loader_signals
+from isles.workers.data.sampling.loader_signals import STOP_SIGNALS, protect_loader_workers, shield_spawned_workers
 from support.wait import WAIT_SECONDS
 
 pytestmark = pytest.mark.filterwarnings("ignore:This (DataLoader will create|process .* is multi-threaded)")

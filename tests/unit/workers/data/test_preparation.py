@@ -16,10 +16,11 @@ import pytest
 
 from isles.proto.digests import digest_of
 from isles.proto.errors import UsageError
-from isles.workers.data import encoder, lookahead, preparation, text
-from isles.workers.data.cache import CHECKPOINT_NAME, cache_root
+from isles.workers.data import encoder, lookahead, text
 from isles.workers.data.notes import Notes
 from isles.workers.data.settings import DataSettings
+from isles.workers.data.storage import preparation
+from isles.workers.data.storage.cache import CHECKPOINT_NAME, cache_root
 from support.wait import WAIT_SECONDS
 
 FIELDS = ("digest", "warnings", "summary", "counts", "previews", "stop_token_ids", "special_token_ids", "chat_template")
@@ -89,7 +90,7 @@ def fail_after(monkeypatch, count, error):
 
     monkeypatch.setattr(preparation, "CHECKPOINT_SECONDS", 0)
     monkeypatch.setattr(preparation, "atomic_write", failing)
-    monkeypatch.setattr("isles.workers.data.store.sync_descriptor", lambda _: None)
+    monkeypatch.setattr("isles.workers.data.storage.store.sync_descriptor", lambda _: None)
 
 
 @pytest.mark.parametrize("version", [1, 2])
@@ -127,7 +128,10 @@ def test_an_interruption_after_every_step_changes_nothing(
 
 KILLED = """
 import os
-from isles.workers.data import dataset, preparation, settings, text
+from isles.workers.data import dataset
+from isles.workers.data.storage import preparation
+from isles.workers.data import settings
+from isles.workers.data import text
 preparation.CHECKPOINT_SECONDS, count = 0, text.TextBuilder._count
 def count_or_die(self, layout, place):
     count(self, layout, place)

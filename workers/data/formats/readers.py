@@ -26,8 +26,7 @@ import numpy as np
 import zstandard
 
 from isles.proto.errors import UsageError
-from isles.workers.data.fields import Report
-from isles.workers.data.formats import (
+from isles.workers.data.formats.detection import (
     HEAD_BYTES,
     decompressed,
     encoding_of,
@@ -35,11 +34,12 @@ from isles.workers.data.formats import (
     why_unsupported,
     windows_1252_word,
 )
-from isles.workers.data.layouts import Document, Layouts, Tokens
-from isles.workers.data.messages import MESSAGES_MAX
+from isles.workers.data.formats.workbooks import workbook_records
 from isles.workers.data.notes import Notes
-from isles.workers.data.values import TITLE_ROWS_MAX, column_key, header_names
-from isles.workers.data.workbooks import workbook_records
+from isles.workers.data.records.fields import Report
+from isles.workers.data.records.layouts import Document, Layouts, Tokens
+from isles.workers.data.records.messages import MESSAGES_MAX
+from isles.workers.data.records.values import TITLE_ROWS_MAX, column_key, header_names
 
 RECORD_CHARS_MAX: Final = 16_000_000
 """Largest record. A record is held in memory whole; plain text and token files are streamed and have no limit."""

@@ -17,10 +17,10 @@ from isles.proto.config.credentials import without_secrets
 from isles.proto.digests import digest_of
 from isles.proto.messages import SHARDS_MAX
 from isles.proto.observability.data_metrics import source_metrics
-from isles.workers.data.blocks import Block, BlockSource
-from isles.workers.data.mixed_stream import MixedStream
 from isles.workers.data.prepared import ExampleSet, PreparedData
-from isles.workers.data.sampler import ExampleSampler, shuffled_index
+from isles.workers.data.sampling.blocks import Block, BlockSource
+from isles.workers.data.sampling.mixed_stream import MixedStream
+from isles.workers.data.sampling.sampler import ExampleSampler, shuffled_index
 from isles.workers.data.settings import joined_pins
 from isles.workers.data.text import TOKEN_TYPE, decode_example
 

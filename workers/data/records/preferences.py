@@ -9,9 +9,9 @@ from os.path import commonprefix
 from typing import Any, Final
 
 from isles.proto.errors import UsageError
-from isles.workers.data.dialects import is_chat, role_of
 from isles.workers.data.notes import RecordError
-from isles.workers.data.values import as_flag, as_object, as_text, column_key, take
+from isles.workers.data.records.dialects import is_chat, role_of
+from isles.workers.data.records.values import as_flag, as_object, as_text, column_key, take
 
 CHOSEN: Final = ("chosen", "chosen_response", "response_chosen", "preferred_output")
 REJECTED: Final = ("rejected", "rejected_response", "response_rejected", "non_preferred_output")

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from isles.workers.data.formats import format_of
+from isles.workers.data.formats.detection import format_of
 from isles.workers.data.notes import Notes, RecordError
-from isles.workers.data.values import column_key, is_empty
+from isles.workers.data.records.values import column_key, is_empty
 
 HARMLESS: Final = frozenset(
     {

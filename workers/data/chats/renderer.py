@@ -9,9 +9,9 @@ from functools import cached_property
 from typing import Any, Final
 
 from isles.proto.errors import UsageError
-from isles.workers.data.chat_markup import Markup
-from isles.workers.data.chat_replies import Generation, ReplyFormat
-from isles.workers.data.chat_template import (
+from isles.workers.data.chats.markup import Markup
+from isles.workers.data.chats.replies import Generation, ReplyFormat
+from isles.workers.data.chats.template import (
     DEFAULT_CHAT_TEMPLATE,
     MARK,
     REPLY,
@@ -21,11 +21,11 @@ from isles.workers.data.chat_template import (
     has_tool_template,
     read_chat_template,
 )
-from isles.workers.data.chat_tools import as_user, is_tool_use
-from isles.workers.data.chat_v1 import ChatRenderer
+from isles.workers.data.chats.tools import as_user, is_tool_use
+from isles.workers.data.chats.version_1 import ChatRenderer
 from isles.workers.data.encoder import special_tokens
-from isles.workers.data.layouts import Chat, Message, is_trained
 from isles.workers.data.notes import RecordError
+from isles.workers.data.records.layouts import Chat, Message, is_trained
 
 __all__ = ["CHAT_LAYOUTS", "DEFAULT_CHAT_TEMPLATE", "ChatExamples", "ChatRenderer", "Example", "read_chat_template"]
 

@@ -11,12 +11,12 @@ from dataclasses import dataclass
 from itertools import combinations, product
 from typing import Any
 
-from isles.workers.data.chat_markup import Markup, Stop, common_length
-from isles.workers.data.chat_reasoning import ReasoningSyntax
-from isles.workers.data.chat_template import MARK, OTHER_MARK, PLACEHOLDER, REPLY, USER, Template, Warn, between
-from isles.workers.data.chat_tools import ToolSyntax
-from isles.workers.data.layouts import Message
+from isles.workers.data.chats.markup import Markup, Stop, common_length
+from isles.workers.data.chats.reasoning import ReasoningSyntax
+from isles.workers.data.chats.template import MARK, OTHER_MARK, PLACEHOLDER, REPLY, USER, Template, Warn, between
+from isles.workers.data.chats.tools import ToolSyntax
 from isles.workers.data.notes import RecordError
+from isles.workers.data.records.layouts import Message
 
 
 @dataclass(frozen=True)

@@ -18,7 +18,7 @@ from typing import Any, Final
 from isles.proto.errors import UsageError
 from isles.proto.messages import COUNT_MAX, ShardGroup
 from isles.proto.observability.data_metrics import source_metrics
-from isles.workers.data.blocks import Block, BlockLoader, BlockSource
+from isles.workers.data.sampling.blocks import Block, BlockLoader, BlockSource
 
 TOKEN_BYTES: Final = 4
 INTERLEAVED_MAX: Final = 4

@@ -13,13 +13,13 @@ from pathlib import Path
 from typing import Any, Final
 
 from isles.proto.errors import UsageError, shown
-from isles.workers.data.fields import Report
-from isles.workers.data.formats import format_of
-from isles.workers.data.layouts import Layouts
+from isles.workers.data.formats.detection import format_of
+from isles.workers.data.formats.readers import read_records, reading
 from isles.workers.data.notes import Notes
-from isles.workers.data.readers import read_records, reading
+from isles.workers.data.records.fields import Report
+from isles.workers.data.records.layouts import Layouts
+from isles.workers.data.records.values import column_key, is_empty
 from isles.workers.data.settings import DataSettings
-from isles.workers.data.values import column_key, is_empty
 
 TABLE_NAMES: Final = ("metadata.csv", "metadata.jsonl")
 FILE_COLUMNS: Final = ("file_name", "image_file_name", "filename", "file", "path", "image")

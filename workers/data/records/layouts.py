@@ -9,12 +9,19 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from isles.proto.errors import UsageError, shown
-from isles.workers.data.content import IGNORED_LABEL, Chat, Completion, Content, Document, Tokens, to_tokens
-from isles.workers.data.dialects import is_chat, is_parts, report_json, role_of, standard_messages, standard_tools
-from isles.workers.data.fields import Report, check_no_media
-from isles.workers.data.messages import MESSAGES_MAX, Message, is_trained, to_content, to_message, to_tools
 from isles.workers.data.notes import Notes, RecordError
-from isles.workers.data.preferences import (
+from isles.workers.data.records.content import IGNORED_LABEL, Chat, Completion, Content, Document, Tokens, to_tokens
+from isles.workers.data.records.dialects import (
+    is_chat,
+    is_parts,
+    report_json,
+    role_of,
+    standard_messages,
+    standard_tools,
+)
+from isles.workers.data.records.fields import Report, check_no_media
+from isles.workers.data.records.messages import MESSAGES_MAX, Message, is_trained, to_content, to_message, to_tools
+from isles.workers.data.records.preferences import (
     CHOSEN,
     REJECTED,
     AnswerLabels,
@@ -22,8 +29,17 @@ from isles.workers.data.preferences import (
     split_chat_pair,
     split_text_pair,
 )
+from isles.workers.data.records.values import (
+    as_flag,
+    as_json,
+    as_list,
+    as_object,
+    as_text,
+    column_key,
+    parsed_cell,
+    take,
+)
 from isles.workers.data.settings import DataSettings
-from isles.workers.data.values import as_flag, as_json, as_list, as_object, as_text, column_key, parsed_cell, take
 
 __all__ = ["IGNORED_LABEL", "Chat", "Completion", "Content", "Document", "Layouts", "Message", "Tokens", "is_trained"]
 

@@ -14,8 +14,8 @@ from jinja2 import TemplateSyntaxError
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
 from isles.proto.errors import UsageError
-from isles.workers.data.layouts import Message
 from isles.workers.data.notes import RecordError
+from isles.workers.data.records.layouts import Message
 
 DEFAULT_CHAT_TEMPLATE: Final = (
     "{% if bos_token and bos_token != eos_token %}{{ bos_token }}{% endif %}"

@@ -1,0 +1,1 @@
+"""Render chats with a model's chat template, and mask all but the replies."""

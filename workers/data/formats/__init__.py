@@ -1,0 +1,1 @@
+"""Recognise the formats of data files, and read their records."""

@@ -1,0 +1,1 @@
+"""Write prepared examples to the cache, and map them into memory."""
