@@ -104,6 +104,8 @@ DATA_SOURCES: Final = "data-sources"
 """Feature: the built-in trainer streams its data or has several sources, and may lease shards in groups."""
 LR_SCHEDULER: Final = "lr-scheduler"
 """Feature: the task has an `lr_scheduler_type` other than cosine, which an older worker could ignore."""
+DATA_VERSION_3: Final = "data-version-3"
+"""Feature: the task reads its data by the rules of `data_version` 3."""
 FEATURES: Final = (
     FIXED_ORDER_SUMS,
     ABSOLUTE_BUFFERS,
@@ -111,6 +113,7 @@ FEATURES: Final = (
     BOUNDED_INFLUENCE,
     DATA_SOURCES,
     LR_SCHEDULER,
+    DATA_VERSION_3,
     *AUTOMATIC,
 )
 """The features that this release implements. Protocol 3.0 has none."""

@@ -34,7 +34,14 @@ from isles.proto.messages import (
     ShardsLeased,
     Welcome,
 )
-from isles.proto.run_record import ABSOLUTE_BUFFERS, DATA_SOURCES, FIXED_ORDER_SUMS, LR_SCHEDULER, RunRecord
+from isles.proto.run_record import (
+    ABSOLUTE_BUFFERS,
+    DATA_SOURCES,
+    DATA_VERSION_3,
+    FIXED_ORDER_SUMS,
+    LR_SCHEDULER,
+    RunRecord,
+)
 
 PROTOCOL_MIN: Final = (PROTOCOL_MAJOR, 0)
 PROTOCOL_MAX: Final = (PROTOCOL_MAJOR, PROTOCOL_MINOR)
@@ -48,6 +55,7 @@ FEATURE_ROLES: Final = {
     ADAPTIVE_WHITENING: ("outer",),
     LR_SCHEDULER: ("outer", "worker"),  # an outer refuses merge records with a feature that it does not know
     DATA_SOURCES: ("outer", "worker", "evaluator", "relay"),  # an older relay would drop the groups of SHARDS
+    DATA_VERSION_3: ("outer", "worker", "evaluator"),
 }
 """Run feature -> the roles that must implement it. All roles need a feature that is not listed."""
 STARTS_COUNTER: Final = "starts"

@@ -54,6 +54,7 @@ from isles.proto.observability.logs import Logger
 from isles.proto.run_record import (
     ABSOLUTE_BUFFERS,
     DATA_SOURCES,
+    DATA_VERSION_3,
     FIXED_ORDER_SUMS,
     LR_SCHEDULER,
     SIMULTANEOUS_FRAGMENTS,
@@ -140,6 +141,7 @@ class NewRun:
             ADAPTIVE_WHITENING: True,
             DATA_SOURCES: has_sources,
             LR_SCHEDULER: bool(self.task) and self.task_settings.get("lr_scheduler_type", "cosine") != "cosine",
+            DATA_VERSION_3: bool(self.task) and self.task_settings.get("data_version") == 3,
         }
         used = (feature for feature in is_used if is_used[feature])
         return RunRecord(

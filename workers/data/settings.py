@@ -74,8 +74,8 @@ class DataSettings(BaseModel):
     chat_template: Text = Field(
         default="", description="file with a Jinja chat template that replaces the model's; compared by digest"
     )
-    data_version: Annotated[int, Field(ge=1, le=2)] = Field(
-        default=2, description="version of the rules that turn records into examples; a stored run keeps its own"
+    data_version: Annotated[int, Field(ge=1, le=3)] = Field(
+        default=3, description="version of the rules that turn records into examples; a stored run keeps its own"
     )
 
     def per_source(self) -> list[Self]:

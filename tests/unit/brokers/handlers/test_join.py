@@ -307,6 +307,7 @@ def test_a_refusal_of_a_very_long_setting_still_fits_its_message(broker: BrokerH
         ("fixed-order-sums", {"outer"}),
         ("absolute-buffers", {"outer", "worker", "relay"}),
         ("data-sources", {"outer", "worker", "relay", "evaluator"}),
+        ("data-version-3", {"outer", "worker", "evaluator"}),
         ("bounded-influence", {"outer", "worker", "relay", "evaluator", "operator"}),
     ],
 )
