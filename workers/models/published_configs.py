@@ -6,7 +6,6 @@ its tokenizer files and silently misread its config, such as `rope_theta`.
 
 from __future__ import annotations
 
-import copy
 import json
 import shutil
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -54,11 +53,10 @@ def write_config(config: Any, base_config: Any, base: Path, folder: Path, dtype:
     is_untied = getattr(base_config, "tie_word_embeddings", False) and not config.tie_word_embeddings
     if is_untied and isinstance(entries.get("text_config"), dict):
         entries["text_config"]["tie_word_embeddings"] = False
-    loaded = type(base_config).from_dict(copy.deepcopy(entries))
-    if all(getattr(loaded, key, None) == getattr(config, key, None) for key in TRAINED_KEYS):
-        _write(entries, base / "config.json", folder)
-    else:  # a class with a file format of its own, such as timm's
-        config.save_pretrained(folder)
+    _write(entries, base / "config.json", folder)
+    loaded = type(base_config).from_pretrained(folder)  # only the reader of files decodes an infinite value
+    if any(getattr(loaded, key, None) != getattr(config, key, None) for key in TRAINED_KEYS):
+        config.save_pretrained(folder)  # a class with a file format of its own, such as timm's
 
 
 def write_generation_config(generation_config: Any, base: Path, folder: Path) -> None:
