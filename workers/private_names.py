@@ -53,6 +53,7 @@ GLOBALS: Final = {
     "grouped_mm_experts_forward": "transformers.integrations.moe:grouped_mm_experts_forward",
     "hub_kernel_mapping": "transformers.integrations.hub_kernels:get_kernel_mapping_transformers",
     "modules_to_not_convert": "transformers.quantizers.base:HfQuantizer.get_modules_to_not_convert",
+    "render_jinja_template": "transformers.utils.chat_template_utils:render_jinja_template",
     "should_convert_module": "transformers.quantizers.quantizers_utils:should_convert_module",
     "ParamWrapper": "peft.tuners.lora.layer:ParamWrapper",
     "TrainableTokensLayer": "peft.tuners.trainable_tokens:TrainableTokensLayer",

@@ -53,7 +53,7 @@ def read_chat_template(path: str) -> str:
     Raises:
         UsageError: If the file is missing, is not Unicode text, or does not hold a valid template.
     """
-    from transformers.utils.chat_template_utils import render_jinja_template
+    from isles.workers.private_names import render_jinja_template
 
     content = _read_text(path)
     text: object = content
