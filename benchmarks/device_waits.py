@@ -5,8 +5,9 @@
 Tiny models train with LoRA in bf16, on batches of eight examples of unequal length. The emulated GPU counts operations;
 it says nothing about a GPU's speed. --commit runs this same program on the code of another commit.
 
-    waits              times that the host waits for the device in an optimizer step of one micro-batch, and of four
-    grouped products   per expert layer, in a forward and a backward pass
+    waits              times that the host waits for the device in an optimizer step of one micro-batch, and of four;
+                       a model that cannot be packed, as gpt-oss, also splits its batches by length
+    grouped products   per expert layer, in the first kind of step
     uploads            copies of the layers that an offloaded validation of 64 examples sends to the device
     cuDNN plans        attention problems of a new shape in all steps, on compute capability 9.0
     loss               of the last step, to compare commits
