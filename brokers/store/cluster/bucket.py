@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -16,6 +15,7 @@ from obstore.store import S3Store
 
 from isles.brokers.store.errors import BucketRefusedError, BucketUnavailableError
 from isles.brokers.store.urls import BlobsUrl, is_endpoint
+from isles.proto.config import s3
 from isles.proto.errors import ConfigError
 
 MARKER: Final = "isles-store"
@@ -27,14 +27,6 @@ PARTS_MAX: Final = 9000
 """Parts per object. S3 allows 10,000."""
 PARTS_AT_ONCE: Final = 4
 """Concurrent requests per upload, each of which holds a part in memory."""
-ENDPOINT_VARIABLES: Final = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
-ROLE_VARIABLES: Final = ("AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_CONTAINER_CREDENTIALS_FULL_URI")
-CAUSES: Final = re.compile(
-    r"(?<=<Code>)\w+(?=</Code>)|(?<=status code: )\d{3}[A-Za-z ]*|Connection re(?:fused|set)|TimedOut|dns error"
-    r"|InvalidCertificate|incorrectly configured region|(?<=\(code: )\w+(?=\))"
-)
-"""The parts of an error that are shown. The server's reply may repeat the access key and the session token."""
-REFUSED: Final = re.compile(r"\b40[0134] |InvalidCertificate|region|AccessDenied")
 
 
 class Listed(NamedTuple):
@@ -141,11 +133,11 @@ class Bucket:
         try:
             yield
         except (BaseError, OSError) as error:
-            raise self._translate(", ".join(dict.fromkeys(CAUSES.findall(str(error)))) or "request failed") from None
+            raise self._translate(s3.cause_of(error)) from None
 
     def _translate(self, cause: str) -> BucketRefusedError | BucketUnavailableError:
         failure: BucketRefusedError | BucketUnavailableError
-        if REFUSED.search(cause):
+        if s3.is_refusal(cause):
             remedy = (
                 "Renew the credentials and restart the broker, or give it an AWS role, whose credentials are renewed."
                 if "Expired" in cause
@@ -161,14 +153,9 @@ class Bucket:
 
 def client_config(url: BlobsUrl) -> dict[str, Any]:
     """Return obstore's settings from the URL and the environment. Raises ConfigError if they cannot work."""
-    endpoint = url.endpoint or next(filter(None, map(os.environ.get, ENDPOINT_VARIABLES)), "").strip()
-    if endpoint and not is_endpoint(endpoint):
+    config = s3.client_settings(url.endpoint, url.region)
+    if "endpoint" in config and not is_endpoint(config["endpoint"]):
         raise ConfigError("AWS_ENDPOINT_URL is not of the form https://HOST:PORT. Correct it or unset it.")
-    config = {"endpoint": endpoint, "aws_endpoint_url_s3": endpoint, "region": url.region}
-    for name in ("access_key_id", "secret_access_key", "session_token"):
-        config[name] = os.environ.get(f"AWS_{name.upper()}", "").strip()  # a secret made from a file ends in a newline
-    keys = config["access_key_id"], config["secret_access_key"]
-    may_have_role = not endpoint or ".amazonaws.com" in endpoint or any(map(os.environ.get, ROLE_VARIABLES))
-    if not all(keys) and (any(keys) or not may_have_role):
+    if s3.lacks_credentials(config):
         raise ConfigError(f"There are no credentials for {url}. Set both AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.")
-    return {name: value for name, value in config.items() if value}
+    return config

@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from isles.proto.config import s3
 from isles.proto.config.credentials import without_secrets
 from isles.workers.data.hub_retry import asked_seconds
 from isles.workers.data.streaming.retry import SourceError, TemporaryError, changed, retrying
@@ -19,14 +20,6 @@ from isles.workers.data.streaming.retry import SourceError, TemporaryError, chan
 REQUEST_SECONDS: Final = 60
 TARGETS_MAX: Final = 4096
 """Remembered redirects of one source, at about a kilobyte each. A worker reads far fewer files at a time."""
-ENDPOINT_VARIABLES: Final = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
-ROLE_VARIABLES: Final = ("AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_CONTAINER_CREDENTIALS_FULL_URI")
-BUCKET_CAUSES: Final = re.compile(
-    r"(?<=<Code>)\w+(?=</Code>)|(?<=status code: )\d{3}[A-Za-z ]*|Connection re(?:fused|set)|TimedOut|dns error"
-    r"|InvalidCertificate|incorrectly configured region"
-)
-"""The parts of obstore's errors that are shown. A server's reply may repeat the access key and the session token."""
-BUCKET_REFUSED: Final = re.compile(r"\b40[0134] |InvalidCertificate|region|AccessDenied")
 TOKEN_REQUEST: Final = re.compile(r"/latest/api/token|/latest/meta-data/|/computeMetadata/")
 """Marks an error of the request in which obstore asks the machine for credentials."""
 BUCKET_REMEDIES: Final = {
@@ -176,8 +169,8 @@ class BucketStore(Store):
         try:
             yield
         except (BaseError, OSError) as error:
-            cause = ", ".join(dict.fromkeys(map(str.strip, BUCKET_CAUSES.findall(str(error))))) or "request failed"
-            if BUCKET_REFUSED.search(f"{cause} "):
+            cause = s3.cause_of(error)
+            if s3.is_refusal(cause):
                 raise SourceError(f"Cannot read {what} ({cause}). {BUCKET_REMEDIES[self._scheme]}") from None
             if TOKEN_REQUEST.search(str(error)):
                 cause += "; no credentials are set, and the machine's role gave none"
@@ -189,16 +182,10 @@ def _is_set(variable: str) -> bool:
 
 
 def _s3_config(label: str) -> dict[str, Any]:
-    endpoint = next(filter(None, map(os.environ.get, ENDPOINT_VARIABLES)), "").strip()
-    config = {"endpoint": endpoint, "aws_endpoint_url_s3": endpoint}
-    for name in ("access_key_id", "secret_access_key", "session_token"):
-        config[name] = os.environ.get(f"AWS_{name.upper()}", "").strip()  # a secret made from a file ends in a newline
-    keys = config["access_key_id"], config["secret_access_key"]
-    is_public = _is_set("AWS_SKIP_SIGNATURE")
-    may_have_role = not endpoint or ".amazonaws.com" in endpoint or any(map(os.environ.get, ROLE_VARIABLES))
-    if not is_public and not all(keys) and (any(keys) or not may_have_role):
+    config = s3.client_settings()
+    if s3.lacks_credentials(config) and not _is_set("AWS_SKIP_SIGNATURE"):
         raise SourceError(f"There are no credentials for {label}. {BUCKET_REMEDIES['s3']}")
-    return {name: value for name, value in config.items() if value}
+    return config
 
 
 class WebStore(Store):
