@@ -28,14 +28,18 @@ _Result = TypeVar("_Result")
 
 
 class HubDataset:
-    """A dataset on the Hub at one commit. Once it is cached, it needs no network."""
+    """A dataset on the Hub at one commit. Once it is cached, it needs no network.
 
-    def __init__(self, name: str, revision: str) -> None:
+    With `is_streamed`, lookups outlast a longer outage, and a stop request ends them.
+    """
+
+    def __init__(self, name: str, revision: str, *, is_streamed: bool = False) -> None:
         match = HUB_NAME.fullmatch(name.removeprefix(HUB_PREFIX))
         if match is None:
             raise UsageError(f"Invalid Hub dataset name {name!r}. Use {HUB_PREFIX}OWNER/NAME or OWNER/NAME:CONFIG.")
         self.name = HUB_PREFIX + match[0]
         self.repo, self._config = match[1], match[2] or ""
+        self._streamed = self.name if is_streamed else ""
         self.commit = revision
         if not re.fullmatch("[0-9a-f]{40}", revision):
             local = "" if name.startswith(HUB_PREFIX) else "does not exist as a local path and "
@@ -44,6 +48,7 @@ class HubDataset:
                 f"{name} {local}could not be found on the Hub",
                 "Check the name and --data-revision, and set HF_TOKEN for a private or gated dataset.",
                 may_be_path=bool(local),
+                streamed=self._streamed,
             )
 
     def _resolve(self, revision: str | None) -> str:
@@ -66,8 +71,9 @@ class HubDataset:
     def splits(self) -> dict[str, list[str]]:
         """Return the files of each split, relative to the repository."""
         name = HUB_PREFIX + self.repo
+        root = f"{name}@{self.commit}/"
         return cached(
-            [self.name, self.commit], lambda _: _splits(name, self._config, self.commit, f"{name}@{self.commit}/")
+            [self.name, self.commit], lambda _: _splits(name, self._config, self.commit, root, self._streamed)
         )[1]
 
     def files(self) -> dict[str, tuple[int, str]]:
@@ -79,7 +85,8 @@ class HubDataset:
             return {one.path: (one.size, one.blob_id) for one in tree if isinstance(one, RepoFile)}
 
         failure, remedy = f"Cannot list the files of {self.name}", "Check the connection and HF_TOKEN."
-        return cached(["files", self.repo, self.commit], lambda _: _ask(fetch, failure, remedy))[1]
+        key = ["files", self.repo, self.commit]
+        return cached(key, lambda _: _ask(fetch, failure, remedy, streamed=self._streamed))[1]
 
     def missing_bytes(self, files: list[str]) -> int:
         """Return the size of the files that are not in the Hub cache yet, or 0 if the Hub does not tell."""
@@ -114,13 +121,14 @@ def card_splits(folder: Path, config: str, files: list[Path]) -> dict[str, list[
     return cached([root, config, fingerprint(files)], lambda _: _splits(root, config, None, f"{root}/"))[1]
 
 
-def _splits(name: str, config: str, revision: str | None, root: str) -> dict[str, list[str]]:
+def _splits(name: str, config: str, revision: str | None, root: str, streamed: str = "") -> dict[str, list[str]]:
     from datasets import load_dataset_builder
 
     splits = _ask(
         lambda: dict(load_dataset_builder(name, config or None, revision=revision).config.data_files),
         f"Cannot list the files of {name}",
         f"If it has several configs, choose one with {name}:CONFIG.",
+        streamed=streamed,
     )
     for file in (file for files in splits.values() for file in files):
         if not file.startswith(root) or ".." in PurePosixPath(file).parts:
@@ -128,13 +136,15 @@ def _splits(name: str, config: str, revision: str | None, root: str) -> dict[str
     return {str(split): [file.removeprefix(root) for file in files] for split, files in splits.items()}
 
 
-def _ask(call: Callable[[], _Result], failure: str, remedy: str, *, may_be_path: bool = False) -> _Result:
+def _ask(
+    call: Callable[[], _Result], failure: str, remedy: str, *, may_be_path: bool = False, streamed: str = ""
+) -> _Result:
     """Make a call with retries. Raises UnreachableError if the Hub is unavailable, and otherwise UsageError.
 
     On an offline machine, a name that `may_be_path` is more likely a mistyped path, and so a UsageError.
     """
     try:
-        return with_retries(call, failure)
+        return with_retries(call, failure, streamed=streamed)
     except UnreachableError:
         raise
     except Exception as error:  # HTTP, YAML and dataset errors have no common base class

@@ -5,26 +5,23 @@ huggingface_hub retries some requests of a download, but not the lookups before 
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from email.utils import parsedate_to_datetime
 from time import sleep, time
 from typing import Final, TypeVar
 
-from isles.proto.errors import UnreachableError
+from isles.workers.data.streaming.retry import START_SECONDS, TemporaryError, repeat, retrying
 
 BACKOFF_SECONDS: Final = (1.0, 2.0, 4.0, 8.0)
 """Delay before each retry, unless the Hub asks for a longer one."""
-WAIT_SECONDS_MAX: Final = 330.0
-"""Limit on all delays of one call. The Hub counts requests in windows of five minutes."""
 CAUSES_MAX: Final = 16
 """Depth to which chained exceptions are searched. A chain may be a cycle."""
 
 _Result = TypeVar("_Result")
 
 
-def with_retries(call: Callable[[], _Result], failure: str) -> _Result:
+def with_retries(call: Callable[[], _Result], failure: str, *, streamed: str = "") -> _Result:
     """Return the result of `call`, which is repeated after status 429 or 5xx and after a dropped connection.
 
     Other errors are raised at once and unchanged, so that a wrong name or an offline machine fails quickly.
@@ -32,24 +29,24 @@ def with_retries(call: Callable[[], _Result], failure: str) -> _Result:
     Args:
         call: A function that uses the Hub and is safe to repeat.
         failure: The start of the error message, such as "Cannot download owner/name".
+        streamed: The name of a streamed dataset. Its lookups are repeated for as long as its other requests are.
 
     Raises:
         UnreachableError: If the error lasts, or the Hub asks for too long a wait.
     """
-    delays, waited = list(BACKOFF_SECONDS), 0.0
-    while True:
+
+    def attempt() -> _Result:
         try:
             return call()
         except Exception as error:
             if (found := temporary_error(error)) is None:
                 raise
             problem, asked = found
-            if not delays or waited + (seconds := max(delays.pop(0), asked)) > WAIT_SECONDS_MAX:
-                when = f"in {asked:.0f} s" if asked else "later"
-                raise UnreachableError(f"{failure}: the Hub {problem}. Try again {when}.") from error
-            logging.getLogger(__name__).warning("%s: the Hub %s. Retrying in %.0f s.", failure, problem, seconds)
-        sleep(seconds)
-        waited += seconds
+            raise TemporaryError(f"the Hub {problem}", asked_seconds=asked) from error
+
+    if streamed:
+        return retrying(attempt, streamed)
+    return repeat(attempt, failure, iter(BACKOFF_SECONDS), START_SECONDS, sleep)
 
 
 def temporary_error(error: BaseException) -> tuple[str, float] | None:

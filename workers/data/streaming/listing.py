@@ -4,26 +4,24 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 from urllib.parse import unquote, urlsplit
 
 from isles.proto.config.credentials import REDACTED, without_secrets
 from isles.proto.digests import begin_digest, digest_of
-from isles.proto.errors import UnreachableError, UsageError
+from isles.proto.errors import UsageError
 from isles.workers.data.formats.detection import format_of, is_compressed
 from isles.workers.data.hub import HubDataset
-from isles.workers.data.hub_retry import temporary_error
 from isles.workers.data.notes import Notes
 from isles.workers.data.settings import DataSettings, is_url
 from isles.workers.data.sources import NoFilesError, choose_splits, local_text_splits, text_splits_by_name
-from isles.workers.data.streaming.retry import TemporaryError, retrying
 from isles.workers.data.streaming.stores import BucketStore, File, FolderStore, Store, WebStore
 
 STREAMED_FORMATS: Final = frozenset({"json", "text", "other", "parquet", "npy", "bin"})
@@ -35,7 +33,6 @@ PROBED_FILES: Final = 256
 PROBE_BYTES: Final = 4096
 """Copies of a local file share no version, so the digest covers this much of both ends of `PROBED_FILES` files."""
 
-_Result = TypeVar("_Result")
 Splits = dict[str, list[File]]
 
 
@@ -83,7 +80,7 @@ def list_source(settings: DataSettings, setting: str, notes: Notes) -> Listing:
     elif (local := local_text_splits(name, flag, notes)) is not None:
         store, splits = _list_folder(name, local)
     else:
-        hub = _on_hub(partial(HubDataset, name, values[f"{setting}_revision"]), name)
+        hub = HubDataset(name, values[f"{setting}_revision"], is_streamed=True)
         pinned = {setting: hub.name, f"{setting}_revision": hub.commit}
         store, splits = _list_hub(hub)
     by_name = {file.name: file for files in splits.values() for file in files}
@@ -125,22 +122,8 @@ def _list_hub(hub: HubDataset) -> tuple[Store, Splits]:
     url_of = partial(hf_hub_url, hub.repo, repo_type="dataset", revision=hub.commit)
     remedy = "Set HF_TOKEN for a private or gated dataset."
     store = WebStore(hub.name, url_of, remedy, build_hf_headers(), is_pinned=True)
-    splits, files = _on_hub(hub.splits, hub.name), _on_hub(hub.files, hub.name)
+    splits, files = hub.splits(), hub.files()
     return store, {split: [File(name, *files[name]) for name in names] for split, names in splits.items()}
-
-
-def _on_hub(call: Callable[[], _Result], name: str) -> _Result:
-    """Repeat a lookup for as long as any other request, which is longer than before a download."""
-
-    def attempt() -> _Result:
-        try:
-            return call()
-        except UnreachableError as error:
-            if (found := temporary_error(error)) is None:
-                raise
-            raise TemporaryError(f"the Hub {found[0]}", asked_seconds=found[1]) from None
-
-    return retrying(attempt, name)
 
 
 def _list_url(url: str, flag: str, notes: Notes) -> tuple[Store, Splits]:

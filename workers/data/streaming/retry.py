@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import logging
+import math
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, wait
 from contextvars import ContextVar, copy_context
 from threading import Event, Thread, current_thread, main_thread
@@ -57,24 +58,65 @@ def retrying(call: Callable[[], _Result], what: str, *, is_first_contact: bool =
         UnreachableError: If the errors outlast the thread's `PATIENCE`, or a stop is requested.
     """
     stop, seconds = PATIENCE.get(Patience(Event()))
-    started, delay, log_at = monotonic(), FIRST_DELAY_SECONDS, 0.0
-    while not stop.is_set():
+
+    def attempt() -> _Result:
+        if stop.is_set():
+            raise UnreachableError(f"Stopped while reading {what}.")
+        return _interruptibly(call, stop, what) if current_thread() is main_thread() else call()
+
+    return repeat(attempt, f"Cannot read {what}", _pauses(), seconds, stop.wait, is_first_contact=is_first_contact)
+
+
+def repeat(
+    call: Callable[[], _Result],
+    failure: str,
+    pauses: Iterator[float],
+    seconds: float,
+    sleep: Callable[[float], object],
+    *,
+    is_first_contact: bool = False,
+) -> _Result:
+    """Return the result of `call`, which is repeated after a `TemporaryError`.
+
+    Args:
+        call: Makes the request.
+        failure: The start of the messages, such as "Cannot download owner/name".
+        pauses: The seconds before each retry, unless the server asks for more.
+        seconds: Limit of the time from the first error to the last retry.
+        sleep: Waits for the given seconds.
+        is_first_contact: Whether to give up after `FIRST_CONTACT_SECONDS`, unless the server answers.
+
+    Raises:
+        UnreachableError: If the errors outlast `pauses` or `seconds`.
+    """
+    failed_at = monotonic() if is_first_contact else math.inf  # otherwise, the first call may be a long download
+    slept = log_at = 0.0
+    while True:
         try:
-            return _interruptibly(call, stop, what) if current_thread() is main_thread() else call()
+            return call()
         except TemporaryError as error:
-            waited = monotonic() - started
+            failed_at = min(failed_at, monotonic())
+            waited = max(slept, monotonic() - failed_at)
             is_first_contact = is_first_contact and not error.has_answered
-            pause = max(error.asked_seconds, delay * random.uniform(0.5, 1.0))  # learners must not retry in step
+            pause = max(error.asked_seconds, next(pauses, math.inf))
             if waited + pause > (FIRST_CONTACT_SECONDS if is_first_contact else seconds):
-                raise UnreachableError(
-                    f"Cannot read {what} ({error}), after trying for {waited:.0f} s. Check the server and the network."
-                ) from None
-            if waited >= log_at:
+                remedy = "Check the server and the network."
+                if error.asked_seconds:
+                    remedy = f"Try again in {error.asked_seconds:.0f} s."
+                text = f"{failure} ({error}), after trying for {waited:.0f} s. {remedy}"
+                raise UnreachableError(text) from error.__cause__
+            if waited >= log_at or error.asked_seconds > DELAY_SECONDS_MAX:
                 log_at = waited + LOG_SECONDS
-                logging.getLogger(__name__).warning("Cannot read %s (%s). Retrying.", what, error)
-        stop.wait(pause)
+                logging.getLogger(__name__).warning("%s (%s). Retrying in %.0f s.", failure, error, pause)
+        sleep(pause)
+        slept += pause
+
+
+def _pauses() -> Iterator[float]:
+    delay = FIRST_DELAY_SECONDS
+    while True:
+        yield delay * random.uniform(0.5, 1.0)  # learners must not retry in step
         delay = min(2 * delay, DELAY_SECONDS_MAX)
-    raise UnreachableError(f"Stopped while reading {what}.")
 
 
 def _interruptibly(call: Callable[[], _Result], stop: Event, what: str) -> _Result:

@@ -111,7 +111,7 @@ def test_temporary_errors_are_retried(hub, load, faults, sleeps):
 @pytest.mark.parametrize(
     ("fault", "sleeps", "text"),
     [
-        ((502, {}), [1, 2, 4, 8], "status 502. Try again later"),
+        ((502, {}), [1, 2, 4, 8], r"status 502\), after trying for 15 s"),
         (DROP, [1, 2, 4, 8], "dropped the connection"),
         ((429, {"Retry-After": "200"}), [200], "Try again in 200 s"),
         ((429, {"Retry-After": "86400"}), [], "Try again in 86400 s"),
@@ -122,6 +122,12 @@ def test_a_lasting_error_ends_the_retries(hub, load, fault, sleeps, text):
     with pytest.raises(UnreachableError, match=text):
         load()
     assert hub.sleeps == sleeps
+
+
+def test_a_streamed_dataset_outlasts_more_errors_without_the_pauses_of_a_download(hub, monkeypatch):
+    monkeypatch.setattr("isles.workers.data.streaming.retry.FIRST_DELAY_SECONDS", 1e-5)
+    hub.faults += [(503, {})] * 7
+    assert (HubDataset("owner/name", "", is_streamed=True).commit, hub.faults, hub.sleeps) == (COMMIT, [], [])
 
 
 @pytest.mark.parametrize("fault", [(429, {}), (503, {}), DROP])
