@@ -4,54 +4,137 @@ from __future__ import annotations
 
 import math
 import zlib
+from abc import ABC, abstractmethod
 from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import Final
 
 from isles.proto.errors import UnreachableError
 from isles.proto.messages import ShardGroup
+from isles.proto.observability.data_metrics import WAIT_METRIC
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import Budget
 from isles.workers.data.sampling.blocks import BlockLoader
 from isles.workers.data.sampling.mixed_stream import MixedStream
 from isles.workers.data.sampling.sampler import ExampleSampler
+from isles.workers.data.sampling.stream import DataStream
 from isles.workers.data.shards import NUM_SHARDS
 from isles.workers.learner import Learner
 from isles.workers.leases import STEPS_AHEAD, ShardLeases
 from isles.workers.settings import WorkerSettings
-from isles.workers.tasks.base import Batches
 from isles.workers.training.parallel.ranks import Ranks
 
 LOADING_SECONDS: Final = 3.0
 """Wait for a source after which a learner submits its work and counts as idle, so that it is not taken for hung."""
 
 
-class SamplerSupply:
-    """Supplies an `ExampleSampler`, which reads every example once per epoch. `Trainer` describes the arguments."""
+@dataclass(frozen=True)
+class SupplyOptions:
+    """The arguments of `Trainer` that concern its data."""
 
-    def __init__(
-        self,
-        learner: Learner,
-        sampler: ExampleSampler,
-        settings: WorkerSettings,
-        *,
-        name: str,
-        epochs: float | None,
-        budget: Budget | None,
-        is_deterministic: bool,
-        num_ranks: int,
-    ) -> None:
+    settings: WorkerSettings
+    name: str
+    logger: Logger
+    ranks: Ranks
+    is_deterministic: bool
+    is_private: bool
+    epochs: float | None
+    budget: Budget | None
+
+    @property
+    def step_batches(self) -> int:
+        """The batches of one step, over all ranks."""
+        return self.settings.gradient_accumulation * self.ranks.size
+
+
+def make_supply(learner: Learner, stream: DataStream, options: SupplyOptions) -> Supply:
+    """Choose the supply that fits a stream's reading order."""
+    if options.is_private:
+        return PrivateSupply(learner, stream, options)
+    if isinstance(stream, ExampleSampler):
+        return SamplerSupply(learner, stream, options)
+    if isinstance(stream, MixedStream):
+        return MixtureSupply(learner, stream, options)
+    return StreamSupply(learner, stream, options)
+
+
+class Supply(ABC):
+    """Keeps a stream supplied with data. By default, from the shards that `leases` holds."""
+
+    leases: ShardLeases
+    _stream: DataStream
+
+    def start(self) -> None:  # noqa: B027 - optional
+        """Prepare for the first step."""
+
+    @abstractmethod
+    def prepare_step(self, now: float) -> bool:
+        """Exchange shards, and return whether the stream has data for the next step."""
+
+    @property
+    def expects_data(self) -> bool:
+        """Whether data will arrive so soon that the learner should wait without submitting its work."""
+        return self.leases.is_asking
+
+    @property
+    def cursors(self) -> dict[int, int]:
+        """The cursors to report with a step."""
+        return self._stream.cursors
+
+    def repeat_data(self) -> None:
+        """Stop waiting for the shards that other learners hold."""
+        self.leases.is_repeating = True
+
+    def metrics(self) -> dict[str, float]:
+        """Return the metrics to report with a step."""
+        return self._stream.metrics()
+
+
+class PrivateSupply(Supply):
+    """Supplies all of a worker's own data, without leases or cursors at the broker."""
+
+    def __init__(self, learner: Learner, stream: DataStream, options: SupplyOptions) -> None:
         self._learner = learner
-        self._sampler = sampler
-        self._is_deterministic = is_deterministic
-        self._step_batches = settings.gradient_accumulation * num_ranks
+        self._stream = stream
+        self._step_batches = options.step_batches
+
+    def start(self) -> None:
+        """Resume at the step count of the learner's checkpoint."""
+        self._stream.seek(self._learner.num_steps * self._step_batches)
+
+    def prepare_step(self, now: float) -> bool:
+        return True
+
+    @property
+    def expects_data(self) -> bool:
+        return False
+
+    @property
+    def cursors(self) -> dict[int, int]:
+        return {}
+
+    def repeat_data(self) -> None:
+        """Do nothing: no other learner holds this data."""
+
+
+class SamplerSupply(Supply):
+    """Supplies an `ExampleSampler`, which reads every example once per epoch."""
+
+    _stream: ExampleSampler
+
+    def __init__(self, learner: Learner, sampler: ExampleSampler, options: SupplyOptions) -> None:
+        self._learner = learner
+        self._stream = sampler
+        self._is_deterministic = options.is_deterministic
+        self._step_batches = options.step_batches
         self._step_examples = sampler.batch_size * self._step_batches
-        self._unleased_offset = zlib.crc32(name.encode())
+        self._unleased_offset = zlib.crc32(options.name.encode())
         """Gives each learner its own order when it reads without leases."""
         shard_size = sampler.num_examples // sampler.num_shards
         partly_read = int(shard_size > 1)
         needed = math.ceil(STEPS_AHEAD * self._step_examples / shard_size) + partly_read
         self._num_needed = min(needed, sampler.num_shards)
-        num_held_max = min(settings.num_shards, NUM_SHARDS) * sampler.num_shards // NUM_SHARDS
+        num_held_max = min(options.settings.num_shards, NUM_SHARDS) * sampler.num_shards // NUM_SHARDS
         self.leases = ShardLeases(
             learner,
             sampler,
@@ -59,20 +142,19 @@ class SamplerSupply:
             pass_length=sampler.slots_per_pass,
             num_spare_max=max(0, num_held_max - self._num_needed),
         )
-        self.leases.limit_epochs(epochs, budget or learner.record.budget)
+        self.leases.limit_epochs(options.epochs, options.budget or learner.record.budget)
 
     def prepare_step(self, now: float) -> bool:
-        """Exchange shards, and return whether the sampler has data for the next step."""
         leases = self.leases
         if leases.adopt(now):
             leases.request(self._num_needed + leases.num_spare, now)
-        num_unread = self._sampler.num_unread
+        num_unread = self._stream.num_unread
         if leases.is_asking and self._is_deterministic and not leases.is_repeating:
             return False
         leases.check_for_lost_work()
         if leases.is_repeating or not self._learner.is_connected:
             if not num_unread:
-                self._sampler.seek(self._unleased_offset + self._learner.num_steps * self._step_batches)
+                self._stream.seek(self._unleased_offset + self._learner.num_steps * self._step_batches)
             return True
         if leases.is_asking and num_unread < self._step_examples:
             leases.note_wait()
@@ -80,46 +162,39 @@ class SamplerSupply:
         return num_unread > 0
 
 
-class MixtureSupply:
+class MixtureSupply(Supply):
     """Supplies a `MixedStream`, whose shards are leased per source and loaded in the background."""
 
-    def __init__(
-        self,
-        learner: Learner,
-        stream: MixedStream,
-        settings: WorkerSettings,
-        *,
-        name: str,
-        logger: Logger,
-        is_deterministic: bool,
-        ranks: Ranks,
-    ) -> None:
+    _stream: MixedStream
+
+    def __init__(self, learner: Learner, stream: MixedStream, options: SupplyOptions) -> None:
         self.leases = ShardLeases(learner, stream, total=stream.num_shards)
         self._learner = learner
         self._stream = stream
-        self._name = name
-        self._logger = logger
-        self._is_deterministic = is_deterministic
-        self._step_examples = stream.batch_size * settings.gradient_accumulation * ranks.size
+        self._name = options.name
+        self._logger = options.logger
+        self._is_deterministic = options.is_deterministic
+        self._step_examples = stream.batch_size * options.step_batches
         self._asked: list[ShardGroup] = []
         self._starved: set[int] = set()
         """The sources of which the broker had too few free shards. Training does not wait for more of them."""
         self._first_step_at = self._waiting_since = math.inf
         self._now = self._waited_seconds = 0.0
+        ranks = options.ranks
         if (calls := ranks.calls) is not None:
             stream.loader = BlockLoader(
                 lambda action: calls.call("blocks", lambda: None, lambda _: action()), is_leader=ranks.rank == 0
             )
 
     @property
-    def expects_blocks(self) -> bool:
-        """Whether blocks are loading, and have not taken so long that the learner should submit its work."""
-        return self._stream.is_loading and self._now - self._waiting_since < LOADING_SECONDS
+    def expects_data(self) -> bool:
+        is_loading = self._stream.is_loading and self._now - self._waiting_since < LOADING_SECONDS
+        return is_loading or self.leases.is_asking
 
-    @property
-    def wait_share(self) -> float:
-        """The share of the time since the first step that was spent waiting for data."""
-        return self._waited_seconds / elapsed if (elapsed := self._now - self._first_step_at) > 0 else 0.0
+    def metrics(self) -> dict[str, float]:
+        """Add the share of the time since the first step that was spent waiting for data."""
+        elapsed = self._now - self._first_step_at
+        return {WAIT_METRIC: self._waited_seconds / elapsed if elapsed > 0 else 0.0} | self._stream.metrics()
 
     def prepare_step(self, now: float) -> bool:
         """Exchange shards, load blocks, and return whether the stream has data for the next step."""
@@ -178,17 +253,15 @@ def _count_in(group: ShardGroup, shards: Iterable[int]) -> int:
     return sum(group.first <= shard < group.end for shard in shards)
 
 
-class StreamSupply:
+class StreamSupply(Supply):
     """Supplies any other stream. It has no epochs, and reads finished shards again until others arrive."""
 
-    def __init__(
-        self, learner: Learner, stream: Batches, settings: WorkerSettings, *, name: str, is_deterministic: bool
-    ) -> None:
+    def __init__(self, learner: Learner, stream: DataStream, options: SupplyOptions) -> None:
         self.leases = ShardLeases(learner, stream, rereads=True)
         self._stream = stream
-        self._settings = settings
-        self._name = name
-        self._is_deterministic = is_deterministic
+        self._settings = options.settings
+        self._name = options.name
+        self._is_deterministic = options.is_deterministic
         self._has_data = False
         self._deadline = math.inf
 

@@ -16,8 +16,7 @@ from torch.nn.utils import clip_grads_with_norm_
 from torch.optim import Optimizer
 
 from isles.proto.errors import ConfigError
-from isles.workers.data.sampling.mixed_stream import MixedStream
-from isles.workers.data.sampling.sampler import ExampleSampler
+from isles.workers.data.sampling.stream import DataStream, as_stream
 from isles.workers.models.hub_kernels import use_hub_kernels
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.base import Batches, Task
@@ -135,17 +134,15 @@ class InnerStep:
         Every rank advances its stream over the batches of all ranks, which keeps the cursors equal. All must run the
         same number of backward passes, so a rank that is one batch short repeats another rank's, with weight 0.
         """
+        stream = as_stream(stream)
         drawn, num_own = self._advance(stream)
-        return list(map(stream.collate, drawn)) if isinstance(stream, ExampleSampler | MixedStream) else drawn, num_own
+        return list(map(stream.collate, drawn)), num_own
 
-    def _advance(self, stream: Batches) -> tuple[list[Any], int]:
-        """Do what `draw` does, but leave the examples of a built-in stream uncollated."""
-        draw: Callable[[], Any] = stream.next_batch
-        if isinstance(stream, ExampleSampler | MixedStream):
-            draw = stream.next_indices if isinstance(stream, ExampleSampler) else stream.next_examples
-        drawn = [draw()]
-        while len(drawn) < self._num_batches and not getattr(stream, "is_exhausted", False):
-            drawn.append(draw())
+    def _advance(self, stream: DataStream) -> tuple[list[Any], int]:
+        """Do what `draw` does, without collating."""
+        drawn = [stream.draw()]
+        while len(drawn) < self._num_batches and not stream.is_exhausted:
+            drawn.append(stream.draw())
         own = drawn[self._ranks.rank :: self._ranks.size]
         padded = [*own, drawn[-1]] if len(own) * self._ranks.size < len(drawn) else own
         return padded, len(own)
@@ -153,8 +150,8 @@ class InnerStep:
     def _prepare_next(self, stream: Batches | None) -> None:
         """Load the batches that `draw` will probably return. A custom task's loading may have side effects."""
         is_useful = self._device.type != "cpu" and isinstance(self._task, MicroBatchTask)
-        if is_useful and isinstance(stream, ExampleSampler) and not stream.is_exhausted:
-            stream.prepare(self._advance(stream.preview())[0])
+        if is_useful and stream is not None:
+            as_stream(stream).prepare_ahead(lambda copy: self._advance(copy)[0])
 
     def _weigh(self, batches: list[Any], num_own: int) -> list[float]:
         """Return the loss factors that give the mean over all targets of all ranks, as one large batch would."""

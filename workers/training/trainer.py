@@ -20,18 +20,15 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from isles.proto.errors import NonFiniteError
-from isles.proto.observability.data_metrics import WAIT_METRIC
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import Budget
 from isles.proto.runtime.clock import Clock
-from isles.workers.data.sampling.mixed_stream import MixedStream
-from isles.workers.data.sampling.sampler import ExampleSampler
-from isles.workers.data.shards import NUM_SHARDS, ShardReader
+from isles.workers.data.sampling.stream import as_stream
 from isles.workers.learner import Learner
 from isles.workers.leases import StallTimer
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.base import Batches, Task
-from isles.workers.training.data_supply import MixtureSupply, SamplerSupply, StreamSupply
+from isles.workers.training.data_supply import SupplyOptions, make_supply
 from isles.workers.training.parallel.model import LocalModel
 from isles.workers.training.step import InnerStep, StepResult
 
@@ -98,7 +95,7 @@ class Trainer:
         self._model = model if isinstance(model, LocalModel) else LocalModel(model)
         self._ranks = self._model.ranks
         self._optimizer = optimizer
-        self._batches = batches
+        self._stream = as_stream(batches)
         self._settings = settings
         self._name = name
         self._logger = logger
@@ -106,33 +103,8 @@ class Trainer:
         self._clock = clock
         self._sleep = sleep
         self._rate_fractions = rate_fractions
-        self._supply: SamplerSupply | MixtureSupply | StreamSupply | None
-        if is_private:
-            self._supply = None
-        elif isinstance(batches, ExampleSampler):
-            self._supply = SamplerSupply(
-                learner,
-                batches,
-                settings,
-                name=name,
-                epochs=epochs,
-                budget=budget,
-                is_deterministic=is_deterministic,
-                num_ranks=self._ranks.size,
-            )
-        elif isinstance(batches, MixedStream):
-            self._supply = MixtureSupply(
-                learner,
-                batches,
-                settings,
-                name=name,
-                logger=logger,
-                is_deterministic=is_deterministic,
-                ranks=self._ranks,
-            )
-        else:
-            self._supply = StreamSupply(learner, batches, settings, name=name, is_deterministic=is_deterministic)
-        self._is_private = is_private
+        options = SupplyOptions(settings, name, logger, self._ranks, is_deterministic, is_private, epochs, budget)
+        self._supply = make_supply(learner, self._stream, options)
         self._inner_step = inner_step or InnerStep(task, model, optimizer, settings)
         self._skipped_in_a_row = 0
         self._logged_at = clock.now()
@@ -146,17 +118,16 @@ class Trainer:
             broker or outer did not merge it within the drain timeout; the learner has then left the run.
 
         Raises:
-            UnreachableError: If a stream other than an `ExampleSampler` gets no data shard in time.
+            UnreachableError: If a task's own stream gets no data shard in time.
             NonFiniteError: If the loss stays NaN or infinite.
         """
         self._model.module.train()
-        if self._is_private:
-            self._open_private_data()
+        self._supply.start()
         while self._await_work():
             started = self._clock.now()
             rate = self._set_learning_rate()
             try:
-                batches, num_own = self._inner_step.draw(self._batches)
+                batches, num_own = self._inner_step.draw(self._stream)
             except Exception:
                 if self._ranks.size > 1 or not self._should_stop():
                     raise
@@ -164,9 +135,9 @@ class Trainer:
             result = self._take_inner_step(batches, num_own)
             self._learner.step(
                 tokens=result.tokens if result.is_applied else 0,
-                cursor={} if self._is_private else self._batches.cursors,
+                cursor=self._supply.cursors,
                 metrics={"loss": result.loss, "learning_rate": rate, "gradient_norm": result.gradient_norm}
-                | self._data_metrics(),
+                | self._supply.metrics(),
             )
             self._log_progress(rate)
             self._pace(started)
@@ -178,15 +149,13 @@ class Trainer:
         stall, healthy_at = StallTimer(learner), -math.inf
         while not self._should_stop() and not learner.is_finished:
             budget_reached = learner.budget_reached
-            if not budget_reached and (supply is None or supply.prepare_step(self._shared_now())):
+            if not budget_reached and supply.prepare_step(self._shared_now()):
                 return True
             now, workload = self._shared_now(), learner.workload
             if stall.is_stalled(now):
                 learner.ignore_peers()
-                if supply is not None:
-                    supply.leases.is_repeating = True
-            is_loading = isinstance(supply, MixtureSupply) and supply.expects_blocks
-            if not budget_reached and supply is not None and (supply.leases.is_asking or is_loading):
+                supply.repeat_data()
+            if not budget_reached and supply.expects_data:
                 self._pause()
                 continue
             is_merged = learner.flush(SLICE_SECONDS)
@@ -224,7 +193,7 @@ class Trainer:
 
     def _take_inner_step(self, batches: list[Any], num_own: int) -> StepResult:
         """Take one optimizer step, or skip it if it is not finite."""
-        result = self._inner_step.train_on(batches, num_own, self._batches)
+        result = self._inner_step.train_on(batches, num_own, self._stream)
         if not result.is_applied:
             self._count_skipped(result.loss, result.gradient_norm)
             return result
@@ -242,19 +211,6 @@ class Trainer:
                 f"(last loss {loss}, gradient norm {norm}). These steps were not sent. Lower the learning rate, or "
                 "check the data and the model."
             )
-
-    # -------------------------------------------------------------------------------------------------------- the data
-
-    def _data_metrics(self) -> dict[str, float]:
-        waits = {WAIT_METRIC: self._supply.wait_share} if isinstance(self._supply, MixtureSupply) else {}
-        return waits | (self._batches.metrics() if isinstance(self._batches, MixedStream | ExampleSampler) else {})
-
-    def _open_private_data(self) -> None:
-        """Hold all data. The built-in streams resume at the step count of the learner's checkpoint."""
-        if isinstance(self._batches, ExampleSampler | ShardReader):
-            self._batches.seek(self._learner.num_steps * self._settings.gradient_accumulation * self._ranks.size)
-        else:
-            self._batches.replace(dict.fromkeys(range(NUM_SHARDS), 0))
 
     # ----------------------------------------------------------------------------------------------- progress and pace
 

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from functools import partial
 from threading import Event
@@ -23,12 +22,11 @@ from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import SystemClock
 from isles.workers.comm.learner_id import acquire_identity
 from isles.workers.comm.run_record import read_run_record
-from isles.workers.data.sampling.mixed_stream import MixedStream
-from isles.workers.data.sampling.sampler import ExampleSampler
+from isles.workers.data.sampling.stream import DataStream, as_stream
 from isles.workers.identity import IdentityLock, learner_seed
 from isles.workers.learner import Learner
 from isles.workers.settings import WorkerSettings
-from isles.workers.tasks.base import Batches, Task
+from isles.workers.tasks.base import Task
 from isles.workers.tasks.configured import MicroBatchTask, build_on
 from isles.workers.tensors.device import choose_device, choose_rank_device, log_device
 from isles.workers.tensors.memory import explain_out_of_memory
@@ -176,7 +174,7 @@ class _Worker:
         budget = plan_budget(self.config, task) if record is None else record.budget
         sync = plan_sync(self.config, task, budget, self.ranks.size) if record is None else sync
         is_private = getattr(task, "private_data", False)
-        batches = task.batches({}, learner_seed(seed, self.identity.name, 0) if is_private else seed)
+        batches = as_stream(task.batches({}, learner_seed(seed, self.identity.name, 0) if is_private else seed))
         if self.ranks.size > 1:
             self._check_ranks(task, batches, seed, sync)
         model = self._build_model(task, seed)
@@ -186,7 +184,7 @@ class _Worker:
         release_cache(self.device)  # loading and quantising leave blocks of sizes that no step uses
         for text in inner_step.notes:
             self.logger.info("model.prepared", text=text)
-        with self._make_learner(record, task, model.module, optimizer, sync, budget) as learner, _loading(batches):
+        with self._make_learner(record, task, model.module, optimizer, sync, budget) as learner, closing(batches):
             found = learner.record
             # The record keeps the bandwidth cap elsewhere, and the join may have chosen the fragments.
             chosen = {"bandwidth_mbit": None, "num_fragments": found.sync.num_fragments}
@@ -240,12 +238,11 @@ class _Worker:
         if text := batch_size_advice(shape, num_steps, fit.fits_size):
             self.logger.info("model.prepared", text=text)
 
-    def _check_ranks(self, task: Task, batches: Batches, seed: int, sync: SyncSettings) -> None:
+    def _check_ranks(self, task: Task, batches: DataStream, seed: int, sync: SyncSettings) -> None:
         """Ranks on other machines have their own command lines and files, but must advance one stream in lockstep."""
         own = self.settings.model_dump(include=LOCKSTEP_SETTINGS) | sync.model_dump(mode="json")
         own |= {"seed": seed, "data digest": task.corpus_digest, "precision": self._precision(task)}
-        if isinstance(batches, ExampleSampler):
-            own |= {"batch_size": batches.batch_size, "examples": batches.num_examples}
+        own |= batches.lockstep_settings()
         self.ranks.check_equal({**shared_task_settings(task), "batch_size": task.settings.get("batch_size"), **own})
 
     def _precision(self, task: Task) -> str:
@@ -322,19 +319,9 @@ class _Worker:
         )
 
 
-@contextmanager
-def _loading(batches: Batches) -> Iterator[None]:
-    """Stop a stream's background threads afterwards."""
-    try:
-        yield
-    finally:
-        if isinstance(batches, MixedStream):
-            batches.loader.close()
-
-
-def _epochs(task: Task, batches: Batches, budget: Budget) -> float | None:
+def _epochs(task: Task, batches: DataStream, budget: Budget) -> float | None:
     """Return the budget in passes over the data, if the stream can count them."""
-    tokens_per_epoch = getattr(task, "tokens_per_epoch", None) if isinstance(batches, ExampleSampler) else None
+    tokens_per_epoch = getattr(task, "tokens_per_epoch", None) if batches.has_epochs else None
     return budget.tokens / tokens_per_epoch if budget.tokens and tokens_per_epoch else None
 
 

@@ -91,8 +91,7 @@ class Worker:
             assert self.learner.drain()
         finally:
             self.learner.close()
-            if hasattr(self.batches, "loader"):
-                self.batches.loader.close()
+            self.batches.close()
 
 
 def count(*workers):

@@ -19,6 +19,7 @@ from isles.proto.errors import UsageError
 from isles.proto.messages import COUNT_MAX, ShardGroup
 from isles.proto.observability.data_metrics import source_metrics
 from isles.workers.data.sampling.blocks import Block, BlockLoader, BlockSource
+from isles.workers.data.sampling.stream import DataStream
 
 TOKEN_BYTES: Final = 4
 INTERLEAVED_MAX: Final = 4
@@ -110,7 +111,7 @@ class _Feed:
         return all(lane.is_loaded for lane in self.lanes.values())
 
 
-class MixedStream:
+class MixedStream(DataStream):
     """A `Batches` stream over block sources. `MixtureSupply` leases its shards and tells when a step can be drawn.
 
     Args:
@@ -133,7 +134,7 @@ class MixedStream:
         seed: int,
     ) -> None:
         self.batch_size = batch_size
-        self.collate = collate
+        self._collate = collate
         self.loader = BlockLoader()
         self.warnings: list[str] = []
         """Sentences for the log. The caller removes them."""
@@ -254,6 +255,9 @@ class MixedStream:
                     lane.is_loading = True
                     self.loader.request(key, lane.iterator)
 
+    def close(self) -> None:
+        self.loader.close()
+
     def shortages(self, num_examples: int) -> dict[int, bool]:
         """Return the sources with fewer examples ready, by index, each with whether its held shards have more."""
         return {at: not feed.is_loaded for at, feed in enumerate(self._feeds) if feed.num_ready < num_examples}
@@ -265,12 +269,14 @@ class MixedStream:
         """Whether no example is ready."""
         return not any(lane.num_ready for lane in self._lanes())
 
-    def next_batch(self) -> Any:
-        """Collate the next examples. The batch is short if no more are ready."""
-        return self.collate(self.next_examples())
+    def draw(self) -> list[bytes]:
+        return self.next_examples()
+
+    def collate(self, examples: list[bytes]) -> Any:
+        return self._collate(examples)
 
     def next_examples(self) -> list[bytes]:
-        """Advance as `next_batch` does, without collating. Raises UsageError if no example is ready."""
+        """Draw a batch of stored examples, or as many as are ready. Raises UsageError if none is."""
         examples: list[bytes] = []
         feeds = [feed for feed in self._feeds if feed.num_ready]
         if not feeds:

@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from isles.proto.errors import UsageError
 from isles.proto.messages import COUNT_MAX
+from isles.workers.data.sampling.stream import DataStream
 from isles.workers.data.shards import NUM_SHARDS
 
 FEISTEL_ROUNDS: Final = 6
@@ -42,7 +43,7 @@ def shuffled_index(position: int, size: int, key: str) -> int:
             return position
 
 
-class ExampleSampler:
+class ExampleSampler(DataStream):
     """A `Batches` stream over examples that are addressed by index.
 
     Args:
@@ -55,6 +56,8 @@ class ExampleSampler:
     Raises:
         UsageError: If there are no examples or the batch size is below 1.
     """
+
+    has_epochs = True
 
     def __init__(
         self,
@@ -118,15 +121,8 @@ class ExampleSampler:
         """Return the shards that were read to the end of a pass since they were leased, with their cursors."""
         return {shard: cursor for shard, cursor in self._cursors.items() if cursor >= self._ends[shard]}
 
-    def next_batch(self) -> Any:
-        """Collate the next examples, lowest pass first.
-
-        The batch that finishes the held shards may be short. Later calls go on with their next passes.
-
-        Raises:
-            UsageError: If no shard is held.
-        """
-        return self.collate(self.next_indices())
+    def draw(self) -> list[int]:
+        return self.next_indices()
 
     def collate(self, indices: list[int]) -> Any:
         """Return the batch of these examples, which `prepare` may have built already."""
@@ -145,8 +141,18 @@ class ExampleSampler:
         with suppress(Exception):  # `collate` raises it again, if these examples are drawn after all
             self._prepared = {tuple(indices): self._load(indices) for indices in groups}
 
+    def prepare_ahead(self, draw_step: Callable[[DataStream], Iterable[Any]]) -> None:
+        if not self.is_exhausted:
+            self.prepare(draw_step(self.preview()))
+
     def next_indices(self) -> list[int]:
-        """Advance as `next_batch` does, without loading the examples."""
+        """Draw the next examples, lowest pass first, without loading them.
+
+        The batch that finishes the held shards may be short. Later calls go on with their next passes.
+
+        Raises:
+            UsageError: If no shard is held.
+        """
         if self._position is not None:
             start, self._position = self._position, self._position + self.batch_size
             return [self._example(*divmod(at, self.num_examples)) for at in range(start, self._position)]
@@ -160,9 +166,8 @@ class ExampleSampler:
                 break
         return indices
 
-    def metrics(self) -> dict[str, float]:
-        """Return metrics about the examples drawn so far. Only a sampler over several sources has any."""
-        return {}
+    def lockstep_settings(self) -> dict[str, int]:
+        return {"batch_size": self.batch_size, "examples": self.num_examples}
 
     def rest_of_pass(self, shard: int, cursor: int) -> range:
         """Return the cursors of a shard's examples from `cursor` to the end of a pass. Never empty."""
