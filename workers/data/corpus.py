@@ -20,7 +20,8 @@ from torch import Tensor
 
 from isles.proto.digests import begin_digest
 from isles.proto.errors import UsageError
-from isles.workers.data.formats.detection import COMPRESSION_SUFFIXES, format_of
+from isles.workers.data.formats.detection import COMPRESSION_SUFFIXES
+from isles.workers.data.formats.table import format_of
 from isles.workers.data.notes import Notes
 
 HELD_OUT_SHARE: Final = 0.05
@@ -140,7 +141,7 @@ def _read(root: Path, paths: list[str], notes: Notes) -> Corpus:
         bytes_left -= len(text)
         if text and b"\0" not in text[:SNIFFED_BYTES]:
             texts.append((path, text))
-            if format_of(Path(path)) not in ("text", "other") or Path(path).suffix in COMPRESSION_SUFFIXES:
+            if format_of(Path(path)).holds != "text" or Path(path).suffix in COMPRESSION_SUFFIXES:
                 notes.add("Training on the raw bytes of", "structured file", "use --data to read records", path)
         elif text:
             notes.skip("file", "binary; use --data for parquet, compressed and UTF-16 files", path)

@@ -19,8 +19,8 @@ from isles.proto.errors import UsageError
 from isles.workers.data import text
 from isles.workers.data.chats.template import read_chat_template
 from isles.workers.data.encoder import tokenizer_fingerprint
-from isles.workers.data.formats.detection import format_of
 from isles.workers.data.formats.readers import image_columns, reading, table_batches
+from isles.workers.data.formats.table import format_of
 from isles.workers.data.notes import Notes, counted
 from isles.workers.data.prepared import PreparedData as PreparedData  # noqa: PLC0414 - part of this module's API
 from isles.workers.data.records.layouts import Layouts
@@ -108,11 +108,11 @@ def holds_images(settings: DataSettings) -> bool:
     for images in (True, False):
         with suppress(NoFilesError):
             files.update(find_sources(settings, Notes(), images=images).train)
-    if tables := [path for path in files if format_of(path, settings.data_version) in ("parquet", "arrow")]:
+    if tables := [path for path in files if format_of(path, settings.data_version).is_image_table]:
         with reading(min(tables)), min(tables).open("rb") as file:
             for batch in table_batches(min(tables), file):
                 return bool(image_columns(batch.schema)) and not Layouts(settings).matching(batch.schema.names)
-    return 2 * sum(format_of(path) == "image" for path in files) > len(files)
+    return 2 * sum(format_of(path).holds == "image" for path in files) > len(files)
 
 
 def _load(

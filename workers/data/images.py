@@ -16,9 +16,9 @@ import numpy as np
 from PIL import Image, ImageOps
 
 from isles.proto.errors import UsageError
-from isles.workers.data.formats.detection import format_of
 from isles.workers.data.formats.label_tables import OTHER_LABELS, TABLE_NAMES, LabelTables, label_names
 from isles.workers.data.formats.readers import image_columns, reading, table_batches
+from isles.workers.data.formats.table import format_of
 from isles.workers.data.notes import Notes
 from isles.workers.data.records.fields import Report
 from isles.workers.data.records.values import column_key
@@ -55,7 +55,7 @@ def _folder_classes(files: list[Path], known: set[str]) -> dict[Path, str]:
 
     Images above that level have no class. If all are in one folder, a class in `known` is preferred to its name.
     """
-    folders = {path: Path(os.path.abspath(path)).parent.parts for path in files if format_of(path) == "image"}
+    folders = {path: Path(os.path.abspath(path)).parent.parts for path in files if format_of(path).holds == "image"}
     distinct = set(folders.values())
     deepest = max(distinct, key=len, default=())
     level = len(deepest) - 1
@@ -96,7 +96,7 @@ class ImageBuilder:
         classes |= tables.classes(files, has_class_folders=len(set(classes.values())) > 1 or len(self._found) > 1)
         for path in files:
             with reading(path), progress.open(path) as file:
-                if format_of(path, version) in ("parquet", "arrow"):
+                if format_of(path, version).is_image_table:
                     rows = self._table(path, file)
                 elif path not in classes:
                     reason = f"no single label in {' or '.join(TABLE_NAMES)}"

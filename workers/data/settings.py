@@ -14,6 +14,9 @@ from isles.proto.errors import ConfigError
 HUB_PREFIX: Final = "hf://"
 """Marks the name of a repository on the Hugging Face Hub, so that it is never read as a local path."""
 
+DATA_VERSION: Final = 3
+"""The rules of new runs. A change to the examples, their order or the validation sample needs a new version."""
+
 SOURCES_MAX: Final = 30
 """A learner reports each source's share as a metric, and has room for about this many."""
 
@@ -70,12 +73,15 @@ class DataSettings(BaseModel):
     label_column: Text = Field(
         default="", description="column that holds the class of an image, or marks answers as good or bad; or none"
     )
-    token_dtype: Literal["uint16", "uint32"] = Field(default="uint16", description="integer type of .bin token files")
+    token_dtype: Literal["uint16", "uint32", "int64"] = Field(
+        default="uint16", description="integer type of token files that have no header"
+    )
     chat_template: Text = Field(
         default="", description="file with a Jinja chat template that replaces the model's; compared by digest"
     )
-    data_version: Annotated[int, Field(ge=1, le=3)] = Field(
-        default=3, description="version of the rules that turn records into examples; a stored run keeps its own"
+    data_version: Annotated[int, Field(ge=1, le=DATA_VERSION)] = Field(
+        default=DATA_VERSION,
+        description="version of the rules that turn records into examples; a stored run keeps its own",
     )
 
     def per_source(self) -> list[Self]:

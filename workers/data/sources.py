@@ -15,8 +15,9 @@ from typing import Final, TypeVar
 
 from isles.proto.config.credentials import without_secrets
 from isles.proto.errors import UsageError
-from isles.workers.data.formats.detection import RECORD_FORMATS, format_of, why_unsupported
 from isles.workers.data.formats.label_tables import TABLE_NAMES, label_tables, tables_above
+from isles.workers.data.formats.selection import usable_images, usable_text
+from isles.workers.data.formats.table import OTHER, format_of, names_of
 from isles.workers.data.hub import HUB_NAME, HubDataset, card_splits
 from isles.workers.data.notes import Notes
 from isles.workers.data.settings import DataSettings, is_url, joined_pins, split_sources
@@ -26,11 +27,6 @@ SPLIT_WORDS: Final = {
     "validation": {"validation", "valid", "val", "dev", "eval"},
     "test": {"test", "testing"},
 }
-METADATA_NAME: Final = re.compile(
-    r"(readme|licen[cs]e|copying|notice|citation)(\.(md|txt|rst|cff))?|sources\.md|(dataset_infos?|config)\.json"
-    r"|~\$.*\.xlsx",  # Excel's lock file for an open workbook
-    re.IGNORECASE,
-)
 
 LARGE_BYTES: Final = 20 * 10**9
 """Size of a source from which streaming is suggested. Preparing it takes hours of CPU time and as much disk again."""
@@ -94,7 +90,8 @@ def find_sources(settings: DataSettings, notes: Notes, *, images: bool) -> Sourc
             tables |= label_tables(source.parent if _is_split_folder(source) else source, train + validation)
             train, validation = ([path for path in files if path not in tables] for files in (train, validation))
         if not train and not validation:
-            wanted = "images in one subfolder per class" if images else "text, JSON, CSV, xlsx, parquet or token files"
+            readable = f"{names_of('text', 'records', 'tokens')} files"
+            wanted = "images in one subfolder per class" if images else readable
             raise NoFilesError(" ".join([f"{flag} {name} has no usable files.", *notes.sentences(), f"Pass {wanted}."]))
         sources.train += train
         sources.validation += validation
@@ -149,14 +146,14 @@ def _suggest_streaming(name: str, num_bytes: int, work: str) -> None:
         )
 
 
-def local_text_splits(name: str, flag: str, notes: Notes) -> dict[str, list[Path]] | None:
+def local_text_splits(name: str, flag: str, notes: Notes, version: int) -> dict[str, list[Path]] | None:
     """Return the files of each split of a local source of text, or None if `name` is a Hub dataset."""
-    return _splits_if_local(name, flag, notes, _Kind(images=False, version=2))
+    return _splits_if_local(name, flag, notes, _Kind(images=False, version=version))
 
 
-def text_splits_by_name(names: list[str], notes: Notes) -> dict[str, list[str]]:
+def text_splits_by_name(names: list[str], notes: Notes, version: int) -> dict[str, list[str]]:
     """Select and group the relative names of remote files, as for a local folder."""
-    paths, kind = {}, _Kind(images=False, version=2)
+    paths, kind = {}, _Kind(images=False, version=version)
     for name in sorted(names):
         if any(map(_is_hidden, name.split("/"))):
             notes.skip("file", "hidden", name)
@@ -233,7 +230,7 @@ def _local_splits(name: str, flag: str, notes: Notes, kind: _Kind) -> dict[str, 
         files = sorted({file for match in matches for file in _walk(match, notes)})
         root = Path(os.path.commonpath([match.parent for match in matches]))
         return _splits_by_name(root, _usable(files, notes, kind), kind)
-    if HUB_NAME.fullmatch(name) and format_of(path) == "other" and not path.parent.exists():
+    if HUB_NAME.fullmatch(name) and format_of(path, kind.version) is OTHER and not path.parent.exists():
         return None
     raise UsageError(
         f"{flag} {name} does not exist: no file or folder matches it. Check the path, or name a Hub dataset as "
@@ -289,23 +286,9 @@ def _usable(files: list[Path], notes: Notes, kind: _Kind) -> list[Path]:
     """Leave out the files that accompany a dataset, such as its README and the script that made it."""
     if kind.has_label_tables:  # these are added once the splits are known
         files = [path for path in files if path.name not in TABLE_NAMES]
-    formats = {path: format_of(path, kind.version) for path in files if not METADATA_NAME.fullmatch(path.name)}
-    present = set(formats.values())
     if kind.images:
-        wanted, noun = {"image", "parquet", "arrow"}, "an image"
-    elif present & RECORD_FORMATS:
-        wanted, noun = {"text", *RECORD_FORMATS}, "a text, JSON, CSV, xlsx or parquet file"
-    elif any(
-        name in ("npy", "bin") and ("text" not in present or _split_word(path.name)) for path, name in formats.items()
-    ):
-        wanted, noun = {"npy", "bin"}, "a token file"
-    else:
-        wanted, noun = {"text", "other"}, "a text file"
-    for path in files:
-        if formats.get(path) not in wanted:
-            reason = f"not {noun}" if kind.images else why_unsupported(path, f"not {noun}")
-            notes.skip("file", reason if path in formats else "documentation or metadata", path)
-    return [path for path, name in formats.items() if name in wanted]
+        return usable_images(files, notes, kind.version)
+    return usable_text(files, notes, kind.version, {path for path in files if _split_word(path.name)})
 
 
 def _is_split_folder(path: Path) -> bool:
@@ -326,7 +309,7 @@ def _splits_by_name(root: Path, files: list[Path], kind: _Kind) -> dict[str, lis
     split_folders = _split_folders(root, files) if kind.has_label_tables else set()
     for path in files:
         parts = path.relative_to(root).parts
-        if kind.images and format_of(path) == "image":
+        if kind.images and format_of(path).holds == "image":
             parts = parts[: -1 if path.parent in split_folders else -2]  # "train" is also a class of vehicles
         names[path] = parts
     found = {path: next(filter(None, map(_split_word, parts)), None) for path, parts in names.items()}
@@ -335,7 +318,7 @@ def _splits_by_name(root: Path, files: list[Path], kind: _Kind) -> dict[str, lis
     exact = {parts[0].partition(".")[0].lower() for parts in names.values() if parts}
     is_convention = counts["train"] > 0 and ("train" in exact or 2 * counts[None] <= len(files))
     has_split_name = bool(exact & (SPLIT_WORDS["validation"] | SPLIT_WORDS["test"]))
-    has_records = any(found[path] and format_of(path, kind.version) not in ("text", "image", "other") for path in files)
+    has_records = any(found[path] and format_of(path, kind.version).holds not in ("text", "image") for path in files)
     if not is_convention and not (counts[None] and (has_split_name or has_records)):
         return {"train": files}
     # Next to train/CLASS/, another folder of images is not a class.

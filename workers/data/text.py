@@ -21,7 +21,8 @@ from isles.proto.errors import UsageError
 from isles.workers.data.chats.renderer import ChatExamples, ChatRenderer, Example
 from isles.workers.data.chats.template import template_of
 from isles.workers.data.encoder import PIECE_CHARS, Encoded, Encoder, Ids, Mask
-from isles.workers.data.formats.readers import read_records, reading
+from isles.workers.data.formats.readers import reading
+from isles.workers.data.formats.table import read_records
 from isles.workers.data.lookahead import Position, Step, encode_ahead
 from isles.workers.data.notes import DeferredNotes, Notes, RecordError
 from isles.workers.data.records.layouts import IGNORED_LABEL, Chat, Completion, Content, Document, Layouts

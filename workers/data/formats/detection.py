@@ -1,4 +1,4 @@
-"""Recognise the format, compression and encoding of a data file."""
+"""Recognise the suffix, compression and encoding of a data file."""
 
 from __future__ import annotations
 
@@ -17,37 +17,7 @@ from typing import Any, BinaryIO, Final
 import zstandard
 
 COMPRESSION_SUFFIXES: Final = frozenset({".gz", ".gzip", ".zst", ".zstd", ".bz2", ".xz"})
-FORMATS_VERSION_1: Final = {
-    f".{suffix}": name
-    for name, suffixes in {
-        "text": "txt text md rst raw tokens",
-        "json": "json jsonl ndjson jsonlines",
-        "csv": "csv tsv",
-        "parquet": "parquet pq",
-        "arrow": "arrow",
-        "npy": "npy",
-        "bin": "bin",
-        "image": "jpg jpeg jfif png bmp gif tif tiff webp ppm pgm avif",
-        "unsupported": "pdf rtf doc docx xls xlsx zip tar tgz pkl pickle pt pth npz",
-    }.items()
-    for suffix in suffixes.split()
-}
-FORMATS: Final = FORMATS_VERSION_1 | {".xlsx": "xlsx", ".xlsm": "xlsx", ".feather": "arrow"}
-RECORD_FORMATS: Final = frozenset({"json", "csv", "parquet", "arrow", "xlsx"})
-UNSUPPORTED: Final = {
-    f".{suffix}": reason
-    for reason, suffixes in {
-        "a document format; save its text as .txt": "pdf rtf doc docx odt epub",
-        "an unsupported spreadsheet format; save it as .xlsx or CSV": "xls xlsb ods numbers",
-        "an archive; unpack it first": "zip tar tgz 7z rar",
-        "a pickle, which can run code when loaded; save the data as JSONL or parquet": "pkl pickle pt pth",
-        "an archive of arrays; save the token IDs as .npy": "npz",
-        "a database; export its table as CSV": "db sqlite sqlite3 duckdb",
-        "this run started before the format was supported; a new run reads it": "xlsx xlsm feather",
-    }.items()
-    for suffix in suffixes.split()
-}
-"""Why a file is not read, and what to do."""
+IMAGE_SUFFIXES: Final = "jpg jpeg jfif png bmp gif tif tiff webp ppm pgm avif"
 
 HEAD_BYTES: Final = 8192
 """How much of a file is inspected to tell text from binary data."""
@@ -56,22 +26,13 @@ ACCIDENTAL_RATIO: Final = 50
 """Windows-1252 text forms valid UTF-8 only by accident, in less than one of this many bytes outside ASCII."""
 
 
-def format_of(path: Path, data_version: int = 2) -> str:
-    """Return the format that a file's name indicates, or "other"."""
-    return (FORMATS_VERSION_1 if data_version == 1 else FORMATS).get(_suffix(path), "other")
-
-
-def why_unsupported(path: Path, default: str) -> str:
-    """Return why a file of a known format is not read as text, and what to do; or `default` for other files."""
-    return UNSUPPORTED.get(_suffix(path), default)
-
-
 def is_compressed(path: Path) -> bool:
     """Return whether a file's name says that it is compressed."""
     return path.suffix.lower() in COMPRESSION_SUFFIXES
 
 
-def _suffix(path: Path) -> str:
+def suffix_of(path: Path) -> str:
+    """Return the suffix of a file's name in lower case, looking past that of a compression."""
     return (path.with_suffix("") if is_compressed(path) else path).suffix.lower()
 
 

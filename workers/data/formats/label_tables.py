@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from isles.proto.errors import UsageError, shown
-from isles.workers.data.formats.detection import format_of
-from isles.workers.data.formats.readers import read_records, reading
+from isles.workers.data.formats.readers import reading
+from isles.workers.data.formats.table import format_of, read_records
 from isles.workers.data.notes import Notes
 from isles.workers.data.records.fields import Report
 from isles.workers.data.records.layouts import Layouts
@@ -43,7 +43,7 @@ def label_tables(source: Path, files: list[Path]) -> set[Path]:
 
 def tables_above(image: Path, tables: Container[Path]) -> list[Path]:
     """Return the tables that apply to a file."""
-    folders = image.parents if format_of(image) == "image" else ()
+    folders = image.parents if format_of(image).holds == "image" else ()
     return [folder / name for folder in folders for name in TABLE_NAMES if folder / name in tables]
 
 

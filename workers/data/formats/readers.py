@@ -22,7 +22,6 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any, BinaryIO, Final, TextIO
 
-import numpy as np
 import zstandard
 
 from isles.proto.errors import UsageError
@@ -30,10 +29,10 @@ from isles.workers.data.formats.detection import (
     HEAD_BYTES,
     decompressed,
     encoding_of,
-    format_of,
-    why_unsupported,
+    suffix_of,
     windows_1252_word,
 )
+from isles.workers.data.formats.tokens import token_blocks
 from isles.workers.data.formats.workbooks import workbook_records
 from isles.workers.data.notes import Notes
 from isles.workers.data.records.fields import Report
@@ -45,10 +44,8 @@ RECORD_CHARS_MAX: Final = 16_000_000
 """Largest record. A record is held in memory whole; plain text and token files are streamed and have no limit."""
 
 BLOCK_SIZE: Final = 1 << 16
-LFS_POINTER: Final = b"version https://git-lfs.github.com/spec/"
 TABLE_BATCH_ROWS: Final = 64
-LLMC_TYPES: Final = {20240520: "<u2", 20240801: "<u4"}
-"""Token type by magic number, for the files of llm.c, which have a header of 1,024 bytes."""
+WEB_ARCHIVE: Final = "a WARC web archive; extract its text to JSONL first, for example with datatrove"
 
 SURROGATE: Final = re.compile("[\ud800-\udfff]")
 _SPACE: Final = re.compile(r"[\s\ufeff]*")
@@ -67,64 +64,81 @@ def reading(path: Path) -> Iterator[None]:
         raise UsageError(f"Cannot read {path}: {error}. Repair the file or remove it from the data.") from error
 
 
-def read_records(path: Path, file: BinaryIO, layouts: Layouts, notes: Notes) -> Records:
-    """Yield `(place, record)`. A text or token file is one lazy record: consume it before asking for the next."""
-
-    def again() -> Iterator[Any]:
-        with path.open("rb") as other:
-            yield from (record for _, record in file_records(path, other, layouts, Notes()))
-
-    layouts.start_file(again)
-    return file_records(path, file, layouts, notes)
+class BinaryFileError(Exception):
+    """A file that may have any content does not hold text."""
 
 
-def file_records(path: Path, file: BinaryIO, layouts: Layouts, notes: Notes) -> Records:
-    """Yield what `read_records` does. For JSON, text and token files, `path` is only a name and need not exist."""
-    version = layouts.settings.data_version
-    kind = format_of(path, version)
-    if version > 1 and file.read(len(LFS_POINTER)) == LFS_POINTER:
-        raise UsageError(f"{path} is a Git LFS pointer, not the data. Run `git lfs pull` in its repository.")
+def read_text(path: Path, file: BinaryIO, layouts: Layouts, notes: Notes) -> Records:
+    """Yield a file as one lazy document, unless it holds JSON records. Raises BinaryFileError if it is not text."""
+    for stream, head in _unless_empty(path, file, notes):
+        if is_web_archive(head, layouts):
+            notes.skip("file", WEB_ARCHIVE, path)
+            return
+        if not (encoding := encoding_of(head)):
+            raise BinaryFileError
+        with io.TextIOWrapper(stream, encoding, errors="surrogateescape") as text:
+            if is_json(head.decode(encoding, "ignore"), layouts):
+                yield from _json_records(path, text, layouts, notes)
+            else:
+                yield str(path), Document(text_blocks(path, text))
+
+
+def read_json(path: Path, file: BinaryIO, layouts: Layouts, notes: Notes) -> Records:
+    for stream, head in _unless_empty(path, file, notes):
+        with io.TextIOWrapper(stream, _record_encoding(path, head), errors="surrogateescape") as text:
+            yield from _json_records(path, text, layouts, notes)
+
+
+def read_csv(path: Path, file: BinaryIO, layouts: Layouts, notes: Notes) -> Records:
+    """Yield the rows of a table. Excel saves "CSV" in Windows-1252, so that is guessed."""
+    for stream, head in _unless_empty(path, file, notes):
+        encoding = _record_encoding(path, head)
+        may_guess = encoding_of(head) == "utf-8-sig" and not head.startswith(codecs.BOM_UTF8)
+        if may_guess and (word := windows_1252_word(path)):
+            remedy = "If these words are wrong, save the data as UTF-8."
+            place, encoding = f"{path}, which has {word!r}", "cp1252"
+            notes.add("Guessed the encoding Windows-1252 for", "file", "not UTF-8", place, remedy)
+        with io.TextIOWrapper(stream, encoding, errors="surrogateescape") as text:
+            yield from _csv_records(path, text, layouts, notes)
+
+
+def read_workbook(path: Path, file: BinaryIO, layouts: Layouts, notes: Notes) -> Records:
+    with _seekable(file) as content:
+        for place, record in workbook_records(path, content, layouts, notes):
+            _check_size(sum(len(value) for value in record.values() if isinstance(value, str)), place)
+            yield place, record
+
+
+def read_table(path: Path, file: BinaryIO, _layouts: Layouts, _notes: Notes) -> Records:
+    return batch_records(path, table_batches(path, file))
+
+
+def read_tokens(path: Path, file: BinaryIO, layouts: Layouts, notes: Notes) -> Records:
+    """Yield a file as one lazy record of token IDs."""
+    size = file.seek(0, io.SEEK_END)
     file.seek(0)
-    if kind in ("parquet", "arrow"):
-        yield from batch_records(path, table_batches(path, file))
-        return
-    if kind == "xlsx":
-        with _seekable(file) as content:
-            for place, record in workbook_records(path, content, layouts, notes):
-                _check_size(sum(len(value) for value in record.values() if isinstance(value, str)), place)
-                yield place, record
-        return
+    for stream, _ in _unless_empty(path, file, notes):
+        yield str(path), Tokens(token_blocks(path, stream, layouts.settings, size if stream is file else None))
+
+
+def _unless_empty(path: Path, file: BinaryIO, notes: Notes) -> Iterator[tuple[Any, bytes]]:
+    """Yield a file's decompressed content and its first bytes once, or skip the file."""
     with decompressed(file) as stream:
-        head = stream.peek(HEAD_BYTES)[:HEAD_BYTES]
-        if not head:
-            notes.skip("file", "empty", path)
-        elif kind in ("npy", "bin"):
-            yield str(path), Tokens(_token_blocks(path, stream, layouts.settings.token_dtype))
-        elif kind == "image":
-            notes.skip("file", "an image; pass a folder of images to a model that classifies images", path)
-        elif kind == "unsupported" or not (encoding := _encoding(path, kind, head, notes)):
-            notes.skip("file", why_unsupported(path, "an unsupported format, or binary data with zero bytes"), path)
+        if head := stream.peek(HEAD_BYTES)[:HEAD_BYTES]:
+            yield stream, head
         else:
-            with io.TextIOWrapper(stream, encoding, errors="surrogateescape") as text:
-                if kind == "csv":
-                    yield from _csv_records(path, text, layouts, notes)
-                elif kind == "json" or is_json(head.decode(encoding, "ignore"), layouts):
-                    yield from _json_records(path, text, layouts, notes)
-                else:
-                    yield str(path), Document(text_blocks(path, text))
+            notes.skip("file", "empty", path)
 
 
-def _encoding(path: Path, kind: str, head: bytes, notes: Notes) -> str | None:
-    """Return a file's encoding, or None for binary data. Excel saves "CSV" in Windows-1252, so that is guessed."""
-    encoding = encoding_of(head)
-    if kind in ("json", "csv") and head.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")):
+def _record_encoding(path: Path, head: bytes) -> str:
+    if head.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")):
         raise UsageError(f"{path} is a workbook or an archive, despite its name. Save it as .xlsx, or unpack it.")
-    may_guess = kind == "csv" and encoding == "utf-8-sig" and not head.startswith(codecs.BOM_UTF8)
-    if may_guess and (word := windows_1252_word(path)):
-        remedy = "If these words are wrong, save the data as UTF-8."
-        notes.add("Guessed the encoding Windows-1252 for", "file", "not UTF-8", f"{path}, which has {word!r}", remedy)
-        return "cp1252"
-    return encoding or ("utf-8-sig" if kind in ("json", "csv") else None)
+    return encoding_of(head) or "utf-8-sig"
+
+
+def is_web_archive(head: bytes, layouts: Layouts) -> bool:
+    """Recognise a WARC file that has another extension."""
+    return layouts.settings.data_version > 2 and re.match(rb"WARC/\d\.\d+\r?\n", head) is not None
 
 
 @contextmanager
@@ -145,7 +159,7 @@ def table_batches(path: Path, file: BinaryIO) -> Iterator[Any]:
     import pyarrow as pa
     import pyarrow.parquet as pq
 
-    is_arrow = format_of(path) == "arrow"
+    is_arrow = suffix_of(path) in (".arrow", ".feather")
     with path.open("rb") as other, decompressed(other) as start:
         is_stream = is_arrow and start.read(6) != b"ARROW1"  # the marker of Arrow's file format, also called Feather
     with decompressed(file) if is_stream else _seekable(file) as content:
@@ -211,32 +225,6 @@ def text_blocks(path: Path, text: TextIO) -> Iterator[str]:
         _check_encoding(block, path, line)
         line += block.count("\n")
         yield block
-
-
-def token_header(path: Path, stream: Any, token_dtype: str) -> tuple[np.dtype[Any], int | None]:
-    """Read up to a file's first token. Return the type of its tokens, and their number if a header states it."""
-    dtype, head, expected = np.dtype(token_dtype).newbyteorder("<"), stream.peek(HEAD_BYTES), None
-    if format_of(path) == "npy":
-        npy = np.lib.format
-        read_header = npy.read_array_header_1_0 if npy.read_magic(stream) == (1, 0) else npy.read_array_header_2_0
-        shape, is_fortran, dtype = read_header(stream)
-        if dtype.kind not in "iu" or is_fortran:
-            raise UsageError(f"{path} is not an integer array in C order (its type is {dtype}). Save token IDs as one.")
-        expected = int(np.prod(shape))
-    elif (magic := int.from_bytes(head[:4], "little")) in LLMC_TYPES:
-        dtype, expected = np.dtype(LLMC_TYPES[magic]), int.from_bytes(stream.read(1024)[8:12], "little")
-    elif dtype.itemsize == 2 and len(head) >= 64 and not any(head[3::4]) and max(head[2::4]) < 4 < max(head[::4]):
-        raise UsageError(f"{path} looks like 32-bit token IDs. Pass --token-dtype uint32, or save it as .npy.")
-    return dtype, expected
-
-
-def _token_blocks(path: Path, stream: Any, token_dtype: str) -> Iterator[Any]:
-    (dtype, expected), count = token_header(path, stream, token_dtype), 0
-    while block := stream.read(BLOCK_SIZE):
-        count += len(block) // dtype.itemsize
-        yield np.frombuffer(block, dtype)
-    if expected not in (None, count):
-        raise EOFError(f"it holds {count:,} tokens, but its header says {expected:,}")
 
 
 def is_json(head: str, layouts: Layouts) -> bool:

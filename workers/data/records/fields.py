@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from isles.workers.data.formats.detection import format_of
+from isles.workers.data.formats.detection import IMAGE_SUFFIXES, suffix_of
 from isles.workers.data.notes import Notes, RecordError
 from isles.workers.data.records.values import column_key, is_empty
 
@@ -50,7 +50,7 @@ def check_no_media(fields: Mapping[str, Any]) -> None:
     for name, value in fields.items():
         item = value[0] if isinstance(value, list) and value else value
         is_embedded = isinstance(item.get("bytes") if isinstance(item, dict) else item, bytes)
-        is_image_file = name == "file_name" and format_of(Path(str(value))) == "image"
+        is_image_file = name == "file_name" and suffix_of(Path(str(value)))[1:] in IMAGE_SUFFIXES.split()
         if (name in MEDIA and not is_empty(value)) or is_embedded or is_image_file:
             raise RecordError(
                 f"{name[:40]!r} holds images or other media, and isles trains language models on text only; remove "

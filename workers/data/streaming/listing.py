@@ -17,14 +17,14 @@ from urllib.parse import unquote, urlsplit
 from isles.proto.config.credentials import REDACTED, without_secrets
 from isles.proto.digests import begin_digest, digest_of
 from isles.proto.errors import UsageError
-from isles.workers.data.formats.detection import format_of, is_compressed
+from isles.workers.data.formats.detection import is_compressed
+from isles.workers.data.formats.table import format_of
 from isles.workers.data.hub import HubDataset
 from isles.workers.data.notes import Notes
 from isles.workers.data.settings import DataSettings, is_url
 from isles.workers.data.sources import NoFilesError, choose_splits, local_text_splits, text_splits_by_name
 from isles.workers.data.streaming.stores import BucketStore, File, FolderStore, Store, WebStore
 
-STREAMED_FORMATS: Final = frozenset({"json", "text", "other", "parquet", "npy", "bin"})
 NUMBER_RANGE: Final = re.compile(r"\{(\d{1,9})\.\.(\d{1,9})\}")
 """Stands for several files in a web address, as in `part-{000..127}.jsonl`."""
 WEB_FILES_MAX: Final = 100_000
@@ -75,9 +75,10 @@ def list_source(settings: DataSettings, setting: str, notes: Notes) -> Listing:
     values = settings.model_dump()
     name, flag = values[setting], "--" + setting.replace("_", "-")
     pinned: dict[str, str] = {}
+    version = max(2, settings.data_version)  # streaming began with version 2
     if is_url(name):
-        store, splits = _list_url(name, flag, notes)
-    elif (local := local_text_splits(name, flag, notes)) is not None:
+        store, splits = _list_url(name, flag, notes, version)
+    elif (local := local_text_splits(name, flag, notes, version)) is not None:
         store, splits = _list_folder(name, local)
     else:
         hub = HubDataset(name, values[f"{setting}_revision"], is_streamed=True)
@@ -86,18 +87,20 @@ def list_source(settings: DataSettings, setting: str, notes: Notes) -> Listing:
     by_name = {file.name: file for files in splits.values() for file in files}
     names = {split: [file.name for file in files] for split, files in splits.items()}
     chosen = choose_splits(names, setting, settings.model_copy(update={"data": store.label}), notes)
-    train, validation = (_streamable(map(by_name.__getitem__, files), notes) for files in chosen)
+    train, validation = (_streamable(map(by_name.__getitem__, files), notes, version) for files in chosen)
     if not (train if setting == "data" else validation):
         failure = f"{flag} {store.label} has no files that can be streamed."
         raise NoFilesError(" ".join([failure, *notes.sentences(), "Pass parquet, JSONL, text or token files."]))
     return Listing(store, train, validation, pinned)
 
 
-def _streamable(files: Iterable[File], notes: Notes) -> list[File]:
+def _streamable(files: Iterable[File], notes: Notes, version: int) -> list[File]:
     kept = []
     for file in sorted(set(files)):
-        kind = format_of(path := Path(file.name))
-        if kind not in STREAMED_FORMATS or (kind == "parquet" and is_compressed(path)):
+        kind = format_of(path := Path(file.name), version)
+        if kind.holds == "nothing":
+            notes.skip("file", kind.refusal, file.name)
+        elif kind.split is None or (kind.split == "row groups" and is_compressed(path)):
             notes.skip("file", "this format cannot be streamed; convert it to parquet or JSONL", file.name)
         elif not file.size:
             notes.skip("file", "empty", file.name)
@@ -126,7 +129,7 @@ def _list_hub(hub: HubDataset) -> tuple[Store, Splits]:
     return store, {split: [File(name, *files[name]) for name in names] for split, names in splits.items()}
 
 
-def _list_url(url: str, flag: str, notes: Notes) -> tuple[Store, Splits]:
+def _list_url(url: str, flag: str, notes: Notes, version: int) -> tuple[Store, Splits]:
     label = without_secrets(url)
     if url.endswith(f"?{REDACTED}") or f"//{REDACTED}@" in url:
         raise UsageError(f"The credentials or signature of {flag} {label} are not stored. Pass {flag} again, in full.")
@@ -148,7 +151,7 @@ def _list_url(url: str, flag: str, notes: Notes) -> tuple[Store, Splits]:
     if len(files) == 1:
         return store, {"train": files}
     by_name = {file.name: file for file in files}
-    splits = text_splits_by_name(list(by_name), notes)
+    splits = text_splits_by_name(list(by_name), notes, version)
     return store, {split: [by_name[name] for name in names] for split, names in splits.items()}
 
 

@@ -11,7 +11,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from isles.workers.data.formats.detection import format_of, is_compressed
+from isles.workers.data.formats.detection import is_compressed
+from isles.workers.data.formats.table import format_of
 from isles.workers.data.streaming.stores import File
 
 PART_BYTES_MAX: Final = 2 << 20
@@ -49,7 +50,7 @@ class Parts:
                 room -= file.size
                 continue
             path = Path(file.name)
-            size = min(wanted, PARQUET_PART_BYTES_MAX if format_of(path) == "parquet" else PART_BYTES_MAX)
+            size = min(wanted, PARQUET_PART_BYTES_MAX if format_of(path).split == "row groups" else PART_BYTES_MAX)
             self._groups.append([file])
             self._firsts.append(self._firsts[-1] + (1 if is_compressed(path) else -(-file.size // size)))
             room = min(wanted, PART_BYTES_MAX) - file.size
@@ -67,5 +68,7 @@ class Parts:
         indices = set()
         for index in (number * len(self) // count for number in range(count)):
             group = bisect_right(self._firsts, index) - 1
-            indices.add(self._firsts[group] if format_of(Path(self._groups[group][0].name)) == "parquet" else index)
+            indices.add(
+                self._firsts[group] if format_of(Path(self._groups[group][0].name)).split == "row groups" else index
+            )
         return sorted(indices)

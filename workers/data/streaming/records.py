@@ -14,18 +14,19 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from isles.proto.errors import IslesError, UsageError
-from isles.workers.data.formats.detection import HEAD_BYTES, decompressed, encoding_of, format_of
+from isles.workers.data.formats.detection import HEAD_BYTES, decompressed, encoding_of
 from isles.workers.data.formats.readers import (
     BLOCK_SIZE,
     RECORD_CHARS_MAX,
     TABLE_BATCH_ROWS,
     Records,
     batch_records,
-    file_records,
     is_json,
+    is_web_archive,
     text_blocks,
-    token_header,
 )
+from isles.workers.data.formats.table import file_records, format_of
+from isles.workers.data.formats.tokens import token_header
 from isles.workers.data.notes import Notes
 from isles.workers.data.records.layouts import Document, Layouts, Tokens
 from isles.workers.data.settings import DataSettings
@@ -124,15 +125,15 @@ class SpanReader:
         """
         file, start, end = span
         path = Path(file.name)
-        kind = format_of(path)
-        if kind == "parquet":
+        split = format_of(path, self._settings.data_version).split
+        if split == "row groups":
             content = _Range(self.store, file, 0, file.size)
             with content.keeping_failure():
                 yield from self._row_groups(span, content)
         elif end - start == file.size or not self.is_divisible(file):
             if not start:  # of a file such as one JSON array, the other spans are empty
                 yield from self._whole_file(file, notes, skip, request_bytes)
-        elif kind in ("npy", "bin"):
+        elif split == "tokens":
             yield file.name, Tokens(self._tokens(span, request_bytes))
         elif (start := self._line_start(file, start, end)) < end:
             with self._open(file, start, self._line_start(file, end, file.size), request_bytes) as opened:
@@ -144,15 +145,16 @@ class SpanReader:
 
     def is_divisible(self, file: File) -> bool:
         """Return whether more than one span of a file can have records."""
-        kind = format_of(Path(file.name))
-        if kind == "parquet":
+        split = format_of(Path(file.name), self._settings.data_version).split
+        if split == "row groups":
             return bool(self._footer(file).num_row_groups > 1)
-        return _is_plain(self._head(file)) if kind in ("npy", "bin") else self._form(file).is_divisible
+        return _is_plain(self._head(file)) if split == "tokens" else self._form(file).is_divisible
 
     def _whole_file(self, file: File, notes: Notes, skip: Skip, request_bytes: int) -> Records:
         path = Path(file.name)
         with self._open(file, 0, file.size, request_bytes) as opened, decompressed(opened) as start:
-            is_lines = format_of(path) not in ("npy", "bin") and self._form_of(path, start).is_json_lines
+            has_lines = format_of(path, self._settings.data_version).split == "lines"
+            is_lines = has_lines and self._form_of(path, start).is_json_lines
             opened.seek(0)
             if is_lines:
                 with decompressed(opened) as stream:
@@ -167,8 +169,9 @@ class SpanReader:
     def _form_of(self, path: Path, stream: Any) -> _Form:
         head = stream.peek(HEAD_BYTES)[:HEAD_BYTES]
         encoding = encoding_of(head)
-        if format_of(path) != "json" and not (encoding and is_json(head.decode(encoding, "ignore"), self._layouts)):
-            return _Form(False, encoding == "utf-8-sig")
+        has_records = format_of(path).holds == "records"
+        if not has_records and not (encoding and is_json(head.decode(encoding, "ignore"), self._layouts)):
+            return _Form(False, encoding == "utf-8-sig" and not is_web_archive(head, self._layouts))
         is_lines = encoding in (None, "utf-8-sig") and _is_json_lines(path, stream)
         return _Form(is_lines, is_lines)
 
@@ -196,7 +199,7 @@ class SpanReader:
 
     def _tokens(self, span: Span, request_bytes: int) -> Iterator[Any]:
         file, head = span.file, io.BufferedReader(io.BytesIO(self._head(span.file)), HEAD_BYTES)
-        dtype, expected = token_header(Path(file.name), head, self._settings.token_dtype)
+        dtype, expected = token_header(Path(file.name), head, self._settings, file.size)
         offset = head.tell()
         count, rest = divmod(file.size - offset, dtype.itemsize)
         if rest or expected not in (None, count):
@@ -262,7 +265,7 @@ def _is_json_lines(path: Path, stream: Any) -> bool:
         if not room and not num_lines:  # the first line is too long to judge, so the name decides
             return (
                 line.startswith(b"{")
-                and format_of(path) == "json"
+                and format_of(path).holds == "records"
                 and ".json" not in map(str.lower, path.suffixes[-2:])
             )
         num_lines, is_value = num_lines + 1, False
