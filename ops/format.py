@@ -7,6 +7,8 @@ import sys
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
+from isles.proto.quantities import bytes_text as bytes_text  # noqa: PLC0414
+from isles.proto.quantities import counted as counted  # noqa: PLC0414
 from isles.workers.tasks.base import BUILT_IN, PRETRAINED
 
 if TYPE_CHECKING:
@@ -68,11 +70,6 @@ def amount(value: float) -> str:
     return f"{value / 1e3:.0f} k"
 
 
-def counted(count: int, noun: str) -> str:
-    """Format a count with its noun: `1 round`, `12,345 rounds`."""
-    return f"{amount(count)} {noun}" if count == 1 else f"{amount(count)} {noun}s"
-
-
 def fragments_text(count: int, *, has_buffers: bool) -> str:
     """Format a fragment count: `4 fragments`, `4 fragments and buffers`."""
     return counted(count, "fragment") + (" and buffers" if has_buffers else "")
@@ -90,14 +87,6 @@ def loss_unit(task: str, accuracy: float | None = None) -> str:
 def rate(value: float) -> str:
     """Format a rate with three significant digits, or as an integer from 100 up."""
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
-
-
-def bytes_text(value: float) -> str:
-    """Format a size in decimal units: `512 B`, `1.5 MB`."""
-    for size, unit in ((1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB")):
-        if value >= size:
-            return f"{value / size:.3g} {unit}" if value < 1000 * size else f"{value / size:.0f} {unit}"
-    return f"{value:.0f} B"
 
 
 def percent(fraction: float) -> str:

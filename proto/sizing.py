@@ -14,6 +14,7 @@ from typing import Final
 from isles.proto.automatic import AUTO_CODEC, AUTO_OUTER_STEP, CODECS
 from isles.proto.codec_names import step_hundredths
 from isles.proto.manifest import Manifest
+from isles.proto.quantities import bytes_text as bytes_text  # noqa: PLC0414
 from isles.proto.run_record import SyncSettings
 
 FRAGMENT_VALUES: Final = 1 << 26
@@ -141,11 +142,3 @@ class ModelSize:
         """Return the scratch file of one outer. A merge and a checkpoint each keep a superseded state for a while."""
         superseded = 2 * STATE_BYTES_PER_VALUE * self.largest_values
         return max(0, self.state_bytes // num_outers + superseded - state_cache_bytes)
-
-
-def bytes_text(num_bytes: float) -> str:
-    """Format a byte count for a message, such as `3.4 GB`."""
-    for unit, factor in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
-        if num_bytes >= factor:
-            return f"{num_bytes / factor:.1f} {unit}"
-    return f"{num_bytes:.0f} bytes"

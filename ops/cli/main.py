@@ -50,7 +50,7 @@ class _Entry(NamedTuple):
 
 GROUPS: Final[dict[str, dict[str, _Entry]]] = {
     "Train": {
-        "up": _Entry("isles.ops.cli.up", "Run a complete training job on this machine."),
+        "up": _Entry("isles.ops.cli.up", "Run a complete training job, here or on SSH hosts."),
         "data": _Entry("isles.ops.cli.data", "Preview how a dataset will be read and trained on."),
         "init": _Entry("isles.ops.cli.init", "Create a run from existing weights."),
         "sample": _Entry("isles.ops.cli.sample", "Generate text with a trained model."),

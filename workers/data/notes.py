@@ -8,6 +8,7 @@ from itertools import groupby
 from typing import Any, Final
 
 from isles.proto.errors import shown
+from isles.proto.quantities import counted as counted  # noqa: PLC0414
 
 PLACES_MAX: Final = 10
 """Files or rows named in one warning. The rest are counted, so that memory and output stay bounded."""
@@ -103,8 +104,3 @@ class DeferredNotes(Notes):
         """Return the calls since the last `take`."""
         calls, self._calls = self._calls, []
         return calls
-
-
-def counted(count: int, noun: str) -> str:
-    """Format a count with its noun: "1 row", "2,000 rows"."""
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"

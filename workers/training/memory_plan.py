@@ -8,6 +8,7 @@ from functools import cached_property
 from typing import Any, Final
 
 from isles.proto.errors import ConfigError, IslesError, OutOfMemoryError
+from isles.proto.quantities import gibibytes as gibibytes  # noqa: PLC0414
 from isles.proto.run_record import Scalar
 from isles.workers.models.casting import HALF_DTYPES
 from isles.workers.tasks.base import BUILT_IN, PRETRAINED
@@ -327,10 +328,3 @@ def initial_plan(task: MicroBatchTask, model: Any, micro_batch_size: int) -> Mem
         is_size_fixed=micro_batch_size > 0 or not can_split,
         is_checkpointing_fixed="gradient_checkpointing" in config.model_fields_set or not task.can_checkpoint(model),
     )
-
-
-def gibibytes(num_bytes: float, space: str = " ") -> str:
-    """Format a size in the unit that GPUs are sold in."""
-    if num_bytes < 2**30 / 10:
-        return f"{num_bytes / 2**20:.1f}{space}MiB"
-    return f"{num_bytes / 2**30:.{1 if num_bytes >= 10 * 2**30 else 2}f}{space}GiB"

@@ -41,7 +41,15 @@ def test_an_amount_has_few_digits_and_a_unit(value: float, text: str) -> None:
 
 @pytest.mark.parametrize(
     ("value", "text"),
-    [(0, "0 B"), (999, "999 B"), (1500, "1.5 kB"), (2_110_000, "2.11 MB"), (3e9, "3 GB"), (5e15, "5000 TB")],
+    [
+        (0, "0 B"),
+        (999, "999 B"),
+        (1500, "1.5 kB"),
+        (999_700, "1 MB"),
+        (2_110_000, "2.11 MB"),
+        (3e9, "3 GB"),
+        (5e15, "5000 TB"),
+    ],
 )
 def test_bytes_have_decimal_units(value: float, text: str) -> None:
     assert bytes_text(value) == text

@@ -40,5 +40,5 @@ def test_the_caches_take_what_a_merge_leaves(fit, limit):
 
 
 def test_a_merge_that_cannot_fit_is_refused(fit):
-    with pytest.raises(ConfigError, match=r"takes about 4\.4 GB.* Give it 9\.2 GB"):
+    with pytest.raises(ConfigError, match=r"takes about 4\.35 GB.* Give it 9\.18 GB"):
         fit(4 * GIB)

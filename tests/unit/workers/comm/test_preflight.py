@@ -51,7 +51,7 @@ def test_the_brokers_disk_limits_the_run_unless_it_only_caches_an_object_store()
         learner.check_store(ModelSize.of(MANIFEST), SyncSettings(), status, log)
         return log.warning.called
 
-    with pytest.raises(ConfigError, match=r"space for 20\.0 GB, but this model needs 94\.\d GB .* larger disk"):
+    with pytest.raises(ConfigError, match=r"space for 20 GB, but this model needs 94\.\d GB .* larger disk"):
         check(20)
     assert check(100)
     assert not check(20, index="postgresql://user@127.0.0.1:1/db", blobs="s3://bucket/run")

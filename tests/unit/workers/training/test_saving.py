@@ -59,7 +59,7 @@ def test_shards_are_replaced_only_by_a_complete_export(tmp_path, monkeypatch):
     saving.save_shards(streamed(model), folder)
     assert {path.name for path in folder.iterdir()} == {"model.safetensors", "isles.json"}
     monkeypatch.setattr(saving, "free_disk_bytes", lambda _: 500)
-    with pytest.raises(UsageError, match="needs 576 bytes, and its disk has 500 bytes free"):
+    with pytest.raises(UsageError, match="needs 576 B, and its disk has 500 B free"):
         saving.save_shards(streamed(model, fails_at=0), folder)
 
 
