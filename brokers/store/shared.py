@@ -217,15 +217,18 @@ class SharedStore:
         with self._leased() as epoch, closing(self.open(epoch, is_copying=is_copying)) as store:
             yield store
 
+    def in_use(self, lease: BrokerLease) -> StoreLockedError:
+        """Build the error for a command that needs the lease."""
+        return StoreLockedError(
+            f"The store {self.url} is in use by {lease.address or lease.holder}. Stop all its brokers, standbys "
+            f"included. If that process was killed, try again in {lease.seconds_left + 0.5:.0f} s."
+        )
+
     @contextmanager
     def _leased(self) -> Iterator[int]:
         epoch = self.acquire(f"command-{secrets.token_hex(8)}", COMMAND_LEASE_SECONDS)
         if epoch is None:
-            lease = self.lease()
-            raise StoreLockedError(
-                f"The store {self.url} is in use by {lease.address or lease.holder}. Stop all its brokers, standbys "
-                f"included. If that process was killed, try again in {lease.seconds_left + 0.5:.0f} s."
-            )
+            raise self.in_use(self.lease())
         is_done = threading.Event()
         renewer = threading.Thread(target=self._keep, args=(epoch, is_done), name="lease", daemon=True)
         renewer.start()

@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import closing
-from typing import NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from isles.brokers.store.errors import IndexBehindError, IndexMismatchError
 from isles.brokers.store.shared import SharedStore
 from isles.brokers.store.urls import BlobsUrl, IndexUrl
 from isles.ops.audit.lost_blobs import compare
-from isles.proto.errors import StoreError
+from isles.proto.errors import StoreError, StoreLockedError
+
+if TYPE_CHECKING:
+    from isles.brokers.store.cluster.claims import Claims
+
+WATCH_SECONDS: Final = 20.0
+"""Time for which the bucket must stay unchanged. An idle broker renews its claim every 11 seconds."""
+POLL_SECONDS: Final = 1.0
 
 
 class Adopted(NamedTuple):
@@ -23,7 +31,7 @@ def adopt_store(url: IndexUrl, blobs: BlobsUrl | None = None, *, may_roll_back: 
     """Make an index the current one. It deletes nothing, and brokers keep all present objects for `orphan_seconds`.
 
     Raises IndexBehindError if work would be given up without `may_roll_back`, StoreError if the run could not resume
-    after that, and StoreLockedError if a broker is using the index.
+    after that, and StoreLockedError if a broker is using the index or the bucket.
     """
     with closing(SharedStore(url, blobs)) as shared:
         claims, is_behind = shared.claims(), False
@@ -36,6 +44,9 @@ def adopt_store(url: IndexUrl, blobs: BlobsUrl | None = None, *, may_roll_back: 
             is_behind = True
         except IndexMismatchError:
             pass  # another database, which is what the operator has stated
+        if (lease := shared.lease()).seconds_left:
+            raise shared.in_use(lease)
+        _refuse_live_broker(claims)
         found = compare(shared)
         if is_behind and found.needed:
             raise StoreError(
@@ -45,3 +56,18 @@ def adopt_store(url: IndexUrl, blobs: BlobsUrl | None = None, *, may_roll_back: 
             )
         shared.adopt()
         return Adopted(claims.bucket.url, is_behind, len(found.lost))
+
+
+def _refuse_live_broker(claims: Claims) -> None:
+    """Watch the bucket for a broker of another database, whose lease this index cannot show."""
+    claim, blobs = claims.activity()
+    deadline = time.monotonic() + WATCH_SECONDS
+    while time.monotonic() < deadline and claims.newest() == claim:
+        time.sleep(POLL_SECONDS)
+    if claims.activity() != (claim, blobs):
+        place = f" (at {', '.join(claim.database.hosts)})" if claim and claim.database.hosts else ""
+        raise StoreLockedError(
+            f"A broker with another database{place} is using {claims.bucket.url}, and adopting {claims.url} would stop "
+            "it. For an independent run beside it, use `isles store copy`. To replace it, stop all its brokers first. "
+            "Nothing was changed."
+        )

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from isles.ops.cli.store_options import PLACE
+from isles.proto.quantities import bytes_text
 
 if TYPE_CHECKING:
     from isles.brokers.store.places import Place
@@ -42,7 +43,7 @@ def build(name: str) -> click.Command:
         with Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as bar:
             task = bar.add_task("copy", total=None)
             done = copy_store(source, target, url, lambda part, total: bar.update(task, completed=part, total=total))
-        size = f"{done.num_bytes / 1e6:,.1f} MB"
+        size = bytes_text(done.num_bytes)
         click.echo(f"copied {done.num_rounds:,} rounds and {done.num_blobs:,} blobs ({size}) to {target}")
         if done.lost:
             click.echo(
@@ -62,8 +63,9 @@ def build(name: str) -> click.Command:
         """Continue a run on a moved or restored database.
 
         A broker refuses an index that is a copy of the one that last used the bucket, or older than the bucket. This
-        command makes the index at URL the current one, and brokers of any other copy stop. Stop all brokers first.
-        Never adopt a clone of a run that goes on: use `isles store copy`.
+        command makes the index at URL the current one, and brokers refuse any other copy. Stop all brokers first:
+        it watches the bucket for 20 seconds, and refuses if one is live. For a clone of a run that goes on, use
+        `isles store copy`.
 
         No object that is in the bucket now is deleted for broker.orphan_seconds, a day by default.
         """

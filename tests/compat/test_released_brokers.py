@@ -105,7 +105,8 @@ def test_the_first_start_on_a_released_store_deletes_no_unknown_object(run):
     assert run.has(b"orphan")
 
 
-def test_objects_of_a_released_store_are_deleted_only_after_an_adoption_and_the_delay(run):
+def test_objects_of_a_released_store_are_deleted_only_after_an_adoption_and_the_delay(run, monkeypatch):
+    monkeypatch.setattr("isles.ops.admin.store_adopt.WATCH_SECONDS", 0)
     run.release_works("put pruned", "upload orphan")
     run.work(b"pruned")
     adopt_store(IndexUrl.parse(run.index))
@@ -114,7 +115,7 @@ def test_objects_of_a_released_store_are_deleted_only_after_an_adoption_and_the_
 
 
 @pytest.mark.parametrize("is_claimed", [False, True])
-def test_a_dump_that_a_released_broker_has_outdated_is_refused(run, postgres, is_claimed):
+def test_a_dump_that_a_released_broker_has_outdated_is_refused(run, postgres, is_claimed, monkeypatch):
     def dump():
         return Dump(postgres, run.index)
 
@@ -131,6 +132,7 @@ def test_a_dump_that_a_released_broker_has_outdated_is_refused(run, postgres, is
     assert run.s3.keys(run.blobs) == before
     assert run.work() == (set(), 0, 0, 0, 0)
 
+    monkeypatch.setattr("isles.ops.admin.store_adopt.WATCH_SECONDS", 0)
     adopt_store(IndexUrl.parse(restored := of_earlier_epoch.restore()), may_roll_back=True)
     assert run.work(index=restored).num_kept == 1
 

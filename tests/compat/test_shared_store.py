@@ -111,6 +111,7 @@ def test_a_store_that_a_release_wrote_to_postgres_and_s3_opens_and_finishes(
     isles("export", index, "--output=half.safetensors")
     assert weights("half.safetensors") == weights("shared/model.safetensors")
 
+    monkeypatch.setattr("isles.ops.admin.store_adopt.WATCH_SECONDS", 0)
     isles("store", "adopt", index)  # the dump is in another database
     assert train_on_shared_store(index, tmp_path, lambda _, worker: worker.poll() is not None) == 0
     after = json.loads(isles("history", index, "--json"))

@@ -155,8 +155,9 @@ class Claims:
     def behind(self, cause: str) -> IndexBehindError:
         return IndexBehindError(
             f"The index {self.url} is older than its blobs in {self.bucket.url}: {cause}. It may be a clone, a "
-            "restored backup or a replica that lagged. Use the current database or, to give up the later work, stop "
-            f"all brokers and run `{self.command} --roll-back`. No object was deleted."
+            "restored backup or a replica that lagged. Use the current database. For an independent run beside it, "
+            "use `isles store copy`. To give up the later work, stop all brokers and run "
+            f"`{self.command} --roll-back`. No object was deleted."
         )
 
     @property
@@ -166,6 +167,10 @@ class Claims:
     def names(self) -> list[str]:
         """List the claims, oldest first."""
         return sorted(filter(NAME.fullmatch, self.bucket.listing(FOLDER)))
+
+    def activity(self) -> tuple[Claim | None, set[str]]:
+        """Return what a live broker keeps changing: its claim or, for isles 0.2.0, which has none, the blobs."""
+        return self.newest(), {blob.name for blob in blob_objects(self.bucket.listing())}
 
     def newest(self, besides: str = "") -> Claim | None:
         while names := [name for name in self.names() if name != besides]:

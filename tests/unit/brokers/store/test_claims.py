@@ -20,6 +20,7 @@ from isles.brokers.store.errors import (
 from isles.brokers.store.places import lock_store, read_store
 from isles.brokers.store.shared import SharedStore
 from isles.brokers.store.urls import BlobsUrl, IndexUrl
+from isles.ops.admin import store_adopt
 from isles.ops.admin.store_adopt import adopt_store
 from isles.ops.admin.store_copy import copy_store
 from isles.ops.audit.lost_blobs import check_bucket
@@ -65,6 +66,11 @@ def has(run, s3):
     return lambda *payloads: all(any(blob_of(data).digest in key for key in s3.keys(run.blobs)) for data in payloads)
 
 
+@pytest.fixture
+def quick_adoption(monkeypatch):
+    monkeypatch.setattr(store_adopt, "WATCH_SECONDS", 0)
+
+
 def contents(s3, run):
     return {key: bytes(s3.client(run.blobs).get(key).bytes()) for key in s3.keys(run.blobs)}
 
@@ -99,6 +105,7 @@ def test_a_stale_dump_is_refused_and_the_bucket_is_untouched(run, cluster, postg
     work(run, b"later")
 
 
+@pytest.mark.usefixtures("quick_adoption")
 def test_a_fresh_clone_is_refused_until_it_is_adopted(run, cluster, postgres, s3, has, monkeypatch):
     work(run, b"old")
     before, moved = contents(s3, run), Dump(postgres, run.place).restore()
@@ -128,9 +135,24 @@ def test_a_clone_of_a_live_run_neither_starts_nor_disturbs_it(run, cluster, post
     assert (has(b"old"), has(b"new")) == (False, True)
 
 
-def test_a_live_broker_stops_without_deleting_once_another_database_is_adopted(run, postgres, has):
+def test_a_clone_cannot_be_adopted_while_an_idle_broker_is_live(run, cluster, postgres, has, monkeypatch):
+    assert store_adopt.WATCH_SECONDS > 1.5 * (upkeep.IDLE_SECONDS + 1)
+    monkeypatch.setattr(upkeep, "IDLE_SECONDS", 0.1)
     put(live := run.open(), b"old")
-    adopt_store(IndexUrl.parse(Dump(postgres, run.place).restore()), may_roll_back=True)
+    clone = Dump(postgres, run.place).restore()
+    with pytest.raises(StoreLockedError, match=r"A broker with another database .*`isles store copy`"):
+        adopt_store(IndexUrl.parse(clone), may_roll_back=True)
+    with pytest.raises(IndexBehindError, match="`isles store copy`"):
+        cluster(run.blobs, clone)
+    put(live, b"new")
+    live.close()
+    live.check()
+    assert has(b"old", b"new")
+
+
+def test_a_broker_that_an_adoption_has_missed_stops_without_deleting(run, postgres, has, closed):
+    put(live := run.open(), b"old")
+    closed(SharedStore(IndexUrl.parse(Dump(postgres, run.place).restore()))).adopt()
     prune(live, b"old")
     live.close()
     with pytest.raises(IndexBehindError, match="another database is using them"):
@@ -138,6 +160,7 @@ def test_a_live_broker_stops_without_deleting_once_another_database_is_adopted(r
     assert has(b"old")
 
 
+@pytest.mark.usefixtures("quick_adoption")
 def test_a_rollback_can_be_undone_within_the_delay(run, cluster, postgres, has):
     work(run, b"both")
     old = Dump(postgres, run.place)
@@ -350,6 +373,7 @@ def test_a_run_outlives_the_expiry_of_its_oldest_objects(
     assert "isles-store" not in check_bucket(run.place).text
 
 
+@pytest.mark.usefixtures("quick_adoption")
 def test_a_rollback_to_a_state_that_was_pruned_is_refused(run, postgres, s3, broker, outer, advance, checkpoint):
     advance(0, 2)
     dump = Dump(postgres, run.place)
