@@ -37,6 +37,7 @@ from isles.proto.auth.keys import (
     ClientKey,
     KeyRole,
 )
+from isles.proto.auth.secret_files import locate_secret, remove_secret
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.runtime.file_locks import open_folder, wait_for_lock
 
@@ -82,7 +83,7 @@ class KeyFolder:
         return read_broker_key(self.path).public
 
     def has_file(self, name: str) -> bool:
-        return client_file(self.path, name).exists()
+        return locate_secret(client_file(self.path, name)).exists()
 
     # ---------------------------------------------------------------------------------------------------------- changes
 
@@ -90,6 +91,17 @@ class KeyFolder:
         """Create the folder, an empty allow-list and the broker's key pair if missing. Return whether they are new."""
         with self._locked():
             return self._make(now_unix)
+
+    def clear_if_lost(self) -> bool:
+        """Delete all keys if the broker's was kept on another disk and is gone. Return whether it was."""
+        broker = self.path / BROKER_FILE
+        if not self.exists or locate_secret(broker).exists():
+            return False
+        with self._locked():
+            for path in (*(path for path in self.path.glob("*.key") if path != broker), self.path / ALLOW_LIST_FILE):
+                remove_secret(path)
+            broker.unlink()
+        return True
 
     def add(self, name: str, role: KeyRole, now_unix: int, *, relays: Sequence[str] = ()) -> Path:
         """Create and allow-list a key for a new name, and return its file, which trusts `relays`.
@@ -150,7 +162,7 @@ class KeyFolder:
             keys = self._keys_of(allowed, name)
             self._update(revoked=[key.public for key in keys])
             if not self._is_index_only:
-                path.unlink(missing_ok=True)
+                remove_secret(path)
             if keys[0].role == "relay":
                 self._follow_relays(allowed)
             return len(keys)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import os
+import io
 import re
 import secrets
 import socket
@@ -24,8 +24,9 @@ from isles.ops.cli.keys import DEFAULT_FOLDER, index_option
 from isles.ops.launcher.listen import ANY_HOST
 from isles.ops.run_dir import RunFolder
 from isles.ops.settings import section_models
-from isles.proto.auth.key_files import SECRET_MODE, client_key_lines
+from isles.proto.auth.key_files import client_key_lines
 from isles.proto.auth.keys import CA_BYTES_MAX, Invite
+from isles.proto.auth.secret_files import SECRET_MODE, locate_secret, write_secret
 from isles.proto.config.loader import resolve, variable_name
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.ids import is_name
@@ -111,6 +112,9 @@ def _invite(
     with _secret_file(output) as file:
         key = folder.issue(name, "worker", int(time.time()), relays=[relay_name or f"relay-{region}"] if relay else [])
         file.writelines(f"{line}\n" for line in client_key_lines(key.model_copy(update={"invite": invite})))
+    if output != STANDARD_OUTPUT and (kept := locate_secret(Path(output))) != Path(output):
+        click.echo(f"note      the disk of {output} ignores chmod, so that file only points to the invite")
+        output = str(kept)
     for line in _report(invite, name, output, folder, index if _is_flag("index") else None):
         click.echo(line, err=output == STANDARD_OUTPUT)
     return 0
@@ -194,7 +198,7 @@ def _secret_file(output: str) -> Iterator[TextIO]:
         yield sys.stdout
         return
     try:
-        descriptor = os.open(output, os.O_WRONLY | os.O_CREAT | os.O_EXCL, SECRET_MODE)
+        Path(output).touch(SECRET_MODE, exist_ok=False)
     except FileExistsError:
         raise UsageError(
             f"{output} already exists. One invite serves many machines of its run; for a new one, pass --output FILE."
@@ -202,8 +206,11 @@ def _secret_file(output: str) -> Iterator[TextIO]:
     except OSError as error:
         raise UsageError(f"Cannot create {output} ({error.strerror}). Choose another --output.") from None
     try:
-        with open(descriptor, "w", encoding="utf-8") as file:
-            yield file
+        yield (text := io.StringIO())
+        try:
+            write_secret(Path(output), text.getvalue())
+        except OSError as error:
+            raise UsageError(f"Cannot write {output} ({error.strerror}). Choose another --output.") from None
     except BaseException:
         with suppress(OSError):
             Path(output).unlink()

@@ -13,6 +13,7 @@ import click
 from isles.ops.format import counted, make_console
 from isles.proto.auth.key_files import ALLOW_LIST_FILE, BROKER_FILE, BROKER_NAME
 from isles.proto.auth.keys import KEY_ROLES, RELAYED_ROLES, KeyRole
+from isles.proto.auth.secret_files import locate_secret
 from isles.proto.config.loader import variable_name
 from isles.proto.errors import UsageError
 
@@ -128,7 +129,7 @@ def _new(name: str, role: KeyRole, relays: tuple[str, ...], is_lenient: bool, fo
                 click.echo(f"wrote     {folder / name}.key  now lists {', '.join(relays)}; copy it to the client again")
             return 0
     is_new = not keys.exists
-    path = keys.add(name, role, _now(), relays=relays)
+    path = locate_secret(keys.add(name, role, _now(), relays=relays))
     if is_new:
         click.echo(f"made      {folder / BROKER_FILE}  the broker's own key; it stays with the broker")
     click.echo(f"wrote     {path}  the key of {role} {name}, readable by you alone")
@@ -220,11 +221,11 @@ def _rotate(name: str, folder: Path, index: str | None) -> int:
         click.echo("next      restart the broker to use the new key")
         click.echo("          then `isles keys revoke broker --old`")
         return 0
-    path = keys.rotate(name, _now())
+    path = locate_secret(keys.rotate(name, _now()))
     click.echo(f"wrote     {path}  new key of {name}; the old key is still allowed")
     if others := keys.files_with_relay(name):
         for other in others:
-            click.echo(f"wrote     {other}  lists the new key")
+            click.echo(f"wrote     {locate_secret(other)}  lists the new key")
         click.echo("next      copy those files to their clients first: old copies will fail to connect to this relay")
         click.echo(f"          then this one, and restart the relay; then `isles keys revoke {name} --old`")
         return 0
@@ -236,7 +237,7 @@ def _rotate(name: str, folder: Path, index: str | None) -> int:
 def _print_broker_rotation(rotation: BrokerRotation, folder: Path) -> None:
     click.echo(f"wrote     {folder / BROKER_FILE}  new broker key, used from the next start")
     for path in rotation.rewritten:
-        click.echo(f"wrote     {path}  lists the new key")
+        click.echo(f"wrote     {locate_secret(path)}  lists the new key")
     if rotation.elsewhere:
         click.echo(
             f"missing   the files of {', '.join(rotation.elsewhere)} are not here: add this key to `broker` there"

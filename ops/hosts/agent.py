@@ -23,6 +23,7 @@ from isles.ops.hosts.messages import LOG_BYTES_MAX, Cursor, Job, Report, Request
 from isles.ops.hosts.tunnel import Tunnel
 from isles.ops.monitor.activity import ActivityMonitor
 from isles.ops.run_dir import RunFolder
+from isles.proto.auth.secret_files import remove_secret, write_secret
 from isles.proto.errors import UsageError
 from isles.proto.runtime.atomic_files import atomic_write
 from isles.proto.runtime.file_locks import NO_LOCKS, try_lock
@@ -198,7 +199,7 @@ class Agent:
                 self._worker.wait(HANDOVER_SECONDS)
                 self._worker.close()
             if self._owns_folder():
-                self._key.unlink(missing_ok=True)
+                remove_secret(self._key)
             for listener in (self._sessions, *self._listeners):
                 listener.close()
             self._drop_session()
@@ -304,7 +305,7 @@ class Agent:
         """Start the worker. Return an exit code if that fails."""
         address = Address(LOOPBACK, *(listener.getsockname()[1] for listener in self._listeners))
         try:
-            atomic_write(self._key, job.key, mode=0o600)
+            write_secret(self._key, job.key)
             atomic_write(self._folder.config, job.config)
             os.chdir(job.directory)
             self._worker, self._is_terminated = self._start_worker(job, self._folder, self._key, address), False

@@ -24,6 +24,7 @@ from isles.ops.launcher.script import Script
 from isles.ops.run_dir import RunFolder, State
 from isles.ops.settings import UpSettings
 from isles.proto.auth.key_files import client_file, read_broker_key
+from isles.proto.auth.secret_files import locate_secret
 from isles.proto.config.loader import Config, variable_name
 from isles.proto.digests import digest_of
 from isles.workers.data.settings import split_sources
@@ -63,7 +64,7 @@ class HostPlanner:
         return self.config.section("worker", WorkerSettings).broker_timeout_seconds or BROKER_TIMEOUT_SECONDS
 
     def plan(self, host: Host) -> HostPlan:
-        key = client_file(self.folder.keys, host.worker).read_text(encoding="utf-8")
+        key = locate_secret(client_file(self.folder.keys, host.worker)).read_text(encoding="utf-8")
         run = digest_of(read_broker_key(self.folder.keys).public.encode())[:12]
         sources = self._sources(host)
         patterns = [pattern for name, source in sources.items() for pattern in self._patterns(name, source)]

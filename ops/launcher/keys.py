@@ -10,6 +10,8 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
+import click
+
 from isles.ops.admin.key_delivery import Delivery, deliver
 from isles.ops.admin.key_dir import KeyFolder
 from isles.ops.monitor.client import OPERATOR_NAME
@@ -38,5 +40,10 @@ def make_run_keys(folder: Path, workers: Iterable[str] = (), relays: Mapping[str
     # A relay has two keys during rotation.
     dialled[OPERATOR_NAME] = tuple(dict.fromkeys(relays.values()))[: RELAY_KEYS_MAX // 2]
     deliveries = [Delivery(name, role, relays=dialled.get(name, ())) for name, role in wanted.items()]
-    deliver(KeyFolder(folder), deliveries, int(time.time()))
+    keys = KeyFolder(folder)
+    if keys.clear_if_lost():  # as when a container restarts with only its volume
+        click.echo(
+            f"The keys that {folder} pointed to are gone, so the run gets new ones. Replace any invites.", err=True
+        )
+    deliver(keys, deliveries, int(time.time()))
     return client_file(folder, OPERATOR_NAME)

@@ -13,6 +13,8 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from isles.proto.auth.keys import AllowList, BrokerKey, ClientKey, Invite, KeyPair, Part, validated
+from isles.proto.auth.secret_files import SECRET_MODE as SECRET_MODE  # noqa: PLC0414
+from isles.proto.auth.secret_files import locate_secret, write_secret
 from isles.proto.config.loader import TOML_ERRORS, toml_value
 from isles.proto.errors import ConfigError
 from isles.proto.ids import NAME_LENGTH_MAX, is_name
@@ -26,7 +28,6 @@ BROKER_FILE: Final = "broker.key"
 ALLOW_LIST_FILE: Final = "allowed.toml"
 BROKER_NAME: Final = "broker"
 """Reserved key name: its file holds the broker's own key."""
-SECRET_MODE: Final = 0o600
 PUBLIC_MODE: Final = 0o644
 
 _NEW_KEY: Final = "Restore the file or create a new key with `isles keys`."
@@ -115,7 +116,13 @@ class KeyWatch:
 
 
 def _read(path: Path, model: type[_Model], bytes_max: int, what: str, remedy: str, *, is_secret: bool) -> _Model:
-    data = _read_bytes(path, bytes_max, what, is_secret=is_secret)
+    target = locate_secret(path) if is_secret else path
+    if target != path and not os.path.exists(target):
+        raise ConfigError(
+            f"The {what} {path} only points to {target}, which is missing here. It was written on a disk that ignores "
+            "chmod. Copy that file from the machine that wrote it, or create a new key."
+        )
+    data = _read_bytes(target, bytes_max, what, is_secret=is_secret)
     data = data.removeprefix(codecs.BOM_UTF8)
     if not data.strip():  # left by a full disk or an unfinished copy; it would parse as an empty allow-list
         raise ConfigError(f"Invalid {what} {path}: it is empty. {remedy}")
@@ -155,7 +162,8 @@ def _read_bytes(path: Path, bytes_max: int, what: str, *, is_secret: bool) -> by
         if is_secret and found.st_mode & _forbidden_permissions(descriptor, found.st_uid):
             raise ConfigError(
                 f"The {what} {path} is accessible to other users (mode {stat.S_IMODE(found.st_mode):04o}). Run `chmod "
-                f"600 {path}`, and replace the key if it may have been read."
+                f"600 {path}`, after moving it to another disk if this one ignores chmod. Replace the key if it may "
+                "have been read."
             )
         with open(descriptor, "rb", closefd=False) as file:
             data = file.read(bytes_max + 1)
@@ -221,8 +229,12 @@ def _pair_lines(pair: KeyPair) -> list[str]:
 
 
 def _write(path: Path, lines: list[str], mode: int) -> None:
+    text = "\n".join(lines) + "\n"
     try:
-        atomic_write(path, "\n".join(lines) + "\n", mode=mode)
+        if mode == SECRET_MODE:
+            write_secret(path, text)
+        else:
+            atomic_write(path, text, mode=mode)
     except OSError as error:
         raise ConfigError(f"{path} cannot be written ({error.strerror}). Check the folder and its owner.") from None
 

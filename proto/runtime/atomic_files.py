@@ -21,8 +21,17 @@ def atomic_write(path: Path, content: str | bytes, *, mode: int | None = None, i
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
         with open(os.open(partial, flags, 0o666 if mode is None else mode), "wb") as file:
             if mode is not None:
-                os.fchmod(file.fileno(), mode)  # unlike os.open, ignores the umask
+                change_mode(file.fileno(), mode)  # unlike os.open, ignores the umask
             file.write(content.encode() if isinstance(content, str) else content)
+
+
+def change_mode(file: int | Path, mode: int) -> None:
+    """Set a file's permissions, unless its disk has none to set. Raises OSError."""
+    try:
+        os.chmod(file, mode)
+    except OSError as error:
+        if error.errno not in (errno.EPERM, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP):
+            raise
 
 
 @contextmanager

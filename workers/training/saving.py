@@ -19,7 +19,7 @@ from torch import nn
 from isles.proto.errors import ManifestMismatchError, UsageError
 from isles.proto.messages import ReportInfo
 from isles.proto.observability.validation import LOSS_NAME
-from isles.proto.runtime.atomic_files import replacing
+from isles.proto.runtime.atomic_files import change_mode, replacing
 from isles.proto.runtime.resources import free_disk_bytes
 from isles.proto.sizing import bytes_text
 from isles.workers.comm.global_parameters import GlobalParameters
@@ -161,7 +161,7 @@ def _replacing_folder(parameters: GlobalParameters, output: Path) -> Iterator[Pa
             description = json.dumps(describe(parameters) | {"files": names}, indent=2, sort_keys=True)
             (partial / FOLDER_DESCRIPTION).write_text(description + "\n", encoding="utf-8")
             for path in partial.glob("*.safetensors"):
-                path.chmod(0o666 & ~_umask())
+                change_mode(path, 0o666 & ~_umask())
             for path in earlier:
                 shutil.rmtree(path) if path.is_dir() else path.unlink()
             for name in (FOLDER_DESCRIPTION, *names):
