@@ -5,28 +5,21 @@ import json
 import pytest
 import torch
 
-from isles.ops.doctor import steps, training
+from isles.ops.doctor import steps
 from isles.ops.doctor.tiny_run import write_tiny_run
 
 CHECKS = ["forked loader", "bf16 autocast", "fp16 autocast", "fp32", "4-bit", "restart", "ddp", "fsdp"]
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(
-    "left_out",
-    [
-        pytest.param(("ddp", "fsdp"), marks=pytest.mark.long, id="one rank"),
-        pytest.param((), marks=pytest.mark.soak, id="all"),
-    ],
-)
-def test_all_checks_pass_on_the_cpu(left_out, capsys, monkeypatch):
+@pytest.mark.soak
+def test_all_checks_pass_on_the_cpu(capsys):
+    """`make long` runs them on emulated GPUs."""
     from isles.ops.cli.main import run
 
-    checks = training._checks
-    monkeypatch.setattr(training, "_checks", lambda *given: (one for one in checks(*given) if one[0] not in left_out))
     code = run(["doctor", "--device", "cpu", "--json"])
     _, *findings = json.loads(capsys.readouterr().out)["findings"]
-    expected = [(name, "ok") for name in CHECKS if name not in left_out]
+    expected = [(name, "ok") for name in CHECKS]
     assert [(one["check"], one["verdict"]) for one in findings] == expected, findings
     assert code == 0
 

@@ -29,8 +29,8 @@ from kernels import get_kernel
     "settings",
     [
         pytest.param({"lora_rank": 4}, marks=pytest.mark.slow),
-        pytest.param({"lora_rank": 4, "load_in_4bit": True}, marks=pytest.mark.long),
-        pytest.param({"optimizer": "adamw_8bit"}, marks=pytest.mark.long),
+        pytest.param({"lora_rank": 4, "load_in_4bit": True}, marks=pytest.mark.soak),
+        pytest.param({"optimizer": "adamw_8bit"}, marks=pytest.mark.soak),
     ],
 )
 def test_a_local_model_is_built_without_the_hub(tiny_model, chat_file, settings):

@@ -1,0 +1,107 @@
+"""Whole commands on two GPUs. Results are checked on the CPU, with plain transformers."""
+
+import json
+import os
+import signal
+
+import pytest
+import torch
+from integration.conftest import small_run, small_runs  # noqa: F401 - fixtures
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+from isles.ops.cli.main import run as run_command
+
+pytestmark = pytest.mark.timeout(900)
+TOLERANCE = 2**-8
+"""The relative precision of bf16."""
+
+
+@torch.no_grad()
+def loss_on_cpu(folder, chats):
+    """Nats per token of the answers, in fp32."""
+    model = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32, use_kernels=False)
+    tokenizer, losses = AutoTokenizer.from_pretrained(folder), []
+    for line in chats.read_text().splitlines():
+        messages = json.loads(line)["messages"]
+        start = len(tokenizer.apply_chat_template(messages[:1], add_generation_prompt=True)["input_ids"])
+        ids = tokenizer.apply_chat_template(messages)["input_ids"]
+        ids = torch.tensor(ids[: ids.index(tokenizer.eos_token_id, start) + 1])
+        logits = model(ids[None]).logits[0]
+        losses.append(torch.nn.functional.cross_entropy(logits[start - 1 : -1], ids[start:], reduction="none"))
+    return float(torch.cat(losses).mean())
+
+
+def selected(run, process):
+    """Return the device and precision of each start of a process."""
+    events = [event for event in run.events(process) if event["event"] == "device.selected"]
+    return [(event["device"], event.get("precision")) for event in events]
+
+
+@pytest.fixture
+def held_out(chat_file):
+    return chat_file(range(50, 56), "held-out.jsonl")
+
+
+@pytest.fixture
+def flags(tiny_model, chat_file, held_out):
+    model = tiny_model(dtype=torch.bfloat16, initializer_range=0.1)
+    return f"--model={model}", f"--data={chat_file()}", f"--eval-data={held_out}", "--lora-rank=8", "--lr=0.01"
+
+
+def train_through_a_kill(run, *flags):
+    process = run.start("--workers=us=2", "--epochs=4", "--step-seconds=0.2", *flags)
+    run.wait_for(
+        process, lambda: run.count("us-1", "learner.joined") and run.count("broker", "round.committed"), "a round"
+    )
+    os.kill(run.pid("us-1"), signal.SIGKILL)
+    summary = run.finish(process)
+    assert summary["restarts_by_process"] == {"us-1": 1}
+    assert summary["val_loss_last"] < summary["val_loss_first"] - 1
+    return summary
+
+
+def test_a_fine_tune_survives_a_kill_resumes_and_gives_the_loss_of_the_cpu(small_run, flags, held_out, capsys):  # noqa: F811
+    precisions = ("--precision=bf16", "--set=worker.us-1.precision=fp16")
+    first = train_through_a_kill(small_run, *flags, "--load-in-4bit", *precisions)
+    assert selected(small_run, "us-0") == [("cuda:0", "bf16")]
+    assert set(selected(small_run, "us-1")) == {("cuda:1", "fp16")}
+    assert selected(small_run, "evaluator")[0][0].startswith("cuda")
+
+    second = small_run.finish(small_run.start("--workers=us=1", "--epochs=6"))
+    assert second["tokens_merged"] > first["tokens_merged"]
+    assert second["val_loss_last"] < first["val_loss_last"]
+
+    merged = small_run.run_dir.parent / "merged"
+    assert run_command(["export", str(small_run.run_dir), "--merge", f"--output={merged}"]) == 0
+    assert loss_on_cpu(merged, held_out) == pytest.approx(second["val_loss_last"], rel=TOLERANCE)
+
+    capsys.readouterr()
+    torch.cuda.reset_peak_memory_stats()
+    assert run_command(["sample", str(small_run.run_dir), "--prompt=Where is crate 7?", "--temperature=0"]) == 0
+    assert capsys.readouterr().out.startswith("Where is crate 7?\nAhoy!")
+    assert torch.cuda.max_memory_allocated() > torch.cuda.memory_allocated()
+
+
+@pytest.mark.soak
+def test_two_gpus_train_as_two_cpus_do(small_runs, flags, held_out):  # noqa: F811
+    """Arrival times decide what is merged, so two runs differ by more than their rounding."""
+    on_gpus, on_cpus = small_runs("gpus"), small_runs("cpus")
+    found = train_through_a_kill(on_gpus, *flags)
+    expected = train_through_a_kill(on_cpus, *flags, "--device=cpu")
+    assert found["val_loss_first"] == pytest.approx(expected["val_loss_first"], rel=TOLERANCE)
+    assert loss_on_cpu(on_gpus.run_dir / "model", held_out) == pytest.approx(found["val_loss_last"], rel=TOLERANCE)
+    assert found["val_loss_last"] == pytest.approx(expected["val_loss_last"], rel=0.05)
+
+
+def test_the_doctor_finds_nothing_wrong(is_emulated, monkeypatch, capsys):
+    """Its checks train in bf16, fp16, fp32 and 4 bits beside the CPU, and run `isles up` with DDP and FSDP2."""
+    if is_emulated:
+        monkeypatch.setattr("isles.ops.doctor.device._check_capture", lambda device: [])
+        monkeypatch.setattr("isles.ops.doctor.device.BUSY_KERNELS", 1)  # they only keep a real GPU busy
+        monkeypatch.setattr("isles.ops.doctor.device.WIDTH", 1024)
+    code = run_command(["doctor", "--device", "cuda", "--json"])
+    findings = json.loads(capsys.readouterr().out)["findings"]
+    assert [finding for finding in findings if finding["verdict"] != "ok"] == []
+    checks = {"float32 async", "forked loader", "fp16 autocast", "fp32", "4-bit", "restart", "ddp", "fsdp"}
+    assert checks <= {finding["check"] for finding in findings}
+    assert code == 0
