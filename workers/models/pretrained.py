@@ -252,8 +252,9 @@ class ModelSource:
 
     def untrained_tokens(self, candidates: Sequence[int]) -> list[int]:
         """Return those of `candidates` that pre-training never saw. Downloads the weights."""
+        initial_std = getattr(self.config.get_text_config(), "initializer_range", None) or 0.02  # as transformers does
         with self._loading("weights"):
-            return untrained_tokens(self.tensor_files, self.vocab_size, candidates)
+            return untrained_tokens(self.tensor_files, self.vocab_size, candidates, initial_std)
 
     @cached_property
     def _weight_files(self) -> list[Path]:

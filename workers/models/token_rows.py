@@ -1,10 +1,11 @@
 """Find special tokens that pre-training never saw, and train their embedding rows beside LoRA adapters.
 
-Such tokens have almost equal rows, so no adapter inside the model can read or predict one of them in particular.
+Such tokens have almost equal or random rows, so no adapter inside the model can read or predict them.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -18,11 +19,20 @@ from torch.nn import functional
 DISTANCE_MAX: Final = 0.1
 """A row is untrained if another is this close, relative to the median distance from the mean row. The chat tokens of
 SmolLM2-135M have 0.02 to 0.03 in the base model and 0.17 to 0.20 after instruction tuning; words have over 0.5."""
+CHANCE_DEVIATIONS: Final = 4.0
+"""How far the length of a random row may be from the expected one, in standard deviations."""
+CHANCE_MARGIN: Final = 1.5
+"""The same for its highest cosine similarity with another row."""
 ROWS_AT_A_TIME: Final = 4096
 
 
-def untrained_tokens(files: Sequence[Path], vocab_size: int, candidates: Sequence[int]) -> list[int]:
-    """Return the candidates whose row is untrained in the embeddings or the output head. Reads only those tables."""
+def untrained_tokens(
+    files: Sequence[Path], vocab_size: int, candidates: Sequence[int], initial_std: float = 0.0
+) -> list[int]:
+    """Return the candidates whose row is untrained in the embeddings or the output head. Reads only those tables.
+
+    `initial_std` is the standard deviation with which the model initialises new rows, if it is known.
+    """
     tables: list[tuple[Path, str]] = []
     for path in files:
         with safe_open(path, "pt") as file:
@@ -32,6 +42,7 @@ def untrained_tokens(files: Sequence[Path], vocab_size: int, candidates: Sequenc
     for path, name in tables if ids else ():
         with safe_open(path, "pt") as file:
             found.update(_untrained_rows(file.get_slice(name), vocab_size, ids))
+            found.update(_random_rows(file.get_slice(name), vocab_size, ids, initial_std))
     return sorted(found)
 
 
@@ -46,6 +57,31 @@ def _untrained_rows(table: Any, size: int, ids: list[int]) -> list[int]:
         nearest = torch.minimum(nearest, torch.cdist(rows, others).masked_fill(is_same, torch.inf).amin(dim=1))
     limit = DISTANCE_MAX * (sample - mean).norm(dim=1).median()
     return [index for index, distance in zip(ids, nearest, strict=True) if distance <= limit]
+
+
+def _random_rows(table: Any, size: int, ids: list[int], std: float) -> list[int]:
+    """Find rows that are still as initialised: of the initial length, and no more like any other row than by chance."""
+    rows = torch.cat([table[index : index + 1] for index in ids]).float()
+    width = rows.shape[1]
+    has_length = (rows.square().mean(dim=1).sqrt() - std).abs() < CHANCE_DEVIATIONS * std / math.sqrt(2 * width)
+    if not (suspects := torch.tensor(ids)[has_length].tolist()):
+        return []
+    controls = list(range(0, size, max(1, size // 32)))
+    similarity = _highest_similarity(table, size, suspects + controls)
+    chance = (math.sqrt(2 * math.log(size)) + CHANCE_MARGIN) / math.sqrt(width)
+    if similarity[len(suspects) :].median() <= chance:  # the table is too narrow to tell, or was never trained
+        return []
+    return [index for index, value in zip(suspects, similarity, strict=False) if value <= chance]
+
+
+def _highest_similarity(table: Any, size: int, ids: list[int]) -> Tensor:
+    rows = functional.normalize(torch.cat([table[index : index + 1] for index in ids]).float())
+    highest = torch.zeros(len(ids))
+    for start in range(0, size, ROWS_AT_A_TIME):
+        others = functional.normalize(table[start : min(size, start + ROWS_AT_A_TIME)].float())
+        is_same = torch.tensor(ids)[:, None] == torch.arange(start, start + len(others))
+        highest = torch.maximum(highest, (rows @ others.T).masked_fill(is_same, 0).amax(dim=1))
+    return highest
 
 
 def can_train_rows(table: nn.Module | None) -> bool:

@@ -31,6 +31,8 @@ TEMPLATE_DIGEST: Final = "meta_chat_template_digest"
 STOP_TOKENS: Final = "meta_stop_tokens"
 TRAINED_TOKENS: Final = "meta_trained_tokens"
 TOKENS_SHOWN: Final = 8
+UNSAMPLED_TOKENS_MAX: Final = 1024
+"""How many of the last added tokens are checked although a streamed sample lacks them."""
 
 
 class CausalLanguageTask(PretrainedTask, CausalStep):
@@ -88,7 +90,24 @@ class CausalLanguageTask(PretrainedTask, CausalStep):
         if self.private_data:  # other sites may use more of the template, such as its tool calls
             template = str(self._tokenizer.chat_template or "")
             candidates += [token for text, token in self._tokenizer.get_added_vocab().items() if text in template]
-        return self._source.untrained_tokens(candidates)
+        return self._source.untrained_tokens([*candidates, *self._unsampled_tokens(is_special=False)])
+
+    def _unsampled_tokens(self, *, is_special: bool) -> list[int]:
+        """Return added tokens that streamed data may have outside its sample. Many special ones are only reserved."""
+        if not self._settings.streaming:
+            return []
+        added, seen = self._tokenizer.added_tokens_decoder, set(self.data.special_token_ids)
+        tokens = [token for token in sorted(added) if added[token].special == is_special and token not in seen]
+        return [token for token in tokens if token < self._source.vocab_size][-UNSAMPLED_TOKENS_MAX:]
+
+    def _frozen_unsampled_tokens(self, model: Any) -> list[int]:
+        """Return the untrained special tokens that streamed data may have, and whose rows do not train."""
+        others = set(self._unsampled_tokens(is_special=True)) - {*self._trained_tokens, self._tokenizer.pad_token_id}
+        trains_table = any(
+            parameter.requires_grad and len(parameter) == self._source.vocab_size
+            for parameter in model.get_input_embeddings().parameters()
+        )
+        return self._source.untrained_tokens(sorted(others)) if others and not trains_table else []
 
     @cached_property
     def _replaced_stops(self) -> dict[int, int]:
@@ -149,6 +168,11 @@ class CausalLanguageTask(PretrainedTask, CausalStep):
                     f"This site's data has the untrained tokens {self._shown(frozen)}, whose rows this run does not "
                     "train. To train them, start a run from this site, or with --lora-modules-to-save."
                 )
+        if self._settings.lora_rank and (frozen := self._frozen_unsampled_tokens(model)):
+            sentences.append(
+                f"The streamed sample lacks the untrained tokens {self._shown(frozen)}, so their rows stay frozen. If "
+                "the data has them, name the embeddings and the output head in --lora-modules-to-save."
+            )
         if replaced := self._replaced_stops:
             sentences.append(
                 f"The base model does not stop at {self._shown(list(replaced))}, and an adapter cannot change that, so "

@@ -84,6 +84,26 @@ def test_untrained_rows_are_duplicates_zeros_or_the_mean(tmp_path):
     assert untrained_tokens([tmp_path / "model.safetensors"], 5000, [9, 10, 11, 12, 4500]) == [10, 11, 12]
 
 
+def test_a_row_that_is_still_random_is_untrained(tmp_path):
+    noise = 0.02 * torch.randn(2, 2000, 256, generator=torch.Generator().manual_seed(0))
+    table = (noise[0] + noise[1, :50].repeat(40, 1)) / 2**0.5  # words have neighbours, and the initial length
+    table[1998], table[1999] = noise[0, 1998], 3 * noise[0, 1999]
+    for values, expected in ((table, [1998]), (noise[0], [])):
+        save_file({"embeddings": values}, tmp_path / "model.safetensors")
+        assert untrained_tokens([tmp_path / "model.safetensors"], 2000, [7, 1998, 1999], 0.02) == expected
+
+
+def test_untrained_tokens_outside_a_streamed_sample_train_or_are_named(base):
+    own = base() | {"lora_rank": 4, "streaming": True}
+    tokenizer = byte_tokenizer(["<|turn|>", "<|over|>", "<reserved>"], TEMPLATE)
+    tokenizer.add_tokens(["<rare>"])
+    tokenizer.save_pretrained(own["model"])
+    task = load_task("hf", own)
+    notes = " ".join(task.inspect(task.build_model(1)))
+    assert "<rare>. Their embedding rows train too" in notes
+    assert "lacks the untrained tokens <reserved>, so their rows stay frozen" in notes
+
+
 @pytest.mark.parametrize(("is_tied", "in_4bit"), [(False, False), (True, False), (False, True)])
 def test_a_lora_result_stops_as_an_adapter_and_merged(base, tmp_path, is_tied, in_4bit):
     own = base(stored=torch.bfloat16, tie_word_embeddings=is_tied, initializer_range=0.1)
