@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import json
 import re
-from typing import TYPE_CHECKING, Any, Final, get_args
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 from pydantic import ValidationError
 
 from isles.ops.cli.options import Number
+from isles.proto.config.loader import property_schema
 from isles.proto.errors import UsageError
-from isles.workers.data.settings import DataSettings
+from isles.workers.data.settings import READING_SETTINGS, DataSettings
 
 if TYPE_CHECKING:
     from isles.workers.data.dataset import PreparedData
@@ -47,8 +48,11 @@ def build(name: str) -> click.Command:
         PATH is a file, folder, quoted glob or Hub dataset name, as for --data; several are a mixture. A run with the
         same model and context reuses the prepared data. With --streaming, only the listing and a sample are read.
         """
+        is_mixture = len(values["data"]) > 1
+        for setting in ("data", "data_revision", *READING_SETTINGS):
+            values[setting] = "\n".join(values[setting] if is_mixture else values[setting][-1:])
         try:
-            settings = DataSettings(**values | {name: "\n".join(values[name]) for name in ("data", "data_revision")})
+            settings = DataSettings(**values)
         except ValidationError as error:
             first = error.errors()[0]
             raise UsageError(f"Invalid value for {first['loc'][0]}: {first['msg']}.") from error
@@ -57,13 +61,14 @@ def build(name: str) -> click.Command:
 
     for setting, field in DataSettings.model_fields.items():
         if setting != "data":
-            choices, description = get_args(field.annotation), str(field.description)
+            schema, description = property_schema(DataSettings, setting), str(field.description)
+            choices, is_repeatable = schema.get("enum"), schema.get("separator") == "\n"
             kind = Number(1) if field.annotation is int else type(field.default)
             option = click.Option(
                 [f"--{setting.replace('_', '-')}"],
                 type=click.Choice(choices, case_sensitive=False) if choices else kind,
-                default=() if setting == "data_revision" else field.default,
-                multiple=setting == "data_revision",
+                default=(field.default,) if is_repeatable else field.default,
+                multiple=is_repeatable,
                 is_flag=field.annotation is bool,
                 show_default=bool(choices),
                 help=f"{description[0].upper()}{description[1:]}.",

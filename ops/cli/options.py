@@ -30,7 +30,7 @@ from isles.proto.config.loader import (
 )
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError
-from isles.workers.data.settings import DataSettings, split_sources
+from isles.workers.data.settings import READING_SETTINGS, DataSettings, split_sources
 from isles.workers.tasks.base import BUILT_IN_TASKS
 
 SOURCES_TEXT: Final = (
@@ -279,15 +279,15 @@ def load_config(
 
 
 def _merge_repeats(task: DataSettings, config: Config) -> list[Override]:
-    """Return overrides by which a source that flags repeat without weights counts once, at its last revision."""
-    if task.data_weights or not task.data:
-        return []
-    names, revisions = split_sources(task.data), split_sources(task.data_revision)
-    values = {"task.data": list(dict.fromkeys(names))}
-    if len(set(names)) == 1:
-        values["task.data_revision"] = revisions[-1:]
-    elif len(revisions) == len(names):
-        values["task.data_revision"] = list(dict(zip(names, revisions, strict=True)).values())
+    """Return overrides by which a source that flags repeat without weights counts once, with its last settings."""
+    names = split_sources(task.data)
+    values = {} if task.data_weights else {"task.data": list(dict.fromkeys(names))}
+    for setting in ("data_revision", *READING_SETTINGS):
+        lines = split_sources(getattr(task, setting))
+        if len(values.get("task.data", names)) == 1:
+            values[f"task.{setting}"] = lines[-1:]
+        elif len(lines) == len(names) and not task.data_weights:
+            values[f"task.{setting}"] = list(dict(zip(names, lines, strict=True)).values())
     return [
         replace(one, value="\n".join(lines))
         for key, lines in values.items()

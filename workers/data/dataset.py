@@ -8,11 +8,12 @@ Example:
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from isles.proto.digests import digest_of
 from isles.proto.errors import UsageError
@@ -27,6 +28,7 @@ from isles.workers.data.records.layouts import Layouts
 from isles.workers.data.sampling.mixture import combine
 from isles.workers.data.settings import DataSettings
 from isles.workers.data.sources import (
+    COPY_REMEDY,
     NoFilesError,
     Sources,
     check_disjoint_files,
@@ -35,7 +37,10 @@ from isles.workers.data.sources import (
 )
 from isles.workers.data.storage.cache import cached, fingerprint
 from isles.workers.data.storage.preparation import Builder, write_splits
-from isles.workers.data.storage.store import Examples, validation_rows
+from isles.workers.data.storage.store import HELD_OUT_MAX, Examples, validation_rows
+
+REPEATED_SHARE: Final = 0.1
+"""A smaller overlap of training and validation examples is usual in data with duplicates."""
 
 
 def load_text(
@@ -64,19 +69,28 @@ def load_text(
         )
     template = read_chat_template(settings.chat_template) if settings.chat_template else ""
     key = [tokenizer_fingerprint(tokenizer), context, vocab_size, truncate, template]
-    builder = partial(text.TextBuilder, settings, tokenizer, template, context, vocab_size, truncate)
+    weights, each = settings.weights(), settings.per_source()
+
+    def builder(source: DataSettings, eval_files: Sequence[Path] = ()) -> Callable[[Notes], text.TextBuilder]:
+        arguments = (source, tokenizer, template, context, vocab_size, truncate)
+        return partial(text.TextBuilder, *arguments, file_settings=dict.fromkeys(eval_files, each[0]))
+
     if settings.streaming:
         from isles.workers.data.streaming.dataset import open_streams
 
-        return open_streams(settings, builder, context)
-    weights, each = settings.weights(), settings.per_source()
+        return open_streams(settings, builder(each[0]), context)
     notes = [Notes() for _ in each]
     found = [find_sources(one, own, images=False) for one, own in zip(each, notes, strict=True)]
     check_disjoint_files(settings, found)
-    parts = [
-        _load(*source, key, builder, lambda _: text.decode_example, images=False)
-        for source in zip(each, found, notes, strict=True)
-    ]
+    parts = []
+    for source, files, own_notes in zip(each, found, notes, strict=True):
+        if settings.eval_data and source.reading() != each[0].reading():
+            own_key, make_builder = [*key, each[0].reading()], builder(source, files.validation)
+        else:
+            own_key, make_builder = key, builder(source)
+        parts.append(
+            _load(source, files, own_notes, own_key, make_builder, lambda _: text.decode_example, images=False)
+        )
     if len(parts) == 1:
         return parts[0]
     return combine([one.data for one in each], parts, weights, has_eval=bool(settings.eval_data))
@@ -92,6 +106,10 @@ def load_images(settings: DataSettings) -> PreparedData:
 
     if settings.streaming or settings.data_weights:
         raise UsageError("--streaming and --data-weights apply only to text. Leave them out for images.")
+    first, *others = (source.reading() for source in settings.per_source())
+    if any(other != first for other in others):
+        raise UsageError("Sources of images share their classes and columns. Pass each column flag once.")
+    settings = settings.model_copy(update=first)
 
     def decoder(labels: list[str]) -> Callable[[bytes], Any]:
         return partial(decode_example, {label: index for index, label in enumerate(labels)})
@@ -111,7 +129,9 @@ def holds_images(settings: DataSettings) -> bool:
     if tables := [path for path in files if format_of(path, settings.data_version).is_image_table]:
         with reading(min(tables)), min(tables).open("rb") as file:
             for batch in table_batches(min(tables), file):
-                return bool(image_columns(batch.schema)) and not Layouts(settings).matching(batch.schema.names)
+                return bool(image_columns(batch.schema)) and not Layouts(settings.per_source()[0]).matching(
+                    batch.schema.names
+                )
     return 2 * sum(format_of(path).holds == "image" for path in files) > len(files)
 
 
@@ -195,6 +215,19 @@ def _build(
                 failure = f"{name} has no usable {split} examples."
                 raise UsageError(" ".join([failure, *notes.sentences(), "Fix the data or pass other files."]))
             digests.append(digest)
+    are_other_files = set(map(Path.resolve, sources.train)).isdisjoint(map(Path.resolve, sources.validation))
+    if settings.eval_data and settings.data_version > 2 and are_other_files:  # the same files have their own warning
+        _note_repeated_examples(folder, settings, notes)
     metadata = builder.describe()
     digest = digest_of(json.dumps([digests, metadata["labels"]]).encode())
     return {**metadata, "digest": digest, "warnings": notes.sentences(), "totals": dict(notes.totals)}
+
+
+def _note_repeated_examples(folder: Path, settings: DataSettings, notes: Notes) -> None:
+    """Warn if much of `--eval-data` is also trained on, whatever the names and formats of the files."""
+    validation = Examples(folder / "validation", hash)
+    probed = Counter(validation[row] for row in range(0, len(validation), 1 + len(validation) // HELD_OUT_MAX))
+    repeated = probed.keys() & filter(probed.__contains__, Examples(folder / "train", hash))
+    if (share := sum(probed[example] for example in repeated) / probed.total()) >= REPEATED_SHARE:
+        reason = f"{share:.0%} of the examples of --eval-data are also trained on"
+        notes.add("Validating on", "training source", reason, settings.data, COPY_REMEDY)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Final, Literal, Self
+from typing import Annotated, Any, Final, Self
 
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
 from isles.proto.errors import ConfigError
 
@@ -23,6 +23,25 @@ SOURCES_MAX: Final = 30
 Text = Annotated[str, Field(max_length=4096)]
 Lines = Annotated[str, Field(max_length=65_536, json_schema_extra={"separator": "\n"})]
 """One value per line. The flag may repeat, and a settings file may give an array."""
+
+LAYOUTS: Final = ("auto", "text", "prompt_completion", "instruction", "messages", "sharegpt", "tokens")
+TOKEN_TYPES: Final = ("uint16", "uint32", "int64")
+READING_SETTINGS: Final = ("layout", "text_column", "prompt_column", "completion_column", "label_column", "token_dtype")
+"""Settings with one value for all sources, or a line for each. `eval_data` is read like the first source."""
+_EACH: Final = "; one, or one for each --data"
+
+
+def _choice_lines(choices: Sequence[str]) -> Any:
+    return Field(json_schema_extra={"separator": "\n", "enum": list(choices)})
+
+
+def _choice_check(choices: Sequence[str]) -> AfterValidator:
+    def check(value: str) -> str:
+        if not set(split_sources(value)) <= set(choices):
+            raise ValueError(f"Input should be one of {', '.join(choices)}")
+        return value
+
+    return AfterValidator(check)
 
 
 def split_sources(value: object) -> list[str]:
@@ -62,19 +81,20 @@ class DataSettings(BaseModel):
         default="", description="branch, tag or commit of a Hub dataset; one, or one for each --data"
     )
     eval_data_revision: Text = Field(default="", description="the same for validation data on the Hub")
-    layout: Literal["auto", "text", "prompt_completion", "instruction", "messages", "sharegpt", "tokens"] = Field(
-        default="auto", description="how records become examples; auto decides by the column names"
+    layout: Annotated[Lines, _choice_lines(LAYOUTS), _choice_check(LAYOUTS)] = Field(
+        default="auto", description="how records become examples; auto decides by the column names" + _EACH
     )
-    text_column: Text = Field(
-        default="", description="column that holds the text or, with --layout, the messages or token IDs"
+    text_column: Lines = Field(
+        default="", description="column that holds the text or, with --layout, the messages or token IDs" + _EACH
     )
-    prompt_column: Text = Field(default="", description="column that holds the prompt or instruction")
-    completion_column: Text = Field(default="", description="column that holds the completion or response")
-    label_column: Text = Field(
-        default="", description="column that holds the class of an image, or marks answers as good or bad; or none"
+    prompt_column: Lines = Field(default="", description="column that holds the prompt or instruction" + _EACH)
+    completion_column: Lines = Field(default="", description="column that holds the completion or response" + _EACH)
+    label_column: Lines = Field(
+        default="",
+        description="column that holds the class of an image, or marks answers as good or bad; or none" + _EACH,
     )
-    token_dtype: Literal["uint16", "uint32", "int64"] = Field(
-        default="uint16", description="integer type of token files that have no header"
+    token_dtype: Annotated[Lines, _choice_lines(TOKEN_TYPES), _choice_check(TOKEN_TYPES)] = Field(
+        default="uint16", description="integer type of token files that have no header" + _EACH
     )
     chat_template: Text = Field(
         default="", description="file with a Jinja chat template that replaces the model's; compared by digest"
@@ -86,19 +106,30 @@ class DataSettings(BaseModel):
 
     def per_source(self) -> list[Self]:
         """Return a copy of the settings for each source of `data`. Raises ConfigError if they are inconsistent."""
-        names, revisions = split_sources(self.data), split_sources(self.data_revision)
+        names = split_sources(self.data)
         if len(names) > SOURCES_MAX:
             raise ConfigError(f"--data names {len(names)} sources. Pass at most {SOURCES_MAX}; a glob counts as one.")
         for number, name in enumerate(names, 1):
             if len(names) > 1 and (not name or name in names[: number - 1]):
                 raise ConfigError(f"Source {number} of --data is empty or repeats an earlier one. Name each one once.")
-        if len(revisions) not in (1, len(names)):
-            raise ConfigError(
-                f"There are {len(revisions)} values of --data-revision for {len(names)} of --data. Pass one for all, "
-                "or one for each, with '' for a source that needs none."
-            )
-        pairs = zip(names, revisions * len(names), strict=False)
-        return [self.model_copy(update={"data": name, "data_revision": revision}) for name, revision in pairs]
+        values = {"data": names}
+        for setting in ("data_revision", *READING_SETTINGS):
+            value = getattr(self, setting)
+            is_one_name = len(names) == 1 and setting.endswith("_column")  # a header cell may have a line break
+            lines = [value] if is_one_name else split_sources(value)
+            if len(lines) not in (1, len(names)):
+                default = DataSettings.model_fields[setting].default or "''"
+                raise ConfigError(
+                    f"There are {len(lines)} values of --{setting.replace('_', '-')} for {len(names)} of --data. Pass "
+                    f"one for all, or one for each, with {default} for a source that needs none."
+                )
+            values[setting] = lines if len(lines) == len(names) else lines * len(names)
+        rows = zip(*values.values(), strict=True)
+        return [self.model_copy(update=dict(zip(values, row, strict=True))) for row in rows]
+
+    def reading(self) -> dict[str, str]:
+        """Return the settings that say how the records of one source are read."""
+        return {name: getattr(self, name) for name in READING_SETTINGS}
 
     def weights(self) -> list[float]:
         """Return `data_weights` scaled to a sum of 1, or no weights. Raises ConfigError if they are invalid."""

@@ -31,6 +31,8 @@ SPLIT_WORDS: Final = {
 LARGE_BYTES: Final = 20 * 10**9
 """Size of a source from which streaming is suggested. Preparing it takes hours of CPU time and as much disk again."""
 
+COPY_REMEDY: Final = "The validation loss will not show overfitting. Pass other --eval-data, or none to hold some out."
+
 File = TypeVar("File", str, Path)
 
 

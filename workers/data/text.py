@@ -8,9 +8,9 @@ from __future__ import annotations
 import copy
 import sys
 from collections import Counter
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 from itertools import chain, pairwise
 from pathlib import Path
 from typing import Any, Final
@@ -55,6 +55,7 @@ class TextBuilder:
     """Converts files to stored examples, and keeps counts and previews.
 
     The arguments are those of `load_text`, and `template`: the text of the `--chat-template` file, if there is one.
+    `settings` are those of one source, and `file_settings` replace them for some files.
 
     Records are read, converted and rendered ahead into steps (the `_plan` methods), whose texts are tokenised in
     batches. The steps then run in order, and only they may count, pack, preview or use `_notes`.
@@ -69,9 +70,14 @@ class TextBuilder:
         vocab_size: int,
         truncate: bool,
         notes: Notes,
+        file_settings: Mapping[Path, DataSettings] | None = None,
     ) -> None:
         self._early_notes = DeferredNotes(notes)
-        self._layouts = Layouts(settings, self._early_notes)
+        self._layouts_for = cache(partial(Layouts, notes=self._early_notes))
+        self._settings, self._file_settings = settings, file_settings or {}
+        self._layouts = self._layouts_for(settings)
+        self._source_name = settings.data
+        self._source_layouts: dict[str, str] = {}
         if template:
             tokenizer = copy.copy(tokenizer)
             tokenizer.chat_template = template
@@ -115,12 +121,17 @@ class TextBuilder:
         yield last
         self._position = Position()
 
-    def convert(self, records: Sequence[tuple[str, Any]], others: Sequence[Any] = ()) -> Iterator[bytes]:
+    def convert(
+        self, records: Sequence[tuple[str, Any]], others: Sequence[Any] = (), settings: DataSettings | None = None
+    ) -> Iterator[bytes]:
         """Yield the examples of (place, record) pairs, ending with the last, short window.
 
-        `others` are further records of the source, which only count in decisions about a whole column.
+        `others` are further records of the source, which only count in decisions about a whole column. `settings`
+        are those of the source, if it is not the first.
         """
-        self._layouts.start_file(lambda: chain(others, (record for _, record in records)))
+        settings = settings or self._settings
+        self._layouts, self._source_name = self._layouts_for(settings), settings.data
+        self._layouts.start_file(lambda: chain(others, (record for _, record in records)), is_block=True)
         steps = (step for place, record in records for step in self._plan_record(record, place))
         with closing(encode_ahead(steps, self._encoder)) as ready:
             for step, known in ready:
@@ -162,6 +173,8 @@ class TextBuilder:
         """Return the metadata of all splits, once they have been read."""
         (layout, _), *others = self._counts.most_common()
         for other, count in others:
+            if len(self._source_layouts) > 1 and other in self._source_layouts.values():
+                continue  # the sources of a mixture may differ
             place = f"{other} in {count:,} of the records, first at {self._first_places[other]}"
             self._notes.add("Included", "more layout", f"besides {layout}", place)
         special = self._encoder.special_ids
@@ -194,6 +207,7 @@ class TextBuilder:
         """Yield the steps after `start`. Earlier records of its file are read again, but not tokenised."""
         progress.skip(files[: start.files])
         for index, path in enumerate(files[start.files :], start.files):
+            self._layouts = self._layouts_for(self._file_settings.get(path, self._settings))
             with reading(path), progress.open(path) as file:
                 for number, (place, record) in enumerate(read_records(path, file, self._layouts, self._early_notes)):
                     if (index, number) < start[:2]:
@@ -322,6 +336,7 @@ class TextBuilder:
 
     def _count(self, layout: str, place: str) -> None:
         self._counts[layout] += 1
+        self._source_layouts.setdefault(self._source_name, layout)
         self._first_places.setdefault(layout, place)
 
     def _tokenise(self, example: Example, known: Encoded | None, *, is_chat: bool) -> _Tokenised:
@@ -382,9 +397,16 @@ class TextBuilder:
 
     def _check_ids(self, ids: Ids, place: str) -> None:
         if len(outside := ids[(ids < 0) | (ids >= self._vocab_size)]):
+            for text, token in self._encoder.special_ids.items():
+                if token == outside[0]:
+                    raise UsageError(
+                        f"{place}: the tokenizer has the added token {text!r} (ID {token}), but the model has "
+                        f"embeddings for only {self._vocab_size:,} tokens. Save the model again after "
+                        "model.resize_token_embeddings(len(tokenizer)) or, from scratch, raise its vocab_size."
+                    )
             raise UsageError(
                 f"{place}: token ID {outside[0]} is outside the model's vocabulary of {self._vocab_size:,}. "
-                "Use the --model that the data was tokenised for and, for a .bin file, check --token-dtype."
+                "Use the --model that the data was tokenised for and, for a token file, check --token-dtype."
             )
 
     def _preview(self, ids: Ids, mask: Mask) -> None:

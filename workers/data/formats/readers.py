@@ -15,7 +15,7 @@ import re
 import shutil
 import tempfile
 import zlib
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from itertools import chain, islice
@@ -348,7 +348,15 @@ def _csv_header(lines: list[str], layouts: Layouts) -> tuple[int, str, list[str]
                 )
                 return next(earlier, (index, delimiter, cells[delimiter]))
             rows.append((index, delimiter, cells[delimiter]))
+    name = lines[0].strip().strip('"')
+    if layouts.text_column([{name: "text"}]) and 2 * _most_wide_rows(rows) < len(lines):
+        return 0, ",", [name]  # one column, in which a few cells have a delimiter
     return next((row for row in rows if sum(map(bool, row[2])) > 1), rows[0])
+
+
+def _most_wide_rows(rows: list[tuple[int, str, list[str]]]) -> int:
+    """Return in how many lines the likeliest delimiter separates cells."""
+    return max(Counter(delimiter for _, delimiter, cells in rows if len(cells) > 1).values(), default=0)
 
 
 def _csv_records(path: Path, text: TextIO, layouts: Layouts, notes: Notes) -> Records:

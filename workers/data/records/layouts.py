@@ -5,7 +5,10 @@ Each step removes the columns that it uses from the row, and those that remain a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from functools import cache
+from itertools import islice
 from typing import Any, Final
 
 from isles.proto.errors import UsageError, shown
@@ -29,6 +32,7 @@ from isles.workers.data.records.preferences import (
     split_chat_pair,
     split_text_pair,
 )
+from isles.workers.data.records.text_column import lone_text_column
 from isles.workers.data.records.values import (
     as_flag,
     as_json,
@@ -70,6 +74,9 @@ UNSUPPORTED: Final = {
 }
 """Columns of known formats that isles does not train on, with the cause and the remedy."""
 
+PROBED_RECORDS: Final = 100
+"""The first records of a file, which decide whether it has a lone text column."""
+
 OTHER_COLUMNS: Final = (
     "Such values are not trained on. To use one, move it into the text, or choose the columns with --text-column, or "
     "with --prompt-column and --completion-column."
@@ -102,6 +109,8 @@ class Layouts:
         self._fallback: Columns = {}
         if not self._is_version_1 and layout in ("auto", "prompt_completion", "instruction"):
             self._fallback = {"instruction" if layout == "auto" else layout: _named(pair, [QUESTIONS, ANSWERS])}
+        self._finds_text = settings.data_version > 2 and self._layout in ("auto", "text") and not settings.text_column
+        self._file_text_column: Callable[[], str | None] | None = None
         answer_column = column_key(settings.completion_column or settings.text_column)
         self._reads_pairs = not (
             self._is_version_1
@@ -125,11 +134,28 @@ class Layouts:
     def holds_records(self, name: str, items: list[Any]) -> bool:
         """Return whether an array of objects in a JSON file's outer object holds records, as in `{"data": [...]}`."""
         is_record_field = not self._is_version_1 and ((name,) in UNSUPPORTED or self.is_message(items[0]))
-        return bool(self.matching(items[0])) and not is_record_field
+        return bool(self.matching(items[0]) or self.text_column(items[:PROBED_RECORDS])) and not is_record_field
 
-    def start_file(self, records: Callable[[], Iterable[Any]]) -> None:
-        """Begin another file. `records` reads it again, for decisions that need a whole column."""
+    def text_column(self, records: Iterable[Any]) -> str | None:
+        """Return the lone text column of records that fit no layout and are no part of a conversation; or None."""
+        if not self._finds_text:
+            return None
+        rows = [record for record in records if isinstance(record, dict)]
+        names = {column_key(name) for row in rows for name in row}
+        is_unsupported = any(names.issuperset(columns) for columns in UNSUPPORTED)
+        if self.matching(names) or is_unsupported or names.intersection(QUESTIONS + CHATS + CHOSEN + REJECTED):
+            return None
+        return lone_text_column(rows)
+
+    def start_file(self, records: Callable[[], Iterable[Any]], *, is_block: bool = False) -> None:
+        """Begin another file. `records` reads it again, for decisions that need a whole column.
+
+        A block may have records of several files, so each of them shows its own text column.
+        """
         self._labels.start_file(records)
+        self._file_text_column = None
+        if not is_block:
+            self._file_text_column = cache(lambda: self.text_column(_first_records(records())))
 
     def convert(self, record: Any, place: str) -> tuple[str, Content]:
         """Return a record's layout and content.
@@ -169,7 +195,7 @@ class Layouts:
             if layouts := _matching(columns, row) or _matching(columns, map(column_key, record))[:1]:
                 break
         else:
-            return self._only_chat(record, row, report.place)
+            return self._only_column(record, row, report.place)
         if len(layouts) > 1:
             raise UsageError(
                 f"{report.place}: the layout is ambiguous. The columns are {_listed(record)}. "
@@ -186,21 +212,33 @@ class Layouts:
             row.pop(name, None)
         return layouts[0], values
 
-    def _only_chat(self, record: Row, row: Row, place: str) -> tuple[str, list[Any]]:
-        """Select the one column that holds a chat, whatever its name."""
+    def _only_column(self, record: Row, row: Row, place: str) -> tuple[str, list[Any]]:
+        """Select the one column that holds a chat or text, whatever its name."""
         if self._layout in ("auto", "messages", "sharegpt") and not self.settings.text_column:
             chats = [name for name, value in row.items() if is_chat(_nested(value))]
             if len(chats) == 1 and chats[0] not in (*QUESTIONS, *REJECTED):
                 return "messages", [row.pop(chats[0])]
         if not row:
             raise RecordError("empty record")
+        column = self._file_text_column() if self._file_text_column else self.text_column([record])
+        if column in row:
+            return "text", [row.pop(column)]
+        if (column and column in map(column_key, record)) or (self._finds_text and self._is_blank(record, row)):
+            raise RecordError("empty text")
         expected = " or ".join(" + ".join(names[0] for names in required) for required in self._columns.values())
         causes = [f"{cause}." for names, cause in UNSUPPORTED.items() if row.keys() >= set(names)]
         cause = f"cannot tell what to train on. The columns are {_listed(record)}; expected {expected}."
         if not causes and row.keys() & set(QUESTIONS) and not row.keys() & set(ANSWERS):
             cause += " There is a prompt but no answer: prompts alone are for online methods such as TRL's GRPOTrainer."
         remedy = "Choose with --text-column, or with --prompt-column and --completion-column."
+        if self.settings.reading() != DataSettings().reading():
+            remedy += " In a mixture, repeat a flag to give each --data its own value."
         raise UsageError(f"{place}: {causes[0] if causes else f'{cause} {remedy}'}")
+
+    def _is_blank(self, record: Row, row: Row) -> bool:
+        """Return whether a record of a block would have a lone text column, if its one empty cell were filled."""
+        empty = [name for name in record if column_key(name) not in row]
+        return not self._file_text_column and any(self.text_column([{**record, name: "text"}]) for name in empty)
 
     def _read(self, record: Row, row: Row, report: Report) -> tuple[str, list[Any], bool]:
         """Do what `_select` does, under the rules of version 2. Also return whether only the last answer was rated."""
@@ -315,6 +353,12 @@ class Layouts:
         elif row.get("system") == messages[0]["content"]:
             del row["system"]
         return Chat(messages, to_tools(tools))
+
+
+def _first_records(records: Iterable[Any]) -> Iterator[Any]:
+    """Yield the start of a file, up to a malformed record. That is reported when its turn comes."""
+    with suppress(UsageError):
+        yield from islice(records, PROBED_RECORDS)
 
 
 def _keep_last_answer(messages: list[Message]) -> None:

@@ -15,7 +15,7 @@ from isles.workers.data.prepared import PreparedData
 from isles.workers.data.sampling.mixed_stream import SHARDS_PER_INTERLEAVED
 from isles.workers.data.sampling.mixture import Selection, WeightedSources, interleaved, mixed_validation, short_labels
 from isles.workers.data.settings import DataSettings, joined_pins
-from isles.workers.data.sources import check_disjoint
+from isles.workers.data.sources import COPY_REMEDY, check_disjoint
 from isles.workers.data.streaming.listing import Listing, list_source
 from isles.workers.data.streaming.parts import PART_BYTES_MAX
 from isles.workers.data.streaming.source import Converter, StreamedSource
@@ -67,12 +67,12 @@ def open_streams(settings: DataSettings, make_builder: Callable[[Notes], TextBui
             raise UsageError(" ".join([failure, *notes.sentences(), "Fix the data or pass other files."]))
         return _Sample(examples, context * TOKEN_TYPE.itemsize)
 
-    for listing in listings:
+    for listing, own in zip(listings, each, strict=True):
         supplied = evaluation or listing
         source = StreamedSource(
             listing.store,
             listing.train,
-            settings,
+            own,
             converter,
             num_shards_max=SHARDS_MAX // len(listings),
             holds_out=not supplied.validation,
@@ -83,9 +83,7 @@ def open_streams(settings: DataSettings, make_builder: Callable[[Notes], TextBui
         if not supplied.validation:
             validation.append(samples[-1])
         elif evaluation is None or not validation:
-            validation.append(
-                sample(StreamedSource(supplied.store, supplied.validation, settings, converter), supplied)
-            )
+            validation.append(sample(StreamedSource(supplied.store, supplied.validation, own, converter), supplied))
             converter.builder.take_previews()
     sizes = [source.parts.num_bytes for source in sources]
     weights = given or [size / sum(sizes) for size in sizes]
@@ -135,7 +133,10 @@ def _without(listing: Listing, evaluation: Listing, notes: Notes) -> Listing:
             rest.append(file)
     if not rest:
         raise UsageError(f"--eval-data names all files of {listing.store.label}. Leave it out to hold out a sample.")
-    return replace(listing, train=rest)
+    listing = replace(listing, train=rest)
+    for file in listing.copies_of(evaluation):
+        notes.add("Validating on", "training file", "--eval-data has a copy", file.name, COPY_REMEDY)
+    return listing
 
 
 def _describe(label: str, weight: float, listing: Listing, source: StreamedSource) -> str:

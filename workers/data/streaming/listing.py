@@ -29,6 +29,8 @@ NUMBER_RANGE: Final = re.compile(r"\{(\d{1,9})\.\.(\d{1,9})\}")
 """Stands for several files in a web address, as in `part-{000..127}.jsonl`."""
 WEB_FILES_MAX: Final = 100_000
 LOOKUP_THREADS: Final = 16
+COMPARED_FILES: Final = 4
+"""Pairs of files that are compared to find a copy of the validation data. Each takes four requests."""
 PROBED_FILES: Final = 256
 PROBE_BYTES: Final = 4096
 """Copies of a local file share no version, so the digest covers this much of both ends of `PROBED_FILES` files."""
@@ -54,15 +56,30 @@ class Listing:
             for file in files:
                 version = file.version
                 if isinstance(self.store, FolderStore):
-                    version = self._probe(file) if file in probed else ""
+                    version = self.probe(file) if file in probed else ""
                 name = file.name if len(files) > 1 else ""
                 digest.update(ascii((name, file.size, version)).encode())
             digest.update(b"\n")
         return digest.hexdigest()
 
-    def _probe(self, file: File) -> str:
+    def copies_of(self, evaluation: Listing) -> list[File]:
+        """Return the training files that have the size, start and end of a validation file of another listing."""
+        by_size: dict[int, list[File]] = {}
+        for file in evaluation.validation:
+            by_size.setdefault(file.size, []).append(file)
+        pairs = [(file, other) for file in self.train for other in by_size.get(file.size, [])[:COMPARED_FILES]]
+        pairs.sort(key=_unlikeness)  # token files often have equal sizes
+        return [file for file, other in pairs[:COMPARED_FILES] if self.probe(file) == evaluation.probe(other)]
+
+    def probe(self, file: File) -> str:
+        """Return a digest of both ends of a file."""
         size = min(file.size, PROBE_BYTES)
         return digest_of(self.store.read(file, 0, size) + self.store.read(file, file.size - size, file.size))
+
+
+def _unlikeness(pair: tuple[File, File]) -> tuple[bool, bool]:
+    first, second = pair
+    return first.version != second.version, Path(first.name).name != Path(second.name).name
 
 
 def list_source(settings: DataSettings, setting: str, notes: Notes) -> Listing:

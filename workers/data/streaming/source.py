@@ -11,6 +11,7 @@ constants here decide what stored cursors mean, so changing one needs a new `dat
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -66,17 +67,24 @@ class Converter:
         self.builder = builder
         self._notes = notes
         self._lock = Lock()
-        self._reported = (0, 0)
+        self._reported = [0, 0]
+        self._settings: DataSettings | None = None
+
+    def for_source(self, settings: DataSettings) -> Converter:
+        """Return a converter with a source's layout and columns, which shares everything else with this one."""
+        other = copy.copy(self)
+        other._settings = settings  # noqa: SLF001
+        return other
 
     def examples(self, records: Pairs, others: Sequence[Any], skip: Skip) -> list[bytes]:
         """Tokenise and pack records as `TextBuilder.convert` does. `skip` is called for each one that is malformed."""
         with self._lock:
             try:
-                return list(self.builder.convert(records, others))
+                return list(self.builder.convert(records, others, self._settings))
             except UsageError:
                 list(self.builder.convert([]))  # drops the half-packed window
                 usable = [record for record in records if self._is_usable(record, others, skip)]
-                return list(self.builder.convert(usable, others))
+                return list(self.builder.convert(usable, others, self._settings))
 
     def new_warnings(self) -> tuple[str, ...]:
         """Return the warnings if there is a new kind, or if their count has doubled."""
@@ -84,12 +92,12 @@ class Converter:
             sentences, total = self._notes.sentences(), self._notes.totals.total()
             if len(sentences) == self._reported[0] and total <= 2 * self._reported[1]:
                 return ()
-            self._reported = len(sentences), total
+            self._reported[:] = len(sentences), total
             return sentences
 
     def _is_usable(self, record: tuple[str, Any], others: Sequence[Any], skip: Skip) -> bool:
         try:
-            list(self.builder.convert([record], others))
+            list(self.builder.convert([record], others, self._settings))
         except UsageError as error:
             list(self.builder.convert([]))
             skip(error)
@@ -128,7 +136,7 @@ class StreamedSource:
                 f"{store.label} has {len(self.parts):,} parts, too many for the cursors of {self.num_shards:,} shards. "
                 "Compress its files, or mix fewer sources."
             )
-        self._reader, self._converter = SpanReader(store, settings), converter
+        self._reader, self._converter = SpanReader(store, settings), converter.for_source(settings)
         self._sampled = self.parts.spread(min(SAMPLE_PARTS, -(-len(self.parts) // 2) if holds_out else SAMPLE_PARTS))
         limit = int(HELD_OUT_SHARE * self.parts.num_bytes / len(self._sampled)) if holds_out else SAMPLE_CHARS
         self._sample_chars = max(1, min(SAMPLE_CHARS, limit))

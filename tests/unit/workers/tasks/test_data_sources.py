@@ -65,6 +65,20 @@ def test_a_repeated_flag_overrides_where_it_cannot_mean_a_mixture(flags, data, r
     assert (task.data, task.data_revision) == (data, revision)
 
 
+@pytest.mark.parametrize(
+    ("flags", "expected"),
+    [
+        ("--data=a --data=b --layout=TEXT --text-column=x", [("text", "x"), ("text", "x")]),
+        ("--data=a --layout=auto --text-column= --data=b --layout=text --text-column=y", [("auto", ""), ("text", "y")]),
+        ("--data=a --layout=tokens --layout=text --text-column=x --text-column=y", [("text", "y")]),
+        ("--data=a --data=b --data=a --text-column=x --text-column=y --text-column=z", [("auto", "z"), ("auto", "y")]),
+    ],
+)
+def test_layout_and_column_flags_repeat_for_each_source(flags, expected):
+    task = config_of(*flags.split(" ")).sections["task"]
+    assert [(source.layout, source.text_column) for source in task.per_source()] == expected
+
+
 def test_a_signed_url_reaches_children_only_through_the_environment():
     config = config_of("--data=s3://bucket/a", f"--data={SIGNED}")
     assert 'data = "s3://bucket/a\\nhttps://host.invalid/a.jsonl?***"' in config.to_toml()
