@@ -11,8 +11,10 @@ from isles.workers.data.records.values import column_key, is_empty
 
 CODE_COLUMN: Final = "content"
 """The Stack and the corpora made from it have this column among dozens of other strings."""
-NUMBER: Final = re.compile(r"[-+]?[\d.,]+(e[-+]?\d+)?|true|false", re.IGNORECASE)
-"""A cell that is no text, although CSV stores it as a string."""
+NUMBER: Final = re.compile(
+    r"[-+]?([\d.,]+(e[-+]?\d+)?%?|inf(inity)?)?|true|false|nan|n/?a|null|#[\w/]+[!?]?", re.IGNORECASE
+)
+"""A cell that is no text, although CSV stores it as a string: a number, a flag, or the mark of a missing value."""
 
 
 def lone_text_column(records: Iterable[dict[str, Any]]) -> str | None:

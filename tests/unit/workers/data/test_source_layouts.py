@@ -62,7 +62,7 @@ LONE = {
     "stack.jsonl": [{"hexsha": "ab12", "path": "a.py", "licenses": ["mit"], "content": text} for text in "ab"],
     "code.jsonl": [{"id": "x", "Code": text, "stars": 3, "forks": None} for text in ("", "a", "b")],
     "wrapped.json": json.dumps({"data": [{"body": "a"}, {"body": "b"}]}),
-    "scores.csv": "score,sentence\n0.5,a\n1,\n2,b\n",
+    "scores.csv": "score,sentence\n0.5,a\nNaN,\n#DIV/0!,b\n",
     "single.csv": "sentence\na\nb\n",
 }
 
