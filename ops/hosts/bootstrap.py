@@ -1,11 +1,14 @@
 """Set up a host: receive files, install isles with uv, and hand the session to the agent.
 
-The launcher sends this file as the program of the host's `python3`, so it uses only Python 3.6 and its standard
+The launcher sends this file as the program of a Python on the host, so it uses only Python 3.6 and its standard
 library. It reads requests as JSON lines, and answers each with progress reports and then a result or an error. All that
 it writes is in one private folder, which several runs and, over NFS, several hosts may share:
 
-    bin/, python/, uv-cache/   uv and its downloads            envs/<digest>/         one environment per installation
-    files/<launcher>/<path>    copies of the launcher's files  runs/<run>/<worker>/   key, checkpoints and logs
+    bin/, python/, uv-cache/   uv and its downloads
+    envs/<digest>/             one environment per installation
+    files/<launcher>/<path>    the latest copy of each file of a launcher, from which trees are filled
+    trees/<digest>/            exactly the files of an installation, or of built-in workers, which only read them
+    runs/<run>/<worker>/       key, checkpoints and logs, and in `tree/` the files of a worker with the user's code
 """
 
 import configparser
@@ -14,6 +17,7 @@ import errno
 import fcntl
 import glob
 import hashlib
+import itertools
 import json
 import os
 import platform
@@ -22,10 +26,12 @@ import select
 import shutil
 import subprocess
 import sys
+import tempfile
 import time
 import zipfile
 from pathlib import Path
 from typing import Any, Iterator, Sequence  # noqa: UP035
+from urllib.parse import unquote, urlsplit
 
 GREETING = "isles bootstrap 1"
 SILENCE_SECONDS = 90.0
@@ -41,6 +47,13 @@ SYNC_BYTES = 16 << 20
 PARTIAL_SECONDS = 7 * 86_400.0
 """Age at which a partial file is deleted. Its source has probably changed."""
 READ_BYTES = 1 << 20
+OWN_COPY_BYTES = 128 << 20
+"""A script gets its own copies of its smallest files up to this total, so that it may edit them. The rest are links."""
+SOURCES_VARIABLE = "${ISLES_SOURCES}"
+"""Stands for the URL of the installation's tree in a line of requirements."""
+STARTUP_FILES = (".bashrc", ".bash_profile", ".profile", ".zshrc")
+USEFUL_EXPORT = r"(?im)^\s*export\s+((?:HF|PIP|UV)_\w+|(?:https?|all)_proxy|SSL_CERT_FILE|REQUESTS_CA_BUNDLE)="
+SYSTEM_CERTIFICATES = ("/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem")
 UV_VERSION_MIN = (0, 8)
 GPU_DRIVER_FILES = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")
 LEGACY_BACKEND = "cu126"
@@ -61,7 +74,16 @@ for index in {torch.cuda.get_device_capability(index): index for index in range(
 """
 NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)
 DISK_REMEDY = "Free space there, or choose another disk with --host-dir."
-INDEX_REMEDY = "Check that the host reaches a package index, and see --torch-source and --host-python."
+PACKAGE_REMEDY = "Check that the host's index has these packages, and see --torch-source and --host-python."
+HOP_REMEDIES = (
+    (
+        r"invalid peer certificate|UnknownIssuer",
+        "The host does not trust its certificate. Set `cert` in pip.conf there.",
+    ),
+    (r"tunnel error|proxy auth", "The host's proxy does not connect to it. Check `proxy` in pip.conf and HTTPS_PROXY."),
+    (r"\b40[13] (Unauthorized|Forbidden)", "It refuses the host's login. Check pip.conf and ~/.netrc there."),
+    (r"error sending request|dns error|Request failed after", "Check that the host reaches it, and any proxy."),
+)
 
 
 class StepError(Exception):
@@ -84,7 +106,9 @@ class Input:
         while self._buffer.find(b"\n", start) < 0:
             start = len(self._buffer)
             self._fill(seconds)
-        return json.loads(self.read(self._buffer.index(b"\n", start) + 1).decode())
+        request = json.loads(self.read(self._buffer.index(b"\n", start) + 1).decode())
+        # File names must have the launcher's bytes, whatever the locale is here.
+        return json.loads(os.fsdecode(json.dumps(request, ensure_ascii=False).encode("utf-8", "surrogateescape")))
 
     def read(self, count: int) -> bytearray:
         """Return 1 to `count` bytes."""
@@ -132,6 +156,42 @@ def size_of(path: Path) -> int:
     return path.stat().st_size if path.is_file() else -1
 
 
+def version_of(path: Path, stamp: str) -> str:
+    """Combine the launcher's stamp with the time of the copy, which changes if a script writes to it."""
+    return f"{stamp} {path.stat().st_mtime_ns}" if path.is_file() else ""
+
+
+def set_mode(path: Path, mode: int) -> None:
+    with contextlib.suppress(OSError):  # some disks refuse chmod, and no file here holds a key
+        path.chmod(mode)
+
+
+def make_room(target: Path) -> None:
+    """Prepare for a file at `target`, where the launcher may have had a folder, or a file in place of a parent."""
+    for parent in target.parents if not target.parent.is_dir() else ():
+        if parent.is_file():
+            parent.unlink()
+    if target.is_dir():
+        shutil.rmtree(target)
+    target.parent.mkdir(parents=True, exist_ok=True)
+
+
+def read_journal(path: Path) -> "dict[str, str]":
+    """Return the last version that a journal records for each name."""
+    versions = {}
+    with contextlib.suppress(FileNotFoundError), path.open(encoding="ascii", errors="replace") as journal:
+        for line in journal:
+            with contextlib.suppress(ValueError):
+                name, version = json.loads(line)
+                versions[name] = version
+    return versions
+
+
+def append_journal(path: Path, name: str, version: str) -> None:
+    with path.open("a", encoding="ascii") as journal:
+        journal.write("\n" + json.dumps([name, version]))  # a crash may have left the last line incomplete
+
+
 @contextlib.contextmanager
 def locked(path: Path, activity: str) -> Iterator[None]:
     with path.open("a") as file:
@@ -161,36 +221,23 @@ class Receiver:
 
         Earlier copies that match `patterns` but are no longer among `files` are deleted.
         """
-        stamps = self._read_journal()
-        self._prune(patterns, set(stamps) - {name for name, *_ in files})
-        missing = [
-            (index, self._resume_offset(name, stamp))
-            for index, (name, size, stamp, _) in enumerate(files)
-            if stamps.get(name) != stamp or size_of(self._root / name) != size
-        ]
-        needed, free = sum(files[index][1] - offset for index, offset in missing), shutil.disk_usage(self._root).free
-        if needed > free:
-            sizes = f"{free / 1e9:.3g} GB free, but the files need {needed / 1e9:.3g} GB"
-            raise StepError(f"The disk of {self._root} has {sizes}. {DISK_REMEDY}")
-        say(result={"files": missing})
-        with self._journal.open("a", encoding="ascii") as journal:
-            journal.write("\n" if missing else "")  # ends a line that a crash left incomplete
-            for index, offset in missing:
-                name, size, stamp, mode = files[index]
-                self._write(self._partial(name, stamp), offset, size, mode, self._root / name)
-                print(json.dumps([name, stamp]), file=journal, flush=True)
+        versions = read_journal(self._journal)
+        self._prune(patterns, set(versions) - {name for name, *_ in files})
+        missing = []
+        for index, (name, size, stamp, _) in enumerate(files):
+            version = version_of(self._root / name, stamp)
+            if versions.get(name) not in (stamp, version) or size_of(self._root / name) != size:
+                missing.append((index, self._resume_offset(name, stamp)))
+            elif versions[name] == stamp:  # isles 0.3.0 recorded no time
+                append_journal(self._journal, name, version)
+        say(result={"files": missing, "free_bytes": shutil.disk_usage(self._root).free})
+        for index, offset in missing:
+            name, size, stamp, mode = files[index]
+            self._write(self._partial(name, stamp), offset, size, mode, self._root / name)
+            append_journal(self._journal, name, version_of(self._root / name, stamp))
         for path in (self._root / "partial").iterdir():
             if time.time() - path.stat().st_mtime > PARTIAL_SECONDS:
                 path.unlink()
-
-    def _read_journal(self) -> "dict[str, str]":
-        stamps = {}
-        with contextlib.suppress(FileNotFoundError), self._journal.open(encoding="ascii", errors="replace") as journal:
-            for line in journal:
-                with contextlib.suppress(ValueError):
-                    name, stamp = json.loads(line)
-                    stamps[name] = stamp
-        return stamps
 
     def _prune(self, patterns: "list[str]", unwanted: "set[str]") -> None:
         for pattern in patterns if unwanted else []:
@@ -206,6 +253,7 @@ class Receiver:
         return max(0, size_of(self._partial(name, stamp)) - 1) // SYNC_BYTES * SYNC_BYTES
 
     def _write(self, partial: Path, offset: int, size: int, mode: int, target: Path) -> None:
+        partial.touch(mode)
         with partial.open("ab") as file:
             file.truncate(offset)
             while offset < size:
@@ -213,14 +261,86 @@ class Receiver:
                 if offset % SYNC_BYTES == 0 or offset == size > READ_BYTES:
                     file.flush()
                     os.fsync(file.fileno())
-        partial.chmod(mode)
-        for parent in target.parents if not target.parent.is_dir() else ():
-            if parent.is_file():  # on the launcher, a folder has replaced this file
-                parent.unlink()
-        if target.is_dir():
-            shutil.rmtree(target)
-        target.parent.mkdir(parents=True, exist_ok=True)
+        set_mode(partial, mode)
+        make_room(target)
         partial.replace(target)
+
+
+class Tree:
+    """A folder with exactly the files that one command names. Files that a script has added to it stay."""
+
+    def __init__(self, root: Path, name: str) -> None:
+        self._root, self._folder = root, root / name
+        self._journal = self._folder / "files.jsonl"
+        self._reported_at = time.monotonic()
+
+    def inherit(self, name: str) -> None:
+        """Take what scripts have written below `name`, if the worker ran under isles 0.3.0, which had no trees."""
+        if self._journal.exists() or not (self._folder.parent / "spool").exists():
+            return
+        copies = read_journal(self._root / "files.jsonl")
+        outputs = [str(path.relative_to(self._root)) for path in (self._root / name).rglob("*") if not path.is_dir()]
+        outputs = [output for output in outputs if output not in copies and "/__pycache__/" not in output]
+        own = self._smallest([(size_of(self._root / output), output) for output in outputs])
+        for output in outputs:
+            self._place(output, is_own=output in own and not (self._root / output).is_symlink())
+
+    def fill(self, files: "list[list[Any]]", *, is_writable: bool) -> None:
+        """Add and update `files`, and remove those that were named earlier."""
+        self._folder.mkdir(parents=True, exist_ok=True)
+        versions = read_journal(self._journal)
+        for name in set(filter(versions.get, versions)) - {name for name, *_ in files}:
+            self._remove(self._folder / name)
+            append_journal(self._journal, name, "")
+        own = self._smallest([(size, name) for name, size, *_ in files]) if is_writable else set()
+        for name, _, stamp, _ in files:
+            path = self._folder / name
+            # An edit of an own copy is the script's. That of a link may be another run's.
+            if not path.is_file() or versions.get(name) not in (stamp, version_of(path, stamp)):
+                is_linked = self._place(name, is_own=name in own)
+                append_journal(self._journal, name, version_of(path, stamp) if is_linked else stamp)
+        self._journal.touch()
+
+    def _smallest(self, sizes: "list[tuple[int, str]]") -> "set[str]":
+        sizes = sorted(sizes)
+        totals = itertools.accumulate(max(size, 4096) for size, _ in sizes)
+        return {sizes[index][1] for index, total in enumerate(totals) if total <= OWN_COPY_BYTES}
+
+    def _place(self, name: str, *, is_own: bool) -> bool:
+        """Link a file and return True, or copy it if `is_own` or the disk has no links."""
+        source, target, partial = self._root / name, self._folder / name, self._folder / "partial"
+        make_room(target)
+        self._report()
+        for path in (target, partial):
+            with contextlib.suppress(FileNotFoundError):
+                path.unlink()
+        if not is_own:
+            with contextlib.suppress(OSError):
+                os.link(source, target, follow_symlinks=False)
+                return True
+        partial.touch(source.stat().st_mode & 0o777)
+        with source.open("rb") as reader, partial.open("wb") as writer:
+            while writer.write(reader.read(SYNC_BYTES)):
+                self._report()
+            if writer.tell() > READ_BYTES:
+                writer.flush()
+                os.fsync(writer.fileno())
+        partial.replace(target)
+        return False
+
+    def _remove(self, path: Path) -> None:
+        """Delete a file, and the folders that this empties, which Python would import as packages."""
+        if path.is_file():
+            path.unlink()
+        with contextlib.suppress(OSError):
+            for folder in path.parents:  # ends at the tree, which holds the journal
+                shutil.rmtree(folder / "__pycache__", ignore_errors=True)
+                folder.rmdir()
+
+    def _report(self) -> None:
+        if time.monotonic() - self._reported_at > REPORT_SECONDS:
+            self._reported_at = time.monotonic()
+            say(progress="checking files")
 
 
 class Installer:
@@ -229,12 +349,12 @@ class Installer:
     def __init__(self, root: Path) -> None:
         self._root = root
         self._uv = root / "bin" / "uv"
+        self._lines: "list[dict[str, Any]]" = []  # noqa: UP037
         self._variables = {"UV_PYTHON_INSTALL_DIR": str(root / "python"), "UV_CACHE_DIR": str(root / "uv-cache")}
         if os.path.isdir("/etc/ssl/certs"):  # trust the authorities that the host trusts
             self._variables.update(UV_SYSTEM_CERTS="true", UV_NATIVE_TLS="true")
-        if pip_index() and "UV_INDEX_URL" not in os.environ:
-            self._variables["UV_DEFAULT_INDEX"] = pip_index()
-        self._variables.update(os.environ, NO_COLOR="1")
+        self._variables.update(os.environ, NO_COLOR="1", UV_NO_WRAP="1")
+        self._variables["PATH"] = os.environ.get("PATH", os.defpath) + os.pathsep + os.path.dirname(sys.executable)
 
     def find_uv(self, wheel: str) -> bool:
         """Find uv, or unpack it from `wheel` or from one that pip downloads. Return whether there is one now."""
@@ -250,32 +370,74 @@ class Installer:
         for path in [self._root / wheel] if wheel else sorted(folder.glob("uv-*.whl")):
             with zipfile.ZipFile(path) as archive:
                 [member] = [name for name in archive.namelist() if name.endswith("/scripts/uv")]
+                self._uv.touch(0o700)
                 self._uv.write_bytes(archive.read(member))
-            self._uv.chmod(0o700)
+            set_mode(self._uv, 0o700)
             path.unlink()
         return bool(query(str(self._uv), "--version"))
 
     def install(self, folder: Path, plan: Any, backend: str) -> None:
         """Create an environment in `folder`, preferring the launcher's versions of Python and of all packages."""
         uv, lock, wanted = str(self._uv), folder / "requirements.txt", folder / "requirements.in"
+        self._lines, pip = plan["lines"], pip_settings()
+        self._follow_pip(pip, folder)
         create = [uv, "venv", "--no-project", "--python-preference=system", "--allow-existing", str(folder), "--python"]
         self._first_of(
             "finding Python",
             [[*create, one, "--no-python-downloads"] for one in (plan["python"], ">=3.11")]
             + [[*create, plan["python"]]],
-            "Install Python 3.11 or newer there.",
+            "Install Python 3.11 or newer there, since uv could not download one.",
         )
-        wheel = (self._root / plan["wheel"]).as_uri()
-        wanted.write_text("\n".join([f"isles[{plan['extras']}] @ {wheel}", *plan["requirements"]]), encoding="utf-8")
+        isles = f"isles[{plan['extras']}] @ {(self._root / plan['wheel']).as_uri()}"
+        wanted.write_text("\n".join([isles, *plan["requirements"]]), encoding="utf-8")
+        (folder / "isles.in").write_text(isles, encoding="utf-8")
         lock.write_text("\n".join(plan["preferences"]), encoding="utf-8")
-        files = [str(self._root / name) for name in plan["requirement_files"]]
-        resolve = [*self._compile(folder, lock), str(wanted), *files]
+        files = self._write_lines(folder, (self._root / plan["sources"]).as_uri())
+        # The override also decides against packages that depend on another isles.
+        shared = [f"--override={folder / 'isles.in'}", *files[1:]]
+        shared += ["--no-index"] if pip.get("no-index", "").lower() in ("1", "true", "yes", "on") else []
+        resolve = [*self._compile(folder, lock), str(wanted), *files[:1], *shared]
         sources = self._torch_sources(folder, plan, backend)
-        source = sources[self._first_of("resolving packages", [resolve + flags for flags in sources], INDEX_REMEDY)]
-        # The user's files are given again because they may name package indexes, which the lock file leaves out.
-        inputs = [f"--requirement={path}" for path in (str(lock), *files)]
-        install = [uv, "pip", "install", "--python", str(folder), "--no-deps", *inputs, *source]
-        self._first_of("installing packages", [install], INDEX_REMEDY)
+        source = sources[self._first_of("resolving packages", [resolve + flags for flags in sources], PACKAGE_REMEDY)]
+        # The user's lines are given again because they may name indexes and hashes, which the lock file leaves out.
+        inputs = [f"--requirement={path}" for path in (str(lock), *files[:1])]
+        install = [uv, "pip", "install", "--python", str(folder), "--no-deps", *inputs, *shared, *source]
+        self._first_of("installing packages", [install], PACKAGE_REMEDY)
+
+    def _write_lines(self, folder: Path, sources: str) -> "list[str]":
+        """Write the user's requirements and constraints. Return the first file's path, and a flag for the second."""
+        paths = folder / "user.in", folder / "constraints.in"
+        for is_constraint, path in enumerate(paths):
+            texts = (line["text"] for line in self._lines if line["is_constraint"] == is_constraint)
+            path.write_bytes(os.fsencode("\n".join(texts).replace(SOURCES_VARIABLE, sources)))
+        return [str(paths[0]), f"--constraint={paths[1]}"] if self._lines else []
+
+    def _follow_pip(self, pip: "dict[str, str]", folder: Path) -> None:
+        """Give uv the settings of pip, which it would ignore. As variables, they stay out of the process list."""
+        options = "\n".join(line["text"] for line in self._lines)
+        trusted = [*pip.get("trusted-host", "").split(), *re.findall(r"(?m)^--trusted-host[ =]+(\S+)", options)]
+        extra_indexes = reachable(pip.get("extra-index-url", ""))
+        wanted = {
+            "UV_DEFAULT_INDEX": "" if "UV_INDEX_URL" in os.environ else pip.get("index-url", ""),
+            "UV_EXTRA_INDEX_URL": " ".join(extra_indexes),
+            "UV_INDEX_STRATEGY": "unsafe-best-match" if extra_indexes or "--extra-index-url" in options else "",
+            "UV_FIND_LINKS": ",".join(reachable(pip.get("find-links", ""))),
+            "UV_INSECURE_HOST": " ".join(trusted),
+            "UV_PRERELEASE": "allow" if "--pre" in options.split() else "",
+            "SSL_CLIENT_CERT": os.path.expanduser(pip.get("client-cert", "")),
+        }
+        if re.search(r"(?m)^(-i|--index-url)", options):  # as in pip, the file's index replaces the configured one
+            del wanted["UV_DEFAULT_INDEX"]
+        self._variables = {**{name: value for name, value in wanted.items() if value}, **self._variables}
+        if pip.get("proxy"):
+            proxy = pip["proxy"] if "://" in pip["proxy"] else f"http://{pip['proxy']}"
+            self._variables.update(dict.fromkeys(("HTTPS_PROXY", "HTTP_PROXY", "https_proxy", "http_proxy"), proxy))
+        own = pip.get("cert") or os.environ.get("REQUESTS_CA_BUNDLE") or os.environ.get("CURL_CA_BUNDLE")
+        if own:  # uv takes one file, and needs the public authorities for PyTorch's index and for Python
+            names = (os.path.expanduser(own), os.environ.get("SSL_CERT_FILE", ""), *SYSTEM_CERTIFICATES)
+            bundle = b"\n".join(Path(name).read_bytes() for name in names if os.path.isfile(name))
+            (folder / "certificates.pem").write_bytes(bundle)
+            self._variables["SSL_CERT_FILE"] = str(folder / "certificates.pem")
 
     def _compile(self, folder: Path, lock: Path) -> "list[str]":
         """Start a command that resolves requirements into `lock`, preferring the versions that are in it."""
@@ -284,15 +446,19 @@ class Installer:
     def _torch_sources(self, folder: Path, plan: Any, backend: str) -> "list[list[str]]":
         """List the flags that select a build of torch, best first. uv's own choice needs PyTorch's index."""
         source = plan["torch_source"]
+        if not source:
+            return [[f"--torch-backend={backend}"], []]
         if "://" not in source:
-            return [["--find-links", str(self._root / source)]] if source else [[f"--torch-backend={backend}"], []]
+            links = (self._root / source).as_uri(), self._variables.get("UV_FIND_LINKS")
+            self._variables["UV_FIND_LINKS"] = ",".join(filter(None, links))
+            return [[]]
         # An index for an old driver lacks new releases, so the default index would win unless torch is pinned first.
         wanted, pin = folder / "torch.in", folder / "torch.txt"
         wanted.write_text("torch", encoding="utf-8")
         pin.write_text("\n".join(plan["preferences"]), encoding="utf-8")
         index = ["--index", source]
         resolve = [*self._compile(folder, pin), str(wanted), "--no-deps", *index, "--index-strategy=first-index"]
-        self._first_of("resolving torch", [resolve], INDEX_REMEDY)
+        self._first_of("resolving torch", [resolve], "Check --torch-source.")
         flags = [*index, "--index-strategy=unsafe-best-match"]
         return [[*flags, "--constraint", str(pin)], flags]  # the user's requirements may ask for another version
 
@@ -301,11 +467,39 @@ class Installer:
         output = ""
         for index, command in enumerate(commands):
             code, output = self.run(activity, command)
+            while code and self._drop_extra_index(output):
+                code, output = self.run(activity, command)
             if code == 0:
                 return index
             if "No space left" in output or "quota exceeded" in output:
                 raise StepError(f"The disk of {self._root} became full while {activity}. {DISK_REMEDY}")
-        raise StepError(f"uv failed while {activity}: {' '.join(output.split())[-600:].rstrip('.')}. {remedy}")
+        words = " ".join(re.sub(r"(?m)^warning: .*|[^\x00-\x7f]", "", output).split()).rstrip(".")
+        cause = self._cause(words) if activity != "finding Python" else ""
+        raise StepError(f"uv failed while {activity}: {shortened(words)}. {cause or remedy}")
+
+    def _drop_extra_index(self, output: str) -> bool:
+        """Leave out a further index of pip that does not answer, as pip does. Return whether there was one."""
+        indexes = self._variables.get("UV_EXTRA_INDEX_URL", "").split()
+        failed = re.findall(r"error sending request for url \((\S+)", output)
+        kept = [index for index in indexes if server_of(index) not in map(server_of, failed)]
+        if kept == indexes or "certificate" in output:
+            return False
+        del self._variables["UV_EXTRA_INDEX_URL"]
+        self._variables.update({"UV_EXTRA_INDEX_URL": " ".join(kept)} if kept else {})
+        return True
+
+    def _cause(self, words: str) -> str:
+        """Name the server or the user's lines that uv's error is about, with a remedy."""
+        urls = re.findall(r"https?://[^\s`)]+", words)
+        for pattern, remedy in HOP_REMEDIES:
+            if urls and re.search(pattern, words, re.IGNORECASE):
+                return f"The request to {server_of(urls[0])} failed. {remedy}"
+        origins = []
+        for line in self._lines:
+            mark = re.escape(line["name"] or line["text"].replace(SOURCES_VARIABLE, "").split()[-1])
+            if re.search(rf"(?<![\w-]){mark}(?![\w-])", words, re.IGNORECASE):
+                origins.append(line["origin"])
+        return f"Correct {' or '.join(origins[:3])}." if origins else ""
 
     def run(self, activity: str, command: Sequence[str]) -> "tuple[int, str]":
         """Run a command, reporting its last line as progress. Return its exit code and the end of its output."""
@@ -328,14 +522,46 @@ class Installer:
         return 1, f"no result after {COMMAND_SECONDS:g} s"
 
 
-def pip_index() -> str:
-    """Return the package index that pip is configured to use, which uv would ignore."""
-    config = configparser.RawConfigParser()
-    names = ("/etc/xdg/pip/pip.conf", "/etc/pip.conf", "~/.pip/pip.conf", "~/.config/pip/pip.conf")
-    with contextlib.suppress(configparser.Error, UnicodeError):
-        config.read(map(os.path.expanduser, names), encoding="utf-8")
-    found = (config.get(one, key, fallback="") for one in ("install", "global") for key in ("index-url", "index_url"))
-    return os.environ.get("PIP_INDEX_URL") or next(filter(None, found), "")
+def shortened(text: str) -> str:
+    """Keep the start and the end of a long text, in whole words, so that the launcher recognises credentials."""
+    return text if len(text) <= 600 else f"{text[:250].rpartition(' ')[0]} ... {text[-350:].partition(' ')[2]}"
+
+
+def server_of(url: str) -> str:
+    return url.partition("://")[2].partition("/")[0].rpartition("@")[2]
+
+
+def reachable(places: str) -> "list[str]":
+    """Return the URLs of pip's places, without the missing folders, which pip skips and uv does not."""
+    urls = [place if "://" in place else Path(place).expanduser().absolute().as_uri() for place in places.split()]
+    return [url for url in urls if not url.startswith("file:") or os.path.exists(unquote(urlsplit(url).path))]
+
+
+def pip_settings() -> "dict[str, str]":
+    """Return the settings of `pip install`, from its files and variables. The host need not have pip."""
+    folders = (os.environ.get("XDG_CONFIG_DIRS") or "/etc/xdg").split(":")
+    names = [*(f"{folder}/pip/pip.conf" for folder in folders), "/etc/pip.conf", "~/.pip/pip.conf"]
+    names += [f"{os.environ.get('XDG_CONFIG_HOME') or '~/.config'}/pip/pip.conf", f"{sys.prefix}/pip.conf"]
+    names.append(os.environ.get("PIP_CONFIG_FILE", ""))
+    sections: "dict[str, dict[str, str]]" = {"global": {}, "install": {}}  # noqa: UP037
+    for name in names if names[-1] != os.devnull else ():
+        config = configparser.RawConfigParser(strict=False)
+        with contextlib.suppress(configparser.Error, UnicodeError):
+            config.read(os.path.expanduser(name), encoding="utf-8-sig")
+        for section in filter(config.has_section, sections):
+            sections[section].update((key.replace("_", "-"), value) for key, value in config.items(section))
+    own = {name[4:].lower().replace("_", "-"): value for name, value in os.environ.items() if name.startswith("PIP_")}
+    return {**sections["global"], **sections["install"], **{key: value for key, value in own.items() if value}}
+
+
+def unset_variables() -> "list[str]":
+    """List useful variables that the shell's start-up files export, but not to a command of ssh."""
+    names = set()
+    for name in STARTUP_FILES:
+        with contextlib.suppress(OSError):
+            text = Path(os.path.expanduser(f"~/{name}")).read_text(encoding="ascii", errors="replace")
+            names.update(re.findall(USEFUL_EXPORT, text))
+    return sorted(names - set(os.environ))[:16]
 
 
 class Session:
@@ -350,7 +576,7 @@ class Session:
     def serve(self) -> None:
         sys.stdout.write(f"\n{GREETING}\n")
         facts = {"python": platform.python_version(), "system": platform.system(), "machine": platform.machine()}
-        say(result=dict(facts, gpus=[line.rpartition(",")[0] for line in self._gpus]))
+        say(result=dict(facts, gpus=[line.rpartition(",")[0] for line in self._gpus], unset=unset_variables()))
         actions = {"open": self._open, "copy": self._copy, "install": self._install, "probe": self._probe}
         request = self._input.request(None)  # the launcher may first download the model
         while request["action"] != "attach":
@@ -361,18 +587,27 @@ class Session:
     def _open(self, request: Any) -> Any:
         self.root = Path(os.path.expanduser(os.path.expandvars(request["folder"] or "~/.cache")), "isles").absolute()
         self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if self.root.stat().st_uid != os.geteuid():
+        with tempfile.TemporaryFile(dir=str(self.root)) as probe:  # some disks give all files the same owner
+            own_user = os.fstat(probe.fileno()).st_uid
+        if self.root.stat().st_uid != own_user:
             raise StepError(f"{self.root} belongs to another user. Choose a folder of your own with --host-dir.")
-        self.root.chmod(0o700)
+        set_mode(self.root, 0o700)
         for name in ("partial", "envs"):
             (self.root / name).mkdir(exist_ok=True)
         if request["folder"]:
             os.environ.setdefault("HF_HOME", str(self.root / "huggingface"))
-        return {"root": str(self.root)}
+        if sys.getfilesystemencoding() != "utf-8":
+            os.environ["PYTHONUTF8"] = "1"
+        return {"root": os.fsencode(self.root).decode("utf-8", "replace")}
 
     def _copy(self, request: Any) -> Any:
         with locked(self.root / "files.lock", "copying files"):
             Receiver(self.root, self._input).receive(request["files"], request["patterns"])
+            for layout in request.get("trees", ()):
+                tree = Tree(self.root, layout["name"])
+                if layout["is_writable"]:
+                    tree.inherit(layout["launcher"])
+                tree.fill([request["files"][index] for index in layout["indices"]], is_writable=layout["is_writable"])
         return {}
 
     def _install(self, request: Any) -> Any:

@@ -19,7 +19,7 @@ from isles.ops.hosts.logins import Login, log_in
 from isles.ops.hosts.logs import LogSink
 from isles.ops.hosts.messages import LOG_BYTES_MAX, Job, Report, Request, Wish
 from isles.ops.hosts.provision import HostPlan, Provisioner
-from isles.ops.hosts.ssh import SshConnection
+from isles.ops.hosts.ssh import Route, SshConnection
 from isles.ops.hosts.tunnel import Tunnel, TunnelClosedError
 from isles.ops.run_dir import ports_of
 from isles.proto.transport.address import Address
@@ -71,7 +71,8 @@ class HostLink:
         """The current step of the set-up; empty while the host is connected or waits for another attempt."""
         self.changes: deque[Connected | Failed] = deque(maxlen=CHANGES_KEPT)
         self.busy: deque[bool] = deque(maxlen=1)
-        self._ssh_config, self._broker, self._logs, self._first = ssh_config, broker, logs, first
+        self._route = Route(host, ssh_config, plan.installation.interpreter)
+        self._broker, self._logs, self._first = broker, logs, first
         self._provisioner = Provisioner(plan, self._set_activity)
         self._wanted: tuple[str, Wish] = ("", "run")
         self._confirmed = ""
@@ -144,7 +145,7 @@ class HostLink:
         if isinstance(first, HostError):
             raise first
         self.activity = CONNECTING
-        login = first or log_in(self.host, self._ssh_config, self._should_stop)
+        login = first or log_in(self._route, self._should_stop)
         with closing(login.connection) as connection:
             connection.should_stop, self.activity = self._should_stop, "checking files"
             job = self._provisioner.set_up(connection, login.facts)
@@ -153,8 +154,11 @@ class HostLink:
             try:
                 self._converse(tunnel, connection, job)
             except TunnelClosedError:
-                ended = connection.explain_end()  # the agent was killed, or the host is shutting down
-                raise HostError("Its agent has ended.") if isinstance(ended, SetupError) else ended from None
+                ended = connection.explain_end()  # ssh is well if the session was killed, replaced or silent for long
+                closed = HostError(
+                    f"{connection.last_words()}The host closed the session. Its worker may still be running."
+                )
+                raise closed if isinstance(ended, SetupError) else ended from None
             finally:
                 tunnel.close()
 

@@ -29,6 +29,8 @@ class Facts(_Message):
     system: Label
     machine: Label
     gpus: list[Label] = Field(max_length=RANKS_MAX)
+    unset: list[Label] = Field(default=[], max_length=16)
+    """Variables that the user's interactive shell has, and a worker would lack."""
 
 
 class Opened(_Message):
@@ -39,6 +41,7 @@ class Opened(_Message):
 class Missing(_Message):
     files: list[tuple[Offset, Offset]]
     """Index of each file to send, and the number of its bytes that the host has."""
+    free_bytes: Offset = 2**63 - 1
 
 
 class Done(_Message):

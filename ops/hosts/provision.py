@@ -6,13 +6,15 @@ import json
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
-from typing import Final
+from typing import Any, Final
 
 from isles.ops.format import bytes_text
+from isles.ops.hosts.bootstrap import DISK_REMEDY
 from isles.ops.hosts.errors import HostError, SetupError
 from isles.ops.hosts.messages import Done, Environment, Facts, Job, Missing, Opened
+from isles.ops.hosts.requirements import Line
 from isles.ops.hosts.ssh import LINE_BYTES_MAX, SshConnection
-from isles.ops.hosts.uploads import Upload, find_uploads, remote_name
+from isles.ops.hosts.uploads import Upload, find_uploads, remote_name, shared_tree
 from isles.ops.hosts.wheel import download_uv
 from isles.proto.digests import digest_of
 
@@ -34,10 +36,11 @@ class Installation:
     preferences: Sequence[str] = ()
     """Versions to use where they exist for the host."""
     requirements: Sequence[str] = ()
-    requirement_files: Sequence[str] = ()
+    lines: Sequence[Line] = ()
+    """The user's requirements."""
     torch_source: str = ""
-    source_stamp: str = ""
-    """Changes with the content of `requirement_files` and of a folder of wheels."""
+    sources: str = ""
+    """The tree with the local wheels and packages. Its name changes with their content."""
     interpreter: str = ""
     """A Python on the host that has all packages except isles. With it, nothing is downloaded."""
 
@@ -62,7 +65,11 @@ class HostPlan:
     signature: str
     """A worker that is still running is adopted only if it has the same signature, files and installation."""
     make_job: Callable[[str, int], Job]
-    """Builds the job from the host's folder and its number of GPUs."""
+    """Builds the job from the path of the worker's tree and the host's number of GPUs."""
+    source_patterns: Sequence[str] = ()
+    """Like `patterns`, for the files of the installation."""
+    has_own_code: bool = True
+    """Whether the worker may write to its tree. If not, runs with the same files share one, and its prepared data."""
 
 
 class Provisioner:
@@ -80,14 +87,18 @@ class Provisioner:
         connection.request("open", folder=plan.folder)
         root = connection.reply(Opened).root
         try:
-            uploads = [plan.wheel, *find_uploads(plan.patterns)]
-            patterns = list(map(remote_name, plan.patterns))
-            missing = find_missing(connection, uploads, patterns, self._on_progress)
+            named, sources = find_uploads(plan.patterns), find_uploads(list(plan.source_patterns))
+            tree = f"{plan.worker_folder}/tree" if plan.has_own_code else shared_tree(named)
+            uploads = list({upload.name: upload for upload in (plan.wheel, *named, *sources)}.values())
+            trees = [describe_tree(tree, named, uploads, is_writable=plan.has_own_code)]
+            trees += [describe_tree(plan.installation.sources, sources, uploads)] if sources else []
+            patterns = list(map(remote_name, (*plan.patterns, *plan.source_patterns)))
+            missing = find_missing(connection, uploads, patterns, self._on_progress, trees)
             self.is_set_up &= not missing
             send_files(connection, missing, self._on_progress)
         except OSError as error:
             raise SetupError(f"Cannot read {error.filename} here ({error.strerror}). Check the file.") from error
-        self._install(connection, facts)
+        self._install(connection, facts, f"{tree}/{remote_name(plan.directory)}")
         connection.request("probe", gpus=",".join(map(str, plan.gpus)), wants_gpus=plan.wants_gpus)
         num_gpus = connection.reply(Environment, self._on_progress).num_gpus
         if not self._signature:  # a file that is edited during the run does not restart the worker
@@ -97,16 +108,15 @@ class Provisioner:
         connection.request("attach", arguments=[plan.agent, f"{root}/{plan.worker_folder}", self._signature])
         connection.reply(Done, self._on_progress)
         self.is_set_up = True
-        return plan.make_job(root, num_gpus)
+        return plan.make_job(f"{root}/{tree}", num_gpus)
 
-    def _install(self, connection: SshConnection, facts: Facts) -> None:
+    def _install(self, connection: SshConnection, facts: Facts, directory: str) -> None:
         def on_step(text: str) -> None:
             """Called only if the host installs packages, as it does after a driver update."""
             self.is_set_up = False
             self._on_progress(text)
 
         def install(uv: str) -> bool:
-            directory = remote_name(self._plan.directory)
             connection.request("install", plan=asdict(self._plan.installation), directory=directory, uv=uv)
             return connection.reply(Done, on_step).is_done
 
@@ -121,19 +131,36 @@ class Provisioner:
             raise SetupError("uv does not run there. Choose a --host-dir on a disk that is not mounted with noexec.")
 
 
+def describe_tree(
+    name: str, members: Sequence[Upload], uploads: Sequence[Upload], *, is_writable: bool = False
+) -> dict[str, Any]:
+    """Describe a folder on the host that is to hold exactly `members`, which are among `uploads`."""
+    names = {member.name for member in members}
+    indices = [index for index, upload in enumerate(uploads) if upload.name in names]
+    return {"name": name, "indices": indices, "is_writable": is_writable, "launcher": remote_name("/")}
+
+
 def find_missing(
-    connection: SshConnection, uploads: Sequence[Upload], patterns: Sequence[str], on_progress: Progress
+    connection: SshConnection,
+    uploads: Sequence[Upload],
+    patterns: Sequence[str],
+    on_progress: Progress,
+    trees: Sequence[dict[str, Any]] = (),
 ) -> list[tuple[Upload, int]]:
     """Begin a copy, which `send_files` must finish. Return each missing file and the offset to resume from.
 
-    The host deletes earlier copies that match `patterns` but are not in `uploads`.
+    The host deletes earlier copies that match `patterns` but are not in `uploads`. At the end it fills `trees`.
     """
     files = [[one.name, one.size, one.stamp, one.mode] for one in uploads]
-    connection.request("copy", files=files, patterns=patterns)
+    connection.request("copy", files=files, patterns=patterns, trees=trees)
     limit = LINE_BYTES_MAX + REPLY_BYTES_PER_FILE * len(uploads)
-    missing = connection.reply(Missing, on_progress, limit).files
+    reply = connection.reply(Missing, on_progress, limit)
+    missing = reply.files
     if len(missing) > len(uploads) or any(n >= len(uploads) or offset > uploads[n].size for n, offset in missing):
         raise HostError("The host asked for a file that it was not offered.")
+    if (needed := sum(uploads[index].size - offset for index, offset in missing)) > reply.free_bytes:
+        sizes = f"{bytes_text(reply.free_bytes)} free, but the files need {bytes_text(needed)}"
+        raise SetupError(f"Its disk has {sizes}. {DISK_REMEDY}")
     return [(uploads[index], offset) for index, offset in missing]
 
 
@@ -150,4 +177,4 @@ def send_files(connection: SshConnection, missing: Sequence[tuple[Upload, int]],
                 on_progress(f"copying {bytes_text(total)}: {100 * sent // total} %, {speed}/s")
                 connection.write(data)
                 sent += len(data)
-    connection.reply(Done)
+    connection.reply(Done, on_progress)

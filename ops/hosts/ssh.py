@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import glob
 import json
 import os
 import selectors
+import shlex
 import signal
 import subprocess
+import tempfile
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
 from importlib.resources import files
 from typing import Any, Final, TypeVar
 
@@ -18,20 +22,38 @@ import click
 from pydantic import BaseModel, ValidationError
 
 from isles.ops.hosts.bootstrap import GREETING
-from isles.ops.hosts.errors import HostError, SetupError, explain_exit, one_line
+from isles.ops.hosts.errors import (
+    EXIT_NOT_FOUND,
+    NO_PYTHON,
+    HostError,
+    SetupError,
+    explain_exit,
+    one_line,
+    quote_output,
+)
 from isles.ops.hosts.host_list import Host
 from isles.ops.hosts.messages import Facts
 
-REMOTE_COMMAND: Final = (
-    """python3 -Ic 'import json,os,sys;os.execv(sys.executable,[sys.executable,"-Ic",json.loads(input())])'"""
+READY: Final = "isles-awaits-its-program"
+LOADER: Final = (
+    "import json,os,sys;print(sys.argv[2],flush=True);"
+    "os.execv(sys.executable,[sys.executable,sys.argv[1],json.loads(next(x for x in sys.stdin if ord(x[0])==34))])"
 )
-"""The only command that a host's shell sees. It is the same in sh, csh and fish, and reads its program from stdin."""
+"""Runs the first line of its input that is a JSON string. It has no quotes, which shells escape in different ways."""
+FIND_PYTHON: Final = (
+    f'for p; do command -v "$p" >/dev/null && exec "$p" -Ic "{LOADER}" -Ic {READY}; done; '
+    f"echo {NO_PYTHON} >&2; exit {EXIT_NOT_FOUND}"
+)
+PYTHONS: Final = ("python3", "/opt/conda/bin/python3", "~/miniconda3/bin/python3", "~/miniforge3/bin/python3")
+"""Container images put conda on the PATH of their own processes, but not on that of sshd's sessions."""
 OPTIONS: Final = (
     "ForwardAgent=no",
     "ForwardX11=no",
     "ClearAllForwardings=yes",
     "RemoteCommand=none",
     "RequestTTY=no",
+    "ControlMaster=no",
+    "LogLevel=INFO",
     "ConnectTimeout=15",
     "ServerAliveInterval=10",
     "ServerAliveCountMax=3",
@@ -43,6 +65,8 @@ PROMPT_SECONDS: Final = 600.0
 """The same if the user has to answer prompts."""
 SILENCE_SECONDS: Final = 600.0
 """Longest silence during the set-up, as on a very slow disk. ssh itself notices a dead link much sooner."""
+QUERY_SECONDS: Final = 5.0
+"""Time for ssh to answer a question without using the network."""
 EXIT_SECONDS: Final = 2.0
 SLICE_SECONDS: Final = 0.2
 LINE_BYTES_MAX: Final = 1 << 20
@@ -53,29 +77,73 @@ READ_BYTES: Final = 1 << 16
 _Reply = TypeVar("_Reply", bound=BaseModel)
 
 
+@dataclass(frozen=True)
+class Route:
+    """How to reach a host. `config` replaces the user's ssh config, and `python` is tried before the host's others."""
+
+    host: Host
+    config: str = ""
+    python: str = ""
+
+    @property
+    def arguments(self) -> list[str]:
+        """Those with which the user reaches the host."""
+        return [*(["-F", self.config] if self.config else []), *self.host.ssh_arguments]
+
+    @property
+    def remote_command(self) -> str:
+        """The only command that a host's shell sees. It means the same in sh, csh and fish."""
+        paths = filter(None, (self.python, *PYTHONS))
+        words = (f"~/{shlex.quote(path[2:])}" if path.startswith("~/") else shlex.quote(path) for path in paths)
+        return f"/bin/sh -c '{FIND_PYTHON}' sh {' '.join(words)}"
+
+    def has_master(self) -> bool:
+        """Return whether the user has a ControlMaster for the host. It may have lost its link."""
+        return self._ask("-O", "check") is not None
+
+    def has_jump_host(self) -> bool:
+        return b"\nproxyjump " in (self._ask("-G") or b"")
+
+    def _ask(self, *flags: str) -> bytes | None:
+        command = ["ssh", *flags, *self.arguments[:-1], "--", self.host.destination]
+        try:
+            return subprocess.check_output(
+                command, stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL, timeout=QUERY_SECONDS
+            )
+        except (OSError, subprocess.SubprocessError):
+            return None
+
+
 class SshConnection:
     """An ssh process. Every method raises HostError if the connection fails or `should_stop` is set."""
 
-    def __init__(self, host: Host, config: str, should_stop: threading.Event, *, may_prompt: bool = False) -> None:
-        """Start ssh. `config` replaces the user's ssh config. With `may_prompt`, ssh can use the terminal."""
+    def __init__(
+        self, route: Route, should_stop: threading.Event, *, may_prompt: bool = False, may_share: bool = False
+    ) -> None:
+        """Start ssh. It can use the terminal with `may_prompt`, and the user's ControlMasters with `may_share`."""
         self.should_stop = should_stop
         self.received = bytearray()
         """Bytes that were read but not yet consumed."""
-        self._arguments = [*(["-F", config] if config else []), *host.ssh_arguments]
+        self._route, self._files = route, ExitStack()
         self._may_prompt = self._is_prompting = may_prompt
-        self._errors = b""
-        options = [word for one in (*OPTIONS, *([] if may_prompt else ["BatchMode=yes"])) for word in ("-o", one)]
+        self._errors = self._output = b""
+        self._has_logged_in = False
+        settings = [*OPTIONS, *([] if may_share else ["ControlPath=none"]), *([] if may_prompt else ["BatchMode=yes"])]
+        options = [*(word for setting in settings for word in ("-o", setting)), *route.arguments[:-1]]
+        if route.has_jump_host():
+            options += ["-F", self._write_config(settings)]
         # ssh inherits the mask. It must survive a Ctrl-C or a job-wide SIGTERM, because the worker drains through it.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM})
         try:
             self._process = subprocess.Popen(
-                ["ssh", *options, *self._arguments[:-1], "--", host.destination, REMOTE_COMMAND],  # noqa: S607
+                ["ssh", *options, "--", route.host.destination, route.remote_command],  # noqa: S607
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
                 start_new_session=not may_prompt,
             )
         except OSError as error:
+            self._files.close()
             raise SetupError(f"Cannot run ssh ({error.strerror}). Install the OpenSSH client here.") from error
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
@@ -85,16 +153,30 @@ class SshConnection:
         for descriptor in (self.writer, self.reader, self._stderr):
             os.set_blocking(descriptor, False)
 
-    def log_in(self) -> Facts:
+    def _write_config(self, settings: list[str]) -> str:
+        """Put the settings before the user's config. ssh passes a config file on to its jump hosts, but no options."""
+        file = self._files.enter_context(tempfile.NamedTemporaryFile(prefix="isles-ssh-"))  # noqa: SIM115
+        own = self._route.config
+        paths = [os.path.abspath(own)] if own else ["~/.ssh/config", "/etc/ssh/ssh_config"]
+        lines = [*settings, *(f'Include "{glob.escape(path)}"' for path in paths)]
+        file.write(os.fsencode("\n".join(lines) + "\n"))
+        file.flush()
+        return file.name
+
+    def log_in(self, seconds: float = LOGIN_SECONDS) -> Facts:
         """Start the bootstrap program, and return what it says about the host."""
-        seconds = PROMPT_SECONDS if self._may_prompt else LOGIN_SECONDS
-        deadline = time.monotonic() + seconds
-        self.write(_line(files(__package__).joinpath("bootstrap.py").read_text(encoding="utf-8")), seconds)
-        while not self._read_line(deadline, LINE_BYTES_MAX).endswith(GREETING.encode()):
-            pass  # output of the shell's start-up files
+        deadline = time.monotonic() + (PROMPT_SECONDS if self._may_prompt else seconds)
+        # After `exec zsh` in a start-up file, a shell reads the input instead of running the command.
+        self.write(os.fsencode(f"exec {self._route.remote_command}\n"), seconds)
+        while not (line := self._read_line(deadline, LINE_BYTES_MAX)).endswith(GREETING.encode()):
+            if line.endswith(READY.encode()):
+                self.write(_line(files(__package__).joinpath("bootstrap.py").read_text(encoding="utf-8")), seconds)
+            else:  # from the shell's start-up files, or the reason for a refusal
+                self._output = (self._output + line + b"\n")[-ERROR_BYTES_KEPT:]
         facts, self._is_prompting = self.reply(Facts), False
         self.read_errors()
-        self._errors = b""  # the banner and the start-up files explain no later failure
+        self._errors = self._output = b""  # the banner and the start-up files explain no later failure
+        self._has_logged_in = True
         return facts
 
     def request(self, action: str, **arguments: Any) -> None:
@@ -149,7 +231,15 @@ class SshConnection:
                 _parse(line)
             except SetupError as error:
                 return error
-        return explain_exit(self._process.returncode, self._errors.decode(errors="replace"), self._arguments)
+        return explain_exit(self._process.returncode, *self._texts(), self._route.arguments)
+
+    def last_words(self) -> str:
+        """Quote what ssh and the host have printed, as `quote_output` does."""
+        return quote_output(*reversed(self._texts()))
+
+    def _texts(self) -> tuple[str, str]:
+        output = b"" if self._has_logged_in else self._output + self.received[-ERROR_BYTES_KEPT:]
+        return self._errors.decode(errors="replace"), output.decode(errors="replace")
 
     def close(self) -> None:
         """End ssh. Closing its input first lets it end its jump hosts and the remote command."""
@@ -163,6 +253,7 @@ class SshConnection:
                     os.killpg(self._process.pid, signal.SIGKILL)
             self._process.kill()
             self._process.wait()
+        self._files.close()
 
     def _read_line(self, deadline: float, bytes_max: int) -> bytes:
         while (end := self.received.find(b"\n")) < 0:
@@ -189,7 +280,10 @@ class SshConnection:
                         selector.unregister(self._stderr)
                 if descriptor in ready:
                     return
-        raise HostError(f"The host does not answer. Check that `ssh {' '.join(self._arguments)} python3 -V` works.")
+        raise HostError(
+            f"{self.last_words()}The host does not answer. Check that `ssh {shlex.join(self._route.arguments)} echo "
+            "ok` works, and that the shell's start-up files there start no other program."
+        )
 
 
 def _line(value: object) -> bytes:

@@ -1,4 +1,4 @@
-"""Choose the files to copy to a host. A file at PATH here is at `files/<this machine>/PATH` in the host's folder.
+"""Choose the files to copy to a host. A file at PATH here is at `files/<this machine>/PATH` in a host's tree.
 
 Keeping the layout lets globs, relative paths and overlapping sources mean the same on both machines.
 """
@@ -50,8 +50,13 @@ class Upload:
 
 
 def remote_name(path: str) -> str:
-    """Return the place of a local path or glob, relative to the host's folder."""
+    """Return the place of a local path or glob, relative to a tree."""
     return f"files/{host_name(socket.gethostname())}{os.path.abspath(path)}".rstrip("/")
+
+
+def shared_tree(uploads: list[Upload]) -> str:
+    """Name the host's folder for exactly these versions of these files."""
+    return f"trees/{digest_of(ascii(sorted((upload.name, upload.stamp) for upload in uploads)).encode())[:16]}"
 
 
 def find_uploads(patterns: list[str]) -> list[Upload]:

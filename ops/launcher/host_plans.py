@@ -16,7 +16,8 @@ from typing import Any, Final
 from isles.ops.hosts.host_list import Host
 from isles.ops.hosts.messages import Job
 from isles.ops.hosts.provision import HostPlan, Installation
-from isles.ops.hosts.uploads import Upload, remote_name
+from isles.ops.hosts.requirements import Requirements, read_requirements
+from isles.ops.hosts.uploads import Upload, find_uploads, remote_name, shared_tree
 from isles.ops.hosts.wheel import build_wheel, installed_versions
 from isles.ops.launcher.host_settings import forwarded_variables, listed
 from isles.ops.launcher.run_config import worker_flags
@@ -29,7 +30,6 @@ from isles.proto.config.loader import Config, variable_name
 from isles.proto.digests import digest_of
 from isles.workers.data.settings import split_sources
 from isles.workers.data.sources import SPLIT_WORDS
-from isles.workers.data.storage.cache import fingerprint
 from isles.workers.models.adapter_files import ADAPTER_FILES
 from isles.workers.settings import EVALUATOR_DEVICE_VARIABLE, WORKER_DEVICES_VARIABLE, WorkerSettings
 from isles.workers.tasks.base import BUILT_IN, BUILT_IN_TASKS, PRETRAINED
@@ -74,7 +74,7 @@ class HostPlanner:
             folder=self.up.host_dir,
             wheel=self._wheel,
             installation=self._installation,
-            patterns=[*patterns, *self._named_patterns, *self._installation_patterns],
+            patterns=[*patterns, *self._named_patterns],
             directory=os.getcwd(),
             gpus=host.gpus,
             wants_gpus=self._device(host) != "cpu",
@@ -82,6 +82,8 @@ class HostPlanner:
             worker_folder=f"runs/{run}/{host.worker}",
             signature=json.dumps([*signature, self.up.forward_env]),
             make_job=partial(self._job, host, key),
+            source_patterns=self._installation_patterns,
+            has_own_code=self.script is not None or task_name(self.config) not in BUILT_IN_TASKS,
         )
 
     # ---------------------------------------------------------------------------------------------------------- the job
@@ -239,9 +241,13 @@ class HostPlanner:
         source = self.up.torch_source
         return sorted(Path(source).glob("*.whl")) if source and "://" not in source else []
 
+    @cached_property
+    def _requirements(self) -> Requirements:
+        return read_requirements(self.up.requirements)
+
     @property
     def _installation_patterns(self) -> list[str]:
-        return [glob.escape(str(path)) for path in (*self._local_wheels, self.up.requirements) if path]
+        return [glob.escape(str(path)) for path in (*self._local_wheels, *self._requirements.paths)]
 
     @cached_property
     def _installation(self) -> Installation:
@@ -250,16 +256,16 @@ class HostPlanner:
             return Installation(self._wheel.name, "", python, interpreter=up.host_python)
         # A newer release in the index must not win over the build that the user has put into the folder.
         builds = {path.name.split("-")[1] for path in self._local_wheels if path.name.startswith("torch-")}
-        files = [up.requirements] if up.requirements else []
+        sources = shared_tree(find_uploads(self._installation_patterns))
         return Installation(
             wheel=self._wheel.name,
             extras=self._extras,
             python=python,
             preferences=installed_versions(),
             requirements=[f"torch=={builds.pop()}"] if len(builds) == 1 else [],
-            requirement_files=[remote_name(path) for path in files],
-            torch_source=remote_name(up.torch_source) if self._local_wheels else up.torch_source,
-            source_stamp=fingerprint([*self._local_wheels, *map(Path, files)]),
+            lines=self._requirements.lines,
+            torch_source=f"{sources}/{remote_name(up.torch_source)}" if self._local_wheels else up.torch_source,
+            sources=sources,
         )
 
     @property
@@ -272,7 +278,7 @@ class HostPlanner:
         needs_kernels = task.get("optimizer") == "adamw_8bit" or name == PRETRAINED
         if needs_kernels and importlib.util.find_spec("bitsandbytes"):
             extras.append("bitsandbytes")
-        return ",".join(extras)
+        return ",".join(dict.fromkeys([*extras, *self._requirements.extras]))
 
 
 def _on_host(root: str, path: str) -> str:

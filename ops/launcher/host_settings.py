@@ -16,6 +16,7 @@ import click
 from isles.ops.hosts.errors import HostError
 from isles.ops.hosts.host_list import Host, read_hosts
 from isles.ops.hosts.logins import Logins
+from isles.ops.hosts.requirements import read_requirements
 from isles.ops.launcher.gpus import count_gpus
 from isles.ops.launcher.prepare import absolute
 from isles.ops.settings import HOST_SETTINGS, UpSettings
@@ -91,7 +92,7 @@ def check_hosts(config: Config, logins: Logins) -> None:
     hosts = hosts_of(up)
     if not hosts and not up.worker_ids and not up.hosts.startswith("@"):
         raise ConfigError(f"--hosts {up.hosts!r} names no host. Write it as in --hosts us=gpu1,eu=me@gpu2.example.com.")
-    logins.try_all(hosts, up.ssh_config)
+    logins.try_all(hosts, up.ssh_config, up.host_python, listed(up.forward_env))
     errors = [f"{host.worker}: {one}" for host, one in logins.outcomes.items() if isinstance(one, HostError)]
     if hosts and len(errors) == len(hosts) and not up.worker_ids:
         for text in errors if len(errors) > 1 else ():
@@ -105,6 +106,7 @@ def _check_files(up: UpSettings) -> None:
     for flag, path in (("--requirements", up.requirements), ("--ssh-config", up.ssh_config)):
         if path and not os.path.isfile(path):
             raise ConfigError(f"{flag} {path} is not a file. Check the path.")
+    read_requirements(up.requirements)
     if up.torch_source and "://" not in up.torch_source and not any(Path(up.torch_source).glob("*.whl")):
         raise ConfigError(
             f"--torch-source {up.torch_source} is not a folder with wheels. Give a folder on this machine, or the URL "

@@ -165,7 +165,7 @@ def test_each_refusal_of_sshd_is_shown_with_its_remedy(site, small_run):
         "changed-host": "remove the old key",
         "off": "Check that the machine is up",
     }
-    done = small_run.isles("up", small_run.run_dir, f"--hosts={','.join(remedies)}", *host_flags(site))
+    done = small_run.isles("up", small_run.run_dir, f"--hosts={','.join(remedies)}", f"--ssh-config={site.config}")
     *lines, last = done.stderr.splitlines()
     assert (done.returncode, last) == (5, "isles: No host can be used.")
     shown = dict(line.removeprefix("host remote-").split(": ", 1) for line in lines)

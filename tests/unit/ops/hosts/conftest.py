@@ -11,6 +11,7 @@ import pytest
 from isles.ops.hosts.host_list import Host
 from isles.ops.hosts.logins import log_in
 from isles.ops.hosts.messages import Opened
+from isles.ops.hosts.ssh import Route
 
 
 class FakeHost:
@@ -21,15 +22,19 @@ class FakeHost:
         self.root = self.home / ".cache/isles"
         for path in (self.home, self.programs):
             path.mkdir()
-        self.add_program("ssh", f'echo "$@" >{folder}/arguments; for last; do :; done; HOME={self.home} sh -c "$last"')
+        self.add_ssh(f'echo "$@" >{folder}/arguments; for last; do :; done; HOME={self.home} sh -c "$last"')
         self.add_program("nvidia-smi", "exit 1")
 
     def add_program(self, name, script):
         (self.programs / name).write_text(f"#!/bin/sh\n{script}\n")
         (self.programs / name).chmod(0o700)
 
-    def log_in(self):
-        login = log_in(self.host, "", threading.Event())
+    def add_ssh(self, script):
+        """Install an ssh that has neither jump hosts nor a ControlMaster."""
+        self.add_program("ssh", f'case "$1" in -G|-O) exit 255;; esac; {script}')
+
+    def log_in(self, python=""):
+        login = log_in(Route(self.host, python=python), threading.Event())
         self._stack.callback(login.connection.close)
         return login
 

@@ -2,6 +2,7 @@
 
 import ast
 import json
+import os
 import shlex
 import sys
 from dataclasses import asdict
@@ -13,11 +14,12 @@ from isles.ops.hosts import bootstrap
 from isles.ops.hosts.errors import HostError, SetupError
 from isles.ops.hosts.messages import Done, Environment, Missing
 from isles.ops.hosts.provision import HostPlan, Installation, Provisioner, find_missing, send_files
+from isles.ops.hosts.requirements import Line
 from isles.ops.hosts.uploads import Upload, find_uploads, remote_name
 
 UV = """
 case "$*" in --version) echo uv 0.9.0; exit;; esac
-echo "$* index $UV_DEFAULT_INDEX" >>"$HOME/calls"
+echo "$* index $UV_DEFAULT_INDEX" >>"$HOME/calls"; env >"$HOME/variables"
 case "$*" in {failing}) echo "error: {error}"; exit 2;; venv*) mkdir "$5/bin"; ln -s {python} "$5/bin/python";; esac
 """
 
@@ -40,7 +42,7 @@ def calls(host):
 
 def test_the_program_needs_only_python_3_6_and_its_standard_library():
     tree = ast.parse(Path(bootstrap.__file__).read_text(), feature_version=(3, 6))
-    imported = {node.module for node in ast.walk(tree) if isinstance(node, ast.ImportFrom)}
+    imported = {node.module.partition(".")[0] for node in ast.walk(tree) if isinstance(node, ast.ImportFrom)}
     imported |= {alias.name for node in ast.walk(tree) if isinstance(node, ast.Import) for alias in node.names}
     assert imported <= sys.stdlib_module_names - {"__future__", "dataclasses", "ensurepip", "venv", "tomllib"}
 
@@ -49,7 +51,8 @@ def test_ssh_forwards_nothing_and_takes_the_host_as_no_option(fake_host, tmp_pat
     fake_host.log_in()
     options, _, rest = (tmp_path / "arguments").read_text().partition(" -- ")
     assert {"ForwardAgent=no", "ForwardX11=no", "ClearAllForwardings=yes", "BatchMode=yes"} <= set(options.split())
-    assert rest.startswith("gpu1 python3 -Ic ")
+    assert {"ControlMaster=no", "ControlPath=none", "LogLevel=INFO"} <= set(options.split())
+    assert rest.startswith("gpu1 /bin/sh -c ")
 
 
 def test_files_are_copied_once_and_follow_changes_and_deletions(fake_host, tmp_path):
@@ -94,7 +97,7 @@ def test_an_interrupted_copy_resumes_in_the_next_session(fake_host):
 
 
 def test_a_full_disk_is_reported_before_copying(fake_host):
-    with pytest.raises(SetupError, match=r"but the files need 1e\+06 GB. Free space there, or .* --host-dir"):
+    with pytest.raises(SetupError, match=r"but the files need 1000 TB. Free space there, or .* --host-dir"):
         copy_files(fake_host.open(), [Upload("huge", 10**15, "1", 0o600, b"")], [], lambda _: None)
 
 
@@ -126,7 +129,7 @@ def test_a_host_with_a_new_driver_counts_as_being_set_up_again(fake_host):
     for driver in ("570.1", "570.1", "580.2"):
         fake_host.add_program("nvidia-smi", f"echo A100, {driver}")
         provisioner.is_set_up = True
-        provisioner._install(fake_host.open(), None)
+        provisioner._install(fake_host.open(), None, "files")
         found.append(provisioner.is_set_up)
     assert found == [False, True, False]
 
@@ -183,9 +186,41 @@ def test_torch_is_pinned_to_a_release_of_its_index_unless_that_conflicts(fake_ho
 
 
 def test_the_indexes_in_a_requirements_file_also_reach_the_installation(fake_host):
-    install(fake_host, requirement_files=["files/extra.txt"])
+    install(fake_host, lines=[Line("a.txt, line 1", "--index-url file:///own")])
     assert calls(fake_host)[-1].startswith("pip install")
-    assert f"--requirement={fake_host.root}/files/extra.txt" in calls(fake_host)[-1]
+    [path] = fake_host.root.glob("envs/*/user.in")
+    assert (f"--requirement={path}" in calls(fake_host)[-1], path.read_text()) == (True, "--index-url file:///own")
+
+
+def test_uv_gets_the_indexes_certificate_and_proxy_of_pip(fake_host, monkeypatch):
+    for name in [name for name in os.environ if name.startswith(("PIP_", "UV_"))]:
+        monkeypatch.delenv(name)
+    (fake_host.home / "ca.pem").write_text("company")
+    (fake_host.home / "pip.conf").write_text(
+        "[global]\nextra_index_url =\n  https://127.0.0.1:1/a\n  file:///missing\ntrusted-host = 127.0.0.1:2\n"
+        "proxy = 127.0.0.1:3\ncert = /other\n[install]\ncert = ~/ca.pem\n"
+    )
+    monkeypatch.setenv("PIP_CONFIG_FILE", str(fake_host.home / "pip.conf"))
+    install(fake_host)
+    found = dict(line.partition("=")[::2] for line in (fake_host.home / "variables").read_text().splitlines())
+    names = ("UV_EXTRA_INDEX_URL", "UV_INSECURE_HOST", "HTTPS_PROXY")
+    assert [found[name] for name in names] == ["https://127.0.0.1:1/a", "127.0.0.1:2", "http://127.0.0.1:3"]
+    assert Path(found["SSL_CERT_FILE"]).read_text().startswith("company\n")
+
+
+@pytest.mark.parametrize(
+    ("error", "remedy"),
+    [
+        ("Because there is no version of six==99", r"Correct a.txt, line 2\.$"),
+        ("Failed to fetch: https://me:pw@127.0.0.1:1/six/ invalid peer certificate", "to 127.0.0.1:1 failed.*`cert`"),
+        ("error sending request for url (https://127.0.0.1:1/six/) tunnel error", "The host's proxy"),
+    ],
+)
+def test_a_failure_names_the_line_or_the_hop(fake_host, error, remedy):
+    lines = [Line("a.txt, line 1", "sixty", "sixty"), Line("a.txt, line 2", "six==99", "six")]
+    with pytest.raises(SetupError, match=remedy) as caught:
+        install(fake_host, failing="pip*", error=error, lines=lines)
+    assert "pw@" not in str(caught.value)
 
 
 @pytest.mark.parametrize(
@@ -227,7 +262,7 @@ def test_gpus_count_only_if_torch_can_use_them(fake_host, usable):
     ],
 )
 def test_a_host_that_misbehaves_at_login_is_dropped(fake_host, script, shown):
-    fake_host.add_program("ssh", f"read -r program; {script}")
+    fake_host.add_ssh(f"read -r program; {script}")
     with pytest.raises(HostError, match=shown):
         fake_host.log_in()
 
@@ -235,6 +270,6 @@ def test_a_host_that_misbehaves_at_login_is_dropped(fake_host, script, shown):
 def test_a_host_gets_no_file_that_it_was_not_offered(fake_host):
     facts = {"python": "3", "system": "", "machine": "", "gpus": []}
     lines = [bootstrap.GREETING, json.dumps({"result": facts}), json.dumps({"result": {"files": [[1, 0]]}})]
-    fake_host.add_program("ssh", f"read -r program; printf '%s\\n' {shlex.join(lines)}; cat >/dev/null")
+    fake_host.add_ssh(f"read -r program; printf '%s\\n' {shlex.join(lines)}; cat >/dev/null")
     with pytest.raises(HostError, match="not offered"):
         copy_files(fake_host.log_in().connection, [Upload.of_wheel("a", b"a")], [], lambda _: None)

@@ -57,7 +57,9 @@ def touch(*names):
 
 
 def copied(plan):
-    return sorted(str(one.content.relative_to(Path.cwd())) for one in find_uploads(plan.patterns))
+    return sorted(
+        str(one.content.relative_to(Path.cwd())) for one in find_uploads([*plan.patterns, *plan.source_patterns])
+    )
 
 
 @pytest.mark.parametrize(("flags", "local", "learners"), [((), [], 2), (("up.workers=1",), ["local-0"], 3)])
@@ -224,6 +226,17 @@ def test_the_torch_in_a_folder_of_wheels_is_required(folder):
     touch("wheels/torch-2.9.0+cu118-cp311-cp311-linux_x86_64.whl")
     plan = make_planner(folder, "up.torch_source=wheels", script=["x"]).plan(HOST)
     assert (plan.installation.requirements, len(copied(plan))) == (["torch==2.9.0+cu118"], 1)
+
+
+def test_an_installation_follows_included_files_and_local_packages(folder):
+    touch("lab/setup.py")
+    Path("all.txt").write_text("-r base.txt\n./lab\nisles[websocket]")
+    found = []
+    for name, text in (("base.txt", "six"), ("base.txt", "idna"), ("lab/setup.py", "edited"), ("other.py", "")):
+        Path(name).write_text(text)
+        found.append(make_planner(folder, "up.requirements=all.txt", script=["x"]).plan(HOST).installation)
+    assert found[0] != found[1] != found[2] == found[3]
+    assert found[0].extras == "train,websocket"
 
 
 def test_a_token_is_sent_only_on_request_and_only_in_the_job(folder, monkeypatch):
