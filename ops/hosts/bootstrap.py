@@ -171,7 +171,7 @@ def make_room(target: Path) -> None:
     for parent in target.parents if not target.parent.is_dir() else ():
         if parent.is_file():
             parent.unlink()
-    if target.is_dir():
+    if target.is_dir() and not target.is_symlink():
         shutil.rmtree(target)
     target.parent.mkdir(parents=True, exist_ok=True)
 
@@ -279,7 +279,8 @@ class Tree:
         if self._journal.exists() or not (self._folder.parent / "spool").exists():
             return
         copies = read_journal(self._root / "files.jsonl")
-        outputs = [str(path.relative_to(self._root)) for path in (self._root / name).rglob("*") if not path.is_dir()]
+        paths = (path for path in (self._root / name).rglob("*") if path.is_symlink() or path.is_file())
+        outputs = [str(path.relative_to(self._root)) for path in paths]
         outputs = [output for output in outputs if output not in copies and "/__pycache__/" not in output]
         own = self._smallest([(size_of(self._root / output), output) for output in outputs])
         for output in outputs:

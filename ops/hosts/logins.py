@@ -43,7 +43,7 @@ def log_in(route: Route, should_stop: threading.Event, *, may_prompt: bool = Fal
     serves where a new login fails, as with a second factor.
     """
     try:
-        return _log_in(SshConnection(route, should_stop, may_prompt=may_prompt, may_share=may_prompt), LOGIN_SECONDS)
+        return _log_in(SshConnection(route, should_stop, may_prompt=may_prompt), LOGIN_SECONDS)
     except HostError as error:
         is_refused = isinstance(error, LoginError)
         if may_prompt or should_stop.is_set() or not (route.has_master() or (is_refused and route.has_jump_host())):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import glob
 import json
 import os
 import selectors
@@ -16,6 +15,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from importlib.resources import files
+from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import click
@@ -156,10 +156,10 @@ class SshConnection:
     def _write_config(self, settings: list[str]) -> str:
         """Put the settings before the user's config. ssh passes a config file on to its jump hosts, but no options."""
         file = self._files.enter_context(tempfile.NamedTemporaryFile(prefix="isles-ssh-"))  # noqa: SIM115
-        own = self._route.config
-        paths = [os.path.abspath(own)] if own else ["~/.ssh/config", "/etc/ssh/ssh_config"]
-        lines = [*settings, *(f'Include "{glob.escape(path)}"' for path in paths)]
-        file.write(os.fsencode("\n".join(lines) + "\n"))
+        users = b"Include ~/.ssh/config\nInclude /etc/ssh/ssh_config\n"
+        if self._route.config:  # not included, because ssh would then insist on its owner and mode
+            users = Path(self._route.config).read_bytes()
+        file.write("".join(f"{setting}\n" for setting in settings).encode() + users)
         file.flush()
         return file.name
 

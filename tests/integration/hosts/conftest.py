@@ -126,10 +126,11 @@ class Site:
         return host
 
     def add_unreachable(self, name):
-        """Add a host whose port is reserved but refuses connections."""
+        """Add a host whose port is reserved but refuses connections, and return the port."""
         closed = self._stack.enter_context(socket.socket())
         closed.bind(("127.0.0.1", 0))
         self.describe(name, *closed.getsockname())
+        return closed.getsockname()[1]
 
     def describe(self, name, address, port):
         with self.config.open("a") as config:

@@ -40,7 +40,7 @@ def test_a_jump_host_gets_the_same_options(fake_host, tmp_path):
     fake_host.add_program("ssh", f'case "$1" in -G) printf "user me\\nproxyjump gate\\n"; exit;; esac; {save}; {RUN}')
     fake_host.log_in()
     lines = (tmp_path / "config").read_text().splitlines()
-    assert {"ControlMaster=no", "ControlPath=none"} <= set(lines[: lines.index('Include "~/.ssh/config"')])
+    assert {"ControlMaster=no", "ControlPath=none"} <= set(lines[: lines.index("Include ~/.ssh/config")])
 
 
 def test_a_refusal_on_standard_output_is_quoted_before_the_advice(fake_host):
