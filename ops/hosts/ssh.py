@@ -44,8 +44,6 @@ FIND_PYTHON: Final = (
     f'for p; do command -v "$p" >/dev/null && exec "$p" -Ic "{LOADER}" -Ic {READY}; done; '
     f"echo {NO_PYTHON} >&2; exit {EXIT_NOT_FOUND}"
 )
-PYTHONS: Final = ("python3", "/opt/conda/bin/python3", "~/miniconda3/bin/python3", "~/miniforge3/bin/python3")
-"""Container images put conda on the PATH of their own processes, but not on that of sshd's sessions."""
 OPTIONS: Final = (
     "ForwardAgent=no",
     "ForwardX11=no",
@@ -79,7 +77,7 @@ _Reply = TypeVar("_Reply", bound=BaseModel)
 
 @dataclass(frozen=True)
 class Route:
-    """How to reach a host. `config` replaces the user's ssh config, and `python` is tried before the host's others."""
+    """How to reach a host. `config` replaces the user's ssh config, and `python` is tried before its `python3`."""
 
     host: Host
     config: str = ""
@@ -93,7 +91,7 @@ class Route:
     @property
     def remote_command(self) -> str:
         """The only command that a host's shell sees. It means the same in sh, csh and fish."""
-        paths = filter(None, (self.python, *PYTHONS))
+        paths = filter(None, (self.python, "python3"))
         words = (f"~/{shlex.quote(path[2:])}" if path.startswith("~/") else shlex.quote(path) for path in paths)
         return f"/bin/sh -c '{FIND_PYTHON}' sh {' '.join(words)}"
 

@@ -77,8 +77,8 @@ def test_frozen_requirements_are_installed_and_a_wrong_line_is_named(site, tmp_p
     """Needs a package index. TORCH_SOURCE or pip's PIP_FIND_LINKS can name a folder with a CPU build of torch."""
     host = site.add_on_loopback("gpu1")
     (host.home / ".pip").mkdir()
-    dead_index = f"https://127.0.0.1:{site.add_unreachable('off')}/simple"
-    (host.home / ".pip/pip.conf").write_text(f"[install]\nextra-index-url = {dead_index}\n")
+    dead_index = f"https://127.0.0.1:{site.add_unreachable('off')}/index"
+    (host.home / ".pip/pip.conf").write_text(f"[install]\nextra-index-url: {dead_index}\n")
     source = os.environ.get("TORCH_SOURCE") or os.environ.get("PIP_FIND_LINKS", "")
     flags = (f"--torch-source={source}", "--requirements=all.txt")
     (tmp_path / "my lab").mkdir()
