@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 import torch
 
+from isles.workers.models.blocks import offload_blocks
 from isles.workers.settings import WorkerSettings
 from isles.workers.training.memory_plan import initial_plan
 from isles.workers.training.precision import autocast
@@ -28,6 +29,14 @@ def _quiet():
     warnings.filterwarnings("ignore", module="transformers|torch|bitsandbytes")  # deprecations in their own code
 
 
+def copy_to_host(task, model):
+    """Build the model on the CPU with the trained values, as the export and an offloading evaluator do."""
+    copy = task.build_model(1)
+    trained = {name: weight for name, weight in model.named_parameters() if weight.requires_grad}
+    copy.load_state_dict(trained, strict=False)
+    return copy
+
+
 def check(kind, mode, folder):
     precision, settings = MODES[mode]
     device, task = torch.device("cuda", 0), make_task(kind, folder, torch.bfloat16, **settings)
@@ -36,21 +45,23 @@ def check(kind, mode, folder):
     step = InnerStep(task, model, task.make_optimizer(model), WorkerSettings(precision=precision), plan)
     batch = task.batches(dict.fromkeys(range(4), 0), seed=1).next_batch()
 
-    def validate():
+    def validate(model):
         with autocast(precision, device):
             return task.validation_loss(model.eval())
 
-    before = validate()
+    before = validate(model)
     model.train()
     results = (step.train_on([batch], 1) for _ in range(STEPS_MAX))
     result = next(result for result in results if result.is_applied)
     if mode != "4-bit":
         assert result.loss == pytest.approx(own_loss(load(kind, folder / "base").train(), batch).item(), rel=TOLERANCE)
-    loss = validate()
+    loss = validate(model)
     assert abs(loss - before) > 1e-4
 
     assert task.sample(model, "Bay 1?", 3, temperature=0, seed=0).startswith("\n")
-    task.save(model.cpu() if mode != "4-bit" else model, folder / "result", merge=mode != "full")
+    offload_blocks(offloaded := copy_to_host(task, model), lambda values: values.to(device))
+    assert validate(offloaded) == pytest.approx(loss, rel=TOLERANCE)
+    task.save(copy_to_host(task, model), folder / "result", merge=mode != "full")
     assert next_token_loss(load(kind, folder / "result"), batch) == pytest.approx(loss, rel=TOLERANCE)
 
 

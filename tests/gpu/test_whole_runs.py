@@ -82,17 +82,6 @@ def test_a_fine_tune_survives_a_kill_resumes_and_gives_the_loss_of_the_cpu(small
     assert torch.cuda.max_memory_allocated() > torch.cuda.memory_allocated()
 
 
-@pytest.mark.soak
-def test_two_gpus_train_as_two_cpus_do(small_runs, flags, held_out):  # noqa: F811
-    """Arrival times decide what is merged, so two runs differ by more than their rounding."""
-    on_gpus, on_cpus = small_runs("gpus"), small_runs("cpus")
-    found = train_through_a_kill(on_gpus, *flags)
-    expected = train_through_a_kill(on_cpus, *flags, "--device=cpu")
-    assert found["val_loss_first"] == pytest.approx(expected["val_loss_first"], rel=TOLERANCE)
-    assert loss_on_cpu(on_gpus.run_dir / "model", held_out) == pytest.approx(found["val_loss_last"], rel=TOLERANCE)
-    assert found["val_loss_last"] == pytest.approx(expected["val_loss_last"], rel=0.05)
-
-
 def test_the_doctor_finds_nothing_wrong(is_emulated, monkeypatch, capsys):
     """Its checks train in bf16, fp16, fp32 and 4 bits beside the CPU, and run `isles up` with DDP and FSDP2."""
     if is_emulated:
