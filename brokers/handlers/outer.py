@@ -114,7 +114,13 @@ def handle_commit(state: State, session: Session, arrival: MessageArrived, messa
     where = {"fragment": answer.fragment, "version": answer.version}
     assert state.record is not None
     warned = state.alerts.record_commit(
-        learners, state.membership.training, where, state.record.sync, state.unix, state.record.features
+        learners,
+        state.membership.training,
+        where,
+        state.record.sync,
+        state.unix,
+        state.record.features,
+        state.membership.live,
     )
     hint = state.hint("version", fragment=answer.fragment, version=answer.version)
     return [*reply(arrival, answer), hint, logged, *warned, *state.review_ending()]

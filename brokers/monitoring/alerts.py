@@ -87,10 +87,12 @@ class Alerts:
         sync: SyncSettings,
         unix: float,
         features: Collection[str] = (),
+        live: Collection[str] = (),
     ) -> list[Log]:
         """Record a version merged from `learners` while the learners in `training` were taking steps.
 
-        `where` holds the `fragment` and `version` log fields. `features` are those of the run.
+        `where` holds the `fragment` and `version` log fields. `features` are those of the run. `live` are
+        all connected learners.
         """
         logs = []
         is_automatic = AUTO_GRACE in features
@@ -98,7 +100,7 @@ class Alerts:
         if sync.quorum > 1 or has_window:  # otherwise single-participant rounds are intended
             logs += self._check_participation(learners, training, where, sync.num_fragments, unix, is_automatic)
         if not sync.is_deterministic:  # deterministic mode has a single learner
-            logs += self._check_isolation(learners, training, sync.num_fragments, unix)
+            logs += self._check_isolation(learners, training, live, sync.num_fragments, unix)
         return logs
 
     def record_stalls(self, stalled: Mapping[str, float], live: Collection[str], unix: float) -> list[Log]:
@@ -151,7 +153,7 @@ class Alerts:
         return self._end(name, "", "round.shared", **where, num_rounds=num_rounds)
 
     def _check_isolation(
-        self, learners: Collection[str], training: Collection[str], cycle: int, unix: float
+        self, learners: Collection[str], training: Collection[str], live: Collection[str], cycle: int, unix: float
     ) -> list[Log]:
         name = "learner.alone"
         others = set(training) - set(learners)
@@ -163,11 +165,16 @@ class Alerts:
         self._num_only += 1
         if self._num_only < ALONE_CYCLES * cycle:
             return []
-        who = f"{_few(others)} also trained but submitted nothing" if others else "no other learner trains"
-        text = (
-            f"Learner {self._only} was the only contributor in the last {ALONE_CYCLES} cycles: {who}. If you expect "
-            "other learners, check the broker address that they use."
-        )
+        if others:
+            cause = f"{_few(others)} also trained but submitted nothing. Check their logs and their uplinks."
+        elif idle := set(live) - set(learners):
+            cause = (
+                f"{_few(idle)} joined but took no steps. Their logs say why: they may be starting, or the data may "
+                "have too few parts for all learners."
+            )
+        else:
+            cause = "no other learner trains. If you expect other learners, check the broker address that they use."
+        text = f"Learner {self._only} was the only contributor in the last {ALONE_CYCLES} cycles: {cause}"
         begun = self._begin(name, self._only, text, unix, learner=self._only, num_cycles=ALONE_CYCLES)
         return begun if others else [replace(entry, level="info") for entry in begun]  # one worker may be the plan
 

@@ -134,6 +134,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "gpu.unusable": ("text",),
     "data.prepared": ("text",),
     "data.warning": ("text",),
+    "shards.few": ("text",),
     "steps.planned": ("tokens_per_step", "num_steps", "text"),
     "steps.few": ("num_steps", "text"),
     "model.prepared": ("text",),

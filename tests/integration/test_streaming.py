@@ -184,9 +184,10 @@ def test_three_workers_stream_a_mixture_through_a_kill_a_joiner_and_server_error
     logs = "".join(path.read_text() for path in tmp_path.glob("*.log"))
     num_starts = logs.count('"data.prepared"')  # a worker starts again if another one has created the run meanwhile
     assert 4 <= num_starts <= 6
-    # A start reads the first block of each file and the 8 parts of the sample. Four workers read 8 parts ahead, of 256.
-    num_parts = 8 * num_starts + 4 * 8
-    assert num_bytes < trained_bytes + num_starts * WEB_FILES * BLOCK_SIZE + 1.25 * num_parts / 256 * corpus_bytes
+    # A start reads the first block of each file, and less than three times the 2 % that its sample holds.
+    start_bytes = WEB_FILES * BLOCK_SIZE + 3 * 0.02 * corpus_bytes
+    ahead_bytes = 1.25 * 4 * 8 / 256 * corpus_bytes  # four workers read 8 parts ahead, of 256
+    assert num_bytes < trained_bytes + num_starts * start_bytes + ahead_bytes
     assert s3.secret not in logs
 
 

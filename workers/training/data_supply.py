@@ -178,6 +178,7 @@ class MixtureSupply(Supply):
         self._asked: list[ShardGroup] = []
         self._starved: set[int] = set()
         """The sources of which the broker had too few free shards. Training does not wait for more of them."""
+        self._warned: set[str] = set()
         self._first_step_at = self._waiting_since = math.inf
         self._now = self._waited_seconds = 0.0
         ranks = options.ranks
@@ -233,6 +234,7 @@ class MixtureSupply(Supply):
 
     def _exchange(self, now: float) -> None:
         stream = self._stream
+        self._share_shards()
         held, finished = stream.cursors, stream.finished_shards()
         self._starved = {
             index
@@ -247,6 +249,16 @@ class MixtureSupply(Supply):
         self.leases.request(sum(group.num_wanted for group in groups), None if is_urgent else now, groups)
         if self.leases.is_asking:
             self._asked = groups
+
+    def _share_shards(self) -> None:
+        """Follow the number of learners. A deterministic run has one, and must not depend on when others are seen."""
+        if self._is_deterministic or (workload := self._learner.workload) is None:
+            return
+        self._stream.share_among(1 + workload.num_peers)
+        for key, text in self._stream.few_parts_warnings().items():
+            if key not in self._warned:
+                self._warned.add(key)
+                self._logger.warning("shards.few", text=text)
 
 
 def _count_in(group: ShardGroup, shards: Iterable[int]) -> int:

@@ -4,6 +4,7 @@ import gzip
 import json
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from threading import Event
 
 import pytest
 import torch
@@ -20,7 +21,7 @@ from isles.workers.optim.lr_schedule import LearningRateSchedule
 from isles.workers.settings import WorkerSettings
 from isles.workers.training.trainer import Trainer
 from support.data_server import DataServer
-from support.wait import time_limit, until
+from support.wait import WAIT_SECONDS, time_limit, until
 
 LENGTHS = {"a": 10, "b": 40}
 """Tokens of a document, by source."""
@@ -166,6 +167,33 @@ def test_clean_stops_lose_and_repeat_nothing(make_cluster, load, suffix):
 def test_learners_without_a_shard_wait_instead_of_repeating(make_cluster, load):
     cluster, data = make_cluster(), load({"a": 300}, suffix=".jsonl.gz", streaming=True)
     assert set(count(*(Worker(cluster, name, data, 2500) for name in "xyz")).values()) == {1}
+
+
+def test_a_learner_hands_files_to_those_that_join_and_says_that_they_are_too_few(make_cluster, load, tmp_path):
+    load({"a": 400, "b": 400}, suffix=".jsonl.gz", streaming=True)
+    data = load_text(DataSettings(data=f"{tmp_path}/*.gz", streaming=True), None, 64)
+    cluster, tokens = make_cluster(interval_steps=16), sum(LENGTHS.values()) * 350
+    first, has_both, may_go_on = Worker(cluster, "x", data, tokens), Event(), Event()
+
+    def pause_with_both_files():
+        if len(first.batches.cursors) == 2 and len(first.seen) >= 16 and not has_both.is_set():
+            has_both.set()
+            assert may_go_on.wait(WAIT_SECONDS)
+            until(lambda: first.learner.workload and first.learner.workload.num_peers == 2, "the others to be seen")
+        elif len(first.batches.cursors) == 1 and has_both.is_set():
+            until(lambda: any(worker.seen for worker in others), "another learner to take the file")
+
+    first.on_batch = pause_with_both_files
+    with ThreadPoolExecutor(1) as pool:
+        done = pool.submit(first.finish)
+        assert has_both.wait(WAIT_SECONDS)
+        others = [Worker(cluster, name, data, tokens) for name in "yz"]
+        may_go_on.set()
+        seen = count(*others)
+        done.result()
+    assert seen
+    assert set(seen).isdisjoint(first.seen[:100])
+    assert sum("only 2 parts for 3 learners" in str(line) for line in first.logger.records) == 1
 
 
 def test_a_step_may_take_many_shards(make_cluster, load):

@@ -22,10 +22,11 @@ from isles.workers.data.records.dialects import (
     standard_messages,
     standard_tools,
 )
-from isles.workers.data.records.fields import Report, check_no_media
+from isles.workers.data.records.fields import MEDIA, Report, check_no_media
 from isles.workers.data.records.messages import MESSAGES_MAX, Message, is_trained, to_content, to_message, to_tools
 from isles.workers.data.records.preferences import (
     CHOSEN,
+    LABELS,
     REJECTED,
     AnswerLabels,
     repeats_prompt,
@@ -66,6 +67,11 @@ ANSWERS: Final = ("output", "response", "completion", "solution", "answer", *CHO
 """A record that fits no layout above is read as an instruction, from the first question and answer that it has."""
 
 TOKEN_MASKS: Final = ("completion_mask", "assistant_masks")
+OPTIONAL: Final = (
+    "system", "system_prompt", "context", "history", "tools", "functions", "labels", "attention_mask", "loss_mask",
+    "file_name",
+)  # fmt: skip
+"""Further columns that a conversion looks at. Streaming may not fetch a column that no list here names."""
 UNSUPPORTED: Final = {
     ("completions", "labels"): "stepwise labels are for reward models. Join the good steps into one completion",
     ("segments",): "labelled segments are not supported. Tokenise them, and pass input_ids and labels",
@@ -124,6 +130,14 @@ class Layouts:
         present = set(map(column_key, columns))
         is_pair = self._reads_pairs and present.intersection(CHOSEN) and present.intersection(REJECTED)
         return _matching(self._columns, present) or _matching(self._fallback, present) or ["messages"] * bool(is_pair)
+
+    def may_read(self, column: str) -> bool:
+        """Return whether a column's name can give it a part in the conversion of some record."""
+        settings = self.settings
+        given = (settings.text_column, settings.prompt_column, settings.completion_column, settings.label_column)
+        required = (name for layout in COLUMNS.values() for names in layout for name in names)
+        known = {*required, *CHATS, *QUESTIONS, *ANSWERS, *REJECTED, *LABELS, *TOKEN_MASKS, *OPTIONAL, *MEDIA}
+        return column_key(column) in known.union(map(column_key, filter(None, given)), *UNSUPPORTED)
 
     def is_message(self, record: Any) -> bool:
         """Return whether an item of a JSON array is a message of a chat, rather than a record."""

@@ -18,6 +18,7 @@ from typing import Any, Final
 from isles.proto.errors import UsageError
 from isles.proto.messages import COUNT_MAX, ShardGroup
 from isles.proto.observability.data_metrics import source_metrics
+from isles.workers.data.notes import counted
 from isles.workers.data.sampling.blocks import Block, BlockLoader, BlockSource
 from isles.workers.data.sampling.stream import DataStream
 
@@ -25,7 +26,9 @@ TOKEN_BYTES: Final = 4
 INTERLEAVED_MAX: Final = 4
 """Shards of one source that a learner reads in turn, so that a batch mixes several files."""
 SHARDS_PER_INTERLEAVED: Final = 64
-"""A source with few shards is read one shard at a time, so that every learner gets some."""
+"""Without `mixes_files`, a source with few shards is read one shard at a time, so that every learner gets some."""
+INTERLEAVED_MIN: Final = 2
+"""With `mixes_files`, the number for a source of low weight among many."""
 EMPTY_PASSES: Final = 4
 """A learner warns when it has loaded this many times a source's number of shards without finding an example."""
 CATCH_UP: Final = 4.0
@@ -43,6 +46,8 @@ class _Lane:
     is_whole: bool
     """Whether it began at the start of its pass."""
     is_leased: bool = True
+    is_surplus: bool = False
+    """Whether it is given back unfinished, for a learner that has joined."""
     blocks: deque[Block] = field(default_factory=deque)
     is_loading: bool = False
     is_loaded: bool = False
@@ -50,6 +55,10 @@ class _Lane:
     num_ready: int = 0
     block_size: int = 0
     """Examples in the newest block."""
+
+    @property
+    def is_done(self) -> bool:
+        return self.is_surplus or self.cursor >= self.end
 
     def add(self, block: Block) -> None:
         self.blocks.append(block)
@@ -76,6 +85,11 @@ class _Feed:
     label: str
     weight: float
     first: int
+    num_filled: int
+    """The shards of a pass that have records."""
+    num_interleaved: int = 1
+    share: int = COUNT_MAX
+    """The shards that this learner may hold, so that the others get as many."""
     lanes: dict[int, _Lane] = field(default_factory=dict)
     """By a key that is never used again, oldest first."""
     num_spare: int = 0
@@ -94,17 +108,12 @@ class _Feed:
     """Tokens by which it is behind its share."""
 
     @property
-    def num_interleaved(self) -> int:
-        by_weight = math.ceil(2 * INTERLEAVED_MAX * self.weight)  # bounds the memory of many sources
-        return max(1, min(INTERLEAVED_MAX, by_weight, self.source.num_shards // SHARDS_PER_INTERLEAVED))
-
-    @property
     def num_ready(self) -> int:
         return sum(lane.num_ready for lane in self.lanes.values())
 
     @property
     def unfinished(self) -> list[_Lane]:
-        return [lane for lane in self.lanes.values() if lane.is_leased and lane.cursor < lane.end]
+        return [lane for lane in self.lanes.values() if lane.is_leased and not lane.is_done]
 
     @property
     def is_loaded(self) -> bool:
@@ -121,6 +130,9 @@ class MixedStream(DataStream):
         batch_size: Examples per batch.
         collate: Builds a batch from stored examples.
         seed: Seed of the shuffle. Learners that share leases need the same one.
+        filled_shards: For each source, the number of shards that have records; by default all.
+        mixes_files: Read several shards in turn even of a source that has few, within this learner's share of them.
+            False keeps the order of data version 2.
     """
 
     def __init__(
@@ -132,6 +144,8 @@ class MixedStream(DataStream):
         collate: Callable[[list[bytes]], Any],
         *,
         seed: int,
+        filled_shards: Sequence[int] = (),
+        mixes_files: bool = False,
     ) -> None:
         self.batch_size = batch_size
         self._collate = collate
@@ -139,10 +153,15 @@ class MixedStream(DataStream):
         self.warnings: list[str] = []
         """Sentences for the log. The caller removes them."""
         *self._firsts, self.num_shards = accumulate((source.num_shards for source in sources), initial=0)
-        self._feeds = [_Feed(*one) for one in zip(sources, labels, weights, self._firsts, strict=True)]
+        filled_shards = filled_shards or [source.num_shards for source in sources]
+        rows = zip(sources, labels, weights, self._firsts, filled_shards, strict=True)
+        self._feeds = [_Feed(*row) for row in rows]
+        self._mixes_files = mixes_files
+        self._num_learners = 0
         self._seed = seed
         self._keys = count()
         self._example_tokens_max = 0
+        self.share_among(1)
 
     # ----------------------------------------------------------------------------------------------------------- leases
 
@@ -152,8 +171,43 @@ class MixedStream(DataStream):
         return {lane.shard: lane.cursor for lane in self._lanes() if lane.is_leased}
 
     def finished_shards(self) -> dict[int, int]:
-        """Return the shards that were read to the end of a pass since they were leased, with their cursors."""
-        return {lane.shard: lane.cursor for lane in self._lanes() if lane.is_leased and lane.cursor >= lane.end}
+        """Return the shards that were read to the end of a pass or are surplus, with their cursors."""
+        return {lane.shard: lane.cursor for lane in self._lanes() if lane.is_leased and lane.is_done}
+
+    def share_among(self, num_learners: int) -> None:
+        """Leave other learners their share of the shards. Return `finished_shards` before the next draw."""
+        if num_learners == self._num_learners:
+            return
+        has_grown, self._num_learners = num_learners > self._num_learners, num_learners
+        for feed in self._feeds:
+            by_weight = math.ceil(2 * INTERLEAVED_MAX * feed.weight)  # bounds the memory of many sources
+            if not self._mixes_files:
+                by_size = feed.source.num_shards // SHARDS_PER_INTERLEAVED
+                feed.num_interleaved = max(1, min(INTERLEAVED_MAX, by_weight, by_size))
+                continue
+            feed.share = max(1, feed.num_filled // num_learners)
+            by_weight = max(by_weight, INTERLEAVED_MIN, 2 * INTERLEAVED_MAX // len(self._feeds))
+            feed.num_interleaved = min(INTERLEAVED_MAX, by_weight, feed.share)
+            for lane in feed.unfinished[feed.share :] if has_grown else ():
+                lane.is_surplus = True
+
+    def few_parts_warnings(self) -> dict[str, str]:
+        """Describe the sources that have too few shards for the learners, by a key that names source and problem."""
+        found = {}
+        for feed in self._feeds:
+            size = f"Source {feed.label} has only {counted(feed.num_filled, 'part')} for {self._num_learners} learners"
+            if feed.num_filled < self._num_learners:
+                effect = "wait for data" if len(self._feeds) == 1 else "train without it"
+                found[f"idle {feed.first}"] = (
+                    f"{size}, so some of them {effect}. Split it into more files, or store it as JSONL without "
+                    "compression."
+                )
+            elif self._mixes_files and feed.share == 1 < self._num_learners:
+                found[f"unmixed {feed.first}"] = (
+                    f"{size}, so each reads one at a time, and its batches do not mix them. Shuffle the records, or "
+                    "split it into more files."
+                )
+        return found
 
     def replace(self, leased: Mapping[int, int]) -> None:
         """Hold exactly these shards (shard -> cursor). One that is held already keeps the larger cursor."""
@@ -182,13 +236,16 @@ class MixedStream(DataStream):
         """Return how many unfinished shards of each source to hold, to have `num_ahead` examples of each.
 
         A shard's successor is leased once its last block has arrived, so that it loads while that block is read.
-        A source whose shards are too small for that holds more of them from now on.
+        A source whose shards are too small for that holds more of them from now on. Only then, or when it is about to
+        run out, does a learner exceed its share.
         """
         groups = []
         for feed in self._feeds:
             held, interleaved, source = feed.unfinished, feed.num_interleaved, feed.source
             number = interleaved + min(interleaved, sum(lane.is_loaded for lane in held)) + feed.num_spare
-            if feed.is_loaded and len(held) >= number and feed.num_ready < num_ahead:
+            if not (feed.is_loaded and feed.num_ready < num_ahead):
+                number = min(number, feed.share + feed.num_spare)
+            elif len(held) >= number:
                 more = min(len(held), math.ceil(len(held) * num_ahead / max(1, feed.num_ready)) - len(held))
                 feed.num_spare, number = feed.num_spare + more, number + more
             groups.append(

@@ -61,17 +61,28 @@ class Selection:
 
 @dataclass(frozen=True)
 class WeightedSources:
-    """Sources that each get a share of the tokens, and repeat independently."""
+    """Sources that each get a share of the tokens, and repeat independently. `MixedStream` describes the fields."""
 
     sources: Sequence[BlockSource]
     labels: Sequence[str]
     weights: Sequence[float]
+    filled_shards: Sequence[int] = ()
+    mixes_files: bool = False
 
     def batches(self, batch_size: int, collate: Collate, seed: int, shards: Mapping[int, int]) -> MixedStream:
         def decode(examples: list[bytes]) -> Any:
             return collate(list(map(decode_example, examples)))
 
-        stream = MixedStream(self.sources, self.labels, self.weights, batch_size, decode, seed=seed)
+        stream = MixedStream(
+            self.sources,
+            self.labels,
+            self.weights,
+            batch_size,
+            decode,
+            seed=seed,
+            filled_shards=self.filled_shards,
+            mixes_files=self.mixes_files,
+        )
         stream.replace(shards)
         return stream
 

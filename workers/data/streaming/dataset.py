@@ -41,7 +41,7 @@ class _Sample:
 
 
 def open_streams(settings: DataSettings, make_builder: Callable[[Notes], TextBuilder], context: int) -> PreparedData:
-    """Describe streamed data. Its `train`, counts and previews are those of the first records of a few parts.
+    """Describe streamed data. Its `train`, counts and previews are those of a sample.
 
     Raises:
         UsageError: If a source is missing or refuses access, or a sampled record is malformed.
@@ -60,10 +60,11 @@ def open_streams(settings: DataSettings, make_builder: Callable[[Notes], TextBui
         )
     converter, labels = Converter(make_builder(notes), notes), short_labels([one.data for one in each])
     sources, samples, validation, previews = [], [], [], []
+    sample_warnings = []
 
     def sample(source: StreamedSource, listing: Listing) -> _Sample:
         if not (examples := source.sample(notes)):
-            failure = f"{listing.store.label} has no usable examples at the start of its files."
+            failure = f"{listing.store.label} has no usable examples in the sample of its files."
             raise UsageError(" ".join([failure, *notes.sentences(), "Fix the data or pass other files."]))
         return _Sample(examples, context * TOKEN_TYPE.itemsize)
 
@@ -82,8 +83,11 @@ def open_streams(settings: DataSettings, make_builder: Callable[[Notes], TextBui
         previews.append(converter.builder.take_previews())
         if not supplied.validation:
             validation.append(samples[-1])
+            sample_warnings.append(_sample_warning(listing, source))
         elif evaluation is None or not validation:
-            validation.append(sample(StreamedSource(supplied.store, supplied.validation, own, converter), supplied))
+            validated = StreamedSource(supplied.store, supplied.validation, own, converter)
+            validation.append(sample(validated, supplied))
+            sample_warnings.append(_sample_warning(supplied, validated))
             converter.builder.take_previews()
     sizes = [source.parts.num_bytes for source in sources]
     weights = given or [size / sum(sizes) for size in sizes]
@@ -93,6 +97,8 @@ def open_streams(settings: DataSettings, make_builder: Callable[[Notes], TextBui
     digests = [one.digest() for one in (*listings, *filter(None, [evaluation]))]
     digests += [digest_of(b"".join(one.examples)) for one in (*samples, *validation)]  # covers tokenizer and layout
     described = "; ".join(map(_describe, labels, weights, listings, sources))
+    warnings = [*notes.sentences(), *map(_few_shards_warning, labels, listings, sources), *sample_warnings]
+    filled = [source.count_filled_shards() for source in sources]
     return PreparedData(
         train=Selection(samples),
         validation=held_out,
@@ -100,7 +106,7 @@ def open_streams(settings: DataSettings, make_builder: Callable[[Notes], TextBui
         digest=digest_of(json.dumps(digests).encode()),
         layout=metadata["layout"],
         labels=(),
-        warnings=(*notes.sentences(), *filter(None, map(_few_shards_warning, labels, listings, sources))),
+        warnings=tuple(filter(None, warnings)),
         summary=f"streaming {described}; {counted(len(held_out), 'example')} for validation",
         pinned=joined_pins([one.pinned for one in listings]) | (evaluation.pinned if evaluation else {}),
         counts={
@@ -115,7 +121,7 @@ def open_streams(settings: DataSettings, make_builder: Callable[[Notes], TextBui
         stop_token_ids=tuple(metadata["stop_token_ids"]),
         special_token_ids=tuple(metadata["special_token_ids"]),
         chat_template=metadata["chat_template"],
-        mixture=WeightedSources(sources, labels, weights),
+        mixture=WeightedSources(sources, labels, weights, filled, mixes_files=settings.data_version >= 3),
     )
 
 
@@ -145,6 +151,17 @@ def _describe(label: str, weight: float, listing: Listing, source: StreamedSourc
     files = f"{counted(len(listing.train), 'file')} with {size / 1000**power:,.1f} {'kMGT'[power - 1]}B"
     share = f" ({weight:.1%})" if weight < 1 else ""
     return f"{label}{share}: {files} in {counted(source.num_shards, 'shard')}"
+
+
+def _sample_warning(listing: Listing, source: StreamedSource) -> str:
+    if not (files := source.sampled_at_start):
+        return ""
+    more = f" and {counted(len(files) - 1, 'more file')}" if len(files) > 1 else ""
+    return (
+        f"The validation sample of {listing.store.label} has only early records of {files[0].name}{more}, because "
+        "compressed files, JSON arrays and parquet row groups can only be read from their start. If the records are "
+        "sorted, shuffle them, or pass --eval-data as JSONL without compression."
+    )
 
 
 def _few_shards_warning(label: str, listing: Listing, source: StreamedSource) -> str:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Sequence
+from itertools import accumulate
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -39,7 +40,8 @@ class Parts:
 
     def __init__(self, files: Sequence[File]) -> None:
         self.num_bytes = sum(file.size for file in files)
-        wanted = max(PART_BYTES_MIN, self.num_bytes // PARTS_WANTED)
+        self.num_files = len(files)
+        self.wanted_bytes = wanted = max(PART_BYTES_MIN, self.num_bytes // PARTS_WANTED)
         self._groups: list[list[File]] = []
         self._firsts = [0]
         """The index of each group's first part, and then the number of parts."""
@@ -54,6 +56,20 @@ class Parts:
             self._groups.append([file])
             self._firsts.append(self._firsts[-1] + (1 if is_compressed(path) else -(-file.size // size)))
             room = min(wanted, PART_BYTES_MAX) - file.size
+        self._offsets = list(accumulate((sum(file.size for file in group) for group in self._groups), initial=0))
+        """The bytes before each group."""
+
+    @property
+    def num_uncut(self) -> int:
+        """The number of parts if no file were cut."""
+        return len(self._groups)
+
+    def locate(self, offset: int) -> tuple[int, int]:
+        """Return the part that holds a byte of the files in a row, and that byte's offset in the part's files."""
+        group = bisect_right(self._offsets, offset) - 1
+        start, end = self._offsets[group : group + 2]
+        count = self._firsts[group + 1] - self._firsts[group]
+        return self._firsts[group] + ((offset - start + 1) * count - 1) // (end - start), offset - start
 
     def __len__(self) -> int:
         return self._firsts[-1]
@@ -64,7 +80,7 @@ class Parts:
         return [Span(one, one.size * number // count, one.size * (number + 1) // count) for one in self._groups[group]]
 
     def spread(self, count: int) -> list[int]:
-        """Return up to `count` evenly spaced parts. Of a parquet file, only the first is sure to have a row group."""
+        """Return up to `count` evenly spaced parts, or the first ones of parquet files, for data version 2."""
         indices = set()
         for index in (number * len(self) // count for number in range(count)):
             group = bisect_right(self._firsts, index) - 1

@@ -5,10 +5,11 @@ from __future__ import annotations
 import codecs
 import io
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import lru_cache
 from pathlib import Path
+from threading import Lock
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -28,8 +29,10 @@ from isles.workers.data.formats.readers import (
 from isles.workers.data.formats.table import file_records, format_of
 from isles.workers.data.formats.tokens import token_header
 from isles.workers.data.notes import Notes
-from isles.workers.data.records.layouts import Document, Layouts, Tokens
+from isles.workers.data.records.fields import Report
+from isles.workers.data.records.layouts import OTHER_COLUMNS, Document, Layouts, Tokens
 from isles.workers.data.settings import DataSettings
+from isles.workers.data.streaming.columns import unused_columns
 from isles.workers.data.streaming.parts import PART_BYTES_MAX, Span
 from isles.workers.data.streaming.stores import File, Store
 
@@ -42,6 +45,8 @@ ROW_GROUP_BYTES_MAX: Final = 8 << 20
 COLUMN_BUFFER_BYTES: Final = 1 << 20
 PROBED_LINES: Final = 64
 """Lines of a JSON file, within its first `PART_BYTES_MAX`, that decide whether it has one record per line."""
+SEARCHED_SPANS: Final = 8
+"""Spans before a byte that are searched for the start of its line."""
 HEADS_CACHED: Final = 256
 FOOTERS_CACHED: Final = 8
 
@@ -61,8 +66,9 @@ class _Range(io.RawIOBase):
 
     def __init__(self, store: Store, file: File, start: int, end: int) -> None:
         self._store, self._file, self._start, self._size = store, file, start, end - start
-        self._position = self._loaded_at = 0
-        self._loaded = b""
+        self._position = 0
+        self._loaded: dict[int, bytes] = {}
+        """Offset -> the bytes that were preloaded from there."""
         self.failure: IslesError | None = None
 
     def readable(self) -> bool:
@@ -75,17 +81,21 @@ class _Range(io.RawIOBase):
         self._position = offset + (0, self._position, self._size)[whence]
         return self._position
 
-    def preload(self, start: int, end: int) -> None:
-        end = min(end, self._size)
-        if not self._loaded_at <= start <= end <= self._loaded_at + len(self._loaded):
-            self._loaded_at, self._loaded = start, self._fetch(start, end)
+    def preload(self, ranges: Sequence[tuple[int, int]]) -> None:
+        """Fetch each range with one request, in place of earlier ones."""
+        ranges = [(start, min(end, self._size)) for start, end in ranges]
+        if any(self._preloaded(start, end) is None for start, end in ranges):
+            self._loaded = {start: self._fetch(start, end) for start, end in ranges}
+
+    def _preloaded(self, start: int, end: int) -> memoryview | None:
+        for offset, data in self._loaded.items():
+            if offset <= start <= end <= offset + len(data):
+                return memoryview(data)[start - offset : end - offset]
+        return None
 
     def readinto(self, buffer: Any) -> int:
         start, end = self._position, min(self._size, self._position + len(buffer))
-        if self._loaded_at <= start and end <= self._loaded_at + len(self._loaded):
-            data = self._loaded[start - self._loaded_at : end - self._loaded_at]
-        else:
-            data = self._fetch(start, end)
+        data = self._preloaded(start, end) or self._fetch(start, end)
         buffer[: len(data)] = data
         self._position += len(data)
         return len(data)
@@ -117,6 +127,9 @@ class SpanReader:
         self._layouts = Layouts(settings)
         self._form = lru_cache(HEADS_CACHED)(self._read_form)
         self._footer = lru_cache(FOOTERS_CACHED)(self._read_footer)
+        self._unused: dict[str, bool] = {}
+        """The parquet columns that were left out, each with whether it was reported."""
+        self._lock = Lock()
 
     def records(self, span: Span, notes: Notes, skip: Skip, request_bytes: int = REQUEST_BYTES) -> Records:
         """Yield `(place, record)` as `read_records` does. The spans of a file together yield each record once.
@@ -129,7 +142,7 @@ class SpanReader:
         if split == "row groups":
             content = _Range(self.store, file, 0, file.size)
             with content.keeping_failure():
-                yield from self._row_groups(span, content)
+                yield from self._row_groups(span, content, request_bytes)
         elif end - start == file.size or not self.is_divisible(file):
             if not start:  # of a file such as one JSON array, the other spans are empty
                 yield from self._whole_file(file, notes, skip, request_bytes)
@@ -149,6 +162,43 @@ class SpanReader:
         if split == "row groups":
             return bool(self._footer(file).num_row_groups > 1)
         return _is_plain(self._head(file)) if split == "tokens" else self._form(file).is_divisible
+
+    def record_start(self, span: Span, offset: int) -> int:
+        """Return an offset in the nearest span that has records, from the span that holds `offset` backwards."""
+        file, start, end = span
+        if end - start == file.size:
+            return offset
+        split = format_of(Path(file.name), self._settings.data_version).split
+        if split == "row groups":
+            footer = self._footer(file)
+            groups = map(footer.row_group, range(footer.num_row_groups))
+            starts = [min(_column_start(group.column(0)), file.size - 1) for group in groups if group.num_rows]
+            return max((first for first in starts if first <= offset), default=min(starts, default=0))
+        if not self.is_divisible(file):
+            return 0
+        if split == "tokens":
+            return offset
+        for _ in range(SEARCHED_SPANS):
+            if (found := self._line_start(file, start, end)) < end:
+                return found
+            start, end = max(0, 2 * start - end), start
+        return 0
+
+    def used_share(self, file: File) -> float:
+        """Return the share of a file's bytes that is not in parquet columns that are left out."""
+        if format_of(Path(file.name), self._settings.data_version).split != "row groups":
+            return 1.0
+        import pyarrow.parquet as pq
+
+        table = pq.ParquetFile(_Range(self.store, file, 0, file.size), metadata=self._footer(file))
+        return 1 - sum(unused_columns(table, self._layouts).values())
+
+    def note_unused_columns(self, notes: Notes) -> None:
+        """Name the parquet columns that were left out, each only once."""
+        with self._lock:
+            new = dict.fromkeys(sorted(name for name, is_reported in self._unused.items() if not is_reported), True)
+            self._unused |= new
+        Report(notes, self.store.label).ignored("column", new, OTHER_COLUMNS)
 
     def _whole_file(self, file: File, notes: Notes, skip: Skip, request_bytes: int) -> Records:
         path = Path(file.name)
@@ -184,7 +234,7 @@ class SpanReader:
     def _open(self, file: File, start: int, end: int, request_bytes: int) -> Any:
         content = _Range(self.store, file, start, end)
         if end - start <= request_bytes:  # a buffered reader that has reached the end would fetch it again after a seek
-            content.preload(0, end - start)
+            content.preload([(0, end - start)])
         return io.BufferedReader(content, max(HEAD_BYTES, min(end - start, request_bytes)))
 
     def _line_start(self, file: File, offset: int, limit: int) -> int:
@@ -216,29 +266,45 @@ class SpanReader:
         with content.keeping_failure():
             return pq.read_metadata(content)
 
-    def _row_groups(self, span: Span, content: _Range) -> Records:
+    def _row_groups(self, span: Span, content: _Range, request_bytes: int) -> Records:
         import pyarrow.parquet as pq
 
         file, first_row = span.file, 0
-        if is_small := span.end - span.start == file.size <= PART_BYTES_MAX:
-            content.preload(0, file.size)
+        if is_small := span.end - span.start == file.size <= PART_BYTES_MAX and not self._unused:
+            content.preload([(0, file.size)])
         footer = None if is_small else self._footer(file)
         table = pq.ParquetFile(content, metadata=footer, buffer_size=COLUMN_BUFFER_BYTES, pre_buffer=False)
+        unused = unused_columns(table, self._layouts) if self._settings.data_version >= 3 else {}
+        with self._lock:
+            self._unused = dict.fromkeys(unused, False) | self._unused
+        names = [name for name in table.schema_arrow.names if name not in unused] if unused else None
+        leaves = [leaf for leaf, path in enumerate(table.reader.column_paths) if path[0] not in unused]
         for index in range(table.num_row_groups):
             group = table.metadata.row_group(index)
             start = _column_start(group.column(0))
             if group.num_rows and span.start <= min(start, file.size - 1) < span.end:
-                last = group.column(group.num_columns - 1)
-                if (end := _column_start(last) + last.total_compressed_size) - start <= ROW_GROUP_BYTES_MAX:
-                    content.preload(start, end)
-                rows = max(1, min(TABLE_BATCH_ROWS, PART_BYTES_MAX * group.num_rows // max(1, group.total_byte_size)))
-                batches = table.iter_batches(rows, row_groups=[index], use_threads=False)
+                ranges = _column_ranges(group, leaves)
+                if sum(end - first for first, end in ranges) <= min(ROW_GROUP_BYTES_MAX, 2 * request_bytes):
+                    content.preload(ranges)
+                size = sum(group.column(leaf).total_uncompressed_size for leaf in leaves)
+                rows = max(1, min(TABLE_BATCH_ROWS, PART_BYTES_MAX * group.num_rows // max(1, size)))
+                batches = table.iter_batches(rows, row_groups=[index], columns=names, use_threads=False)
                 yield from batch_records(Path(file.name), batches, first_row)
             first_row += group.num_rows
 
 
 def _column_start(column: Any) -> int:
     return int(column.dictionary_page_offset or column.data_page_offset)
+
+
+def _column_ranges(group: Any, leaves: Collection[int]) -> list[tuple[int, int]]:
+    """Return the byte ranges of some columns of a row group, with neighbours joined."""
+    ranges: list[tuple[int, int]] = []
+    for leaf in leaves:
+        column = group.column(leaf)
+        start = ranges.pop()[0] if leaf - 1 in leaves else _column_start(column)
+        ranges.append((start, _column_start(column) + column.total_compressed_size))
+    return ranges
 
 
 def _is_plain(head: bytes) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, wait
 from contextvars import ContextVar, copy_context
 from threading import Event, Thread, current_thread, main_thread
@@ -24,7 +24,10 @@ FIRST_CONTACT_SECONDS: Final = 5.0
 """The same for a server that has never answered, whose address is probably wrong."""
 LOG_SECONDS: Final = 60.0
 POLL_SECONDS: Final = 0.1
+REQUEST_THREADS: Final = 4
+"""Calls that `concurrently` makes at once. Each may hold a block of records."""
 
+_Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
 
 
@@ -62,7 +65,7 @@ def retrying(call: Callable[[], _Result], what: str, *, is_first_contact: bool =
     def attempt() -> _Result:
         if stop.is_set():
             raise UnreachableError(f"Stopped while reading {what}.")
-        return _interruptibly(call, stop, what) if current_thread() is main_thread() else call()
+        return concurrently(lambda _: call(), [None], what)[0] if current_thread() is main_thread() else call()
 
     return repeat(attempt, f"Cannot read {what}", _pauses(), seconds, stop.wait, is_first_contact=is_first_contact)
 
@@ -119,21 +122,35 @@ def _pauses() -> Iterator[float]:
         delay = min(2 * delay, DELAY_SECONDS_MAX)
 
 
-def _interruptibly(call: Callable[[], _Result], stop: Event, what: str) -> _Result:
-    """Make a call in another thread, so that a server that does not answer cannot delay a signal."""
-    future: Future[_Result] = Future()
+def concurrently(function: Callable[[_Item], _Result], items: Sequence[_Item], what: str) -> list[_Result]:
+    """Apply a function in other threads, so that latencies overlap, and a silent server cannot delay a signal.
 
-    def run() -> None:
-        try:
-            future.set_result(call())
-        except BaseException as error:  # noqa: BLE001 - raised by `result`
-            future.set_exception(error)
+    Raises the error of the first item that has one, or UnreachableError if a stop is requested.
+    """
+    stop = PATIENCE.get(Patience(Event())).stop
+    futures: list[Future[_Result]] = [Future() for _ in items]
 
-    Thread(target=copy_context().run, args=(run,), name="data-request", daemon=True).start()
-    while not wait([future], POLL_SECONDS).done:
-        if stop.is_set():
-            raise UnreachableError(f"Stopped while reading {what}.")
-    return future.result()
+    def run(first: int) -> None:
+        for index in range(first, len(items), REQUEST_THREADS):
+            if futures[index].set_running_or_notify_cancel():
+                try:
+                    futures[index].set_result(function(items[index]))
+                except BaseException as error:  # noqa: BLE001 - raised by `result`
+                    futures[index].set_exception(error)
+                    return
+
+    for first in range(min(len(items), REQUEST_THREADS)):
+        Thread(target=copy_context().run, args=(run, first), name="data-request", daemon=True).start()
+    try:
+        for future in futures:
+            while not wait([future], POLL_SECONDS).done:
+                if stop.is_set():
+                    raise UnreachableError(f"Stopped while reading {what}.")
+            future.result()
+    finally:
+        for future in futures:
+            future.cancel()
+    return [future.result() for future in futures]
 
 
 def changed(what: str) -> SourceError:

@@ -12,11 +12,13 @@ constants here decide what stored cursors mean, so changing one needs a new `dat
 from __future__ import annotations
 
 import copy
+from collections import Counter
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import closing, contextmanager
+from itertools import groupby
 from pathlib import Path
 from threading import Lock
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import numpy as np
 
@@ -24,7 +26,7 @@ from isles.proto.digests import digest_of
 from isles.proto.errors import UsageError
 from isles.proto.messages import COUNT_MAX, SHARDS_MAX
 from isles.workers.data.formats.readers import Records, reading
-from isles.workers.data.notes import Notes
+from isles.workers.data.notes import Deferred, DeferredNotes, Notes
 from isles.workers.data.records.layouts import Document, Tokens
 from isles.workers.data.records.preferences import class_records
 from isles.workers.data.sampling.blocks import Block
@@ -32,32 +34,52 @@ from isles.workers.data.sampling.sampler import shuffled_index
 from isles.workers.data.settings import DataSettings
 from isles.workers.data.streaming.parts import PART_BYTES_MAX, Parts
 from isles.workers.data.streaming.records import REQUEST_BYTES, Skip, SpanReader
-from isles.workers.data.streaming.retry import SourceError
+from isles.workers.data.streaming.retry import SourceError, concurrently
+from isles.workers.data.streaming.sample import (
+    CUT_MIN,
+    OVERSHOOT_MAX,
+    TOKEN_CHARS,
+    Pairs,
+    Pick,
+    balanced,
+    point_offsets,
+    record_size,
+    size_of,
+)
 from isles.workers.data.streaming.stores import File, Store
 from isles.workers.data.text import TextBuilder
 
 BLOCK_CHARS: Final = PART_BYTES_MAX * 5 // 4
 """Size of a block. A part of an uncompressed file fits into one, with the rest of its last line."""
-TOKEN_CHARS: Final = 2
-"""Size of a token ID, in the unit of `BLOCK_CHARS`."""
-RECORD_CHARS_MIN: Final = 32
-"""Least size that a record counts as, which bounds the records of a block."""
-CUT_MIN: Final = 64
-"""Fewest characters or tokens in a piece of a text or token file."""
 BLOCKS_MAX: Final = 1 << 16
 EXAMPLES_MAX: Final = 1 << 20
 SAMPLE_PARTS: Final = 8
 SAMPLE_CHARS: Final = 128 << 10
-"""The validation sample is the first `SAMPLE_CHARS` of `SAMPLE_PARTS` parts: about 250,000 tokens."""
+"""The sample has up to `SAMPLE_PARTS` times `SAMPLE_CHARS`: about 250,000 tokens. Data version 2 takes it from the
+starts of that many parts."""
+POINTS_PER_PART: Final = 4
+"""Later versions take it at this many times more points, unless the records are too long for that."""
+POINT_FILES: Final = 8
+"""Files of average size that a point may take. Each needs a request."""
 HELD_OUT_SHARE: Final = 0.02
 """Limit of the sample's size, as a share of a small source's bytes."""
 WARNINGS_MAX: Final = 20
 """Warnings about skipped records that are shown in full. After them, only every doubling of their number is."""
 
-Pairs = list[tuple[str, Any]]
 SkipRest = Callable[[str, UsageError], None]
 """Called with the name of a file that cannot be read any further, and the cause."""
 _Item = TypeVar("_Item")
+
+
+class _Taken(NamedTuple):
+    """The result of sampling one part."""
+
+    records: Pairs
+    num_chars_read: int
+    is_whole: bool
+    """Whether the part was read to its end."""
+    classes: list[Any]
+    notes: Deferred
 
 
 class Converter:
@@ -137,9 +159,13 @@ class StreamedSource:
                 "Compress its files, or mix fewer sources."
             )
         self._reader, self._converter = SpanReader(store, settings), converter.for_source(settings)
-        self._sampled = self.parts.spread(min(SAMPLE_PARTS, -(-len(self.parts) // 2) if holds_out else SAMPLE_PARTS))
-        limit = int(HELD_OUT_SHARE * self.parts.num_bytes / len(self._sampled)) if holds_out else SAMPLE_CHARS
-        self._sample_chars = max(1, min(SAMPLE_CHARS, limit))
+        self.sampled_at_start: list[File] = []
+        """The large files whose format kept the sample from most of their records, if they matter to it."""
+        self._is_version_2 = settings.data_version <= 2
+        self._used_bytes = self.parts.num_bytes
+        """The source's size without the columns that are left out."""
+        self._picks: dict[int, Pick] = {}
+        """By the index of their part."""
         self._holds_out = holds_out
         self._classes: list[Any] = []
         """Records of the sample which show that a column holds classes, although a block may have only 0 and 1."""
@@ -149,24 +175,126 @@ class StreamedSource:
 
     def sample(self, notes: Notes) -> list[bytes]:
         """Return the examples of the fixed sample. Call it before `blocks`. Raises UsageError if it is malformed."""
-
-        def refuse(error: UsageError) -> None:
-            raise UsageError(f"{self._reader.store.label}: {error}") from None
-
-        blocks = []
-        for index in self._sampled:
-            with closing(
-                self._records(index, notes, refuse, lambda _, error: refuse(error), 2 * SAMPLE_CHARS)
-            ) as records:
-                blocks.append(next(_in_blocks(records, self._sample_chars))[0])
-        self._classes = class_records([record for block in blocks for _, record in block])
-        return [example for block in blocks for example in self._converter.examples(block, self._classes, refuse)]
+        if self._is_version_2:
+            taken = self._take_starts(notes)
+        else:
+            taken = self._take_by_size(notes)
+            self.sampled_at_start = self._sampled_at_start(taken)
+        for method, arguments in (call for part in taken for call in part.notes):
+            method(*arguments)
+        self._reader.note_unused_columns(notes)
+        self._classes = class_records([record for part in taken for record in part.classes])
+        examples = [self._converter.examples(part.records, self._classes, self._refuse) for part in taken]
+        if self._is_version_2:
+            return [example for part in examples for example in part]
+        return balanced(examples, [part.records for part in taken], list(self._picks.values()))
 
     def indivisible_files(self) -> list[File]:
         """Return the files of the sample that have several parts, of which only one has records."""
-        spans = (span for index in self._sampled for span in self.parts[index])
-        files = {span.file for span in spans if span.end - span.start < span.file.size}
-        return sorted(file for file in files if not self._reader.is_divisible(file))
+        return [file for file in self._cut_files() if not self._reader.is_divisible(file)]
+
+    def count_filled_shards(self) -> int:
+        """Estimate from the sample how many shards of a pass have records."""
+        indivisible = self.indivisible_files()
+        if indivisible and indivisible == self._cut_files():
+            return min(self.num_shards, self.parts.num_uncut)
+        return self.num_shards
+
+    def _cut_files(self) -> list[File]:
+        spans = (span for index in self._picks for span in self.parts[index])
+        return sorted({span.file for span in spans if span.end - span.start < span.file.size})
+
+    def _sample_chars(self, count: int) -> int:
+        """Return the size of each of the sample's `count` pieces."""
+        chars = SAMPLE_CHARS if self._is_version_2 else SAMPLE_PARTS * SAMPLE_CHARS // count
+        if self._holds_out:
+            chars = min(chars, int(HELD_OUT_SHARE * self._used_bytes / count))
+        if not self._is_version_2:  # a point cannot take more than its part, and all must take the same
+            chars = min(chars, self.parts.wanted_bytes, POINT_FILES * self.parts.num_bytes // self.parts.num_files)
+        return max(1, chars)
+
+    def _take_starts(self, notes: Notes) -> list[_Taken]:
+        count = min(SAMPLE_PARTS, -(-len(self.parts) // 2)) if self._holds_out else SAMPLE_PARTS
+        indices = self.parts.spread(count)
+        self._picks = dict.fromkeys(indices, Pick((0,), self._sample_chars(len(indices))))
+        return [self._take(index, notes) for index in indices]
+
+    def _take_by_size(self, notes: Notes) -> list[_Taken]:
+        """Sample at points that are spread over the bytes. Halve their number while whole records are too much."""
+        label, count = self._reader.store.label, SAMPLE_PARTS * POINTS_PER_PART
+        file = self.parts[0][0].file
+        with _skipping(file.name, lambda _, error: self._refuse(error)):
+            self._used_bytes = int(self.parts.num_bytes * self._reader.used_share(file))
+        while True:
+            indices = self._parts_with_records(point_offsets(self.parts.num_bytes, count))
+            by_part = groupby(sorted(range(count), key=indices.__getitem__), indices.__getitem__)
+            self._picks = {index: self._pick(index, tuple(points), count) for index, points in by_part}
+            taken = concurrently(lambda index: self._take(index, notes), list(self._picks), label)
+            size = sum(size_of(part.records) for part in taken)
+            source_size = max(self._used_bytes, sum(part.num_chars_read for part in taken))  # it may be compressed
+            is_affordable = not self._holds_out or size <= OVERSHOOT_MAX * HELD_OUT_SHARE * source_size
+            is_bounded = count <= SAMPLE_PARTS or size <= OVERSHOOT_MAX * SAMPLE_PARTS * SAMPLE_CHARS
+            if count == 1 or (is_affordable and is_bounded):
+                return taken
+            count //= 2
+
+    def _parts_with_records(self, offsets: list[int]) -> list[int]:
+        """Look up one offset of each file before the others, so that no two threads fetch the same file's head."""
+        by_file = {self.parts[self.parts.locate(offset)[0]][0].file: offset for offset in offsets}
+        found: dict[int, int] = {}
+        for wave in (by_file.values(), offsets):
+            missing = [offset for offset in wave if offset not in found]
+            indices = concurrently(self._part_with_records, missing, self._reader.store.label)
+            found.update(zip(missing, indices, strict=True))
+        return [found[offset] for offset in offsets]
+
+    def _part_with_records(self, offset: int) -> int:
+        index, offset_in_part = self.parts.locate(offset)
+        span = self.parts[index][0]
+        with _skipping(span.file.name, lambda _, error: self._refuse(error)):
+            index, _ = self.parts.locate(offset - offset_in_part + self._reader.record_start(span, offset_in_part))
+        return index
+
+    def _pick(self, index: int, points: tuple[int, ...], num_points: int) -> Pick:
+        """Spread the points over a block if their part is larger than a stratum, or is a whole file that is cheap."""
+        [(file, start, end), *others] = self.parts[index]
+        is_small_file = not others and end - start == file.size <= SAMPLE_CHARS
+        by_chance = 2 if len(self.parts) >= num_points else 1  # a small part may lie on the border of two strata
+        return Pick(points, self._sample_chars(num_points), is_spread=len(points) > by_chance or is_small_file)
+
+    def _take(self, index: int, notes: Notes) -> _Taken:
+        """Read a part's sample. Damage after the part's start is left for training to skip and report."""
+        pick, deferred, num_chars = self._picks[index], DeferredNotes(notes), 0
+
+        def check(error: UsageError) -> None:
+            if not pick.is_spread or num_chars < pick.chars:
+                self._refuse(error)
+
+        def counting(records: Records) -> Records:
+            nonlocal num_chars
+            for place, record in records:
+                num_chars += 0 if isinstance(record, Document | Tokens) else record_size(record)
+                yield place, record
+
+        request_bytes = 2 * (SAMPLE_CHARS if pick.is_spread else min(SAMPLE_CHARS, pick.total_chars))
+        with closing(self._records(index, deferred, check, lambda _, error: check(error), request_bytes)) as records:
+            block, is_whole = next(_in_blocks(counting(records), BLOCK_CHARS if pick.is_spread else pick.total_chars))
+        classes = class_records([record for _, record in block])
+        return _Taken(pick.split(block)[0], size_of(block), is_whole, classes, deferred.take())
+
+    def _refuse(self, error: UsageError) -> None:
+        raise UsageError(f"{self._reader.store.label}: {error}") from None
+
+    def _sampled_at_start(self, taken: Sequence[_Taken]) -> list[File]:
+        """Return the files that cannot be entered midway or have very few row groups, and were not read whole."""
+        total = sum(len(pick.points) for pick in self._picks.values())
+        points: Counter[File] = Counter()
+        for (index, pick), part in zip(self._picks.items(), taken, strict=True):
+            [(file, _, _), *others] = self.parts[index]
+            is_coarse = len(pick.points) > max(1, total // POINTS_PER_PART)
+            if not (part.is_whole or others) and (is_coarse or not self._reader.is_divisible(file)):
+                points[file] += len(pick.points)
+        return sorted(points) if points.total() * SAMPLE_PARTS >= total else []
 
     def blocks(self, shard: int, cursor: int, seed: int) -> Iterator[Block]:
         """Yield a shard's blocks, from the one that holds `cursor` to the end of its pass."""
@@ -181,7 +309,8 @@ class StreamedSource:
 
     def _part_blocks(self, index: int, start: int, end: int, num_skipped: int, seed: int) -> Iterator[Block]:
         problems: list[str] = []
-        notes, is_sampled = Notes(), self._holds_out and index in self._sampled
+        notes = Notes()
+        pick = self._picks.get(index) if self._holds_out else None
 
         def skip(error: UsageError) -> None:
             self._num_warnings += 1
@@ -194,13 +323,14 @@ class StreamedSource:
                 problems.append(f"Skipped the rest of {name}, or of one part of it: {error}")
 
         records = self._records(index, notes, skip, skip_rest, REQUEST_BYTES)
-        for number, (block, is_last) in enumerate(
-            _in_blocks(records, self._sample_chars if is_sampled else BLOCK_CHARS)
-        ):
+        room = pick.total_chars if pick and not pick.is_spread else BLOCK_CHARS
+        for number, (block, is_last) in enumerate(_in_blocks(records, room)):
             if number < num_skipped and not is_last:
                 continue
             first, examples = start + number * EXAMPLES_MAX, []
-            if number >= max(num_skipped, is_sampled):
+            if pick and not number:
+                block[:] = pick.split(block)[1]
+            if block and number >= num_skipped:
                 key = f"{seed} {index} {first}"
                 examples = self._converter.examples(_shuffled(block, key), self._classes, skip)
                 examples = _shuffled(examples, f"{key} examples")
@@ -210,6 +340,7 @@ class StreamedSource:
                 raise SourceError(
                     f"{place} has too many examples to be read as one part. Split it, or raise --context."
                 )
+            self._reader.note_unused_columns(notes)
             problems += notes.sentences() if is_last else ()
             warnings = [f"{self._reader.store.label}: {text}" for text in problems]
             problems.clear()
@@ -255,7 +386,7 @@ def _in_blocks(records: Records, room: int) -> Iterator[tuple[Pairs, bool]]:
             block, room = [], BLOCK_CHARS
         if not isinstance(record, Document | Tokens):
             block.append((place, record))
-            room -= max(RECORD_CHARS_MIN, _size(record))
+            room -= record_size(record)
             continue
         kind, unit = (Document, 1) if isinstance(record, Document) else (Tokens, TOKEN_CHARS)
         pending: Any = "" if kind is Document else np.empty(0, np.int64)
@@ -269,14 +400,6 @@ def _in_blocks(records: Records, room: int) -> Iterator[tuple[Pairs, bool]]:
             block.append((place, kind([pending])))
             room -= unit * len(pending)
     yield block, True
-
-
-def _size(value: Any) -> int:
-    if isinstance(value, dict):
-        return sum(map(_size, value.values()))
-    if isinstance(value, list):
-        return TOKEN_CHARS * len(value) if value and isinstance(value[0], int | float) else sum(map(_size, value))
-    return len(value) if isinstance(value, str | bytes) else TOKEN_CHARS
 
 
 def _shuffled(items: Sequence[_Item], key: str) -> list[_Item]:

@@ -138,6 +138,16 @@ def test_a_learner_alone_in_many_cycles_is_reported(case: AlertsHarness, trainin
     assert ("learner.alone", "a") not in case.shown
 
 
+@pytest.mark.parametrize(("live", "cause"), [(("a",), "broker address"), (ALL_NAMES, "too few parts")])
+def test_the_address_is_blamed_only_if_no_other_learner_has_joined(case: AlertsHarness, live, cause) -> None:
+    for version in range(ALONE_CYCLES * SYNC.num_fragments):
+        case.collect(
+            case.warnings.record_commit(["a"], ["a"], {"fragment": 0, "version": version}, SYNC, 1.0, (), live)
+        )
+    [text] = [log.fields["text"] for log in case.logs]
+    assert [known for known in ("broker address", "too few parts") if known in text] == [cause]
+
+
 def test_learners_that_take_turns_are_not_alone(case: AlertsHarness) -> None:
     for number in range(100):
         case.commit(ALL_NAMES[number % 3])

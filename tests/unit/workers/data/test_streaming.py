@@ -178,15 +178,15 @@ def test_the_order_is_shuffled_by_seed_and_pass(stream, write):
     assert 0.4 < np.mean(np.diff(orders[0]) > 0) < 0.6
 
 
-def test_stored_cursors_keep_their_meaning(stream, write):
-    data = stream(write("a.jsonl", FILES["a.jsonl"]))
+@pytest.mark.parametrize(
+    ("version", "first", "digest"),
+    [(2, [920, 803, 774, 989], "f34a19c062b41504"), (3, [547, 640, 719, 574], "7796342e6d96c7d9")],
+)
+def test_stored_cursors_keep_their_meaning(stream, write, version, first, digest):
+    data = stream(write("a.jsonl", FILES["a.jsonl"]), data_version=version)
     block = blocks_of(data, number=2)[3]
-    assert (block.first, block.end, numbers([decode_example(block.examples[0])[0]])[:4]) == (
-        2 << 36,
-        3 << 36,
-        [920, 803, 774, 989],
-    )
-    assert data.digest[:16] == "f34a19c062b41504"
+    found = numbers([decode_example(block.examples[0])[0]])[:4]
+    assert (block.first, block.end, found, data.digest[:16]) == (2 << 36, 3 << 36, first, digest)
 
 
 @pytest.mark.parametrize("settings", [{}, {"eval_data": "corpus/b.jsonl"}])
@@ -333,11 +333,49 @@ def test_a_shard_fetches_little_more_than_its_own_bytes(stream, write, server, m
     texts = [text * 20 for text in documents(4000)]
     size = Path(write(f"served/a.{suffix}", jsonl(texts) if suffix == "jsonl" else parquet(texts, 50))).stat().st_size
     monkeypatch.setattr(source_module, "SAMPLE_CHARS", 4096)
+    monkeypatch.setattr(source_module, "SAMPLE_PARTS", 1)
     [source] = stream(f"{server.endpoint}/files/a.{suffix}").mixture.sources
     assert server.num_bytes < size / 10
     server.sent.clear()
     assert sum(len(block.examples) for block in source.blocks(7, 0, 1))
     assert 0 < server.num_bytes < 1.6 * size / 40
+
+
+def with_embeddings(columns, width=100):
+    count = len(next(iter(columns.values())))
+    vectors = np.random.default_rng(0).random(count * width, np.float32)
+    return pa.table({"id": range(count), "vector": pa.FixedSizeListArray.from_arrays(vectors, width), **columns})
+
+
+@pytest.mark.parametrize("version", [2, 3])
+def test_a_large_unused_column_is_named_and_not_fetched(stream, write, server, monkeypatch, version):
+    monkeypatch.setattr(records, "PART_BYTES_MAX", 100_000)
+    table = with_embeddings({"text": documents(), "html": [text * 5 for text in documents()]})
+    pq.write_table(table, "served/a.parquet", row_group_size=300, compression="none")
+    data = stream(f"{server.endpoint}/files/a.parquet", data_version=version)
+    assert all(f"'{name}'" in " ".join(data.warnings) for name in ("vector", "html"))
+    server.sent.clear()
+    assert_read_once(data)
+    share = server.num_bytes / Path("served/a.parquet").stat().st_size
+    assert len(numbers(ids for ids, _ in data.validation)) < 0.05 * COUNT
+    assert share < 0.1 if version == 3 else share > 0.9  # their size decides the blocks of a stored run
+
+
+@pytest.mark.parametrize(
+    ("columns", "settings"),
+    [
+        ({"instruction": "ask", "input": "detail", "output": "reply", "system": "rules"}, {}),
+        ({"Prompt": "ask", "Chosen": "good", "Rejected": "bad"}, {}),
+        ({"q": "ask", "a": "reply", "other": "unused"}, {"prompt_column": "q", "completion_column": "a"}),
+        ({"dialogue": [{"role": "user", "content": "ask"}, {"role": "assistant", "content": "reply"}]}, {}),
+        ({"input_ids": [1, 2, 3, 4], "labels": [-100, 2, 3, 4], "loss_mask": [1, 1, 0, 1]}, {}),
+    ],
+)
+def test_the_columns_that_are_left_out_change_no_example(stream, load, monkeypatch, columns, settings):
+    monkeypatch.setattr("isles.workers.data.streaming.columns.LARGE_SHARE", 0)
+    pq.write_table(with_embeddings({name: [value] * 40 for name, value in columns.items()}, 4), "a.parquet")
+    streamed, whole = stream("a.parquet", 256, **settings), load("a.parquet", context=256, **settings)
+    np.testing.assert_array_equal(streamed.validation[0], whole.train[0])
 
 
 def test_a_large_row_group_is_fetched_in_pieces(stream, write, server, monkeypatch):

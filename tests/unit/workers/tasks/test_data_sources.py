@@ -154,7 +154,8 @@ def test_a_joining_worker_needs_the_same_listing(sources):
 def test_isles_data_shows_every_source(sources, flags):
     result = CliRunner().invoke(data_command.build("data"), [*sources, "--data-weights=3,1", "--json", *flags])
     report = json.loads(result.stdout)
-    assert [one["text"][:6] for one in report["examples"]] == ["a line", "b line"]
+    num_pieces = 2 if flags else 1  # the streamed sample has two pieces of each file
+    assert [one["text"][:6] for one in report["examples"]] == ["a line", "b line"] * num_pieces
     assert (report["num_tokens"] is None) == bool(flags)
 
 
