@@ -20,6 +20,8 @@ AUTO_CODEC: Final = "auto-codec"
 """Feature: the outer chooses one of CODECS for both directions, and learners read it from each version."""
 ADAPTIVE_WHITENING: Final = "adaptive-whitening"
 """Feature: the deltas, not the tensors' names, decide how far the automatic outer step whitens."""
+STEP_SCALING: Final = "step-scaling"
+"""Feature: learners multiply a low inner learning rate by their number. An older worker trains without the factor."""
 
 FIXED_BY: Final[Mapping[str, frozenset[str]]] = MappingProxyType(
     {
@@ -42,9 +44,11 @@ FIXED_BY: Final[Mapping[str, frozenset[str]]] = MappingProxyType(
     }
 )
 """Feature -> the sync settings that switch it off. The values of an outer step only work together."""
-REQUIRES: Final[Mapping[str, str]] = MappingProxyType({AUTO_CODEC: AUTO_INTERVAL, ADAPTIVE_WHITENING: AUTO_OUTER_STEP})
+REQUIRES: Final[Mapping[str, str]] = MappingProxyType(
+    {AUTO_CODEC: AUTO_INTERVAL, ADAPTIVE_WHITENING: AUTO_OUTER_STEP, STEP_SCALING: AUTO_OUTER_STEP}
+)
 """Feature -> the feature without which it is switched off."""
-AUTOMATIC: Final = (*FIXED_BY, ADAPTIVE_WHITENING)
+AUTOMATIC: Final = (*FIXED_BY, ADAPTIVE_WHITENING, STEP_SCALING)
 """The features of a new run without sync settings."""
 
 AUTO: Final = "auto"
@@ -75,6 +79,9 @@ TRANSFER_ROUND_TRIPS: Final = 2
 """Round trips that an upload or a download waits for, whatever its size."""
 CODECS: Final = ("step1.5", "step1.2", "step1", "step0.9", "step0.7", "step0.5")
 """The automatic codecs, from 1.4 to 3 bits per value. The first is the one in the settings of such a run."""
+
+SCALE_METRIC: Final = "lr_scale"
+"""The metric in which a learner reports the factor of `step-scaling`, once that has been above 1."""
 
 WHITENED: Final = "whitened"
 """The merge rule of an automatic outer step: `rda`, followed by whitening."""

@@ -21,8 +21,10 @@ from torch import nn
 from torch.distributed import ProcessGroup
 from torch.optim import Optimizer
 
+from isles.proto.automatic import STEP_SCALING
 from isles.proto.client.route import Route
 from isles.proto.errors import BrokerLostError, UsageError
+from isles.proto.manifest import Manifest
 from isles.proto.messages import Hello, ShardGroup, Workload
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import Budget, RunRecord, Scalar, SyncSettings
@@ -45,6 +47,7 @@ from isles.workers.session.options import Options, check_names, resolve_checkpoi
 from isles.workers.session.ranks import RankSession
 from isles.workers.session.saved_state import parse_state
 from isles.workers.tensors.optimizers import as_optimizers
+from isles.workers.tensors.step_scaling import StepScaler, rate_limit
 
 
 class Learner:
@@ -61,6 +64,9 @@ class Learner:
     `request_shards`, `drain`, `load_final_weights`, `poll` and `broadcast` on all in the same order. Properties are
     then equal on all ranks, except `data_rank`, and change only in those calls. The first rank leads: it talks to the
     broker and logs.
+
+    In a new run, a low learning rate of Adam is multiplied by the number of learners inside `optimizer.step()`, so that
+    they learn as much from the same data as one would. A fixed outer step in `sync` turns that off.
 
     The errors that its methods raise are in `isles.proto.errors`. All are subclasses of `isles.IslesError`.
 
@@ -193,6 +199,7 @@ class Learner:
         self._local = LocalSession(self._options)
         self._session: Session = self._local
         """Replaced by a `RankSession` around `_local` if the model turns out to have other ranks."""
+        self._scaler = StepScaler(self._options.optimizers)
         protect_loader_workers(self)
 
     # ---------------------------------------------------------------------------------------------- joining and leaving
@@ -228,6 +235,7 @@ class Learner:
         try:
             self._choose_session()
             self._session.start(self._wanted_budget)
+            self._start_scaling()
         except BaseException:
             self.close()
             raise
@@ -245,6 +253,7 @@ class Learner:
             Whether all work was settled in time: merged, or discarded with a warning. Other work stays in the
             checkpoint.
         """
+        self._scaler.close()
         return self._session.drain(timeout_seconds)
 
     def load_final_weights(self, timeout_seconds: float | None = None) -> bool:
@@ -268,11 +277,13 @@ class Learner:
                     f"Learner {session.label} has already left the run. Call load_final_weights inside the `with` "
                     "block, instead of drain."
                 )
+            self._scaler.close()
             session.drain(timeout_seconds, is_final_wanted=True)
         return bool(session.holds_final)
 
     def close(self) -> None:
         """Stop the background threads without submitting work. Idempotent; call `drain` first to keep the work."""
+        self._scaler.close()
         self._session.close()
         if not self._session.is_started:  # another `start` connects the ranks again
             self._session = self._local
@@ -310,7 +321,9 @@ class Learner:
                 model was wrapped for several ranks after `start`.
             ConfigError: If a checkpoint is due and the optimizer's state cannot be stored.
         """
+        self._local.metrics.note_rate_scale(self._scaler.factor)
         self._session.step(tokens, cursor, self._local.metrics.add(metrics, self._options.clock.now()))
+        self._scaler.num_learners = self._session.view.num_learners
         if self._session.has_lost_broker():
             self._abandon_run()
 
@@ -549,6 +562,13 @@ class Learner:
         """Connect to the model's other ranks, if it has any. The model may be wrapped for them until `start`."""
         if self._session is self._local and not self._local.is_started and (topology := self._local.find_topology()):
             self._session = RankSession(self._options, self._local, topology)
+
+    def _start_scaling(self) -> None:
+        """Scale the learning rate if the run has that feature. All ranks see the same record and count."""
+        record = self._session.record
+        if STEP_SCALING in record.features:
+            self._scaler.num_learners = self._session.view.num_learners
+            self._scaler.start(rate_limit(Manifest.from_text(record.manifest)))
 
     def _check_not_started(self, remedy: str) -> None:
         if self._session.is_started:

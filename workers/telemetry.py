@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from isles.proto.automatic import SCALE_METRIC
 from isles.proto.messages import (
     LEARNING_RATE_METRIC,
     LOSS_METRIC,
@@ -56,6 +57,12 @@ class MetricWindow:
         self._steps_min = 1
         self._due_at = -math.inf
         self._copy: _HostCopy | None = None
+        self._rate_scale: float | None = None
+
+    def note_rate_scale(self, factor: float) -> None:
+        """Report the factor of step scaling from the first time that it is above 1."""
+        if factor > 1 or self._rate_scale is not None:
+            self._rate_scale = factor
 
     def add(self, metrics: object, now: float) -> Reading | None:
         """Record one step. Return a finished window's reading once it has reached the host."""
@@ -88,6 +95,8 @@ class MetricWindow:
         rate = next((group.get("lr") for group in self._optimizer.param_groups), None)
         if rate is not None and LEARNING_RATE_METRIC not in self._sums:
             self._add_one(LEARNING_RATE_METRIC, rate)
+        if self._rate_scale is not None and len(self._sums) < METRICS_MAX:
+            self._sums[SCALE_METRIC], self._counts[SCALE_METRIC] = self._rate_scale, 1
         self._copy = _HostCopy(self._sums, self._counts)
         self._sums, self._counts, self._num_steps = {}, Counter(), 0
         self._steps_min = BLOCKING_STEPS if self._copy.has_blocked else 1

@@ -28,7 +28,7 @@ from isles.outer.rounds.grace_window import grace_seconds
 from isles.outer.rounds.merge_record import ACCEPT_ALL, make_merge_record
 from isles.outer.rounds.quorum import has_everyone, has_quorum, live_learners
 from isles.outer.screening.outliers import OutlierDecision
-from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL
+from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL, STEP_SCALING
 from isles.proto.codec import decode, encode
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest, TensorSpec
@@ -39,6 +39,7 @@ from isles.workers.sync.dynamic_interval import SyncInterval, scaled_interval
 from isles.workers.sync.fragment_state import first_clock
 from isles.workers.tasks.base import Task
 from isles.workers.tensors.optimizers import uses_muon
+from isles.workers.tensors.step_scaling import StepScaler, rate_limit
 
 Vector = npt.NDArray[np.float32]
 
@@ -84,6 +85,7 @@ class Learner:
     theta: list[Vector]
     """Writable views of its model's parameters, one per fragment."""
     optimizer: torch.optim.Optimizer
+    scaler: StepScaler
     batches: Any
     jitter: random.Random
     step_time: float
@@ -195,10 +197,15 @@ class Simulator:
         interval = self.interval.steps
         if self.sync.has_dynamic_interval:
             interval = scaled_interval(interval, typical_seconds=1.0, own_seconds=step_time)
+        optimizer = self.task.make_optimizer(self.fleet.models[number])
+        scaler = StepScaler([optimizer])
+        if STEP_SCALING in self.features:
+            scaler.start(rate_limit(self.manifest))
         return Learner(
             member=number,
             theta=self.fleet.fragments_of(number),
-            optimizer=self.task.make_optimizer(self.fleet.models[number]),
+            optimizer=optimizer,
+            scaler=scaler,
             batches=self.task.batches(shards_of(number, self.shards_each), self.seed),
             jitter=random.Random(1000 * self.seed + number),
             step_time=step_time,
@@ -246,6 +253,7 @@ class Simulator:
         self.fleet.end(learner.member)
         for group in learner.optimizer.param_groups:
             group["lr"] = self.task.schedule.at(self.progress)
+        learner.scaler.num_learners = sum(peer.is_live for peer in self.learners)
         learner.optimizer.step()
         self.num_done += 1
         for fragment in self.fragments:
@@ -334,7 +342,8 @@ class Simulator:
         pending = [one for one in self.fragments if learner.name in self.rounds[one].pending]
         assert not pending, "an outage lasts longer than any round"
         fresh = self.make_learner(learner.member, learner.step_time)
-        learner.optimizer, learner.deltas, learner.clocks = fresh.optimizer, fresh.deltas, fresh.clocks
+        learner.optimizer, learner.scaler = fresh.optimizer, fresh.scaler
+        learner.deltas, learner.clocks = fresh.deltas, fresh.clocks
         learner.bases, learner.steps = [one.version for one in self.rounds], fresh.steps
         learner.opened, learner.arrived, learner.requested = {}, {}, set()
         for theta, state in zip(learner.theta, self.states, strict=True):

@@ -16,7 +16,14 @@ from isles.brokers.core.events import (
 from isles.brokers.core.replies import joined_log, log, reply, respond
 from isles.brokers.core.sessions import Session
 from isles.brokers.core.state import State
-from isles.proto.automatic import ADAPTIVE_WHITENING, AUTO_CODEC, AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP
+from isles.proto.automatic import (
+    ADAPTIVE_WHITENING,
+    AUTO_CODEC,
+    AUTO_GRACE,
+    AUTO_INTERVAL,
+    AUTO_OUTER_STEP,
+    STEP_SCALING,
+)
 from isles.proto.messages import (
     PROTOCOL_MAJOR,
     PROTOCOL_MINOR,
@@ -53,6 +60,7 @@ FEATURE_ROLES: Final = {
     AUTO_GRACE: ("outer",),
     AUTO_CODEC: ("outer",),  # older workers keep sending the coarsest codec, and decode any
     ADAPTIVE_WHITENING: ("outer",),
+    STEP_SCALING: ("outer",),
     LR_SCHEDULER: ("outer", "worker"),  # an outer refuses merge records with a feature that it does not know
     DATA_SOURCES: ("outer", "worker", "evaluator", "relay"),  # an older relay would drop the groups of SHARDS
     DATA_VERSION_3: ("outer", "worker", "evaluator"),

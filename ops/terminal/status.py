@@ -27,6 +27,7 @@ from isles.ops.monitor.sync_text import describe_sync
 from isles.ops.monitor.view import Finding, LearnerView, RunView, TimelineEvent
 from isles.ops.monitor.wire_bits import bits_down, bits_up
 from isles.ops.terminal.alerts import finding_label
+from isles.proto.automatic import SCALE_METRIC
 from isles.proto.messages import LOSS_METRIC, Status
 from isles.proto.observability.data_metrics import SOURCE_METRIC
 from isles.proto.observability.validation import NOT_FINITE_NAME
@@ -172,6 +173,10 @@ def _metric_lines(view: RunView) -> list[Text]:
         merging = f"fraction {view.totals.fraction_mean:.2f}, staleness {view.totals.staleness_mean:.2f}"
         lines.append(f"goodput {percent(view.goodput)}, {view.participation:.1f} contributions per round, {merging}")
     lines += [f"{part.name:<16}{part.value} ({part.mode})" for part in describe_sync(view.sync)]
+    if scales := history.metrics.get(SCALE_METRIC):
+        lines.append(
+            f"{'step scaling':<16}{scales[-1].value:.1f} times the learning rate (automatic, for several learners)"
+        )
     for name, last, series in (
         ("training loss", view.train_loss, history.train_loss),
         ("validation loss", view.validation_loss, history.validation_loss),
@@ -181,7 +186,9 @@ def _metric_lines(view: RunView) -> list[Text]:
     if view.sources:
         shares = (f"{one.name} {one.share:.1%}" + f" (pass {one.passes:,})" * (one.passes > 1) for one in view.sources)
         lines.append(f"{'data':<16}{', '.join(shares)}")
-    if others := {name: series for name, series in history.metrics.items() if not SOURCE_METRIC.fullmatch(name)}:
+    others = {name: series for name, series in history.metrics.items() if not SOURCE_METRIC.fullmatch(name)}
+    others.pop(SCALE_METRIC, None)
+    if others:
         lines.append(", ".join(f"{name} {_number(series[-1].value)}" for name, series in others.items()))
     return [_plain(line) for line in lines]
 

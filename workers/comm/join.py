@@ -17,6 +17,7 @@ from isles.proto.automatic import (
     AUTO_GRACE,
     AUTO_INTERVAL,
     AUTO_OUTER_STEP,
+    STEP_SCALING,
     automatic_keys,
     without_fixed,
 )
@@ -139,6 +140,7 @@ class NewRun:
             AUTO_GRACE: True,
             AUTO_CODEC: self.broker_protocol >= CODEC_PROTOCOL,
             ADAPTIVE_WHITENING: True,
+            STEP_SCALING: True,
             DATA_SOURCES: has_sources,
             LR_SCHEDULER: bool(self.task) and self.task_settings.get("lr_scheduler_type", "cosine") != "cosine",
             DATA_VERSION_3: bool(self.task) and self.task_settings.get("data_version") == 3,

@@ -72,6 +72,12 @@ class View:
         return None if estimate is None else estimate.workload.model_dump()
 
     @property
+    def num_learners(self) -> int:
+        """This learner and the others that are training. For step scaling; `Learner` has no such property."""
+        estimate = self._parts.comm_thread.estimate
+        return 1 if estimate is None else 1 + estimate.workload.num_training
+
+    @property
     def seconds_blocked(self) -> float:
         return self._parts.own.seconds_blocked
 

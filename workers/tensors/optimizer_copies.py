@@ -33,6 +33,11 @@ PLAIN: Final = ("torch.optim", "isles.workers.optim.muon")
 _NO_COPIES: Final = nullcontext()
 
 
+def with_step_hooks(optimizer: Optimizer) -> Optimizer | None:
+    """Return the outermost optimizer that has step hooks. A wrapper may lack those that its inner optimizer has."""
+    return next((inner for inner, _ in _nested(optimizer) if hasattr(inner, "_optimizer_step_post_hooks")), None)
+
+
 class OptimizerParamCopies:
     """The parameter copies of an optimizer and those that it wraps. Use it only on the training thread."""
 
@@ -46,12 +51,8 @@ class OptimizerParamCopies:
 
     def start(self) -> None:
         """Install a hook that inspects the state after the optimizer's first step."""
-        if self._is_plain:
-            return
-        for one, _ in _nested(self._optimizer):  # a wrapper may lack hooks that its inner optimizer has
-            if hasattr(one, "_optimizer_step_post_hooks"):
-                self._hook = one.register_step_post_hook(self._after_step)
-                return
+        if not self._is_plain and (hookable := with_step_hooks(self._optimizer)):
+            self._hook = hookable.register_step_post_hook(self._after_step)
 
     def close(self) -> None:
         """Remove the hook. Idempotent."""

@@ -6,7 +6,15 @@ from isles.ops.admin.reconfigure import changed, differences, record_overrides
 from isles.ops.launcher.script import plan_script
 from isles.ops.run_dir import RunFolder, State
 from isles.ops.settings import section_models
-from isles.proto.automatic import ADAPTIVE_WHITENING, AUTO_CODEC, AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP, FIXED_BY
+from isles.proto.automatic import (
+    ADAPTIVE_WHITENING,
+    AUTO_CODEC,
+    AUTO_GRACE,
+    AUTO_INTERVAL,
+    AUTO_OUTER_STEP,
+    FIXED_BY,
+    STEP_SCALING,
+)
 from isles.proto.config.loader import resolve
 from isles.proto.errors import ConfigError
 from isles.proto.manifest import Manifest, TensorSpec
@@ -44,6 +52,7 @@ def test_explicit_settings_win_even_at_their_default(settings, fixed):
     stated = {f"sync.{name}": value for name, value in settings.items() if name != "budget"}
     assert FIXED_BY.keys() - record.features == fixed
     assert (ADAPTIVE_WHITENING in record.features) == (AUTO_OUTER_STEP in record.features)
+    assert (STEP_SCALING in record.features) == (AUTO_OUTER_STEP in record.features)
     assert record.first_difference(stated) is None
 
 
@@ -80,7 +89,7 @@ def test_a_change_fixes_only_its_part():
     assert differences(old, new) == {"sync.interval_steps": ["automatic", 9], **codecs}
     assert differences(old, changed(old, old.sync, TOKENS, ["codec_up"])) == codecs
     new = changed(old, old.sync, TOKENS, ["merge_rule"])
-    assert set(old.features) - set(new.features) == {AUTO_OUTER_STEP, ADAPTIVE_WHITENING}
+    assert set(old.features) - set(new.features) == {AUTO_OUTER_STEP, ADAPTIVE_WHITENING, STEP_SCALING}
 
 
 def test_a_run_on_a_broker_that_would_drop_the_chosen_codec_has_fixed_codecs():

@@ -199,6 +199,13 @@ def test_text_from_clients_is_shown_literally(crowded):
     assert text_of(crowded.changed(learners=crowded.learners[:1])).count(r"[/b]\x1b[2J") == 3
 
 
+def test_the_factor_of_step_scaling_has_a_line_of_its_own(status):
+    samples = [Sample(seq=1, unix=1, metrics={"lr_scale": 4})]
+    text = text_of(status.changed(telemetry=Telemetry(samples=samples)))
+    assert "step scaling    4.0 times the learning rate" in text
+    assert "lr_scale" not in text
+
+
 @pytest.mark.parametrize(("width", "height"), [(60, 24), (80, 24), (160, 50)])
 def test_the_live_screen_fits_and_shows_problems_first(crowded, width, height):
     console = Console(file=io.StringIO(), width=width, height=height)

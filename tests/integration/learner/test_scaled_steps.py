@@ -1,0 +1,46 @@
+"""Learners of a new run scale a low learning rate by their number, and report the factor."""
+
+import pytest
+import torch
+
+from isles import SyncSettings
+from isles.proto.messages import AskStatus
+
+RATE = 1e-4
+
+
+def slow_adam(parameters, lr):
+    return torch.optim.Adam(parameters, lr=RATE)
+
+
+def factor_of(toy):
+    """Train for a step, and return the factor on the rate that the optimizer used in it."""
+    rates = []
+    with toy.optimizer.register_step_pre_hook(lambda optimizer, *_: rates.append(optimizer.param_groups[0]["lr"])):
+        toy.train()
+    assert toy.optimizer.param_groups[0]["lr"] == RATE
+    return round(rates[0] / RATE)
+
+
+def reported(cluster):
+    learners = cluster.ask(AskStatus(telemetry_after=(0, 0))).telemetry.learners
+    return {info.report.metrics.get("lr_scale") for info in learners if info.presence == "active" and info.report}
+
+
+def test_the_factor_follows_a_learner_that_joins_and_leaves(cluster):
+    cluster.start_outer()
+    options = {"sync": SyncSettings(), "optimizer": slow_adam}
+    with cluster.make("us-0", **options) as first:
+        assert factor_of(first) == 1
+        with cluster.make("us-1", **options) as second:
+            first.train_until(lambda: factor_of(first) == factor_of(second) == 2 and reported(cluster) == {2.0})
+        first.train_until(lambda: factor_of(first) == 1 and reported(cluster) == {1.0})
+
+
+@pytest.mark.parametrize("sync", [SyncSettings(outer_learning_rate=1.0), SyncSettings(preset="diloco")])
+def test_a_fixed_outer_step_turns_scaling_off(cluster, sync):
+    cluster.start_outer()
+    options = {"sync": sync, "optimizer": slow_adam}
+    with cluster.make("us-0", **options) as first, cluster.make("us-1", **options):
+        first.train_until(lambda: first.learner.workload is not None and first.learner.workload.num_training == 1)
+        assert [factor_of(first), factor_of(first)] == [1, 1]

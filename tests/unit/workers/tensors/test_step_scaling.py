@@ -1,0 +1,115 @@
+"""The factor on the inner learning rate, and that only the optimizer's step sees it."""
+
+import pytest
+import torch
+from torch import nn
+
+from isles.proto.manifest import Manifest, TensorSpec
+from isles.workers.optim.muon import Muon, parameter_groups
+from isles.workers.tensors.step_scaling import StepScaler, rate_limit
+
+LIMIT = 1e-3
+
+
+def scaled(optimizers, num_learners=4):
+    scaler = StepScaler(optimizers)
+    scaler.start(LIMIT)
+    scaler.num_learners = num_learners
+    return scaler
+
+
+def movement(optimizer):
+    """Take a step with a constant gradient, by which Adam moves each value by its rate."""
+    parameter = optimizer.param_groups[0]["params"][0]
+    before, parameter.grad = parameter.detach().clone(), torch.ones_like(parameter)
+    optimizer.step()
+    return float((before - parameter.detach()).mean())
+
+
+def adam(rate, **options):
+    return torch.optim.Adam([nn.Parameter(torch.zeros(3))], lr=rate, **options)
+
+
+@pytest.mark.parametrize(
+    ("rate", "num_learners", "expected"),
+    [(1e-4, 1, 1e-4), (1e-4, 4, 4e-4), (4e-4, 4, LIMIT), (LIMIT, 4, LIMIT), (0.1, 4, 0.1)],
+    ids=["alone", "low", "limited", "tuned", "too high"],
+)
+@pytest.mark.parametrize("fused", [False, True])
+def test_a_step_takes_the_scaled_rate_and_the_caller_sees_its_own(rate, num_learners, expected, fused):
+    optimizer = adam(rate, fused=fused)
+    scaled([optimizer], num_learners)
+    assert movement(optimizer) == pytest.approx(expected, rel=1e-4)
+    assert optimizer.state_dict()["param_groups"][0]["lr"] == rate
+
+
+def test_the_factor_follows_the_learners_until_the_scaler_is_closed():
+    optimizer = adam(1e-4)
+    scaler, moved = scaled([optimizer]), []
+    for scaler.num_learners in (2, 8, 1):
+        moved.append(movement(optimizer))
+    scaler.num_learners = 4
+    scaler.close()
+    assert [*moved, movement(optimizer)] == pytest.approx([2e-4, 8e-4, 1e-4, 1e-4], rel=1e-3)
+
+
+def test_a_schedule_keeps_its_shape_and_compounds_no_factor():
+    optimizer = adam(5e-4)
+    schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+    scaled([optimizer])
+    moved = []
+    for _ in range(4):
+        moved.append(movement(optimizer))
+        schedule.step()
+    assert moved == pytest.approx([1e-3, 5e-4, 2.5e-4, 1.25e-4], rel=1e-3)
+
+
+def test_the_warm_up_of_a_tuned_rate_is_not_scaled():
+    optimizer = adam(LIMIT)
+    torch.optim.lr_scheduler.LinearLR(optimizer, start_factor=0.1)
+    scaled([optimizer])
+    assert movement(optimizer) == pytest.approx(LIMIT / 10, rel=1e-4)
+
+
+def test_several_optimizers_share_the_factor_of_the_highest_rate():
+    optimizers = [adam(5e-4), adam(1e-5)]
+    scaled(optimizers)
+    assert list(map(movement, optimizers)) == pytest.approx([1e-3, 2e-5], rel=1e-4)
+
+
+def test_a_step_that_fails_leaves_no_factor_behind():
+    optimizer = adam(1e-4)
+    scaled([optimizer])
+    with pytest.raises(ZeroDivisionError):
+        optimizer.step(lambda: 1 / 0)
+    assert movement(optimizer) == pytest.approx(4e-4, rel=1e-4)
+    assert optimizer.param_groups[0]["lr"] == 1e-4
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda model: torch.optim.SGD(model.parameters(), lr=1e-4),
+        lambda model: Muon(parameter_groups(model), 1e-4, (0.9, 0.99), 0.0),
+        lambda model: torch.optim.Adam(model.parameters(), lr=torch.tensor(1e-4)),
+    ],
+    ids=["SGD", "Muon", "rate in a tensor"],
+)
+def test_other_optimizers_are_not_scaled(make):
+    assert scaled([make(nn.Linear(2, 2)), adam(1e-4)]).factor == 1
+
+
+@pytest.mark.parametrize(
+    ("shapes", "limit"),
+    [
+        ([(8, 800), (800, 8), (800,)], 0.1 / 80),
+        ([(4000, 4000), (4000, 4000), (100_000, 4000)], 0.1 / 4000),
+        ([(64, 16, 3, 3)], 0.1 / 32),
+        ([(8, 400, 100)], 0.1 / 200),
+        ([(5,)], 0.01),
+    ],
+    ids=["LoRA", "all weights", "filters", "experts", "no matrix"],
+)
+def test_the_limit_falls_with_the_width(shapes, limit):
+    specs = [TensorSpec(f"w{number}", shape, "float32", "parameter") for number, shape in enumerate(shapes)]
+    assert rate_limit(Manifest.build(specs, {}, 1)) == pytest.approx(limit)

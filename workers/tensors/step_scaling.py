@@ -1,0 +1,104 @@
+"""Raise the inner learning rate with the number of learners, so that the steps of M learners count as M steps of one.
+
+The outer averages the deltas, so M learners at one rate get little further than one learner with 1/M of the data. At M
+times the rate they get as far as one learner with all of it, but only while that rate is still stable. The size of an
+update of Adam is set by its rate and not by the gradient, so a safe rate follows from the size of the matrices.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Sequence
+from typing import Any, Final
+
+from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
+
+from isles.proto.manifest import Manifest
+from isles.workers.tensors.optimizer_copies import with_step_hooks
+from isles.workers.tensors.optimizers import uses_muon
+
+SPECTRAL_STEP_MAX: Final = 0.1
+"""Limit of the scaled rate times the width. The best rates of the measured models gave 0.2 to 0.4."""
+RATE_MAX: Final = 0.01
+"""Limit of the scaled rate, for models that are too narrow for the other limit."""
+
+
+def rate_limit(manifest: Manifest) -> float:
+    """Return the highest learning rate to which a model is scaled.
+
+    The width is the median of sqrt(rows x columns), which is the spectral norm of an update of rank one whose values
+    have size 1. Filters and stacked experts count with their two longest sides.
+    """
+    shapes = [
+        tensor.shape for fragment in range(manifest.num_parameter_fragments) for tensor in manifest.slices(fragment)
+    ]
+    widths = [math.sqrt(math.prod(sorted(shape)[-2:])) for shape in shapes if len(shape) > 1]
+    return min(RATE_MAX, SPECTRAL_STEP_MAX / max(1.0, statistics.median(widths or [1.0])))
+
+
+class StepScaler:
+    """Multiplies the rates of Adam and its relatives while they take a step. Use it only on the training thread.
+
+    Between steps, the parameter groups hold the caller's own rates, so schedulers and checkpoints never see the factor.
+    """
+
+    def __init__(self, optimizers: Sequence[Optimizer]) -> None:
+        """Note the present rates, before a checkpoint or a schedule lowers them."""
+        self.num_learners = 1
+        self._optimizers = optimizers
+        self._limit = 0.0
+        self._peak = 0.0
+        """The highest rate so far. With the present one, the factor would cancel the schedule's decay."""
+        self._unscaled: list[tuple[dict[str, Any], float, float]] = []
+        """Each group that is scaled at the moment, with its own rate and the scaled one."""
+        self._hooks: list[RemovableHandle] = []
+        self._note_rates()
+
+    @property
+    def factor(self) -> float:
+        """The factor on the rates in the next step."""
+        if not self._hooks or not self._peak:
+            return 1.0
+        return max(1.0, min(float(self.num_learners), self._limit / self._peak))
+
+    def start(self, limit: float) -> None:
+        """Scale up to the rate `limit` from now on, unless one of the optimizers is of another kind."""
+        hookable = [with_step_hooks(optimizer) for optimizer in self._optimizers]
+        is_adam = all("betas" in group and isinstance(group.get("lr"), float) for group in self._groups())
+        if not is_adam or uses_muon(self._optimizers) or None in hookable:
+            return
+        self._limit = limit
+        for optimizer in filter(None, hookable):
+            self._hooks.append(optimizer.register_step_pre_hook(self._scale))
+            self._hooks.append(optimizer.register_step_post_hook(self._restore))
+
+    def close(self) -> None:
+        """Stop scaling. Idempotent."""
+        self._restore()
+        while self._hooks:
+            self._hooks.pop().remove()
+
+    def _groups(self) -> list[dict[str, Any]]:
+        return [group for optimizer in self._optimizers for group in optimizer.param_groups]
+
+    def _note_rates(self) -> None:
+        rates = [group.get(key) for group in self._groups() for key in ("lr", "initial_lr")]
+        self._peak = max([self._peak, *(rate for rate in rates if isinstance(rate, float))])
+
+    def _scale(self, optimizer: Optimizer, *_: object) -> None:
+        self._restore()  # a step that raised an error ran no hook after it
+        self._note_rates()
+        factor = self.factor
+        for group in optimizer.param_groups if factor > 1 else ():
+            rate = group["lr"]
+            if isinstance(rate, float):
+                group["lr"] = rate * factor
+                self._unscaled.append((group, rate, group["lr"]))
+
+    def _restore(self, *_: object) -> None:
+        while self._unscaled:
+            group, rate, scaled = self._unscaled.pop()
+            if group["lr"] == scaled:  # otherwise a schedule has set it since
+                group["lr"] = rate
