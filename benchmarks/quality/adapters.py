@@ -1,4 +1,4 @@
-"""A long LoRA fine-tune that takes seconds: the small GPT learns one text, and its adapters then learn another."""
+"""Fine-tunes that take seconds: the small GPT learns one text, and then it or its adapters learn another."""
 
 from __future__ import annotations
 
@@ -30,14 +30,21 @@ class Adapted(nn.Module):
 
 
 @dataclass
-class AdapterTask:
-    """`task`, with adapters on all linear maps of a pretrained model."""
+class FineTuningTask:
+    """`task`, starting from a pretrained model."""
 
     task: Task
     pretrained: nn.Module
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.task, name)
+
+    def build_model(self, seed: int) -> nn.Module:
+        return copy.deepcopy(self.pretrained)
+
+
+class AdapterTask(FineTuningTask):
+    """`task`, with adapters on all linear maps of a pretrained model."""
 
     def build_model(self, seed: int) -> nn.Module:
         torch.manual_seed(seed)

@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
+from pathlib import Path
 from typing import Final, NamedTuple
 
 from benchmarks.convergence.results import Results
@@ -14,6 +15,7 @@ DATA_PARALLEL: Final = "data parallel"
 ISLES: Final = "isles"
 FIXED: Final = "fixed settings"
 UNWHITENED: Final = "isles without whitening"
+UNSCALED: Final = "isles without step scaling"
 AVERAGING: Final = "federated averaging"
 LONGER: Final = "isles, 4/3 of the steps"
 """AdamW for about as long as Muon takes on a CPU."""
@@ -21,6 +23,16 @@ LONGER: Final = "isles, 4/3 of the steps"
 SWEEP_SEED: Final = 1
 EXTENSIONS_MAX: Final = 2
 """Doublings or halvings by which a sweep grows while a method's best rate is at its edge."""
+
+
+@dataclass(frozen=True)
+class Sources:
+    """The data and the pretrained model."""
+
+    text: Path | None
+    fine_tuning_text: Path | None
+    model: str
+    images: Path
 
 
 @dataclass(frozen=True)
@@ -39,6 +51,8 @@ class Workload:
     """Seeds of the comparison. They exclude the sweep's, on which the best rate also had the best luck."""
     is_swept: bool = True
     """Without a sweep, all methods use `rate`."""
+    disturbance: str = ""
+    """`unequal`: the slowest learner takes four times as long as the fastest. `outage`: one is killed and returns."""
 
     @property
     def is_fine_tuning(self) -> bool:
@@ -46,7 +60,7 @@ class Workload:
 
     @property
     def name(self) -> str:
-        return f"{self.data}-{self.optimizer}-{self.num_learners}"
+        return f"{self.data}-{self.optimizer}-{self.num_learners}" + (self.disturbance and f"-{self.disturbance}")
 
     def shortened(self) -> Workload:
         return replace(self, num_steps=12, seeds=self.seeds[:1])
@@ -130,7 +144,7 @@ def sweep(workload: Workload, results: Results) -> tuple[list[float], dict[str, 
 
 def compared(workload: Workload, best: dict[str, float]) -> list[tuple[str, float]]:
     """List each method at its best rate. With four learners, add isles at data parallel's rate."""
-    unchanged = [(ISLES, best[DATA_PARALLEL])] if best and workload.num_learners == 4 else []
+    unchanged = [(ISLES, best[DATA_PARALLEL])] if DATA_PARALLEL in best and workload.num_learners == 4 else []
     longer = [(LONGER, best[ISLES])] if best and workload.name == "gpt-adamw-4" else []
     return list(dict.fromkeys([*best.items(), *unchanged, *longer]))
 

@@ -37,6 +37,7 @@ from benchmarks.quality.cases import (
     ALONE,
     DATA_PARALLEL,
     WORKLOADS,
+    Sources,
     Trial,
     Workload,
     compared,
@@ -83,22 +84,25 @@ def parse() -> tuple[argparse.Namespace, list[Workload]]:
     return arguments, workloads
 
 
-def train_missing(workloads: Sequence[Workload], results: Results, arguments: argparse.Namespace) -> None:
+def train_missing(
+    workloads: Sequence[Workload], results: Results, sources: Sources, *, num_jobs: int, path: Path | None
+) -> None:
+    """Add the runs that the workloads still need to `results`, and save them at `path` after each."""
     from benchmarks.convergence.measurement import configure_process
-    from benchmarks.quality.training import Sources, train
+    from benchmarks.quality.training import train
 
-    sources, here = Sources(arguments.text, arguments.fine_tuning_text, arguments.model, arguments.images), commit()
+    here = commit()
     running: dict[Future[Run], Trial] = {}
-    with ProcessPoolExecutor(arguments.jobs, multiprocessing.get_context("spawn"), configure_process) as pool:
+    with ProcessPoolExecutor(num_jobs, multiprocessing.get_context("spawn"), configure_process) as pool:
         while trials := [trial for workload in workloads for trial in missing(workload, results)]:
             for trial in trials:
-                if len(running) < arguments.jobs and trial not in running.values():
+                if len(running) < num_jobs and trial not in running.values():
                     running[pool.submit(train, trial, sources)] = trial
             for done in wait(running, return_when=FIRST_COMPLETED).done:
                 del running[done]
                 run = replace(done.result(), commit=here)
                 results.add(run)
-                results.save(arguments.json)
+                results.save(path)
                 print(f"{run.key}, seed {run.seed}: {run.loss:.4f}, {run.cpu_seconds:.0f} CPU seconds", flush=True)
 
 
@@ -143,7 +147,8 @@ def main() -> int:
     texts = [path and digest_of(path.read_bytes())[:16] for path in (arguments.text, arguments.fine_tuning_text)]
     results = Results.load(arguments.json, {"texts": texts, "model": arguments.model, "images": str(arguments.images)})
     if not arguments.no_runs:
-        train_missing(workloads, results, arguments)
+        sources = Sources(arguments.text, arguments.fine_tuning_text, arguments.model, arguments.images)
+        train_missing(workloads, results, sources, num_jobs=arguments.jobs, path=arguments.json)
     print("\n| Workload | Method | Rate | Seeds | Loss | Against data parallel | Bytes | CPU s |\n" + "|---" * 8 + "|")
     for workload in workloads:
         print(*rows(workload, results), sep="\n")

@@ -7,21 +7,31 @@ import shutil
 import statistics
 import tempfile
 import time
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
 from typing import Any, Final, cast
 
 import torch
 
-from benchmarks.convergence.cases import EVEN, TASK
+from benchmarks.convergence.cases import EVEN, OUTAGE, TASK, WIDE
 from benchmarks.convergence.results import Run
-from benchmarks.convergence.simulator import Simulator, shards_of
-from benchmarks.quality.adapters import AdapterTask
-from benchmarks.quality.cases import AVERAGING, DATA_PARALLEL, FIXED, ISLES, LONGER, UNWHITENED, Trial
+from benchmarks.convergence.simulator import Outage, Simulator, shards_of
+from benchmarks.quality.adapters import AdapterTask, FineTuningTask
+from benchmarks.quality.cases import (
+    AVERAGING,
+    DATA_PARALLEL,
+    FIXED,
+    ISLES,
+    LONGER,
+    UNSCALED,
+    UNWHITENED,
+    Sources,
+    Trial,
+)
 from benchmarks.quality.images import SKEW, ImageTask
 from benchmarks.quality.problems import PROBLEMS, ProblemTask
-from isles.proto.automatic import AUTOMATIC, without_fixed
+from isles.proto.automatic import AUTOMATIC, STEP_SCALING, without_fixed
 from isles.proto.errors import NonFiniteError, RangeError
 from isles.proto.run_record import FIXED_ORDER_SUMS, SyncSettings
 from isles.workers.data.shards import NUM_SHARDS
@@ -32,6 +42,7 @@ from isles.workers.tasks.discovery import load_task
 SYNC: Final = {
     ISLES: SyncSettings(),
     LONGER: SyncSettings(),
+    UNSCALED: SyncSettings(),
     FIXED: SyncSettings(preset="decoupled"),
     UNWHITENED: SyncSettings(merge_rule="rda"),
     # The interval stays automatic, so that averaging gets as many rounds as isles.
@@ -40,16 +51,6 @@ SYNC: Final = {
     ),
 }
 FINE_TUNING: Final = {"context": 48, "batch_size": 1, "validation_windows": 64}
-
-
-@dataclass(frozen=True)
-class Sources:
-    """The data and the pretrained model."""
-
-    text: Path | None
-    fine_tuning_text: Path | None
-    model: str
-    images: Path
 
 
 @cache
@@ -74,8 +75,9 @@ def make_task(trial: Trial, sources: Sources) -> Task:
         return gpt_task(sources.text, trial.rate, workload.optimizer)
     if workload.data in ("code", "wide"):
         return gpt_task(None, trial.rate, workload.optimizer, 256 if workload.data == "wide" else 64)
-    if workload.data == "adapters":
-        return cast("Task", AdapterTask(gpt_task(sources.text, trial.rate, workload.optimizer), pretrained_gpt()))
+    if workload.data in ("adapters", "weights"):
+        kind = AdapterTask if workload.data == "adapters" else FineTuningTask
+        return cast("Task", kind(gpt_task(sources.text, trial.rate, workload.optimizer), pretrained_gpt()))
     if workload.data in PROBLEMS:
         return cast("Task", ProblemTask(PROBLEMS[workload.data], LearningRateSchedule(trial.rate), workload.optimizer))
     if workload.is_fine_tuning:
@@ -99,7 +101,11 @@ def train(trial: Trial, sources: Sources) -> Run:
         return Run(trial.key, trial.seed, loss, 32, 32, workload.num_steps, cpu_seconds=time.process_time() - begun)
     sync = SYNC[trial.method]
     features = without_fixed((FIXED_ORDER_SUMS, *AUTOMATIC), sync.model_fields_set)
-    simulator = Simulator(task, sync, spread=EVEN, features=features, **sizes)
+    if trial.method == UNSCALED:
+        features = tuple(feature for feature in features if feature != STEP_SCALING)
+    spread = WIDE if workload.disturbance == "unequal" else EVEN
+    outage = Outage(*OUTAGE) if workload.disturbance == "outage" else None
+    simulator = Simulator(task, sync, spread=spread, outage=outage, features=features, **sizes)
     try:
         loss = simulator.run()
     except (NonFiniteError, RangeError):

@@ -4,6 +4,7 @@ import math
 import statistics
 import subprocess
 import sys
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -97,6 +98,46 @@ def test_whitening_beats_rda_in_fifteen_rounds(monkeypatch):
     assert low_rank_loss(monkeypatch, interval_steps=20) < low_rank_loss(
         monkeypatch, interval_steps=20, merge_rule="rda"
     )
+
+
+def loss_of(data, rate, method, num_learners, total_steps):
+    from benchmarks.quality.cases import Trial, Workload
+    from benchmarks.quality.training import train
+
+    workload = Workload(data, rate, "adamw", num_learners, total_steps // num_learners)
+    return train(Trial(workload, method, rate, 2), None).loss
+
+
+@pytest.mark.slow
+def test_at_a_low_rate_several_workers_learn_as_much_as_one():
+    from benchmarks.quality.cases import DATA_PARALLEL, ISLES, UNSCALED
+
+    first, alone = (loss_of("full-rank", 0.0003, DATA_PARALLEL, 1, steps) for steps in (0, 400))
+
+    def share(method, num_learners):
+        return (first - loss_of("full-rank", 0.0003, method, num_learners, 400)) / (first - alone)
+
+    assert share(UNSCALED, 4) < 0.8
+    assert all(share(ISLES, num_learners) > 0.95 for num_learners in (2, 4, 8))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("data", "rate"), [("converged", 0.002), ("sine", 0.02)])
+def test_at_a_high_rate_step_scaling_does_no_harm(data, rate):
+    from benchmarks.quality.cases import ISLES, UNSCALED
+
+    scaled, unscaled = (loss_of(data, rate, method, 4, 600) for method in (ISLES, UNSCALED))
+    assert scaled < 1.05 * unscaled < math.inf
+
+
+@pytest.mark.soak
+def test_fine_tunes_on_several_workers_reach_one_workers_loss():
+    import pydoc_data.topics
+
+    table = run("quality/workers.py", f"--text={pydoc_data.topics.__file__}", "--jobs=2", "--max-steps=400")
+    for rate, workers in product(("0.0004", "0.008"), (2, 4, 8)):
+        row = cells(table, f"adapters | {rate} | 400 | {workers}")
+        assert float(row[4].removesuffix(" %")) >= (90 if rate == "0.0004" else 60)
 
 
 @pytest.mark.long

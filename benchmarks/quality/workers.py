@@ -1,0 +1,127 @@
+"""Compare fine-tuning on 2, 4 and 8 workers with one worker, at equal examples.
+
+    .venv/bin/python -P benchmarks/quality/workers.py --text FILE --json PATH [--jobs 2]
+
+A small GPT first learns Python's standard library. It is then fine-tuned on the text, with LoRA (`adapters`) or in full
+(`weights`), at a tuned learning rate and at one that is as far below it as the trainer's default. The *share* is the
+fall in validation loss as a fraction of one worker's. The *speed-up* is the number of steps that one worker needs for
+the same loss, divided by each worker's steps. With --json, each run is saved as it ends and saved runs are skipped.
+"""
+
+from __future__ import annotations
+
+import argparse
+import statistics
+import sys
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is not an installed package
+
+from benchmarks.convergence.results import Results
+from benchmarks.measure.host import announce
+from benchmarks.quality.cases import DATA_PARALLEL, ISLES, UNSCALED, Sources, Trial, Workload, steps_to_reach
+from benchmarks.quality.run import train_missing
+from isles.proto.digests import digest_of
+
+RATES: Final = {"adapters": (0.0004, 0.008), "weights": (0.0001, 0.003)}
+"""The default and the tuned rate. The trainer's default for LoRA is also 1/20 of the best rate for distilgpt2."""
+TOTAL_STEPS: Final = {"adapters": (48, 400, 1600), "weights": (48, 400)}
+CURVE_STEPS: Final = (12, 150, 800)
+"""Further lengths of one worker's runs, between which the speed-up is interpolated."""
+NUM_WORKERS: Final = (2, 4, 8)
+DISTURBED_STEPS: Final = 400
+
+
+def alone(workload: Workload, num_steps: int) -> Workload:
+    """Return the same fine-tune in a plain training loop. With 0 steps, it gives the loss before training."""
+    return replace(workload, num_learners=1, num_steps=num_steps, methods=(DATA_PARALLEL,), disturbance="")
+
+
+def rows(seeds: tuple[int, ...]) -> Iterator[Workload]:
+    for data, rates in RATES.items():
+        for rate in rates:
+            methods = (ISLES, UNSCALED) if rate == min(rates) else (ISLES,)  # a tuned rate is above the scaling limit
+            base = Workload(data, rate, methods=methods, seeds=seeds, is_swept=False)
+            for total in TOTAL_STEPS[data]:
+                yield from (replace(base, num_learners=count, num_steps=total // count) for count in NUM_WORKERS)
+            for disturbance in ("unequal", "outage") if data == "adapters" else ():
+                yield replace(base, num_steps=DISTURBED_STEPS // base.num_learners, disturbance=disturbance)
+
+
+def curve_of(workload: Workload) -> list[Workload]:
+    """Return the runs of one worker that a row needs, shortest first."""
+    total = workload.num_learners * workload.num_steps
+    lengths = {0, *CURVE_STEPS, *TOTAL_STEPS[workload.data]}
+    longer = min((steps for steps in lengths if steps > total), default=total)
+    return [alone(workload, steps) for steps in sorted(lengths) if steps <= longer]
+
+
+def losses_of(workload: Workload, method: str, results: Results) -> list[float]:
+    losses = results.losses(Trial(workload, method, workload.rate).key)
+    return [losses[seed] for seed in workload.seeds]
+
+
+def shares(workload: Workload, method: str, results: Results) -> list[float]:
+    """Return the fall in loss as a fraction of one worker's, for each seed."""
+    first = losses_of(alone(workload, 0), DATA_PARALLEL, results)
+    single = losses_of(alone(workload, workload.num_learners * workload.num_steps), DATA_PARALLEL, results)
+    several = losses_of(workload, method, results)
+    return [(start - loss) / (start - best) for start, best, loss in zip(first, single, several, strict=True)]
+
+
+def speed_up(workload: Workload, method: str, results: Results) -> str:
+    runs = curve_of(workload)[1:]
+    curve = [(run.num_steps, statistics.fmean(losses_of(run, DATA_PARALLEL, results))) for run in runs]
+    loss = statistics.fmean(losses_of(workload, method, results))
+    if steps := steps_to_reach(loss, curve):
+        return f"{steps / workload.num_steps:.1f}"
+    if loss < curve[-1][1]:
+        return f"> {curve[-1][0] / workload.num_steps:.1f}"
+    return f"< {curve[0][0] / workload.num_steps:.1f}"
+
+
+def table(workloads: Sequence[Workload], results: Results) -> Iterator[str]:
+    yield "| Trained | Rate | Steps | Workers | Share | Lowest | Speed-up | Share, unscaled | Speed-up, unscaled |"
+    yield "|---" * 9 + "|"
+    for workload in workloads:
+        baseline = workload.methods[-1]
+        scaled, unscaled = shares(workload, ISLES, results), shares(workload, baseline, results)
+        cells = (
+            workload.data,
+            f"{workload.rate:g}",
+            workload.num_learners * workload.num_steps,
+            ", ".join(filter(None, (str(workload.num_learners), workload.disturbance))),
+            f"{100 * statistics.fmean(scaled):.0f} %",
+            f"{100 * min(scaled):.0f} %",
+            speed_up(workload, ISLES, results),
+            f"{100 * statistics.fmean(unscaled):.0f} %",
+            speed_up(workload, baseline, results),
+        )
+        yield f"| {' | '.join(map(str, cells))} |"
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--text", type=Path, required=True, help="text file to fine-tune on")
+    parser.add_argument("--json", type=Path, help="results file; runs already in it are skipped")
+    parser.add_argument("--jobs", type=int, default=1, help="number of single-threaded processes")
+    parser.add_argument("--seeds", type=int, nargs="+", default=[3, 4, 5], help="the rule was tried on seed 2")
+    parser.add_argument("--max-steps", type=int, default=1600, help="leave out runs with more steps in all")
+    arguments = parser.parse_args()
+    if not arguments.text.is_file():
+        parser.error(f"there is no file {arguments.text}")
+    announce()
+    workloads = [row for row in rows(tuple(arguments.seeds)) if row.num_learners * row.num_steps <= arguments.max_steps]
+    baselines = dict.fromkeys(run for workload in workloads for run in curve_of(workload))
+    results = Results.load(arguments.json, {"text": digest_of(arguments.text.read_bytes())[:16]})
+    sources = Sources(arguments.text, None, "", Path())
+    train_missing([*baselines, *workloads], results, sources, num_jobs=arguments.jobs, path=arguments.json)
+    print("", *table(workloads, results), sep="\n")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
