@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final
 
 from torch.optim import Optimizer
@@ -23,6 +24,8 @@ SPECTRAL_STEP_MAX: Final = 0.1
 """Limit of the scaled rate times the width. The best rates of the measured models gave 0.2 to 0.4."""
 RATE_MAX: Final = 0.01
 """Limit of the scaled rate, for models that are too narrow for the other limit."""
+RATE_KEYS: Final = ("lr", "initial_lr", "max_lr")
+"""Where a parameter group shows its peak rate. OneCycleLR starts far below its `max_lr`."""
 
 
 def rate_limit(manifest: Manifest) -> float:
@@ -49,6 +52,7 @@ class StepScaler:
         self.num_learners = 1
         self._optimizers = optimizers
         self._limit = 0.0
+        """0 while nothing is scaled."""
         self._peak = 0.0
         """The highest rate so far. With the present one, the factor would cancel the schedule's decay."""
         self._unscaled: list[tuple[dict[str, Any], float, float]] = []
@@ -59,7 +63,7 @@ class StepScaler:
     @property
     def factor(self) -> float:
         """The factor on the rates in the next step."""
-        if not self._hooks or not self._peak:
+        if not self._peak:  # reads no hook handles, which torch.compile cannot trace
             return 1.0
         return max(1.0, min(float(self.num_learners), self._limit / self._peak))
 
@@ -71,12 +75,13 @@ class StepScaler:
             return
         self._limit = limit
         for optimizer in filter(None, hookable):
-            self._hooks.append(optimizer.register_step_pre_hook(self._scale))
+            self._hooks.append(optimizer.register_step_pre_hook(self._before_step))
             self._hooks.append(optimizer.register_step_post_hook(self._restore))
 
     def close(self) -> None:
         """Stop scaling. Idempotent."""
         self._restore()
+        self._limit = 0.0
         while self._hooks:
             self._hooks.pop().remove()
 
@@ -84,10 +89,28 @@ class StepScaler:
         return [group for optimizer in self._optimizers for group in optimizer.param_groups]
 
     def _note_rates(self) -> None:
-        rates = [group.get(key) for group in self._groups() for key in ("lr", "initial_lr")]
+        rates = [group.get(key) for group in self._groups() for key in RATE_KEYS]
         self._peak = max([self._peak, *(rate for rate in rates if isinstance(rate, float))])
 
-    def _scale(self, optimizer: Optimizer, *_: object) -> None:
+    def _before_step(
+        self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
+        """Scale the rates, and keep them from the step's closure. `args` begins with the optimizer."""
+        self._scale(optimizer)
+        if self._unscaled and callable(closure := kwargs.get("closure")):
+            return args, {**kwargs, "closure": partial(self._call_unscaled, optimizer, closure)}
+        if self._unscaled and len(args) == 2 and callable(args[1]):
+            return (args[0], partial(self._call_unscaled, optimizer, args[1])), kwargs
+        return None
+
+    def _call_unscaled(self, optimizer: Optimizer, closure: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Lightning runs `training_step` and several hooks in the closure. They may log, set or schedule the rate."""
+        self._restore()
+        loss = closure(*args, **kwargs)
+        self._scale(optimizer)
+        return loss
+
+    def _scale(self, optimizer: Optimizer) -> None:
         self._restore()  # a step that raised an error ran no hook after it
         self._note_rates()
         factor = self.factor

@@ -18,11 +18,11 @@ def scaled(optimizers, num_learners=4):
     return scaler
 
 
-def movement(optimizer):
+def movement(optimizer, *args, **kwargs):
     """Take a step with a constant gradient, by which Adam moves each value by its rate."""
     parameter = optimizer.param_groups[0]["params"][0]
     before, parameter.grad = parameter.detach().clone(), torch.ones_like(parameter)
-    optimizer.step()
+    optimizer.step(*args, **kwargs)
     return float((before - parameter.detach()).mean())
 
 
@@ -64,9 +64,30 @@ def test_a_schedule_keeps_its_shape_and_compounds_no_factor():
     assert moved == pytest.approx([1e-3, 5e-4, 2.5e-4, 1.25e-4], rel=1e-3)
 
 
-def test_the_warm_up_of_a_tuned_rate_is_not_scaled():
+@pytest.mark.parametrize("is_keyword", [False, True])
+def test_a_closure_reads_and_sets_the_callers_own_rate(is_keyword):
+    optimizer = adam(2e-4)
+    scaled([optimizer])
+
+    def halve():
+        optimizer.param_groups[0]["lr"] /= 2
+
+    moved = [movement(optimizer, closure=halve) if is_keyword else movement(optimizer, halve) for _ in range(2)]
+    assert moved == pytest.approx([4e-4, 2e-4], rel=1e-3)
+    assert optimizer.param_groups[0]["lr"] == 5e-5
+
+
+@pytest.mark.parametrize(
+    "make_schedule",
+    [
+        lambda optimizer: torch.optim.lr_scheduler.LinearLR(optimizer, start_factor=0.1),
+        lambda optimizer: torch.optim.lr_scheduler.OneCycleLR(optimizer, LIMIT, total_steps=10, div_factor=10),
+    ],
+    ids=["linear", "one cycle"],
+)
+def test_the_warm_up_of_a_tuned_rate_is_not_scaled(make_schedule):
     optimizer = adam(LIMIT)
-    torch.optim.lr_scheduler.LinearLR(optimizer, start_factor=0.1)
+    make_schedule(optimizer)
     scaled([optimizer])
     assert movement(optimizer) == pytest.approx(LIMIT / 10, rel=1e-4)
 
