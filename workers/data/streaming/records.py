@@ -43,6 +43,9 @@ FIRST_PROBE_BYTES: Final = 1024
 ROW_GROUP_BYTES_MAX: Final = 8 << 20
 """Larger row groups are read in pieces, column by column."""
 COLUMN_BUFFER_BYTES: Final = 1 << 20
+COLUMN_BUFFER_BYTES_MIN: Final = 64 << 10
+"""The read-ahead of a column is smaller for a sample, which needs only its first pages."""
+LINE_STARTS_CACHED: Final = 256
 PROBED_LINES: Final = 64
 """Lines of a JSON file, within its first `PART_BYTES_MAX`, that decide whether it has one record per line."""
 SEARCHED_SPANS: Final = 8
@@ -127,6 +130,7 @@ class SpanReader:
         self._layouts = Layouts(settings)
         self._form = lru_cache(HEADS_CACHED)(self._read_form)
         self._footer = lru_cache(FOOTERS_CACHED)(self._read_footer)
+        self._line_start = lru_cache(LINE_STARTS_CACHED)(self._find_line_start)
         self._unused: dict[str, bool] = {}
         """The parquet columns that were left out, each with whether it was reported."""
         self._lock = Lock()
@@ -237,7 +241,7 @@ class SpanReader:
             content.preload([(0, end - start)])
         return io.BufferedReader(content, max(HEAD_BYTES, min(end - start, request_bytes)))
 
-    def _line_start(self, file: File, offset: int, limit: int) -> int:
+    def _find_line_start(self, file: File, offset: int, limit: int) -> int:
         """Return the first offset from `offset` on at which a line begins, or `limit` if none does before it."""
         position, size = offset - 1, FIRST_PROBE_BYTES
         while 0 <= position < limit - 1:
@@ -273,7 +277,8 @@ class SpanReader:
         if is_small := span.end - span.start == file.size <= PART_BYTES_MAX and not self._unused:
             content.preload([(0, file.size)])
         footer = None if is_small else self._footer(file)
-        table = pq.ParquetFile(content, metadata=footer, buffer_size=COLUMN_BUFFER_BYTES, pre_buffer=False)
+        buffer_bytes = max(COLUMN_BUFFER_BYTES_MIN, min(COLUMN_BUFFER_BYTES, request_bytes))
+        table = pq.ParquetFile(content, metadata=footer, buffer_size=buffer_bytes, pre_buffer=False)
         unused = unused_columns(table, self._layouts) if self._settings.data_version >= 3 else {}
         with self._lock:
             self._unused = dict.fromkeys(unused, False) | self._unused

@@ -17,7 +17,7 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import closing, contextmanager
 from itertools import groupby
 from pathlib import Path
-from threading import Lock
+from threading import RLock
 from typing import Any, Final, NamedTuple, TypeVar
 
 import numpy as np
@@ -88,7 +88,7 @@ class Converter:
     def __init__(self, builder: TextBuilder, notes: Notes) -> None:
         self.builder = builder
         self._notes = notes
-        self._lock = Lock()
+        self._lock = RLock()
         self._reported = [0, 0]
         self._settings: DataSettings | None = None
 
@@ -107,6 +107,13 @@ class Converter:
                 list(self.builder.convert([]))  # drops the half-packed window
                 usable = [record for record in records if self._is_usable(record, others, skip)]
                 return list(self.builder.convert(usable, others, self._settings))
+
+    def examples_and_warnings(
+        self, records: Pairs, others: Sequence[Any], skip: Skip
+    ) -> tuple[list[bytes], tuple[str, ...]]:
+        """Call `examples` and `new_warnings` in one turn, so that a finished block does not wait for the next one."""
+        with self._lock:
+            return self.examples(records, others, skip), self.new_warnings()
 
     def new_warnings(self) -> tuple[str, ...]:
         """Return the warnings if there is a new kind, or if their count has doubled."""
@@ -327,12 +334,16 @@ class StreamedSource:
         for number, (block, is_last) in enumerate(_in_blocks(records, room)):
             if number < num_skipped and not is_last:
                 continue
-            first, examples = start + number * EXAMPLES_MAX, []
+            first = start + number * EXAMPLES_MAX
+            examples: list[bytes] = []
+            conversion_warnings: Sequence[str] = ()
             if pick and not number:
                 block[:] = pick.split(block)[1]
             if block and number >= num_skipped:
                 key = f"{seed} {index} {first}"
-                examples = self._converter.examples(_shuffled(block, key), self._classes, skip)
+                examples, conversion_warnings = self._converter.examples_and_warnings(
+                    _shuffled(block, key), self._classes, skip
+                )
                 examples = _shuffled(examples, f"{key} examples")
             block.clear()
             if len(examples) >= EXAMPLES_MAX or number + 1 >= BLOCKS_MAX:
@@ -344,7 +355,7 @@ class StreamedSource:
             problems += notes.sentences() if is_last else ()
             warnings = [f"{self._reader.store.label}: {text}" for text in problems]
             problems.clear()
-            warnings += self._converter.new_warnings()
+            warnings += conversion_warnings
             yield Block(first, end if is_last else first + EXAMPLES_MAX, examples, warnings)
 
     def _records(

@@ -96,3 +96,34 @@ def test_files_that_cannot_be_cut_count_as_one_part_each(load, write):
     mixture = load("corpus", streaming=True).mixture
     assert mixture.sources[0].num_shards > 30
     assert mixture.filled_shards == [2]
+
+
+def test_a_point_fetches_only_the_first_pages_of_a_row_group(load, write, monkeypatch):
+    monkeypatch.setattr(source_module, "SAMPLE_CHARS", 4096)
+    monkeypatch.setattr(source_module, "POINTS_PER_PART", 1)
+    file, table = io.BytesIO(), pa.table({"text": ["A" * 250] * 2400 * 8})
+    options = {"compression": "none", "use_dictionary": False, "data_page_size": 16_000, "write_batch_size": 64}
+    pq.write_table(table, file, row_group_size=2400, **options)
+    read, sizes = FolderStore.read, []
+    monkeypatch.setattr(FolderStore, "read", lambda *args: sizes.append(args[3] - args[2]) or read(*args))
+    load(write("a.parquet", file.getvalue()), streaming=True)
+    assert sum(sizes) < len(file.getvalue()) / 4
+
+
+def test_a_block_takes_one_turn_at_the_tokenizer(load, write):
+    """With a second turn, a finished block would wait until other threads have tokenised theirs."""
+    [source] = load(write("a.jsonl", jsonl(SORTED)), streaming=True).mixture.sources
+
+    class Turns:
+        depth = count = 0
+
+        def __enter__(self):
+            self.count += not self.depth
+            self.depth += 1
+
+        def __exit__(self, *_):
+            self.depth -= 1
+
+    source._converter._lock = turns = Turns()
+    assert next(source.blocks(0, 0, 0)).examples
+    assert turns.count == 1
