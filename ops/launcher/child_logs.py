@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from isles.ops.format import counted
+from isles.ops.format import counted, printable
 from isles.ops.launcher.activities import START_EVENTS
 from isles.ops.monitor.logs import Line, LogReader
 from isles.proto.run_record import BUDGET_MAX
@@ -21,6 +21,11 @@ OWN_FIELDS: Final = frozenset({"timestamp", "level", "process", "id", "source", 
 CHARACTERS_MAX: Final = 200
 CHOICES_MAX: Final = 1024
 """A few for each worker. A host could send any number."""
+DATA_NOTICES_MAX: Final = 20
+"""Data warnings that stay in the terminal. Later ones share the line of the other warnings."""
+DATA_WARNINGS_KEPT: Final = 4096
+"""Texts that are remembered to recognise a repetition."""
+NOTICE_CHARACTERS_MAX: Final = 1000
 
 
 @dataclass(frozen=True)
@@ -49,6 +54,10 @@ class ChildLogs:
         """Worker -> the size of its optimizer steps."""
         self.choices: dict[str, str] = {}
         """Each distinct choice of the `model.prepared` and `memory.planned` events -> its text, in order."""
+        self.notices: list[str] = []
+        """Lines about data problems that were found during training, until the reader removes them."""
+        self._num_notices = 0
+        self._data_warnings: set[str] = set()
 
     def follow(self, child: str, path: Path) -> None:
         """Follow one more file from its current end, unless it is followed already."""
@@ -75,9 +84,26 @@ class ChildLogs:
                 elif line["event"] == "memory.planned" and line.get("level") == "info" and has_room:
                     # A worker that loses the race to start the run plans again, with the free memory of that moment.
                     self.choices.setdefault(f"{child} {line.get('peak_bytes')}", f"{child}: {line.get('text')}")
+                elif line["event"] == "data.warning":
+                    warnings += self._note_data_warning(child, line)
                 elif (warned := _warned(child, line)) is not None:
                     warnings.append(warned)
         return warnings
+
+    def _note_data_warning(self, child: str, line: Line) -> list[LoggedWarning]:
+        """Show each text once for all workers. `isles up` has printed those of a worker's start itself."""
+        text = _shortened(str(line.get("text")), NOTICE_CHARACTERS_MAX)
+        if text in self._data_warnings:
+            return []
+        if len(self._data_warnings) < DATA_WARNINGS_KEPT:
+            self._data_warnings.add(text)
+        if not line.get("during_training"):
+            return []
+        if self._num_notices >= DATA_NOTICES_MAX:
+            return [LoggedWarning(child, "warning", _text(line))]
+        self._num_notices += 1
+        self.notices.append(f"warning of {child}: {printable(text)}")
+        return []
 
 
 def _device_text(line: Line) -> str:
@@ -87,7 +113,7 @@ def _device_text(line: Line) -> str:
 
 
 def _warned(child: str, line: Line) -> LoggedWarning | None:
-    if line["event"] in ("data.warning", "steps.few"):  # `isles up` prints these itself, once for all workers
+    if line["event"] == "steps.few":  # `isles up` prints this itself, once for all workers
         return None
     level = line.get("level")
     return LoggedWarning(child, level, _text(line)) if isinstance(level, str) and level in LEVELS else None
@@ -98,5 +124,9 @@ def _text(entry: Line) -> str:
     detail = next((str(entry[name]) for name in SHOWN_FIRST if entry.get(name)), "")
     if not detail:
         detail = ", ".join(f"{name} {value}" for name, value in entry.items() if name not in OWN_FIELDS)
-    text = " ".join(f"{event}: {detail}".split() if detail else event.split())
-    return text if len(text) <= CHARACTERS_MAX else text[: CHARACTERS_MAX - 1] + "…"
+    return _shortened(f"{event}: {detail}" if detail else event, CHARACTERS_MAX)
+
+
+def _shortened(text: str, length: int) -> str:
+    text = " ".join(text.split())
+    return text if len(text) <= length else text[: length - 1] + "…"

@@ -417,6 +417,8 @@ class Supervisor:
                 self._view.warn(now, warned)
                 if not self._is_refused:
                     self._policy.last_warning = f"last {warning_line(warned, 0)}"
+            self._view.notices += self._logs.notices
+            self._logs.notices.clear()
 
     def _note_start(self) -> None:
         """Follow what each process does until it is at work, and announce the run's optimizer steps."""

@@ -201,7 +201,7 @@ class MixtureSupply(Supply):
         """Exchange shards, load blocks, and return whether the stream has data for the next step."""
         self._now, is_ready = now, self._advance(now)
         for text in self._stream.warnings:
-            self._logger.warning("data.warning", text=text)
+            self._logger.warning("data.warning", text=text, during_training=True)
         self._stream.warnings.clear()
         self._waiting_since = min(self._waiting_since, now)
         if is_ready:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from isles.ops.launcher.child_logs import CHARACTERS_MAX, ChildLogs, LoggedWarning
+from isles.ops.launcher.child_logs import CHARACTERS_MAX, DATA_NOTICES_MAX, ChildLogs, LoggedWarning
 
 
 @pytest.fixture
@@ -99,7 +99,27 @@ def test_devices_are_collected_and_data_warnings_are_not_repeated(log):
     write_event(log, level="info", event="device.selected", device="cuda:1", name="A100", threads=4)
     write_event(log, level="warning", event="data.warning", text="skipped 2 rows")
     assert logs.poll() == []
+    assert logs.notices == []
     assert logs.devices == {"us-0": "cuda:1 (A100)"}
+
+
+def test_a_data_warning_from_training_is_shown_once_for_all_workers(tmp_path):
+    paths = {name: tmp_path / f"{name}.jsonl" for name in ("us-0", "us-1")}
+    logs = ChildLogs(paths)
+    for path in paths.values():
+        write_event(path, level="warning", event="data.warning", text="from the start")
+        for text in ("from the start", "Skipped a\x1b.jsonl"):
+            write_event(path, level="warning", event="data.warning", text=text, during_training=True)
+    assert logs.poll() == []
+    assert logs.notices == [r"warning of us-0: Skipped a\x1b.jsonl"]
+
+
+def test_many_data_warnings_do_not_fill_the_terminal(log):
+    logs = ChildLogs({"us-0": log})
+    for number in range(DATA_NOTICES_MAX + 1):
+        write_event(log, level="warning", event="data.warning", text=f"row {number}", during_training=True)
+    assert [warned.text for warned in logs.poll()] == [f"data.warning: row {DATA_NOTICES_MAX}"]
+    assert len(logs.notices) == DATA_NOTICES_MAX
 
 
 def test_a_repeated_memory_plan_is_shown_once_although_the_free_memory_changed(log):
