@@ -51,6 +51,7 @@ GLOBALS: Final = {
     "get_hub_kernel": "transformers.integrations.hub_kernels:get_kernel",
     "grouped_linear": "transformers.integrations.moe:_grouped_linear",
     "grouped_mm_experts_forward": "transformers.integrations.moe:grouped_mm_experts_forward",
+    "has_flash_kernel": "transformers.utils.import_utils:is_flash_attn_kernel_fallback_available",
     "hub_kernel_mapping": "transformers.integrations.hub_kernels:get_kernel_mapping_transformers",
     "modules_to_not_convert": "transformers.quantizers.base:HfQuantizer.get_modules_to_not_convert",
     "render_jinja_template": "transformers.utils.chat_template_utils:render_jinja_template",

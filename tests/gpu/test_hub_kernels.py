@@ -1,13 +1,16 @@
 """The Hub's kernels run only under `--use-kernels`. The fixture `hub` fails any other test that asks for them."""
 
 import json
+import runpy
 from collections import Counter
+from importlib import import_module
 
 import pytest
 import torch
 from torch import nn
 
 from isles.proto.errors import ConfigError
+from isles.workers.models.hub_kernels import without_hub_kernels
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.discovery import load_task
 from isles.workers.training.step import InnerStep
@@ -56,6 +59,22 @@ def test_a_model_cannot_fetch_its_own_kernel(start, tiny_model, hub, monkeypatch
     hub.requests.clear()
     _, step, stream = start(folder)
     assert step.run(stream).is_applied
+
+
+@pytest.mark.filterwarnings("ignore:.*found in sys.modules")
+def test_importing_a_model_fetches_no_kernel(hub):
+    from transformers.utils import is_flash_attn_2_available
+
+    def import_anew():
+        is_flash_attn_2_available.cache_clear()
+        runpy.run_module(import_module("transformers.models.gpt_neo.modeling_gpt_neo").__name__)
+
+    with without_hub_kernels():
+        import_anew()
+    assert hub.requests == []
+    import_anew()
+    assert hub.requests, "plain transformers asks for it"
+    hub.requests.clear()
 
 
 def test_the_flag_is_named_if_the_hub_has_no_kernels(start, tiny_model, hub):

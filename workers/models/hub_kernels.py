@@ -16,12 +16,17 @@ from isles.workers.tensors.memory import is_out_of_memory
 
 @contextmanager
 def without_hub_kernels() -> Iterator[None]:
-    """Keep a model that is being built from fetching a kernel by itself, as RWKV does. It then uses its own code."""
+    """Keep a model that is being built from fetching a kernel by itself. It then uses its own code.
+
+    RWKV asks for one in its constructor, and GPT-Neo when its module is imported.
+    """
     download = private_names.replace("get_hub_kernel", _refuse)
+    try_download = private_names.replace("has_flash_kernel", lambda *_arguments, **_options: False)
     try:
         yield
     finally:
         private_names.replace("get_hub_kernel", download)
+        private_names.replace("has_flash_kernel", try_download)
 
 
 def use_hub_kernels(model: nn.Module, device: torch.device, *, is_compiled: bool) -> str:
