@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import chain
 from pathlib import Path
 from typing import Any, Final
@@ -234,14 +234,19 @@ class CausalLanguageTask(PretrainedTask, CausalStep):
         if len(ids) >= limit:
             raise UsageError(f"The prompt has {len(ids)} tokens, but the model takes {limit}. Shorten --prompt.")
         inputs = torch.tensor([ids], device=model.device)
-        torch.manual_seed(seed)
-        output = model.generate(
+        generate = partial(
+            model.generate,
             input_ids=inputs,
             attention_mask=torch.ones_like(inputs),
             max_new_tokens=min(num_tokens, limit - len(ids)),
             do_sample=temperature > 0,
             **({"temperature": temperature} if temperature > 0 else {}),
         )
+        torch.manual_seed(seed)
+        try:
+            output = generate()
+        except ValueError:  # transformers' cache fails for a hybrid model without attention layers; other errors recur
+            output = generate(use_cache=False)
         # Decoded with the prompt, since some tokenizers drop the leading space of a text.
         before, after = (str(tokenizer.decode(one, skip_special_tokens=True)) for one in (ids, output[0]))
         return ("\n" if self._is_chat else "") + after[len(before) :]

@@ -116,6 +116,15 @@ def test_a_sample_is_computed_in_fp32_on_a_16_bit_base(tiny_model, chat_file, se
     assert types == {torch.float32}
 
 
+def test_a_hybrid_model_without_attention_layers_is_sampled(tiny_model, chat_file):
+    task = task_of(tiny_model("jamba", num_experts=1, num_experts_per_tok=1), chat_file())
+    model, lengths = task.build_model(1).eval(), []
+    assert set(model.config.layer_types) == {"linear_attention"}
+    model.get_input_embeddings().register_forward_hook(lambda _module, inputs, _: lengths.append(inputs[0].shape[1]))
+    assert task.sample(model, "Where?", 2, temperature=0, seed=0).startswith("\n")
+    assert lengths[-1] == lengths[0] + 1  # without a cache, each pass needs all tokens
+
+
 def test_an_adapter_cannot_be_saved_in_16_bits(tiny_model, chat_file):
     with pytest.raises(UsageError, match="--dtype needs --merge"):
         task_of(tiny_model(), chat_file(), lora_rank=4).saved_dtype(merge=False, dtype="bf16")
