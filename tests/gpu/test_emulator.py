@@ -20,6 +20,12 @@ def test_autocast_follows_the_rules_of_cuda():
         assert (product.dtype, product.softmax(0).dtype) == (torch.float16, torch.float32)
 
 
+def test_complex_gradients_are_conjugated():
+    values = torch.tensor([1 + 2j], device="cuda", requires_grad=True)
+    (values * torch.tensor([3 + 4j], device="cuda")).real.sum().backward()
+    assert values.grad.tolist() == [3 - 4j]
+
+
 def test_a_full_card_runs_out_of_memory(emulator):
     emulator.configure(capability="7.5", memory_bytes=510_000_000)
     assert torch.cuda.get_device_capability() == (7, 5)

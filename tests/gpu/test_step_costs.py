@@ -52,6 +52,7 @@ def trained(model):
         ("qwen3_moe", {}),
         ("mixtral", {}),
         ("gpt_oss", {}),
+        ("llama4_text", {}),
     ],
 )
 def test_a_split_lora_step_has_the_gradient_of_the_padded_batch_on_the_cpu(task_of, kind, changes):

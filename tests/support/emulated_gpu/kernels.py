@@ -11,6 +11,7 @@ WHOLE = ("copy_", "convolution", "convolution_backward", "_grouped_mm", "native_
 """Composite operators that would look for a CUDA kernel inside."""
 
 backend = library.load()
+operators = torch.library.Library("aten", "IMPL")
 plain_attention = torch.nn.functional.scaled_dot_product_attention
 plain_histc = torch.histc
 plain_init_process_group = torch.distributed.init_process_group
@@ -21,6 +22,7 @@ def install():
     with _without_stderr():  # torch warns that the collectives are replaced
         for operator in torch._C._dispatch_get_all_op_names():
             _register(operator)
+    operators.impl("mm.dtype", _multiply_into, "CUDA")
     torch.nn.functional.scaled_dot_product_attention = _attend
     torch.histc = _histc
     torch.distributed.init_process_group = _init_process_group
@@ -71,6 +73,12 @@ def _resize(storage, size):
 def _histc(values, *arguments, **options):
     """Accept integers, as only CUDA's kernel does."""
     return plain_histc(values.double() if values.is_cuda else values, *arguments, **options).to(values.dtype)
+
+
+def _multiply_into(left, right, dtype):
+    """Give the product of 16-bit matrices in another type, which has no CPU kernel."""
+    with torch.autocast("cuda", enabled=False):
+        return torch.mm(left.to(dtype), right.to(dtype))
 
 
 def _init_process_group(backend=None, *arguments, device_id=None, **options):
