@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import json
+import os
 
 import pytest
 from hypothesis import settings
@@ -14,6 +15,7 @@ from support.wait import TIME_SCALE
 
 collect_ignore = ["gpu"]  # needs a process of its own: `pytest tests/gpu`
 
+os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"  # TRL would report each trainer to the Hub
 settings.register_profile("isles", deadline=None)
 settings.load_profile("isles")
 record_starts()

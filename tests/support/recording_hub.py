@@ -17,6 +17,7 @@ class RecordingHub(ThreadingHTTPServer):
         self.endpoint = f"http://127.0.0.1:{self.server_port}"
         self.environment = {
             "HF_ENDPOINT": self.endpoint,
+            "HF_HUB_DISABLE_TELEMETRY": "0",
             "HF_HUB_OFFLINE": "0",
             "NO_PROXY": "127.0.0.1",
             "USE_HUB_KERNELS": "1",
