@@ -15,7 +15,7 @@ REASONS = {
     "roberta roberta-prelayernorm roc_bert roformer xlm xlm-roberta xlm-roberta-xl xmod",
     "does not compare each position with the next token": "bart bigbird_pegasus blenderbot blenderbot-small marian "
     "mbart mvp pegasus plbart prophetnet trocr whisper",
-    "depends on later tokens": "bert-generation cpmant xlnet",
+    "depends on later tokens": "bert-generation cpmant doge:experts xlnet",
     "does not run on text alone": "gemma4_unified_assistant git",
 }
 REFUSED = {kind: reason for reason, kinds in REASONS.items() for kind in kinds.split()}
@@ -37,6 +37,7 @@ LONG_ROPE = {
     "long_factor": [2.0] * 6,
 }
 VARIANTS = {
+    "bamba:hybrid": {"attn_layer_indices": [1]},
     "cohere:qk-norm": {"use_qk_norm": True},
     "deepseek_v2:lite": {"q_lora_rank": None},
     "deepseek_v3:full-rank-queries": {"q_lora_rank": None},
@@ -67,6 +68,7 @@ VARIANTS = {
     "qwen3:small": SMALL,
     "qwen3_moe:dense-layer": {"mlp_only_layers": [0], "norm_topk_prob": True},
     "qwen3_moe:no-router-loss": {"router_aux_loss_coef": 0.0},
+    "recurrent_gemma:hybrid": {"block_types": ["recurrent", "attention"]},
     "stablelm:parallel": {"qk_layernorm": True, "use_parallel_residual": True},
 }
 """`type:name` -> settings that published checkpoints have, and that take other code than the type's default config."""

@@ -44,6 +44,7 @@ CHANGES = {
     "gemma4": {"vision_config": SMALL_TOWER},
     "gemma4_unified_text": {"global_head_dim": 32},
     "glm4v_text": MROPE,
+    "hrm_text": {"num_layers_per_stack": None},
     "lfm2_moe": {"layer_types": ["conv", "full_attention"]},
     "mimo_v2_flash": {"num_key_value_heads": 2, "head_dim": 24},
     "mistral4": {"head_dim": 16, "rope_parameters": None},
