@@ -25,6 +25,15 @@ FORMAT: Final = {"load_in_4bit": True, "bnb_4bit_quant_type": "nf4", "bnb_4bit_u
 BITS_PER_VALUE: Final = 4 + 8 / 64 + 32 / (64 * 256)
 """A code for each value, an 8-bit scale for each 64 values, and a 32-bit scale for each 256 of those."""
 NAMES_SHOWN: Final = 6
+READ_DIRECTLY: Final = {
+    "ergo": ("o_proj",),
+    "gemma3n_text": ("prediction_coefs", "correction_coefs"),
+    "hy_v4": ("weights_proj",),
+    "longcat_flash": ("classifier",),
+    "mamba": ("dt_proj", "x_proj", "out_proj"),
+}
+"""Model type -> linear layers whose weight the model's code reads, so that it fails if they are packed. Only the code
+shows this, and a wider rule would change the weights of stored runs."""
 
 
 def stored_format(config: Any) -> Mapping[str, Any]:
@@ -43,8 +52,18 @@ def loading_options(config: Any, dtype: torch.dtype, device: torch.device) -> di
     """Return the arguments of `from_pretrained` that put a model on `device` in 4 bits, one tensor at a time."""
     require_extra("bitsandbytes", "--load-in-4bit")
     import_bitsandbytes()
-    own = {"quantization_config": transformers.BitsAndBytesConfig(**FORMAT, bnb_4bit_compute_dtype=dtype)}
-    return {"device_map": {"": str(device)}, **({} if is_4bit(config) else own)}
+    own = transformers.BitsAndBytesConfig(
+        **FORMAT, bnb_4bit_compute_dtype=dtype, llm_int8_skip_modules=_unpacked_layers(config)
+    )
+    return {"device_map": {"": str(device)}, **({} if is_4bit(config) else {"quantization_config": own})}
+
+
+def _unpacked_layers(config: Any) -> list[str] | None:
+    """Name the linear layers that stay in 16 bits. None leaves that to transformers, which keeps the output head."""
+    if is_4bit(config):
+        return copy.copy(stored_format(config).get("llm_int8_skip_modules"))
+    names = READ_DIRECTLY.get(config.get_text_config().model_type)
+    return [*names, "lm_head"] if names else None
 
 
 @contextmanager
@@ -130,8 +149,7 @@ def use_stand_ins(model: Any, config: Any) -> None:
 
     from isles.workers.private_names import modules_to_not_convert, should_convert_module
 
-    stated = copy.copy(stored_format(config).get("llm_int8_skip_modules"))
-    skipped = modules_to_not_convert(model, stated, getattr(model, "_keep_in_fp32_modules", None))
+    skipped = modules_to_not_convert(model, _unpacked_layers(config), getattr(model, "_keep_in_fp32_modules", None))
     for name, layer in list(model.named_modules()):
         if type(layer) in (nn.Linear, Conv1D) and should_convert_module(name, skipped):
             model.set_submodule(name, StandIn4bit(layer))
