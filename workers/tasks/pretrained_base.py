@@ -136,6 +136,9 @@ class PretrainedTask(DataTask):
         model = self._source.load(
             config, DTYPES[settings.dtype], from_scratch=settings.from_scratch, in_4bit_on=in_4bit_on
         )
+        if getattr(model.config, "rescale_every", 0):
+            # RWKV would divide some weights in place for inference, but neither adapters nor values loaded later.
+            model.config.rescale_every = 0
         if in_4bit_on:
             prepare_quantised(model, self._model_digest)
         self._adapt(model)

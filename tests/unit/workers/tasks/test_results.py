@@ -125,6 +125,12 @@ def test_a_hybrid_model_without_attention_layers_is_sampled(tiny_model, chat_fil
     assert lengths[-1] == lengths[0] + 1  # without a cache, each pass needs all tokens
 
 
+def test_rwkv_validates_the_model_that_it_trains(tiny_model, chat_file):
+    task = task_of(tiny_model("rwkv", context_length=128, rescale_every=1), chat_file(), lora_rank=4)
+    model = nudged(task, 0.05)
+    torch.testing.assert_close(model.eval()(IDS).logits, model.train()(IDS).logits, rtol=0, atol=1e-3)
+
+
 def test_an_adapter_cannot_be_saved_in_16_bits(tiny_model, chat_file):
     with pytest.raises(UsageError, match="--dtype needs --merge"):
         task_of(tiny_model(), chat_file(), lora_rank=4).saved_dtype(merge=False, dtype="bf16")
