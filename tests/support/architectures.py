@@ -47,6 +47,7 @@ CHANGES = {
     "hrm_text": {"num_layers_per_stack": None},
     "lfm2_moe": {"layer_types": ["conv", "full_attention"]},
     "mimo_v2_flash": {"num_key_value_heads": 2, "head_dim": 24},
+    "minicpm3": {"initializer_range": 0.02},  # its default gives a loss of 24, which bf16 rounds by 2 %
     "mistral4": {"head_dim": 16, "rope_parameters": None},
     "xlstm": {"num_blocks": 2, "hidden_size": 128, "embedding_dim": 128},
     "zaya": {"num_experts_per_tok": 1},
