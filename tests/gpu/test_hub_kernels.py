@@ -1,9 +1,8 @@
 """The Hub's kernels run only under `--use-kernels`. The fixture `hub` fails any other test that asks for them."""
 
 import json
-import runpy
+import sys
 from collections import Counter
-from importlib import import_module
 
 import pytest
 import torch
@@ -61,13 +60,13 @@ def test_a_model_cannot_fetch_its_own_kernel(start, tiny_model, hub, monkeypatch
     assert step.run(stream).is_applied
 
 
-@pytest.mark.filterwarnings("ignore:.*found in sys.modules")
-def test_importing_a_model_fetches_no_kernel(hub):
+def test_importing_a_model_fetches_no_kernel(hub, monkeypatch):
     from transformers.utils import is_flash_attn_2_available
 
     def import_anew():
         is_flash_attn_2_available.cache_clear()
-        runpy.run_module(import_module("transformers.models.gpt_neo.modeling_gpt_neo").__name__)
+        monkeypatch.delitem(sys.modules, "transformers.models.gpt_neo.modeling_gpt_neo", raising=False)
+        import transformers.models.gpt_neo.modeling_gpt_neo  # noqa: F401
 
     with without_hub_kernels():
         import_anew()
