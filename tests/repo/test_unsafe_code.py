@@ -46,6 +46,8 @@ NAMES_BY_VALUE = {
     "ops/chaos/plan.py": "fields of a fault",
     "ops/launcher/prepare.py": "the settings that name the model and the data",
     "workers/tasks/sharing.py": "the settings `data` and `model`",
+    "workers/data/settings.py": "the table of settings for reading data",
+    "ops/cli/options.py": "the settings that name the data",
     "workers/models/lora.py": "the parameter that a peft adapter of the loaded model wraps",
     "workers/models/rounding.py": "the parameter that a peft adapter of the loaded model wraps",
     "workers/models/published_configs.py": "the table of config entries that training changes",
