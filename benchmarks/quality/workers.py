@@ -33,6 +33,8 @@ CURVE_STEPS: Final = (12, 150, 800)
 """Further lengths of one worker's runs, between which the speed-up is interpolated."""
 NUM_WORKERS: Final = (2, 4, 8)
 DISTURBED_STEPS: Final = 400
+UNSCALED_STEPS_MAX: Final = 400
+"""The longest run that is repeated without step scaling."""
 
 
 def alone(workload: Workload, num_steps: int) -> Workload:
@@ -46,7 +48,8 @@ def rows(seeds: tuple[int, ...]) -> Iterator[Workload]:
             methods = (ISLES, UNSCALED) if rate == min(rates) else (ISLES,)  # a tuned rate is above the scaling limit
             base = Workload(data, rate, methods=methods, seeds=seeds, is_swept=False)
             for total in TOTAL_STEPS[data]:
-                yield from (replace(base, num_learners=count, num_steps=total // count) for count in NUM_WORKERS)
+                row = base if total <= UNSCALED_STEPS_MAX else replace(base, methods=(ISLES,))
+                yield from (replace(row, num_learners=count, num_steps=total // count) for count in NUM_WORKERS)
             for disturbance in ("unequal", "outage") if data == "adapters" else ():
                 yield replace(base, num_steps=DISTURBED_STEPS // base.num_learners, disturbance=disturbance)
 
@@ -87,8 +90,11 @@ def table(workloads: Sequence[Workload], results: Results) -> Iterator[str]:
     yield "| Trained | Rate | Steps | Workers | Share | Lowest | Speed-up | Share, unscaled | Speed-up, unscaled |"
     yield "|---" * 9 + "|"
     for workload in workloads:
-        baseline = workload.methods[-1]
-        scaled, unscaled = shares(workload, ISLES, results), shares(workload, baseline, results)
+        scaled = shares(workload, ISLES, results)
+        unscaled = ("", "")
+        if UNSCALED in workload.methods:
+            share = statistics.fmean(shares(workload, UNSCALED, results))
+            unscaled = (f"{100 * share:.0f} %", speed_up(workload, UNSCALED, results))
         cells = (
             workload.data,
             f"{workload.rate:g}",
@@ -97,8 +103,7 @@ def table(workloads: Sequence[Workload], results: Results) -> Iterator[str]:
             f"{100 * statistics.fmean(scaled):.0f} %",
             f"{100 * min(scaled):.0f} %",
             speed_up(workload, ISLES, results),
-            f"{100 * statistics.fmean(unscaled):.0f} %",
-            speed_up(workload, baseline, results),
+            *unscaled,
         )
         yield f"| {' | '.join(map(str, cells))} |"
 
