@@ -112,7 +112,7 @@ def stop(process):
 
 def test_the_page_follows_a_run_through_a_dead_worker_and_restarts(deployment, monkeypatch):
     monkeypatch.syspath_prepend(ROOT)
-    from benchmarks.measure.browser import open_browser
+    from benchmarks.measure.browser import open_browser, wait_for
 
     broker = deployment.start_broker()
     dashboard, port = deployment.start_dashboard(f"--broker={deployment.address}", port=deployment.port + 3)
@@ -122,35 +122,35 @@ def test_the_page_follows_a_run_through_a_dead_worker_and_restarts(deployment, m
         return browser.execute_script("return document.querySelector('#loss-charts .plot').data[0].y")
 
     browser.get(f"http://127.0.0.1:{port}/")
-    until(browser, "#token").send_keys(f"{TOKEN}\n")
-    until(browser, "#health", "has no run yet")
+    wait_for(browser, "#token").send_keys(f"{TOKEN}\n")
+    wait_for(browser, "#health", "has no run yet")
     browser.get_log("browser")  # discards the sign-in page's 401
     outer, survivor, victim = deployment.train("us-0", "eu-0")
     for name in ("us-0", "eu-0"):
         for text in ("training", "cpu", "2.500", "1.00e-3", "s ago"):
-            until(browser, f'[data-learner="{name}"]', text)
-    until(browser, "#verdict", "Healthy")
-    until(browser, "#progress", "Finishes around")
+            wait_for(browser, f'[data-learner="{name}"]', text)
+    wait_for(browser, "#verdict", "Healthy")
+    wait_for(browser, "#progress", "Finishes around")
     deployment.report_validation_loss(2.75)
-    until(browser, "#loss", "validation 2.750")
-    until(browser, "#loss-charts .js-line")
+    wait_for(browser, "#loss", "validation 2.750")
+    wait_for(browser, "#loss-charts .js-line")
 
-    until(browser, "#metric-charts h2", MARKUP)
+    wait_for(browser, "#metric-charts h2", MARKUP)
     assert browser.find_elements("css selector", "main img, #metric-charts b") == []
 
     victim.kill()
-    until(browser, "#events", "learner.expired")  # so that the silence is not a late heartbeat
-    until(browser, '[data-learner="eu-0"].bad', "silent")
-    until(browser, "#findings", "restart the worker")
-    until(browser, "#working", "1 of 2")
+    wait_for(browser, "#events", "learner.expired")  # so that the silence is not a late heartbeat
+    wait_for(browser, '[data-learner="eu-0"].bad', "silent")
+    wait_for(browser, "#findings", "restart the worker")
+    wait_for(browser, "#working", "1 of 2")
 
     broker.kill()
-    until(browser, "#verdict", "Broker unreachable")
+    wait_for(browser, "#verdict", "Broker unreachable")
     points = len(loss_curve())
     broker = deployment.start_broker()
-    until(browser, "#verdict", "Needs attention")
-    until(browser, '[data-learner="us-0"]', "training")
-    until(browser, "#events", "eu-0 stopped sending heartbeats")
+    wait_for(browser, "#verdict", "Needs attention")
+    wait_for(browser, '[data-learner="us-0"]', "training")
+    wait_for(browser, "#events", "eu-0 stopped sending heartbeats")
     deployment.until(broker, lambda: len(loss_curve()) > points)
     assert [one for one in browser.get_log("browser") if one["level"] == "SEVERE"] == []
 
@@ -158,21 +158,21 @@ def test_the_page_follows_a_run_through_a_dead_worker_and_restarts(deployment, m
     assert survivor.wait(WAIT_SECONDS) == 0
     for process in (outer, broker, dashboard):
         stop(process)
-    until(browser, "#verdict", "Disconnected")
+    wait_for(browser, "#verdict", "Disconnected")
     dashboard, _ = deployment.start_dashboard(deployment.store, port=port)
-    until(browser, "#verdict", "Stopped")
+    wait_for(browser, "#verdict", "Stopped")
     with read_store(deployment.store) as store:
         [head] = store.index.heads()
     assert head.version > 0
-    until(browser, "#merged", f"{amount(head.tokens_total)} tokens merged in {counted(head.version, 'round')}")
+    wait_for(browser, "#merged", f"{amount(head.tokens_total)} tokens merged in {counted(head.version, 'round')}")
     stored = read_stored_run(deployment.store).history.train_loss
     deployment.until(dashboard, lambda: loss_curve() == [2.5] * len(stored))
 
-    until(browser, "#learner-filter").send_keys("eu")
+    wait_for(browser, "#learner-filter").send_keys("eu")
     assert len(browser.find_elements("css selector", "[data-learner]")) == 1
     background = "return getComputedStyle(document.body).backgroundColor"
     before = browser.execute_script(background)
-    until(browser, "#theme").click()
+    wait_for(browser, "#theme").click()
     assert browser.execute_script(background) != before
     phone = {"width": 360, "height": 740, "deviceScaleFactor": 1, "mobile": True}
     browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", phone)
