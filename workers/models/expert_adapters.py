@@ -17,7 +17,6 @@ from torch.utils.checkpoint import checkpoint
 
 from isles.workers import private_names
 from isles.workers.models.casting import compute_dtype
-from isles.workers.models.structure import expert_stacks
 from isles.workers.private_names import is_fake, tree_map_only
 
 FACTORS: Final = "isles_factors"
@@ -33,6 +32,8 @@ grouped product as a wait and a kernel for each expert."""
 
 def autocast_experts(model: nn.Module) -> None:
     """Make fp32 stacks of experts follow autocast, which does not cover grouped products."""
+    from isles.workers.models.structure import expert_stacks  # loads transformers, which the built-in GPT may lack
+
     for module in model.modules():
         for stack in expert_stacks(module).values():
             if stack.dtype == torch.float32 and not any(size % ALIGNMENT for size in stack.shape[1:]):
