@@ -51,7 +51,7 @@ class Requirements:
     paths: list[str] = field(default_factory=list)
     """Local wheels and folders to copy."""
     extras: list[str] = field(default_factory=list)
-    """Those that the file asks of isles."""
+    """The extras of isles that the requirements file names, as in `isles[hf]`."""
 
 
 def read_requirements(path: str) -> Requirements:

@@ -85,7 +85,7 @@ class Route:
 
     @property
     def arguments(self) -> list[str]:
-        """Those with which the user reaches the host."""
+        """The ssh arguments with which the user connects to the host."""
         return [*(["-F", self.config] if self.config else []), *self.host.ssh_arguments]
 
     @property

@@ -10,7 +10,7 @@ MEMORY_VARIABLE = "EMULATED_GPU_BYTES"
 CAPABILITY = "8.0"
 MEMORY_BYTES = 24 << 30
 CONTEXT_BYTES = 500_000_000
-"""What CUDA's context takes from each GPU."""
+"""Memory that the CUDA context uses on each GPU."""
 
 cudnn_plans = set()
 """Each distinct attention problem that went to cuDNN, which builds a plan for each."""

@@ -19,7 +19,7 @@ TOOL_METADATA_NAME: Final = re.compile(
     r"|merges\.txt|_success",
     re.IGNORECASE,
 )
-"""What tokenizers and data tools write beside the data."""
+"""Names of the metadata files that tokenizers and data tools write beside the data."""
 TOKEN_METADATA_NAME: Final = re.compile(
     r"(.*[_.-])?(meta|metadata|index|manifest|stats|statistics|info|config|description)([_.-].*)?\.(json|txt)",
     re.IGNORECASE,
@@ -29,7 +29,7 @@ INDEX_WORDS: Final = frozenset({"idx", "index", "indexmap", "indices", "offsets"
 MASK_WORDS: Final = frozenset({"mask", "masks", "labels"})
 """Words in the names of integer arrays that accompany token files, such as Megatron's `shuffle_index.npy`."""
 INDEX_ENDINGS: Final = (".idx", ".csv.gz", ".ds.index", ".ds.metadata")
-"""What Megatron, Dolma and datatrove put in place of a token file's suffix to name its index."""
+"""Suffixes of the index files of Megatron, Dolma and datatrove. Each replaces the token file's own suffix."""
 
 
 def usable_images(files: list[Path], notes: Notes, version: int) -> list[Path]:

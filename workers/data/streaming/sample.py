@@ -30,7 +30,7 @@ Pairs = list[tuple[str, Any]]
 
 
 class Pick(NamedTuple):
-    """What the sample takes from one part."""
+    """The piece of one part that goes into the validation sample."""
 
     points: tuple[int, ...]
     """The numbers of the points that lie in the part."""

@@ -1,4 +1,4 @@
-"""What a starting process is shown to be doing."""
+"""The activity that `isles up` shows for each process while it starts."""
 
 from isles.ops.launcher.activities import START_EVENTS, activities_text, activity_after
 from isles.proto.observability.events import EVENTS
