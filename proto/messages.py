@@ -32,7 +32,7 @@ from isles.proto.ids import ContributionId, Digest, FragmentId, Name, NameOrNone
 from isles.proto.run_record import FEATURES, INTERVAL_STEPS_MAX, Budget, Features, NotNegative, RunRecord, Scalar, Share
 
 PROTOCOL_MAJOR: Final = 3
-PROTOCOL_MINOR: Final = 3
+PROTOCOL_MINOR: Final = 4
 BUDGET_PROTOCOL: Final = (3, 2)
 """The first protocol version in which the budget can be raised while the broker runs."""
 CODEC_PROTOCOL: Final = (3, 2)

@@ -112,6 +112,12 @@ PRIVATE_SITES: Final = "private-sites"
 """Feature: each site has its own data and declares its size. Merge records may scale deltas."""
 TEXT_CLASSIFICATION: Final = "text-classification"
 """Feature: the built-in trainer trains a text classifier, which an older worker could take for a language model."""
+DATA_VERSION_4: Final = "data-version-4"
+"""Feature: the task reads its data by the rules of `data_version` 4."""
+PACED_SITES: Final = "paced-sites"
+"""Feature: a site that is ahead of its share of the steps waits for the others."""
+SEQ2SEQ: Final = "seq2seq"
+"""Feature: the built-in trainer trains an encoder-decoder model, which an older worker would take for another kind."""
 MODEL_KIND: Final = "meta_model_kind"
 """The task setting that names this kind of model."""
 FEATURES: Final = (
@@ -125,6 +131,9 @@ FEATURES: Final = (
     PRIVATE_SITES,
     TEXT_CLASSIFICATION,
     LOCAL_TENSORS,
+    DATA_VERSION_4,
+    PACED_SITES,
+    SEQ2SEQ,
     *AUTOMATIC,
 )
 """The features that this release implements. Protocol 3.0 has none."""
