@@ -47,9 +47,11 @@ from isles.proto.run_record import (
     ABSOLUTE_BUFFERS,
     DATA_SOURCES,
     DATA_VERSION_3,
+    DATA_VERSION_4,
     FIXED_ORDER_SUMS,
     LR_SCHEDULER,
     PRIVATE_SITES,
+    SEQ2SEQ,
     TEXT_CLASSIFICATION,
     RunRecord,
 )
@@ -71,7 +73,9 @@ FEATURE_ROLES: Final = {
     LR_SCHEDULER: ("outer", "worker"),  # an outer refuses merge records with a feature that it does not know
     DATA_SOURCES: ("outer", "worker", "evaluator", "relay"),  # an older relay would drop the groups of SHARDS
     TEXT_CLASSIFICATION: ("outer", "worker", "evaluator"),
+    SEQ2SEQ: ("outer", "worker", "evaluator"),
     DATA_VERSION_3: ("outer", "worker", "evaluator"),
+    DATA_VERSION_4: ("outer", "worker", "evaluator"),
     PRIVATE_SITES: ("outer", "worker", "relay"),  # an older relay would drop the sizes in HELLO
 }
 """Run feature -> the roles that must implement it. All roles need a feature that is not listed."""

@@ -60,10 +60,12 @@ from isles.proto.run_record import (
     ABSOLUTE_BUFFERS,
     DATA_SOURCES,
     DATA_VERSION_3,
+    DATA_VERSION_4,
     FIXED_ORDER_SUMS,
     LR_SCHEDULER,
     MODEL_KIND,
     PRIVATE_SITES,
+    SEQ2SEQ,
     SIMULTANEOUS_FRAGMENTS,
     TEXT_CLASSIFICATION,
     Budget,
@@ -153,8 +155,10 @@ class NewRun:
             DATA_SOURCES: has_sources,
             LR_SCHEDULER: bool(self.task) and self.task_settings.get("lr_scheduler_type", "cosine") != "cosine",
             DATA_VERSION_3: bool(self.task) and self.task_settings.get("data_version") == 3,
+            DATA_VERSION_4: bool(self.task) and self.task_settings.get("data_version") == 4,
             PRIVATE_SITES: self.private_data and self.broker_protocol >= SITES_PROTOCOL,
             TEXT_CLASSIFICATION: self.task_settings.get(MODEL_KIND) == TEXT_CLASSIFICATION,
+            SEQ2SEQ: self.task_settings.get(MODEL_KIND) == SEQ2SEQ,
         }
         used = (feature for feature in is_used if is_used[feature])
         return RunRecord(
