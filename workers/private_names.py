@@ -73,6 +73,8 @@ MEMBERS: Final = {
     "schema_of": "torch:_schema",
     "version_counter_of": "torch:_version",
     "encode_plus_of": "transformers:_encode_plus",
+    "forward_counter_of": "opacus:_forward_counter",
+    "hooked_module_of": "opacus:_module",
 }
 """Attributes of objects, as `library:path`. Each key is a function that takes the object."""
 

@@ -44,8 +44,8 @@ class Account:
         self._is_near_limit = False
         self._reserved_at, self._steps_then = clock.now(), self.num_steps
 
-    def allows(self, mechanism: Mechanism) -> bool:
-        """Return whether one more such step stays within the budget.
+    def allows(self, mechanism: Mechanism, count: int = 1) -> bool:
+        """Return whether `count` more such steps stay within the budget.
 
         The accountant takes a tenth of a second, so it is asked about blocks of steps. They double until one does not
         fit, and are then halved.
@@ -55,14 +55,14 @@ class Account:
         if mechanism != self._mechanism:
             self._mechanism, self._num_allowed, self._num_reserved = mechanism, 0, 0
             self._stride, self._is_near_limit = 1, False
-        while not self._num_allowed and self._stride:
-            trial = extended(self.history, mechanism, self._stride)
+        while self._num_allowed < count and self._stride:
+            trial = extended(self.history, mechanism, self._num_allowed + self._stride)
             if epsilon_of(self._accountant, trial, self._delta) <= self._epsilon:
-                self._num_allowed = self._stride
+                self._num_allowed += self._stride
             else:
                 self._is_near_limit = True
             self._stride = self._stride // 2 if self._is_near_limit else 2 * self._stride
-        return self._num_allowed > 0
+        return self._num_allowed >= count
 
     def spend(self, mechanism: Mechanism) -> None:
         """Count a step that `allows` has just accepted. It is durable on return, or UsageError is raised."""
@@ -75,12 +75,12 @@ class Account:
         self.history = extended(self.history, mechanism, 1)
         self.num_steps += 1
 
-    def settle(self, *, is_stopping: bool) -> None:
+    def settle(self, *, is_stopping: bool, is_used_up: bool = False) -> None:
         """Give back the reserved steps. A site that stops within Opacus's tolerance of its limit has spent it all."""
         content = self.ledger.content.model_copy(update={"history": self.history})
         if is_stopping and self.history:
             left = self._epsilon - epsilon_of(self._accountant, self.history, self._delta)
-            if left <= EPSILON_TOLERANCE:
+            if is_used_up or left <= EPSILON_TOLERANCE:
                 content = content.model_copy(update={"used_up_epsilon": max(self._epsilon, content.used_up_epsilon)})
         self._num_reserved = 0
         if content != self.ledger.content:

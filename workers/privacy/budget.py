@@ -28,6 +28,9 @@ class PrivacyBudget:
     UsageError. The run ends once all sites have stopped. Noise, sampling and dropout take fresh entropy from the
     system, whatever the seeds. A site has one worker, with one process and one device.
 
+    Use each batch of the loader once, whole and in order. `optimizer.step()` raises UsageError otherwise, and also if
+    Opacus has not clipped every example.
+
     Example:
         Train until the budget is spent:
 
@@ -106,13 +109,36 @@ def _check_engine(engine: Any, loader: DataLoader[Any]) -> None:
 
     if not isinstance(engine, PrivacyEngine):
         raise ConfigError(f"engine = {engine!r:.80} is invalid. Pass the PrivacyEngine that made the model private.")
+    if type(engine) is not PrivacyEngine:
+        raise ConfigError(
+            f"A privacy budget does not support {type(engine).__name__}, since it cannot check how a subclass clips "
+            "and adds noise. Use PrivacyEngine itself."
+        )
     if (kind := engine.accountant.mechanism()) not in ACCOUNTANTS:
         raise ConfigError(f"The accountant {kind} may underestimate epsilon. Use {' or '.join(ACCOUNTANTS)}.")
-    if not isinstance(getattr(loader, "batch_sampler", None), UniformWithReplacementSampler):
+    if type(getattr(loader, "batch_sampler", None)) is not UniformWithReplacementSampler:
         raise ConfigError(
             "The loader does not use Poisson sampling in a single process, which the accountant assumes. Pass the "
             "loader that make_private returned, and leave poisson_sampling=True."
         )
+    if getattr(loader.collate_fn, "rand_on_empty", False):
+        raise ConfigError("rand_on_empty=True trains on rows that the accountant does not know of. Leave it False.")
+
+
+def _check_mode(model: nn.Module) -> None:
+    from opacus import grad_sample
+
+    supported = (
+        grad_sample.GradSampleModule,
+        grad_sample.GradSampleModuleExpandedWeights,
+        grad_sample.GradSampleModuleFastGradientClipping,
+    )
+    for module in model.modules():
+        if isinstance(module, grad_sample.AbstractGradSampleModule) and type(module) not in supported:
+            raise ConfigError(
+                f"A privacy budget does not support {type(module).__name__}. Use the grad_sample_mode hooks, "
+                "functorch, ew or ghost."
+            )
 
 
 def private_optimizer(model: nn.Module, optimizers: Sequence[Optimizer]) -> Any:
@@ -130,6 +156,7 @@ def private_optimizer(model: nn.Module, optimizers: Sequence[Optimizer]) -> Any:
             f"A privacy budget does not support {kinds}. Pass only the optimizer that make_private returned, with flat "
             "or per-layer clipping, in a single process."
         )
+    _check_mode(model)
     if optimizer.step_hook is None:
         raise ConfigError("The optimizer has no accountant. Pass the one that make_private returned.")
     trained = set(map(id, optimizer.params))

@@ -24,7 +24,7 @@ def refresh(generator: torch.Generator) -> None:
     if generator.device.type != "cpu":
         generator.manual_seed(secrets.randbits(64))
         return
-    state = generator.manual_seed(PROBE_SEED).get_state()
+    state = torch.Generator().manual_seed(PROBE_SEED).get_state()  # a prefetching thread may be using `generator`
     words = state.view(torch.int64)[STATE_WORDS]
     if int(words[0]) != PROBE_SEED:
         raise UsageError(

@@ -20,6 +20,7 @@ from isles.workers.privacy.accounting import Account
 from isles.workers.privacy.budget import PrivacyBudget, private_optimizer
 from isles.workers.privacy.entropy import refresh, refresh_defaults
 from isles.workers.privacy.ledger import LEDGER_NAME, Ledger, Mechanism
+from isles.workers.privacy.step_checks import StepChecks
 from isles.workers.privacy.step_permit import StepPermit
 from isles.workers.tensors.inspection import ModelTensors
 
@@ -48,8 +49,9 @@ class PrivacyGuard:
         self._permit: StepPermit | None = None
         self._opacus_hook: Any = None
         self._generators: list[torch.Generator] = []
-        self._unsampled_state: torch.Tensor | None = None
-        """The sampler's generator at the start, until the first step has shown that the loop draws from it."""
+        self._checks: StepChecks | None = None
+        self._num_draws = 1
+        """Poisson draws in the latest step. The next step is expected to have as many."""
         self._num_uncounted = self._num_timed = 0
         self._seconds = 0.0
 
@@ -74,7 +76,7 @@ class PrivacyGuard:
                 "restores it."
             )
         accountant.history = list(history)
-        self._is_spent = not self._account.allows(self._mechanism())
+        self._is_spent = not self._allows_step()
 
     def start(self, welcome: Welcome, num_steps: int) -> None:
         """Guard the optimizer. Call it before anything is submitted. `num_steps` are those of a restored checkpoint.
@@ -96,19 +98,24 @@ class PrivacyGuard:
             self._sampler.generator = torch.Generator()
             self._generators = [optimizer.generator, self._sampler.generator]
             self._refresh()
-            self._unsampled_state = self._sampler.generator.get_state()
         refresh_defaults()
         self._permit = StepPermit(optimizer.params)
+        self._checks = StepChecks(optimizer, self._sampler)
         self._opacus_hook = optimizer.step_hook
         optimizer.attach_step_hook(self._on_noisy_gradient)
 
     def stop(self) -> None:
         """Record that the learner takes no more steps. Call it before the drain."""
-        self._account.settle(is_stopping=True)
-        self._is_spent = not self._account.allows(self._mechanism())
+        # After a restart, the learner would expect a step of one draw, which may still fit.
+        is_used_up = self._num_draws > 1 and not self._allows_step()
+        self._account.settle(is_stopping=True, is_used_up=is_used_up)
+        self._is_spent = not self._allows_step()
 
     def close(self) -> None:
         """Remove the hooks and release the ledger. Idempotent."""
+        if self._checks is not None:
+            self._checks.close()
+            self._checks = None
         if self._permit is not None:
             self._permit.close()
             self._permit = None
@@ -124,27 +131,39 @@ class PrivacyGuard:
     def is_spent(self) -> bool:
         """Return whether another step, with the optimizer's present noise, would exceed the budget."""
         if self._is_open:
-            self._is_spent = not self._account.allows(self._mechanism())
+            self._is_spent = not self._allows_step()
         return self._is_spent
 
-    def _mechanism(self, num_batches: int = 1) -> Mechanism:
-        """Describe a step. Opacus's accountant assumes 1 / len(loader), which rounding can make the higher rate."""
+    def _allows_step(self) -> bool:
+        return self._account.allows(self._mechanism(self._sampler.sample_rate), self._num_draws)
+
+    def _mechanism(self, sample_rate: float) -> Mechanism:
+        """Describe each draw of a step.
+
+        A row can be in all k draws of a step, so they are not one draw at k times the rate. The step is the sum of k
+        steps with 1 / k of the noise's variance each, and is accounted as those.
+
+        Opacus's accountant assumes 1 / len(loader), which rounding can make the higher rate.
+        """
         noise = float(self._optimizer.noise_multiplier)
         if not 0 < noise < math.inf:
             raise ConfigError(f"noise_multiplier = {noise:g} gives no privacy. Use a positive number.")
-        return noise, min(1.0, num_batches * max(self._sampler.sample_rate, 1 / len(self._sampler)))
+        return noise / math.sqrt(self._num_draws), min(1.0, max(sample_rate, 1 / len(self._sampler)))
 
     def _on_noisy_gradient(self, optimizer: Any) -> None:
         """Admit and record a step. Opacus calls this after adding the noise, and before the parameters change."""
         assert self._permit is not None
+        assert self._checks is not None
         self._check_generators()
-        mechanism = self._mechanism(optimizer.accumulated_iterations)
-        if not self._account.allows(mechanism):
+        self._num_draws, sample_rate = self._checks.finish_step()
+        mechanism = self._mechanism(sample_rate)
+        if not self._account.allows(mechanism, self._num_draws):
             raise UsageError(
                 f"This step would exceed the privacy budget of epsilon {self._budget.epsilon:g}, so it was not taken. "
                 "Check learner.budget_reached before each step."
             )
-        self._account.spend(mechanism)
+        for _ in range(self._num_draws):
+            self._account.spend(mechanism)
         self._opacus_hook(optimizer)
         self._budget.engine.accountant.history = list(self._account.history)
         self._num_uncounted += 1
@@ -154,12 +173,6 @@ class PrivacyGuard:
     def _check_generators(self) -> None:
         if self._generators and self._generators != [self._optimizer.generator, self._sampler.generator]:
             raise UsageError("The generator of the noise or the sampler was replaced. Leave both to the learner.")
-        if self._unsampled_state is not None and torch.equal(self._unsampled_state, self._generators[1].get_state()):
-            raise UsageError(
-                "This step's batch was not drawn from the loader of the PrivacyBudget after the learner started. "
-                "Iterate over the loader that make_private returned, inside the `with` block."
-            )
-        self._unsampled_state = None
 
     def _refresh(self) -> None:
         """Renew the generators for each step, so that learning the state of one step reveals no other."""
