@@ -197,6 +197,10 @@ class WorkerSettings(_ClientSettings):
     join_timeout_seconds: Annotated[Positive, Trait.LOCKSTEP] = Field(
         default=120.0, description="seconds to wait for the broker or for data without progress before giving up"
     )
+    await_run: bool = Field(
+        default=False,
+        description="never start the run: wait until another worker has defined its labels, length and settings",
+    )
     drain_timeout_seconds: Annotated[Positive, Trait.LOCKSTEP] = Field(
         default=30.0, description="seconds without progress before giving up on merging the remaining work"
     )

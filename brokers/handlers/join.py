@@ -50,6 +50,7 @@ from isles.proto.run_record import (
     DATA_VERSION_4,
     FIXED_ORDER_SUMS,
     LR_SCHEDULER,
+    PACED_SITES,
     PRIVATE_SITES,
     SEQ2SEQ,
     TEXT_CLASSIFICATION,
@@ -77,6 +78,7 @@ FEATURE_ROLES: Final = {
     DATA_VERSION_3: ("outer", "worker", "evaluator"),
     DATA_VERSION_4: ("outer", "worker", "evaluator"),
     PRIVATE_SITES: ("outer", "worker", "relay"),  # an older relay would drop the sizes in HELLO
+    PACED_SITES: ("outer", "worker", "relay"),  # an older relay would drop the pace in ALIVE
 }
 """Run feature -> the roles that must implement it. All roles need a feature that is not listed."""
 STARTS_COUNTER: Final = "starts"
@@ -156,9 +158,14 @@ def _join_site(state: State, hello: Hello) -> list[Instruction]:
     if hello.role != "worker" or not state.has_sites:
         return []
     state.sites.declare(hello)
+    if state.settings.min_sites > 1:
+        state.site_epoch.declare(hello)
     present = sorted(state.sites.present)
     if not state.sites.start_if_due() or not state.settings.min_sites:
         return []
+    assert state.record is not None
+    if (record := state.site_epoch.covering(state.record, present)) is not state.record:
+        state.extend_run(record)
     return [state.hint("initialised", learner=hello.id), log("info", "sites.complete", sites=present)]
 
 
@@ -289,6 +296,7 @@ def handle_progress(state: State, session: Session, arrival: MessageArrived, mes
         workload=workload,
         run_state=state.run_state,
         validates_for_site=_validates_for_site(state, session),
+        pace=state.paces.get(session.id) if session.role == "worker" else None,
     )
     return [*reply(arrival, alive), *ended]
 

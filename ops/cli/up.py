@@ -74,7 +74,9 @@ def build(name: str) -> click.Command:
         *setting_options("up", "Local processes", own="up", only=local),
         *setting_options("up", "SSH hosts", own="up", only=remote),
         *setting_options("broker", "Other machines (see `isles invite`)", own="broker", only=("bind", "port")),
-        *setting_options("broker", "Sites with --private-data", own="broker", only=("min_sites", "site_weights")),
+        *setting_options(
+            "broker", "Sites with --private-data", own="broker", only=("min_sites", "site_weights", "max_site_slowdown")
+        ),
         *setting_options("task", "Model and data", own="up"),
         *setting_options("evaluator", "Run", own="up", only=common_settings("evaluator")),
         *setting_options("run", "Run", own="up", only=(*common_settings("run"), "id")),

@@ -18,6 +18,7 @@ from isles.ops.hosts.provision import HostPlan, Installation
 from isles.ops.hosts.requirements import HostRequirements, read_requirements
 from isles.ops.hosts.uploads import FileUpload, find_uploads, remote_name, shared_tree
 from isles.ops.hosts.wheel import build_wheel, installed_versions
+from isles.ops.launcher.founders import waiting_flags
 from isles.ops.launcher.host_settings import forwarded_variables, listed
 from isles.ops.launcher.run_config import worker_flags
 from isles.ops.launcher.script import WorkerScript
@@ -129,7 +130,8 @@ class HostPlanner:
             return [self._script_word(word, root) for word in self.script.command]
         own = {key: value for key, value in self.state.worker_settings.items() if not key.endswith(".data")}
         parallel = ["--parallel", self.up.parallel] if num_ranks > 1 else []
-        return ["worker", "--id", host.worker, "--region", host.region, *parallel, *worker_flags(own, host.worker)]
+        flags = [*waiting_flags(self.config, self.state.worker_settings, host.worker), *worker_flags(own, host.worker)]
+        return ["worker", "--id", host.worker, "--region", host.region, *parallel, *flags]
 
     def _script_word(self, word: str, root: str) -> str:
         """Point an absolute path of a copied file, also in `--flag=PATH`, to the copy."""

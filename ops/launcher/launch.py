@@ -17,6 +17,7 @@ from isles.ops.admin.reconfigure import Changes, format_changes
 from isles.ops.format import make_console
 from isles.ops.hosts.logins import Logins
 from isles.ops.launcher.child_process import child_environment
+from isles.ops.launcher.founders import has_private_data, waiting_flags
 from isles.ops.launcher.gpus import num_required
 from isles.ops.launcher.host_plans import HostPlanner
 from isles.ops.launcher.keys import make_run_keys, site_key_names
@@ -278,10 +279,17 @@ def device_variables(config: Config, state: State) -> dict[str, str]:
 def key_names(folder: RunFolder, config: Config, state: State) -> dict[str, str]:
     """Return the name of each local worker's key."""
     regions = config.section("up", UpSettings).worker_ids
-    if state.has_script or not getattr(config.sections["task"], "private_data", False):
+    if state.has_script or not has_private_data(config):
         return {worker: worker for worker in regions}
     data = {worker: state.worker_settings.get(f"{worker}.data") for worker in regions}
     return site_key_names(folder.keys, regions, data)
+
+
+def _site_flags(folder: RunFolder, config: Config, state: State) -> list[str]:
+    """Wait for every local site if the sites set the run's length, which the fastest of them would otherwise decide."""
+    num_local = len(set(key_names(folder, config, state).values()))
+    is_race = has_private_data(config) and 1 < config.section("broker", BrokerSettings).min_sites < num_local
+    return ["--min-sites", str(num_local)] if is_race and folder.read_epoch_size() else []
 
 
 def commands(folder: RunFolder, config: Config, state: State) -> dict[str, tuple[Role, list[str]]]:
@@ -292,7 +300,7 @@ def commands(folder: RunFolder, config: Config, state: State) -> dict[str, tuple
         return [role, *own, "--config", str(config), "--log-file", str(folder.log(name)), "--exit-with-parent"]
 
     children: dict[str, tuple[Role, list[str]]] = {
-        "broker": ("broker", command("broker", "broker")),
+        "broker": ("broker", command("broker", "broker", *_site_flags(folder, config, state))),
     }
     for name in settings.relay_names.values():
         children[name] = ("relay", command("broker", name, config=folder.relay_config(name)))
@@ -310,5 +318,6 @@ def commands(folder: RunFolder, config: Config, state: State) -> dict[str, tuple
         if region in settings.relay_names:
             own += ["--relay", state.relays[settings.relay_names[region]]]
         own += worker_flags(state.worker_settings, worker)
+        own += waiting_flags(config, state.worker_settings, worker)
         children[worker] = ("worker", command("worker", worker, *own))
     return children

@@ -9,9 +9,12 @@ from dataclasses import dataclass, replace
 
 import click
 
+from isles.ops.launcher.founders import defining_data
 from isles.proto.automatic import FIXED_BY, automatic_keys
+from isles.proto.config.credentials import without_secrets
 from isles.proto.config.loader import Config
 from isles.proto.config.settings import RunSettings
+from isles.proto.errors import ConfigError
 from isles.proto.run_record import Budget, RunRecord
 from isles.workers.data.settings import split_sources
 from isles.workers.models.adapter_files import local_base_of
@@ -21,6 +24,7 @@ from isles.workers.tasks.sharing import ALWAYS_RECORDED, INPUT_PATHS, MODEL_ONLY
 from isles.workers.training.run_plan import check_streaming_budget, plan_budget
 from isles.workers.training.run_task import (
     data_messages,
+    joining_task,
     make_task,
     own_task_settings,
     shared_task_settings,
@@ -67,20 +71,32 @@ def prepare(config: Config, record: RunRecord | None, worker_settings: Mapping[s
 
             check_memory(task, config, worker_settings)
 
-    task = make_task(record, name, own, before_weights)
+    defining = defining_data(config, worker_settings) if record is None else None
+    task = make_task(record, name, {**own, "data": defining} if defining else own, before_weights)
     for key in SOURCES.values() if kind.is_built_in else ():
         if own.get(key) and (pinned := task.settings.get(key)) != own[key]:
             click.echo(f"warning: task.{key} = {own[key]} is not looked up again; the run pins {pinned}", err=True)
-    paths = sorted({path for key, path in worker_settings.items() if key.endswith(".data")})
-    worker_tasks = [make_task(record, name, {**own, "data": path}) for path in paths]
-    for loaded in (task, *worker_tasks):
-        summary, warnings = data_messages(loaded)
-        if summary:
-            click.echo(f"data: {summary}", err=True)
-        for text in warnings:
-            click.echo(f"warning: {text}", err=True)
+    _report_data(task)
+    paths = {path for key, path in worker_settings.items() if key.endswith(".data")}
+    if defining and own.get("data"):  # which the evaluator reads
+        paths.add(str(own["data"]))
+    is_joining = record is None and task.private_data
+    for path in sorted(paths - {defining}):
+        settings = {**own, "data": path}
+        try:
+            _report_data(joining_task(task, name, settings) if is_joining else make_task(record, name, settings))
+        except ConfigError as error:
+            raise ConfigError(f"{without_secrets(path)}: {error}") from error
     shared_task_settings(task)  # downloads the weights, after the data turned out to be usable
-    return Preparation(plan_budget(config, task), task.default_epochs, token_unit(task))
+    return Preparation(plan_budget(config, task, record), task.default_epochs, token_unit(task))
+
+
+def _report_data(task: BaseTask) -> None:
+    summary, warnings = data_messages(task)
+    if summary:
+        click.echo(f"data: {summary}", err=True)
+    for text in warnings:
+        click.echo(f"warning: {text}", err=True)
 
 
 def absolute(source: str) -> str:

@@ -157,6 +157,8 @@ def _change_run(
 ) -> tuple[Config, RunRecord, Changes]:
     """Return the settings and the record of a stored run with the requested budget and sync settings."""
     if "run.epochs" in config.stated:
+        if record.tokens_per_epoch:  # the run may still wait for its sites
+            record = record.model_copy(update={"epochs": config.section("run", RunSettings).epochs})
         config = with_token_budget(config, budget)
         check_budget(record, config)
     new_record = changed(record, config.section("sync", SyncSettings), budget, request.config.stated_in("sync"))

@@ -20,7 +20,7 @@ class StepNotice:
     def __init__(self, tokens_per_epoch: float, unit: str = "tokens") -> None:
         """`tokens_per_epoch` is 0 unless the user counts in epochs. `unit` is the word for the task's tokens."""
         self._unit = unit
-        self._tokens_per_epoch = tokens_per_epoch
+        self.tokens_per_epoch = tokens_per_epoch
         self._num_announced: int | None = None
 
     def poll(
@@ -41,7 +41,7 @@ class StepNotice:
         if not sizes or not is_due or progress >= 1:
             return []
         if budget.tokens:
-            count = StepCount(budget, fmean(sizes), self._tokens_per_epoch)
+            count = StepCount(budget, fmean(sizes), self.tokens_per_epoch)
         elif status and status.sync:
             count = StepCount(budget, len(status.fragments) / (status.sync.interval_steps * len(workers)))
         else:

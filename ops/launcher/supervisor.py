@@ -48,6 +48,7 @@ from isles.proto.errors import RestartError, UsageError
 from isles.proto.manifest import Manifest, summarize_roles
 from isles.proto.messages import LearnerInfo, Status
 from isles.proto.observability.logs import Logger, identify
+from isles.proto.observability.validation import coverage_text, examples_of
 from isles.proto.run_record import Budget
 from isles.proto.runtime.clock import Clock
 from isles.workers.settings import RANK_VARIABLE
@@ -176,6 +177,9 @@ class Supervisor:
         self._live: frozenset[str] = frozenset()
         self._logs = ChildLogs({name: folder.log(name) for name in processes.commands})
         self._num_choices_shown = 0
+        self._is_epoch_open = False
+        """Whether the size of an epoch is unknown, because it depends on sites that were awaited."""
+        self._record_asked_for: Budget | None = None
         self._step_notice = StepNotice(self._view.tokens_per_epoch, self._view.token_unit)
         self._began_at = self._written_at = self._logs_read_at = clock.now()
         self._is_state_refused = False
@@ -263,9 +267,26 @@ class Supervisor:
         if status.run_state is None:
             return
         before, budget = self._budget, status.run_state.budget
-        self._budget = self._view.budget = budget
+        self._follow_epoch(budget, is_waiting=bool(status.sites_awaited))
+        if self._is_epoch_open:
+            return
+        self._view.budget = budget
+        self._budget = None if status.sites_awaited and self._view.tokens_per_epoch else budget
         if before is not None and budget.exceeds(before):
             self._view.note(self._clock.now(), f"budget raised from {before.amount} to {budget.amount} {budget.unit}")
+
+    def _follow_epoch(self, budget: Budget, *, is_waiting: bool) -> None:
+        """Adopt the size of an epoch over all sites, which the record has from the end of the wait for them."""
+        record, view = self._poller.record, self._view
+        if not view.tokens_per_epoch or record is None or not record.tokens_per_epoch:
+            return
+        self._is_epoch_open = is_waiting or record.budget != budget
+        if not is_waiting and self._record_asked_for != budget:
+            self._record_asked_for = budget
+            self._poller.ask_record()
+        if not self._is_epoch_open and view.tokens_per_epoch != record.tokens_per_epoch:
+            view.tokens_per_epoch = self._step_notice.tokens_per_epoch = record.tokens_per_epoch
+            self._folder.write_epoch_size(record.tokens_per_epoch)
 
     def _check_script(self) -> list[Event]:
         """Compare the run that a script created with the settings that it was given, once."""
@@ -421,6 +442,7 @@ class Supervisor:
         for report in self._poller.reports:
             if report.unix >= began_unix and not report.site:  # older reports belong to earlier starts
                 when = "" if any(report.versions.values()) else " before training"
+                when = coverage_text(examples_of(report)) + when
                 self._view.note(now, f"{report.name.replace('_', ' ')} {report.value:.4f}{when}")
 
     def _departure_text(self, learner: str) -> str:
@@ -462,7 +484,7 @@ class Supervisor:
         for learner in view.run.learners if view.run else ():
             if learner.learner in self._live and learner.state != "starting" and self._has_spoken(learner.learner):
                 view.activities.pop(learner.learner, None)
-        if self._policy.status is None:
+        if self._policy.status is None and not self._is_epoch_open:
             workers = [
                 name
                 for name, child in children.items()

@@ -41,6 +41,7 @@ from isles.proto.manifest import Manifest
 from isles.proto.messages import (
     CODEC_PROTOCOL,
     COUNT_MAX,
+    PACING_PROTOCOL,
     SITES_PROTOCOL,
     AskStatus,
     BlobRef,
@@ -64,6 +65,7 @@ from isles.proto.run_record import (
     FIXED_ORDER_SUMS,
     LR_SCHEDULER,
     MODEL_KIND,
+    PACED_SITES,
     PRIVATE_SITES,
     SEQ2SEQ,
     SIMULTANEOUS_FRAGMENTS,
@@ -78,6 +80,7 @@ from isles.proto.sizing import ModelSize, choose_num_fragments
 from isles.workers.checkpoint import origin_of
 from isles.workers.comm.global_parameters import parameters_digest
 from isles.workers.comm.join_progress import JoinProgress
+from isles.workers.comm.labels import check_labels, stated_labels
 from isles.workers.comm.preflight import check_limits, check_machine, check_store
 from isles.workers.comm.run_record import LEAVE_SECONDS, SLICE_SECONDS
 from isles.workers.comm.thread import LOST_SECONDS
@@ -110,9 +113,12 @@ class NewRun:
     task: str = ""
     task_settings: dict[str, Scalar] = field(default_factory=dict)
     corpus_digest: str = ""
-    broker_protocol: tuple[int, int] = SITES_PROTOCOL
+    broker_protocol: tuple[int, int] = PACING_PROTOCOL
     """The protocol version of the broker that will store the run."""
     private_data: bool = False
+    epochs: float | None = None
+    tokens_per_epoch: int = 0
+    labels: str = ""
 
     def manifest(self, tensors: ModelTensors) -> Manifest:
         """Split a model into fragments. Raises ManifestError if an explicit count is impossible."""
@@ -157,6 +163,7 @@ class NewRun:
             DATA_VERSION_3: bool(self.task) and self.task_settings.get("data_version") == 3,
             DATA_VERSION_4: bool(self.task) and self.task_settings.get("data_version") == 4,
             PRIVATE_SITES: self.private_data and self.broker_protocol >= SITES_PROTOCOL,
+            PACED_SITES: self.private_data and self.broker_protocol >= PACING_PROTOCOL,
             TEXT_CLASSIFICATION: self.task_settings.get(MODEL_KIND) == TEXT_CLASSIFICATION,
             SEQ2SEQ: self.task_settings.get(MODEL_KIND) == SEQ2SEQ,
         }
@@ -171,6 +178,9 @@ class NewRun:
             task=self.task,
             task_settings=self.task_settings,
             corpus_digest=self.corpus_digest,
+            epochs=self.epochs,
+            tokens_per_epoch=self.tokens_per_epoch,
+            labels="" if self.task in BUILT_IN_TASKS else self.labels,
             features=without_fixed(used, self.sync.model_fields_set, is_deterministic=self.sync.is_deterministic),
         ).with_sync(self.sync.model_copy(update={"num_fragments": count}))
 
@@ -227,6 +237,7 @@ class Joiner:
         self._log = log
         self._resumes = resumes
         self._local_tensors = local_tensors
+        self._labels = stated_labels(tensors.model, local_tensors)
         self._describe = describe
         self._flatten = flatten
         self._checkpoint_dir = checkpoint_dir
@@ -265,7 +276,7 @@ class Joiner:
             )
         for _ in range(FIRST_VERSION_TRIES_MAX):
             if welcome.run_record is None and self._new_run is not None:
-                fault = self._start_run(replace(self._new_run, broker_protocol=welcome.protocol))
+                fault = self._start_run(replace(self._new_run, broker_protocol=welcome.protocol, labels=self._labels))
                 welcome = self._say_hello()
                 if welcome.run_record is None and fault:
                     self._log.warning("message.refused", code="init", text=fault)
@@ -288,7 +299,7 @@ class Joiner:
                 text = f"Waiting for {counted(num_awaited, 'more site')} to join (the broker's --min-sites)."
                 self._progress_log.info("sites.awaited", num_awaited=num_awaited, text=text)
             self._poll_until(_is_start, RUN_POLL_SECONDS)
-        return replace(joined, welcome=welcome)
+        return replace(joined, welcome=welcome, record=welcome.run_record or joined.record)  # the budget may have grown
 
     def _start_run(self, new_run: NewRun) -> str:
         """Offer this model as version 0. Return the broker's error text, or an empty string."""
@@ -314,6 +325,7 @@ class Joiner:
                 f"Run {record.run} has local_tensors = {list(patterns)}, but this learner has "
                 f"{list(self._local_tensors)}. Give every learner the same patterns; they are fixed when a run starts."
             )
+        check_labels(record, self._labels, self._log)
         tensors, manifest = self._tensors, Manifest.from_text(record.manifest)
         if manifest.mismatch(tensors.specs, tensors.aliases):  # the run may be stored with wrapper prefixes
             tensors = self._describe(tensors.model, manifest.names)

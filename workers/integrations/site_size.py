@@ -6,6 +6,8 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
+from isles.proto.sites import InferredSize
+
 
 def describe_site(loader: Any, batch_size: int | None, *, accumulation: int, num_ranks: int) -> dict[str, int]:
     """Return the arguments `num_examples` and `batch_size` of `Learner`, as far as the loader shows them.
@@ -22,4 +24,4 @@ def describe_site(loader: Any, batch_size: int | None, *, accumulation: int, num
     if batch_size:
         num_dropped_max = batch_size - 1 if loader.drop_last else 0
         num_examples = min(num_examples, (num_batches * batch_size + num_dropped_max) * num_ranks)
-    return found | {"num_examples": num_examples} if num_examples else found
+    return found | {"num_examples": InferredSize(num_examples)} if num_examples else found

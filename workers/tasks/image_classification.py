@@ -31,6 +31,11 @@ class ImageClassificationTask(ClassificationTask):
 
     def _load_data(self) -> PreparedData:
         data = load_images(self._settings)
+        if not self._metadata and len(data.labels) < 2:
+            raise ConfigError(
+                f"--data has only one class, {data.labels[0]!r}. Start the run with data that has every class. With "
+                "--private-data, this site can then join, with --await-run."
+            )
         if self._metadata and (unknown := sorted(set(data.labels) - set(self._classes))):
             raise ConfigError(
                 f"--data has the class {unknown[0]!r}, which this run does not have. The worker that starts a run "

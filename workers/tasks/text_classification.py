@@ -51,7 +51,9 @@ class TextClassificationTask(ClassificationTask):
         data = self.read_data(self._settings, self._source, self._settings.context)
         if not self._metadata:
             if len(data.labels) < 2 and not set(data.labels) <= set(self._source.classes):
-                raise ConfigError(f"--data has only the label {shown(data.labels[0])}. A classifier needs two or more.")
+                text = f"--data has only the label {shown(data.labels[0])}. A classifier needs two or more."
+                remedy = " Start the run with data that has every label. This site can then join, with --await-run."
+                raise ConfigError(text + remedy if self.private_data else text)
         elif unknown := sorted(set(data.labels) - set(self._classes)):
             raise ConfigError(
                 f"--data has labels that this run does not have: {', '.join(map(shown, unknown[:10]))}. Rename or "

@@ -1,7 +1,8 @@
-"""Keep an invited worker that arrives early from starting a run with its own default settings."""
+"""Keep a worker that arrives early from starting a run with its own data and default settings."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from threading import Event
 from typing import Final
@@ -21,14 +22,18 @@ def read_or_await(
 ) -> RunRecord | None:
     """Return the run record, or None if this worker is to start the run. An invited one needs a budget for that.
 
+    With `--await-run` the wait has no limit, since the first worker may prepare its data for hours.
+
     Raises UnreachableError if no run starts within the join timeout, or on a stop request.
     """
     settings, clock = config.section("worker", WorkerSettings), SystemClock()
     record = read()
-    if record is not None or settings.invite is None or config.stated_in("run").keys() & {"tokens", "rounds", "epochs"}:
+    may_start = settings.invite is None or config.stated_in("run").keys() & {"tokens", "rounds", "epochs"}
+    if record is not None or (may_start and not settings.await_run):
         return record
-    logger.info("run.awaited", seconds=settings.join_timeout_seconds)
-    deadline = clock.now() + settings.join_timeout_seconds
+    seconds = 0.0 if settings.await_run else settings.join_timeout_seconds
+    logger.info("run.awaited", seconds=seconds)
+    deadline = clock.now() + (seconds or math.inf)
     while clock.now() < deadline and not should_stop.wait(POLL_SECONDS):
         if (record := read()) is not None:
             return record

@@ -25,10 +25,11 @@ from isles.proto.observability.logs import make_logger
 from isles.proto.runtime.clock import SystemClock
 from isles.workers.comm.join import NewRun, check_new_run, offer_first_version
 from isles.workers.comm.join_progress import JoinProgress
+from isles.workers.comm.labels import stated_labels
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import ModelTensors, describe
 from isles.workers.tensors.names import renamer
-from isles.workers.training.run_plan import plan_budget, plan_sync
+from isles.workers.training.run_plan import plan_budget, plan_epochs, plan_sync, site_tokens
 from isles.workers.training.run_task import make_task, own_task_settings, shared_task_settings
 from isles.workers.training.tensor_files import TYPES
 
@@ -68,6 +69,9 @@ def start_run(
         task.corpus_digest,
         welcome.protocol,
         private_data=task.private_data,
+        epochs=plan_epochs(config, task) if task.private_data else None,
+        tokens_per_epoch=site_tokens(task),
+        labels=stated_labels(model),
     )
     tensors, log = describe(model), make_logger("operator", "init")
     manifest, traffic = new_run.manifest(tensors), connection.client.traffic

@@ -9,7 +9,7 @@ from isles.proto.automatic import ROUNDS_MIN
 from isles.proto.config.loader import Config
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError
-from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.workers.data.settings import DataSettings
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.base import BaseTask
@@ -25,16 +25,32 @@ def check_streaming_budget(config: Config) -> None:
         raise ConfigError("--streaming does not know the size of an epoch. Pass the budget as --tokens, such as 2B.")
 
 
-def plan_budget(config: Config, task: BaseTask) -> Budget:
-    """Return the budget, with epochs converted to tokens. Raises ConfigError if the task has no epochs."""
+def plan_epochs(config: Config, task: BaseTask) -> float | None:
+    """Return the budget in epochs, or None if it has another unit."""
     run = config.section("run", RunSettings)
     is_default = run.tokens is None and run.rounds is None
-    epochs = run.epochs or (task.default_epochs if is_default else None)
+    return run.epochs or (task.default_epochs if is_default else None)
+
+
+def site_tokens(task: BaseTask) -> int:
+    """Return the tokens of one pass over a site's private data; 0 if they are unknown or the data is shared."""
+    return int(task.tokens_per_epoch or 0) if task.private_data and not task.is_streamed else 0
+
+
+def epoch_size(task: BaseTask, record: RunRecord | None) -> int | None:
+    """Return the tokens of an epoch. In a run with private data, it may cover other sites than this task's."""
+    return (record.tokens_per_epoch if record else 0) or task.tokens_per_epoch
+
+
+def plan_budget(config: Config, task: BaseTask, record: RunRecord | None = None) -> Budget:
+    """Return the budget, with epochs converted to tokens. Raises ConfigError if the task has no epochs."""
+    run = config.section("run", RunSettings)
+    epochs = plan_epochs(config, task)
     if epochs is None:
         return run.budget
     if task.is_streamed:
         raise ConfigError("A run that streams its data does not know the size of an epoch. Use --tokens.")
-    tokens_per_epoch = task.tokens_per_epoch
+    tokens_per_epoch = epoch_size(task, record)
     if not tokens_per_epoch:
         raise ConfigError(
             f"--epochs {epochs:g} needs the size of the training set, which task {run.task} does not report. Define "

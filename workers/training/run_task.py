@@ -102,6 +102,12 @@ def make_task(
     return task
 
 
+def joining_task(founder: BaseTask, name: str, own: Mapping[str, Scalar]) -> BaseTask:
+    """Build the task that a worker with these settings will have in the run that `founder` starts."""
+    combine = adopt if kind_of(name).is_built_in else adopt_custom
+    return load_task(name, combine(shared_task_settings(founder), own))
+
+
 def _load(record: RunRecord | None, name: str, own: Mapping[str, Scalar]) -> BaseTask:
     if record is None:
         return load_task(name, own)

@@ -9,9 +9,10 @@ from typing import Final
 from isles.proto.config.loader import Config
 from isles.proto.config.settings import RunSettings
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import Budget
+from isles.proto.run_record import Budget, RunRecord
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.base import BaseTask
+from isles.workers.training.run_plan import epoch_size
 from isles.workers.training.run_task import task_kind
 
 STEPS_MIN: Final = 50
@@ -69,7 +70,9 @@ def token_unit(task: BaseTask) -> str:
     return "examples" if splitter is not None and splitter.example_tokens_max == 1 else "tokens"
 
 
-def log_steps(config: Config, task: BaseTask, budget: Budget, num_ranks: int, logger: Logger) -> None:
+def log_steps(
+    config: Config, task: BaseTask, budget: Budget, num_ranks: int, logger: Logger, record: RunRecord | None = None
+) -> None:
     """Log the size of this worker's steps, and how many of that size make up a budget in tokens."""
     tokens_per_step = max(1, task.tokens_per_batch) * num_ranks
     tokens_per_step *= config.section("worker", WorkerSettings).gradient_accumulation
@@ -79,7 +82,7 @@ def log_steps(config: Config, task: BaseTask, budget: Budget, num_ranks: int, lo
         logger.info("steps.planned", tokens_per_step=tokens_per_step, num_steps=None, text=text)
         return
     has_epochs = counts_in_epochs(config) and not task.is_streamed
-    tokens_per_epoch = task.tokens_per_epoch if has_epochs else None
+    tokens_per_epoch = epoch_size(task, record) if has_epochs else None
     count = StepCount(budget, tokens_per_step, tokens_per_epoch or 0.0)
     text = f"Optimizer steps of all workers together: about {count.num_steps:,}, at {size} each."
     logger.info("steps.planned", tokens_per_step=tokens_per_step, num_steps=count.num_steps, text=text)

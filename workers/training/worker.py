@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import os
 from contextlib import ExitStack, closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from threading import Event
 from typing import Final, Literal
@@ -38,7 +38,7 @@ from isles.workers.training.memory_fit import MemoryFit
 from isles.workers.training.parallel.model import LocalModel, ReplicatedModel, ShardedModel
 from isles.workers.training.parallel.ranks import SINGLE, Ranks, count_ranks, join_ranks
 from isles.workers.training.precision import AUTOCAST_DTYPES, choose_precision
-from isles.workers.training.run_plan import check_streaming_budget, plan_budget, plan_sync
+from isles.workers.training.run_plan import check_streaming_budget, plan_budget, plan_epochs, plan_sync, site_tokens
 from isles.workers.training.run_task import (
     data_messages,
     explicit_settings,
@@ -102,6 +102,17 @@ def _share_identity(settings: WorkerSettings, should_stop: Event, ranks: Ranks, 
 
     name, subfolder = ranks.on_leader(lock)
     return held[0] if held else IdentityLock(name, settings.checkpoint_dir and settings.checkpoint_dir / subfolder)
+
+
+class _TaskLearner(Learner):
+    """The learner of a task, which unlike a script can count its data in tokens."""
+
+    def declare_epoch(self, tokens_per_epoch: int, epochs: float | None) -> None:
+        """State this site's size and a new run's epochs before the join, so that the broker can add up the sites."""
+        options = self._options
+        assert options.new_run is not None
+        options.hello = options.hello.changed(tokens_per_epoch=tokens_per_epoch)
+        options.new_run = replace(options.new_run, tokens_per_epoch=tokens_per_epoch, epochs=epochs)
 
 
 _Outcome = Literal["done", "unfinished", "another run"]
@@ -183,8 +194,10 @@ class _Worker:
             found = learner.record
             if record is None and not _is_planned_run(found, task, sync, seed):
                 return "another run"
+            if found.budget != budget:
+                log_steps(self.config, task, found.budget, self.ranks.size, self.logger, found)
             if record is None:
-                self._suggest_batch_size(task, budget, fit)
+                self._suggest_batch_size(task, found.budget, fit)
             own_seed = worker_seed(found, self.identity.name, learner.num_steps, is_private=is_private)
             torch.manual_seed(own_seed + self.ranks.rank)
             validator = SiteValidator(learner, task, model, self._precision(task), self.logger)
@@ -259,7 +272,7 @@ class _Worker:
             log_device(self.device, self.logger, precision=self._precision(task))
             summary, warnings = data_messages(task)
             budget = plan_budget(self.config, task) if record is None else record.budget
-            log_steps(self.config, task, budget, self.ranks.size, self.logger)
+            log_steps(self.config, task, budget, self.ranks.size, self.logger, record)
             if summary:
                 self.logger.info("data.prepared", text=summary)
             for text in warnings:
@@ -289,7 +302,7 @@ class _Worker:
         budget: Budget,
     ) -> Learner:
         run = self.config.section("run", RunSettings)
-        return Learner(
+        learner = _TaskLearner(
             model,
             optimizer,
             process_group=torch.distributed.group.WORLD if self.ranks.size > 1 else None,
@@ -317,6 +330,9 @@ class _Worker:
             should_stop=self.should_stop.is_set,
             log=self.logger,
         )
+        if task.private_data:
+            learner.declare_epoch(site_tokens(task), plan_epochs(self.config, task))
+        return learner
 
 
 def _is_planned_run(record: RunRecord, task: BaseTask, sync: SyncSettings, seed: int) -> bool:
