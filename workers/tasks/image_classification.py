@@ -50,12 +50,10 @@ class ImageClassificationTask(ClassificationTask):
             source.image_processor.save_pretrained(folder)
         copy_missing(processors, folder)
         copy_code(processors, folder)
-        if not (folder / "config.json").exists():
-            self._save_classes(folder)
 
     def _adapt(self, model: Any) -> None:
         """Reset a head that was trained for other classes, even if their number is the same."""
-        if model.config.id2label != self._source.config.id2label:
+        if self._has_new_classes:
             for parameter in (
                 parameter for head in classifier_heads(model, self._source).values() for parameter in head.parameters()
             ):
@@ -63,7 +61,7 @@ class ImageClassificationTask(ClassificationTask):
                     nn.init.normal_(parameter, std=0.02 if parameter.dim() > 1 else 0.0)
 
     def inspect(self, model: Any) -> list[str]:
-        is_replaced = self._adapter and self._classes != self._source.classes
+        is_replaced = self._adapter and self._has_new_classes
         note = "The adapter does not name the classes of this data, so its head is replaced by a new one."
         return [*super().inspect(model), *([note] if is_replaced else [])]
 
@@ -85,12 +83,16 @@ class ImageClassificationTask(ClassificationTask):
         return {"pixel_values": pixels, "labels": torch.zeros(size, dtype=torch.long)}
 
     def loss(self, model: Any, batch: Batch) -> Tensor:
-        return functional.cross_entropy(_logits(model, batch["pixel_values"]), upload(batch["labels"], model.device))
+        return functional.cross_entropy(
+            self._logits(model, batch["pixel_values"]), upload(batch["labels"], model.device)
+        )
 
     @torch.no_grad()
     def validation_metrics(self, model: nn.Module) -> dict[str, float]:
         """Return the loss in nats per image, and the top-1 accuracy."""
-        pairs = [(_logits(model, batch["pixel_values"]).cpu(), batch["labels"]) for batch in self._validation_batches()]
+        pairs = [
+            (self._logits(model, batch["pixel_values"]).cpu(), batch["labels"]) for batch in self._validation_batches()
+        ]
         logits, labels = (torch.cat(parts) for parts in zip(*pairs, strict=True))
         accuracy = (logits.argmax(dim=1) == labels).float().mean()
         return {"loss": float(functional.cross_entropy(logits, labels)), "accuracy": float(accuracy)}
@@ -103,10 +105,8 @@ class ImageClassificationTask(ClassificationTask):
                 pixels = self._pixels([ImageOps.exif_transpose(image).convert("RGB")])
         except OSError as error:
             raise UsageError(f"Cannot read {prompt!r} ({error}). Pass an image file as --prompt.") from error
-        probability, label = _logits(model.float(), pixels)[0].softmax(dim=0).max(dim=0)
+        probability, label = self._logits(model.float(), pixels)[0].softmax(dim=0).max(dim=0)
         return f": {self._classes[int(label)]} ({float(probability):.0%})"
 
-
-def _logits(model: Any, pixels: Tensor) -> Tensor:
-    logits: Tensor = model(pixel_values=upload(pixels, model.device).to(model.dtype)).logits
-    return logits.float()
+    def _logits(self, model: Any, pixels: Tensor) -> Tensor:
+        return self._class_logits(model(pixel_values=upload(pixels, model.device).to(model.dtype)).logits)

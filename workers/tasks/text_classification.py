@@ -15,9 +15,7 @@ from torch.nn import functional
 from isles.proto.errors import ConfigError, shown
 from isles.proto.run_record import MODEL_KIND, Scalar
 from isles.workers.data.dataset import PreparedData, load_labelled_text
-from isles.workers.models.lora import save_adapter
 from isles.workers.models.pretrained import ModelSource, classifier_heads
-from isles.workers.tasks.base import SHARD_BYTES
 from isles.workers.tasks.classification import ClassificationTask
 from isles.workers.tasks.configured import Batch
 from isles.workers.tasks.micro_batches import MicroBatchLimit, WeightedBatch, group_by_length
@@ -26,7 +24,6 @@ from isles.workers.tensors.uploads import upload
 
 NAME: Final = "text-classification"
 LAYOUT: Final = "meta_layout"
-ADAPTER_FOLDER: Final = "adapter"
 DEFAULT_CONTEXT: Final = 512
 LORA_RATE: Final = 5e-4
 """A new head learns too slowly at the rate of a language model's adapters."""
@@ -90,36 +87,21 @@ class TextClassificationTask(ClassificationTask):
         else:
             self._source.save_tokenizer(self._tokenizer, folder)
 
-    def saved_dtype(self, *, merge: bool, dtype: str) -> torch.dtype:
-        return super().saved_dtype(merge=True, dtype=dtype)
-
-    def save(
-        self, model: Any, folder: Path, *, merge: bool = False, shard_bytes: int = SHARD_BYTES, dtype: str = ""
-    ) -> None:
-        """Always merge an adapter, since transformers would take the labels from its base. It is also kept alone."""
-        if self._settings.lora_rank:
-            save_adapter(model, folder / ADAPTER_FOLDER)
-            self._save_classes(folder / ADAPTER_FOLDER)
-        super().save(model, folder, merge=True, shard_bytes=shard_bytes, dtype=dtype)
-
-    def export(self, model: Any, folder: Path) -> None:
-        if self._settings.lora_rank:  # merging changes the model
-            trained = {name: values for name, values in model.named_parameters() if values.requires_grad}
-            model = self.build_for_export(0)
-            model.load_state_dict(trained, strict=False)
-        self.save(model, folder)
+    @property
+    def _always_merges(self) -> bool:
+        return bool(self._settings.lora_rank)
 
     def _adapt(self, model: Any) -> None:
         """Reset the layer that gives the scores if it was trained for other labels, even for as many."""
-        if self._classes != self._source.classes:
+        if self._has_new_classes:
             layers = [layer for head in classifier_heads(model, self._source).values() for layer in head.modules()]
             scoring = [layer for layer in layers if getattr(layer, "out_features", 0) == len(self._classes)]
             for parameter in scoring[-1].parameters() if scoring else ():
                 nn.init.normal_(parameter, std=0.02 if parameter.dim() > 1 else 0.0)
 
     def inspect(self, model: Any) -> list[str]:
-        is_kept = self._classes == self._source.classes
-        note = "The model's own labels are kept." if is_kept else f"A new head learns {len(self._classes)} labels."
+        is_kept = not self._has_new_classes
+        note = "The model's trained head is kept." if is_kept else f"A new head learns {len(self._classes)} labels."
         return [*super().inspect(model), note]
 
     def _pad(self, inputs: Sequence[Mapping[str, list[int]]]) -> Batch:
@@ -155,8 +137,7 @@ class TextClassificationTask(ClassificationTask):
 
     def _logits(self, model: Any, batch: Batch) -> Tensor:
         inputs = {name: upload(values, model.device) for name, values in batch.items() if name != "labels"}
-        logits: Tensor = model(**inputs).logits
-        return logits.float()
+        return self._class_logits(model(**inputs).logits)
 
     def loss(self, model: Any, batch: Batch) -> Tensor:
         return functional.cross_entropy(self._logits(model, batch), upload(batch["labels"], model.device))
