@@ -16,11 +16,11 @@ from isles.ops.cli.main import isles as top_command
 from isles.ops.settings import section_models
 from isles.proto.observability.events import EVENTS
 from support.ports import free_address
-from support.releases import ISLES, check_out, parameter_names, unpack
+from support.releases import ISLES, NUM_PRIVATE_STEPS, check_out, parameter_names, train_private_site, unpack
 from support.wait import until
 
 pytestmark = pytest.mark.timeout(400)
-FIRST, SECOND, THIRD = "2d94610", "a192928", "f0f8e32c"
+FIRST, SECOND, THIRD, FOURTH = "2d94610", "a192928", "f0f8e32c", "94fe3828"
 
 
 def of_releases(*commits):
@@ -55,7 +55,7 @@ def isles(*arguments):
     return result.stdout
 
 
-@of_releases(FIRST, long(SECOND), long(THIRD))  # the callbacks import their frameworks
+@of_releases(FIRST, long(SECOND), long(THIRD), long(FOURTH))  # the callbacks import their frameworks
 def test_released_names_resolve_and_take_their_arguments(interface):
     assert len(interface["names"]) > 200
     lost = {
@@ -64,7 +64,7 @@ def test_released_names_resolve_and_take_their_arguments(interface):
     assert {name: arguments for name, arguments in lost.items() if arguments} == {}
 
 
-@of_releases(FIRST, SECOND, THIRD)
+@of_releases(FIRST, SECOND, THIRD, FOURTH)
 def test_released_commands_take_their_flags(interface):
     for words, flags in interface["flags"].items():
         command = top_command
@@ -74,7 +74,7 @@ def test_released_commands_take_their_flags(interface):
         assert set(flags) - known == set(), words
 
 
-@of_releases(FIRST, SECOND, THIRD)
+@of_releases(FIRST, SECOND, THIRD, FOURTH)
 def test_released_settings_and_events_keep_their_fields(interface):
     for section, names in interface["settings"].items():
         assert set(names) <= section_models()[section].model_fields.keys()
@@ -121,14 +121,32 @@ def test_a_stored_lora_run_trains_on_exactly_the_rest_of_its_epoch(release, tmp_
     assert all((after[name] != before[name]).any() for name in before)
 
 
+@pytest.mark.long
+@of_releases(FOURTH)
+def test_a_stored_run_of_private_sites_keeps_its_budget_and_replays(release, tmp_path):
+    summary, steps = resume(tmp_path / "sites")
+    assert steps.keys() == {"us-0", "eu-0"}
+    assert summary["tokens_merged"] == pytest.approx(6000, rel=0.2)
+
+
+@pytest.mark.long
+@of_releases(FOURTH)
+def test_a_stored_privacy_ledger_counts_on(release, tmp_path):
+    from support.private_site import epsilon_for
+
+    spent = train_private_site(tmp_path, NUM_PRIVATE_STEPS + 5)
+    assert spent == pytest.approx([epsilon_for(NUM_PRIVATE_STEPS), epsilon_for(NUM_PRIVATE_STEPS + 5)])
+
+
 def flat_weights(folder):
     [file] = folder.glob("*.safetensors")
     return np.concatenate([values.ravel() for _, values in sorted(load_file(file).items())])
 
 
 @pytest.mark.long
-@of_releases(THIRD)
-@pytest.mark.parametrize("name", ["streamed", "qlora"])
+@pytest.mark.parametrize(
+    ("release", "name"), [(THIRD, "streamed"), (THIRD, "qlora"), (FOURTH, "classifier")], indirect=["release"]
+)
 def test_a_stored_run_ends_with_the_weights_that_its_release_reached(release, tmp_path, name):
     finished, stopped = tmp_path / "finished" / name, flat_weights(tmp_path / name / "model")
     summary, _ = resume(tmp_path / name)

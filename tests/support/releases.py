@@ -7,7 +7,7 @@ the small runs in `RUNS`, which it stopped half-way. Their data and base model a
 protect nothing. The archive of a release is written once: keys and timing differ each time.
 
 From 0.3.0 on, the archive also has the results with which the release finished its deterministic runs, in `finished/`,
-and a store in PostgreSQL and S3, in `shared/`. Recording it needs the servers of `make long`.
+and that of 0.3.0 has a store in PostgreSQL and S3, in `shared/`. Recording it needs the servers of `make long`.
 """
 
 import importlib
@@ -45,11 +45,14 @@ PUBLIC = {
     "2d94610": FIRST_MODULES,
     "a192928": f"{FIRST_MODULES} {SECOND_MODULES}",
     "f0f8e32c": f"{FIRST_MODULES} {SECOND_MODULES} workers.optim.lr_schedule",
+    "94fe3828": f"{FIRST_MODULES} {SECOND_MODULES} workers.optim.lr_schedule workers.privacy.budget "
+    "workers.tasks.transformers_task",
 }
 EVENT_MODULES = {
     "2d94610": "isles.proto.events",
     "a192928": "isles.proto.observability.events",
     "f0f8e32c": "isles.proto.observability.events",
+    "94fe3828": "isles.proto.observability.events",
 }
 
 GPT = "--tokens=6000 --task.corpus=corpus --task.layers=1 --task.width=8 --task.heads=1 --task.context=8"
@@ -68,10 +71,18 @@ RUNS = {
         "streamed": f"{REPEATABLE} --streaming --tokens=9000 --context=32 --learning-rate=0.003",
         "qlora": f"{REPEATABLE} --load-in-4bit --lora-rank=2 --epochs=1 --learning-rate=0.003",
     },
+    "94fe3828": {
+        "sites": f"--workers=us=1,eu=1 --no-evaluator --private-data --min-sites=2 {GPT} {FIXED}",
+        "classifier": f"--workers=us=1 --no-evaluator --model=encoder --data=labelled.csv --epochs=1 --batch-size=4 "
+        f"--learning-rate=0.003 {FIXED} {DETERMINISTIC}",
+    },
 }
 """Release -> run folder -> flags of `isles up`."""
 SHARED_STORES = {"f0f8e32c"}
 """Releases that also continued their `run` in PostgreSQL and S3."""
+PRIVACY_LEDGERS = {"94fe3828"}
+"""Releases that also took NUM_PRIVATE_STEPS steps with a privacy budget, in `private/`."""
+NUM_PRIVATE_STEPS = 10
 SHARED_SCHEMA, SHARED_BLOBS = "released-run", "s3://runs/released"
 
 
@@ -133,7 +144,7 @@ def describe_interface(commit):
 
 
 def write_inputs(folder):
-    """Write a corpus, chats of unequal lengths, and a tiny random Llama with a tokenizer for them."""
+    """Write a corpus, chats of unequal lengths, labelled texts, and a tiny random Llama and BERT for them."""
     import tokenizers
     import transformers
 
@@ -156,6 +167,13 @@ def write_inputs(folder):
     transformers.set_seed(0)
     model = transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=len(vocabulary), eos_token_id=1, **sizes))
     model.bfloat16().save_pretrained(folder / "base")
+
+    rows = [f"w{number % 40} w{number % 7} w{number % 31},{('even', 'odd')[number % 2]}\n" for number in range(400)]
+    (folder / "labelled.csv").write_text("text,label\n" + "".join(rows))
+    tokenizer.pad_token = "<unk>"
+    tokenizer.save_pretrained(folder / "encoder")
+    config = transformers.BertConfig(vocab_size=len(vocabulary), max_position_embeddings=32, **sizes)
+    transformers.BertForMaskedLM(config).save_pretrained(folder / "encoder")
 
 
 def count_rounds(log):
@@ -233,6 +251,24 @@ def record_shared_store(folder, environment):
     shutil.rmtree(folder / "cache")
 
 
+def train_private_site(folder, num_steps, environment=None):
+    """Train in `private/` with an epsilon for `num_steps` in all. Return the epsilon spent before and after."""
+    from support import private_site
+    from support.ports import free_address
+
+    address = free_address()
+    services = [["broker", "--store=private/store", f"--port={address.control_port}"], ["outer", f"--broker={address}"]]
+    with ExitStack() as stack:
+        for arguments in services:
+            process = subprocess.Popen([*ISLES, *arguments], cwd=folder, env=environment)
+            stack.callback(process.wait, WAIT_SECONDS)
+            stack.callback(process.terminate)
+        epsilon = private_site.epsilon_for(num_steps)
+        command = [sys.executable, "-P", private_site.__file__, str(address), "private", str(epsilon)]
+        output = subprocess.check_output(command, cwd=folder, env=environment, stdin=subprocess.DEVNULL)
+    return [float(line) for line in output.split()]
+
+
 def without_owner(entry):
     return entry.replace(uid=0, gid=0, uname="", gname="", mtime=0, deep=False)
 
@@ -255,6 +291,8 @@ def record(commit, temporary):
             finish_a_copy(folder, name, environment)
     if commit in SHARED_STORES:
         record_shared_store(folder, environment)
+    if commit in PRIVACY_LEDGERS:
+        train_private_site(folder, NUM_PRIVATE_STEPS, environment)
     replace_in_texts(folder, bytes(folder), PLACEHOLDER)
     local = (bytes(temporary), bytes(ROOT), os.fsencode(sys.prefix))
     leaks = [path for path in folder.rglob("*") if path.is_file() and any(one in path.read_bytes() for one in local)]

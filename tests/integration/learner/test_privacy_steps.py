@@ -1,4 +1,4 @@
-"""Each noisy step is what the accountant assumes: right loops train, and others are refused before the model changes."""
+"""Each noisy step is what the accountant assumes: right loops train, and others are refused."""
 
 import math
 from functools import partial
