@@ -39,6 +39,10 @@ CODEC_PROTOCOL: Final = (3, 2)
 """The first protocol version in which a broker keeps the codec of a merge record."""
 SITES_PROTOCOL: Final = (3, 3)
 """The first protocol version in which a broker knows sites."""
+PACING_PROTOCOL: Final = (3, 4)
+"""The first protocol version in which a broker paces sites."""
+PACE_SECONDS_MAX: Final = 86_400.0
+"""Longest paced step, so that a false step time cannot make one infinite."""
 
 HEADER_BYTES_MAX: Final = 8 << 20
 """Maximum header size. Fits a run record with a manifest of 50,000 tensors."""
@@ -356,6 +360,10 @@ class SyncCosts(Part):
     """Time lost to training by synchronising each fragment once."""
     cycle_bytes: Count = 0
     """Payload bytes of synchronising each fragment once, in the busier direction."""
+    link_seconds: CostSeconds | None = None
+    """Time for which one payload of each fragment occupies the slower direction. None if not reported."""
+    payload_seconds: CostSeconds = 0.0
+    """Two uploads and a download of the slowest fragment, without round trips and queueing. Needs `link_seconds`."""
 
 
 class SyncInfo(Part):
@@ -412,7 +420,9 @@ class ReportInfo(Part):
     site: Annotated[str, Field(max_length=64)] = ""
     """The site of the worker that reported, from its session. Empty for an evaluator."""
     metrics: Metrics = {}
-    """That site's validation. `value` repeats its loss, or is 0, for readers older than protocol 3.3."""
+    """That site's validation. `value` repeats its loss, or is 0, for readers older than protocol 3.3.
+    An evaluator gives `num_examples` here.
+    """
 
 
 class PrivacyReport(Part):
@@ -427,6 +437,15 @@ class PrivacyReport(Part):
     delta: Share
     is_spent: bool = False
     """One more step would exceed the limit."""
+
+
+class Pace(Part):
+    """The speed to which a learner slows down, so that its site takes no more than its share of the steps."""
+
+    step_seconds: Annotated[float, Field(ge=0, le=PACE_SECONDS_MAX)]
+    """Time of one step, including the wait."""
+    site: Name
+    """The site that sets the pace."""
 
 
 class SiteInfo(Part):
@@ -449,6 +468,10 @@ class SiteInfo(Part):
     """Its newest validation of the global model."""
     privacy: PrivacyReport | None = None
     """Set if the site trains with a privacy budget."""
+    paced_by: NameOrNone = ""
+    """The slower site for which this one waits between steps, if any."""
+    retired: Annotated[str, Field(max_length=16)] = ""
+    """Why the site no longer counts in the weights, the validation mean and the end: `revoked` or `away`."""
 
 
 class LeaseInfo(Part):
@@ -697,6 +720,10 @@ class Hello(Message):
     """Private examples in one step of this worker. 0 if unknown."""
     privacy: PrivacyReport | None = None
     """The site's privacy budget when this incarnation began."""
+    tokens_per_epoch: Count = 0
+    """Tokens in one pass over the private data at this worker's site. 0 if unknown."""
+    is_size_inferred: bool = False
+    """A callback read `num_examples` from the script's loader, whose data may be the same at all sites."""
 
     def with_capabilities(self) -> Self:
         """Fill in this release's protocol version and features, unless set. The defaults describe a 3.0 client."""
@@ -777,6 +804,8 @@ class Progress(Message):
     privacy: PrivacyReport | None = None
     is_validating: bool = False
     """The learner is validating the global model, so a pause in its steps is no cause for an alert."""
+    unpaced_step_seconds: NotNegative = 0.0
+    """`step_seconds` without the waits for other sites. 0 if the learner takes no part in pacing."""
 
 
 class Alive(Message):
@@ -793,6 +822,8 @@ class Alive(Message):
     """Set once the run exists, except by a broker or through a relay older than protocol 3.2."""
     validates_for_site: bool = True
     """False if another worker of the learner's site validates during the run."""
+    pace: Pace | None = None
+    """Set while the learner's site is too fast for its share of the steps."""
 
 
 class Leave(Message):
@@ -1151,7 +1182,7 @@ class Report(Message):
     versions: dict[FragmentId, Version] = {}
     tokens: NotNegative = 0.0
     metrics: Metrics = {}
-    """A site's validation. From a worker, the broker reads only this and `versions`."""
+    """A site's validation, or an evaluator's `num_examples`. From a worker, only this and `versions` are read."""
 
 
 class Done(Message):

@@ -54,6 +54,9 @@ Scalar = bool | int | float | Annotated[str, StringConstraints(max_length=4096)]
 MANIFEST_CHARACTERS_MAX: Final = 6 << 20
 """Longest manifest text: a model of 50,000 tensors has about 5 MB."""
 
+LABELS_CHARACTERS_MAX: Final = 1 << 16
+"""Longest text of label names, which every WELCOME repeats. ImageNet's 1,000 take a third of it."""
+
 INTERVAL_STEPS_MAX: Final = 1_000_000
 
 SETTINGS_EPOCHS_MAX: Final = 1000
@@ -115,7 +118,7 @@ TEXT_CLASSIFICATION: Final = "text-classification"
 DATA_VERSION_4: Final = "data-version-4"
 """Feature: the task reads its data by the rules of `data_version` 4."""
 PACED_SITES: Final = "paced-sites"
-"""Feature: a site that is ahead of its share of the steps waits for the others."""
+"""Feature: a site that is too fast for its share of the steps waits, and retired sites affect no weight."""
 SEQ2SEQ: Final = "seq2seq"
 """Feature: the built-in trainer trains an encoder-decoder model, which an older worker would take for another kind."""
 MODEL_KIND: Final = "meta_model_kind"
@@ -494,6 +497,12 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
     """The value of `sync.bandwidth_mbit`. It is kept outside `sync`, which a 3.0 process could not read otherwise."""
     past_budgets: Annotated[tuple[Budget, ...], Field(max_length=PAST_BUDGETS_MAX, fail_fast=True)] = ()
     """Budgets that the run had before, oldest first. A process that still states one of them may join."""
+    epochs: Positive | None = None
+    """With private data: the epochs from which the budget was derived, if it was."""
+    tokens_per_epoch: Annotated[int, Field(ge=0, le=BUDGET_MAX)] = 0
+    """With private data: the size of an epoch, or 0. The broker extends it to the sites of `--min-sites`."""
+    labels: Annotated[str, StringConstraints(max_length=LABELS_CHARACTERS_MAX)] = ""
+    """The label names that the model of a script or a custom task states, one per line in the order of its outputs."""
 
     @model_validator(mode="after")
     def _mark_automatic(self) -> Self:

@@ -17,6 +17,13 @@ With 1, a fast site was under-served, and with 0.5 a slow one.
 """
 NO_REGION: Final = "local"
 """The region of a worker that states none."""
+REVOKED: Final = "revoked"
+AWAY: Final = "away"
+"""The reasons for which a site is retired."""
+
+
+class InferredSize(int):
+    """A number of examples that a callback read from a loader, as opposed to one that the user declared."""
 
 
 def site_name(learner: str, key_name: str, region: str) -> str:

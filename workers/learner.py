@@ -31,6 +31,7 @@ from isles.proto.messages import Hello, ShardGroup, Workload
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import Budget, RunRecord, Scalar, SyncSettings
 from isles.proto.runtime.clock import Clock, SystemClock
+from isles.proto.sites import InferredSize
 from isles.proto.transport.interface import ClientTransport
 from isles.workers.data.sampling.loader_signals import protect_loader_workers
 from isles.workers.environment import (
@@ -121,7 +122,8 @@ class Learner:
         seed: Seed to record for a new run. Defaults to `ISLES_RUN__SEED`, or else 1. No generator is seeded.
         num_shards: Number of data shards to request on joining. See `shards`.
         private_data: Each site trains on its own data. A new run then weighs sites by `num_examples`, whatever their
-            speed. A site is the workers that share a key.
+            speed, and slows one that would take more than its share of the steps. A site is the workers
+            that share a key.
         num_examples: Number of training examples at this site, with `private_data`. None if unknown, as for a stream.
         batch_size: Examples per step over all ranks, with `private_data`. Used only to show the passes over the data.
         privacy: This site's limit on differential privacy, for a model and an optimizer from Opacus. Implies
@@ -218,6 +220,7 @@ class Learner:
                 incarnation=new_incarnation(),
                 stated=dict(stated or {}),
                 num_examples=site_size("num_examples", num_examples, private_data=private_data),
+                is_size_inferred=isinstance(num_examples, InferredSize),
                 batch_size=site_size("batch_size", batch_size, private_data=private_data),
             ),
             new_run=resolve_new_run(
@@ -344,7 +347,7 @@ class Learner:
         """Record one inner step, apply new versions and submit the work that is due.
 
         Call it after each optimizer step. It never waits for another machine, except for a version that is due in a
-        deterministic run.
+        deterministic run. With `private_data`, it lengthens the steps of a site that is too fast for its share.
 
         Args:
             tokens: Number of tokens in the step; 0 if the step was skipped. May be a torch or numpy scalar. Each
@@ -571,7 +574,7 @@ class Learner:
 
     @property
     def seconds_blocked(self) -> float:
-        """Seconds spent in `step`, plus those that the optimizer waited for parameter snapshots."""
+        """Seconds spent in `step`, plus those that the optimizer waited for parameter snapshots. Excludes pacing."""
         return self._session.view.seconds_blocked if self._session.is_started else 0.0
 
     @property

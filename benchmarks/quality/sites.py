@@ -21,6 +21,8 @@ from torch.nn import functional
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is not an installed package
 
 from benchmarks.convergence.simulator import SHARDS_EACH, Learner, Simulator
+from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.core.pacing import plan_paces
 from isles.proto.automatic import AUTOMATIC
 from isles.proto.messages import LearnerInfo
 from isles.proto.run_record import FIXED_ORDER_SUMS, PRIVATE_SITES, SyncSettings
@@ -106,10 +108,17 @@ class SitesTask:
 
 
 class SitesSimulator(Simulator):
-    """Gives each learner its site's speed and weight."""
+    """Gives each learner its site's speed and weight, and the pace that a broker would."""
 
-    def __init__(self, task: SitesTask, *, num_steps: int, seed: int, is_weighted: bool) -> None:
+    def __init__(
+        self, task: SitesTask, *, num_steps: int, seed: int, is_weighted: bool, is_paced: bool = False
+    ) -> None:
         self.sites_task = task
+        step_seconds: dict[str, dict[str, float]] = {}
+        for worker, number in enumerate(task.site_of):
+            step_seconds.setdefault(f"site-{number}", {})[str(worker)] = 1 / task.sites[number].speed
+        sizes = {f"site-{number}": site.size for number, site in enumerate(task.sites)}
+        self._paces = plan_paces(step_seconds, sizes, RoutingSettings().max_site_slowdown if is_paced else 1)
         super().__init__(
             cast(Task, task),
             SyncSettings(),
@@ -124,7 +133,8 @@ class SitesSimulator(Simulator):
         return self.sites_task.sites[self.sites_task.site_of[worker]]
 
     def make_learner(self, number: int, step_time: float) -> Learner:
-        return super().make_learner(number, step_time / self._site(number).speed)
+        pace = self._paces.get(str(number))
+        return super().make_learner(number, pace.step_seconds if pace else step_time / self._site(number).speed)
 
     def info_of(self, learner: Learner) -> LearnerInfo:
         name = f"site-{self.sites_task.site_of[learner.member]}"
@@ -151,6 +161,13 @@ def train_pooled(task: SitesTask, num_steps: int, seed: int) -> list[float]:
     return task.site_losses(model)
 
 
+def describe(task: SitesTask, runs: Sequence[Sequence[float]]) -> str:
+    """Format the weighted loss and each site's loss, as means over the runs."""
+    means = [statistics.fmean(losses) for losses in zip(*runs, strict=True)]
+    each = " ".join(f"{mean:.3f}" for mean in means)
+    return f"{statistics.fmean(means, [site.size for site in task.sites]):.3f} ({each})"
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--steps", type=int, default=1200, help="steps of all workers together")
@@ -159,15 +176,18 @@ def main() -> None:
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     seeds, steps = range(1, arguments.seeds + 1), arguments.steps
-    print("case | loss at each site: pooled | weighted by tokens | weighted by sites")
+    print("case | weighted loss (loss at each site): pooled | by tokens | by sites | paced")
     for name, sites in CASES.items():
         task = SitesTask(sites, uses_sgd=arguments.sgd)
-        methods = [
-            [train_pooled(task, steps, seed) for seed in seeds],
-            [train_sites(task, steps, seed, is_weighted=False) for seed in seeds],
-            [train_sites(task, steps, seed, is_weighted=True) for seed in seeds],
-        ]
-        cells = [" ".join(f"{statistics.fmean(losses):.3f}" for losses in zip(*runs, strict=True)) for runs in methods]
+        cells = [describe(task, [train_pooled(task, steps, seed) for seed in seeds])]
+        for is_weighted, is_paced in ((False, False), (True, False), (True, True)):
+            losses, durations = [], []
+            for seed in seeds:
+                simulator = SitesSimulator(task, num_steps=steps, seed=seed, is_weighted=is_weighted, is_paced=is_paced)
+                simulator.run()
+                losses.append(task.site_losses(simulator.fleet.models[0]))
+                durations.append(simulator.duration)
+            cells.append(f"{describe(task, losses)}, time {statistics.fmean(durations):.0f}")
         print(name, *cells, sep=" | ", flush=True)
 
 

@@ -61,6 +61,10 @@ class Ending:
         self._absent_before_unix = 0.0
 
     @property
+    def is_finished(self) -> bool:
+        return self._end is not None
+
+    @property
     def is_waiting(self) -> bool:
         """Whether the run is finished and its model is not final yet."""
         return self._end is not None and not self._end.is_final

@@ -66,6 +66,16 @@ class RoutingSettings(BaseModel):
         description="With private data: how much each site counts. One of examples, equal, or a list such as "
         "north=2,south=1.",
     )
+    max_site_slowdown: Annotated[float, Field(ge=1, le=1000), Flag()] = Field(
+        default=10.0,
+        description="With private data: largest factor by which a fast site is slowed to keep to its share of the "
+        "steps. With 1, no site waits.",
+    )
+    site_absence_seconds: Annotated[float, Field(gt=0, allow_inf_nan=False)] = Field(
+        default=3600.0,
+        description="With private data: absence after which a site leaves the weights, the validation mean and the "
+        "wait for the end until it returns, in seconds.",
+    )
     chunk_bytes: Annotated[int, Field(ge=4096, le=16 << 20)] = Field(
         default=2 << 20, description="Payload size of one chunk, in bytes."
     )

@@ -56,6 +56,7 @@ class _Learner:
     steps: int = 0
     tokens_per_second: float = 0.0
     step_seconds: float = 0.0
+    unpaced_step_seconds: float = 0.0
     costs: SyncCosts | None = None
     uses_muon: bool = False
     measured_at: float | None = None
@@ -181,6 +182,8 @@ class Membership:
         known.is_drained = message.is_drained and message.steps >= known.steps  # unless a later report overtook it
         known.tokens, known.steps = max(known.tokens, message.tokens), max(known.steps, message.steps)
         known.step_seconds, known.is_draining, known.is_changed = message.step_seconds, message.is_draining, True
+        is_spent = message.privacy is not None and message.privacy.is_spent
+        known.unpaced_step_seconds = 0.0 if is_spent else message.unpaced_step_seconds
         known.costs, known.uses_muon = message.costs, message.uses_muon
         if known.measured_at is None:
             known.measured_at, known.measured_tokens, known.tokens_per_second = now, known.tokens, 0.0
@@ -270,6 +273,15 @@ class Membership:
         return frozenset(
             name for name, one in self._learners.items() if one.is_live and one.steps and not one.is_draining
         ).difference(self.stalled)
+
+    def unpaced_step_seconds(self, heard_after: float) -> dict[str, float]:
+        """Return the step times without waits of the training learners that were heard after this time."""
+        learners = {name: self._learners[name] for name in sorted(self.training)}
+        return {
+            name: known.unpaced_step_seconds
+            for name, known in learners.items()
+            if known.unpaced_step_seconds and known.heard_at > heard_after
+        }
 
     def incarnations(self, learners: Collection[str]) -> dict[str, str]:
         """Return the newest incarnation of each of these learners that is active."""

@@ -6,6 +6,7 @@ ends the run once every site has spent its budget.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Final
 
 from pydantic import BaseModel, TypeAdapter
@@ -100,12 +101,17 @@ class PrivacyBudgets:
         return [Log("info", "privacy.spent", fields)]
 
     @property
-    def are_all_spent(self) -> bool:
-        """Whether every site that is live or has contributed has spent a privacy budget."""
-        stopped = {site for site, budget in self._sites.items() if budget.has_stopped}
-        if not stopped or any(budget.report.steps for site, budget in self._sites.items() if site not in stopped):
+    def stopped(self) -> set[str]:
+        """The sites that have spent their budgets, and whose work is settled."""
+        return {site for site, budget in self._sites.items() if budget.has_stopped}
+
+    def are_all_spent(self, retired: Collection[str]) -> bool:
+        """Return whether every site that is live or has contributed has spent a privacy budget, or is retired."""
+        stopped = self.stopped
+        done = stopped.union(retired)
+        if not stopped or any(budget.report.steps for site, budget in self._sites.items() if site not in done):
             return False
-        return stopped.issuperset(map(self._site_of, self._membership.live)) and stopped >= self._contributors()
+        return stopped.issuperset(map(self._site_of, self._membership.live)) and done >= self._contributors()
 
     def shown_in(self, status: Status) -> Status:
         """Add the budgets to the sites of a status. A run that they have ended is shown as complete."""

@@ -173,6 +173,7 @@ class Router:
         self.state = State(index, settings, incarnation, draw_token, now, unix, version=version)
         self.state.access.verify = verify
         self._flushed_at = now
+        self._retired: dict[str, str] = {}
         apply_allow_list(self.state, AllowListChanged(allowed))
 
     def handle(self, event: Event, now: float, unix: float) -> list[Instruction]:
@@ -189,7 +190,7 @@ class Router:
         if self.state.ending.is_loaded:
             return []
         try:
-            return self.state.review_ending()
+            return [*self._review_sites(), *self.state.review_ending()]
         except DamagedEntryError:  # clients are told when they need the entry
             return []
 
@@ -201,7 +202,7 @@ class Router:
                 error = self.state.access.key_error(event.key)
                 return refuse(event, error or Error(code="bad-message", text=event.text))
             case AllowListChanged():
-                return apply_allow_list(self.state, event)
+                return [*apply_allow_list(self.state, event), *self._review_sites()]
             case ChunkWritten():
                 return chunk_written(self.state, event)
             case UploadDurable():
@@ -220,7 +221,7 @@ class Router:
         if error := state.access.key_error(arrival.key):
             return refuse(arrival, error)
         if type(message) is Hello and arrival.channel is Channel.CONTROL:
-            return handle_hello(state, arrival, message)
+            return [*handle_hello(state, arrival, message), *self._review_sites()]
         if type(message) is AskStatus and arrival.channel is Channel.CONTROL:
             return handle_ask_status(state, arrival, message)
         session = state.sessions.get(message.session)
@@ -257,7 +258,19 @@ class Router:
         state = self.state
         if session.role != "worker" or session.has_left or is_quarantined(state, session.id):
             return []
-        return [joined_log(session)] if state.membership.hear(session.id, state.now, state.unix) else []
+        has_returned = state.membership.hear(session.id, state.now, state.unix)
+        return [joined_log(session), *self._review_sites()] if has_returned else []
+
+    def _review_sites(self) -> list[Log]:
+        """Log newly retired sites. A retirement may finish the run, and a return may reopen it."""
+        if not self.state.sites.is_in_use:
+            return []
+        before, self._retired = self._retired, self.state.sites.retired
+        if before == self._retired:
+            return []
+        new = sorted(self._retired.items() - before.items())
+        logs = [log("info", "site.retired", site=site, reason=reason) for site, reason in new]
+        return [*logs, *self.state.review_ending()]
 
     def _tick(self, event: Tick) -> list[Instruction]:
         state = self.state
@@ -279,6 +292,9 @@ class Router:
         idle = state.uploads.drop_idle(now - settings.upload_idle_seconds)
         instructions += [AbandonUpload(upload.transfer, upload.blob) for upload in idle]
         if now - self._flushed_at >= settings.flush_seconds:
+            if state.sites.is_in_use and not state.ending.is_finished:
+                state.sites.count_absence(now - self._flushed_at, state.privacy.stopped)
+            instructions += self._review_sites()
             self._flushed_at = now
             self.flush()
             cap_deadlines(state)

@@ -1,7 +1,9 @@
-"""The sites of a run with private data: their sizes, their weights, their influence so far, and the start. Pure.
+"""The sites of a run with private data: their sizes, their weights, paces and influence so far, and the start. Pure.
 
 A site's weight is its declared number of examples, unless the operator chooses otherwise. The broker hands the weights
 to the outer with each listing, and the outer records what it used, so they may change during a run.
+
+A site is retired while its key is revoked, or once it has long been away. It counts again as soon as it is live.
 """
 
 from __future__ import annotations
@@ -10,20 +12,27 @@ import json
 import math
 import statistics
 from collections import Counter, defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Final
 
+from isles.brokers.core.ending import ABSENT_HEARTBEATS
 from isles.brokers.core.limits import RoutingSettings
 from isles.brokers.core.membership import Membership
+from isles.brokers.core.pacing import plan_paces
 from isles.brokers.store.index import Index
-from isles.proto.messages import LEARNERS_MAX, Hello, LearnerInfo, MergeRecord, SiteInfo
-from isles.proto.run_record import RunRecord
-from isles.proto.sites import EQUAL, STEP_EXPONENT, parse_site_weights
+from isles.proto.messages import LEARNERS_MAX, Hello, LearnerInfo, MergeRecord, Pace, SiteInfo
+from isles.proto.run_record import PACED_SITES, RunRecord
+from isles.proto.sites import AWAY, EQUAL, REVOKED, STEP_EXPONENT, parse_site_weights
 
 SITES: Final = "sites"
+SITES_AWAY: Final = "sites_away"
 SITES_STARTED: Final = "sites_started"
 """Keys of small values in the index."""
+PLAN_SECONDS_PER_LEARNER: Final = 0.002
+"""Paces are planned again after this time for each learner, which keeps planning near 1% of the broker's time."""
+SAME_SIZE_FACTOR: Final = 1.05
+"""Loaders whose sizes are within this factor may read the same data set, or equal parts of it."""
 
 
 @dataclass
@@ -57,6 +66,15 @@ class Sites:
         self._ready: set[str] = set()
         """Until the start: the learners whose model is known to match the run's."""
         self._is_changed = False
+        self._settings = settings
+        self._away_seconds: dict[str, float] = json.loads(index.value(SITES_AWAY) or b"{}")
+        """Site -> the time for which the run has gone on without it."""
+        self._inferred: set[str] = set()
+        """The learners whose size a callback read from their loader."""
+        self._paces: dict[str, Pace] = {}
+        self._plan_at = -math.inf
+        self.key_names: Collection[str] | None = None
+        """The names in the allow-list, or None on a broker without keys."""
 
     @property
     def is_in_use(self) -> bool:
@@ -85,6 +103,10 @@ class Sites:
         if not self._has_started:
             self._ready = self._ready | {hello.id} if hello.manifest_digest else self._ready - {hello.id}
         name = self._membership.site_of(hello.id)
+        self._inferred = (self._inferred & live) - {hello.id}
+        if hello.is_size_inferred:
+            self._inferred.add(hello.id)
+        self._set_away({site: seconds for site, seconds in self._away_seconds.items() if site != name})
         before = self._sites.get(name)
         fields = asdict(before or _Site())
         fields["num_examples"] = max(self.declared_sizes(name), default=fields["num_examples"])
@@ -145,7 +167,11 @@ class Sites:
     def with_weights(self, learners: Sequence[LearnerInfo], record: RunRecord) -> tuple[LearnerInfo, ...]:
         """Add each learner's site and that site's weight."""
         site_of = {info.learner: self._membership.site_of(info.learner) for info in learners}
-        weights = self.weights({*self._members(), *site_of.values()}, is_bounded=record.sync.bounded_influence)
+        sites, is_bounded = {*self._members(), *site_of.values()}, record.sync.bounded_influence
+        weights = self.weights(sites, is_bounded=is_bounded)
+        if PACED_SITES in record.features and (retired := self.retired):  # their accepted work is still merged
+            remaining = self.weights(sites.difference(retired), is_bounded=is_bounded)
+            weights = weights | remaining if remaining else {}
         return tuple(
             info.changed(site=site_of[info.learner], site_weight=weights.get(site_of[info.learner], 0.0))
             for info in learners
@@ -153,8 +179,65 @@ class Sites:
 
     def _members(self) -> set[str]:
         """Return the sites that are live or have had work merged. One whose join failed is neither."""
-        live = set(map(self._membership.site_of, self._membership.live))
+        live = self._live()
         return {name for name, site in self._sites.items() if site.rounds_merged or name in live}
+
+    def _live(self) -> set[str]:
+        return set(map(self._membership.site_of, self._membership.live))
+
+    # ------------------------------------------------------------------------------------------------------ retirement
+
+    @property
+    def retired(self) -> dict[str, str]:
+        """The sites that no longer count, each with the reason."""
+        reasons = {}
+        for site in self._sites.keys() - self._live():
+            if self.key_names is not None and site not in self.key_names:
+                reasons[site] = REVOKED
+            elif self._away_seconds.get(site, 0.0) >= self._settings.site_absence_seconds:
+                reasons[site] = AWAY
+        return reasons
+
+    def count_absence(self, seconds: float, stopped: Collection[str]) -> None:
+        """Add time in which the run was open. `stopped` are the sites that have spent their privacy budgets.
+
+        Time counts only while another site is live or waits for the end, so a pause of the whole run retires nobody.
+        """
+        live, limit = self._live(), self._settings.site_absence_seconds
+        away = {site: self._away_seconds.get(site, 0.0) for site in sorted(self._sites.keys() - live)}
+        for site, before in away.items():
+            if before < limit and (live or (stopped and site not in stopped)):
+                away[site] = before + seconds
+        self._set_away(away)
+
+    def _set_away(self, away_seconds: dict[str, float]) -> None:
+        if away_seconds != self._away_seconds:
+            self._index.put_value(SITES_AWAY, json.dumps(away_seconds).encode())
+            self._away_seconds = away_seconds
+
+    # ---------------------------------------------------------------------------------------------------------- pacing
+
+    def paces(self, record: RunRecord, now: float) -> dict[str, Pace]:
+        """Return the pace of each learner that must wait. Only sites that train and have a weight take part."""
+        if now < self._plan_at:
+            return self._paces
+        self._plan_at = now + PLAN_SECONDS_PER_LEARNER * self._membership.num_active
+        learners = self._membership.unpaced_step_seconds(now - ABSENT_HEARTBEATS * self._settings.heartbeat_seconds)
+        by_site: dict[str, dict[str, float]] = defaultdict(dict)
+        for learner, seconds in learners.items():
+            if self._own_weight(site := self._membership.site_of(learner)):
+                by_site[site][learner] = seconds
+        weights = self.weights(by_site, is_bounded=record.sync.bounded_influence)
+        is_paced = by_site and not self._may_share_data(by_site)
+        self._paces = plan_paces(by_site, weights, self._settings.max_site_slowdown) if is_paced else {}
+        return self._paces
+
+    def _may_share_data(self, learners: Mapping[str, Collection[str]]) -> bool:
+        """Return whether nothing suggests that these sites differ, as with scripts that only keep their own sampler."""
+        if self._min_sites or self._is_equal or self._given:
+            return False
+        sizes = [self._sites[site].num_examples for site in learners]
+        return all(map(self._inferred.issuperset, learners.values())) and max(sizes) <= SAME_SIZE_FACTOR * min(sizes)
 
     # ------------------------------------------------------------------------------------------------------- influence
 
@@ -173,10 +256,14 @@ class Sites:
             in_round.add(name)
         self._is_changed = True
 
-    def infos(self, record: RunRecord) -> tuple[SiteInfo, ...]:
+    def infos(self, record: RunRecord, paces: Mapping[str, Pace] | None = None) -> tuple[SiteInfo, ...]:
         """Describe the sites for the status, sorted by name."""
         members = sorted(self._members())[:LEARNERS_MAX]
-        weights = self.weights(members, is_bounded=record.sync.bounded_influence)
+        retired = self.retired
+        if retired.keys() >= set(members):  # a consortium that has dissolved keeps its result
+            retired = {}
+        paced_by = {self._membership.site_of(learner): pace.site for learner, pace in (paces or {}).items()}
+        weights = self.weights(set(members).difference(retired), is_bounded=record.sync.bounded_influence)
         total_weight = math.fsum(weights.values())
         total_influence = math.fsum(self._sites[name].influence for name in members)
         num_workers: Counter[str] = Counter()
@@ -195,9 +282,11 @@ class Sites:
                 num_examples=site.num_examples,
                 num_workers=num_workers[name],
                 num_live=num_live[name],
-                intended_share=weights[name] / total_weight if weights else None,
+                intended_share=weights.get(name, 0.0) / total_weight if weights else None,
                 actual_share=site.influence / total_influence if total_influence else None,
                 passes=site.examples_merged / examples_per_pass if examples_per_pass else None,
+                paced_by=paced_by.get(name, ""),
+                retired=retired.get(name, ""),
             )
             infos.append(info)
         return tuple(infos)

@@ -16,6 +16,7 @@ from isles.brokers.core.membership import Membership
 from isles.brokers.core.privacy import PrivacyBudgets
 from isles.brokers.core.relay_registry import RelayRegistry
 from isles.brokers.core.sessions import Sessions
+from isles.brokers.core.site_epoch import SiteEpoch
 from isles.brokers.core.sites import Sites
 from isles.brokers.monitoring.alerts import Alerts
 from isles.brokers.monitoring.recorder import Recorder
@@ -26,8 +27,8 @@ from isles.brokers.transfer.quotas import MemoryQuota, OfferRates, UnusedBlobs, 
 from isles.brokers.transfer.uploads import Uploads
 from isles.proto.auth.keys import AllowList
 from isles.proto.manifest import Manifest
-from isles.proto.messages import Channel, Hint, Message, RunState
-from isles.proto.run_record import PRIVATE_SITES, Budget, RunRecord
+from isles.proto.messages import Channel, Hint, Message, Pace, RunState
+from isles.proto.run_record import PACED_SITES, PRIVATE_SITES, Budget, RunRecord
 
 BYTES_PER_VALUE_MAX: Final = 8
 """Contribution size limit per value. The widest codec takes 4 bytes; headers and failed compression add little."""
@@ -108,6 +109,7 @@ class State:
             self.membership = Membership(
                 self.index, lease_seconds=settings.learner_lease_seconds, num_shards=settings.num_shards, now=now
             )
+            self.site_epoch = SiteEpoch(self.membership)
             self.sites = Sites(self.index, self.membership, settings)
             self.privacy = PrivacyBudgets(self.index, self.membership)
             self.recorder = Recorder(self.index, self.membership, self.relays, settings.heartbeat_seconds, now)
@@ -137,10 +139,20 @@ class State:
         """Whether the run exists and has sites with private data."""
         return self.record is not None and PRIVATE_SITES in self.record.features
 
+    @property
+    def paces(self) -> dict[str, Pace]:
+        """The pace of each learner whose site is too fast for its share of the steps."""
+        if self.record is None or PACED_SITES not in self.record.features:
+            return {}
+        return self.sites.paces(self.record, self.now)
+
     def raise_budget(self, budget: Budget) -> None:
         """Store a larger budget and reopen the run."""
         assert self.record is not None
-        record = self.record.with_budget(budget)
+        self.extend_run(self.record.with_budget(budget))
+
+    def extend_run(self, record: RunRecord) -> None:
+        """Store a record whose budget is no smaller, and reopen the run."""
         ledger.put_run_record(self.index, record)
         self.ending.reopen()
         self._record = record
@@ -151,7 +163,8 @@ class State:
             return []
         recently = self.now - self.settings.learner_lease_seconds
         uploading = self.uploads.contributors(recently)
-        return self.ending.review(self.record, uploading, self.now, is_privacy_spent=self.privacy.are_all_spent)
+        is_spent = bool(self.privacy.stopped) and self.privacy.are_all_spent(self.sites.retired)
+        return self.ending.review(self.record, uploading, self.now, is_privacy_spent=is_spent)
 
     @property
     def run_state(self) -> RunState | None:

@@ -83,6 +83,7 @@ def handle_report(state: State, session: Session, arrival: MessageArrived, messa
         tokens=message.tokens,
         reporter=session.id,
         unix=state.unix,
+        metrics=message.metrics,
     )
     state.index.add_to_counter(counter, state.index.put_report(info))
     logged = log("info", "figure.reported", reporter=session.id, name=message.name, value=message.value)
@@ -140,7 +141,7 @@ def handle_ask_status(state: State, arrival: MessageArrived, message: AskStatus)
     if state.record is not None and state.has_sites:
         status = status.changed(
             learners=state.sites.with_weights(status.learners, state.record),
-            sites=state.site_reports.added_to(state.sites.infos(state.record)),
+            sites=state.site_reports.added_to(state.sites.infos(state.record, state.paces)),
             sites_awaited=state.sites.num_awaited,
         )
     status = state.privacy.shown_in(status)

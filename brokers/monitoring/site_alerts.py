@@ -35,16 +35,20 @@ def site_alerts(
         )
         return {("sites.settings_unused", ""): text}
     alerts = {}
-    for info in sites.infos(record):
+    infos = [info for info in sites.infos(record) if not info.retired]
+    remaining = sum(info.actual_share or 0.0 for info in infos)
+    for info in infos:
         factor = SHARE_RESOLVED_FACTOR if ("site.share_off", info.site) in active else SHARE_FACTOR
-        alerts["site.share_off", info.site] = _share_text(info, factor) if num_cycles >= CYCLES_MIN else ""
+        alerts["site.share_off", info.site] = _share_text(info, remaining, factor) if num_cycles >= CYCLES_MIN else ""
         alerts["site.cycling", info.site] = _passes_text(info)
         alerts["site.size_unclear", info.site] = _size_text(info, sites)
     return {key: text for key, text in alerts.items() if text}
 
 
-def _share_text(info: SiteInfo, factor: float) -> str:
-    intended, actual = info.intended_share, info.actual_share
+def _share_text(info: SiteInfo, remaining: float, factor: float) -> str:
+    """Compare a site's shares. `remaining` is the actual share of all sites that are not retired."""
+    intended = info.intended_share
+    actual = (info.actual_share or 0.0) / remaining if remaining else None
     if intended is None or actual is None or intended / factor <= actual <= intended * factor:
         return ""
     cause = (

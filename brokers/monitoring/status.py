@@ -9,7 +9,7 @@ from isles.brokers.core import ledger
 from isles.brokers.core.limits import RoutingSettings
 from isles.brokers.store.condition import SharedCondition
 from isles.brokers.store.index import Index
-from isles.proto.automatic import FIXED_BY
+from isles.proto.automatic import FIXED_BY, RECENT_CHOICES
 from isles.proto.messages import (
     COUNT_MAX,
     HEADER_BYTES_MAX,
@@ -80,7 +80,7 @@ def make_status(
 
 
 def make_sync_info(record: RunRecord, heads: Sequence[VersionInfo]) -> SyncInfo | None:
-    """Return the newest outer step, and the longest interval of any fragment, which is the one that learners use."""
+    """Return the newest outer step, and the longest of the recent intervals, which is the one that learners use."""
     sync = record.sync
     recipes = [
         head.recipe
@@ -89,7 +89,7 @@ def make_sync_info(record: RunRecord, heads: Sequence[VersionInfo]) -> SyncInfo 
     ]
     if not recipes:
         return None
-    newest, longest = recipes[-1], max(recipes, key=lambda recipe: recipe.interval_steps)
+    newest, longest = recipes[-1], max(recipes[-RECENT_CHOICES:], key=lambda recipe: recipe.interval_steps)
     return SyncInfo(
         automatic=tuple(feature for feature in record.features if feature in FIXED_BY),
         interval_steps=longest.interval_steps or sync.interval_steps,

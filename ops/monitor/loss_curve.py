@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple, Self
 
 from isles.proto.messages import ReportInfo
-from isles.proto.observability.validation import LOSS_NAME
+from isles.proto.observability.validation import LOSS_NAME, examples_of
 
 ACCURACY_NAME: Final = "validation_accuracy"
 POINTS_MAX: Final = 512
@@ -32,6 +32,8 @@ class LossCurve:
         """Validation loss of version 0 of every fragment."""
         self.last: float | None = None
         """Loss of the newest parameters. The last report wins if there are several."""
+        self.num_examples: int | None = None
+        """Examples that `last` covers, if known."""
         self.accuracy: float | None = None
         """Last reported accuracy, for classification tasks."""
         self._newest = -1
@@ -70,6 +72,7 @@ class LossCurve:
             self.first = report.value
         if newest >= self._newest:
             self._newest, self.last = newest, report.value
+            self.num_examples = examples_of(report)
         self._end = Point(report.tokens, report.value)
         if self._num_taken % self._every == 0:
             if len(self._kept) == POINTS_MAX - 1:

@@ -35,6 +35,8 @@ def site_views(status: Status) -> tuple[SiteView, ...]:
             epsilon=site.privacy.epsilon if site.privacy else None,
             delta=site.privacy.delta if site.privacy else None,
             is_privacy_spent=site.privacy is not None and site.privacy.is_spent,
+            paced_by=site.paced_by or None,
+            retired=site.retired or None,
         )
         for site in status.sites
     )
@@ -42,17 +44,19 @@ def site_views(status: Status) -> tuple[SiteView, ...]:
 
 def site_mean(status: Status) -> SiteMean | None:
     """Combine the sites' newest validations. Return None before the first one."""
-    newest = {site.site: site.validation for site in status.sites if site.validation is not None}
+    sites = [site for site in status.sites if not site.retired]
+    newest = {site.site: site.validation for site in sites if site.validation is not None}
     if not newest:
         return None
     metrics = {site: report.metrics for site, report in newest.items()}
     counted = {site: newest[site] for site in counted_sites(metrics)}
     worst = worst_site(metrics)
+    finite = {site for site in counted if metrics[site].get(LOSS_METRIC, 0.0) is not None}
     mean = SiteMean(
         metrics=weighted_means(metrics, site_weights(status.sites)),
         worst_site=worst,
         worst_loss=None if worst is None else metrics[worst][LOSS_METRIC],
-        missing_sites=tuple(site.site for site in status.sites if site.site not in counted),
+        missing_sites=tuple(site.site for site in sites if site.site not in finite),
         mixes_versions=len({tuple(sorted(report.versions.items())) for report in counted.values()}) > 1,
         is_final=all(_is_final(report, status) for report in counted.values()),
     )
@@ -64,8 +68,10 @@ def _is_final(report: ReportInfo, status: Status) -> bool:
 
 
 def _notes(mean: SiteMean, counted: Mapping[str, ReportInfo], status: Status) -> Iterator[str]:
-    if mean.missing_sites:
-        yield f"The mean lacks {_few(mean.missing_sites)}, which reported no validation loss."
+    if silent := [site for site in mean.missing_sites if site not in counted]:
+        yield f"The mean lacks {_few(silent)}, which reported no validation loss."
+    if not_finite := [site for site, report in counted.items() if None in report.metrics.values()]:
+        yield f"The mean lacks the values of {_few(not_finite)} that are not finite."
     if mean.mixes_versions:
         tokens = [report.tokens for report in counted.values()]
         first, last = amount(min(tokens)), amount(max(tokens))
@@ -103,7 +109,7 @@ class SiteCurves:
         for name, value in report.metrics.items():
             limit = LOSS_CURVES_MAX if name == LOSS_METRIC else OTHER_CURVES_MAX
             _extend(self._by_site, f"{report.site}/{name}", report, value, limit)
-        if all(site.site in self._fresh for site in sites if site.validation is not None):
+        if all(site.site in self._fresh for site in sites if site.validation is not None and not site.retired):
             self.add_mean(sites)
 
     def add_mean(self, sites: Sequence[SiteInfo]) -> bool:
@@ -112,7 +118,8 @@ class SiteCurves:
             return False
         last = max((self._newest[site] for site in self._fresh), key=lambda report: report.unix)
         self._fresh.clear()
-        metrics = {site: report.metrics for site, report in self._newest.items()}
+        retired = {site.site for site in sites if site.retired}
+        metrics = {site: report.metrics for site, report in self._newest.items() if site not in retired}
         for name, value in weighted_means(metrics, site_weights(sites)).items():
             _extend(self._means, name, last, value, METRICS_MAX)
         if (worst := worst_site(metrics)) is not None and (loss := metrics[worst][LOSS_METRIC]) is not None:

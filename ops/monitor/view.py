@@ -120,6 +120,8 @@ class SiteView:
     """The limit of the site's privacy budget, if it has one."""
     delta: float | None = None
     is_privacy_spent: bool = False
+    paced_by: str | None = None
+    retired: str | None = None
 
 
 @dataclass(frozen=True)
@@ -127,12 +129,12 @@ class SiteMean:
     """The sites' newest validations, combined."""
 
     metrics: Mapping[str, float | None]
-    """The means by intended share, of the metrics that all counted sites report. None stands for NaN or infinity."""
+    """The means by intended share, of the metrics that all counted sites report. None if no value is finite."""
     worst_site: str | None = None
     """The site with the highest loss."""
     worst_loss: float | None = None
     missing_sites: tuple[str, ...] = ()
-    """The sites that are not in the means."""
+    """The sites that are not retired, and are not in the means or have no finite loss."""
     mixes_versions: bool = False
     is_final: bool = False
     """Whether all counted sites validated the final model."""

@@ -120,7 +120,7 @@ class Scenario:
             f"chunks of {routing.chunk_bytes} bytes",
             f"credit {routing.credit_chunks}",
             *(["budget reached and raised"] if is_ending_seed(self.seed) else []),
-            *(["three sites"] if is_sites_seed(self.seed) else []),
+            *(["three sites, and a fourth that leaves"] if is_sites_seed(self.seed) else []),
             *([str(self.relays)] if self.relays.regions else []),
         )
         kinds = ", ".join(sorted(self.faults.kinds))

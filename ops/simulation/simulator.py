@@ -43,7 +43,7 @@ from isles.ops.simulation.nodes.outer import OuterActor
 from isles.ops.simulation.nodes.process import Clock, LearnerSlot, LearnerTimers, Log, Process
 from isles.ops.simulation.nodes.relay_routes import Relays
 from isles.ops.simulation.scenario import Scenario
-from isles.ops.simulation.sites_scenario import SitesChecker, declaring, is_sites_seed
+from isles.ops.simulation.sites_scenario import LEAVING_SITE, SitesChecker, declaring, is_sites_seed
 from isles.ops.simulation.values import LEARNERS_MAX, UP_QUANTUM, ItemId
 from isles.proto.messages import Leave
 
@@ -528,8 +528,8 @@ class Simulator:
             is_automatic=self.scenario.is_automatic,
         )
         if self.invariants.sites is not None:
-            self.invariants.sites.site_of[slot.name] = slot.region
-            actor.client.hello = declaring(actor.client.hello, slot.region, self.scenario.record)
+            site = self.invariants.sites.site_of[slot.name] = LEAVING_SITE if slot.index == 1 else slot.region
+            actor.client.hello = declaring(actor.client.hello, site, self.scenario.record)
         process = self._admit(slot.name, slot.region, actor, self.relays.initial_route(slot))
         process.region = self.relays.region_of(process, slot)
         self.timeline.trace(f"{slot.name} starts {'with' if checkpoint else 'without'} a checkpoint")
@@ -591,9 +591,17 @@ class Simulator:
     def _consider_leave(self) -> None:
         self.timeline.plan(self.timeline.now + LEAVE_TICK_SECONDS, self._consider_leave)
         if self._is_fault_free:
+            self._check_sites()
             drain_next_learner(self)
         else:
             drain_excess_learner(self)
+
+    def _check_sites(self) -> None:
+        if self.invariants.sites is not None and self.machine.broker.is_up:
+            state = self.machine.broker.router.state
+            self.invariants.sites.on_status(
+                state.sites.infos(self.scenario.record), state.now, state.settings.flush_seconds
+            )
 
     def _end_fenced(self, process: Process[Any]) -> None:
         """End a process that was fenced by an incarnation whose first HELLO arrived later.

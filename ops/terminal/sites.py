@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from rich.console import RenderableType
@@ -12,6 +12,7 @@ from rich.text import Text
 from isles.ops.format import amount, make_table, percent, printable
 from isles.ops.monitor.view import SiteMean, SiteView
 from isles.proto.messages import LOSS_METRIC
+from isles.proto.sites import REVOKED
 
 METRICS_SHOWN: Final = 2
 """Columns of validation metrics, so that the table fits 100 characters. The JSON has all of them."""
@@ -34,12 +35,12 @@ def render_sites(sites: Sequence[SiteView], mean: SiteMean | None, *, is_live: b
     for site in sites:
         validated = [*(_value(site.validation, name) for name in names), _validated_at(site)] if names else []
         table.add_row(*(Text(printable(cell)) for cell in (*_description(site, is_live=is_live), *validated)))
-    budgets = [Text(printable(_privacy_budget(site))) for site in sites if site.epsilon is not None]
+    states = [Text(printable(line)) for line in _states(sites, is_live=is_live)]
     if mean is None:
-        return [table, *budgets]
+        return [table, *states]
     table.add_row("weighted mean", *[""] * 5, *(_value(mean.metrics, name) for name in names), style="bold")
     worst = [Text(printable(f"worst site: {_worst(mean)}"))] if mean.worst_site and len(sites) > 1 else []
-    return [table, *worst, *budgets, *(Text(printable(note), "yellow") for note in mean.notes)]
+    return [table, *worst, *states, *(Text(printable(note), "yellow") for note in mean.notes)]
 
 
 def mean_text(mean: SiteMean | None) -> str:
@@ -65,6 +66,18 @@ def _description(site: SiteView, *, is_live: bool) -> list[str]:
         "" if site.actual_share is None else percent(site.actual_share),
         "" if site.passes is None else f"{site.passes:,.1f}",
     ]
+
+
+def _states(sites: Sequence[SiteView], *, is_live: bool) -> Iterator[str]:
+    if is_live and (paced := [site for site in sites if site.paced_by]):
+        names = ", ".join(site.site for site in paced)
+        yield f"{paced[0].paced_by} sets the pace for {names} (--max-site-slowdown 1 turns pacing off)"
+    for site in sites:
+        if site.retired:
+            reason = "its key is revoked" if site.retired == REVOKED else "it has long been away"
+            yield f"{site.site} is not in the weights or the mean: {reason}"
+        if site.epsilon is not None:
+            yield _privacy_budget(site)
 
 
 def _privacy_budget(site: SiteView) -> str:

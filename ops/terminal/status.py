@@ -31,7 +31,7 @@ from isles.ops.terminal.sites import mean_text, render_sites
 from isles.proto.automatic import SCALE_METRIC
 from isles.proto.messages import LOSS_METRIC, Status
 from isles.proto.observability.data_metrics import SOURCE_METRIC
-from isles.proto.observability.validation import NOT_FINITE_NAME
+from isles.proto.observability.validation import NOT_FINITE_NAME, coverage_text, examples_of
 
 METRICS_SHOWN: Final = 5
 EVENTS_SHOWN: Final = 5
@@ -87,7 +87,7 @@ def render(view: RunView) -> list[RenderableType]:
     for report in [one for one in status.reports if one.name != NOT_FINITE_NAME and not one.site][-METRICS_SHOWN:]:
         age = f", {seconds_text(max(0.0, view.unix - report.unix))} ago" if view.is_live else ""
         where = f"at {amount(report.tokens)} tokens, by {report.reporter}"
-        parts.append(_plain(f"{report.name} {report.value:.4f} {where}{age}"))
+        parts.append(_plain(f"{report.name} {report.value:.4f}{coverage_text(examples_of(report))} {where}{age}"))
     if view.events:
         parts += ["", *map(_event, view.events[-EVENTS_SHOWN:])]
     return parts

@@ -12,8 +12,10 @@ SiteMetrics = Mapping[str, Mapping[str, float | None]]
 
 
 def site_weights(sites: Iterable[SiteInfo]) -> dict[str, float]:
-    """Return each site's intended share, or equal weights if the run has no shares."""
-    return {site.site: 1.0 if site.intended_share is None else site.intended_share for site in sites}
+    """Return each site's intended share, or equal weights if the run has no shares. Retired sites have none."""
+    return {
+        site.site: 1.0 if site.intended_share is None else site.intended_share for site in sites if not site.retired
+    }
 
 
 def counted_sites(metrics: SiteMetrics) -> list[str]:
@@ -22,15 +24,15 @@ def counted_sites(metrics: SiteMetrics) -> list[str]:
 
 
 def weighted_means(metrics: SiteMetrics, weights: Mapping[str, float]) -> dict[str, float | None]:
-    """Return the mean of each metric that all counted sites report. It is None if one of its values is."""
-    sites = counted_sites(metrics)
-    total = math.fsum(weights.get(site, 0.0) for site in sites)
-    if not total:
+    """Return the mean of each metric that all counted sites report, over its finite values. None if it has none."""
+    sites = counted_sites({site: values for site, values in metrics.items() if weights.get(site)})
+    if not sites:
         return {}
     means: dict[str, float | None] = {}
     for name in (name for name in metrics[sites[0]] if all(name in metrics[site] for site in sites)):
-        parts = [value * weights.get(site, 0.0) for site in sites if (value := metrics[site][name]) is not None]
-        means[name] = math.fsum(parts) / total if len(parts) == len(sites) else None
+        finite = {site: value for site in sites if (value := metrics[site][name]) is not None}
+        total = math.fsum(weights[site] for site in finite)
+        means[name] = math.fsum(value * weights[site] for site, value in finite.items()) / total if finite else None
     return means
 
 

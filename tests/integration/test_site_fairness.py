@@ -1,6 +1,7 @@
 """A site's loss follows its share of the data, and not its hardware."""
 
 from pathlib import Path
+from statistics import fmean
 
 import pytest
 
@@ -33,6 +34,18 @@ def test_a_large_slow_site_loses_only_by_its_fewer_steps(losses):
     unequal = losses((1, 8), (3, 1))
     assert unequal[1] < 0.6 * losses((1, 8), (3, 1), is_weighted=False)[1]
     assert unequal[1] < losses((1, 1), (3, 1), num_steps=2 * STEPS // 9)[1]
+
+
+@pytest.mark.parametrize(
+    "case",
+    ["small site 8 times as fast", pytest.param("four sites, smallest 10 times as fast", marks=pytest.mark.soak)],
+)
+def test_pacing_keeps_the_loss_near_that_of_pooled_training(losses, case):
+    from benchmarks.quality.sites import CASES, SitesSimulator, SitesTask, train_pooled
+
+    task = SitesTask(CASES[case], uses_sgd=False)
+    pooled = fmean(train_pooled(task, STEPS, 1), [site.size for site in task.sites])
+    assert SitesSimulator(task, num_steps=STEPS, seed=1, is_weighted=True, is_paced=True).run() <= 1.15 * pooled
 
 
 def test_equal_sites_are_no_worse_than_with_token_weights(losses):

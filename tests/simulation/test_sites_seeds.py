@@ -20,6 +20,12 @@ def test_learners_wait_for_the_sites_and_count_by_their_sizes(monkeypatch):
     assert "three sites" in str(simulator.scenario)
     assert not simulator.run().fault
     assert waited
+    assert simulator.invariants.sites.has_seen_retirement
+
+
+def test_a_site_that_left_for_good_and_still_counts_is_caught(monkeypatch):
+    monkeypatch.setattr(Sites, "retired", {})
+    assert "has left still counts" in Simulator(SEED).run().fault
 
 
 def test_a_start_without_the_sites_is_caught(monkeypatch):

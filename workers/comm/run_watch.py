@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from isles.proto.messages import Heads, RunState
+from isles.proto.messages import Heads, Pace, RunState
 from isles.proto.run_record import Budget
 
 PAUSE_SECONDS: Final = 10.0
@@ -28,7 +28,8 @@ class RunWatch:
         """None until the first answer, and for ever if the broker or a relay is too old to report it."""
         self.heads: SeenHeads | None = None
         self.validates_for_site = True
-        """As in the newest ALIVE."""
+        self.pace: Pace | None = None
+        """Both as in the newest ALIVE."""
         self.silent_seconds = 0.0
         """How long heartbeats have gone unanswered, not counting time in which this process was suspended."""
         self._counted_at: float | None = None

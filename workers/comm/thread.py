@@ -135,7 +135,7 @@ class CommThread:
         self.is_connected = True
         """Whether the home broker answers. A relay that has lost it does not count."""
         self.watch = RunWatch()
-        self.costs = CostMeter(sync.num_fragments, shares_cpu=shares_cpu)
+        self.costs = CostMeter(flat.num_values, shares_cpu=shares_cpu)
         self._features = features
         self._codecs: dict[int, str] = {}
         """Fragment -> the automatic codec of its newest version."""
@@ -422,6 +422,7 @@ class CommThread:
         self._unanswered_since, self.is_connected = None, True
         self.watch.see_state(alive.run_state)
         self.watch.validates_for_site = alive.validates_for_site
+        self.watch.pace = alive.pace
         self.estimate = Estimate(report, alive.workload) if alive.workload and report.unmerged else None
         if self._sync.has_dynamic_interval:
             self.mailbox.set_step_times(StepTimesReported(alive.typical_step_seconds, report.step_seconds))

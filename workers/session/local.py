@@ -7,9 +7,9 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final, SupportsInt
 
 from isles.proto.errors import UsageError
-from isles.proto.messages import ShardGroup
+from isles.proto.messages import Pace, ShardGroup
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import RunRecord
+from isles.proto.run_record import PACED_SITES, RunRecord
 from isles.workers.comm.join_progress import drain_timer
 from isles.workers.comm.queues import RequestShards
 from isles.workers.comm.run_end import RunEnd
@@ -20,6 +20,7 @@ from isles.workers.session.components import Components
 from isles.workers.session.interface import LearnerSession, already_left, not_started
 from isles.workers.session.model_access import LocalAccess, ModelAccess
 from isles.workers.session.options import Options
+from isles.workers.session.pacer import Pacer
 from isles.workers.session.saved_state import SavedState
 from isles.workers.session.startup import Startup, WantedBudget, lock_identity
 from isles.workers.session.view import View
@@ -131,6 +132,8 @@ class LocalSession(LearnerSession):
         self._log = startup.log
         self._parts = startup.join(wanted_budget, lambda: access.poll_stop() or self.has_lost_broker())
         self._parts.run.counts_peers = self._counts_peers
+        if PACED_SITES in self.record.features:
+            self._parts.own.pacer = Pacer(self._read_pace, access.poll_stop, self._options.clock, startup.progress_log)
         startup.start(self._parts)
         if self._options.num_shards:
             self.request_shards(self._options.num_shards, {}, 0)
@@ -163,6 +166,13 @@ class LocalSession(LearnerSession):
             own.report(parts.comm_thread, parts.run)
         parts.checkpoints.write_if_due()
         own.end_step(begun)
+
+    def _read_pace(self) -> Pace | None:
+        """Return the broker's pace, unless it is out of date or no step is left to share."""
+        comm_thread = self.parts.comm_thread
+        if (pace := comm_thread.watch.pace) is None or not comm_thread.is_connected or comm_thread.mailbox.failure:
+            return None
+        return None if self.parts.run.budget_reached else pace
 
     def flush(self, timeout_seconds: float) -> bool:
         parts = self._active_parts

@@ -9,6 +9,7 @@ from isles.workers.comm.queues import ReportProgress
 from isles.workers.comm.run_progress import RunProgress
 from isles.workers.comm.thread import CommThread
 from isles.workers.session.options import Options
+from isles.workers.session.pacer import Pacer
 from isles.workers.sync.counters import Counters
 from isles.workers.sync.state_machine import SyncStateMachine
 from isles.workers.telemetry import Reading, Reporter
@@ -34,13 +35,16 @@ class OwnProgress:
         self.counters = Counters()
         self.is_drained = False
         """Whether all work is settled and no step is expected under the present budget. The broker is told."""
+        self.pacer: Pacer | None = None
+        """Set in a run that paces its sites."""
+        self._unpaced = Counters()
         self._optimizers = options.optimizers
         self._clock = options.clock
         self._privacy = options.privacy
         self._machine = machine
         self._snapshots = snapshots
         self._reporter = reporter
-        self._seconds_in_step = self._stepped_at = self._report_at_tokens = 0.0
+        self._seconds_in_step = self._seconds_paced = self._stepped_at = self._report_at_tokens = 0.0
 
     @property
     def seconds_blocked(self) -> float:
@@ -53,10 +57,15 @@ class OwnProgress:
         return self.tokens >= self._report_at_tokens
 
     def count_step(self, tokens: int, readings: Sequence[Reading | None], now: float) -> float:
-        """Record an inner step that ended at `now`, with the metrics of each rank. Return its duration."""
-        seconds = now - self._stepped_at
+        """Record an inner step that ended at `now`, with the metrics of each rank. Pace it, and return its duration."""
+        seconds = elapsed = now - self._stepped_at
         if self._privacy is not None:
             seconds = self._privacy.nominal_seconds(seconds)
+        if self.pacer is not None:
+            self._unpaced.count(tokens, seconds)
+            self.pacer.wait(elapsed)
+            self._seconds_paced = self._clock.now() - now
+            seconds = max(seconds, self.pacer.step_seconds)  # not the measured wait, which would reveal `elapsed`
         self.tokens += tokens
         self.counters.count(tokens, seconds)
         if any(readings):
@@ -68,9 +77,9 @@ class OwnProgress:
         self._reporter.update(readings, self.seconds_blocked, now)
 
     def end_step(self, begun: float) -> None:
-        """Count the time since `begun` as blocked, and start timing the next inner step."""
+        """Count the time since `begun` as blocked, except for pacing, and start timing the next inner step."""
         self.restart_step_timer()
-        self._seconds_in_step += self._stepped_at - begun
+        self._seconds_in_step += self._stepped_at - begun - self._seconds_paced
 
     def restart_step_timer(self) -> None:
         """Start timing the next inner step, so that the time until now is not part of it."""
@@ -88,6 +97,11 @@ class OwnProgress:
     def message(self) -> Progress:
         """Build the PROGRESS message. Runs on the communication thread."""
         progress = self.counters.progress(is_draining=self._machine.is_draining, unmerged=self._machine.unmerged)
+        if self.pacer is not None and not self.pacer.shares_thread:
+            progress = progress.changed(
+                step_seconds=max(progress.step_seconds, self.pacer.step_seconds),  # a first wait is then no stall
+                unpaced_step_seconds=max(0.0, self._unpaced.step_seconds),
+            )
         return progress.changed(
             telemetry=self._reporter.report,
             uses_muon=uses_muon(self._optimizers),

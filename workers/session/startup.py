@@ -80,7 +80,7 @@ class Startup:
         """The learner's logger."""
         identify(self.log, region=self._hello.region)
         HOP_FAILURES.log_with(self.log.warning)
-        self._progress_log = options.log or make_logger("worker", self._name)
+        self.progress_log = options.log or make_logger("worker", self._name)
         self._connection: Connection
         self._joined: Joined
 
@@ -113,7 +113,7 @@ class Startup:
                 describe=access.describe,
                 flatten=access.flatten,
                 checkpoint_dir=folder,
-                progress_log=self._progress_log,
+                progress_log=self.progress_log,
             ).join()
             self._check_settings(wanted_budget)
             return self._build(should_stop)
@@ -139,7 +139,7 @@ class Startup:
             address=options.route.address,
             timeout_seconds=options.join_timeout_seconds,
             clock=options.clock,
-            log=self._progress_log,
+            log=self.progress_log,
         )
         if self._connection.cache is not None:
             self._connection.cache.delete()

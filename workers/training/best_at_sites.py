@@ -1,14 +1,15 @@
 """Judge the evaluator's model by the sites' validations, for `--save-best` in a run with private data. Pure.
 
 The evaluator fetches the model at the marks at which the sites validate, and holds it until they have reported. During
-the run a site may have validated a slightly different version, and one that is away counts with its last figure. The
-sites validate the final model exactly.
+the run a site may have validated a slightly different version, and one that is away counts with its last figure until
+it is retired. The sites validate the final model exactly.
 """
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict, deque
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -37,17 +38,27 @@ class Verdict:
 
     @property
     def loss(self) -> float | None:
-        """The weighted mean; None if it is not finite."""
+        """The weighted mean of the finite losses; None if there is none."""
         return self._mean(self.losses)
 
     def beats(self, best: Mapping[str, float]) -> bool:
-        """Compare with the losses of the best model so far, by site. A model that more sites have validated wins."""
+        """Compare with the losses of the best model so far, by site. A model that more sites have validated wins.
+
+        Sites without a finite loss are left out on both sides. A model loses if it is newly not finite at sites that
+        weigh as much as the others.
+        """
         if (loss := self.loss) is None:
             return False
-        if self.reports.keys() - best.keys():
+        finite = {site for site, value in self.losses.items() if value is not None}
+        if self._weight((self.reports.keys() & best.keys()) - finite) >= self._weight(finite):
+            return False
+        if finite - best.keys():
             return True
-        best_loss = self._mean({site: best[site] for site in self.reports})
+        best_loss = self._mean({site: best[site] for site in finite})
         return best_loss is None or loss < best_loss
+
+    def _weight(self, sites: Iterable[str]) -> float:
+        return math.fsum(self.weights.get(site, 0.0) for site in sites)
 
     def _mean(self, losses: Mapping[str, float | None]) -> float | None:
         metrics = {site: {LOSS_METRIC: loss} for site, loss in losses.items()}
@@ -82,6 +93,9 @@ class SiteJury:
                 kept = self._reports[report.site]
                 if not any((known.versions, known.metrics) == (report.versions, report.metrics) for known in kept):
                     kept.append(report)
+        for site in status.sites:
+            if site.retired:
+                self._reports.pop(site.site, None)
 
     def next_mark(self, heads: Mapping[int, int], progress: float, now: float) -> int:
         """Return the spacing of a mark at which the newest versions should replace the candidate, or else 0."""

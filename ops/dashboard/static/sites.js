@@ -38,7 +38,16 @@ export function showSites({ sites, site_mean: mean, is_live, progress }) {
       cell("number wide"))));
   update(byId("worst-site"), mean?.worst_site && sites.length > 1
     && ["Worst site: ", h("b", {}, mean.worst_site), `, loss ${finite(mean.worst_loss)}`]);
-  update(byId("site-notes"), mean?.notes.map((note) => h("li", {}, note)));
+  update(byId("site-notes"), [...states(sites, isActive), ...(mean?.notes ?? [])].map((note) => h("li", {}, note)));
+}
+
+/** Say which site sets the pace, and which sites no longer count. */
+function* states(sites, isActive) {
+  const paced = sites.filter((site) => site.paced_by);
+  if (isActive && paced.length) yield `${paced[0].paced_by} sets the pace for ${paced.map(({ site }) => site).join(", ")}.`;
+  for (const { site, retired } of sites) {
+    if (retired) yield `${site} is not in the weights or the mean: ${retired === "revoked" ? "its key is revoked" : "it has long been away"}.`;
+  }
 }
 
 /** Return the loss, and then the metrics that most sites report. */

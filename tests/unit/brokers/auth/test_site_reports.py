@@ -4,7 +4,7 @@ import pytest
 from pydantic import ValidationError
 
 from isles.brokers.monitoring.site_reports import HISTORY_SECONDS_MIN
-from isles.proto.messages import METRICS_MAX, AskStatus, Done, Leave, Progress, Report
+from isles.proto.messages import METRICS_MAX, AskStatus, Done, Leave, PrivacyReport, Progress, Report
 from isles.proto.observability.validation import SITE_REPORT_NAME
 from isles.proto.run_record import FEATURES, PRIVATE_SITES
 
@@ -104,3 +104,14 @@ def test_one_worker_validates_for_its_site_until_it_stops(join, last_message):
     assert [worker.ask(STEPPING).validates_for_site for worker in workers] == [False, True, True]
     workers[1].ask(last_message)
     assert workers[0].ask(STEPPING).validates_for_site
+
+
+def test_revoking_a_site_with_privacy_budget_left_ends_the_wait_for_it(join, empty_broker, allow):
+    budget = PrivacyReport(ledger="ab" * 8, steps=5, epsilon=1.0, delta=1e-5)
+    join("e", "eu-0", privacy=budget).ask(Leave())
+    worker = join("u", "us-0", privacy=budget)
+    worker.ask(STEPPING.changed(privacy=budget.changed(is_spent=True), is_drained=True))
+    empty_broker.set_allow_list(allow("ua", n=("eu-1", "worker")))  # a new key for the same site
+    assert not worker.ask(AskStatus()).run_state.is_finished
+    empty_broker.set_allow_list(allow("ua"))
+    assert worker.ask(AskStatus()).run_state.final_versions

@@ -7,10 +7,25 @@ from pydantic import ValidationError
 
 from isles.brokers.core.limits import RoutingSettings
 from isles.brokers.monitoring.site_alerts import CYCLES_MIN
-from isles.proto.messages import AskStatus, Committed, Lease, Leave, List, Offer, Upload, Welcome
-from isles.proto.run_record import FEATURES, PRIVATE_SITES, Budget
+from isles.proto.messages import (
+    AskStatus,
+    Committed,
+    Lease,
+    Leave,
+    List,
+    Offer,
+    PrivacyReport,
+    Progress,
+    Upload,
+    Welcome,
+)
+from isles.proto.run_record import FEATURES, PACED_SITES, PRIVATE_SITES, Budget
 from isles.proto.sites import site_name
 from support.broker_harness import BrokerHarness, blob_of
+
+PACED = (PRIVATE_SITES, PACED_SITES)
+UNSPENT = PrivacyReport(ledger="ab" * 8, steps=5, epsilon=1.0, delta=1e-5)
+SPENT = UNSPENT.changed(is_spent=True)
 
 
 class Consortium:
@@ -50,6 +65,22 @@ class Consortium:
         self.outer.send(Upload(blob=blob_of(update)), update)
         commit = self._commit_of(pending, update=update, base=base, fragment=fragment, commit_id=f"{number:016x}")
         assert isinstance(self.outer.ask(commit), Committed)
+
+    def beat(self, client, seconds=1.0, **fields):
+        """Send the heartbeat of a client whose steps take `seconds`, and return its pace."""
+        self.broker.advance(0.1)
+        steps = next(self._numbers)
+        return client.ask(Progress(steps=steps, step_seconds=seconds, unpaced_step_seconds=seconds, **fields)).pace
+
+    def go_on(self, seconds, *clients):
+        for _ in range(seconds):
+            self.broker.advance(1)
+            for client in clients:
+                self.beat(client)
+
+    @property
+    def retired(self):
+        return {site.site: site.retired for site in self.status.sites if site.retired}
 
     @property
     def weights(self):
@@ -166,3 +197,90 @@ def test_a_run_without_private_data_ignores_sites_and_says_so(consortium):
     assert isinstance(answer, Welcome)
     assert (answer.sites_awaited, run.status.sites, run.weights) == (0, (), {"north-1": 0})
     assert run.alerts == {("sites.settings_unused", "")}
+
+
+def test_a_fast_site_gets_the_pace_of_the_slow_one_and_the_status_names_that(consortium):
+    run = consortium(features=PACED)
+    fast, slow = run.join("north-1", 100), run.join("south-1", 300)
+    assert run.beat(fast, 0.125) is None
+    assert run.beat(slow) is None
+    assert run.beat(fast, 0.125).step_seconds == pytest.approx(0.475 / 0.525)
+    assert [site.paced_by for site in run.status.sites] == ["south", ""]
+
+
+@pytest.mark.parametrize(
+    "stop",
+    [
+        pytest.param(lambda run, slow: slow.ask(Leave()), id="left"),
+        pytest.param(lambda run, slow: run.broker.advance(3), id="silent"),
+        pytest.param(lambda run, slow: run.beat(slow, is_draining=True), id="draining"),
+        pytest.param(lambda run, slow: run.beat(slow, privacy=SPENT), id="spent"),
+    ],
+)
+def test_nobody_waits_for_a_site_that_has_stopped(consortium, stop):
+    run = consortium(features=PACED)
+    fast, slow = run.join("north-1", 100), run.join("south-1", 300)
+    run.beat(slow)
+    assert run.beat(fast, 0.125)
+    stop(run, slow)
+    assert run.beat(fast, 0.125) is None
+
+
+@pytest.mark.parametrize(
+    ("settings", "sizes", "is_inferred", "is_paced"),
+    [
+        pytest.param({"features": (PRIVATE_SITES,)}, (100, 300), False, False, id="stored run"),
+        pytest.param({"max_site_slowdown": 1}, (100, 300), False, False, id="switched off"),
+        pytest.param({}, (0, 0), False, False, id="streams"),
+        pytest.param({}, (100, 101), True, False, id="own samplers"),
+        pytest.param({}, (100, 101), False, True, id="declared"),
+        pytest.param({}, (100, 300), True, True, id="different loaders"),
+        pytest.param({"min_sites": 2}, (100, 101), True, True, id="operator expects sites"),
+    ],
+)
+def test_only_new_runs_with_real_sites_are_paced(consortium, settings, sizes, is_inferred, is_paced):
+    run = consortium(**{"features": PACED, **settings})
+    fast = run.join("north-1", sizes[0], is_size_inferred=is_inferred)
+    run.beat(run.join("south-1", sizes[1], is_size_inferred=is_inferred))
+    assert bool(run.beat(fast, 0.125)) == is_paced
+
+
+@pytest.mark.parametrize(("features", "limit"), [(PACED, 300), ((PRIVATE_SITES,), 100)])
+def test_a_site_is_retired_while_long_away_and_a_stored_run_keeps_its_weights(consortium, features, limit):
+    run = consortium(features=features, sync={"bounded_influence": True}, site_absence_seconds=6)
+    north, south = run.join("north-1", 300), run.join("south-1", 100)
+    run.merge(north, south)
+    south.ask(Leave())
+    run.go_on(3, north)
+    assert (run.retired, run.weights) == ({}, {"north-1": 100})
+    run.go_on(5, north)
+    assert (run.retired, run.weights) == ({"south": "away"}, {"north-1": limit})
+    assert [site.intended_share for site in run.status.sites] == [1, 0]
+    run.join("south-2", 100)
+    assert (run.retired, run.weights) == ({}, {"north-1": 100, "south-2": 100})
+
+
+def test_a_pause_of_all_sites_retires_none(consortium):
+    run = consortium(site_absence_seconds=6)
+    north, south = run.join("north-1", 300), run.join("south-1", 100)
+    run.merge(north, south)
+    north.ask(Leave()), south.ask(Leave())
+    run.go_on(20)
+    run.join("north-2", 300)
+    assert not run.retired
+
+
+def test_the_end_waits_for_an_absent_site_until_it_is_retired_and_its_return_reopens_the_run(consortium):
+    run = consortium(site_absence_seconds=15)
+    north, south = run.join("north-1", 300, privacy=UNSPENT), run.join("south-1", 100, privacy=UNSPENT)
+    run.merge(north, south)
+    run.beat(north, privacy=SPENT, is_drained=True)
+    north.ask(Leave())
+    run.go_on(12)
+    assert not run.status.run_state.is_finished
+    run.go_on(20)
+    run.broker.restart()
+    assert run.status.run_state.final_versions
+    assert run.retired == {"south": "away"}
+    run.join("south-1", 100, privacy=UNSPENT)
+    assert not run.status.run_state.is_finished
