@@ -311,7 +311,9 @@ class Supervisor:
 
     def _busy(self) -> list[Event]:
         pids = {name: process.pids for name, process in self._running.items()}
-        return [Busy(*found) for found in self._activity.poll(pids, self._clock.now()).items()]
+        children = self._policy.children.values()
+        stopping_outers = {child.name for child in children if child.role == "outer" and child.killed_at is not None}
+        return [Busy(*found) for found in self._activity.poll(pids, self._clock.now(), stopping_outers).items()]
 
     def _exits(self) -> list[Event]:
         codes = {name: process.poll() for name, process in self._running.items()}
