@@ -80,6 +80,8 @@ INTERVAL_MIN: Final = 5
 """H at the start of a run. With the coarsest of CODECS, this sends under 1/100 of the bytes of fp32 data parallel."""
 COSTLY_INTERVAL_MAX: Final = 500
 """Largest H that measured times can cause. DiLoCo was published with this value."""
+RECENT_CHOICES: Final = 4
+"""Learners use the longest H of this many newest versions. Several, since each outer knows only its own load."""
 ROUNDS_MIN: Final = 10
 """Rounds per fragment that a short run should get, so that learners build on each other's work."""
 TRANSFER_ROUND_TRIPS: Final = 2

@@ -39,4 +39,6 @@ def draw_costs(incarnation: str, num_steps: int) -> SyncCosts:
         download_seconds=rng.uniform(0.0, 1.0),
         cycle_seconds=rng.uniform(0.0, 0.6),
         cycle_bytes=CYCLE_BYTES,
+        link_seconds=rng.choice((None, rng.uniform(0.0, 5.5))),  # None is from an older worker
+        payload_seconds=rng.uniform(0.0, 3.0),
     )

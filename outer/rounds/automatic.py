@@ -1,7 +1,7 @@
 """The rules of automatic synchronisation: the grace window, sync interval, codec and outer step of a round. No I/O.
 
-All inputs come from one listing and the head's moving averages. The results go into the merge record, so replay never
-evaluates these rules, and a later release may change them.
+All inputs come from one listing and the outer's load. The results go into the merge record, so replay never evaluates
+these rules, and a later release may change them.
 """
 
 from __future__ import annotations
@@ -97,15 +97,19 @@ class RoundInputs:
     """Root mean square of the median contribution; infinite if unmeasured."""
     num_model_values: int = 1
     """Values of all fragments."""
+    outer_seconds: float | None = None
+    """Time in which this outer merges and commits each of its fragments once; None if unmeasured."""
+    largest_share: float = 1.0
+    """The fraction of the model that its largest fragment holds."""
 
     def complete(self, recipe: MergeRecord) -> MergeRecord:
         """Add the choices for the automatic features of `recipe`."""
         interval = self.sync.interval_steps
         if AUTO_INTERVAL in recipe.features:
-            interval, limit = self._interval(recipe.averages)
+            interval, limit = self.interval()
             recipe = recipe.changed(interval_steps=interval, interval_limit=limit)
         if AUTO_CODEC in recipe.features:
-            recipe = recipe.changed(codec=self._codec(interval, recipe.averages))
+            recipe = recipe.changed(codec=self.codec(interval))
         if AUTO_OUTER_STEP in recipe.features:
             momentum_min = MOMENTUM_MIN if ADAPTIVE_WHITENING in recipe.features else 0.0
             rule, rate, momentum = self._outer_step(interval, momentum_min)
@@ -146,37 +150,48 @@ class RoundInputs:
             return False
         return (self.head.version + 1) * self.delta_rms < WHITENING_DISTANCE
 
-    def _link_latency(self) -> float:
-        """Seconds on the links from a round's first delta to its version: two uploads in turn, then a download."""
-        return _slowest(self.learners, lambda costs: 2 * costs.upload_seconds + costs.download_seconds)
+    def _link_seconds(self, costs: SyncCosts) -> float:
+        """Time for which one payload of each fragment occupies the slower direction."""
+        if costs.link_seconds is None:  # an older worker reports only its slowest fragment
+            return _transfer_seconds(costs) / self.largest_share
+        return costs.link_seconds
 
     @property
     def _longest(self) -> int:
         """The largest H that leaves the run enough rounds."""
         return max(1, int(self._run_steps / ROUNDS_MIN))
 
-    def _bounds(self, averages: Averages) -> dict[str, float]:
+    def bounds(self) -> dict[str, float]:
         """Return the smallest H that each limit allows."""
-        sync, step = self.sync, self._step_seconds
+        step = self._step_seconds
         overhead = median_of_known(one.costs.cycle_seconds for one in self.learners if one.is_live and one.costs)
-        transfer = _slowest(self.learners, _transfer_seconds)
         return {
             "schedule": min(FREE_INTERVAL_MAX, max(INTERVAL_MIN, math.sqrt(self._progress * self._run_steps) / 2)),
             "overhead": (0.5 + self._progress) * overhead / OVERHEAD_MAX / step,
-            "link": HEADROOM * max(self._link_latency(), sync.num_fragments * transfer) / step,
-            "outer": HEADROOM * sync.num_fragments * averages.sync_seconds / step,
+            "link": HEADROOM * max(_slowest(self.learners, _latency_seconds), self._slowest_link_seconds) / step,
+            "outer": self._inherited_bound if self.outer_seconds is None else HEADROOM * self.outer_seconds / step,
         }
 
-    def _interval(self, averages: Averages) -> tuple[int, str]:
+    @property
+    def _slowest_link_seconds(self) -> float:
+        return _slowest(self.learners, self._link_seconds, STRAGGLER_SECONDS / self.largest_share)
+
+    @property
+    def _inherited_bound(self) -> int:
+        """The limit `outer` of the previous outer, if it decided H."""
+        recipe = self.head.recipe
+        return recipe.interval_steps if recipe and recipe.interval_limit == "outer" else 0
+
+    def interval(self) -> tuple[int, str]:
         """Return H, and the name of the limit that decided it."""
-        bounds = self._bounds(averages)
+        bounds = self.bounds()
         limit = max(bounds, key=bounds.__getitem__)
         interval, limit = min((min(bounds[limit], COSTLY_INTERVAL_MAX), limit), (self._longest, "budget"))
         capped = CAP_HEADROOM * capped_period_seconds(self.learners, self.bandwidth_mbit) / self._step_seconds
         interval, limit = max((interval, limit), (capped, "cap"))
         return math.ceil(min(interval, INTERVAL_STEPS_MAX)), limit
 
-    def _codec(self, interval: int, averages: Averages) -> str:
+    def codec(self, interval: int) -> str:
         """Return the finest codec that keeps the run within BITS_PER_STEP, and whose bytes do not lengthen H.
 
         Measured times are divided by the measured bytes, so the result does not depend on the previous codec.
@@ -184,12 +199,12 @@ class RoundInputs:
         sizes = [one.costs.cycle_bytes for one in self.learners if one.is_live and one.costs and one.costs.cycle_bytes]
         if not sizes:
             return CODECS[0]
-        step, transfer = self._step_seconds, _slowest(self.learners, _transfer_seconds)
-        bounds = self._bounds(averages) | {"link": HEADROOM * (self._link_latency() - 3 * transfer) / step}
+        step, payloads = self._step_seconds, _slowest(self.learners, _payload_seconds)
+        bounds = self.bounds() | {"link": HEADROOM * (_slowest(self.learners, _latency_seconds) - payloads) / step}
         unloaded = math.ceil(min(interval, max(bounds.values())))  # H if payloads took no time
         mean = min(self._longest, max((bounds | {"schedule": _mean_scheduled(self._run_steps)}).values()))
         loaded = max(
-            HEADROOM * max(3, self.sync.num_fragments) * transfer,
+            HEADROOM * max(payloads, self._slowest_link_seconds),
             CAP_HEADROOM * capped_period_seconds(self.learners, self.bandwidth_mbit),
         )
         steps_per_bit = loaded / step / (8 * statistics.median(sizes) / self.num_model_values)
@@ -224,7 +239,20 @@ def _transfer_seconds(costs: SyncCosts) -> float:
     return max(costs.upload_seconds, costs.download_seconds) - TRANSFER_ROUND_TRIPS * costs.round_trip_seconds
 
 
-def _slowest(learners: Sequence[LearnerInfo], seconds: Callable[[SyncCosts], float]) -> float:
+def _payload_seconds(costs: SyncCosts) -> float:
+    """The part of `_latency_seconds` that grows with the payloads."""
+    return 3 * _transfer_seconds(costs) if costs.link_seconds is None else costs.payload_seconds
+
+
+def _latency_seconds(costs: SyncCosts) -> float:
+    """Time on a free link from a round's first delta to its version: two uploads in turn, then a download."""
+    measured = 2 * costs.upload_seconds + costs.download_seconds
+    return min(measured, 3 * TRANSFER_ROUND_TRIPS * costs.round_trip_seconds + _payload_seconds(costs))
+
+
+def _slowest(
+    learners: Sequence[LearnerInfo], seconds: Callable[[SyncCosts], float], tolerated: float = STRAGGLER_SECONDS
+) -> float:
     """Return the longest time of the live learners. It is limited if fewer than half of them are far slower."""
     times = [max(0.0, seconds(one.costs)) for one in learners if one.is_live and one.costs] or [0.0]
-    return min(max(times), max(STRAGGLER_SECONDS, STRAGGLER_FACTOR * statistics.median_high(times)))
+    return min(max(times), max(tolerated, STRAGGLER_FACTOR * statistics.median_high(times)))

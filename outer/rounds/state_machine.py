@@ -46,6 +46,7 @@ from isles.outer.rounds.events import (
     TimerFired,
 )
 from isles.outer.rounds.grace_window import grace_seconds, typical_step_seconds, updated
+from isles.outer.rounds.load import OuterLoad
 from isles.outer.rounds.merge_record import clipped, make_merge_record
 from isles.outer.rounds.quorum import able_learners, has_everyone, has_quorum, live_learners, num_present
 from isles.outer.rounds.weights import by_name, token_weight
@@ -174,6 +175,7 @@ class RoundStateMachine:
         list_seconds: float = LIST_SECONDS,
         limits: Limits = DEFAULT_LIMITS,
         num_required: int = 0,
+        load: OuterLoad | None = None,
     ) -> None:
         """Start in standby. Merging pauses below `num_required` live learners, which only fragment 0 logs."""
         self.fragment = fragment
@@ -183,6 +185,7 @@ class RoundStateMachine:
         self._features = features
         self._bandwidth_mbit = bandwidth_mbit
         self._num_values, self._num_model_values = num_values, num_model_values
+        self._load = load or OuterLoad([num_values] * max(sync.num_fragments, fragment + 1))
         self._merged_at = -math.inf
         """When this outer began the merge that it last committed."""
         self.state = State.STANDBY
@@ -294,10 +297,12 @@ class RoundStateMachine:
             return []
         out = self._stand_by()
         self.epoch, self.state = epoch, State.IDLE
+        self._load.leased.add(self.fragment)
         return [*out, *self._list(now), *self._set_timer()]
 
     def _stand_by(self) -> list[Instruction]:
         known = self._results.ids
+        self._load.leased.discard(self.fragment)
         self.state = State.STANDBY
         self._reset()
         return [ForgetPayloads(known)] if known else []
@@ -499,6 +504,8 @@ class RoundStateMachine:
                 self._bandwidth_mbit,
                 delta_rms,
                 self._num_model_values,
+                self._load.cycle_seconds,
+                self._load.largest_share,
             ).complete(recipe)
         self._plan = Plan(self.fragment, self.epoch, self._head, contributions, recipe)
         self.state, self._merging_since = State.MERGING, now
@@ -524,6 +531,7 @@ class RoundStateMachine:
         if self.state is not State.COMMITTING or plan is None:
             return []
         self._sync_seconds, self._merged_at = now - self._merging_since, self._merging_since
+        self._load.merges.add_span(self.fragment, self._merging_since, now)
         out: list[Instruction] = [
             self._log(
                 "info",

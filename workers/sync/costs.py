@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-import statistics
-from typing import Final, Literal
+from collections.abc import Sequence
+from typing import Final, Literal, get_args
 
 from isles.proto.automatic import TRANSFER_ROUND_TRIPS
 from isles.proto.messages import COST_SECONDS_MAX, SyncCosts
+from isles.proto.work_meter import WorkMeter
 
 Measure = Literal["round_trip", "upload", "download", "bytes_up", "bytes_down", "submit", "apply", "encode", "decode"]
 
 BLOCKING: Final[tuple[Measure, ...]] = ("submit", "apply")
 BACKGROUND: Final[tuple[Measure, ...]] = ("encode", "decode")
+TRANSFERS: Final[tuple[Measure, ...]] = ("upload", "download")
 
-SAMPLES: Final = 3
-"""Samples kept per measure and fragment. Their median ignores one outage, and follows a change in two rounds."""
 UNMEASURED_ROUND_TRIPS: Final = 3
 """Assumed duration of an upload until one has been measured."""
 
@@ -22,22 +22,22 @@ UNMEASURED_ROUND_TRIPS: Final = 3
 class CostMeter:
     """Recent samples of one learner. Any thread may add samples, as long as each measure has one writer."""
 
-    def __init__(self, num_fragments: int, *, shares_cpu: bool) -> None:
-        """With `shares_cpu`, the model trains on the CPU, so that background coding also takes time from it."""
-        self._num_fragments = num_fragments
+    def __init__(self, sizes: Sequence[int], *, shares_cpu: bool) -> None:
+        """`sizes` are the values in each fragment. With `shares_cpu`, background coding takes time from training."""
+        sizes = [1] * (sizes + 1) if isinstance(sizes, int) else sizes
+        self._sizes = sizes
         self._overheads: tuple[Measure, ...] = BLOCKING + BACKGROUND if shares_cpu else BLOCKING
-        self._samples: dict[tuple[Measure, int], tuple[float, ...]] = {}
-        self._medians: dict[Measure, dict[int, float]] = {}
+        self._meters = {measure: WorkMeter(sizes) for measure in get_args(Measure)}
+        self._occupied = {measure: WorkMeter(sizes) for measure in TRANSFERS}
+        """Transfer times without round trips, and without the wait for other fragments."""
         self._started: dict[tuple[Measure, int], float] = {}
 
     def add(self, measure: Measure, value: float, fragment: int = 0) -> None:
         """Record a duration in seconds, or a size in bytes."""
-        earlier = self._samples.get((measure, fragment), ())
-        recent = self._samples[measure, fragment] = (*earlier, max(0.0, value))[-SAMPLES:]
-        self._medians.setdefault(measure, {})[fragment] = statistics.median_low(recent)
+        self._meters[measure].add(fragment, value)
 
     def start(self, measure: Measure, now: float, fragment: int = 0) -> None:
-        """Start timing, unless this measure is being timed already."""
+        """Start timing a transfer, unless it is being timed already."""
         self._started.setdefault((measure, fragment), now)
 
     def stop(self, measure: Measure, now: float, fragment: int = 0, share: float = 1.0) -> None:
@@ -45,6 +45,7 @@ class CostMeter:
         if (started := self._started.pop((measure, fragment), None)) is not None:
             latency = min(now - started, TRANSFER_ROUND_TRIPS * self._largest("round_trip"))
             self.add(measure, latency + share * (now - started - latency), fragment)
+            self._occupied[measure].add_span(fragment, min(now, started + latency), now, share)
 
     def cancel(self, measure: Measure, fragment: int = 0) -> None:
         self._started.pop((measure, fragment), None)
@@ -56,21 +57,23 @@ class CostMeter:
     def report(self) -> SyncCosts:
         """Summarise the samples for PROGRESS."""
         round_trip = self._largest("round_trip")
+        up, down = (self._occupied[measure].estimates() for measure in TRANSFERS)
+        overhead = sum(sum(self._meters[measure].estimates()) for measure in self._overheads)
         return SyncCosts(
             round_trip_seconds=round_trip,
             upload_seconds=self._largest("upload") or min(COST_SECONDS_MAX, UNMEASURED_ROUND_TRIPS * round_trip),
             download_seconds=self._largest("download"),
-            cycle_seconds=min(COST_SECONDS_MAX, sum(map(self._per_cycle, self._overheads))),
-            cycle_bytes=round(max(self._per_cycle("bytes_up"), self._per_cycle("bytes_down"))),
+            cycle_seconds=min(COST_SECONDS_MAX, overhead),
+            cycle_bytes=round(max(self._cycle_bytes("bytes_up"), self._cycle_bytes("bytes_down"))),
+            link_seconds=min(COST_SECONDS_MAX, max(sum(up), sum(down))) if up or down or round_trip else None,
+            payload_seconds=min(COST_SECONDS_MAX, 2 * max(up, default=0.0) + max(down, default=0.0)),
         )
 
-    def _values(self, measure: Measure) -> list[float]:
-        return list(self._medians.get(measure, {}).values()) or [0.0]
-
     def _largest(self, measure: Measure) -> float:
-        return min(COST_SECONDS_MAX, max(self._values(measure)))
+        return min(COST_SECONDS_MAX, max(self._meters[measure].medians().values(), default=0.0))
 
-    def _per_cycle(self, measure: Measure) -> float:
-        """Sum over the fragments. Those without a sample count as the mean of the others."""
-        values = self._values(measure)
-        return sum(values) * max(1.0, self._num_fragments / len(values))
+    def _cycle_bytes(self, measure: Measure) -> float:
+        """Sum over the fragments. Those without a sample get the bytes per value of the others."""
+        medians = self._meters[measure].medians()
+        num_measured = sum(self._sizes[fragment] for fragment in medians)
+        return sum(medians.values()) * sum(self._sizes) / max(1, num_measured)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from isles.proto.automatic import COSTLY_INTERVAL_MAX, INTERVAL_MIN
+from isles.proto.automatic import COSTLY_INTERVAL_MAX, INTERVAL_MIN, RECENT_CHOICES
 from isles.proto.run_record import SyncSettings
 
 INTERVAL_FACTOR_MAX: Final = 8
@@ -26,10 +26,11 @@ class SyncInterval:
         self._typical_seconds = self._own_seconds = 0.0
 
     def follow(self, fragment: int, interval_steps: int, *, is_new: bool = True) -> None:
-        """Take the choice that came with a version, if any. The longest of all fragments applies."""
+        """Take the choice that came with a version, if any. The longest of the newest choices applies."""
         if self.is_automatic and interval_steps and (is_new or fragment not in self._chosen):
             if fragment not in self._chosen:  # it may stem from a bandwidth cap that was since lifted
                 interval_steps = min(interval_steps, COSTLY_INTERVAL_MAX)
+            self._chosen.pop(fragment, None)  # keeps the choices in the order of their arrival
             self._chosen[fragment] = interval_steps
             self._update()
 
@@ -39,7 +40,7 @@ class SyncInterval:
         self._update()
 
     def _update(self) -> None:
-        shared = max(self._chosen.values(), default=self._initial)
+        shared = max(list(self._chosen.values())[-RECENT_CHOICES:], default=self._initial)
         self.steps = scaled_interval(shared, typical_seconds=self._typical_seconds, own_seconds=self._own_seconds)
 
 

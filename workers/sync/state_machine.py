@@ -15,6 +15,7 @@ from math import ceil
 from types import MappingProxyType
 from typing import Final
 
+from isles.proto.automatic import RECENT_CHOICES
 from isles.proto.ids import ContributionId
 from isles.proto.messages import UNUSED_REASON, Expired, Fenced, Merged, Rejected, Row
 from isles.proto.run_record import SyncSettings
@@ -352,7 +353,8 @@ class SyncStateMachine:
                 return 0
             if state.can_contribute:
                 longest = max(longest, state.clock)
-        return 0 if self._is_draining else max(0, self._interval.steps - 1 - longest)
+        remaining = min(self._interval.steps - longest, self._steps_until_turn())
+        return 0 if self._is_draining else max(0, remaining - 1)
 
     def _process_pending(self, state: FragmentSyncState) -> list[Instruction]:
         """Process a fragment's pending events at a boundary."""
@@ -468,7 +470,21 @@ class SyncStateMachine:
             due = due[: ceil(len(self._states) / self._interval.steps)]
         if due and self._interval.is_automatic and self._is_too_soon(due[0]):
             due = []
+        if not urgent and not due and self._steps_until_turn() <= 0:
+            oldest = max(self._trained, key=lambda state: state.clock)
+            due = [oldest] if self._is_able(oldest) else []
         return [self._submit_delta(state) for state in (*urgent, *due)]
+
+    def _steps_until_turn(self) -> int:
+        """Return the steps until the oldest fragment is submitted even if it is not due; H if that never happens.
+
+        After H has jumped, nothing is due for a whole interval, and so no version could correct it. One fragment every
+        H / P steps is the traffic that H allows anyway.
+        """
+        trained, interval = self._trained, self._interval
+        if not interval.is_automatic or len(trained) <= RECENT_CHOICES:
+            return interval.steps
+        return ceil(interval.steps / len(trained)) - min(state.clock for state in trained)
 
     def _is_too_soon(self, due: FragmentSyncState) -> bool:
         """Return whether another fragment was just submitted. Waiting spreads them out again after H has grown."""

@@ -133,7 +133,11 @@ def test_a_slow_outer_lengthens_the_interval(start, rows, learners):
     harness = start()
     commit(harness, rows, learners, seconds=2)
     record = harness.merge_all(rows, learners, version=1).recipe
-    assert (record.interval_steps, record.interval_limit) == (160, "outer")
+    assert (record.interval_steps, record.interval_limit) == (40, "outer")
+    successor = start()
+    successor.deliver_listing(rows, learners, 2, recipe=record)
+    successor.pass_screen(*rows)
+    assert successor.one(Merge).plan.recipe.interval_steps == 40
 
 
 @pytest.mark.parametrize(

@@ -271,7 +271,7 @@ def test_progress_reports_the_measured_link_times(harness):
 def test_the_overhead_includes_the_cpu_time_of_messaging(harness, monkeypatch):
     monkeypatch.setattr("isles.workers.comm.thread.time.thread_time", lambda: 0.25)  # none passes in the worker
     harness.encode(torch.ones(harness.flat.num_values[0]))
-    assert harness.comm_thread.costs.report().cycle_seconds == 0.25 * SYNC.num_fragments
+    assert harness.comm_thread.costs.report().cycle_seconds == 0.25
 
 
 @pytest.mark.parametrize(("has_dynamic_interval", "wanted"), [(False, []), (True, [StepTimesReported(0.25, 0.5)])])

@@ -34,7 +34,7 @@ class OnePayload:
 
     def __init__(self, payloads: dict[ContributionId, bytes]) -> None:
         self.mailbox = Mailbox()
-        self.costs = CostMeter(1, shares_cpu=True)
+        self.costs = CostMeter([1], shares_cpu=True)
         self.payloads = payloads
 
     def submit(self, instruction: Any, *, is_urgent: bool = True) -> None:

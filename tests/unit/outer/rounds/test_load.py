@@ -1,0 +1,79 @@
+"""H follows the summed work of all fragments, on a virtual clock. Steps take 0.1 s."""
+
+import pytest
+
+from isles.outer.rounds.events import LeaseGranted, LeaseLost, Merged
+from isles.outer.rounds.load import OuterLoad
+from isles.outer.rounds.state_machine import RoundStateMachine
+from isles.proto.automatic import AUTOMATIC
+from isles.proto.messages import Committed
+from isles.proto.run_record import Budget, SyncSettings
+from isles.workers.sync.costs import CostMeter
+
+EMBEDDING = [73] + [1] * 23
+MODELS = [[24] * 4, [4] * 24, [1] * 96, EMBEDDING]
+"""Each has 96 values, which take 12 s."""
+SECONDS_PER_VALUE = 0.125
+
+
+@pytest.fixture
+def make_outer(make_harness):
+    def make(sizes, num_outers=1, num_merges=1):
+        load, sync, harnesses = OuterLoad(sizes, num_merges), SyncSettings(num_fragments=len(sizes)), []
+        for fragment in range(len(sizes)):
+            harness = make_harness(has_lease=False)
+            harness.rounds = RoundStateMachine(fragment, sync, Budget(tokens=10**9), features=AUTOMATIC, load=load)
+            harness.handle(LeaseGranted(1))
+            if fragment % num_outers:
+                harness.handle(LeaseLost())
+            else:
+                harnesses.append(harness)
+        return harnesses
+
+    return make
+
+
+@pytest.fixture
+def choose_after_burst(make_outer, rows, learners):
+    def choose(sizes, num_outers=1, num_merges=1, cold_seconds=0):
+        """Close a round of every fragment at once, work off the queue, and return the next choice."""
+        harnesses, lanes = make_outer(sizes, num_outers, num_merges), [cold_seconds] * num_merges
+        for harness in harnesses:
+            harness.handle(Merged(harness.merge_all(rows, learners), harness.blobs))
+            lanes.sort()
+            lanes[0] += SECONDS_PER_VALUE * sizes[harness.rounds.fragment]
+            harness.clock.advance(lanes[0])
+        for harness in sorted(harnesses, key=lambda harness: harness.clock.now()):
+            harness.handle(Committed(fragment=harness.rounds.fragment, version=1))
+        record = harnesses[0].merge_all(rows, learners, version=1).recipe
+        assert record.interval_limit == "outer"
+        return record.interval_steps
+
+    return choose
+
+
+@pytest.mark.parametrize("sizes", MODELS)
+@pytest.mark.parametrize(("num_outers", "num_merges"), [(1, 1), (2, 1), (1, 4), (2, 2)])
+def test_outers_and_merges_share_the_work_of_all_fragments(choose_after_burst, sizes, num_outers, num_merges):
+    expected = 240 // num_outers // num_merges
+    if sizes is EMBEDDING:  # whose own merge takes 91.25 steps
+        expected = {(1, 1): 240, (2, 1): 210}.get((num_outers, num_merges), 183)
+    assert choose_after_burst(sizes, num_outers, num_merges) == expected
+
+
+def test_a_cold_merge_and_the_queue_behind_it_barely_count(choose_after_burst):
+    assert choose_after_burst([4] * 24, cold_seconds=600) == 270
+
+
+@pytest.mark.parametrize("sizes", MODELS)
+@pytest.mark.parametrize("num_learners", [1, 2, 16])
+def test_a_link_carries_each_fragment_once(make_outer, make_learner, make_contribution, sizes, num_learners):
+    meter, now = CostMeter(sizes, shares_cpu=False), 0
+    for fragment, size in enumerate(sizes):
+        now += SECONDS_PER_VALUE * size
+        meter.start("download", 0, fragment)
+        meter.stop("download", now, fragment)
+    names = [f"l{number}" for number in range(num_learners)]
+    learners = [make_learner(name, costs=meter.report()) for name in names]
+    record = make_outer(sizes)[0].merge_all(list(map(make_contribution, names)), learners).recipe
+    assert (record.interval_steps, record.interval_limit) == (240, "link")
