@@ -15,6 +15,7 @@ AFTER_EVENT: Final[Mapping[str, Mapping[str, str]]] = {
     "worker": {
         FIRST: LOADING,
         "process.loaded": "preparing the data",
+        "run.awaited": "waiting for the first worker",
         "steps.planned": "loading the model",  # unless the next two follow, as they do with --model
         "data.prepared": "planning memory use",
         "memory.planned": "loading the model",

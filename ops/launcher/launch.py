@@ -17,7 +17,7 @@ from isles.ops.admin.reconfigure import Changes, format_changes
 from isles.ops.format import make_console
 from isles.ops.hosts.logins import Logins
 from isles.ops.launcher.child_process import child_environment
-from isles.ops.launcher.founders import has_private_data, waiting_flags
+from isles.ops.launcher.founders import awaited_sites, has_private_data, waiting_flags
 from isles.ops.launcher.gpus import num_required
 from isles.ops.launcher.host_plans import HostPlanner
 from isles.ops.launcher.keys import make_run_keys, site_key_names
@@ -40,7 +40,7 @@ from isles.proto.config.loader import Config
 from isles.proto.config.settings import RunSettings
 from isles.proto.config.timeouts import check_times
 from isles.proto.observability.logs import Logger, identify, make_logger
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run_record import PRIVATE_SITES, Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address, is_loopback
 from isles.workers.settings import EVALUATOR_DEVICE_VARIABLE, WORKER_DEVICES_VARIABLE, EvaluatorSettings, WorkerSettings
@@ -167,6 +167,9 @@ class Launch:
         policy.unreachable_seconds = planner.broker_timeout_seconds
         view = self._view(policy, clock.now())
         lines = {name: line for name, (_, line) in children.items()}
+        policy.awaited_sites = self._awaited_sites()
+        if policy.awaited_sites:
+            lines["broker"] += ["--min-sites", str(len(policy.awaited_sites))]
         chaos = self._chaos_session(lines, policy)
         display = make_display(make_console(), is_silent=self.is_json)
         supervisor = Supervisor(
@@ -183,6 +186,12 @@ class Launch:
         with chaos or nullcontext():
             end = supervisor.run()
         return end, policy.culprit, chaos
+
+    def _awaited_sites(self) -> dict[str, list[str]]:
+        if self.script or (self.record is not None and PRIVATE_SITES not in self.record.features):
+            return {}
+        keys, has_epochs = key_names(self.folder, self.config, self.state), bool(self.folder.read_epoch_size())
+        return awaited_sites(self.config, self.state.worker_settings, keys, has_epochs=has_epochs)
 
     def _process_settings(self, lines: dict[str, list[str]]) -> ProcessSettings:
         up = self.config.section("up", UpSettings)
@@ -285,13 +294,6 @@ def key_names(folder: RunFolder, config: Config, state: State) -> dict[str, str]
     return site_key_names(folder.keys, regions, data)
 
 
-def _site_flags(folder: RunFolder, config: Config, state: State) -> list[str]:
-    """Wait for every local site if the sites set the run's length, which the fastest of them would otherwise decide."""
-    num_local = len(set(key_names(folder, config, state).values()))
-    is_race = has_private_data(config) and 1 < config.section("broker", BrokerSettings).min_sites < num_local
-    return ["--min-sites", str(num_local)] if is_race and folder.read_epoch_size() else []
-
-
 def commands(folder: RunFolder, config: Config, state: State) -> dict[str, tuple[Role, list[str]]]:
     """Return each child's role and command line by name, in start order."""
     settings = config.section("up", UpSettings)
@@ -300,7 +302,7 @@ def commands(folder: RunFolder, config: Config, state: State) -> dict[str, tuple
         return [role, *own, "--config", str(config), "--log-file", str(folder.log(name)), "--exit-with-parent"]
 
     children: dict[str, tuple[Role, list[str]]] = {
-        "broker": ("broker", command("broker", "broker", *_site_flags(folder, config, state))),
+        "broker": ("broker", command("broker", "broker")),
     }
     for name in settings.relay_names.values():
         children[name] = ("relay", command("broker", name, config=folder.relay_config(name)))

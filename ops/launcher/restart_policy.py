@@ -288,6 +288,8 @@ class RestartPolicy:
     _asked_at: float | None = None
     """Time of the latest status request that found a run."""
     _completed_at: float | None = None
+    awaited_sites: Mapping[str, list[str]] = field(default_factory=dict)
+    """Site -> its workers, for the local sites that the launcher makes the broker wait for. Empty after the wait."""
     _is_validating: bool = False
     _stages: list[Role | Literal["finalize"]] = field(default_factory=list)
     _is_stage_begun: bool = False
@@ -452,6 +454,14 @@ class RestartPolicy:
         reason = last.failure or f"cannot use the host {last.name}: {last.host_error}"
         self._close("failed", f"{shortage}: {reason}" if len(workers) > 1 else reason, now)
 
+    def _check_awaited_sites(self, now: float) -> None:
+        """Fail a run that would wait for ever for a site whose workers were all given up."""
+        for site, workers in self.awaited_sites.items():
+            if self.status is None and all(self.children[name].failure for name in workers):
+                self.culprit = workers[0]
+                reason = self.children[self.culprit].failure
+                self._close("failed", f"site {site} cannot join (--min-sites 1 starts without it): {reason}", now)
+
     def _count_death(self, child: Child, code: int, lifetime: float) -> None:
         child.num_crashes = 1 if lifetime >= HEALTHY_SECONDS else child.num_crashes + 1
         if code in WAIT_CODES:
@@ -473,6 +483,8 @@ class RestartPolicy:
             self.rounds, self._progressed_at = observed.rounds, now
             self._cycle_seconds, self._reconnect_deadline = 0.0, None
         self._is_validating = observed.is_validating and observed.progress >= 1
+        if not observed.sites_awaited:
+            self.awaited_sites = {}
         if observed.sites_awaited or self._is_validating:
             self._progressed_at, self._reconnect_deadline = now, None
         self._cycle_seconds = max(self._cycle_seconds, observed.cycle_seconds)
@@ -569,6 +581,7 @@ class RestartPolicy:
         """Advance through the shutdown stages as far as possible."""
         if self.status is None and self._completed_at is None:
             self._check_workers_left(now)
+            self._check_awaited_sites(now)
         if self.status is None and self._is_complete(now):
             self._close("finished", "the budget is reached", now)
         elif self.has_script and self._completed_at is None and self._have_workers_ended() and self._is_current(now):

@@ -6,6 +6,8 @@ import signal
 
 import pytest
 
+from isles.ops.admin.reconfigure import read_record
+from support.text_classifiers import save_classifier, write_table
 from support.wait import WAIT_SECONDS, until
 
 
@@ -74,3 +76,22 @@ def test_two_sites_wait_for_each_other_survive_a_kill_and_validate_the_final_mod
     for command in ("check", "replay"):
         result = run.isles(command, run.run_dir)
         assert result.returncode == 0, result.stdout + result.stderr
+
+
+@pytest.mark.long
+def test_an_epoch_covers_both_sites_and_the_labels_are_the_operators(small_run, tmp_path):
+    run, small = small_run, write_table(tmp_path / "eu.csv", {"tool": "saw"})
+    task = (f"--model={save_classifier(tmp_path / 'base')}", f"--data={write_table(tmp_path / 'us.csv')}", "--epochs=2")
+    sites = ("--private-data", "--workers=us=1,eu=1", f"--set=worker.eu-0.data={small}")
+    summary = run.finish(run.start(*task, *sites, "--no-evaluator", "--step-seconds=0.3"))
+    record = read_record(run.run_dir / "store")
+    sizes = [site["num_examples"] for site in summary["sites"]]
+    assert len(sizes) == 2
+    assert summary["tokens_merged"] >= record.budget.tokens == 2 * sum(sizes)
+    assert float((run.run_dir / "tokens_per_epoch").read_text()) == sum(sizes)
+    exported = json.loads((run.run_dir / "model" / "config.json").read_text())
+    assert list(exported["id2label"].values()) == ["animal", "colour", "tool"]
+
+    again = run.isles("up", run.run_dir, "--epochs=2")
+    assert again.returncode == 0, again.stderr
+    assert read_record(run.run_dir / "store") == record

@@ -5,13 +5,12 @@ from threading import Event
 
 import pytest
 
-from isles.ops.launcher.founders import waiting_flags
-from isles.ops.launcher.launch import commands
+from isles.ops.launcher.founders import awaited_sites, waiting_flags
 from isles.ops.launcher.prepare import prepare
-from isles.ops.run_dir import RunFolder, State
+from isles.ops.launcher.restart_policy import ChildExited, Observed, RestartPolicy
 from isles.ops.settings import section_models
 from isles.proto.config.loader import Override, resolve
-from isles.proto.errors import ConfigError
+from isles.proto.errors import ConfigError, OutOfMemoryError
 from isles.proto.observability.logs import ListLogger
 from isles.workers.training import await_run
 from support.text_classifiers import save_classifier, write_table
@@ -42,12 +41,30 @@ def test_a_waiting_worker_outlasts_the_join_timeout_although_it_has_a_budget(mon
     assert await_run.read_or_await(iter([None, None, "record"]).__next__, config, ListLogger(), Event()) == "record"
 
 
-def test_a_run_in_epochs_waits_for_every_local_site(tmp_path):
-    with RunFolder(tmp_path / "run") as folder:
-        config = config_of("broker.min_sites=2")
-        assert "--min-sites" not in commands(folder, config, State())["broker"][1]
-        folder.write_epoch_size(100)
-        assert commands(folder, config, State())["broker"][1][1:3] == ["--min-sites", "3"]
+@pytest.mark.parametrize(
+    ("min_sites", "has_epochs", "has_own_data", "count"),
+    [
+        (0, False, True, 3),
+        (0, True, False, 0),
+        (1, True, True, 0),
+        (2, True, False, 3),
+        (2, False, True, 0),
+        (4, True, True, 0),
+    ],
+)
+def test_every_local_site_is_awaited_where_their_order_would_matter(min_sites, has_epochs, has_own_data, count):
+    config, own = config_of(f"broker.min_sites={min_sites}"), {"eu-0.data": "eu.csv"} if has_own_data else {}
+    site_of = {"us-0": "us", "eu-0": "eu", "ap-0": "ap"}
+    assert len(awaited_sites(config, own, site_of, has_epochs=has_epochs)) == count
+
+
+@pytest.mark.parametrize(("num_awaited", "status"), [(1, "failed"), (0, None)])
+def test_a_site_that_is_given_up_ends_the_run_only_while_it_is_awaited(num_awaited, status):
+    policy = RestartPolicy.of([("us-0", "worker"), ("eu-0", "worker")], drain_seconds=1, stall_seconds=0)
+    policy.awaited_sites = {"us": ["us-0"], "eu": ["eu-0"]}
+    policy.handle(Observed(0.0, 0, 0.0, {}, sites_awaited=num_awaited), 0.0)
+    policy.handle(ChildExited("eu-0", OutOfMemoryError.exit_code), 1.0)
+    assert policy.status == status
 
 
 def test_a_site_may_have_one_label_but_no_other_label(tmp_path):
