@@ -52,6 +52,8 @@ class ChildLogs:
         """Each process and event that marks a step of its start, until the reader removes them."""
         self.tokens_per_step: dict[str, int] = {}
         """Worker -> the size of its optimizer steps."""
+        self.counts_examples = False
+        """Whether a worker has said that its task counts examples as tokens."""
         self.choices: dict[str, str] = {}
         """Each distinct choice of the `model.prepared` and `memory.planned` events -> its text, in order."""
         self.notices: list[str] = []
@@ -73,6 +75,7 @@ class ChildLogs:
                 if line["event"] in START_EVENTS:
                     self.start_events.append((child, line["event"]))
                 if line["event"] == "steps.planned":
+                    self.counts_examples |= line.get("unit") == "examples"
                     if isinstance(size := line.get("tokens_per_step"), int) and 0 < size <= BUDGET_MAX:
                         self.tokens_per_step[child] = size
                 elif line["event"] == "device.selected":
@@ -104,6 +107,12 @@ class ChildLogs:
         self._num_notices += 1
         self.notices.append(f"warning of {child}: {printable(text)}")
         return []
+
+
+def first_step_plan(logs: Path) -> Line:
+    """Return a worker's `steps.planned` event, if one is logged. It describes a task that only workers have loaded."""
+    lines = (line for path in sorted(logs.glob("*.jsonl")) for line in LogReader(path).read(READ_BYTES_MAX))
+    return next((line for line in lines if line["event"] == "steps.planned"), {})
 
 
 def _device_text(line: Line) -> str:

@@ -15,6 +15,7 @@ from rich.text import Text
 
 from isles.ops.admin.export import read_description
 from isles.ops.format import make_console
+from isles.ops.launcher.child_logs import first_step_plan
 from isles.ops.launcher.restart_policy import End
 from isles.ops.launcher.summary import Summary, summarise
 from isles.ops.launcher.summary_text import render_summary
@@ -83,10 +84,13 @@ def write_summary(
 def print_summary(folder: RunFolder, summary: Summary, budget: Budget) -> None:
     """Print the summary and suggested next commands."""
     console = make_console()
-    console.print(render_summary(summary))
+    plan = first_step_plan(folder.logs)
+    console.print(render_summary(summary, counts_examples=plan.get("unit") == "examples"))
     steps = dict(next_steps(folder, summary.status, summary.task, budget))
     if summary.sites and all(site.is_privacy_spent for site in summary.sites):  # more tokens would not help
         steps.pop("train longer", None)
+    if plan.get("can_sample") is False:
+        steps.pop("sample", None)
     for what, command in steps.items():
         console.print(Text.assemble((f"  {what:16} ", "dim"), command), soft_wrap=True)
 
@@ -130,7 +134,7 @@ def next_steps(folder: RunFolder, status: str, task: str, budget: Budget) -> lis
         ("details", f"{isles} status --run-dir {run_dir}"),
         (
             "start over",
-            f"{isles} up --run-dir {another}{' ...' if kind.needs_model else ''}, or delete {folder.path} first",
+            f"{isles} up --run-dir {another}{'' if kind.is_demo else ' ...'}, or delete {folder.path} first",
         ),
     ]
 

@@ -19,7 +19,7 @@ class StepNotice:
 
     def __init__(self, tokens_per_epoch: float, unit: str = "tokens") -> None:
         """`tokens_per_epoch` is 0 unless the user counts in epochs. `unit` is the word for the task's tokens."""
-        self._unit = unit
+        self.unit = unit
         self.tokens_per_epoch = tokens_per_epoch
         self._num_announced: int | None = None
 
@@ -49,7 +49,7 @@ class StepNotice:
         if count.num_steps == self._num_announced:
             return []
         self._num_announced = count.num_steps
-        line = _describe(count.num_steps, progress, len(workers), sizes, self._unit)
+        line = _describe(count.num_steps, progress, len(workers), sizes, self.unit)
         return [line, f"warning: {count.warning}"] if count.warning else [line]
 
 

@@ -475,6 +475,8 @@ class Supervisor:
                     self._policy.last_warning = f"last {warning_line(warned, 0)}"
             self._view.notices += self._logs.notices
             self._logs.notices.clear()
+            if self._logs.counts_examples:
+                self._view.token_unit = self._step_notice.unit = "examples"
 
     def _note_start(self) -> None:
         """Follow what each process does until it is at work, and announce the run's optimizer steps."""

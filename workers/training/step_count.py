@@ -66,8 +66,7 @@ def counts_in_epochs(config: Config) -> bool:
 
 def token_unit(task: BaseTask) -> str:
     """Return the word for what a task counts as tokens. A classifier counts each example as one."""
-    splitter = task.micro_batching
-    return "examples" if splitter is not None and splitter.example_tokens_max == 1 else "tokens"
+    return "examples" if task.counts_examples else "tokens"
 
 
 def log_steps(
@@ -77,14 +76,15 @@ def log_steps(
     tokens_per_step = max(1, task.tokens_per_batch) * num_ranks
     tokens_per_step *= config.section("worker", WorkerSettings).gradient_accumulation
     size = f"{tokens_per_step:,} {token_unit(task)}"
+    fields = {"tokens_per_step": tokens_per_step, "unit": token_unit(task), "can_sample": task.can_sample}
     if budget.tokens is None:
         text = f"An optimizer step has about {size}."
-        logger.info("steps.planned", tokens_per_step=tokens_per_step, num_steps=None, text=text)
+        logger.info("steps.planned", num_steps=None, text=text, **fields)
         return
     has_epochs = counts_in_epochs(config) and not task.is_streamed
     tokens_per_epoch = epoch_size(task, record) if has_epochs else None
     count = StepCount(budget, tokens_per_step, tokens_per_epoch or 0.0)
     text = f"Optimizer steps of all workers together: about {count.num_steps:,}, at {size} each."
-    logger.info("steps.planned", tokens_per_step=tokens_per_step, num_steps=count.num_steps, text=text)
+    logger.info("steps.planned", num_steps=count.num_steps, text=text, **fields)
     if count.warning:
         logger.warning("steps.few", num_steps=count.num_steps, text=count.warning)
