@@ -63,7 +63,7 @@ def test_a_custom_tasks_folder_is_exported_only_if_the_task_is_named(small_run, 
     (tmp_path / "a.csv").write_text("text,score\n" + "cat,0.5\nred,2\n" * 40)
     task, flags = "--task=scoring_task:Scores", (f"--model={model}", "--data=a.csv", "--lora-rank=4", "--lr=0.01")
     small_run.finish(small_run.start(task, *flags, "--workers=1", "--epochs=4"))
-    assert (small_run.run_dir / "model" / "adapter_config.json").is_file()
+    assert (small_run.run_dir / "model" / "adapter" / "adapter_config.json").is_file()
 
     export = ("export", small_run.run_dir, "--merge", "--output=merged")
     assert "Pass --task" in small_run.isles(*export).stderr

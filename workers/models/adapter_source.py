@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import copy
 import json
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+import torch
 from safetensors.torch import load_file
 from torch import Tensor
 
@@ -127,6 +129,25 @@ class AdaptedSource(ModelSource):
     @property
     def classes(self) -> list[str]:
         return self.adapter.classes or super().classes
+
+    @cached_property
+    def trained_classes(self) -> list[str]:
+        """Peft saves no class names, so the number of classes may have to be read from the adapter's head."""
+        if self.adapter.classes:
+            return self.adapter.classes
+        tensors = {name.removeprefix("base_model.model."): values for name, values in self.adapter.tensors().items()}
+        fewer, more = self._shapes(2), self._shapes(3)
+        counts = [len(values) for name, values in tensors.items() if fewer.get(name) != more.get(name)]
+        if not counts:
+            return super().trained_classes
+        return self.classes if counts[0] == len(self.classes) else [f"LABEL_{number}" for number in range(counts[0])]
+
+    def _shapes(self, num_labels: int) -> dict[str, torch.Size]:
+        config = copy.deepcopy(self.config)
+        config.num_labels = num_labels
+        with torch.random.fork_rng(devices=[]), torch.device("meta"):
+            model = self.load(config, torch.float32, from_scratch=True)
+        return {name: parameter.shape for name, parameter in model.named_parameters()}
 
     @property
     def processor_folder(self) -> Path:

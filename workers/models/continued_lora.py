@@ -16,8 +16,12 @@ from isles.workers.models.pretrained import classifier_heads
 from isles.workers.models.structure import other_towers
 
 
-def continue_lora(model: Any, source: AdaptedSource, dropout: float, *, with_weights: bool) -> Any:
+def continue_lora(
+    model: Any, source: AdaptedSource, dropout: float, *, with_weights: bool, has_new_classes: bool
+) -> Any:
     """Freeze `model` and add the adapter of `source`, with its weights unless `model` is on the meta device.
+
+    With `has_new_classes`, the model's head takes the place of the adapter's.
 
     Raises:
         UsageError: If the adapter does not fit the model.
@@ -38,7 +42,6 @@ def continue_lora(model: Any, source: AdaptedSource, dropout: float, *, with_wei
     except (ValueError, TypeError, IndexError) as error:
         raise UsageError(f"--model {adapter.name} does not fit its base model {source.name}: {error}") from error
     if with_weights:
-        has_new_classes = not head.is_causal and list(model.config.id2label.values()) != source.classes
         _load(wrapped, adapter, source.name, heads, has_new_classes=has_new_classes)
     for tower in other_towers(model).values() if head.is_causal else ():
         tower.requires_grad_(False)  # text gives its adapters no gradient; they are saved as they came

@@ -9,12 +9,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
-from torch import nn
+from torch import Tensor, nn
 
 from isles.proto.errors import ConfigError
 from isles.workers.bitsandbytes_import import import_bitsandbytes
 from isles.workers.models import structure
 from isles.workers.models.expert_adapters import keep_expert_adapters_apart
+from isles.workers.models.heads import output_embeddings, outside_body
 from isles.workers.models.lora_targets import checked_names, named_modules, short_names, target_options
 from isles.workers.models.pretrained import ModelSource, classifier_heads
 from isles.workers.models.token_rows import can_train_rows, keep_rows_apart
@@ -109,6 +110,11 @@ def save_adapter(wrapped: Any, folder: Path) -> None:
     path.write_text(json.dumps(entries, indent=2, sort_keys=True) + "\n", encoding="utf-8")
 
 
+def saved_tensors(wrapped: nn.Module) -> dict[str, Tensor]:
+    """Return the tensors of the modules that an adapter holds whole."""
+    return {name: tensor for name, tensor in wrapped.state_dict(keep_vars=True).items() if ".modules_to_save." in name}
+
+
 def _options(model: Any, rank: int, source: ModelSource, settings: LoraSettings) -> dict[str, Any]:
     alpha = settings.lora_alpha or 2 * rank
     options: dict[str, Any] = {"lora_alpha": int(alpha) if alpha == int(alpha) else alpha}
@@ -126,6 +132,9 @@ def _options(model: Any, rank: int, source: ModelSource, settings: LoraSettings)
             skipped |= structure.routers(model) | structure.fused_layers(model)
             skipped |= {module for module in linear.values() if not structure.maps_features(module)}
             options["task_type"] = source.head.peft_task_type
+            if not source.has_former_heads:
+                skipped |= {module for part in outside_body(model).values() for module in part.modules()}
+                skipped |= {module for module in linear.values() if module is output_embeddings(model)}
         targets = [name for name, module in linear.items() if module not in skipped]
         if not targets:
             raise ConfigError(f"--model {source.name} has no linear layers for LoRA. Leave out --lora-rank.")

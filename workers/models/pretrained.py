@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from fnmatch import fnmatch
@@ -24,6 +24,7 @@ from isles.workers.data.chats.template import read_chat_template
 from isles.workers.data.hub_retry import with_retries
 from isles.workers.data.settings import HUB_PREFIX
 from isles.workers.models.adapter_files import ADAPTER_CONFIG
+from isles.workers.models.heads import beside_largest_child, outside_body, trained_heads
 from isles.workers.models.hub_kernels import without_hub_kernels
 from isles.workers.models.published_configs import TOKENIZER_FILES, write_tokenizer
 from isles.workers.models.quantisation import is_4bit, loading_options, stored_format, unquantised
@@ -81,6 +82,10 @@ class ModelSource:
     ) -> None:
         self.head = CAUSAL_HEAD
         """Set by the task, before the weights are loaded."""
+        self.has_former_heads = False
+        """Whether the heads are those of model versions 1 and 2. Set by the task."""
+        self.new_tensors: Collection[str] = ()
+        """The tensors that `load` did not find in the checkpoint, or found in another shape."""
         self.is_whole = is_whole
         self.is_local = not name.startswith(HUB_PREFIX) and Path(name).expanduser().exists()
         self.name = name.removeprefix(HUB_PREFIX)
@@ -173,6 +178,12 @@ class ModelSource:
         """The classes of an image classifier's head."""
         return [name for _, name in sorted(self.config.id2label.items())]
 
+    @cached_property
+    def trained_classes(self) -> list[str]:
+        """The outputs of the trained head, which may be placeholders; empty if the checkpoint has no such head."""
+        suffix = self.head.auto_class.removeprefix("AutoModel")
+        return self.classes if any(suffix in name for name in self.config.architectures or ()) else []
+
     @property
     def processor_folder(self) -> Path:
         return self.folder
@@ -229,7 +240,9 @@ class ModelSource:
                 **options,
             )
         new = {*info["missing_keys"], *(name for name, *_ in info["mismatched_keys"])}
-        heads = tuple(f"{name}." for name in classifier_heads(model, self))
+        self.new_tensors = new
+        outer = outside_body(model) if self.head.reads_text and not self.head.is_causal else {}
+        heads = tuple(f"{name}." for name in outer | classifier_heads(model, self))
         body = "" if self.head.reads_text else f"{model.base_model_prefix}."
         if missing := sorted(name for name in new if name.startswith(body) and not name.startswith(heads)):
             raise UsageError(
@@ -331,16 +344,12 @@ class ModelSource:
 
 
 def classifier_heads(model: Any, source: ModelSource) -> dict[str, torch.nn.Module]:
-    """Return the modules that a checkpoint may lack and that train fully under LoRA; none for a language model."""
+    """Return the modules that train fully under LoRA; none for a causal language model."""
     if source.head.is_causal:
         return {}
     if not source.head.reads_text:
         return {name: child for name, child in model.named_children() if "classifier" in name or name == "head"}
-    children = dict(model.named_children())
-    body = max(children, key=lambda name: len(list(children[name].modules())))
-    parts = {name: child for name, child in children.items() if name != body}
-    parts |= {f"{body}.{name}": child for name, child in children[body].named_children() if name == "pooler"}
-    return {name: part for name, part in parts.items() if next(part.parameters(), None) is not None}
+    return beside_largest_child(model) if source.has_former_heads else trained_heads(model, source.new_tensors)
 
 
 def is_causal(config: Any) -> bool:

@@ -6,6 +6,7 @@ its tokenizer files and silently misread its config, such as `rope_theta`.
 
 from __future__ import annotations
 
+import copy
 import json
 import shutil
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -36,9 +37,17 @@ TEMPLATE_FILE: Final = "chat_template.jinja"
 NAMED_TEMPLATES: Final = "additional_chat_templates"
 
 
-def write_config(config: Any, base_config: Any, base: Path, folder: Path, dtype: torch.dtype) -> None:
-    """Write the config.json of `base`, with `dtype` and with what `config` changes in `base_config`."""
-    entries = _read(base / "config.json")
+def config_changes(config: Any, base_config: Any) -> dict[str, Any]:
+    """Return the entries in which `config` differs from `base_config`."""
+    published = base_config.to_dict()
+    return {key: value for key, value in config.to_dict().items() if value != published.get(key)}
+
+
+def write_config(
+    config: Any, base_config: Any, base: Path, folder: Path, dtype: torch.dtype, changes: Mapping[str, Any]
+) -> None:
+    """Write the config.json of `base`, with `dtype`, the task's `changes` and the `TRAINED_KEYS` of `config`."""
+    entries = _read(base / "config.json") | copy.deepcopy(dict(changes))
     entries.pop("quantization_config", None)
     for key in TRAINED_KEYS:
         if (value := getattr(config, key, None)) != getattr(base_config, key, None):
@@ -55,7 +64,8 @@ def write_config(config: Any, base_config: Any, base: Path, folder: Path, dtype:
         entries["text_config"]["tie_word_embeddings"] = False
     _write(entries, base / "config.json", folder)
     loaded = type(base_config).from_pretrained(folder)  # only the reader of files decodes an infinite value
-    if any(getattr(loaded, key, None) != getattr(config, key, None) for key in TRAINED_KEYS):
+    compared = {*TRAINED_KEYS, *changes} - {*base_config.sub_configs}
+    if any(getattr(loaded, key, None) != getattr(config, key, None) for key in compared):
         config.save_pretrained(folder)  # a class with a file format of its own, such as timm's
 
 

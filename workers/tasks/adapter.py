@@ -38,6 +38,10 @@ class TaskAdapter(BaseTask):
     def exports_folder(self) -> bool:
         return isinstance(self._own, BaseTask) and self._own.exports_folder
 
+    @property
+    def can_sample(self) -> bool:
+        return defines(self._own, "sample")
+
 
 def as_task(task: object) -> BaseTask:
     """Return a task that has the defaults of `BaseTask` for the optional members."""

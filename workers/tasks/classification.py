@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import cached_property
-from pathlib import Path
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
+from torch.nn import functional
 
 from isles.proto.run_record import Scalar
-from isles.workers.models.published_configs import write_config
 from isles.workers.tasks.configured import Batch
-from isles.workers.tasks.pretrained_base import DTYPES, PretrainedTask, in_pieces
+from isles.workers.tasks.head_fit import fitted_classes, head_warnings
+from isles.workers.tasks.pretrained_base import PretrainedTask, in_pieces
 
 
 class ClassificationTask(PretrainedTask):
@@ -19,13 +20,45 @@ class ClassificationTask(PretrainedTask):
 
     @cached_property
     def _classes(self) -> list[str]:
-        """The model's own classes if they include the data's, so that its trained head is kept; else the data's."""
+        """The classes of the model's trained head if that fits the data, so that it is kept; else the data's."""
         if self._metadata:
             return self._recorded_list("meta_classes")
-        own = self._source.classes
         if not self._settings.data:  # for `isles plan`
-            return own
-        return own if self.is_fine_tuning and set(self.data.labels) <= set(own) else list(self.data.labels)
+            return self._source.classes
+        return self._fitted(self.data.labels) or list(self.data.labels)
+
+    def _fitted(self, labels: Sequence[str]) -> list[str] | None:
+        source = self._source
+        if not self.is_fine_tuning:
+            return None
+        if not source.has_former_heads and source.trained_classes:
+            return fitted_classes(source.trained_classes, labels)
+        return source.classes if set(labels) <= set(source.classes) else None
+
+    @cached_property
+    def _has_new_classes(self) -> bool:
+        own = self._fitted(self._classes) if self.is_fine_tuning else self._source.classes
+        return own != self._classes
+
+    @property
+    def _has_single_score(self) -> bool:
+        """Whether the run keeps a head with one output, as a reranker has."""
+        is_kept = self.is_fine_tuning and not self._has_new_classes and len(self._classes) == 2
+        return is_kept and not self._source.has_former_heads and len(self._source.trained_classes) == 1
+
+    def _class_logits(self, logits: Tensor) -> Tensor:
+        """Return a logit for each class. With 0 beside a single score, the loss is its binary cross-entropy."""
+        return functional.pad(logits.float(), (1, 0)) if self._has_single_score else logits.float()
+
+    @property
+    def data_warnings(self) -> Sequence[str]:
+        warnings, name = super().data_warnings, (self._adapter or self._source).name
+        own = self._source.trained_classes if self.is_fine_tuning else []
+        return [*warnings, *head_warnings(name, own, self._classes, is_kept=not self._has_new_classes)]
+
+    @property
+    def _always_merges(self) -> bool:
+        return super()._always_merges and "id2label" in self._config_changes
 
     @cached_property
     def _class_ids(self) -> dict[str, int]:
@@ -36,15 +69,13 @@ class ClassificationTask(PretrainedTask):
 
     def _config(self) -> Any:
         config = super()._config()
+        if self._has_single_score:
+            (name,) = self._source.trained_classes
+            config.id2label, config.label2id = {0: name}, {name: 0}
+            return config
         config.id2label, config.label2id = dict(enumerate(self._classes)), self._class_ids
         config.problem_type = "single_label_classification"
         return config
-
-    def _save_classes(self, adapter_folder: Path) -> None:
-        """Write the config beside an adapter, which has no other place for the class names."""
-        source = self._source
-        (place := adapter_folder / "base_config").mkdir(exist_ok=True)
-        write_config(self._config(), source.config, source.folder, place, DTYPES[self._settings.dtype])
 
     def count_tokens(self, batch: Batch) -> int:
         return len(batch["labels"])

@@ -110,8 +110,11 @@ class CustomTask(TaskAdapter, ConfiguredTask):
     @property
     def tokens_per_epoch(self) -> int | None:
         """Known only while one example counts as one token."""
-        has_own_unit = any(defines(self._own, name) for name in ("batches", "count_tokens", "tokens_per_batch"))
-        return None if has_own_unit else len(self._splits[0])
+        return len(self._splits[0]) if self.counts_examples and not defines(self._own, "batches") else None
+
+    @property
+    def counts_examples(self) -> bool:
+        return not any(defines(self._own, name) for name in ("count_tokens", "tokens_per_batch"))
 
     @property
     def num_train_examples(self) -> int | None:
@@ -131,6 +134,7 @@ class CustomTask(TaskAdapter, ConfiguredTask):
         if examples is None:
             raise UsageError("The task has no validation data. Define validation_dataset or validation_loss(model).")
         groups = validation_indices(len(examples), self._settings)
+        self.num_validated = min(len(examples), self._settings.validation_windows)
         batches = (self.collate([examples[index] for index in indices]) for indices in groups)
         return weighted_mean([(float(self.loss(model, batch)), int(self.count_targets(batch))) for batch in batches])
 

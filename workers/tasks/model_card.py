@@ -8,7 +8,7 @@ from itertools import chain, repeat
 from typing import Final
 
 from isles.proto.config.traits import Trait, names_with
-from isles.proto.run_record import MODEL_KIND, RunRecord, Scalar
+from isles.proto.run_record import MODEL_KIND, SEQ2SEQ, RunRecord, Scalar
 from isles.workers.data.settings import split_sources
 from isles.workers.tasks.base import EXPORTS_FOLDER
 from isles.workers.tasks.settings import TaskSettings
@@ -19,6 +19,7 @@ HUB_NAME: Final = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*", re.ASCII)
 LOADING: Final = (
     " Load it with transformers' `AutoModelForCausalLM`, or `AutoModelForMultimodalLM` for a multimodal base."
 )
+LOADING_SEQ2SEQ: Final = " Load it with transformers' `AutoModelForSeq2SeqLM`."
 SHOWN: Final = names_with(TaskSettings, Trait.ON_CARD)
 SHOWN_IF_SET: Final = names_with(TaskSettings, Trait.ON_CARD_IF_SET)
 
@@ -38,7 +39,9 @@ def model_card(
     other = "streamed files" if settings.get("streaming") else "local files"
     other = "set by the task" if EXPORTS_FOLDER in settings else other
     sources = zip(datasets, chain(split_sources(settings.get("data_revision")), repeat("")), strict=False)
-    is_text, is_new = "meta_is_chat" in settings, bool(settings.get("from_scratch"))
+    is_seq2seq = settings.get(MODEL_KIND) == SEQ2SEQ
+    loading = LOADING_SEQ2SEQ if is_seq2seq else LOADING
+    is_text, is_new = is_seq2seq or "meta_is_chat" in settings, bool(settings.get("from_scratch"))
     is_image = MODEL_KIND not in settings and EXPORTS_FOLDER not in settings
     header = {
         "library_name": "peft" if is_adapter else "transformers",
@@ -69,7 +72,7 @@ def model_card(
     with_lora = "A LoRA adapter" if is_adapter else "A model with a merged LoRA adapter"
     kind = with_lora if settings.get("lora_rank") else "A new model" if is_new else "A fully fine-tuned model"
     lines = ["---", *(f"{key}: {json.dumps(value)}" for key, value in header.items() if value), "---", ""]
-    lines += ["# Model card", "", f"{kind}, trained with isles.{LOADING * is_text}", "", "| | |", "|---|---|"]
+    lines += ["# Model card", "", f"{kind}, trained with isles.{loading * is_text}", "", "| | |", "|---|---|"]
     return "\n".join([*lines, *(f"| {name} | {value} |" for name, value in rows.items()), ""])
 
 

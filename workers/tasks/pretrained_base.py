@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import json
-from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from functools import cached_property
@@ -15,16 +14,24 @@ import torch
 from torch import nn
 
 from isles.proto.errors import ConfigError, UsageError
-from isles.proto.run_record import Scalar
+from isles.proto.run_record import MODEL_KIND, Scalar
 from isles.workers.data.prepared import PreparedData
 from isles.workers.data.settings import HUB_PREFIX
+from isles.workers.models.adapter_files import CLASSES_CONFIG
 from isles.workers.models.adapter_source import AdaptedSource
 from isles.workers.models.casting import cast_on_use
 from isles.workers.models.continued_lora import continue_lora
 from isles.workers.models.expert_adapters import autocast_experts
-from isles.workers.models.lora import add_lora, describe_lora, save_adapter
-from isles.workers.models.pretrained import ModelSource
-from isles.workers.models.published_configs import copy_code, is_tokenizer_file, write_config, write_generation_config
+from isles.workers.models.loaded_tensors import LoadedTensors
+from isles.workers.models.lora import add_lora, describe_lora, save_adapter, saved_tensors
+from isles.workers.models.pretrained import ModelSource, classifier_heads
+from isles.workers.models.published_configs import (
+    config_changes,
+    copy_code,
+    is_tokenizer_file,
+    write_config,
+    write_generation_config,
+)
 from isles.workers.models.published_files import add_unused_weights, copy_missing
 from isles.workers.models.quantisation import dequantise, describe_quantised, is_4bit, prepare_quantised, use_stand_ins
 from isles.workers.models.rounding import convert_weights, merge_adapters
@@ -38,6 +45,8 @@ SCALAR_LENGTH_MAX: Final = 4096
 """Longest text in the run record."""
 DTYPES: Final = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
 HOST: Final = torch.device("cpu")
+ADAPTER_FOLDER: Final = "adapter"
+"""Holds the adapter within a result that is merged."""
 AUTOCAST_EXPERTS: Final = "meta_autocast_experts"
 """In the record of a run whose fp32 experts follow autocast. Earlier runs multiply them in fp32."""
 
@@ -47,10 +56,13 @@ class PretrainedTask(DataTask):
 
     supports_autocast = True
     default_epochs = 1.0
+    recorded_kind = ""
+    """The name of its row in `MODEL_KINDS`, if the run records it."""
 
     def __init__(self, settings: TaskSettings, source: ModelSource, metadata: Mapping[str, Scalar]) -> None:
         super().__init__(settings)
         self._source = source
+        source.has_former_heads = settings.model_version < 3
         self._adapter = source.adapter if isinstance(source, AdaptedSource) else None
         self._metadata = metadata
 
@@ -73,14 +85,16 @@ class PretrainedTask(DataTask):
                 f"{expected!s:.12}. Use an exact copy of its config, tokenizer and weight files."
             )
 
-    @abstractmethod
+    def _load_data(self) -> PreparedData:
+        return self.read_data(self._settings, self._source, self._settings.context)
+
     def _data_metadata(self) -> dict[str, Scalar]:
         """Return what export and sampling must know about the data."""
+        return {}
 
-    @abstractmethod
-    def _save_processor(self, folder: Path) -> None: ...
+    def _save_processor(self, folder: Path) -> None:
+        self._source.save_tokenizer(self._source.tokenizer, folder)
 
-    @abstractmethod
     def _adapt(self, model: Any) -> None:
         """Adapt a freshly loaded model to the data."""
 
@@ -96,6 +110,20 @@ class PretrainedTask(DataTask):
 
     def _config(self) -> Any:
         return copy.deepcopy(self._source.config)
+
+    @property
+    def _config_changes(self) -> dict[str, Any]:
+        return config_changes(self._config(), self._source.config)
+
+    @property
+    def _has_new_classes(self) -> bool:
+        """Whether the run replaces the head of the checkpoint or the adapter."""
+        return False
+
+    @property
+    def _always_merges(self) -> bool:
+        """Whether an adapter alone would load wrongly, because transformers and peft take the config from its base."""
+        return bool(self._settings.lora_rank and self._settings.model_version > 2 and self._config_changes)
 
     @cached_property
     def _model_digest(self) -> str:
@@ -121,6 +149,8 @@ class PretrainedTask(DataTask):
                 shared |= {name: HUB_PREFIX + source.name, SOURCES[name]: source.revision}
         if self._autocasts_experts:
             shared[AUTOCAST_EXPERTS] = True
+        if self.recorded_kind:
+            shared[MODEL_KIND] = self.recorded_kind
         return {**shared, **self._data_metadata(), "meta_model_digest": self._model_digest}
 
     @property
@@ -157,7 +187,10 @@ class PretrainedTask(DataTask):
             model.config.rescale_every = 0
         if in_4bit_on:
             prepare_quantised(model, self._model_digest)
+        loaded = LoadedTensors(model, self._source.name)
         self._adapt(model)
+        heads = classifier_heads(model, self._source) if self._has_new_classes else {}
+        loaded.check(replaced=[parameter for head in heads.values() for parameter in head.parameters()])
         return model
 
     def _wrap(self, model: Any, *, with_weights: bool = True) -> nn.Module:
@@ -168,13 +201,21 @@ class PretrainedTask(DataTask):
                 raise ConfigError(f"{type(model).__name__} does not support --gradient-checkpointing. Leave it out.")
             self.set_checkpointing(model, True)
         built: nn.Module = model
+        loaded = LoadedTensors(model, self._source.name)
         if isinstance(self._source, AdaptedSource):
-            built = continue_lora(model, self._source, settings.lora_dropout, with_weights=with_weights)
+            built = continue_lora(
+                model,
+                self._source,
+                settings.lora_dropout,
+                with_weights=with_weights,
+                has_new_classes=with_weights and self._has_new_classes,
+            )
         elif settings.lora_rank:
             tokens = self._trained_tokens if with_weights else []
             built = add_lora(model, settings.lora_rank, self._source, settings, tokens)
         elif self._has_towers:
             freeze_other_towers(model)
+        loaded.check(replaced=saved_tensors(built).values() if self._adapter else ())
         if self._has_casts:
             cast_on_use(built)
         if self._autocasts_experts:
@@ -226,7 +267,22 @@ class PretrainedTask(DataTask):
         return self
 
     def export(self, model: Any, folder: Path) -> None:
+        if self._always_merges:  # merging changes the model
+            trained = {name: values for name, values in model.named_parameters() if values.requires_grad}
+            trained |= dict(model.named_buffers())
+            with torch.random.fork_rng(devices=[]):
+                model = self.build_for_export(0)
+            model.load_state_dict(trained, strict=False)
         self.save(model, folder)
+
+    def _save_adapter(self, model: Any, folder: Path) -> None:
+        """Write the adapter, and beside it the config of a classifier or any that differs from its base's."""
+        save_adapter(model, folder)
+        changes = self._config_changes
+        if changes or "Classification" in self._source.head.auto_class:
+            (place := (folder / CLASSES_CONFIG).parent).mkdir(exist_ok=True)
+            source = self._source
+            write_config(self._config(), source.config, source.folder, place, DTYPES[self._settings.dtype], changes)
 
     def save(
         self, model: Any, folder: Path, *, merge: bool = False, shard_bytes: int = SHARD_BYTES, dtype: str = ""
@@ -236,9 +292,11 @@ class PretrainedTask(DataTask):
         `merge` folds a LoRA adapter into `model`, and `dtype` converts it as `saved_dtype` says. Both change `model`.
         """
         source, saved_dtype = self._source, self.saved_dtype(merge=merge, dtype=dtype)
-        if self._settings.lora_rank and not merge:
-            save_adapter(model, folder)
+        if self._settings.lora_rank and not (merge or self._always_merges):
+            self._save_adapter(model, folder)
         else:
+            if self._always_merges:
+                self._save_adapter(model, folder / ADAPTER_FOLDER)
             if self._settings.lora_rank:
                 model = merge_adapters(self._dequantised(model) if self._settings.load_in_4bit else model, saved_dtype)
             elif saved_dtype != torch.float32:
@@ -247,7 +305,7 @@ class PretrainedTask(DataTask):
             if source.is_whole and (source.head.is_causal or not source.head.reads_text):  # not a replaced text head
                 add_unused_weights(model, source.tensor_files, folder)
             if model.config.model_type == source.config.model_type:  # not just the text half of a multimodal model
-                write_config(model.config, source.config, source.folder, folder, saved_dtype)
+                write_config(model.config, source.config, source.folder, folder, saved_dtype, self._config_changes)
         if model.can_generate():
             write_generation_config(model.generation_config, source.folder, folder)
         self._save_processor(folder)
@@ -261,7 +319,7 @@ class PretrainedTask(DataTask):
 
         `dtype` is a key of `DTYPES`, `auto` for the type of the base checkpoint, or empty for the type of the run.
         """
-        if self._settings.lora_rank and not merge:
+        if self._settings.lora_rank and not (merge or self._always_merges):
             if dtype not in ("", "fp32"):
                 raise UsageError("--dtype needs --merge in a LoRA run, because an adapter is always float32.")
             return torch.float32

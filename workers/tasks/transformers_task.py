@@ -14,9 +14,12 @@ from isles.proto.run_record import Scalar
 from isles.workers.data.dataset import PreparedData, load_records
 from isles.workers.data.settings import HUB_PREFIX
 from isles.workers.hf_versions import check_hf_versions
-from isles.workers.models.pretrained import ModelHead, ModelSource
+from isles.workers.models.heads import tied_to_heads
+from isles.workers.models.pretrained import ModelHead, ModelSource, classifier_heads
+from isles.workers.models.published_configs import is_tokenizer_file
 from isles.workers.tasks.base import EXPORTS_FOLDER
 from isles.workers.tasks.configured import weighted_mean
+from isles.workers.tasks.head_fit import head_warnings
 from isles.workers.tasks.micro_batches import MicroBatchLimit, WeightedBatch
 from isles.workers.tasks.pretrained import FULL_RATE, LORA_RATE
 from isles.workers.tasks.pretrained_base import AUTOCAST_EXPERTS, PretrainedTask
@@ -30,10 +33,10 @@ COUNT: Final = "num_examples"
 
 
 class TransformersTask(PretrainedTask):
-    """A custom task that fine-tunes the text model `--model` on the records of `--data`, fully or with LoRA.
+    """A custom task that fine-tunes the model `--model` on the records of `--data`, fully or with LoRA.
 
     A subclass sets `auto_class`, and defines `collate` and `compute_loss`. One record counts as one token. Under LoRA,
-    the modules outside the model's body train fully.
+    the modules outside the model's body train fully, except tied layers and the one that scores the vocabulary.
 
     Attributes:
         auto_class: The name of the auto class of transformers that loads the model.
@@ -100,6 +103,32 @@ class TransformersTask(PretrainedTask):
         return {**shared, DEFAULT_BATCH_SIZE: self._settings.batch_size, EXPORTS_FOLDER: True}
 
     @property
+    def data_warnings(self) -> Sequence[str]:
+        warnings = list(super().data_warnings)
+        own, classes = self._source.trained_classes, list(self._config().id2label.values())
+        if self.is_fine_tuning and len(own) != len(classes):
+            warnings += head_warnings(self._source.name, own, classes, is_kept=False)
+        return warnings
+
+    def check_model(self) -> None:
+        super().check_model()
+        if self._settings.lora_rank and self._source.has_former_heads and not self._source.head.is_causal:
+            with torch.random.fork_rng(devices=[]), torch.device("meta"):
+                model = self._source.load(self._config(), torch.float32, from_scratch=True)
+            if zeroed := tied_to_heads(model, classifier_heads(model, self._source)):
+                raise ConfigError(
+                    f"This run has the LoRA rules of isles 0.4.0, which set {', '.join(zeroed[:3])} of --model "
+                    f"{self._source.name} to zero. What it learnt does not fit the published model, so it cannot be "
+                    "resumed or exported. Train again in a new run."
+                )
+
+    def inspect(self, model: Any) -> list[str]:
+        sentences = super().inspect(model)
+        if new := sorted({name.rpartition(".")[0] for name in self._source.new_tensors}):
+            sentences.append(f"These layers start with new weights: {', '.join(new)}.")
+        return sentences
+
+    @property
     def micro_batching(self) -> None:
         return None
 
@@ -112,6 +141,10 @@ class TransformersTask(PretrainedTask):
     @property
     def example_tokens_max(self) -> int:
         return 1
+
+    @property
+    def counts_examples(self) -> bool:
+        return type(self).count_tokens is TransformersTask.count_tokens
 
     def count_tokens(self, batch: Any) -> int:
         return int(batch[COUNT])
@@ -133,13 +166,16 @@ class TransformersTask(PretrainedTask):
     def _config(self) -> Any:
         config = super()._config()
         config.update(dict(self.config_changes))
+        if "id2label" in self.config_changes and "label2id" not in self.config_changes:
+            config.label2id = {label: number for number, label in config.id2label.items()}
         return config
 
     def _data_metadata(self) -> dict[str, Scalar]:
         return {}
 
     def _save_processor(self, folder: Path) -> None:
-        self._source.save_tokenizer(self.tokenizer, folder)
+        if any(map(is_tokenizer_file, self._source.companion_files)):  # a model of images or sound may have none
+            self._source.save_tokenizer(self.tokenizer, folder)
 
     def _adapt(self, model: Any) -> None:
         pass

@@ -93,6 +93,8 @@ class InnerStep:
             self._adopt(plan or initial_plan(splitter, self._model.module, settings.micro_batch_size))
             with torch.no_grad(), self._autocast():
                 self.notes += self._model.infer(partial(splitter.inspect, self._model.module))
+        elif task.pretrained is not None:
+            self.notes += task.pretrained.inspect(self._model.module)
         self._uses_tf32 = settings.tf32 and has_tf32(self._device)
         if settings.tf32 and not self._uses_tf32:
             self.notes.append(
