@@ -266,6 +266,11 @@ class BaseTask:
         """What was skipped or cut while the data was read."""
         return ()
 
+    @default
+    def counts_examples(self) -> bool:
+        """Whether `count_tokens` counts examples, so that messages use that word."""
+        return self.micro_batching is not None and bool(self.micro_batching.example_tokens_max == 1)
+
     def count_tokens(self, batch: Any) -> int:
         """Return the tokens of a batch, the unit of budgets and of weights in a merge.
 
@@ -334,6 +339,9 @@ class BaseTask:
         """
         return self.build_model(seed).to(device)
 
+    num_validated: int = 0
+    """The examples that the last validation covered, which are reported with its metrics; 0 if unknown."""
+
     def validation_metrics(self, model: nn.Module) -> dict[str, float]:
         """Return `loss` and further values to report, such as `accuracy`.
 
@@ -343,6 +351,11 @@ class BaseTask:
         return {"loss": self.validation_loss(model)}
 
     # The result
+
+    @default
+    def can_sample(self) -> bool:
+        """Whether the task has a `sample`, so that `isles sample` is suggested."""
+        return defines(self, "sample")
 
     @default
     def exports_folder(self) -> bool:

@@ -135,6 +135,7 @@ class GPTTask(_GPTModel):
         """Return the mean over `validation_windows` fixed rows of held-out text, in nats per byte."""
         settings = self._settings
         inputs, targets = validation_windows(self._corpus.validation, settings.validation_windows, settings.context)
+        self.num_validated = len(inputs)
         total = 0.0
         for first in range(0, len(inputs), VALIDATION_BATCH):
             rows = slice(first, first + VALIDATION_BATCH)
