@@ -9,6 +9,7 @@ from typing import Any, Final
 from transformers.models.auto import modeling_auto
 
 from isles.proto.errors import UsageError
+from isles.proto.run_record import SEQ2SEQ
 from isles.workers.data.settings import CLASSIFICATION, split_sources
 from isles.workers.models.adapter_source import AdaptedSource
 from isles.workers.models.pretrained import (
@@ -19,7 +20,7 @@ from isles.workers.models.pretrained import (
     is_causal,
     is_image_classifier,
 )
-from isles.workers.tasks import text_classification
+from isles.workers.tasks import seq2seq, text_classification
 from isles.workers.tasks.causal_language import CausalLanguageTask
 from isles.workers.tasks.image_classification import ImageClassificationTask
 from isles.workers.tasks.pretrained_base import PretrainedTask
@@ -30,12 +31,13 @@ class ModelKind:
     """A kind of model.
 
     Attributes:
-        name: The name of its transformers pipeline.
+        name: Its name in the run record: that of its transformers pipeline, if there is one.
         accepts: Whether a config can be of this kind.
         head: Its auto class, and how peft wraps it.
         task: Trains it. Its `read_data` loads the data.
         layout: The `--layout` that selects it for a model that could be of several kinds.
         architecture: The end of the class name of a checkpoint that selects it likewise.
+        is_recorded: Whether runs record its name. A run without one has the first kind that accepts its model.
     """
 
     name: str
@@ -44,6 +46,7 @@ class ModelKind:
     task: type[PretrainedTask]
     layout: str = ""
     architecture: str = ""
+    is_recorded: bool = True
 
 
 def _classifies_text(config: Any) -> bool:
@@ -52,14 +55,16 @@ def _classifies_text(config: Any) -> bool:
 
 
 MODEL_KINDS: Final = (
-    ModelKind("text-generation", is_causal, CAUSAL_HEAD, CausalLanguageTask),
+    ModelKind("text-generation", is_causal, CAUSAL_HEAD, CausalLanguageTask, is_recorded=False),
     ModelKind(
         "image-classification",
         is_image_classifier,
         ModelHead("AutoModelForImageClassification", None, reads_text=False),
         ImageClassificationTask,
+        is_recorded=False,
     ),
-    ModelKind("image-text-to-text", has_causal_decoder, CAUSAL_HEAD, CausalLanguageTask),
+    ModelKind("image-text-to-text", has_causal_decoder, CAUSAL_HEAD, CausalLanguageTask, is_recorded=False),
+    ModelKind(SEQ2SEQ, seq2seq.is_seq2seq, ModelHead(seq2seq.AUTO_CLASS, "SEQ_2_SEQ_LM"), seq2seq.Seq2SeqTask),
     ModelKind(
         text_classification.NAME,
         _classifies_text,
@@ -69,7 +74,10 @@ MODEL_KINDS: Final = (
         architecture="ForSequenceClassification",
     ),
 )
-"""The first row that accepts a model applies. Add rows at the end, since stored runs depend on the order."""
+"""Of the rows that accept a model, `--layout` chooses, then the checkpoint's architecture, then the order.
+
+The rows that are not recorded must stay first, since stored runs depend on their order.
+"""
 
 
 def choose_kind(source: ModelSource, layout: str, recorded: str | None = None) -> ModelKind:
@@ -77,20 +85,21 @@ def choose_kind(source: ModelSource, layout: str, recorded: str | None = None) -
 
     `recorded` is the kind in the run's record, which may be empty, or None for a new run.
     """
+    if recorded and all(kind.name != recorded for kind in MODEL_KINDS):
+        raise UsageError(f"This run trains a kind of model that this release lacks, {recorded!r}. Upgrade isles.")
     config = source.config
     kinds = [kind for kind in MODEL_KINDS if kind.accepts(config)]
     if recorded is not None:
         kinds = [kind for kind in kinds if recorded in ("", kind.name)]
     elif asked := [kind for kind in MODEL_KINDS if kind.layout and kind.layout in split_sources(layout)]:
         kinds = [kind for kind in kinds if kind in asked]
-    elif layout == "auto":
-        kinds = [kind for kind in kinds if _was_trained_as(kind, source)] or kinds
     else:
-        kinds = [kind for kind in kinds if not kind.layout]
+        kinds = [kind for kind in kinds if layout == "auto" or not kind.layout]
+        kinds = [kind for kind in kinds if _was_trained_as(kind, source)] or kinds
     if not kinds:
         raise UsageError(
-            f"--model {source.name} has type {config.model_type!r}, which is neither a causal language model nor a "
-            "classifier of such data. Train it with a custom task (--task module:function)."
+            f"--model {source.name} has type {config.model_type!r}, which is neither a causal language model, a "
+            "text-to-text model nor a classifier of such data. Train it with a custom task (--task module:function)."
         )
     source.head = kinds[0].head
     return kinds[0]

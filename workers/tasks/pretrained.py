@@ -1,4 +1,4 @@
-"""The task behind `--model`: a transformers causal language model or classifier, trained fully or with LoRA."""
+"""The task behind `--model`: a transformers language model or classifier, trained fully or with LoRA."""
 
 from __future__ import annotations
 
@@ -63,9 +63,13 @@ def make_pretrained_task(values: Mapping[str, Scalar]) -> PretrainedTask:
     defaults |= {} if settings.from_scratch else {"weight_decay": 0.0}
     given = settings.model_dump(exclude_unset=True)
     if not source.head.is_causal:
-        settings.refuse(frozenset({"load_in_4bit", "chat_template"}), "applies only to language models. Leave it out.")
+        reason = "applies only to language models without an encoder. Leave it out."
+        settings.refuse(frozenset({"load_in_4bit", "chat_template"}), reason)
     defaults |= _weight_format(settings, source) if source.head.is_causal else {}
-    return kind.task(parse_settings(defaults | kind.task.defaults(settings, source) | given), source, metadata)
+    task = kind.task(parse_settings(defaults | kind.task.defaults(settings, source) | given), source, metadata)
+    if kind.is_recorded:
+        task.recorded_kind = kind.name
+    return task
 
 
 def _with_adapter_options(settings: TaskSettings, adapter: Adapter, *, is_new_run: bool) -> TaskSettings:

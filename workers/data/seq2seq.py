@@ -1,0 +1,90 @@
+"""Build the examples of an encoder-decoder model. Each is stored as its untrained prompt and its trained completion."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterator
+from functools import cached_property, partial
+from typing import Any
+
+import numpy as np
+
+from isles.proto.errors import UsageError
+from isles.workers.data.encoder import PIECE_CHARS, Ids
+from isles.workers.data.lookahead import Step
+from isles.workers.data.notes import RecordError
+from isles.workers.data.records.content import Chat, Completion, Content
+from isles.workers.data.text import TOKEN_CHARS_MAX, TextBuilder
+
+
+def target_language(tokenizer: Any) -> str:
+    """Return the language that a multilingual tokenizer marks completions with. Raises UsageError if it is not set."""
+    language = getattr(tokenizer, "tgt_lang", "")
+    if language is None:
+        raise UsageError(
+            f"The model's {type(tokenizer).__name__} has no target language. Set src_lang and tgt_lang in the "
+            "tokenizer_config.json of a local copy, and pass that as --model."
+        )
+    return str(language)
+
+
+class Seq2SeqBuilder(TextBuilder):
+    """Tokenises prompts and completions apart, as the model's tokenizer does. The context limits each of them."""
+
+    @cached_property
+    def _own_tokenizer(self) -> Any:
+        return copy.deepcopy(self._tokenizer)  # calling a tokenizer resets its padding and truncation
+
+    def _plan_content(self, layout: str, content: Content, noun: str, place: str) -> Iterator[Step]:
+        if isinstance(content, Chat):
+            content = _single_exchange(content)
+        if not isinstance(content, Completion):
+            raise UsageError(
+                f"{place}: an encoder-decoder model needs a prompt and a completion, but this {noun} is read as "
+                f"{layout}. Pass --prompt-column and --completion-column or, for a classifier, --layout classification."
+            )
+        make = partial(self._example, content, place)
+        yield Step(partial(self._store, make, layout, place), size=len(content.prompt) + len(content.completion))
+
+    def _example(self, content: Completion, place: str, _: object) -> list[Ids]:
+        if not content.prompt.strip():
+            raise RecordError("empty prompt")
+        if not content.completion.strip():
+            raise RecordError("empty completion")
+        prompt, is_prompt_cut = self._tokens("text", content.prompt)
+        completion, is_completion_cut = self._tokens("text_target", content.completion)
+        end, unknown = self._tokenizer.eos_token_id, self._tokenizer.unk_token_id
+        if end is not None and end not in completion and len(completion) < self._limit:
+            completion.append(end)
+        if not prompt or not completion:
+            raise RecordError("no tokens")
+
+        ids = np.array([*prompt, *completion], np.int64)
+        self._check_ids(ids, place)
+        if is_prompt_cut or is_completion_cut:
+            reason = f"prompt or completion longer than {self._context:,} tokens; raise --context"
+            self._notes.add("Truncated", "row", reason, place)
+        if unknown != end and unknown in completion:
+            remedy = "The model cannot write those. Replace them, or use another model."
+            self._notes.add("Kept", "row", "the tokenizer lacks characters of the completion", place, remedy)
+        is_trained = np.arange(len(ids)) >= len(prompt)
+        self._preview(ids, is_trained)
+        return [np.where(is_trained, ids, ~ids)]
+
+    def _tokens(self, argument: str, text: str) -> tuple[list[int], bool]:
+        """Pass a text to the tokenizer as this argument. Return its tokens, and whether they were truncated."""
+        start = text[: PIECE_CHARS + self._limit * TOKEN_CHARS_MAX]
+        start.encode()  # raises UnicodeEncodeError for a lone surrogate, where tokenizers raises a vague TypeError
+        encode = partial(self._own_tokenizer, **{argument: start}, verbose=False)
+        ids = encode()["input_ids"]
+        if len(ids) > self._limit:
+            return encode(truncation=True, max_length=self._limit)["input_ids"], True
+        return ids, len(start) < len(text)
+
+
+def _single_exchange(chat: Chat) -> Completion:
+    *request, reply = chat.messages
+    roles = [message["role"] for message in request]
+    if roles not in (["user"], ["system", "user"]) or chat.tools or reply.get("tool_calls"):
+        raise RecordError("an encoder-decoder model takes one request and one reply, without tools")
+    return Completion("\n\n".join(message["content"] for message in request), reply["content"])
