@@ -172,6 +172,7 @@ services:
       target: train
       args: *build-args
     command: [outer]
+    stop_grace_period: 3600s # it checkpoints every fragment, and exits by itself once that makes no progress
     depends_on:
       broker:
         condition: service_healthy

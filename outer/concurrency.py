@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 
 Release = Callable[[], None]
 """Releases a permit. Idempotent."""
@@ -14,10 +15,23 @@ Start = Callable[[Release], None]
 class ConcurrencyLimiter:
     """Limits the number and total size of running tasks and queues the rest."""
 
-    def __init__(self, num_max: int, bytes_max: int | None = None) -> None:
-        """Allow `num_max` tasks and `bytes_max` bytes at a time. A task that runs alone may exceed `bytes_max`."""
-        self._num_max = num_max
+    def __init__(
+        self,
+        num_max: int,
+        bytes_max: int | None = None,
+        *,
+        within: ConcurrencyLimiter | None = None,
+        now: Callable[[], float] = lambda: 0.0,
+    ) -> None:
+        """Allow `num_max` tasks and `bytes_max` bytes at a time. A task that runs alone may exceed `bytes_max`.
+
+        An admitted task then queues for a permit of `within` too. `now` is the clock behind `shared_seconds`.
+        """
+        self.num_max = num_max
         self._bytes_max = bytes_max
+        self._within = within
+        self._now = now
+        self._shared_seconds = self._counted_at = 0.0
         self._queue: deque[tuple[Start, int]] = deque()
         self._is_admitting = False
         self.num_started = 0
@@ -30,8 +44,23 @@ class ConcurrencyLimiter:
 
         A task that was cancelled while queued must call `release` immediately.
         """
+        if self._within is not None:
+            start = partial(_join_too, self._within, start, num_bytes)
         self._queue.append((start, num_bytes))
         self._admit()
+
+    def shared_seconds(self) -> float:
+        """Read a clock that divides time among the running tasks. Their durations on it add up to the busy time."""
+        self._count(0, 0)
+        return self._shared_seconds
+
+    def _count(self, num_tasks: int, num_bytes: int) -> None:
+        now = self._now()
+        if self.num_started:
+            self._shared_seconds += (now - self._counted_at) / self.num_started
+        self._counted_at = now
+        self.num_started += num_tasks
+        self.bytes_started += num_bytes
 
     def _admit(self) -> None:
         """Start queued tasks while capacity allows. The running loop also handles re-entrant releases."""
@@ -41,8 +70,7 @@ class ConcurrencyLimiter:
         try:
             while self._queue and self._has_capacity(self._queue[0][1]):
                 start, num_bytes = self._queue.popleft()
-                self.num_started += 1
-                self.bytes_started += num_bytes
+                self._count(1, num_bytes)
                 start(self._make_release(num_bytes))
         finally:
             self._is_admitting = False
@@ -51,7 +79,7 @@ class ConcurrencyLimiter:
         if self.num_started == 0:
             return True
         has_bytes = self._bytes_max is None or self.bytes_started + num_bytes <= self._bytes_max
-        return has_bytes and self.num_started < self._num_max
+        return has_bytes and self.num_started < self.num_max
 
     def _make_release(self, num_bytes: int) -> Release:
         is_released = False
@@ -61,8 +89,15 @@ class ConcurrencyLimiter:
             if is_released:
                 return
             is_released = True
-            self.num_started -= 1
-            self.bytes_started -= num_bytes
+            self._count(-1, -num_bytes)
             self._admit()
 
         return release
+
+
+def _join_too(limiter: ConcurrencyLimiter, start: Start, num_bytes: int, release_first: Release) -> None:
+    def release_both(release_second: Release) -> None:
+        release_second()
+        release_first()
+
+    limiter.join(lambda release: start(partial(release_both, release)), num_bytes)

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, Final, Protocol, TypeVar
 
 from isles.outer.concurrency import ConcurrencyLimiter
 from isles.outer.merge.interface import Part, State
+from isles.outer.rounds.load import OuterLoad
 from isles.outer.screening.payload_cache import Payload, PayloadCache
 from isles.proto.messages import BlobRef, Message
+from isles.proto.sizing import STATE_BYTES_PER_VALUE
 
 _Result = TypeVar("_Result")
 
@@ -18,16 +20,25 @@ LOST_CODES: Final = frozenset({"not-found", "damaged", "too-large"})
 
 SCREENINGS_MAX: Final = 16
 SCREENED_BYTES_MAX: Final = 256 << 20
-"""Limit on payload bytes being fetched and screened. Enough to keep a fast link and the worker thread busy."""
+"""Limit on payload bytes being fetched and screened. Enough to keep a fast link and the cores busy."""
 
-MERGES_MAX: Final = 2
-"""Concurrent merges. One computes while the next fetches its payloads."""
 
-RECOVERIES_MAX: Final = 1
-"""Concurrent recoveries. Each holds a full state and saturates the worker thread."""
+@dataclass(frozen=True, slots=True)
+class Capacity:
+    """The work that an outer's cores and memory allow at once."""
 
-CHECKPOINTS_MAX: Final = 1
-"""Concurrent checkpoints. Each holds a fragment-sized payload, and rounds do not wait for them."""
+    num_merges: int = 1
+    """Fragments that are merged or recovered at once. As many may be checkpointed meanwhile."""
+    state_bytes: int | None = None
+    """Limit on the total state size of the fragments in each of these two groups."""
+    payload_cache_bytes: int = 0
+    num_cores: int = 1
+
+    def num_fitting(self, num_values: int) -> int:
+        """Return how many fragments of this size are merged at once."""
+        if self.state_bytes is None:
+            return self.num_merges
+        return max(1, min(self.num_merges, self.state_bytes // (STATE_BYTES_PER_VALUE * num_values)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,14 +64,14 @@ class OuterContext(Protocol):
     def draw_token(self) -> str:
         """Return a unique random token."""
 
-    def ask(self, message: Message, then: Callable[[Message], None], payload: bytes | None = None) -> None:
+    def ask(self, message: Message, then: Callable[[Message], None], payload: bytes | memoryview | None = None) -> None:
         """Send a request to the broker, retry until it replies, and pass the reply to `then`."""
 
     def fetch(self, blob: BlobRef, then: Callable[[Payload | Unavailable], None], *, bytes_max: int) -> None:
         """Download a blob of at most `bytes_max` bytes and pass it, or the failure, to `then`."""
 
     def work(self, call: Callable[[], _Result], then: Callable[[_Result], None]) -> None:
-        """Run `call` on the worker thread, which executes the critical path of all rounds in order."""
+        """Run `call` on a thread for merges and recoveries. Calls may overlap and finish in any order."""
 
     def work_in_background(self, call: Callable[[], _Result], then: Callable[[_Result], None]) -> None:
         """Run `call` on a background thread, so that it does not delay rounds."""
@@ -101,15 +112,24 @@ class StateStore(Protocol):
         """Release the storage and invalidate all slots."""
 
 
-@dataclass
 class SharedResources:
     """Caches and concurrency limiters shared by all fragments."""
 
-    states: StateStore
-    payloads: PayloadCache
-    screenings: ConcurrencyLimiter = field(
-        default_factory=lambda: ConcurrencyLimiter(SCREENINGS_MAX, SCREENED_BYTES_MAX)
-    )
-    merges: ConcurrencyLimiter = field(default_factory=lambda: ConcurrencyLimiter(MERGES_MAX))
-    recoveries: ConcurrencyLimiter = field(default_factory=lambda: ConcurrencyLimiter(RECOVERIES_MAX))
-    checkpoints: ConcurrencyLimiter = field(default_factory=lambda: ConcurrencyLimiter(CHECKPOINTS_MAX))
+    def __init__(
+        self,
+        states: StateStore,
+        payloads: PayloadCache,
+        capacity: Capacity | None = None,
+        now: Callable[[], float] = lambda: 0.0,
+        load: OuterLoad | None = None,
+    ) -> None:
+        capacity = capacity or Capacity()
+        self.states = states
+        self.payloads = payloads
+        self.load = load
+        self.screenings = ConcurrencyLimiter(SCREENINGS_MAX, SCREENED_BYTES_MAX)
+        self.merges = ConcurrencyLimiter(capacity.num_merges, capacity.state_bytes, now=now)
+        self.recoveries = ConcurrencyLimiter(capacity.num_merges, within=self.merges)
+        """Shares the merges' memory. Its own queue keeps a merge from waiting until every fragment is recovered."""
+        self.checkpoints = ConcurrencyLimiter(capacity.num_merges, capacity.state_bytes, now=now)
+        """Separate, so that no round waits for an upload."""

@@ -7,6 +7,7 @@ proceed while a missing head state is being recovered.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from dataclasses import dataclass
 from functools import partial
@@ -40,6 +41,7 @@ from isles.proto.messages import (
 )
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import RunRecord
+from isles.proto.sizing import CHECKPOINT_VERSIONS
 
 FAILURES_MAX: Final = 10
 """Consecutive merges or recoveries of a fragment that may fail on unavailable blobs before the outer exits.
@@ -52,6 +54,8 @@ IDLE_SECONDS: Final = 300.0
 Otherwise the next outer must recompute the head, which is impossible if an input payload is damaged. The value exceeds
 most round times, so that slow rounds do not each store a state, which is several times larger than a payload.
 """
+REPLAY_SECONDS_MIN: Final = 30.0
+"""A replay of all fragments that is shorter than this is not worth more frequent checkpoints."""
 EXPORT_REMEDY: Final = "save the model with `isles export` and start a new run from it with `isles init`"
 RESTORE_REMEDY: Final = f"Restore the store from a backup, or {EXPORT_REMEDY}"
 
@@ -90,6 +94,7 @@ class FragmentDriver:
             bandwidth_mbit=record.bandwidth_mbit,
             num_values=manifest.fragments[fragment].num_values,
             num_model_values=manifest.num_values,
+            load=resources.load,
         )
         self.timer_at: float | None = None
         self._fragment = fragment
@@ -146,10 +151,13 @@ class FragmentDriver:
             resources,
             backend,
             logger,
-            versions_max=settings.checkpoint_versions,
+            versions_max=settings.checkpoint_versions or CHECKPOINT_VERSIONS,
             bytes_max=max(settings.checkpoint_bytes, backend.state_bytes),
             head=lambda: self._head_state.held if self._is_in_history else None,
             then=self._handle_checkpointed,
+            replay_seconds_min=math.inf
+            if settings.checkpoint_versions
+            else REPLAY_SECONDS_MIN / len(manifest.fragments),
         )
 
     @property
@@ -390,13 +398,15 @@ class FragmentDriver:
         self._merging.begin()
 
     def _handle_merged(self, plan: Plan, made: UncommittedVersion | Failure) -> None:
-        self._merging = None
+        assert self._merging is not None
+        work_seconds, self._merging = self._merging.work_seconds, None
         if isinstance(made, Failure):
             if not made.rejections:
                 self._count_failure(made.reason)
             self.handle(events.MergeFailed(plan, made.reason, made.rejections))
             return
         self._made = _PendingCommit(made.held, sum(contribution.blob.size_bytes for contribution in plan.contributions))
+        self._checkpointer.time_merge(work_seconds)
         point = made.held.point
         self.handle(events.Merged(plan, events.NewBlobs(point.parameters_digest, point.optimizer_digest, made.blob)))
 

@@ -13,17 +13,20 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from statistics import median_high
 from typing import Any, Final, TypeVar
 
-from isles.outer.context import SharedResources, StateStore, Unavailable
+from isles.outer.context import Capacity, SharedResources, StateStore, Unavailable
 from isles.outer.fragment_driver import FragmentDriver
 from isles.outer.merge.interface import MergeBackend
 from isles.outer.rounds import events
+from isles.outer.rounds.load import OuterLoad, unhindered_merges
 from isles.outer.screening.influence import required_learners
 from isles.outer.screening.payload_cache import Payload, PayloadCache
 from isles.outer.settings import OuterSettings
 from isles.outer.state.preflight import check_resources
 from isles.proto.client.connection import ClientEvent, Connection, raise_if_refused
+from isles.proto.client.progress import StallTimer
 from isles.proto.client.protocol import Answered, Fetched, FetchFailed, Notified, Welcomed, as_error
 from isles.proto.config.timeouts import broker_timeouts, check_times, grace_window_warning, times_of
 from isles.proto.errors import RefusedError, unanswered
@@ -33,6 +36,7 @@ from isles.proto.observability.logs import Logger
 from isles.proto.run_record import RunRecord
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.proto.runtime.cores import available_cores
+from isles.proto.sizing import concurrent_merges
 
 _Result = TypeVar("_Result")
 
@@ -78,7 +82,7 @@ class Outer:
     ) -> None:
         """Create the service without starting it. The caller remains responsible for closing `connection`.
 
-        `worker` runs all compute tasks. By default, one thread merges, one writes checkpoints, and a pool screens.
+        `worker` runs all compute tasks. By default, merges, checkpoints and screenings each have a pool.
         """
         self._settings = settings
         self._connection = connection
@@ -90,10 +94,14 @@ class Outer:
         self._resources: SharedResources | None = None
         self._fetching: dict[str, list[Callable[[Payload | Unavailable], None]]] = {}
         self._fetch_queue: deque[tuple[BlobRef, int]] = deque()
-        self._worker = worker or ThreadPoolExecutor(max_workers=1, thread_name_prefix="outer-worker")
-        self._background = worker or ThreadPoolExecutor(max_workers=1, thread_name_prefix="outer-aside")
+        num_threads = concurrent_merges(available_cores())
+        self._worker = worker or ThreadPoolExecutor(num_threads, thread_name_prefix="outer-worker")
+        self._background = worker or ThreadPoolExecutor(num_threads, thread_name_prefix="outer-aside")
         self._screeners = worker or ThreadPoolExecutor(available_cores(), thread_name_prefix="outer-screen")
         self._results: queue.SimpleQueue[tuple[Future[Any], Callable[[Any], None]]] = queue.SimpleQueue()
+        self._num_computing = 0
+        self._computed_at = 0.0
+        """When a compute task was last seen unfinished."""
         self._started_at = 0.0
         self._opened_at = 0.0
         """When the drivers were ready. No message is read while their kernels compile."""
@@ -139,8 +147,11 @@ class Outer:
         """Run one event loop iteration: poll until the next deadline, then handle events, results and timers."""
         for event in self._connection.poll(self._wait_seconds(timeout_seconds)):
             self._dispatch(event)
+        if self._num_computing:
+            self._computed_at = self._clock.now()
         while not self._results.empty():
             future, then = self._results.get()
+            self._num_computing -= 1
             then(future.result())
         for driver in self._drivers:
             driver.tick()
@@ -149,10 +160,10 @@ class Outer:
 
     def _finish(self) -> None:
         self._is_stopping = True
-        deadline = self._clock.now() + self._settings.stop_seconds
+        timer = StallTimer(self._settings.stop_seconds, self._clock.now, self._stop_progress)
         for driver in self._drivers:
             driver.stop()
-        while any(driver.is_busy for driver in self._drivers) and self._clock.now() < deadline:
+        while any(driver.is_busy for driver in self._drivers) and timer.left() > 0:
             self.turn()
         if self._connection.client.heard_at is None:
             return
@@ -162,6 +173,11 @@ class Outer:
         while not is_done and self._clock.now() < deadline:
             for event in self._connection.poll(POLL_SECONDS):
                 self._dispatch(event)
+
+    def _stop_progress(self) -> tuple[int, float, int]:
+        """Return a value that changes while bytes move, a task computes or fragments finish."""
+        num_busy = sum(driver.is_busy for driver in self._drivers)
+        return self._connection.client.traffic.moved(), self._computed_at, num_busy
 
     def _wait_seconds(self, longest: float) -> float:
         now = self._clock.now()
@@ -226,8 +242,10 @@ class Outer:
         for driver in self._drivers:
             driver.close()
         self._record, self._surplus = record, None
-        states = self.open_states()  # first, because it may lower the cache settings
-        self._resources = SharedResources(states, PayloadCache(self._settings.payload_cache_bytes))
+        states, capacity = self.open_memory(record)
+        sizes = [fragment.num_values for fragment in manifest.fragments]
+        load = OuterLoad(sizes, min(unhindered_merges(capacity.num_cores), capacity.num_fitting(median_high(sizes))))
+        self._resources = SharedResources(states, PayloadCache(capacity.payload_cache_bytes), capacity, self.now, load)
         self._drivers = [
             FragmentDriver(
                 fragment,
@@ -242,13 +260,12 @@ class Outer:
             for fragment in range(len(manifest.fragments))
         ]
 
-    def open_states(self) -> StateStore:
-        """Fit the cache settings to the memory, and create the state cache. The simulator overrides this."""
+    def open_memory(self, record: RunRecord) -> tuple[StateStore, Capacity]:
+        """Divide the machine's memory, and create the state cache. The simulator overrides this."""
         from isles.outer.state.cache import StateCache  # defer loading NumPy until a run exists
 
-        assert self._record is not None
-        self._settings = check_resources(self._record, self._settings, self._logger)
-        return StateCache(self._settings.state_cache_bytes, self._settings.scratch_dir)
+        plan = check_resources(record, self._settings, self._logger)
+        return StateCache(plan.state_cache_bytes, self._settings.scratch_dir, plan.spare_bytes), plan.capacity
 
     def open_backend(self, fragment: int, record: RunRecord, manifest: Manifest) -> MergeBackend:
         """Create a fragment's numeric backend. The simulator overrides this."""
@@ -352,7 +369,7 @@ class Outer:
     def draw_token(self) -> str:
         return secrets.token_hex(TOKEN_BYTES)
 
-    def ask(self, message: Message, then: Callable[[Message], None], payload: bytes | None = None) -> None:
+    def ask(self, message: Message, then: Callable[[Message], None], payload: bytes | memoryview | None = None) -> None:
         self._asked[id(message)] = (message, then)  # keep the message alive so that its id() is not reused
         self._connection.ask(message, payload)
 
@@ -373,6 +390,7 @@ class Outer:
         self._submit(self._screeners, call, then)
 
     def _submit(self, executor: Executor, call: Callable[[], _Result], then: Callable[[_Result], None]) -> None:
+        self._num_computing += 1
         future = executor.submit(call)
         future.add_done_callback(lambda done: self._return(done, then))
 

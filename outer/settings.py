@@ -69,22 +69,23 @@ class OuterSettings(BaseModel):
         default=10.0, description="Time without a message after which the broker is reported as lost, in seconds."
     )
     stop_seconds: Positive = Field(
-        default=10.0, description="Time allowed for merges and checkpoints to finish at shutdown, in seconds."
+        default=10.0,
+        description="Time without progress after which a shutdown abandons its merges and checkpoints, in seconds.",
     )
-    checkpoint_versions: Annotated[int, Field(ge=1, le=CHECKPOINT_VERSIONS_MAX)] = Field(
-        default=16,
+    checkpoint_versions: Annotated[int, Field(ge=1, le=CHECKPOINT_VERSIONS_MAX)] | None = Field(
+        default=None,
         description="Number of versions between checkpoints of a fragment. The store keeps the payloads since the "
-        "last checkpoint, and a new outer recomputes those versions.",
+        "last checkpoint, and a new outer recomputes those versions. If unset, 4 to 16, by measured cost.",
     )
     checkpoint_bytes: Annotated[int, Field(ge=0)] = Field(
         default=1 << 30,
         description="Payload bytes per fragment that trigger a checkpoint before checkpoint_versions is reached. The "
         "effective value is at least the size of the fragment's state.",
     )
-    state_cache_bytes: Annotated[int, Field(ge=0)] = Field(
-        default=4 << 30,
-        description="Memory for fragment states, in bytes (12 per parameter). The excess spills to disk. Both caches "
-        "shrink if less memory is available.",
+    state_cache_bytes: Annotated[int, Field(ge=0)] | None = Field(
+        default=None,
+        description="Memory for fragment states, in bytes (12 per parameter). The excess spills to disk. If unset, it "
+        "follows the spare memory. Both caches shrink if less memory is available.",
     )
     payload_cache_bytes: Annotated[int, Field(ge=0)] = Field(
         default=512 << 20,

@@ -30,6 +30,18 @@ STATE_PARTS: Final = 3
 STATE_BYTES_PER_VALUE: Final = STATE_PARTS * VALUE_BYTES
 MERGE_BYTES_PER_VALUE: Final = 30
 """The outer's working memory per value of the fragment that it merges."""
+CHECKPOINT_BYTES_PER_VALUE: Final = STATE_BYTES_PER_VALUE + VALUE_BYTES
+"""A checkpoint holds a state that a merge may have superseded, and one encoded part."""
+MERGES_MIN: Final = 2
+"""Even on one core, one merge computes while the next fetches its payloads."""
+MERGES_MAX: Final = 16
+"""Each merge uses several cores. With as many checkpoints, this many fill `broker.uploads_per_client_max`."""
+STATE_CACHE_BYTES: Final = 4 << 30
+"""Size from which an automatic state cache grows into spare memory."""
+CHECKPOINT_VERSIONS: Final = 16
+"""Most versions between automatic checkpoints."""
+CHECKPOINT_VERSIONS_MIN: Final = 4
+"""Fewest versions between automatic checkpoints. The store keeps all within `broker.versions_kept`, here three."""
 BUFFERED_BYTES: Final = 256 << 20
 """Downloads that a learner or an outer holds in memory."""
 
@@ -55,6 +67,11 @@ def bits_of(codec: str) -> float:
 def blob_bytes_bound(num_values: int) -> int:
     """Return an upper bound on any payload of a fragment: float32, zstd's worst case, the header and padding."""
     return VALUE_BYTES * num_values + num_values // 64 + 1024
+
+
+def concurrent_merges(num_cores: int) -> int:
+    """Return how many fragments an outer with enough memory merges at once. It checkpoints as many."""
+    return max(MERGES_MIN, min(num_cores, MERGES_MAX))
 
 
 def choose_num_fragments(tensor_sizes: Sequence[int], sync: SyncSettings) -> int:
@@ -132,11 +149,20 @@ class ModelSize:
         vectors = VALUE_BYTES * (num_copies * self.num_values + 2 * self.largest_values)
         return vectors + self.payload_bytes(sync.codec_up) + min(BUFFERED_BYTES, self.snapshot_bytes)
 
-    def outer_memory_bytes(self, state_cache_bytes: int, payload_cache_bytes: int, num_outers: int = 1) -> int:
-        """Return the memory of one outer."""
+    def outer_memory_bytes(
+        self, state_cache_bytes: int, payload_cache_bytes: int, num_outers: int = 1, num_merges: int = 1
+    ) -> int:
+        """Return the memory of one outer that merges the largest fragment and `num_merges` - 1 typical ones."""
         cached = min(self.state_bytes // num_outers, state_cache_bytes)
         payloads = min(payload_cache_bytes + BUFFERED_BYTES, self.state_bytes)
-        return cached + payloads + MERGE_BYTES_PER_VALUE * self.largest_values
+        further_values = self.values_at_once(num_merges) - self.largest_values
+        further = (MERGE_BYTES_PER_VALUE + CHECKPOINT_BYTES_PER_VALUE) * further_values
+        return cached + payloads + MERGE_BYTES_PER_VALUE * self.largest_values + further
+
+    def values_at_once(self, num_merges: int) -> int:
+        """Return the size of the largest fragment and `num_merges` - 1 typical ones."""
+        typical = math.ceil(self.num_values / self.num_fragments)
+        return min(self.num_values, self.largest_values + (num_merges - 1) * typical)
 
     def outer_scratch_bytes(self, state_cache_bytes: int, num_outers: int = 1) -> int:
         """Return the scratch file of one outer. A merge and a checkpoint each keep a superseded state for a while."""

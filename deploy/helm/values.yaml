@@ -43,6 +43,7 @@ ingress: # carries the brokers' channels as WebSockets, for workers outside the 
   annotations: {}
 outer:
   replicas: 2
+  terminationGracePeriodSeconds: 3600 # it checkpoints every fragment, and exits once that makes no progress
 relay: {}
 evaluator:
   replicas: 1

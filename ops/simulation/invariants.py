@@ -39,7 +39,6 @@ from isles.ops.simulation.values import (
     num_counted,
     ref_of,
 )
-from isles.outer.context import CHECKPOINTS_MAX
 from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     HEADER_BYTES_MAX,
@@ -298,7 +297,7 @@ class InvariantChecker:
         """Check for leaks: an idle outer holds only the head states and those being checkpointed."""
         for outer in outers:
             num_held = outer.states.num_held
-            assert num_held <= len(self.heads) + CHECKPOINTS_MAX, f"{outer.name} leaks states: {num_held} held"
+            assert num_held <= len(self.heads) + outer.num_checkpointing, f"{outer.name} leaks states: {num_held} held"
 
     def _check_units(self, fragment: int, learners: list[LearnerActor], num_losses: int) -> None:
         """Check that x(Theta) + downlink residual - sum of x(U) equals the sum of the merged items' increments.

@@ -21,12 +21,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import cache, partial
+from functools import partial
 from typing import Final, NamedTuple
 
 import numpy as np
-from threadpoolctl import ThreadpoolController
 
+from isles.outer.merge.blas_threads import SINGLE_THREADED_BLAS
 from isles.outer.merge.whitening import TILE_COLUMNS, Matrix, run_tiles, tall_matrices, tiles_of, whiten_tile
 from isles.outer.merge.wide_whitening import Levelling, bands_of, find_levelling, is_wide, tile_columns, whiten_levelled
 from isles.proto.codec.chunks import Vector
@@ -104,7 +104,7 @@ def _adapt_tile(tile: Vector, momentum: Vector | None, agreement: float) -> None
 
 
 def _adapt_bands(bands: Sequence[_Part], num_values: int) -> None:
-    with _blas_libraries().limit(limits=1):  # the tasks use all cores, and idle BLAS threads would spin on them
+    with SINGLE_THREADED_BLAS:
         levellings = run_tiles([partial(find_levelling, band.values) for band in bands], num_values)
         tasks = [
             partial(_adapt_wide_tile, band, levelling, columns)
@@ -131,11 +131,6 @@ def _weaken(white: Vector, plain: _Part, num_sampled_rows: int) -> None:
         strength = min(1.0, max(0.0, (correlation - CORRELATION_OFF) / (CORRELATION_FULL - CORRELATION_OFF)))
         if strength < 1:
             white[:] = white * np.float32(strength) + plain.values * np.float32((1 - strength) * plain.agreement)
-
-
-@cache
-def _blas_libraries() -> ThreadpoolController:
-    return ThreadpoolController().select(user_api="blas")
 
 
 def _partial_correlation(first: Vector, second: Vector, given: Vector, num_sampled_rows: int) -> float:

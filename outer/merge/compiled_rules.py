@@ -89,9 +89,12 @@ class CompiledAccumulator(rules.NumpyAccumulator):
 
 def rescaled(total: Vector, factors: Mapping[Range, float]) -> Vector:
     """Apply the factors of `unscaled_result` in place."""
-    with np.errstate(over="ignore", invalid="ignore"):
-        for (start, stop), factor in factors.items():
-            total[start:stop] *= np.float32(factor)
+
+    def task(first: int, last: int, factor: float) -> None:
+        with np.errstate(over="ignore", invalid="ignore"):
+            total[first:last] *= np.float32(factor)
+
+    run_all(partial(task, *piece, factor) for tensor, factor in factors.items() for piece in pieces(*tensor))
     return total
 
 

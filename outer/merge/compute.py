@@ -37,7 +37,7 @@ class UncommittedVersion:
 class Encoded:
     """A payload and its blob reference."""
 
-    payload: bytes
+    payload: bytes | memoryview
     blob: BlobRef
 
 
@@ -71,5 +71,5 @@ def encode_part(states: StateStore, slot: Slot, name: str, backend: MergeBackend
     return None if part is None else with_blob_ref(backend.encode_part(part))
 
 
-def with_blob_ref(payload: bytes) -> Encoded:
+def with_blob_ref(payload: bytes | memoryview) -> Encoded:
     return Encoded(payload, BlobRef(digest=digest_of(payload), size_bytes=len(payload)))

@@ -115,7 +115,7 @@ class MergeBackend(Protocol):
     def decode_part(self, payload: Payload) -> Part:
         """Decode one checkpoint part. Raises PayloadError if it is invalid."""
 
-    def encode_part(self, part: Part) -> bytes:
+    def encode_part(self, part: Part) -> bytes | memoryview:
         """Encode one checkpoint part for `decode_part`."""
 
     def join(self, parts: Mapping[str, Part]) -> State:

@@ -23,7 +23,8 @@ from isles.outer.screening.metadata import NOT_FINITE, codec_error
 from isles.outer.screening.outliers import reason_of
 from isles.outer.screening.payload_cache import ANY_CODEC, Payload
 from isles.outer.screening.sketch import sketch
-from isles.proto.codec import bound_bytes, decode, encode_state, inspect
+from isles.proto.codec import bound_bytes, decode, inspect
+from isles.proto.codec.dispatch import encode_state_view
 from isles.proto.errors import NonFiniteError, PayloadError, RangeError
 from isles.proto.manifest import TensorSlice
 from isles.proto.messages import Contribution, MergeRecord
@@ -78,8 +79,8 @@ class NumpyBackend:
     def decode_part(self, payload: Payload) -> Vector:
         return decode(payload, num_values=self._num_values)
 
-    def encode_part(self, part: Vector) -> bytes:
-        return encode_state(part)
+    def encode_part(self, part: Vector) -> bytes | memoryview:
+        return encode_state_view(part)
 
     def join(self, parts: Mapping[str, Vector]) -> FragmentState:
         return FragmentState(**parts)

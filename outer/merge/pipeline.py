@@ -46,6 +46,9 @@ class MergePipeline:
         Unless the merge is cancelled, `then` is called once on the calling thread and owns the result's slot.
         """
         self.plan = plan
+        self.work_seconds = 0.0
+        """This merge's share of the outer's time, without queueing. Known once the version is computed."""
+        self._began_at = 0.0
         self._start_state = start
         self._sync = sync
         self._context = context
@@ -61,7 +64,7 @@ class MergePipeline:
 
     def begin(self) -> None:
         """Queue the merge for a permit."""
-        self._resources.merges.join(self._start)
+        self._resources.merges.join(self._start, self._backend.state_bytes)
 
     def cancel(self) -> None:
         """Suppress the callback and release any computed state."""
@@ -76,6 +79,7 @@ class MergePipeline:
             release()
             return
         self._release = release
+        self._began_at = self._resources.merges.shared_seconds()
         merge = self._backend.start_merge(self.plan.recipe, self._sync)
         self._start_prefetch(merge, partial(self._handle_accumulated, merge))
 
@@ -116,6 +120,7 @@ class MergePipeline:
             self._start_prefetch(peaks, partial(self._handle_peaks, version, peaks))
             return
         self._version, self._prefetcher = version, None
+        self.work_seconds = self._resources.merges.shared_seconds() - self._began_at
         self._release()
         self._context.ask(Upload(blob=version.blob), partial(self._handle_stored, version), version.update)
 

@@ -15,13 +15,14 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Iterator, Sequence
-from itertools import pairwise
+from functools import partial
+from itertools import chain, pairwise
 from typing import Final, NamedTuple
 
 import numpy as np
 
 from isles.outer.merge.exact_products import LeftFactor, gram, left_factor, product, right_factor
-from isles.outer.merge.whitening import TILE_COLUMNS, Matrix, frobenius_norm, orthonormal, rounded
+from isles.outer.merge.whitening import TILE_COLUMNS, Matrix, frobenius_norm, orthonormal, rounded, run_tiles
 from isles.proto.codec.chunks import Vector
 from isles.proto.codec.sums import sum_of_squares
 
@@ -73,20 +74,16 @@ def tile_columns(band: Vector) -> list[slice]:
 def find_levelling(band: Vector) -> Levelling | None:
     """Find the leading directions by subspace iteration. Return None if the band is zero, extreme or not finite."""
     rows, columns = _even_spans(len(band), BLOCK_ROWS), tile_columns(band)
-    blocks: list[list[LeftFactor]] = [[] for _ in rows]
+    measured = run_tiles([partial(_round_blocks, band[span], columns) for span in rows], band.size)
     squares = 0.0
-    for row_span, found in zip(rows, blocks, strict=True):
-        for column_span in columns:
-            block = band[row_span, column_span].copy(order="K")
-            squares += _squares(block)
-            if not squares < NORM_MAX * NORM_MAX:
-                return None
-            integers, unit = left_factor(block, BLOCK_LEVEL_MAX)
-            found.append(LeftFactor(integers.astype(np.int8), unit))
+    for _, block_squares in chain.from_iterable(measured):
+        squares += block_squares  # the built-in sum rounds differently from Python 3.12 on
+    if not squares < NORM_MAX * NORM_MAX:
+        return None
     norm = math.sqrt(squares)
     if norm < NORM_MIN:
         return None
-    blocks = [[block._replace(unit=block.unit / norm) for block in row] for row in blocks]
+    blocks = [[block._replace(unit=block.unit / norm) for block, _ in row] for row in measured]
     transposed = [[block.transposed for block in column] for column in zip(*blocks, strict=True)]
 
     left = orthonormal(_times(blocks, _signs(band.shape[1]), columns))
@@ -96,6 +93,17 @@ def find_levelling(band: Vector) -> Levelling | None:
     level = max(LEVEL_MIN, LEVEL_FACTOR * math.sqrt(rest / (min(band.shape) - LEADING)))
     change = (level * orthonormal(leading, level) - leading).astype(np.float32)
     return Levelling([left_factor(change[span], CORRECTION_LEVEL_MAX) for span in rows], right.T, norm)
+
+
+def _round_blocks(rows: Vector, columns: Sequence[slice]) -> list[tuple[LeftFactor, float]]:
+    """Return each block of these rows in int8, with its sum of squares. Only that sum is valid if it is extreme."""
+    found = []
+    for span in columns:
+        block = rows[:, span].copy(order="K")
+        with np.errstate(over="ignore", invalid="ignore"):
+            integers, unit = left_factor(block, BLOCK_LEVEL_MAX)
+            found.append((LeftFactor(integers.astype(np.int8), unit), _squares(block)))
+    return found
 
 
 def whiten_levelled(tile: Vector, levelling: Levelling, columns: slice) -> Vector:
@@ -152,7 +160,8 @@ def _whitening_matrix(total: Matrix) -> Matrix:
 def _times(blocks: Sequence[Sequence[LeftFactor]], thin: Matrix | Vector, spans: Sequence[slice]) -> Vector:
     """Multiply a matrix of blocks by a thin one. `spans` are the columns of the blocks."""
     factors = [right_factor(thin[span].astype(np.float64), BLOCK_LEVEL_MAX) for span in spans]
-    return np.concatenate([_sum(map(product, row, factors)) for row in blocks])
+    num_values = sum(block.integers.size for row in blocks for block in row)
+    return np.concatenate(run_tiles([partial(_sum, map(product, row, factors)) for row in blocks], num_values))
 
 
 def _sum(terms: Iterator[Vector]) -> Vector:

@@ -43,6 +43,8 @@ class StateCache:
     bytes_max: int
     scratch_dir: str = ""
     """Directory of the scratch file. Empty selects the system's temporary directory."""
+    spare_bytes: Callable[[], int] = lambda: 0
+    """Returns the size to which the cache may grow beyond `bytes_max` now. Each new version asks again."""
     bytes_in_memory: int = 0
     bytes_on_disk: int = 0
     """Size of the states currently on disk. The file may remain at its peak size."""
@@ -62,7 +64,8 @@ class StateCache:
         vectors = {name: vector for name in PARTS if (vector := getattr(state, name)) is not None}
         num_bytes = sum(vector.nbytes for vector in vectors.values())
         with self._lock:
-            fits = self.bytes_in_memory + num_bytes <= self.bytes_max
+            wanted = self.bytes_in_memory + num_bytes
+            fits = wanted <= self.bytes_max or wanted <= self.spare_bytes()
             if fits:
                 self.bytes_in_memory += num_bytes
         if fits:

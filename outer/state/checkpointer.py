@@ -6,6 +6,8 @@ older payloads. Rounds continue during a checkpoint, and a failed checkpoint los
 
 from __future__ import annotations
 
+import math
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 
@@ -16,6 +18,7 @@ from isles.outer.merge.interface import PARTS, MergeBackend
 from isles.proto.client.protocol import as_error
 from isles.proto.messages import BlobRef, Checkpoint, Done, Fenced, Message, Stored, Upload
 from isles.proto.observability.logs import Logger
+from isles.proto.sizing import CHECKPOINT_VERSIONS_MIN
 
 
 class _Attempt:
@@ -29,6 +32,8 @@ class _Attempt:
         self.slot: Slot | None = None
         self.blobs: dict[str, BlobRef] = {}
         self.began_at = 0.0
+        self.began_at_shared = 0.0
+        """The start on the limiter's shared clock."""
 
 
 class Checkpointer:
@@ -46,10 +51,12 @@ class Checkpointer:
         bytes_max: int,
         head: Callable[[], CachedState | None],
         then: Callable[[], None],
+        replay_seconds_min: float = math.inf,
     ) -> None:
         """Create a checkpointer that reads the newest committed state from `head` and calls `then` on success.
 
         `bytes_max` must be at least the state size, so that a checkpoint never takes more space than it frees.
+        A replay shorter than `replay_seconds_min` is not worth an early checkpoint.
         """
         self.version: int | None = None
         """Version of the newest stored checkpoint, or None if not yet known."""
@@ -63,6 +70,10 @@ class Checkpointer:
         self._head = head
         self._then = then
         self._payload_bytes: dict[int, int] = {}
+        self._replay_seconds_min = replay_seconds_min
+        self._merge_seconds: deque[float] = deque(maxlen=CHECKPOINT_VERSIONS_MIN)
+        self._checkpoint_seconds = 0.0
+        """Cost of the last checkpoint. Loading it moves the same bytes the other way."""
         self._attempt: _Attempt | None = None
 
     @property
@@ -79,13 +90,21 @@ class Checkpointer:
         """Record the input payload bytes of each given version."""
         self._payload_bytes.update(payload_bytes)
 
+    def time_merge(self, seconds: float) -> None:
+        """Record the cost of a version, which a replay would pay again."""
+        self._merge_seconds.append(seconds)
+
     @property
     def is_due(self) -> bool:
-        """Whether the versions or payload bytes since the last checkpoint have reached their limit."""
+        """Whether the versions, payload bytes or replay time since the last checkpoint have reached their limit."""
         held = self._head()
         if held is None or self.version is None or held.point.version <= self.version:
             return False
         num_versions = held.point.version - self.version
+        replay_seconds = num_versions * min(self._merge_seconds, default=0.0)  # one slow merge decides nothing
+        is_cheaper = replay_seconds > max(self._checkpoint_seconds, self._replay_seconds_min)
+        if is_cheaper and num_versions >= CHECKPOINT_VERSIONS_MIN:
+            return True
         return num_versions >= self._versions_max or sum(self._payload_bytes.values()) >= self._bytes_max
 
     @property
@@ -98,7 +117,7 @@ class Checkpointer:
         """Queue a checkpoint under this lease epoch. It captures the head at the time it starts."""
         if self._attempt is None:
             self._attempt = _Attempt(epoch)
-            self._resources.checkpoints.join(partial(self._start, self._attempt))
+            self._resources.checkpoints.join(partial(self._start, self._attempt), self._backend.state_bytes)
 
     def drop(self) -> None:
         """Cancel the current checkpoint after losing the lease. The next lease holder writes its own."""
@@ -114,6 +133,7 @@ class Checkpointer:
             return
         attempt.release, attempt.version = release, held.point.version
         attempt.slot, attempt.began_at = self._resources.states.share(held.slot), self._context.now()
+        attempt.began_at_shared = self._resources.checkpoints.shared_seconds()
         self._store_next(attempt, list(PARTS))
 
     def _store_next(self, attempt: _Attempt, parts: list[str]) -> None:
@@ -164,6 +184,7 @@ class Checkpointer:
             self._fail(attempt, reply)
             return
         self.learn(attempt.version)
+        self._checkpoint_seconds = self._resources.checkpoints.shared_seconds() - attempt.began_at_shared
         self._logger.info(
             "checkpoint.stored",
             fragment=self._fragment,

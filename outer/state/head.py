@@ -70,7 +70,7 @@ class HeadState:
             partial(self._handle_restored, head, checkpoint, self._context.now()),
         )
         self._driver = driver
-        self._resources.recoveries.join(partial(self._start, driver))
+        self._resources.recoveries.join(partial(self._start, driver), self._backend.state_bytes)
 
     def keep(self, held: CachedState) -> None:
         """Replace the head state and take ownership of the new slot."""

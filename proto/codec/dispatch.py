@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import warnings
 from functools import cache
 from typing import Final, Literal
@@ -10,7 +11,7 @@ import numpy as np
 
 from isles.proto.codec import numpy_codec
 from isles.proto.codec.chunks import Vector
-from isles.proto.codec.frame import Buffer, Encoded, inspect_for
+from isles.proto.codec.frame import Buffer, Encoded, bound_bytes, inspect_for
 from isles.proto.codec.parallel import run_spans
 from isles.proto.codec.registry import packed_codec
 from isles.proto.runtime.cores import available_cores
@@ -61,7 +62,7 @@ def encode_with_stats(name: str, values: Vector, *, is_fixed_order: bool = True)
 
 
 def encode_contribution(name: str, theta: Vector, anchor: Vector, residual: Vector | None = None) -> Encoded:
-    """Encode anchor - theta + residual like `encode_with_stats`, and compress it like `encode_state`.
+    """Encode anchor - theta + residual like `encode_with_stats`, and compress it on all cores.
 
     All are contiguous [n] float32. `theta` may be overwritten: allocating a vector takes as long as quantising it.
     """
@@ -83,14 +84,27 @@ def encode_contribution(name: str, theta: Vector, anchor: Vector, residual: Vect
 
 
 def encode_state(values: Vector) -> bytes:
-    """Encode version 0 or a part of a checkpoint as `fp32`. Raises like `encode`.
+    """Encode a fragment's parameters as `fp32`. Raises like `encode`.
 
-    A large vector is compressed on all cores, which gives the content of `encode` in other bytes. Updates must use
+    A large vector is compressed in pieces, which gives the content of `encode` in other bytes. Updates must use
     `encode`, because replay compares their bytes.
     """
     if values.size < LARGE_VALUES:
         return numpy_codec.encode("fp32", values)
-    return numpy_codec.stream_fp32(values, available_cores())
+    payload = io.BytesIO()  # uses half the memory of joining a list
+    payload.writelines(numpy_codec.stream_fp32(values))
+    return payload.getvalue()
+
+
+def encode_state_view(values: Vector) -> bytes | memoryview:
+    """Encode like `encode_state`, into huge pages. Providing small ones takes the kernel as long as zstd needs."""
+    if values.size < LARGE_VALUES:
+        return encode_state(values)
+    payload, size = np.empty(bound_bytes("fp32", values.size), np.uint8).data, 0
+    for piece in numpy_codec.stream_fp32(values):
+        payload[size : size + len(piece)] = piece
+        size += len(piece)
+    return payload[:size].toreadonly()
 
 
 def decode(payload: Buffer, *, num_values: int, out: Vector | None = None, allow_nonfinite: bool = False) -> Vector:

@@ -23,7 +23,7 @@ from __future__ import annotations
 import io
 import struct
 import zlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
@@ -149,16 +149,16 @@ def pack_apart(
     return payload.getvalue()
 
 
-def pack_planes(codec: PlaneCodec, *, num_values: int, pieces: Iterable[Buffer], num_threads: int) -> bytes:
-    """Compress the consecutive `pieces` of byte planes. Any `num_threads` >= 1 gives the same bytes."""
+def pack_planes(codec: PlaneCodec, *, num_values: int, pieces: Iterable[Buffer]) -> Iterator[bytes]:
+    """Compress the consecutive `pieces` of byte planes, and yield the payload in pieces.
+
+    zstd only copies the planes of random bits. Its threads would cost more for their buffers than they save.
+    """
     raw_bytes = codec.raw_bytes(num_values)
-    frame = _entropy_coder(num_threads).compressobj(size=raw_bytes)
-    payload = io.BytesIO()
-    payload.write(_header(codec, num_values, 0, raw_bytes))
-    for piece in pieces:
-        payload.write(frame.compress(piece))
-    payload.write(frame.flush())
-    return payload.getvalue()
+    frame = _entropy_coder().compressobj(size=raw_bytes)
+    yield _header(codec, num_values, 0, raw_bytes)
+    yield from map(frame.compress, pieces)
+    yield frame.flush()
 
 
 def _entropy_coder(num_threads: int = 0) -> zstandard.ZstdCompressor:

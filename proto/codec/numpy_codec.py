@@ -72,8 +72,8 @@ def decode_parts(payload: Buffer, *, num_values: int) -> Iterator[tuple[int, Vec
         yield 0, decode(payload, num_values=num_values)
 
 
-def stream_fp32(values: Vector, num_threads: int) -> bytes:
-    """Encode as `fp32` without a full-size temporary, while `num_threads` other threads compress."""
+def stream_fp32(values: Vector) -> Iterator[bytes]:
+    """Encode as `fp32` without a full-size temporary, and return the payload in pieces."""
     codec, vector = codec_named("fp32"), checked_input(values)
     assert isinstance(codec, PlaneCodec)
     _checked_peak(codec, vector)
@@ -83,7 +83,7 @@ def stream_fp32(values: Vector, num_threads: int) -> bytes:
         for plane in range(codec.planes)
         for first, last in spans(bits.size, CHUNK_VALUES)
     )
-    return pack_planes(codec, num_values=bits.size, pieces=pieces, num_threads=num_threads)
+    return pack_planes(codec, num_values=bits.size, pieces=pieces)
 
 
 def is_zero_magnitude(codec: PlaneCodec, magnitude: float) -> bool:

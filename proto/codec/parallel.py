@@ -6,10 +6,10 @@ results do not depend on the number of cores.
 
 from __future__ import annotations
 
+import os
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Final, TypeVar
 
@@ -24,6 +24,10 @@ _Result = TypeVar("_Result")
 TASK_VALUES: Final = 15 << 16
 """Values per task: the least common multiple of a step codec's block and a chunk of `sums.sum_of_squares`."""
 
+_helpers: Final[set[threading.Thread]] = set()
+"""The running helper threads. Concurrent and nested calls start only as many more as there are cores left."""
+os.register_at_fork(after_in_child=_helpers.clear)
+
 
 def run_all(tasks: Iterable[Callable[[], _Result]]) -> list[_Result]:
     """Run `tasks` concurrently and return their results in order, or raise the error of the first that fails."""
@@ -31,25 +35,29 @@ def run_all(tasks: Iterable[Callable[[], _Result]]) -> list[_Result]:
     results: dict[int, _Result] = {}
     errors: dict[int, Exception] = {}
 
-    def work() -> None:
-        while not errors:
-            try:
-                index, task = waiting.popleft()
-            except IndexError:
-                return
-            try:
-                results[index] = task()
-            except Exception as error:  # noqa: BLE001 # raised in the calling thread
-                errors[index] = error
+    def run_next() -> None:
+        try:
+            index, task = waiting.popleft()
+        except IndexError:
+            return
+        try:
+            results[index] = task()
+        except Exception as error:  # noqa: BLE001 # raised in the calling thread
+            errors[index] = error
 
-    num_tasks, threads = len(waiting), []
+    def assist() -> None:
+        try:
+            while waiting and not errors:
+                run_next()
+        finally:
+            _helpers.discard(threading.current_thread())
+
+    num_tasks, num_cores = len(waiting), available_cores()
+    threads: list[threading.Thread] = []
     try:
-        with suppress(RuntimeError):  # no thread can start at the process limit or during interpreter shutdown
-            for _ in range(min(available_cores(), num_tasks) - 1):
-                thread = threading.Thread(target=work, name="isles-kernel")
-                thread.start()
-                threads.append(thread)
-        work()
+        while waiting and not errors:
+            threads += _start_helpers(assist, min(num_cores - len(_helpers), len(waiting)) - 1)
+            run_next()
     finally:
         waiting.clear()
         for thread in threads:
@@ -60,6 +68,18 @@ def run_all(tasks: Iterable[Callable[[], _Result]]) -> list[_Result]:
     finally:
         errors.clear()  # a cycle through the traceback would keep the tasks' vectors alive
     return [results[index] for index in range(num_tasks)]
+
+
+def _start_helpers(assist: Callable[[], None], count: int) -> Iterator[threading.Thread]:
+    for _ in range(count):
+        thread = threading.Thread(target=assist, name="isles-kernel")
+        _helpers.add(thread)
+        try:
+            thread.start()
+        except RuntimeError:  # no thread can start at the process limit or during interpreter shutdown
+            _helpers.discard(thread)
+            return
+        yield thread
 
 
 def run_spans(task: Callable[[int, int], _Result], size: int) -> list[_Result]:

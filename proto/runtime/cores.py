@@ -20,16 +20,17 @@ def available_cores() -> int:
 def cgroup_quota(root: Path = Path("/")) -> float:
     """Return the lowest CPU quota of this process's cgroups and their ancestors, in cores. Infinite without one."""
     quotas = [math.inf]
-    for files in _quota_files(root):
+    for folder, version in cgroup_folders("cpu", root):
+        names = ["cpu.max"] if version == 2 else ["cpu.cfs_quota_us", "cpu.cfs_period_us"]
         with suppress(OSError, ValueError):  # without a quota, the file is missing or says "max" or -1
-            quota, period = (int(word) for file in files for word in file.read_bytes().split())
+            quota, period = (int(word) for name in names for word in (folder / name).read_bytes().split())
             if quota > 0:
                 quotas.append(quota / period)
     return min(quotas)
 
 
-def _quota_files(root: Path) -> Iterator[list[Path]]:
-    """Yield the files that hold quota and period, for cgroups of version 2 and 1."""
+def cgroup_folders(controller: str, root: Path) -> Iterator[tuple[Path, int]]:
+    """Yield the folders of this process's cgroups and their ancestors, each with its cgroup version."""
     try:
         lines = os.fsdecode((root / "proc/self/cgroup").read_bytes()).splitlines()
     except OSError:
@@ -40,6 +41,6 @@ def _quota_files(root: Path) -> Iterator[list[Path]]:
         own = Path(path.lstrip("/"))
         for group in (own, *own.parents):
             if not controllers:
-                yield [mount / group / "cpu.max"]
-            elif "cpu" in controllers.split(","):
-                yield [mount / "cpu" / group / name for name in ("cpu.cfs_quota_us", "cpu.cfs_period_us")]
+                yield mount / group, 2
+            elif controller in controllers.split(","):
+                yield mount / controller / group, 1

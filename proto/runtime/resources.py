@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import os
 import shutil
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
+
+from isles.proto.runtime.cores import cgroup_folders
 
 
 class Memory(NamedTuple):
@@ -32,19 +35,37 @@ def read_counters(path: Path) -> dict[str, int]:
 
 
 def free_memory(root: Path = Path("/")) -> Memory:
-    """Return the memory left under the machine's size and any cgroup v2 limit, such as a container's."""
+    """Return the memory left under the machine's size and any cgroup limit, such as a container's."""
+    limits = list(_memory_limits(root)) or [(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), 0)]
+    available = min(limit - used for limit, used in limits)
+    total = min(limit for limit, _ in limits) + read_counters(root / "proc/meminfo").get("SwapTotal", 0)
+    return Memory(max(0, available), max(0, total - _held_bytes(root)))
+
+
+def memory_share(root: Path = Path("/")) -> int:
+    """Return the bytes that this process can hold in all, if the others under each limit double what they use now.
+
+    A worker does so while it writes a checkpoint. The result is 0 on a system that does not report the use.
+    """
+    held = _held_bytes(root)
+    return max(0, min((limit - 2 * max(0, used - held) for limit, used in _memory_limits(root)), default=0))
+
+
+def _held_bytes(root: Path) -> int:
+    return read_counters(root / "proc/self/status").get("RssAnon", 0)
+
+
+def _memory_limits(root: Path) -> Iterator[tuple[int, int]]:
+    """Yield the limit and the use, without the page cache, of the machine and of each enclosing cgroup."""
     machine = read_counters(root / "proc/meminfo")
-    total = machine.get("MemTotal") or os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    available = machine.get("MemAvailable", total)
-    with suppress(OSError):
-        group = Path((root / "proc/self/cgroup").read_text(encoding="utf-8").partition("0::/")[2].strip())
-        for folder in (root / "sys/fs/cgroup" / one for one in (group, *group.parents)):
-            with suppress(OSError, ValueError):  # no limit at this level
-                limit = int((folder / "memory.max").read_text(encoding="ascii"))
-                total = min(total, limit)
-                available = min(available, limit - read_counters(folder / "memory.stat").get("anon", 0))
-    held = read_counters(root / "proc/self/status").get("RssAnon", 0)
-    return Memory(max(0, available), max(0, total + machine.get("SwapTotal", 0) - held))
+    if total := machine.get("MemTotal"):
+        yield total, total - machine.get("MemAvailable", total)
+    for folder, version in cgroup_folders("memory", root):
+        file = folder / ("memory.max" if version == 2 else "memory.limit_in_bytes")
+        names = ("anon", "shmem") if version == 2 else ("total_rss", "total_shmem")
+        with suppress(OSError, ValueError):  # no limit at this level
+            limit, counters = int(file.read_bytes()), read_counters(folder / "memory.stat")
+            yield limit, sum(counters.get(name, 0) for name in names)
 
 
 def free_disk_bytes(folder: Path) -> int:

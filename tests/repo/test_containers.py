@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from isles.ops.launcher.restart_policy import BUSY_SECONDS_MAX
 from isles.ops.settings import section_models
 from isles.outer.settings import OuterSettings
 from isles.proto.config.loader import resolve
@@ -68,7 +69,8 @@ def test_stop_grace_period_exceeds_shutdown_timeouts(compose: str) -> None:
         OuterSettings().stop_seconds,
         EvaluatorSettings().final_timeout_seconds,
     ]
-    assert len(graces) == 2  # one for the broker, which stops at once, and one for all others
+    assert len(graces) == 3  # the common one, the broker's, which stops at once, and the outer's
+    assert graces[2] >= BUSY_SECONDS_MAX
     assert graces[0] >= max(times) + 10
 
 

@@ -2,6 +2,7 @@
 
 from isles.brokers.core.leases import Leases
 from isles.ops.simulation.simulator import Simulator
+from isles.outer.service import Outer
 
 
 def test_outers_hand_fragments_over_and_take_them_from_a_failed_one(monkeypatch):
@@ -25,3 +26,31 @@ def test_outers_hand_fragments_over_and_take_them_from_a_failed_one(monkeypatch)
             if len(seen) == 3:
                 break
     assert seen == {"divided", "handed over", "taken over"}
+
+
+def test_merges_recoveries_and_checkpoints_overlap_and_tasks_overtake_each_other(monkeypatch):
+    work, seen, unfinished = Outer.work, set(), {}
+
+    def watch(self, call, then):
+        resources, tasks = self._resources, unfinished.setdefault(self, [])
+        counts = {
+            "merges": resources.merges.num_started - resources.recoveries.num_started,
+            "recoveries": resources.recoveries.num_started,
+            "checkpoints": resources.checkpoints.num_started,
+        }
+        seen.update(kind for kind, count in counts.items() if count > 1)
+
+        def finish(result):
+            if tasks[0] is not call:
+                seen.add("overtaken")
+            tasks.remove(call)
+            then(result)
+
+        tasks.append(call)
+        work(self, call, finish)
+
+    monkeypatch.setattr(Outer, "work", watch)
+    for simulator in map(Simulator, range(60)):
+        if simulator.scenario.record.sync.num_fragments > 2 and len(seen) < 4:
+            assert not simulator.run().fault
+    assert seen == {"merges", "recoveries", "checkpoints", "overtaken"}

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final
 
 from isles.ops.simulation.merge_backend import CountedStates, ExactMergeBackend
 from isles.ops.simulation.nodes.broker import UNIX_AT_ZERO
 from isles.ops.simulation.values import ItemId, Pair, counted
+from isles.outer.context import Capacity
 from isles.outer.service import Outer
 from isles.outer.settings import OuterSettings
 from isles.proto.client.connection import ClientEvent, Connection
@@ -21,6 +23,11 @@ from isles.proto.observability.logs import Logger
 from isles.proto.run_record import RunRecord
 from isles.proto.runtime.clock import Clock
 from isles.proto.transport.memory import MemoryBroker
+
+MERGES_AT_ONCE: Final = (1, 2, 4)
+"""Each incarnation draws one of these, as if it ran on another machine."""
+OVERTAKEN_CHANCE: Final = 0.25
+"""Chance that a deferred task stays unfinished for another loop iteration."""
 
 
 class _DirectConnection(Connection):
@@ -52,10 +59,11 @@ class _DirectConnection(Connection):
 
 
 class _SimulatedExecutor(Executor):
-    """Runs each task either immediately or in the outer's next loop iteration."""
+    """Runs each task immediately or in a later loop iteration. As on a thread pool, tasks overtake each other."""
 
-    def __init__(self, is_late: Callable[[], bool]) -> None:
+    def __init__(self, is_late: Callable[[], bool], rng: random.Random) -> None:
         self._is_late = is_late
+        self._rng = rng
         self._late: list[Callable[[], None]] = []
 
     def submit(self, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
@@ -64,7 +72,7 @@ class _SimulatedExecutor(Executor):
         def work() -> None:
             future.set_result(call(*args, **kwargs))
 
-        if self._late or self._is_late():
+        if self._is_late():
             self._late.append(work)
         else:
             work()
@@ -72,8 +80,12 @@ class _SimulatedExecutor(Executor):
 
     def catch_up(self) -> None:
         late, self._late = self._late, []
+        self._rng.shuffle(late)
         for work in late:
-            work()
+            if self._rng.random() < OVERTAKEN_CHANCE:
+                self._late.append(work)
+            else:
+                work()
 
 
 class _Outer(Outer):
@@ -83,11 +95,15 @@ class _Outer(Outer):
         super().__init__(actor.settings, connection, actor.logger, actor, executor)
         self._actor = actor
 
+    @property
+    def num_checkpointing(self) -> int:
+        return 0 if self._resources is None else self._resources.checkpoints.num_started
+
     def draw_token(self) -> str:
         return self._actor.draw_token()
 
-    def open_states(self) -> CountedStates:
-        return self._actor.states
+    def open_memory(self, record: RunRecord) -> tuple[CountedStates, Capacity]:
+        return self._actor.states, self._actor.capacity
 
     def open_backend(self, fragment: int, record: RunRecord, manifest: Manifest) -> ExactMergeBackend:
         return ExactMergeBackend(self._actor.rejects)
@@ -104,7 +120,7 @@ class OuterActor:
     """(item ID, outer name) -> whether that outer rejects contributions with the item. Outers may disagree."""
     draw_token: Callable[[], str]
     is_late: Callable[[], bool]
-    """Decides whether a computation is deferred to the next loop iteration."""
+    """Decides whether a computation is deferred to a later loop iteration."""
     logger: Logger
     outbox: list[Send] = field(default_factory=list)
     fatal_error: str = ""
@@ -116,9 +132,16 @@ class OuterActor:
         self._connection = _DirectConnection(
             Hello(role="outer", id=self.name, incarnation=self.incarnation), self, self.outbox
         )
-        self._executor = _SimulatedExecutor(self.is_late)
+        rng = random.Random(self.incarnation)
+        self.capacity = Capacity(rng.choice(MERGES_AT_ONCE), payload_cache_bytes=self.settings.payload_cache_bytes)
+        self._executor = _SimulatedExecutor(self.is_late, rng)
         self._outer = _Outer(self, self._connection, self._executor)
         self.client: Client = self._connection.client
+
+    @property
+    def num_checkpointing(self) -> int:
+        """The checkpoints in progress, each of which may hold a superseded state."""
+        return self._outer.num_checkpointing
 
     def rejects(self, delta: Pair) -> bool:
         """Return whether a delta contains an item that this outer considers poisoned."""

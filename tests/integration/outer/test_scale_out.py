@@ -56,7 +56,8 @@ def test_a_fragment_returns_when_its_new_outer_dies(cluster, learners):
 def test_a_fragment_moves_even_if_its_checkpoint_cannot_be_written(cluster, learners):
     outer, _, _ = cluster.outer("first")
     merge_both(cluster, learners[0], 1)
-    outer._resources.checkpoints.join(lambda release: None)
+    for _ in range(outer._resources.checkpoints.num_max):
+        outer._resources.checkpoints.join(lambda release: None)
     _, second, _ = cluster.outer("second")
     cluster.until(lambda: "state.recovered" in second.events())
     assert fields(second, "state.recovered", "num_versions") == [1]

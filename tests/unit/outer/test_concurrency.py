@@ -79,3 +79,24 @@ def test_totals_are_exact_and_no_job_starves(joins: list[tuple[int, bool]], num_
         release()
         num_left += 1
     assert (limiter.num_started, limiter.bytes_started) == (0, 0)
+
+
+def test_a_nested_limiter_shares_the_bytes_but_not_its_queue():
+    merges, started = ConcurrencyLimiter(4, 10), []
+    recoveries = ConcurrencyLimiter(2, within=merges)
+    for _ in range(3):
+        recoveries.join(lambda release: started.append(("recovery", release)), 5)
+    merges.join(lambda release: started.append(("merge", release)), 5)
+    assert len(started) == 2
+    for _, release in started:
+        release()
+    assert [kind for kind, _ in started] == ["recovery", "recovery", "merge", "recovery"]
+    assert merges.bytes_started == recoveries.num_started == 0
+
+
+def test_the_shared_clock_divides_time_among_running_tasks(context):
+    limiter, releases = ConcurrencyLimiter(2, now=context.now), []
+    for _ in range(3):
+        context.clock.advance(6)
+        limiter.join(releases.append)
+    assert limiter.shared_seconds() == 0 + 6 + 3

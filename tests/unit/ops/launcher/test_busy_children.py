@@ -47,3 +47,16 @@ def test_a_real_process_is_busy_only_while_it_moves_many_bytes():
             child.stdout.readline()
             found.append(monitor.poll({"child": [child.pid]}, 10.0 * number))
     assert found == [{}, {"child": True}, {}, {"child": False}]
+
+
+def test_cpu_time_counts_only_for_children_that_are_expected_to_compute():
+    code = "import time\nprint(flush=True); input(); end = time.process_time() + 0.6\n"
+    code += "while time.process_time() < end: pass\nprint(flush=True); input()"
+    monitor, found = ActivityMonitor(), []
+    with subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+        for now in (0.0, 10.0):
+            child.stdout.readline()
+            found.append(monitor.poll({"outer": [child.pid], "us-0": [child.pid]}, now, {"outer"}))
+            child.stdin.write(b"\n")
+            child.stdin.flush()
+    assert found == [{}, {"outer": False}]

@@ -144,3 +144,13 @@ def test_byte_counts_stay_exact(steps: list[tuple[str, int]]) -> None:
     for slot, seed in live:
         assert_same(cache.read(slot), state_of(seed, slot.num_bytes // 12))
     cache.close()
+
+
+def test_the_cache_grows_into_spare_memory_and_gives_it_back() -> None:
+    spare = [10**6, 0]
+    cache = StateCache(0, spare_bytes=lambda: spare.pop(0))
+    first = cache.put(state_of(1))
+    assert (cache.bytes_in_memory, cache.bytes_on_disk) == (first.num_bytes, 0)
+    second = cache.put(state_of(2))
+    cache.drop(first)
+    assert (cache.bytes_in_memory, cache.bytes_on_disk) == (0, second.num_bytes)

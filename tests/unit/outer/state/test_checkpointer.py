@@ -35,17 +35,18 @@ class CheckpointHarness:
         self.held: CachedState | None = None
         self.checkpointer = self.make()
 
-    def make(self) -> Checkpointer:
+    def make(self, versions_max: int = 4, **options: Any) -> Checkpointer:
         return Checkpointer(
             0,
             self.context,
             self.resources,
             BACKEND,
             self.logger,
-            versions_max=4,
+            versions_max=versions_max,
             bytes_max=100,
             head=lambda: self.held,
             then=self.count,
+            **options,
         )
 
     def count(self) -> None:
@@ -194,3 +195,24 @@ def test_a_checkpoint_without_a_cached_state_is_abandoned(harness: CheckpointHar
     harness.checkpointer.begin(7)
     assert not harness.checkpointer.is_busy
     assert harness.resources.checkpoints.num_started == 0
+
+
+@pytest.mark.parametrize(
+    ("merge_seconds", "checkpoint_seconds", "interval"), [(10, 1, 4), (10, 65, 7), (10, 900, 16), (0.1, 0.01, 16)]
+)
+def test_a_checkpoint_is_due_once_a_replay_would_cost_more(
+    context, resources, merge_seconds, checkpoint_seconds, interval
+):
+    harness = CheckpointHarness(context, SharedResources(resources.states, resources.payloads, now=context.now))
+    checkpointer = harness.checkpointer = harness.make(16, replay_seconds_min=5)
+    harness.commit(1)
+    checkpointer.begin(7)
+    context.clock.advance(checkpoint_seconds)
+    for _ in range(3):
+        context.answer(Upload, STORED)
+    context.answer(Checkpoint, Done())
+    for count in range(1, interval + 1):
+        assert not checkpointer.is_due
+        harness.commit(1 + count)
+        checkpointer.time_merge(1000 if count == 2 else merge_seconds)
+    assert checkpointer.is_due

@@ -8,7 +8,7 @@ from isles.proto.errors import ConfigError
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.observability.logs import ListLogger
 from isles.proto.run_record import Budget, SyncSettings
-from isles.proto.runtime.resources import Memory
+from isles.proto.runtime.resources import Memory, free_memory, memory_share
 from isles.proto.sizing import ModelSize
 from isles.workers.comm.join import NewRun
 
@@ -20,25 +20,63 @@ MANIFEST = Manifest.build([TensorSpec(f"t{n}", (one,), "float32", "parameter") f
 
 @pytest.fixture
 def fit(monkeypatch):
-    def run(limit):
+    def run(limit, num_cores=32, **settings):
+        monkeypatch.setattr(preflight, "available_cores", lambda: num_cores)
+        monkeypatch.setattr(preflight, "memory_share", lambda: limit)
         monkeypatch.setattr(preflight, "free_memory", lambda: Memory(limit, limit))
         record = NewRun("run", SyncSettings(), Budget(tokens=1)).record(MANIFEST)
-        return preflight.check_resources(record, OuterSettings(), ListLogger())
+        return preflight.check_resources(record, OuterSettings(**settings), ListLogger())
 
     return run
 
 
 def test_enough_memory_keeps_the_settings(fit):
-    assert fit(16 * GIB) == OuterSettings()
+    plan = fit(64 * GIB, state_cache_bytes=GIB)
+    assert (plan.state_cache_bytes, plan.spare_bytes()) == (GIB, 0)
+    assert plan.capacity.payload_cache_bytes == OuterSettings().payload_cache_bytes
 
 
 @pytest.mark.parametrize("limit", [5 * GIB, 6 * GIB, 8 * GIB, 9 * GIB])
 def test_the_caches_take_what_a_merge_leaves(fit, limit):
-    settings = fit(limit)
-    needed = ModelSize.of(MANIFEST).outer_memory_bytes(settings.state_cache_bytes, settings.payload_cache_bytes)
+    plan = fit(limit)
+    needed = ModelSize.of(MANIFEST).outer_memory_bytes(plan.state_cache_bytes, plan.capacity.payload_cache_bytes)
     assert needed == pytest.approx(0.9 * limit)
 
 
 def test_a_merge_that_cannot_fit_is_refused(fit):
     with pytest.raises(ConfigError, match=r"takes about 4\.35 GB.* Give it 9\.18 GB"):
         fit(4 * GIB)
+
+
+@pytest.mark.parametrize(("limit", "num_cores", "count"), [(6, 32, 2), (24, 32, 4), (64, 32, 8), (64, 3, 3)])
+def test_memory_and_cores_bound_the_merges_at_once(fit, limit, num_cores, count):
+    plan = fit(limit * GIB, num_cores)
+    assert plan.capacity.num_fitting(SIZES[1]) == count
+    assert plan.working_bytes + max(plan.state_cache_bytes, plan.spare_bytes()) <= 0.9 * limit * GIB
+
+
+def test_an_unset_cache_holds_the_whole_state_until_others_need_the_memory(fit, monkeypatch):
+    plan = fit(24 * GIB)
+    assert plan.spare_bytes() > 12 * sum(SIZES) > plan.state_cache_bytes
+    monkeypatch.setattr(preflight, "memory_share", lambda: 12 * GIB)
+    assert plan.spare_bytes() < plan.state_cache_bytes
+
+
+@pytest.mark.parametrize(
+    ("cgroup", "available", "share"), [("", 700, 600), ("0::/job", 350, 400), ("4:memory:/job", 280, 360)]
+)
+def test_the_share_leaves_room_for_the_other_processes_under_each_limit(tmp_path, cgroup, available, share):
+    files = {
+        "proc/meminfo": "MemTotal: 1000\nMemAvailable: 700",
+        "proc/self/status": "RssAnon: 100",
+        "proc/self/cgroup": cgroup,
+        "sys/fs/cgroup/job/memory.max": "500",
+        "sys/fs/cgroup/job/memory.stat": "anon 140\nshmem 10\nfile 300",
+        "sys/fs/cgroup/memory/memory.limit_in_bytes": "400",
+        "sys/fs/cgroup/memory/memory.stat": "total_rss 120",
+    }
+    assert memory_share(tmp_path) == 0
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    assert (free_memory(tmp_path).available, memory_share(tmp_path)) == (available, share)

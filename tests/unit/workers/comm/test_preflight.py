@@ -30,6 +30,7 @@ def test_low_memory_warns_and_insufficient_memory_fails(module, memory_text, dis
     def check(available, possible, disk):
         monkeypatch.setattr(module, "free_memory", lambda: Memory(available * GB, possible * GB))
         monkeypatch.setattr(module, "free_disk_bytes", lambda _: disk * GB)
+        monkeypatch.setattr(outer, "memory_share", lambda: 0)
         log, sync = Mock(), SyncSettings()
         if module is learner:
             learner.check_machine(ModelSize.of(MANIFEST), sync, tmp_path, log)
