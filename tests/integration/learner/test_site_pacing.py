@@ -1,0 +1,22 @@
+"""A fast site waits for a slow one, against a real broker and outer."""
+
+from isles import Budget
+from support.wait import until
+
+
+def test_a_fast_site_waits_until_the_slow_one_leaves(cluster):
+    cluster.start_outer()
+    options = {"private_data": True, "budget": Budget(tokens=10**9)}
+    with cluster.make("north", num_examples=100, **options) as north:
+        own, pauses = north.learner._running.own, []
+        own.pacer._sleep = pauses.append
+        with cluster.make("south", num_examples=300, **options) as south:
+            south.learner._running.own._stepped_at -= 100  # its step took that many seconds
+            south.train(1)
+            north.train_until(lambda: pauses)
+            assert [site.paced_by for site in cluster.status().sites] == ["south", ""]
+            assert own.message().step_seconds >= own.pacer.step_seconds > 0
+        until(lambda: north.learner._running.comm_thread.watch.pace is None, "the end of the pace")
+        pauses.clear()
+        north.train(2)
+        assert not pauses
