@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from isles.proto.digests import digest_of
 from isles.proto.errors import UsageError, shown
-from isles.workers.data import labelled_text, tables, text
+from isles.workers.data import labelled_text, seq2seq, tables, text
 from isles.workers.data.chats.template import read_chat_template
 from isles.workers.data.encoder import tokenizer_fingerprint
 from isles.workers.data.formats.readers import image_columns, reading, table_batches
@@ -26,6 +26,7 @@ from isles.workers.data.notes import Notes, counted
 from isles.workers.data.prepared import PreparedData as PreparedData  # noqa: PLC0414 - part of this module's API
 from isles.workers.data.records.layouts import Layouts
 from isles.workers.data.sampling.mixture import combine
+from isles.workers.data.sampling.sampler import sampled_row
 from isles.workers.data.settings import CLASSIFICATION, DataSettings, split_sources
 from isles.workers.data.sources import (
     COPY_REMEDY,
@@ -44,9 +45,15 @@ REPEATED_SHARE: Final = 0.1
 
 
 def load_text(
-    settings: DataSettings, tokenizer: Any, context: int, *, vocab_size: int | None = None, truncate: bool = True
+    settings: DataSettings,
+    tokenizer: Any,
+    context: int,
+    *,
+    vocab_size: int | None = None,
+    truncate: bool = True,
+    is_seq2seq: bool = False,
 ) -> PreparedData:
-    """Load examples for a causal language model.
+    """Load examples for a language model.
 
     Args:
         settings: Where the data is and how to read it.
@@ -54,6 +61,7 @@ def load_text(
         context: Most tokens in an example. Text is packed into windows of this size; other records are truncated.
         vocab_size: Token IDs must be below this. Defaults to the size of the tokenizer.
         truncate: With False, records are kept whole even if they exceed the context. For inspection only.
+        is_seq2seq: Whether an encoder reads the prompts. A prompt and its completion may then each fill the context.
 
     Raises:
         UsageError: If the data is missing, malformed or ambiguous, or has nothing to train on; or if the chat template
@@ -71,16 +79,19 @@ def load_text(
         )
     template = read_chat_template(settings.chat_template) if settings.chat_template else ""
     key = [tokenizer_fingerprint(tokenizer), context, vocab_size, truncate, template]
+    if is_seq2seq:
+        key += ["seq2seq", seq2seq.target_language(tokenizer)]
+    builder_class = seq2seq.Seq2SeqBuilder if is_seq2seq else text.TextBuilder
     weights, each = settings.weights(), settings.per_source()
 
     def builder(source: DataSettings, eval_files: Sequence[Path] = ()) -> Callable[[Notes], text.TextBuilder]:
         arguments = (source, tokenizer, template, context, vocab_size, truncate)
-        return partial(text.TextBuilder, *arguments, file_settings=dict.fromkeys(eval_files, each[0]))
+        return partial(builder_class, *arguments, file_settings=dict.fromkeys(eval_files, each[0]))
 
     if settings.streaming:
         from isles.workers.data.streaming.dataset import open_streams
 
-        return open_streams(settings, builder(each[0]), context)
+        return open_streams(settings, builder(each[0]), 2 * context if is_seq2seq else context)
     notes = [Notes() for _ in each]
     found = [find_sources(one, own, images=False) for one, own in zip(each, notes, strict=True)]
     check_disjoint_files(settings, found)
@@ -95,7 +106,8 @@ def load_text(
         )
     if len(parts) == 1:
         return parts[0]
-    return combine([one.data for one in each], parts, weights, has_eval=bool(settings.eval_data))
+    names = [source.data for source in each]
+    return combine(names, parts, weights, has_eval=bool(settings.eval_data), data_version=settings.data_version)
 
 
 def load_images(settings: DataSettings) -> PreparedData:
@@ -259,7 +271,8 @@ def _build(
 def _note_repeated_examples(folder: Path, settings: DataSettings, notes: Notes) -> None:
     """Warn if much of `--eval-data` is also trained on, whatever the names and formats of the files."""
     validation = Examples(folder / "validation", hash)
-    probed = Counter(validation[row] for row in range(0, len(validation), 1 + len(validation) // HELD_OUT_MAX))
+    count = min(len(validation), HELD_OUT_MAX)
+    probed = Counter(validation[sampled_row(number, count, len(validation), is_random=True)] for number in range(count))
     repeated = probed.keys() & filter(probed.__contains__, Examples(folder / "train", hash))
     if (share := sum(probed[example] for example in repeated) / probed.total()) >= REPEATED_SHARE:
         reason = f"{share:.0%} of the examples of --eval-data are also trained on"

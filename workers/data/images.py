@@ -21,6 +21,7 @@ from isles.workers.data.formats.readers import image_columns, reading, table_bat
 from isles.workers.data.formats.table import format_of
 from isles.workers.data.notes import Notes
 from isles.workers.data.records.fields import Report
+from isles.workers.data.records.labels import image_label, note_doubtful_labels
 from isles.workers.data.records.values import column_key
 from isles.workers.data.settings import DataSettings
 from isles.workers.data.storage.progress import ReadProgress
@@ -113,7 +114,7 @@ class ImageBuilder:
         """Return the metadata of all splits, once they have been read."""
         names = self._found[0].difference(self._declared)
         labels = [*self._declared, *sorted(sorted(names), key=int if all(map(str.isdecimal, names)) else str)]
-        if len(labels) < 2:
+        if len(labels) < 2 and not getattr(self._settings, "private_data", False):
             raise UsageError(
                 f"The images have only one class, {labels[0]!r}. Put them in one subfolder per class, or "
                 "give their classes in a metadata.csv with the columns file_name and label."
@@ -122,6 +123,7 @@ class ImageBuilder:
             raise UsageError(
                 f"The validation classes {unknown[:10]} are not in the training data. Use the same class names in both."
             )
+        note_doubtful_labels(names, self._notes)
         return {"layout": "images", "labels": labels, "num_records": self._count, "previews": self._previews}
 
     def _accept(self, place: str, label: str, data: bytes) -> bool:
@@ -144,8 +146,10 @@ class ImageBuilder:
         number, columns = 0, None
         for batch in table_batches(path, file):
             image_column, label_column, names = columns = columns or self._columns(path, batch.schema)
-            for image, label in zip(batch[image_column].to_pylist(), batch[label_column].to_pylist(), strict=True):
+            for image, value in zip(batch[image_column].to_pylist(), batch[label_column].to_pylist(), strict=True):
                 number += 1
+                is_score = isinstance(value, float) and not value.is_integer()
+                label = value if names or is_score or self._settings.data_version < 4 else image_label(value)
                 place = f"{path}, row {number}"
                 data = image.get("bytes") if isinstance(image, dict) else image
                 if not data:  # a path in a downloaded table must not select a local file

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
-import unicodedata
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from functools import cached_property
 from itertools import islice
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -17,7 +18,16 @@ from isles.workers.data.formats.label_tables import label_names
 from isles.workers.data.formats.readers import reading, table_batches
 from isles.workers.data.formats.table import format_of
 from isles.workers.data.notes import Notes, RecordError
+from isles.workers.data.records.column_content import ColumnContent, text_columns
 from isles.workers.data.records.fields import HARMLESS, Report
+from isles.workers.data.records.labels import (
+    PLACEHOLDER,
+    is_written_list,
+    label_text,
+    note_doubtful_labels,
+    placeholder_meaning,
+)
+from isles.workers.data.records.layouts import QUESTIONS
 from isles.workers.data.records.text_column import NUMBER
 from isles.workers.data.records.values import as_text, column_key, is_empty
 from isles.workers.data.settings import DataSettings
@@ -28,10 +38,6 @@ from isles.workers.data.text import PREVIEW_RECORDS
 PROBED_ROWS: Final = 100_000
 """The rows of a file that decide its columns. A file that is sorted by label shows one label for a long time."""
 ENCODED_TOGETHER: Final = 256
-MISSING: Final = frozenset({"", "nan", "#n/a", "<na>", "null", "\\n"})
-"""How tables write a missing value. `None` and `NA` are not listed, since they also occur as labels."""
-WHOLE_NUMBER: Final = re.compile(r"(-?\d+)[.,]0{1,2}")
-"""pandas writes integers like this if their column has a missing value."""
 FRACTION: Final = re.compile(r"-?\d*[.,]\d+(e-?\d+)?")
 CHOOSE: Final = "Choose the columns with --text-column and --label-column; for pairs, --text-column FIRST,SECOND."
 
@@ -41,57 +47,69 @@ class Columns(NamedTuple):
     label: str
 
 
-def label_text(value: Any) -> str:
-    """Return a label in the same spelling for every file format; empty if it is missing."""
-    text = unicodedata.normalize("NFC", as_text(value)).strip()
-    if text.lower() in MISSING:
-        return ""
-    if text.lower() in ("true", "false"):
-        return text.lower()
-    return match[1] if (match := WHOLE_NUMBER.fullmatch(text)) else text
+class _Table:
+    """What the rows of a file show about its columns."""
+
+    def __init__(self, rows: Iterable[dict[str, Any]]) -> None:
+        self.hashes: dict[str, set[int]] = defaultdict(set)
+        self.contents: dict[str, ColumnContent] = defaultdict(ColumnContent)
+        self.wordy, self.spaced, self.self_named = set[str](), set[str](), set[str]()
+        self.count = 0
+        for row in rows:
+            self.count += 1
+            for name, value in row.items():
+                key, text = column_key(name), "" if is_empty(value) else str(value).strip()
+                self.hashes[key].update([hash(text)] if text else [])
+                self.contents[key].add(text if isinstance(value, str) else "")
+                if isinstance(value, str) and any(map(str.isalpha, text)) and not NUMBER.fullmatch(text):
+                    self.wordy.add(key)
+                    self.spaced.update([key] if " " in text else [])
+                self.self_named.update([key] if text.lower() == key else [])
+        self.sizes = {key: len(values) for key, values in self.hashes.items() if key and key not in HARMLESS}
+        self.with_text = {key for key in self.wordy if key and self.contents[key].holds("text")}
+
+    def guess_labels(self, settings: DataSettings) -> list[str]:
+        named = {"text", *map(column_key, settings.text_column.split(","))}
+        texts = self.spaced | self.with_text if settings.data_version >= 4 else self.spaced
+        labels = [key for key, size in self.sizes.items() if 0 < size <= self.count / 2 and key not in named]
+        labels = [key for key in labels if self.sizes[key] > 1] or labels
+        if not labels and len(self.sizes) == 2 and len(texts) == 1:  # too few rows for labels to repeat
+            return [key for key in self.sizes if key not in texts]
+        are_prompts = settings.data_version >= 4 and texts.intersection(labels, QUESTIONS)
+        return [] if are_prompts else labels
+
+    def guess_texts(self, label: str, data_version: int) -> list[str]:
+        eligible = self.wordy.intersection(self.sizes) | (self.with_text if data_version >= 4 else set())
+        texts = [key for key in self.hashes if key in eligible and key != label]
+        texts = [key for key in texts if len(self.hashes[key]) > len(self.hashes[label])] or texts  # not its name
+        if data_version >= 4:
+            return text_columns({key: self.contents[key] for key in texts})
+        return [key for key in texts if key in self.spaced] or texts
 
 
 def find_columns(path: Path, rows: Iterable[dict[str, Any]], settings: DataSettings) -> Columns | None:
     """Choose the columns by the settings, the usual names, and else their values. Return None without rows."""
-    hashes: dict[str, set[int]] = defaultdict(set)
-    wordy, spaced, self_named = set[str](), set[str](), set[str]()
-    count = 0
-    for row in rows:
-        count += 1
-        for name, value in row.items():
-            key, text = column_key(name), "" if is_empty(value) else str(value).strip()
-            hashes[key].update([hash(text)] if text else [])
-            if isinstance(value, str) and any(map(str.isalpha, text)) and not NUMBER.fullmatch(text):
-                wordy.add(key)
-                spaced.update([key] if " " in text else [])
-            self_named.update([key] if text.lower() == key else [])
-    if not count:
+    table = _Table(rows)
+    if not table.count:
         return None
-    sizes = {key: len(values) for key, values in hashes.items() if key and key not in HARMLESS}
-    failure = f"{path} has the columns {', '.join(map(shown, list(hashes)[:50]))}"
+    names = list(table.hashes)
+    failure = f"{path} has the columns {', '.join(map(shown, names[:50]))}"
 
-    labels = [name for name in label_names(settings) if name in hashes][:1]
+    labels = [name for name in label_names(settings) if name in names][:1]
     if not labels and not settings.label_column:
-        labels = [key for key, size in sizes.items() if 0 < size <= count / 2]
-        named = {"text", *map(column_key, settings.text_column.split(","))}
-        labels = [key for key in labels if key not in named]
-        labels = [key for key in labels if sizes[key] > 1] or labels
-        if not labels and len(sizes) == 2 and len(spaced) == 1:  # too few rows for labels to repeat
-            labels = [key for key in sizes if key not in spaced]
-        if self_named.intersection(labels):
+        labels = table.guess_labels(settings)
+        if table.self_named.intersection(labels):
             raise UsageError(f"{failure}, which look like an example. Add a first row that names the columns.")
     if len(labels) != 1:
         raise UsageError(f"{failure}, and it is not clear which holds the labels. {CHOOSE}")
 
     if given := column_key(settings.text_column):
-        texts = [given] if given in hashes else [column_key(name) for name in given.split(",")]
-    elif "text" in hashes:
-        texts = [name for name in ("text", "text_pair") if name in hashes]
+        texts = [given] if given in names else [column_key(name) for name in given.split(",")]
+    elif "text" in names:
+        texts = [name for name in ("text", "text_pair") if name in names]
     else:
-        texts = [key for key in sizes if key in wordy and key != labels[0]]
-        texts = [key for key in texts if sizes[key] > len(hashes[labels[0]])] or texts  # not the label's name
-        texts = [key for key in texts if key in spaced] or texts  # not an identifier
-    if len(texts) not in (1, 2) or labels[0] in texts or not set(texts) <= hashes.keys():
+        texts = table.guess_texts(labels[0], settings.data_version)
+    if len(texts) not in (1, 2) or labels[0] in texts or not set(texts) <= set(names):
         raise UsageError(f"{failure}, and it is not clear which hold the text. {CHOOSE}")
     return Columns(tuple(texts), labels[0])
 
@@ -113,6 +131,7 @@ class LabelledTextBuilder:
         self._columns: Columns | None = None
         self._declared: dict[str, None] = {}
         self._found: list[set[str]] = []
+        self._training_files: list[Path] = []
         self._count = 0
         self._longest = 1
         self._previews: list[dict[str, Any]] = []
@@ -120,6 +139,7 @@ class LabelledTextBuilder:
     def examples(self, files: list[Path], progress: ReadProgress) -> Iterator[bytes]:
         """Yield the examples of one split. The training split must come first."""
         self._found.append(set())
+        self._training_files = self._training_files or files
         for path in files:
             rows = self._rows(path, progress)
             while group := list(islice(rows, ENCODED_TOGETHER)):
@@ -134,9 +154,10 @@ class LabelledTextBuilder:
         names = sorted(set().union(*self._found).difference(self._declared))
         column = shown(self._columns.label)
         if all(map(NUMBER.fullmatch, names)) and any(map(FRACTION.fullmatch, names)):
+            what = "scores or lists of labels" if any("," in name for name in names) else "scores"
             raise UsageError(
-                f"The column {column} holds scores, not classes. Round or name them, or write a custom task for "
-                "regression."
+                f"The column {column} holds {what}, not classes. Give each row one whole number or name, or write a "
+                "custom task."
             )
         if len(names) > max(100, self._count / 2):
             raise UsageError(f"The column {column} has {len(names):,} labels in {self._count:,} rows. {CHOOSE}")
@@ -144,6 +165,7 @@ class LabelledTextBuilder:
             names.sort(key=int)
         for name in sorted(self._found[-1] - self._found[0]):
             self._notes.add("Found", "label", "only in the validation data", shown(name), "It cannot be learnt.")
+        note_doubtful_labels(names, self._notes)
         spellings: dict[str, str] = {}
         for name in names:
             if (first := spellings.setdefault(name.casefold(), name)) != name:
@@ -173,6 +195,25 @@ class LabelledTextBuilder:
         self._columns = earlier or columns
         return columns
 
+    @cached_property
+    def _training_labels(self) -> set[str]:
+        """Takes a further pass over the files, which only data with a placeholder needs."""
+        labels = set()
+        for path in self._training_files:
+            if columns := self._choose_columns(path):
+                names = _declared_classes(path, columns.label)
+                for _, record in table_rows(path, self._settings, Notes()):
+                    row = {column_key(name): value for name, value in record.items()}
+                    with suppress(RecordError):
+                        label = label_text(row.get(columns.label))
+                        labels.add(names.get(label, "") if names else label)
+        return labels
+
+    def _means_no_label(self, label: str) -> bool:
+        if self._settings.data_version < 4 or label in self._declared or not PLACEHOLDER.fullmatch(label):
+            return False
+        return placeholder_meaning(label, self._training_labels) == "no label"
+
     def _rows(self, path: Path, progress: ReadProgress) -> Iterator[tuple[str, list[str], str]]:
         columns = self._choose_columns(path)
         names = _declared_classes(path, columns.label) if columns else {}
@@ -180,8 +221,11 @@ class LabelledTextBuilder:
         for place, record in table_rows(path, self._settings, self._notes, progress):
             assert columns is not None
             row = {column_key(name): value for name, value in record.items()}
-            if isinstance(value := row.pop(columns.label, None), list):
-                raise UsageError(f"{place} has a list of labels. Give each row one label, or write a custom task.")
+            value = row.pop(columns.label, None)
+            if isinstance(value, list) or (self._settings.data_version >= 4 and is_written_list(value)):
+                raise UsageError(
+                    f"{place} has a list of labels, {shown(value)}. Give each row one label, or write a custom task."
+                )
             try:
                 texts = [as_text(row.pop(name, None)).strip() for name in columns.texts]
                 label = names.get(label_text(value), "") if names else label_text(value)
@@ -190,6 +234,9 @@ class LabelledTextBuilder:
                 "".join([*texts, label]).encode()
             except (RecordError, UnicodeEncodeError) as error:
                 self._notes.skip("row", str(error) if isinstance(error, RecordError) else "invalid Unicode", place)
+                continue
+            if self._means_no_label(label):
+                self._notes.skip("row", f'{shown(label)} means "no label"', place, "If it is a class, rename it.")
                 continue
             Report(self._notes, place).ignored("column", row, CHOOSE)
             self._count += 1

@@ -17,6 +17,7 @@ from isles.workers.data.formats.readers import reading
 from isles.workers.data.formats.table import format_of, read_records
 from isles.workers.data.notes import Notes
 from isles.workers.data.records.fields import Report
+from isles.workers.data.records.labels import image_label
 from isles.workers.data.records.layouts import Layouts
 from isles.workers.data.records.values import column_key, is_empty
 from isles.workers.data.settings import DataSettings
@@ -86,7 +87,8 @@ class LabelTables:
     def _read(self, path: Path) -> None:
         columns: dict[str, None] = {}
         is_usable = False
-        layouts = Layouts(DataSettings(text_column=FILE_COLUMNS[0]))  # finds the header of a CSV file
+        version = max(3, self._settings.data_version)  # earlier versions read these tables alike
+        layouts = Layouts(DataSettings(text_column=FILE_COLUMNS[0], data_version=version))  # finds a CSV file's header
         with reading(path), path.open("rb") as file:
             for place, record in read_records(path, file, layouts, self._notes):
                 if not isinstance(record, dict):
@@ -106,6 +108,8 @@ class LabelTables:
     def _add(self, image: Path, value: Any, place: str) -> None:
         if not os.path.isfile(image):
             self._notes.skip("row", "its image does not exist; file_name is relative to the table's folder", place)
+        if self._settings.data_version >= 4:
+            value = image_label(value)
         for label in value if isinstance(value, list) else [value]:
             text = f"{label:.15g}" if isinstance(label, float) else str(label).strip()
             if isinstance(label, str | int | float) and not is_empty(label) and text != "-1" and "\0" not in text:

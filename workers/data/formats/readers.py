@@ -32,6 +32,7 @@ from isles.workers.data.formats.detection import (
     suffix_of,
     windows_1252_word,
 )
+from isles.workers.data.formats.quoting import fits, looks_joined, tsv_quoting
 from isles.workers.data.formats.tokens import token_blocks
 from isles.workers.data.formats.workbooks import workbook_records
 from isles.workers.data.notes import Notes
@@ -359,6 +360,23 @@ def _most_wide_rows(rows: list[tuple[int, str, list[str]]]) -> int:
     return max(Counter(delimiter for _, delimiter, cells in rows if len(cells) > 1).values(), default=0)
 
 
+def _is_quoted_tsv(path: Path, encoding: str, header_line: int, width: int, notes: Notes) -> bool:
+    def read_lines() -> Iterator[str]:
+        with (
+            path.open("rb") as file,
+            decompressed(file) as stream,
+            io.TextIOWrapper(stream, encoding, errors="surrogateescape") as text,
+        ):
+            yield from islice(_lines(path, text), header_line, None)
+
+    is_quoted, doubtful_line = tsv_quoting(read_lines, width)
+    if doubtful_line:
+        place = f"{path}, line {header_line + doubtful_line}"
+        remedy = "If a cell of several lines starts there, save the data as CSV or JSONL."
+        notes.add("Read quotation marks as text in", "file", "each line is a whole row", place, remedy)
+    return is_quoted
+
+
 def _csv_records(path: Path, text: TextIO, layouts: Layouts, notes: Notes) -> Records:
     csv.field_size_limit(RECORD_CHARS_MAX)
     lines = _lines(path, text)
@@ -371,8 +389,19 @@ def _csv_records(path: Path, text: TextIO, layouts: Layouts, notes: Notes) -> Re
             notes.skip("title row", "above the header", f"{path}, line {number}")
     header = header_names(header, f"{path}, line {start + 1}")
     is_spaced = f"{delimiter} " in head[start]
-    rows = csv.reader(chain(head[start + 1 :], lines), delimiter=delimiter, strict=True, skipinitialspace=is_spaced)
+    checks_quotes = layouts.settings.data_version >= 4
+    may_be_plain = checks_quotes and delimiter == "\t" and '"' not in head[start]
+    is_quoted = not may_be_plain or _is_quoted_tsv(path, text.encoding, start + 1, len(header), notes)
+    rows = csv.reader(
+        chain(head[start + 1 :], lines),
+        delimiter=delimiter,
+        quoting=csv.QUOTE_MINIMAL if is_quoted else csv.QUOTE_NONE,
+        strict=True,
+        skipinitialspace=is_spaced,
+    )
     remedy = "Put cells that contain a delimiter, line break or quote in quotes, and double the quotes inside."
+    if not is_quoted:
+        remedy = "This file has no quoting, so remove the tabs and line breaks inside its cells."
     while True:
         place = f"{path}, line {start + rows.line_num + 2}"
         try:
@@ -383,8 +412,11 @@ def _csv_records(path: Path, text: TextIO, layouts: Layouts, notes: Notes) -> Re
             return
         if not "".join(row).strip():
             continue
-        if len(row) < len(header) or "".join(row[len(header) :]).strip():
+        if not fits(row, len(header)):
             raise UsageError(f"{place}: expected {len(header)} cells but found {len(row)}. {remedy}")
+        if checks_quotes and looks_joined(row, delimiter, is_spaced=is_spaced):
+            reason = "quotation marks enclose lines that look like rows"
+            notes.add("Joined several lines in", "row", reason, place, f"Check for a stray quotation mark. {remedy}")
         if row == header:
             notes.skip("row", "repeats the header", place)
         else:

@@ -20,7 +20,7 @@ from isles.proto.observability.data_metrics import source_metrics
 from isles.workers.data.prepared import ExampleSet, PreparedData
 from isles.workers.data.sampling.blocks import Block, BlockSource
 from isles.workers.data.sampling.mixed_stream import MixedStream
-from isles.workers.data.sampling.sampler import ExampleSampler, shuffled_index
+from isles.workers.data.sampling.sampler import ExampleSampler, sampled_row, shuffled_index
 from isles.workers.data.settings import joined_pins
 from isles.workers.data.text import TOKEN_TYPE, decode_example
 
@@ -33,10 +33,11 @@ Collate = Callable[[Sequence[Any]], Any]
 
 
 class Selection:
-    """The examples at evenly spaced indices of several sets, one set after the other."""
+    """All examples of several sets, or a sample of each, one set after the other."""
 
-    def __init__(self, sets: Sequence[ExampleSet], counts: Sequence[int] = ()) -> None:
+    def __init__(self, sets: Sequence[ExampleSet], counts: Sequence[int] = (), *, is_random: bool = False) -> None:
         self._sets = sets
+        self._is_random = is_random
         self._firsts = list(accumulate(counts or map(len, sets), initial=0))
 
     @property
@@ -53,7 +54,8 @@ class Selection:
         index = range(len(self))[index]
         source = self.source_of(index)
         first, end = self._firsts[source : source + 2]
-        return self._sets[source][(index - first) * len(self._sets[source]) // (end - first)]
+        examples = self._sets[source]
+        return examples[sampled_row(index - first, end - first, len(examples), is_random=self._is_random)]
 
     def __iter__(self) -> Iterator[Any]:
         return (self[index] for index in range(len(self)))
@@ -142,7 +144,7 @@ class PreparedSource:
 
 
 def combine(
-    names: Sequence[str], parts: Sequence[PreparedData], weights: Sequence[float], *, has_eval: bool
+    names: Sequence[str], parts: Sequence[PreparedData], weights: Sequence[float], *, has_eval: bool, data_version: int
 ) -> PreparedData:
     """Combine sources that were prepared one by one. With `has_eval`, each has the same validation examples."""
     labels, train = short_labels(names), Selection([part.train for part in parts])
@@ -150,9 +152,10 @@ def combine(
     shares = weights or [part.num_tokens / num_tokens for part in parts]
     sources = [PreparedSource(part.train, SHARDS_MAX // len(parts)) for part in parts]
     lines = (f"{label} ({share:.1%}): {part.summary}" for label, share, part in zip(labels, shares, parts, strict=True))
+    held_out = [part.validation for part in parts]
     return PreparedData(
         train=train,
-        validation=parts[0].validation if has_eval else mixed_validation([one.validation for one in parts], shares),
+        validation=held_out[0] if has_eval else mixed_validation(held_out, shares, data_version),
         num_tokens=num_tokens,
         digest=digest_of(json.dumps([part.digest for part in parts]).encode()),
         layout=parts[shares.index(max(shares))].layout,
@@ -169,13 +172,15 @@ def combine(
     )
 
 
-def mixed_validation(sets: Sequence[ExampleSet], shares: Sequence[float]) -> Selection:
+def mixed_validation(sets: Sequence[ExampleSet], shares: Sequence[float], data_version: int) -> Selection:
     """Select as many examples as possible whose tokens have the given shares, and at least one of each set."""
-    probes = [Selection([one], [min(len(one), BLOCK_EXAMPLES)]) for one in sets]
+    is_random = data_version >= 4
+    probes = [Selection([examples], [min(len(examples), BLOCK_EXAMPLES)], is_random=is_random) for examples in sets]
     sizes = [len(one) * fmean(len(ids) for ids, _ in probe) for one, probe in zip(sets, probes, strict=True)]
     total = min(size / share for size, share in zip(sizes, shares, strict=True))
     rows = zip(sets, sizes, shares, strict=True)
-    return Selection(sets, [max(1, round(len(one) * total * share / size)) for one, size, share in rows])
+    counts = [max(1, round(len(examples) * total * share / size)) for examples, size, share in rows]
+    return Selection(sets, counts, is_random=is_random)
 
 
 def interleaved(lists: Sequence[Sequence[Any]]) -> list[Any]:

@@ -26,6 +26,15 @@ FEISTEL_ROUNDS: Final = 6
 """Four rounds give a pseudo-random permutation of a large range; ranges of a few bits mix more slowly."""
 
 
+def sampled_row(number: int, count: int, size: int, *, is_random: bool) -> int:
+    """Return row `number` of a sample of `count` out of `size` rows, the same on every machine.
+
+    Without `is_random` the rows are evenly spaced, as before data version 4, and can miss a class that recurs at a
+    fixed distance.
+    """
+    return shuffled_index(number, size, "sample") if is_random and count < size else number * size // count
+
+
 def shuffled_index(position: int, size: int, key: str) -> int:
     """Return the item at `position` of a pseudo-random permutation of `range(size)` that depends only on `key`.
 

@@ -91,7 +91,7 @@ def open_streams(settings: DataSettings, make_builder: Callable[[Notes], TextBui
             converter.builder.take_previews()
     sizes = [source.parts.num_bytes for source in sources]
     weights = given or [size / sum(sizes) for size in sizes]
-    held_out = Selection(validation) if evaluation else mixed_validation(validation, weights)
+    held_out = Selection(validation) if evaluation else mixed_validation(validation, weights, settings.data_version)
     metadata = converter.builder.describe()
     converter.new_warnings()  # those so far are returned below
     digests = [one.digest() for one in (*listings, *filter(None, [evaluation]))]

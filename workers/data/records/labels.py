@@ -1,0 +1,82 @@
+"""Interpret the label of a classifier's example, by the same rules for every file format."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Collection
+from typing import Any, Final, Literal
+
+from isles.proto.errors import shown
+from isles.workers.data.notes import Notes
+from isles.workers.data.records.values import as_text, parsed_cell
+
+MISSING: Final = frozenset({"", "nan", "#n/a", "<na>", "null", "\\n"})
+"""How tables write a missing value. `None` and `NA` are not listed, since they also occur as labels."""
+WHOLE_NUMBER: Final = re.compile(r"(-?\d+)[.,]0{1,2}")
+"""pandas writes integers like this if their column has a missing value."""
+INTEGER: Final = re.compile(r"[-+]?\d+")
+FAILED_FORMULA: Final = re.compile(r"#[A-Z/0]+[!?]")
+PLACEHOLDER: Final = re.compile(r"-(1|100|99+)|[-\u2013\u2014?._]+|n/?a|none|unknown|unlabell?ed", re.IGNORECASE)
+"""What people write for "no label". Each of these is a class in some data, so the other labels decide."""
+
+_ITEM: Final = r"""(?:'[^']*'|"[^"]*"|-?\d[\d.]*+(?!-)|True|False|np\.\w+\([^)]*\))"""
+_ITEMS: Final = rf"\s*+(?:{_ITEM}[\s,]*+)*+"
+_LIST: Final = re.compile(rf"\[{_ITEMS}\]|\{{{_ITEMS}\}}|\((?=.*,){_ITEMS}\)|\[[^\],]+,[^\]]+\]")
+
+
+def label_text(value: Any) -> str:
+    """Return a label in the same spelling for every file format; empty if it is missing."""
+    text = unicodedata.normalize("NFC", as_text(value)).strip()
+    if text.lower() in MISSING:
+        return ""
+    if text.lower() in ("true", "false"):
+        return text.lower()
+    return match[1] if (match := WHOLE_NUMBER.fullmatch(text)) else text
+
+
+def is_written_list(value: Any) -> bool:
+    """Recognise a list, tuple, set or array that was saved as text. `[POS]` and `(0, 5]` are names of classes."""
+    return isinstance(value, str) and _LIST.fullmatch(value.strip()) is not None
+
+
+def image_label(value: Any) -> str:
+    """Return the only label of an image; empty if it has none or several."""
+    value = parsed_cell(value) if is_written_list(value) else value
+    items = value if isinstance(value, list) else [value]
+    labels = {label_text(item) for item in items if isinstance(item, str | int | float) and not is_written_list(item)}
+    labels -= {"", "-1"}
+    return labels.pop() if len(labels) == 1 else ""
+
+
+def placeholder_meaning(label: str, training_labels: Collection[str]) -> Literal["class", "no label", "unclear"]:
+    """Decide what a match of `PLACEHOLDER` means among the labels of the training data."""
+    others = [name for name in training_labels if name and not PLACEHOLDER.fullmatch(name)]
+    numbers = {int(name) for name in others if INTEGER.fullmatch(name)}
+    if label not in training_labels:
+        return "no label"
+    if not others:
+        return "unclear"
+    if INTEGER.fullmatch(label):
+        if label == "-1" and (numbers == {1} or -2 in numbers):
+            return "class"
+        return "no label" if label != "-1" or not numbers or numbers >= {0, 1, 2} else "unclear"
+    if label[0].isalpha():
+        return "no label" if len(numbers) == len(others) else "unclear"
+    return "no label" if all(any(map(str.isalnum, name)) for name in others) else "unclear"
+
+
+def note_doubtful_labels(labels: Collection[str], notes: Notes) -> None:
+    """Warn of classes that may stand for no label, or for several."""
+    known = set(labels)
+    words = {label for label in known if not INTEGER.fullmatch(label)}
+    strays = words if 2 * len(words) < len(known) else set()
+    for label in sorted(known):
+        is_placeholder = PLACEHOLDER.fullmatch(label) and placeholder_meaning(label, known) != "class"
+        if is_placeholder or label in strays or FAILED_FORMULA.fullmatch(label):
+            remedy = "If it is no class, leave the label of those rows empty."
+            notes.add("Kept", "label", 'may mean "no label"', shown(label), remedy)
+        parts = {part.strip() for part in re.split(r"[,;|]", label)}
+        if len(parts) > 1 and parts <= known:
+            remedy = "Each is a class of its own. For several labels per row, write a custom task."
+            notes.add("Kept", "label", "looks like a list of other labels", shown(label), remedy)
