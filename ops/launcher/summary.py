@@ -79,6 +79,8 @@ class Summary(BaseModel):
     """
     val_accuracy_last: float | None = None
     """Accuracy of the same parameters, for classification tasks."""
+    val_examples_last: int | None = None
+    """Examples that these two figures cover. None if the task does not say."""
     train_loss_last: float | None = None
     """Mean loss of the workers' last steps."""
     participation_mean: float = 0.0
@@ -166,9 +168,10 @@ def summarise(
     chosen = chosen_evenly(curve.points, LOSSES_MAX)
     own["losses"] = tuple(Loss(tokens=point.tokens, value=point.value) for point in chosen)
     own |= {"val_loss_first": curve.first, "val_loss_last": curve.last, "val_accuracy_last": curve.accuracy}
+    own["val_examples_last"] = curve.num_examples
     summary = Summary(**own, **({} if status is None else _broker_fields(status, num_fragments)))
     if has_lost_evaluator and not summary.is_validated:
-        return summary.model_copy(update={"val_loss_last": None, "val_accuracy_last": None})
+        return summary.model_copy(update=dict.fromkeys(("val_loss_last", "val_accuracy_last", "val_examples_last")))
     return summary
 
 

@@ -12,6 +12,7 @@ from rich.text import Text
 from isles.ops.format import amount, bytes_text, percent, seconds_text, sparkline
 from isles.ops.launcher.summary import RelayLink, Summary
 from isles.ops.terminal.sites import render_sites
+from isles.proto.observability.validation import coverage_text
 from isles.workers.tasks.kinds import kind_of
 
 SPARK_WIDTH: Final = 24
@@ -20,7 +21,7 @@ HEADLINES: Final = {"finished": "Finished", "interrupted": "Interrupted", "faile
 STYLES: Final = {"finished": "bold green", "interrupted": "bold yellow", "failed": "bold red"}
 
 
-def render_summary(summary: Summary) -> RenderableType:
+def render_summary(summary: Summary, *, counts_examples: bool = False) -> RenderableType:
     head = Text.assemble(
         (HEADLINES[summary.status], STYLES[summary.status]),
         f" after {seconds_text(summary.wall_seconds)}",
@@ -34,10 +35,10 @@ def render_summary(summary: Summary) -> RenderableType:
         Padding(part, (0, 0, 0, 2), expand=False)
         for part in render_sites(summary.sites, summary.site_mean, is_live=False)
     ]
-    return Group(Text(), head, *warnings, Text(), _summary_grid(summary), *sites, Text())
+    return Group(Text(), head, *warnings, Text(), _summary_grid(summary, counts_examples), *sites, Text())
 
 
-def _summary_grid(summary: Summary) -> Table:
+def _summary_grid(summary: Summary, counts_examples: bool) -> Table:
     grid = Table.grid(padding=(0, 2))
     grid.add_column(style="dim", no_wrap=True, min_width=len("  validation loss"))
     grid.add_column()
@@ -46,7 +47,7 @@ def _summary_grid(summary: Summary) -> Table:
         loss = Text.assemble(
             f"{first} → ",
             (f"{summary.val_loss_last:.3f}", "bold"),
-            f"{loss_unit(summary.task, summary.val_accuracy_last)}  ",
+            f"{loss_unit(summary.task, summary.val_accuracy_last)}{coverage_text(summary.val_examples_last)}  ",
         )
         loss.append(sparkline([loss.value for loss in summary.losses], SPARK_WIDTH), style="cyan")
         grid.add_row("  validation loss", loss)
@@ -63,7 +64,7 @@ def _summary_grid(summary: Summary) -> Table:
     fraction = summary.tokens_merged / summary.tokens_produced if summary.tokens_produced else 0.0
     is_classifier = summary.val_accuracy_last is not None and kind_of(summary.task).needs_model
     grid.add_row(
-        "  examples" if is_classifier else "  tokens",
+        "  examples" if counts_examples or is_classifier else "  tokens",
         f"{amount(summary.tokens_merged)} merged of {amount(summary.tokens_produced)} produced ({percent(fraction)})",
     )
     outcomes = summary.contributions

@@ -29,7 +29,8 @@ class RunSettings(BaseModel):
     )
     tokens: Annotated[Annotated[int, Field(ge=1, le=BUDGET_MAX)] | None, Flag()] = Field(
         default=None,
-        description=f"budget in merged tokens; with no budget, one epoch for --model and {DEFAULT_TOKENS} otherwise",
+        description="budget in merged tokens; with no budget, one epoch for --model (three for a text classifier) "
+        f"and {DEFAULT_TOKENS} otherwise",
     )
     rounds: Annotated[Annotated[int, Field(ge=1, le=BUDGET_MAX)] | None, Flag()] = Field(
         default=None, description="budget in committed rounds, summed over the fragments, instead of tokens"

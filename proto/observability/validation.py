@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from isles.proto.messages import ReportInfo
+from isles.proto.quantities import counted
 
 LOSS_NAME: Final = "validation_loss"
 """Name of the validation loss in reports."""
@@ -14,10 +15,22 @@ NOT_FINITE_NAME: Final = "validation_not_finite"
 """Reported with the value 1 instead of a loss that is NaN or infinite, which a message cannot carry."""
 SITE_REPORT_NAME: Final = "site_validation"
 """Name of a site's report, which holds all metrics of one validation."""
+EXAMPLES_METRIC: Final = "num_examples"
+"""In the `metrics` of an evaluator's report: the number of examples that its value covers."""
 RISE_FRACTION: Final = 0.25
 """A loss is far above the best one if it exceeds it by this fraction."""
 GAIN_FRACTION: Final = 0.05
 """It must also give back this fraction of the gain since the first loss, because a loss near 0 varies widely."""
+
+
+def examples_of(report: ReportInfo) -> int | None:
+    """Return the number of examples that a reported value covers, if it is known."""
+    return int(report.metrics.get(EXAMPLES_METRIC) or 0) or None
+
+
+def coverage_text(num_examples: int | None) -> str:
+    """Return the words that follow a metric, such as " on 256 examples"."""
+    return f" on {counted(num_examples, 'example')}" if num_examples else ""
 
 
 class Problem(NamedTuple):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
@@ -17,7 +18,7 @@ from isles.proto.config.credentials import without_secrets
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import Scalar
 from isles.workers.bitsandbytes_import import import_bitsandbytes
-from isles.workers.data.sampling.sampler import ExampleSampler
+from isles.workers.data.sampling.sampler import ExampleSampler, sampled_row
 from isles.workers.data.settings import split_sources
 from isles.workers.extras import require_extra
 from isles.workers.models.causal_loss import IGNORE_INDEX
@@ -180,6 +181,8 @@ class MicroBatchTask(ConfiguredTask, ABC):
 class DataTask(MicroBatchTask):
     """A task that trains on `--data`. The data is loaded on first use, so sampling and export need none."""
 
+    _validates_all = False
+
     @abstractmethod
     def _load_data(self) -> PreparedData: ...
 
@@ -257,9 +260,27 @@ class DataTask(MicroBatchTask):
 
         return ExampleSampler(len(examples), self._settings.batch_size, collate, seed=seed, shards=shards)
 
+    @property
+    def needs_whole_validation(self) -> bool:
+        """Whether this is a classifier that validates on a sample. Its final figures cover all examples."""
+        is_sampled = len(self.data.validation) > self._settings.validation_windows
+        return is_sampled and bool(self.data.labels) and self._settings.data_version >= 4
+
+    @contextmanager
+    def whole_validation(self) -> Iterator[None]:
+        """Validate on all examples in this context."""
+        self._validates_all = True
+        try:
+            yield
+        finally:
+            self._validates_all = False
+
     def _validation_batches(self, size: int = 0) -> Iterator[Batch]:
-        examples = self.data.validation
-        for indices in validation_indices(len(examples), self._settings, size):
+        examples, settings = self.data.validation, self._settings
+        if self._validates_all:
+            settings = settings.model_copy(update={"validation_windows": len(examples)})
+        self.num_validated = min(len(examples), settings.validation_windows)
+        for indices in validation_indices(len(examples), settings, size, is_random=settings.data_version >= 4):
             yield self._collate([examples[index] for index in indices])
 
 
@@ -341,13 +362,15 @@ def select_rows(batch: Batch, rows: list[int]) -> Batch:
     return {name: values[rows, :length] for name, values in batch.items()}
 
 
-def validation_indices(num_examples: int, settings: TaskSettings, size: int = 0) -> Iterator[list[int]]:
-    """Yield batches of at most `validation_windows` indices in all, evenly spaced over the validation set.
+def validation_indices(
+    num_examples: int, settings: TaskSettings, size: int = 0, *, is_random: bool = False
+) -> Iterator[list[int]]:
+    """Yield batches of at most `validation_windows` indices in all, which `sampled_row` chooses.
 
     A batch has `size` indices, or by default the task's batch size.
     """
     count, size = min(num_examples, settings.validation_windows), size or settings.batch_size
-    indices = [number * num_examples // count for number in range(count)]
+    indices = sorted(sampled_row(number, count, num_examples, is_random=is_random) for number in range(count))
     for first in range(0, count, size):
         yield indices[first : first + size]
 

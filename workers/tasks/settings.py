@@ -52,7 +52,7 @@ class _TrainingSettings(BaseModel):
         Trait.BY_WORKER_NAME,
         Trait.AFFECTS_MEMORY,
         Trait.ON_CARD,
-    ] = Field(default=4, description="examples per batch and worker")
+    ] = Field(default=4, description="examples per batch and worker; a text classifier defaults to 16")
     optimizer: Annotated[
         Literal["adamw", "adamw_8bit", "muon"], Flag(aliases=("--task.optimizer",)), Trait.AFFECTS_MEMORY, Trait.ON_CARD
     ] = Field(
@@ -100,7 +100,8 @@ class _TrainingSettings(BaseModel):
         default=1.0, description="clip gradients to this L2 norm; 0 = never"
     )
     validation_windows: Annotated[int, Field(ge=1, le=1_000_000), Flag("--task.validation-windows")] = Field(
-        default=256, description="maximum number of held-out examples per validation"
+        default=256,
+        description="most examples per validation; a text classifier defaults to 1000, and a classifier's last has all",
     )
 
     @model_validator(mode="after")
@@ -161,8 +162,8 @@ class TaskSettings(DataSettings, _TrainingSettings):
     load_in_4bit: Annotated[bool, Trait.NEEDS_LORA, Trait.AFFECTS_MEMORY, Trait.ON_CARD_IF_SET] = Field(
         default=False, description="QLoRA: keep the frozen linear layers in 4 bits; needs bitsandbytes"
     )
-    model_version: Annotated[int, Field(ge=1, le=2), Flag("--task.model-version")] = Field(
-        default=2, description="version of the rules that choose model class and adapters; a stored run keeps its own"
+    model_version: Annotated[int, Field(ge=1, le=3), Flag("--task.model-version")] = Field(
+        default=3, description="version of the rules that choose model class and adapters; a stored run keeps its own"
     )
     from_scratch: Annotated[bool, Trait.AFFECTS_MEMORY] = Field(
         default=False, description="initialise the model randomly from its config"

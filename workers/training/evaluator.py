@@ -25,7 +25,7 @@ from isles.proto.ids import FRAGMENTS_MAX, FragmentId, Version
 from isles.proto.manifest import Manifest
 from isles.proto.messages import AskHeads, AskStatus, Done, Heads, Leave, Report, ReportInfo, Status
 from isles.proto.observability.logs import Logger
-from isles.proto.observability.validation import LOSS_NAME, NOT_FINITE_NAME, LossTrend
+from isles.proto.observability.validation import EXAMPLES_METRIC, LOSS_NAME, NOT_FINITE_NAME, LossTrend
 from isles.proto.observability.validation_marks import QUARTER
 from isles.proto.run_record import PRIVATE_SITES, RunRecord
 from isles.proto.runtime.clock import Clock, SystemClock
@@ -97,11 +97,15 @@ class EvalSchedule:
         """Whether any head is newer than the last evaluation."""
         return any(version > self._evaluated.get(fragment, -1) for fragment, version in self._heads.items())
 
+    def is_quiet(self, now: float) -> bool:
+        """Return whether the heads have stopped changing."""
+        return now - self._changed_at >= self._quiet_seconds
+
     def is_due(self, now: float, *, is_finished: bool) -> bool:
         """Return whether to evaluate now: a cycle is complete, or the run is finished and idle."""
         if not self.is_behind or now - self._begun_at < self._every_seconds_min:
             return False
-        if is_finished and now - self._changed_at >= self._quiet_seconds:
+        if is_finished and self.is_quiet(now):
             return True
         return now >= self._rested_at and all(
             version - self._evaluated.get(fragment, -1) >= self._every_cycles
@@ -151,6 +155,7 @@ class Evaluator:
         self._kept = KeptModels(record, task, model, settings, logger)
         self._jury = SiteJury(record) if settings.save_best and PRIVATE_SITES in record.features else None
         self._heads: dict[FragmentId, Version] = {}
+        self._wholly_validated: dict[FragmentId, Version] = {}
         self._trend = LossTrend()
         self._alert = ""
         self._lost_at: float | None = None
@@ -218,6 +223,8 @@ class Evaluator:
         elif self._kept.is_due(self._tokens_merged):
             fetcher = self._fetcher(self._settings.fetch_timeout_seconds, self._should_stop)
             self._load(fetcher.update(self._parameters))
+        elif progress >= 1.0 and not self._schedule.is_behind and self._schedule.is_quiet(self._clock.now()):
+            self._evaluate_whole(self._settings.fetch_timeout_seconds, self._should_stop)
 
     def _follow_sites(self, jury: SiteJury, progress: float) -> bool:
         """Hold the model of each mark until the sites have validated it. Return whether it must stay loaded."""
@@ -274,7 +281,7 @@ class Evaluator:
         if not self._has_first:  # a short run can end while this process is still loading its model
             self._begin(self._settings.final_timeout_seconds, lambda: False)
         self._report()
-        self._see_heads(self._settings.final_timeout_seconds)
+        progress = self._see_heads(self._settings.final_timeout_seconds)
         if self._jury is not None:
             self._hear_sites(self._jury, is_last_chance=True)
         if self._schedule.is_behind:
@@ -282,6 +289,8 @@ class Evaluator:
             if self._jury is not None:
                 self._jury.hold(self._parameters.versions, self._parameters.progress, QUARTER)
                 self._hear_sites(self._jury, is_last_chance=True)
+        if progress >= 1.0:
+            self._evaluate_whole(self._settings.final_timeout_seconds, lambda: False)
         ask(self._connection, Leave(), Done, LEAVE_SECONDS, address=self._settings.address)
 
     # ------------------------------------------------------------------------------------------------- one evaluation
@@ -290,20 +299,35 @@ class Evaluator:
         begun_at = self._clock.now()
         self._evaluate(self._fetcher(timeout_seconds, should_stop).update(self._parameters), begun_at)
 
+    def _evaluate_whole(self, timeout_seconds: float, should_stop: Callable[[], bool]) -> None:
+        """Validate a final classifier on all examples. The best model is chosen on the sample, which all share."""
+        task = self._task.pretrained
+        if task is None or self._wholly_validated == self._heads or not task.needs_whole_validation:
+            return
+        begun_at = self._clock.now()
+        self._load(self._fetcher(timeout_seconds, should_stop).update(self._parameters))
+        with task.whole_validation():
+            metrics = self._validate()
+        release_cache(self._device)
+        self._wholly_validated = dict(self._parameters.versions)
+        self._publish(metrics, self._parameters, begun_at)
+
     def _evaluate(self, parameters: GlobalParameters, begun_at: float) -> None:
         self._load(parameters)
         loaded_at = self._clock.now()
         metrics = self._validate()
-        if self._precision == "fp16" and not math.isfinite(metrics.get("loss", 0.0)):  # this model overflows in fp16
-            self._precision = "fp32"
-            metrics = self._validate()
         self._retry_at = -math.inf
         if self._jury is None:
             self._kept.keep_if_best(parameters, metrics.get("loss", math.nan))
         release_cache(self._device)
         self._schedule.note_evaluated(parameters.versions, begun_at, self._clock.now() - loaded_at)
+        self._publish(metrics, parameters, begun_at)
+
+    def _publish(self, metrics: dict[str, float], parameters: GlobalParameters, begun_at: float) -> None:
         if (loss := metrics.pop("loss", None)) is None:
             return
+        count = self._task.num_validated
+        coverage: dict[str, float | None] = {EXAMPLES_METRIC: count} if count else {}
         say = self._logger.info if math.isfinite(loss) else self._logger.error
         say(
             "loss.evaluated",
@@ -312,11 +336,12 @@ class Evaluator:
             tokens=round(parameters.tokens),
             seconds=round(self._clock.now() - begun_at, 3),
             **({"metrics": metrics} if metrics else {}),
+            **coverage,
         )
         self._watch_trend(loss, parameters.tokens)
         values = {f"validation_{name}": value for name, value in metrics.items()} | {LOSS_NAME: loss}
         self._unreported = [
-            Report(name=name, value=value, versions=parameters.versions, tokens=parameters.tokens)
+            Report(name=name, value=value, versions=parameters.versions, tokens=parameters.tokens, metrics=coverage)
             for name, value in (values if math.isfinite(loss) else {NOT_FINITE_NAME: 1.0}).items()
             if math.isfinite(value)
         ]
@@ -326,7 +351,11 @@ class Evaluator:
         with torch.no_grad():  # only for creating the context, since a custom task may validate with gradients
             context = autocast(self._precision, self._device)
         with context:
-            return dict(self._task.validation_metrics(self._model))
+            metrics = dict(self._task.validation_metrics(self._model))
+        if self._precision == "fp16" and not math.isfinite(metrics.get("loss", 0.0)):  # this model overflows in fp16
+            self._precision = "fp32"
+            return self._validate()
+        return metrics
 
     def _report(self) -> None:
         while self._unreported:

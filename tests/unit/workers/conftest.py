@@ -160,7 +160,7 @@ class ReadingBroker:
                 fields = {"run": "run", "broker_incarnation": TOKEN, "uptime_seconds": 1, "progress": 0}
                 return [(Status.model_validate({**fields, "reports": tuple(self.reports)}), None)]
             case Report():
-                fields = message.model_dump(include={"name", "value", "versions", "tokens"})
+                fields = message.model_dump(include={"name", "value", "versions", "tokens", "metrics"})
                 fields |= {"seq": len(self.reports) + 1, "reporter": "reader", "unix": 0}
                 self.reports.append(ReportInfo.model_validate(fields))
                 return [(Done(), None)]

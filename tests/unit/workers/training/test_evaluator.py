@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+from contextlib import contextmanager
 from typing import Any
 
 import pytest
@@ -18,6 +19,7 @@ from isles.proto.messages import (
 )
 from isles.proto.observability.logs import ListLogger, Logger, SilentLogger
 from isles.workers.settings import EvaluatorSettings
+from isles.workers.tasks.base import BaseTask
 from isles.workers.tensors.inspection import describe
 from isles.workers.training.evaluator import Evaluator
 from isles.workers.training.evaluator_model import RETRY_SECONDS
@@ -117,6 +119,42 @@ def test_finish_evaluates_the_newest_versions_and_leaves(broker: Any) -> None:
     evaluator.finish()
     assert broker.reports[-1].versions == {0: 1, 1: 0}
     assert broker.count(Leave) == 1
+
+
+class SampledTask(BaseTask):
+    """A classifier whose loss is 0.1 on its sample of 10 examples, and 0.01 on all 100."""
+
+    size = 10
+    needs_whole_validation = True
+    pretrained = property(lambda self: self)
+
+    @contextmanager
+    def whole_validation(self):
+        self.size = 100
+        yield
+        self.size = 10
+
+    def validation_loss(self, model):
+        self.num_validated = self.size
+        return 1 / self.size
+
+
+@pytest.mark.parametrize("is_idle", [False, True])
+@pytest.mark.parametrize(("tokens", "counts"), [(500, [10, 10]), (1000, [10, 10, 100])])
+def test_only_a_final_classifier_is_validated_on_all_examples(broker, tmp_path, tokens, counts, is_idle):
+    evaluator = start(broker, SampledTask(), save_best=True, save_dir=tmp_path)
+    evaluator.poll()
+    broker.publish(0, torch.zeros(15), tokens=tokens)
+    broker.publish(1, torch.zeros(12), tokens=tokens)
+    if is_idle:
+        for _ in range(3):
+            evaluator.poll()
+            broker.clock.advance(EvaluatorSettings().quiet_seconds)
+        assert len(broker.reports) == len(counts)
+    evaluator.finish()
+    reported = [(report.metrics["num_examples"], report.value) for report in broker.reports]
+    assert reported == [(count, 1 / count) for count in counts]
+    assert json.loads((tmp_path / "best" / "validation.json").read_text())["validation_loss"] == 0.1
 
 
 def test_finish_without_new_versions_only_leaves(broker: Any) -> None:

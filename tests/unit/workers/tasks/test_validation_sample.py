@@ -1,0 +1,26 @@
+"""The rows that a validation covers."""
+
+import pytest
+import torch
+
+from isles.workers.data.sampling.mixture import Selection
+from isles.workers.tasks.discovery import load_task
+from support.text_classifiers import save_classifier
+
+
+@pytest.mark.parametrize(("version", "accuracy"), [(3, 1.0), (4, pytest.approx(0.5, abs=0.1))])
+def test_alternating_labels_are_both_sampled_except_in_a_stored_run(tmp_path, version, accuracy):
+    (path := tmp_path / "a.csv").write_text("text,label\n" + "cat,no\nred,yes\n" * 100)
+    sources = {"model": save_classifier(tmp_path / "base"), "data": str(path), "eval_data": str(path)}
+    task = load_task("hf", sources | {"data_version": version, "validation_windows": 100})
+    model = task.build_model(1).eval()
+    model.classifier.bias.data = torch.tensor([9.0, -9.0])
+    assert task.needs_whole_validation == (version == 4)
+    with task.whole_validation():
+        assert (task.validation_metrics(model)["accuracy"], task.num_validated) == (0.5, 200)
+    assert (task.validation_metrics(model)["accuracy"], task.num_validated) == (accuracy, 100)
+
+
+def test_the_sample_of_a_source_never_changes():
+    assert list(Selection([range(100)], [5])) == [0, 20, 40, 60, 80]
+    assert list(Selection([range(100)], [5], is_random=True)) == [11, 43, 81, 50, 99]
