@@ -76,7 +76,7 @@ def count_uploads(task: Any, device: Any) -> float:
     size = sum(parameter.nbytes for block in find_blocks(model) for parameter in block.parameters())
     offload_blocks(model, lambda values: values.to(device))
     with torch.no_grad(), autocast("bf16", device):
-        task.abilities(model)
+        task.step.abilities(model)
         with emulated_gpu.counting() as counts:
             task.validation_loss(model)
     return float(counts["bytes upload"] / size)

@@ -34,7 +34,7 @@ def count_passes(task, model, tokens_max):
             raise torch.OutOfMemoryError("CUDA out of memory.")
         passes.append(1)
 
-    task.abilities(model)
+    task.step.abilities(model)
     passes = []
     with model.get_input_embeddings().register_forward_pre_hook(count):
         return task.validation_loss(model), len(passes)

@@ -19,11 +19,11 @@ import os, sys
 
 if "worker" in sys.argv:
     from isles.proto import sizing
-    from isles.workers.tasks.causal_step import CausalStep
+    from isles.workers.tasks.causal_language import CausalLanguageTask
     from torch._subclasses.fake_tensor import is_fake
 
     sizing.FRAGMENT_VALUES = 256  # a tiny model is then divided as a large one is
-    real_loss = CausalStep.loss
+    real_loss = CausalLanguageTask.loss
 
     def loss(self, model, batch):
         is_real = not is_fake(next(model.parameters()))
@@ -31,7 +31,7 @@ if "worker" in sys.argv:
             raise RuntimeError("CUDA out of memory. Tried to allocate 2.00 GiB")
         return real_loss(self, model, batch)
 
-    CausalStep.loss = loss
+    CausalLanguageTask.loss = loss
 """
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import torch
+from torch import Tensor, nn
 
 from isles.proto.digests import digest_of
 from isles.proto.errors import ConfigError, UsageError
@@ -20,10 +21,12 @@ from isles.workers.data.dataset import PreparedData, load_text
 from isles.workers.data.notes import Notes
 from isles.workers.models.casting import cast_on_use
 from isles.workers.models.causal_checks import find_fault
-from isles.workers.models.causal_loss import router_weight, stated_router_weight
+from isles.workers.models.causal_loss import CausalLoss, MicroBatch, router_weight, stated_router_weight
+from isles.workers.models.packing import LENGTHS_ARGUMENT
 from isles.workers.models.pretrained import ModelSource
-from isles.workers.tasks.causal_step import CausalStep
-from isles.workers.tasks.configured import Batch
+from isles.workers.tasks.causal_step import CausalStep, leave_packed_attention_uncompiled
+from isles.workers.tasks.configured import Batch, TextTask
+from isles.workers.tasks.micro_batches import MicroBatchLimit, WeightedBatch
 from isles.workers.tasks.pretrained_base import PretrainedTask, in_pieces
 from isles.workers.tasks.settings import TaskSettings
 
@@ -35,7 +38,7 @@ UNSAMPLED_TOKENS_MAX: Final = 1024
 """How many of the last added tokens are checked although a streamed sample lacks them."""
 
 
-class CausalLanguageTask(PretrainedTask, CausalStep):
+class CausalLanguageTask(PretrainedTask, TextTask):
     """Next-token prediction with a dense or mixture-of-experts model."""
 
     can_quantise = True
@@ -43,6 +46,7 @@ class CausalLanguageTask(PretrainedTask, CausalStep):
     def __init__(self, settings: TaskSettings, source: ModelSource, metadata: Mapping[str, Scalar]) -> None:
         """Set up the task. Raises ConfigError if `--chat-template` is not the file of the run."""
         super().__init__(settings, source, metadata)
+        self.step = CausalStep()
         self._template = read_chat_template(settings.chat_template) if settings.chat_template else ""
         self._template_digest = digest_of(self._template.encode()) if self._template else ""
         if metadata and (expected := metadata.get(TEMPLATE_DIGEST, "")) != self._template_digest:
@@ -138,6 +142,35 @@ class CausalLanguageTask(PretrainedTask, CausalStep):
             batch["labels"].masked_fill_(batch["labels"] == token, replacement)
         return batch
 
+    def split(self, model: nn.Module, batch: Batch, limit: MicroBatchLimit) -> list[WeightedBatch]:
+        pieces = self.step.micro_batches(model, batch, limit)
+        total = sum(len(piece.trained) for piece in pieces)
+        return [WeightedBatch(piece, len(piece.trained) / total) for piece in pieces]
+
+    def loss(self, model: Any, batch: Mapping[str, Tensor] | MicroBatch) -> Tensor:
+        """Return the cross-entropy; in training mode, plus the load-balancing loss of a mixture of experts."""
+        prepared = self.step.prepare(model, batch, is_compiled=self._is_compiled)
+        return CausalLoss(model, self.step.abilities(model))(prepared)
+
+    def couples_examples(self, model: Any) -> bool:
+        return bool(router_weight(model)) and model.training and self.step.abilities(model).chunked_loss
+
+    def link(self, model: nn.Module, parts: Sequence[WeightedBatch]) -> list[WeightedBatch]:
+        num_own = sum(part.share > 0 for part in parts)
+        linked = CausalLoss(model, self.step.abilities(model)).link([part.batch for part in parts], num_own)
+        return [WeightedBatch(batch, part.share) for batch, part in zip(linked, parts, strict=True)]
+
+    def largest_batch(self, size: int) -> MicroBatch:
+        ids = torch.zeros(size, self.example_tokens_max, dtype=torch.long)
+        return MicroBatch.padded({"input_ids": ids, "labels": ids, "attention_mask": ids + 1}, has_mask=False)
+
+    def before_compiling(self) -> None:
+        leave_packed_attention_uncompiled()
+        super().before_compiling()
+
+    def has_fixed_shape(self, batch: MicroBatch) -> bool:
+        return LENGTHS_ARGUMENT not in batch.inputs and super().has_fixed_shape(batch.inputs)
+
     @property
     def data_warnings(self) -> Sequence[str]:
         own = _end_tokens(self._source.generation_config())
@@ -160,6 +193,10 @@ class CausalLanguageTask(PretrainedTask, CausalStep):
             if self._settings.model_version > 1:
                 raise UsageError(f"{fault} Use another model, or a custom task (--task module:function).")
         sentences = [*([fault] if fault else []), *super().inspect(model)]
+        found = self.step.abilities(model)
+        loss = "computed in chunks, on trained positions" if found.chunked_loss else "the model's own, on all logits"
+        layout = "packed into rows" if found.packing else "grouped by length"
+        sentences.append(f"The loss is {loss}. Examples are {layout}.")
         if self._trained_tokens:
             is_trained = any(one.requires_grad for one in model.get_output_embeddings().parameters())
             remedy = "To train their rows in this architecture, name its output head in --lora-modules-to-save."

@@ -84,7 +84,7 @@ def test_every_plan_gives_the_loss_and_gradient_of_the_padded_batch(tiny_model, 
     changes, abilities = FAMILIES[kind]
     task = task_of(tiny_model(kind, **changes), chat_file())
     model, batch = task.build_model(1), first_batch(task)
-    assert task.abilities(model) == abilities
+    assert task.step.abilities(model) == abilities
     expected = own_gradient(model, batch, **({"output_router_logits": True} if kind == "mixtral" else {}))
     for size, checkpointing in [(6, False), (2, True), (1, False)]:
         plan = MemoryPlan(size, task.example_tokens_max, checkpointing)
@@ -100,7 +100,7 @@ def test_a_loss_with_another_term_stays_the_model_s_own(tiny_model, chat_file, m
     task = task_of(tiny_model(), chat_file())
     model, batch = task.build_model(1), first_batch(task)
     model.loss_function = lambda logits, labels, vocab_size, **_: with_z_loss(logits, labels, vocab_size=vocab_size)
-    assert not task.abilities(model).chunked_loss
+    assert not task.step.abilities(model).chunked_loss
     assert_same_step(step_gradient(task, model, batch, micro_batch_size=2), own_gradient(model, batch))
 
 
@@ -127,7 +127,7 @@ def test_a_gpu_without_flash_attention_gets_no_grouped_heads(tiny_model, chat_fi
     task = task_of(tiny_model(num_attention_heads=4), chat_file())
     model, batch = task.build_model(1), first_batch(task)
     expected, calls, attend = own_gradient(model, batch), set(), functional.scaled_dot_product_attention
-    task.abilities(model)
+    task.step.abilities(model)
 
     def record(query, key, value, **options):
         calls.add((key.shape[1], options.get("enable_gqa", False)))
@@ -205,7 +205,7 @@ def test_16_bit_weights_compute_as_their_fp32_copy(tiny_model, chat_file, small_
 def test_the_forward_pass_keeps_no_cast_of_the_weights(tiny_model, chat_file, precision):
     task = task_of(tiny_model(dtype=torch.bfloat16, hidden_size=256, intermediate_size=1024), chat_file(), lora_rank=2)
     model, ids = task.build_model(1), torch.ones(1, 4, dtype=torch.long)
-    task.abilities(model)
+    task.step.abilities(model)
     with TensorMemory(model.parameters()) as memory, torch.autocast("cpu", torch.float16, enabled=precision == "fp16"):
         loss = task.loss(model, {"input_ids": ids, "labels": ids, "attention_mask": ids})
     assert loss.requires_grad
