@@ -35,7 +35,7 @@ GROUPS: Final[dict[str, tuple[str, ...]]] = {
         "interval_steps", "num_fragments", "overlap_steps", "codec_up", "codec_down", "bits_up", "bits_down",
         "apply_rule", "checkpoint_versions", "checkpoint_bytes", "state_cache_bytes", "payload_cache_bytes",
     ),
-    "Targets and cost": ("utilisation_max", "cores_per_outer", "days", "egress_dollars_per_gb"),
+    "Targets and cost": ("utilisation_max", "cores_per_outer", "outers", "days", "egress_dollars_per_gb"),
     "Data parallel training": ("gradient_bits", "reduce_share"),
 }  # fmt: skip
 """Heading -> settings of `PlanSettings`; parameters may be written as 5B."""
@@ -47,7 +47,8 @@ TRAINING_HEADING: Final = "Training, as in `isles up` (need --model)"
 TEXT: Final = """Estimate the links, cores, outers, memory, disk space and egress cost of a run.
 
 With --model, H is 48 and P is that of a new run. Otherwise the defaults are the published case: 5B parameters,
-8 sites, 1 s steps, H = 24 and 24 fragments. The output compares with data parallel training.
+8 sites, 1 s steps, H = 24 and 24 fragments. The output compares with data parallel training, and says which H and
+codec a run without sync settings chooses.
 
 With --gpu-memory, it answers whether --model fits into a GPU, and exits with 1 if it does not. The other estimates
 follow if you also describe the sites, as with --sites.

@@ -59,6 +59,10 @@ class _Fragment:
             for name in PARTS:
                 if (part := getattr(self._state, name)) is not None:
                     digest_of(self._backend.encode_part(part))
+        stored = self._backend.encode_part(self._state.parameters)
+        with self._timing("load"):
+            digest_of(stored)
+            vector_digest(decode(stored, num_values=self._anchor.size))
         with self._timing("receive"):
             values = decode(update, num_values=self._anchor.size)
             values += self._anchor
@@ -108,5 +112,6 @@ def measure_rates(fragment_values: int, sync: SyncSettings) -> Rates:
         version=max(0.0, seconds["merge one"] - contribution) + seconds["whiten"],
         checkpoint=seconds["checkpoint"],
         learner=seconds["send"] + seconds["receive"],
+        load=seconds["load"],
         is_local=True,
     )

@@ -21,7 +21,9 @@ from dataclasses import dataclass
 
 from isles.brokers.core.limits import RoutingSettings
 from isles.ops.planning.capacity.settings import PUBLISHED_BITS, Direction, PlanSettings
-from isles.proto.sizing import VALUE_BYTES, bits_of
+from isles.outer.fragment_driver import REPLAY_SECONDS_MIN
+from isles.outer.rounds.load import CORES_PER_MERGE, unhindered_merges
+from isles.proto.sizing import CHECKPOINT_VERSIONS_MIN, STATE_PARTS, VALUE_BYTES, bits_of
 
 GIGA = 1e9
 DAY_SECONDS = 86_400.0
@@ -97,7 +99,11 @@ class Requirements:
     learner_checkpoint_bytes: int
     """A learner's checkpoint with AdamW, which is in host memory while it is written."""
     join_seconds: float
-    """Download time of the parameters for a learner that joins late."""
+    """Time in which a late learner fetches the parameters and their later updates, halfway between two checkpoints."""
+    restart_seconds: float
+    """Time in which a killed outer's successor loads its checkpoints and replays, at the same point."""
+    merge_seconds: float
+    """Time in which the outers make one version of every fragment."""
     largest_fragment_seconds: float
     """`fragment_seconds` for the largest fragment, which no P shortens if it is one tensor."""
 
@@ -160,9 +166,15 @@ def version_bytes(settings: PlanSettings) -> float:
 
 
 def versions_per_checkpoint(settings: PlanSettings) -> int:
-    """Return the outer's checkpoint interval, which large payloads shorten."""
+    """Return the outer's checkpoint interval, which large payloads and, unless it is given, slow merges shorten."""
     trigger = max(settings.checkpoint_bytes * settings.num_fragments, settings.size.state_bytes)
-    return min(settings.checkpoint_versions, math.ceil(trigger / version_bytes(settings)))
+    most = min(settings.checkpoint_versions, math.ceil(trigger / version_bytes(settings)))
+    if "checkpoint_versions" in settings.model_fields_set:
+        return most
+    writing = _outer_seconds(settings, settings.rates.checkpoint)
+    writing += _outer_transfer_seconds(settings, STATE_PARTS * settings.size.snapshot_bytes)
+    worthwhile = math.ceil(max(writing, REPLAY_SECONDS_MIN / settings.outers) / merge_seconds(settings))
+    return min(most, max(CHECKPOINT_VERSIONS_MIN, worthwhile))
 
 
 def baseline_loads(settings: PlanSettings) -> list[Load]:
@@ -193,6 +205,7 @@ def needs(settings: PlanSettings) -> Requirements:
     billions_per_second = settings.parameters / GIGA / settings.interval_seconds
     merging = settings.sites * rates.contribution + rates.version + rates.checkpoint / versions_per_checkpoint(settings)
     num_outers = max(1, math.ceil(merging * billions_per_second / settings.cores_per_outer / settings.utilisation_max))
+    num_behind = (versions_per_checkpoint(settings) - 1) / 2
     return Requirements(
         interval_steps=max(1, interval),
         num_fragments=max(1, math.ceil(whole / free - 1e-9)) if free > 0 else None,
@@ -205,9 +218,50 @@ def needs(settings: PlanSettings) -> Requirements:
         state_cache_bytes=size.outer_scratch_bytes(0, min(num_outers, settings.num_fragments)),
         device_bytes=2 * VALUE_BYTES * size.largest_values,
         learner_checkpoint_bytes=LEARNER_CHECKPOINT_BYTES[settings.dtype] * settings.parameters,
-        join_seconds=8 * size.snapshot_bytes / GIGA / min(settings.down_gbit, settings.broker_gbit, BROKER_GBIT),
+        join_seconds=join_seconds(settings, num_behind),
+        restart_seconds=restart_seconds(settings, num_behind),
+        merge_seconds=merge_seconds(settings),
         largest_fragment_seconds=whole * size.largest_values / settings.parameters + settings.round_trip_seconds,
     )
+
+
+def site_gbit(settings: PlanSettings, link_gbit: float, num_sites: int) -> float:
+    """Return a site's rate while `num_sites` transfer, as its link, the broker and the bytes in flight allow."""
+    routing, round_trip = RoutingSettings(), settings.round_trip_seconds
+    window_gbit = 8 * routing.credit_bytes(num_sites) / GIGA / round_trip if round_trip else math.inf
+    return min(link_gbit, window_gbit, min(settings.broker_gbit, BROKER_GBIT) / num_sites)
+
+
+def merge_seconds(settings: PlanSettings) -> float:
+    """Return the time for one version of every fragment, with the states in memory."""
+    return _outer_seconds(settings, settings.sites * settings.rates.contribution + settings.rates.version)
+
+
+def _outer_seconds(settings: PlanSettings, rate: float) -> float:
+    """Return the wall time of work on every fragment that takes `rate` CPU seconds per 10^9 values."""
+    num_lanes = settings.outers * unhindered_merges(settings.cores_per_outer)
+    num_values = max(settings.size.largest_values, settings.parameters / num_lanes)
+    return rate * num_values / GIGA / min(settings.cores_per_outer, CORES_PER_MERGE)
+
+
+def join_seconds(settings: PlanSettings, num_versions: float) -> float:
+    """Return the time to download and decode the parameters, and then `num_versions` updates of every fragment."""
+    billions, rates = settings.parameters / GIGA, settings.rates
+    gigabits = 8 * settings.size.snapshot_bytes / GIGA + num_versions * billions * value_bits(settings)[1]
+    decoding = billions * (rates.load + num_versions * rates.learner / 2)
+    return gigabits / site_gbit(settings, settings.down_gbit, 1) + decoding
+
+
+def restart_seconds(settings: PlanSettings, num_versions: float, num_parts: float = STATE_PARTS) -> float:
+    """Return the time for one outer to load checkpoints of `num_parts` vectors and to replay `num_versions`."""
+    num_bytes = num_parts * settings.size.snapshot_bytes + num_versions * version_bytes(settings)
+    computing = _outer_seconds(settings, num_parts * settings.rates.load) + num_versions * merge_seconds(settings)
+    return _outer_transfer_seconds(settings, num_bytes) + computing
+
+
+def _outer_transfer_seconds(settings: PlanSettings, num_bytes: float) -> float:
+    """Return the time for one outer's share of `num_bytes` to pass the broker."""
+    return 8 * num_bytes / GIGA / min(settings.outers, settings.num_fragments) / min(settings.broker_gbit, BROKER_GBIT)
 
 
 def fragment_seconds(settings: PlanSettings, num_fragments: int) -> float:
@@ -232,8 +286,10 @@ def processes(settings: PlanSettings) -> list[Process]:
     """Return the peak memory and disk use of each process type."""
     size, sync, needed = settings.size, settings.sync, needs(settings)
     num_outers, cache = min(needed.num_outers, settings.num_fragments), settings.state_cache_bytes
-    payloads = (versions_per_checkpoint(settings) + RoutingSettings().versions_kept) * version_bytes(settings)
+    period, kept = versions_per_checkpoint(settings), RoutingSettings().versions_kept
+    payloads = (period + kept) * version_bytes(settings)
     store = size.store_bytes(sync, settings.sites, num_versions=0) + payloads + merge_record_bytes(settings)
+    store += (math.ceil(kept / period) - 1) * (size.store_bytes_min(sync) - size.snapshot_bytes)  # further checkpoints
     residuals = VALUE_BYTES * settings.parameters if settings.dtype == "bf16" else 0
     return [
         Process("broker", 1, BROKER_BYTES, store, "version 0, checkpoints, later payloads, all merge records"),

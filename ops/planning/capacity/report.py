@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import json
+import math
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from isles.ops.format import amount, bytes_text, counted, make_table, seconds_text
+from isles.ops.planning.capacity.forecast import forecast
 from isles.ops.planning.capacity.model import (
     BROKER_GBIT,
     Load,
     Requirements,
     baseline_loads,
+    decoupled_gbit,
     egress_dollars,
     loads,
     merge_record_bytes,
@@ -21,10 +24,14 @@ from isles.ops.planning.capacity.model import (
     value_bits,
 )
 from isles.ops.planning.capacity.settings import PUBLISHED_GBIT, PUBLISHED_PARAMETERS, PlanSettings
+from isles.proto.sizing import bits_of
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
     from rich.table import Table
+
+STAGES: Final = {"at the start": 0.0, "halfway": 0.5, "at the end": 1.0}
+"""The progress at which the automatic choices are shown."""
 
 
 def as_json(settings: PlanSettings, **more: Any) -> str:
@@ -43,6 +50,7 @@ def as_json(settings: PlanSettings, **more: Any) -> str:
             "fragment_seconds": round(needed.fragment_seconds, 6),
             "outer_cores": round(needed.outer_cores, 4),
         },
+        "automatic": [asdict(forecast(settings, progress)) for progress in STAGES.values()],
         "processes": [
             {
                 "process": one.name,
@@ -85,7 +93,24 @@ def render(settings: PlanSettings) -> list[RenderableType]:
         _bandwidth_table(settings),
         *[Text(line) for line in summary_lines(settings, needs(settings))],
         _process_table(settings),
+        Text(f"Without sync settings, a run with {_outers_text(settings)} chooses:"),
+        _automatic_table(settings),
     ]
+
+
+def _outers_text(settings: PlanSettings) -> str:
+    return f"{counted(settings.outers, 'outer')} on {counted(settings.cores_per_outer, 'core')}"
+
+
+def _automatic_table(settings: PlanSettings) -> Table:
+    limits = ("overhead", "link", "outer")
+    table = make_table(("", "codec", "set by"), ("H", *limits, "Gbit/s a site"))
+    for stage, progress in STAGES.items():
+        found = forecast(settings, progress)
+        gbit = decoupled_gbit(settings.parameters, bits_of(found.codec), found.interval_steps, settings.step_seconds)
+        steps = (found.interval_steps, *(math.ceil(found.limits[name]) for name in limits))
+        table.add_row(stage, found.codec, found.interval_limit, *map(str, steps), f"{gbit:.3g}")
+    return table
 
 
 def _bandwidth_table(settings: PlanSettings) -> Table:
@@ -166,15 +191,18 @@ def _resource_lines(settings: PlanSettings, found: Requirements) -> list[str]:
     if share > settings.state_cache_bytes:
         lines.append(
             f"Each outer writes and reads up to {bytes_text(share / settings.interval_seconds)}/s of scratch disk, "
-            f"unless outer.state_cache_bytes is {bytes_text(found.state_cache_bytes)}."
+            f"unless it has {bytes_text(found.state_cache_bytes)} of memory for its state cache."
         )
+    snapshot = bytes_text(settings.size.snapshot_bytes)
     remedy = ": raise H, or measure yours with benchmarks/broker.py" if found.broker_gbit > BROKER_GBIT else ""
     return [
         *lines,
         f"The broker moves {found.broker_gbit:.2f} Gbit/s in all; one with two cores managed {BROKER_GBIT:g}{remedy}.",
         f"A learner adds {found.learner_cores:.2f} cores and up to {bytes_text(found.device_bytes)} of GPU memory.",
         f"A learner's checkpoint takes up to {bytes_text(found.learner_checkpoint_bytes)} more host memory.",
-        f"A late joiner downloads {bytes_text(settings.size.snapshot_bytes)} in {seconds_text(found.join_seconds)}.",
+        f"A late joiner downloads {snapshot} and catches up in {seconds_text(found.join_seconds)}.",
+        f"With {_outers_text(settings)}, a version of every fragment takes {seconds_text(found.merge_seconds)}.",
+        f"After a crash, an outer loads and replays its state in {seconds_text(found.restart_seconds)}.",
     ]
 
 

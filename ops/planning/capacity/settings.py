@@ -38,6 +38,10 @@ class Rates(BaseModel):
     """The outer encodes its state."""
     learner: float = 8.5
     """A learner encodes a contribution and receives a version."""
+    load: float = 7.0
+    """A learner or an outer checks and decodes one part of a checkpoint."""
+    blocking: float = 1.0
+    """Training waits for a snapshot and for applying a version. Assumed: two copies between GPU and host at 8 GB/s."""
     is_local: bool = False
     """Whether they were measured on this machine."""
 
@@ -80,7 +84,10 @@ class PlanSettings(BaseModel):
     bits_up: _Bits = Field(default=0.0, description="Uplink bits per value. 0 uses the codec's measured value.")
     bits_down: _Bits = Field(default=0.0, description="Downlink bits per value. 0 uses the codec's measured value.")
     apply_rule: ApplyRule = Field(default="rebase", description="How a learner applies a new version.")
-    checkpoint_versions: _Count = Field(default=16, description="Number of versions between checkpoints of a fragment.")
+    checkpoint_versions: _Count = Field(
+        default=16,
+        description="Number of versions between checkpoints of a fragment. Unless given, slow merges lower it.",
+    )
     checkpoint_bytes: Annotated[int, Field(ge=0)] = Field(
         default=1 << 30, description="Payload bytes per fragment that trigger an earlier checkpoint."
     )
@@ -96,6 +103,7 @@ class PlanSettings(BaseModel):
         description="Maximum fraction of a link's or an outer's capacity to use. Determines the recommended H.",
     )
     cores_per_outer: _Count = Field(default=4, description="CPU cores of one outer. Determines the number of outers.")
+    outers: _Count = Field(default=1, description="Number of outers, for the automatic H and the time of a restart.")
     days: Positive = Field(default=30.0, description="Length of the run, in days.")
     egress_dollars_per_gb: NotNegative = Field(default=0.05, description="Egress price, in dollars per 10^9 bytes.")
 

@@ -126,10 +126,12 @@ def test_outer_spills_to_disk_beyond_its_cache() -> None:
 
 
 def test_the_store_holds_more_for_more_sites_and_rarer_checkpoints() -> None:
-    few = process("broker", parameters=10**9, checkpoint_versions=2).disk_bytes
-    more = process("broker", parameters=10**9, checkpoint_versions=8).disk_bytes
-    most = process("broker", parameters=10**9, checkpoint_versions=8, sites=16).disk_bytes
+    few = process("broker", parameters=10**9, checkpoint_versions=8).disk_bytes
+    more = process("broker", parameters=10**9, checkpoint_versions=16).disk_bytes
+    most = process("broker", parameters=10**9, checkpoint_versions=16, sites=16).disk_bytes
     assert 28e9 < few < more < most
+    frequent = process("broker", parameters=10**9, checkpoint_versions=4).disk_bytes
+    assert frequent - few == pytest.approx(1e9 / 8 * (3 * 27.1 - 4 * 9 * 1.35))  # a third checkpoint, fewer payloads
 
 
 def test_merge_records_dominate_the_disk_of_a_long_small_run() -> None:
@@ -181,7 +183,7 @@ def test_the_index_of_a_broker_grows_about_as_fast_as_planned(sites: int) -> Non
 def test_cores_outers_and_their_links_follow_the_rates():
     rates = {"contribution": 1, "version": 5, "checkpoint": 16, "learner": 4}
     given = {"parameters": 12 * 10**9, "sites": 4, "interval_steps": 48, "rates": rates, "cores_per_outer": 1}
-    given["checkpoint_bytes"] = 1 << 40  # no early checkpoints
+    given |= {"checkpoint_bytes": 1 << 40, "checkpoint_versions": 16}  # no early checkpoints
     found = needs(settings(**given))
     assert (found.outer_cores, found.num_outers, found.learner_cores) == (2.5, 4, 1.0)
     assert process("outer", **given, num_fragments=2).count == 2

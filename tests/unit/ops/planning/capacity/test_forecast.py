@@ -1,0 +1,47 @@
+"""The automatic choices and the times that `isles plan` predicts."""
+
+import pytest
+
+from isles.ops.planning.capacity.forecast import forecast
+from isles.ops.planning.capacity.model import join_seconds, restart_seconds, site_gbit
+from isles.ops.planning.capacity.settings import PlanSettings
+
+RATES = {"contribution": 1, "version": 40, "learner": 8, "load": 4, "blocking": 0}
+
+
+def plan(**given):
+    return PlanSettings(**{"parameters": 10**9, "sites": 8, "rates": RATES, "cores_per_outer": 1} | given)
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        ({}, (96, "outer", "step0.5")),
+        ({"num_fragments": 200}, (96, "outer", "step0.5")),
+        ({"outers": 2}, (48, "outer", "step0.5")),
+        ({"outers": 8, "largest_fragment": 5 * 10**8}, (48, "outer", "step0.5")),
+        ({"up_gbit": 0.011}, (254, "link", "step1.5")),
+        ({"parameters": 10**6}, (5, "schedule", "step0.5")),
+        ({"days": 100 / 86_400}, (10, "budget", "step1.5")),
+    ],
+)
+def test_the_forecast_names_the_limit_that_decides(given, expected):
+    found = forecast(plan(**given), 0.0)
+    assert (found.interval_steps, found.interval_limit, found.codec) == expected
+
+
+@pytest.mark.parametrize("progress", [0.0, 0.5, 1.0])
+def test_one_outer_and_the_links_carry_the_sizing_example(progress):
+    model = {"parameters": 12_247_782_400, "largest_fragment": 671_088_640, "num_fragments": 154}
+    limits = forecast(PlanSettings(**model, sites=4, step_seconds=8, cores_per_outer=32), progress).limits
+    assert max(limits["outer"], limits["link"]) <= 48
+
+
+def test_the_bytes_in_flight_limit_a_long_link():
+    assert site_gbit(plan(round_trip_seconds=0), 2, 1) == 2
+    assert site_gbit(plan(round_trip_seconds=1), 2, 1) == pytest.approx(8e-9 * (64 << 20))
+
+
+def test_a_join_and_a_restart_include_the_versions_since_the_checkpoint():
+    assert join_seconds(plan(), 2) == pytest.approx((27.1 + 2 * 1.35) / 2 + 4 + 2 * 4)
+    assert restart_seconds(plan(), 2) == pytest.approx((3 * 27.1 + 2 * 9 * 1.35) / 3.5 + 3 * 4 + 2 * 48)
