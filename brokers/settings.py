@@ -165,6 +165,11 @@ class BrokerSettings(RelayingSettings):
     def has_object_store(self) -> bool:
         return bool(self.blobs)
 
+    @property
+    def credit_pool_bytes(self) -> int:
+        """Bytes in flight can wait in the sockets, so the two directions' pools also fit in `waiting_bytes_max`."""
+        return min(super().credit_pool_bytes, self.waiting_bytes_max // 2)
+
     def named(self, key_name: str) -> Self:
         """Return these settings with a default relay ID, taken from the key name or else the region."""
         if self.upstream is None or self.id:

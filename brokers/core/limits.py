@@ -18,6 +18,9 @@ Bytes = Annotated[int, Field(ge=1, lt=2**53)]
 VERSIONS_KEPT_MIN: Final = 2
 """Lets a learner that is slightly behind fetch one update instead of the full state."""
 
+BASE_CREDIT_CHUNKS: Final = 4
+"""Credit that a transfer gets however many clients are active. Enough for a short or slow link."""
+
 BLOB_BYTES: Final = 4 << 30
 UNUSED_BYTES: Final = 64 << 30
 """The lowest values of the limits that follow the model."""
@@ -80,7 +83,9 @@ class RoutingSettings(BaseModel):
         default=2 << 20, description="Payload size of one chunk, in bytes."
     )
     credit_chunks: Annotated[int, Field(ge=1, le=1024)] = Field(
-        default=4, description="Maximum number of chunks in flight per transfer."
+        default=32,
+        description="Maximum number of chunks in flight per transfer. A sender uses what its link needs, and more "
+        "than 4 only while the broker has memory to spare.",
     )
     blob_bytes_max: Bytes | None = Field(
         default=None,
@@ -194,10 +199,10 @@ class RoutingSettings(BaseModel):
                 f"{blob_bytes}, so the largest payload could not be uploaded: raise the first or lower the "
                 "second"
             )
-        if self.flight_bytes_max < 4 * self.credit_chunks * self.chunk_bytes:
+        if self.flight_bytes_max < 4 * self.base_credit_bytes:
             raise ValueError(
                 f"flight_bytes_max = {self.flight_bytes_max} is too small for two transfers in each direction with "
-                f"credit_chunks = {self.credit_chunks} and chunk_bytes = {self.chunk_bytes}: raise flight_bytes_max"
+                f"{self.base_credit_bytes} bytes in flight each: lower chunk_bytes or raise flight_bytes_max"
             )
         return self
 
@@ -211,6 +216,21 @@ class RoutingSettings(BaseModel):
         return SizeLimits(
             blob, self.open_bytes_per_client_max or 2 * max(BLOB_BYTES, blob), self.unused_bytes_per_key_max or unused
         )
+
+    @property
+    def base_credit_bytes(self) -> int:
+        """Credit of a transfer when no memory is spare."""
+        return min(self.credit_chunks, BASE_CREDIT_CHUNKS) * self.chunk_bytes
+
+    @property
+    def credit_pool_bytes(self) -> int:
+        """Bytes in flight in one direction above which transfers get only the base credit: half of its memory."""
+        return self.flight_bytes_max // 4
+
+    def credit_bytes(self, num_clients: int) -> int:
+        """Return the most credit that each of `num_clients` gets while all of them transfer."""
+        share = self.credit_pool_bytes // max(1, num_clients)
+        return max(self.base_credit_bytes, min(share, self.credit_chunks * self.chunk_bytes))
 
     def times(self, role: Role) -> int:
         """Return the multiplier on per-client and per-key limits for this role."""

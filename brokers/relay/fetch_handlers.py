@@ -151,7 +151,7 @@ def read_failed(state: RelayState, event: ReadFailed) -> list[Instruction]:
         transfer=download.transfer,
         digest=blob.digest,
         offset=download.sent,
-        credit_chunks=max(1, download.window_bytes // state.settings.chunk_bytes),
+        credit_chunks=max(1, download.credit_bytes // state.settings.chunk_bytes),
         size_bytes=blob.size_bytes,
     )
     if state.sessions.get(place[0]) is not None:

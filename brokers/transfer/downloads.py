@@ -37,6 +37,9 @@ class Download:
     taken: int
     """Bytes below this have been acknowledged."""
     window_bytes: int
+    """Bytes that may be in flight even if no memory is spare."""
+    credit_bytes: int
+    """Bytes in flight that the client allows."""
     touched_at: float
     is_suspect: bool
     key_name: str
@@ -89,10 +92,10 @@ class Downloads:
         if session.key_name and self._num_of_key(session.key_name) >= times * self.settings.downloads_per_key_max:
             return self._later(f"the key {session.key_name} has too many fetches open (downloads_per_key_max)")
         self._num_opened += 1
-        window_bytes = min(message.credit_chunks, self.settings.credit_chunks) * self.settings.chunk_bytes
+        credit_bytes = min(message.credit_chunks, self.settings.credit_chunks) * self.settings.chunk_bytes
         others = sum(self._open[number].window_bytes for number in own.values())
         window_bytes_max = times * self.settings.window_bytes_per_client_max
-        window_bytes = min(window_bytes, max(self.settings.chunk_bytes, window_bytes_max - others))
+        window_bytes_free = max(self.settings.chunk_bytes, window_bytes_max - others)
         download = Download(
             number=self._num_opened,
             session=session.token,
@@ -101,7 +104,8 @@ class Downloads:
             ordered=message.offset,
             sent=message.offset,
             taken=message.offset,
-            window_bytes=window_bytes,
+            window_bytes=min(credit_bytes, self.settings.base_credit_bytes, window_bytes_free),
+            credit_bytes=credit_bytes,
             touched_at=now,
             is_suspect=earlier > 0 and message.offset == 0,
             key_name=session.key_name,
@@ -187,12 +191,26 @@ class Downloads:
         if download is None:
             return None
         flow = self._windows[download.session]
-        end = min(download.blob.size_bytes, download.taken + download.window_bytes)
+        window_bytes = download.credit_bytes if self._has_spare_memory(download) else 0
+        end = min(download.blob.size_bytes, download.taken + max(window_bytes, download.window_bytes))
         num_bytes = min(self.settings.chunk_bytes, flow.window.piece_bytes, end - download.ordered)
         if not flow.window.room(flow.ordered):
             return None
         is_suspect = download.is_suspect and download.ordered == 0
         return ReadChunk(number, download.blob, download.ordered, num_bytes, is_suspect) if num_bytes > 0 else None
+
+    def _has_spare_memory(self, download: Download) -> bool:
+        """Return whether another chunk fits in the client's fair share and in the pool.
+
+        It must also leave a base credit in the key's quota, so that a stalled client cannot block others of its key.
+        """
+        settings = self.settings
+        fair = min(settings.credit_bytes(len(self._numbers)), settings.window_bytes_per_client_max)
+        return settings.chunk_bytes <= min(
+            fair - self._windows[download.session].ordered,
+            settings.credit_pool_bytes - self.memory.total,
+            self.memory.available_bytes(download.key_name) - settings.base_credit_bytes,
+        )
 
     def disk_is_done(self, number: int, num_bytes: int, now: float) -> Download | None:
         """Complete a download's oldest read, and return the download if it is still open."""

@@ -45,6 +45,8 @@ class Upload:
     blob: BlobRef
     contribution: Contribution | None
     touched_at: float
+    credit_chunks: int
+    """Fixed for the whole upload, since credit that was granted cannot be taken back."""
     received: int = 0
     """Contiguous bytes received."""
     written: int = 0
@@ -186,9 +188,27 @@ class Uploads:
         """Open an upload that has passed `refusal`."""
         self._num_opened += 1
         transfer = self.first_transfer + self._num_opened
-        upload = Upload(transfer, session.owner, session.token, session.incarnation, 0, blob, contribution, now)
+        credit = self._credit_chunks(session)
+        upload = Upload(transfer, session.owner, session.token, session.incarnation, 0, blob, contribution, now, credit)
         self._open[upload.transfer] = upload
         return upload
+
+    def _credit_chunks(self, session: Session) -> int:
+        """Return a fair share of credit, as far as other clients have left it in the pool and in the key's quota.
+
+        A client keeps all its uploads together within the largest of their credits.
+        """
+        settings = self.settings
+        held: dict[tuple[str, str], int] = {}
+        for upload in self._open.values():
+            if upload.session != session.token:
+                client = upload.owner.key_name, upload.session
+                held[client] = max(held.get(client, 0), upload.credit_chunks * settings.chunk_bytes)
+        held_by_key = [num_bytes for (key_name, _), num_bytes in held.items() if key_name == session.key_name]
+        quota = self.memory.share_of(session.key_name)
+        fair = min(settings.credit_bytes(len(held) + 1), quota // (len(held_by_key) + 1))
+        free = min(settings.credit_pool_bytes - sum(held.values()), quota - sum(held_by_key))
+        return max(settings.base_credit_bytes, min(fair, free)) // settings.chunk_bytes
 
     def grant(self, upload: Upload, session: Session, request: int, now: float) -> Grant:
         """Return a GRANT with the resume offset. The final reply will go to this request."""
@@ -202,7 +222,7 @@ class Uploads:
             request=upload.request,
             transfer=upload.transfer,
             offset=upload.received,
-            credit_chunks=self.settings.credit_chunks,
+            credit_chunks=upload.credit_chunks,
         )
 
     def take(self, session: Session, chunk: Chunk, payload: Bytes | None, now: float) -> list[Instruction]:
@@ -248,8 +268,8 @@ class Uploads:
             text = f"upload of {upload.blob.digest[:12]} runs past its announced {upload.blob.size_bytes} bytes"
             return Error(code="too-large", text=text)
         # A repeated GRANT opens a second window while the first is still on its way to the disk.
-        if upload.received + size - upload.written > 2 * self.settings.credit_chunks * self.settings.chunk_bytes:
-            text = f"upload of {upload.blob.digest[:12]} ignores its credit of {self.settings.credit_chunks} chunks"
+        if upload.received + size - upload.written > 2 * upload.credit_chunks * self.settings.chunk_bytes:
+            text = f"upload of {upload.blob.digest[:12]} ignores its credit of {upload.credit_chunks} chunks"
             return Error(code="broken-rule", text=text)
         return None
 
@@ -258,13 +278,13 @@ class Uploads:
         key_name = self._queue.take(transfer)
         available_bytes = 0 if key_name is None else self.memory.available_bytes(key_name)
         share = 0 if key_name is None else self.memory.share_of(key_name)
-        window = min(self.settings.credit_chunks * self.settings.chunk_bytes, share)
         granted = []
         for starved in list(self._starved):
             upload = self._open.get(starved)
             if upload is None:
                 del self._starved[starved]
             elif upload.owner.key_name == key_name:
+                window = min(upload.credit_chunks * self.settings.chunk_bytes, share)
                 available_bytes -= min(window, upload.blob.size_bytes - upload.received)
                 if available_bytes < 0:
                     break

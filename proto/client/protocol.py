@@ -53,7 +53,7 @@ RETRY_SECONDS_MAX: Final = 8.0
 JOIN_RETRY_SECONDS_MAX: Final = 2.0
 """Maximum HELLO retry delay, kept short to find a restarted broker quickly."""
 STALL_SECONDS: Final = 15.0
-"""A transfer is retried after this long without progress. A full 8 MiB window takes 13 s at 5 Mbit/s."""
+"""A transfer is retried after this long without progress. Four chunks of 2 MiB take 13 s at 5 Mbit/s."""
 RECEIPT_SECONDS: Final = 30.0
 """Retry delay after RECEIPT. The relay pushes the final reply unless it was restarted."""
 DAMAGED_MAX: Final = 3

@@ -3,8 +3,8 @@
 Credit bounds the receiver's memory, but far exceeds the bandwidth-delay product of a slow link. TCP would queue the
 excess at the bottleneck, delaying heartbeats, leases and notifications by seconds. The sender therefore measures each
 chunk's round-trip time (RTT) and keeps in flight only what the link carries in the minimum RTT plus QUEUE_SECONDS. On a
-short or fast link, credit is the limit. On a slow or long link, the window is a few hundred kilobytes, sent in smaller
-chunks.
+slow link, the window is a few hundred kilobytes, sent in smaller chunks. On a long, fast link it grows to tens of
+megabytes, as far as credit allows.
 """
 
 from __future__ import annotations
@@ -19,6 +19,10 @@ FIRST_BYTES: Final = 256 << 10
 """Initial window: 0.1 s at 20 Mbit/s. Doubles with each round trip that shows no queueing."""
 LEAST_BYTES: Final = 128 << 10
 """Minimum window. A busy receiver also raises the RTT, and a smaller window would not speed it up."""
+LARGE_BYTES: Final = 16 << 20
+"""Above this, a window grows only while the queue is shorter than the minimum RTT. On a short, fast link, more would
+only wait in the receiver's memory.
+"""
 STEP_BYTES: Final = 32 << 10
 """Additive increase, which makes senders on a shared link converge to equal bandwidth."""
 PIECE_BYTES_MIN: Final = 64 << 10
@@ -73,6 +77,8 @@ class Window:
         ratio = (self._min_rtt_seconds + QUEUE_SECONDS) / seconds
         if ratio < 1:
             wanted = min(self.num_bytes, ratio * self.num_bytes + STEP_BYTES)
+        elif self.num_bytes >= LARGE_BYTES and seconds > 2 * self._min_rtt_seconds:
+            wanted = self.num_bytes
         else:
             wanted = max(self.num_bytes, min(2.0, ratio) * piece.in_flight + STEP_BYTES)
         self.num_bytes += (wanted - self.num_bytes) * piece.num_bytes / piece.in_flight

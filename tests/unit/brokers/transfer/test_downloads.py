@@ -45,7 +45,7 @@ class Downloader:
 
 @pytest.fixture
 def downloader(initialise: Callable[[FakeClient], Initialised]) -> Downloader:
-    """A client of a broker with default settings, which allow each fetch 8 MiB."""
+    """A client of a broker with default settings."""
     broker = BrokerHarness(RoutingSettings())
     initialise(_joined(broker, "founder"))
     client = _joined(broker, "us-0")

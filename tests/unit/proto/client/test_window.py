@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from isles.proto.client.window import LEAST_BYTES, QUEUE_SECONDS, Piece, Window
+from isles.brokers.core.limits import RoutingSettings
+from isles.proto.client.window import LARGE_BYTES, LEAST_BYTES, QUEUE_SECONDS, Piece, Window
 
 MEGABIT = 125_000.0
 """Bytes a second."""
@@ -32,6 +33,7 @@ class Link:
     bytes_per_second: float
     round_trip_seconds: float
     num_senders: int = 1
+    credit_bytes: int = CREDIT_BYTES
     now: float = 0.0
     free_at: float = 0.0
     queues: list[tuple[float, float]] = field(default_factory=list)
@@ -45,7 +47,7 @@ class Link:
 
     def _send(self, number: int) -> None:
         sender = self.senders[number]
-        while sender.in_flight < CREDIT_BYTES and sender.window.room(sender.in_flight):
+        while sender.in_flight < self.credit_bytes and sender.window.room(sender.in_flight):
             size = min(1 << 20, sender.window.piece_bytes)
             sender.in_flight += size
             sender.pieces.append(Piece(0, size, self.now, sender.in_flight))
@@ -105,6 +107,26 @@ def test_credit_limits_a_fast_link() -> None:
     [sender] = link.senders
     assert sender.window.num_bytes >= CREDIT_BYTES
     assert sender.window.piece_bytes >= 1 << 20
+
+
+@pytest.mark.parametrize("rate", [2000, 5000])
+def test_the_default_credit_fills_the_long_fast_links_of_four_sites(rate: int) -> None:
+    link = Link(rate * MEGABIT, 0.08, credit_bytes=RoutingSettings().credit_bytes(4))
+    link.run(2.0)
+    assert link.utilisation(40.0) > 0.97
+
+
+def test_more_credit_changes_nothing_on_a_slow_link() -> None:
+    small, large = (Link(20 * MEGABIT, 0.08, credit_bytes=credit) for credit in (CREDIT_BYTES, 1 << 30))
+    small.run(60.0)
+    large.run(60.0)
+    assert small.queues == large.queues
+
+
+def test_a_short_fast_link_leaves_a_large_credit_unused() -> None:
+    link = Link(8000 * MEGABIT, 0.001, credit_bytes=1 << 30)
+    link.run(2.0)
+    assert link.senders[0].in_flight < 1.2 * LARGE_BYTES
 
 
 def test_the_queue_shrinks_after_the_link_slows_down() -> None:
