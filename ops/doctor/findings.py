@@ -10,6 +10,7 @@ from typing import Final, Literal
 from isles.brokers.transfer.uploads import OUTER_RESERVE_FRACTION
 from isles.ops.doctor.link import BLOB_BYTES_WANTED, LinkMeasurements
 from isles.ops.doctor.ports import PortProbe, Resolved
+from isles.ops.doctor.tcp_buffers import TcpBuffers, sysctl_command, window_bytes
 from isles.ops.format import amount, brief, bytes_text, counted, seconds_text
 from isles.ops.terminal.alerts import alert_lines
 from isles.proto.client.protocol import STALL_SECONDS
@@ -31,6 +32,12 @@ DISK_BYTES_PER_PARAMETER: Final = 32
 PARAMETER_BYTES: Final = 4
 CHUNK_BYTES_MIN: Final = 4096
 """Lower bound of broker.chunk_bytes."""
+FAST_LINK_BYTES_PER_SECOND: Final = 125e6
+"""1 Gbit/s. TCP buffers that allow less are a warning. The test download is too short to show the link's own rate."""
+SLOW_LINK_ROUND_TRIPS: Final = 20
+"""Length of a test download after which slow start no longer explains a low rate."""
+LONG_ROUND_TRIP_SECONDS: Final = 0.005
+"""A shorter round trip is mostly the broker's own time, and says nothing about the link."""
 
 PORT_HINTS: Final = {
     "refused": (
@@ -65,6 +72,7 @@ class LocalMachine:
     version: str
     memory_free_bytes: int | None
     disk_free_bytes: int | None
+    tcp_buffers: TcpBuffers | None = None
 
 
 def judge_name(host: str, resolved: Resolved) -> Finding:
@@ -214,6 +222,28 @@ def judge_bandwidth(measured: LinkMeasurements, limits: Limits) -> list[Finding]
     return [Finding("bandwidth", "ok", text), *_judge_model(measured, per_second)]
 
 
+def judge_tcp_buffers(measured: LinkMeasurements, limits: Limits, buffers: TcpBuffers | None) -> list[Finding]:
+    """Check whether this machine's TCP buffers limit a long link. Those of the other end are not known."""
+    seconds = min(measured.round_trips, default=0.0)
+    if not buffers or seconds < LONG_ROUND_TRIP_SECONDS:
+        return []
+    window, credit = window_bytes(buffers), limits.credit_chunks * limits.chunk_bytes
+    allowed = window / seconds
+    text = f"this machine's allow about {bytes_text(allowed)}/s per connection at a round trip of {brief(seconds)}"
+    if window >= credit:
+        return [Finding("tcp buffers", "ok", f"{text}; the other end needs the same limits")]
+    rate = measured.bytes_per_second
+    if rate is not None and rate < allowed / 4 and measured.seconds_moving > SLOW_LINK_ROUND_TRIPS * seconds:
+        return [Finding("tcp buffers", "ok", f"{text}, which is more than the link carried")]
+    if allowed >= FAST_LINK_BYTES_PER_SECOND and (rate is None or rate < allowed / 2):
+        return [Finding("tcp buffers", "ok", text)]
+    advice = (
+        f"if the link is faster, run `{sysctl_command(buffers, credit)}` as root at both ends; if you cannot, use a "
+        "relay in this region with several connections (broker.upstream_connections)"
+    )
+    return [Finding("tcp buffers", "warning", text, advice)]
+
+
 def _judge_model(measured: LinkMeasurements, per_second: float) -> list[Finding]:
     assert measured.status is not None
     num = measured.status.num_parameters
@@ -294,6 +324,7 @@ def judge_broker(
     found += [*judge_versions(measured, machine.version), *judge_round_trip(measured, limits), *judge_clock(measured)]
     if not measured.refusal:
         found += [*judge_bandwidth(measured, limits), *judge_events(measured, timeout_seconds)]
+        found += judge_tcp_buffers(measured, limits, machine.tcp_buffers)
     return [*found, *judge_store(status), *judge_run(status)]
 
 
