@@ -145,6 +145,7 @@ class FragmentDriver:
             emit=self.handle,
         )
         self._head_state = HeadState(fragment, record, context, resources, backend, logger, self._handle_recovered)
+        replay_seconds_min = REPLAY_SECONDS_MIN / len(manifest.fragments)
         self._checkpointer = Checkpointer(
             fragment,
             context,
@@ -155,9 +156,7 @@ class FragmentDriver:
             bytes_max=max(settings.checkpoint_bytes, backend.state_bytes),
             head=lambda: self._head_state.held if self._is_in_history else None,
             then=self._handle_checkpointed,
-            replay_seconds_min=math.inf
-            if settings.checkpoint_versions
-            else REPLAY_SECONDS_MIN / len(manifest.fragments),
+            replay_seconds_min=math.inf if settings.checkpoint_versions else replay_seconds_min,
         )
 
     @property

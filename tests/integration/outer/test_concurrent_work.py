@@ -5,11 +5,13 @@ from unittest.mock import patch
 
 import pytest
 
+from isles.outer.merge.compute import with_blob_ref
 from isles.outer.merge.numpy_backend import NumpyBackend, TensorMerge
 from isles.outer.service import Outer, make_hello
 from isles.outer.settings import OuterSettings
 from isles.proto.client.connection import Connection
 from isles.proto.codec import dispatch
+from isles.proto.messages import Stored, Upload
 from isles.proto.observability.logs import ListLogger
 from support.wait import WAIT_SECONDS, until
 
@@ -90,3 +92,13 @@ def test_a_stop_without_progress_ends(cluster, learners):
     assert stop(cluster, outer, cluster.turn) < 4
     cluster.restart_broker()
     assert replayed_by_a_successor(cluster) == 2
+
+
+def test_fragments_may_upload_equal_parts_at_the_same_time(cluster):
+    outer, logger, _ = cluster.outer("first")
+    cluster.until(lambda: "outer.leased" in logger.events())
+    part, replies = with_blob_ref(bytes(100_000)), []
+    for fragment in (0, 1):
+        outer.ask(Upload(blob=part.blob, checkpoint_of=fragment), replies.append, part.payload)
+    cluster.until(lambda: len(replies) == 2)
+    assert [type(reply) for reply in replies] == [Stored, Stored]

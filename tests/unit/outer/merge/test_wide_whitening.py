@@ -3,14 +3,17 @@
 import os
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
+from threadpoolctl import threadpool_info, threadpool_limits
 
 from isles.outer.merge import exact_products, whitening, wide_whitening
 from isles.outer.merge.adaptive_whitening import whiten_adaptively
 from isles.outer.optim.nesterov import FragmentState, make_version
 from isles.proto.automatic import WHITENED, WIDE_WHITENING
+from isles.proto.codec import parallel
 from isles.proto.digests import digest_of
 from isles.proto.errors import NonFiniteError
 from isles.proto.manifest import TensorSlice
@@ -178,3 +181,14 @@ def test_the_bits_are_fixed_on_any_processor_and_number_of_threads(monkeypatch, 
 
 if __name__ == "__main__":
     sys.stdout.write(digest_of_results())
+
+
+def test_concurrent_merges_on_many_threads_give_the_same_bits_and_restore_blas(monkeypatch):
+    matrix = spiked(4100, 260)
+    monkeypatch.setattr(parallel, "available_cores", lambda: 1)
+    alone = digest_of(whitened(matrix).tobytes())
+    monkeypatch.setattr(parallel, "available_cores", lambda: 8)
+    with threadpool_limits(2, "blas"), ThreadPoolExecutor(3) as pool:
+        before = threadpool_info()
+        assert {digest_of(found.tobytes()) for found in pool.map(whitened, [matrix] * 3)} == {alone}
+        assert threadpool_info() == before
