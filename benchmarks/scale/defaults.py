@@ -1,0 +1,224 @@
+"""Compare `isles plan` with a run that has no sync settings, on the shapes of Qwen2.5-0.5B.
+
+    .venv/bin/python -P benchmarks/scale/defaults.py [--shrink N]
+
+A real broker and a real outer serve two learners with synthetic, padded steps, over links with a round trip of 80 ms.
+The second learner joins late, and the outer is killed at the end. The plan gets this machine's rates, and the numbers
+of versions that were really caught up on. The full size needs about 20 GiB of memory.
+
+Exits with 0 if every prediction is within a factor of 1.5, otherwise 1.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import statistics
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from datetime import datetime
+from pathlib import Path
+from typing import Any, Final
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is not an installed package
+
+import subprocess
+
+import torch
+
+from benchmarks.measure.host import announce
+from benchmarks.scale.processes import wait_for_address
+from isles import Budget, Learner
+from isles.ops.chaos.proxy import PIECE_BYTES, PIECES_MAX, Network
+from isles.ops.chaos.scheduler import LinkShape
+from isles.ops.launcher.child_process import ChildProcess, child_environment, isles_command
+from isles.ops.planning.capacity import model as planning
+from isles.ops.planning.capacity.forecast import forecast
+from isles.ops.planning.capacity.measure import measure_rates
+from isles.ops.planning.capacity.settings import PlanSettings
+from isles.proto.manifest import Manifest
+from isles.proto.run_record import SyncSettings
+from isles.proto.runtime.cores import available_cores
+from isles.proto.sizing import STATE_PARTS, ModelSize, choose_num_fragments
+from isles.proto.transport.address import Address
+from isles.workers.tensors.inspection import describe
+
+ROUND_TRIP_SECONDS: Final = 0.08
+LINK_GBIT: Final = 8e-9 * PIECE_BYTES * PIECES_MAX / (ROUND_TRIP_SECONDS / 2)
+"""The rate that the proxy's buffer allows."""
+WAIT_SECONDS: Final = 1800.0
+FACTOR_MAX: Final = 1.5
+SITES: Final = ("first", "late")
+NOISE_VALUES: Final = 1 << 22
+"""A step moves this many values of each tensor at a time, by the same noise. It exceeds zstd's window."""
+
+
+def build_model(shrink: int, device: str = "cpu") -> torch.nn.ParameterList:
+    """Return the matrices of the model, with every dimension divided by `shrink`."""
+    vocabulary, width, inner, keys = (size // shrink for size in (151_936, 896, 4864, 128))
+    layer = [*2 * [(width, width), (keys, width), (inner, width)], (width, inner)]
+    shapes = [(vocabulary, width), *24 * layer]
+    return torch.nn.ParameterList(torch.empty(shape, device=device).normal_(std=0.02) for shape in shapes)
+
+
+class Site:
+    """A learner whose weights drift in a random direction of their own."""
+
+    def __init__(self, name: str, address: Address, shrink: int) -> None:
+        self._model = build_model(shrink)
+        self._noise = torch.randn(NOISE_VALUES) / 500
+        optimizer = torch.optim.SGD(self._model.parameters(), lr=0.1)
+        self.learner = Learner(self._model, optimizer, broker=str(address), learner=name, budget=Budget(tokens=10**9))
+
+    def join(self) -> float:
+        """Return the seconds that it took."""
+        begun = time.monotonic()
+        self.learner.start()
+        return time.monotonic() - begun
+
+    def step(self) -> None:
+        self.learner.wait_for_snapshot()
+        for parameter in self._model:
+            for part in parameter.detach().view(-1).split(NOISE_VALUES):
+                part.add_(self._noise[: len(part)])
+        self.learner.step(tokens=1)
+
+
+class Experiment:
+    """The processes of one run. `stack` ends them."""
+
+    def __init__(self, stack: ExitStack, plan: PlanSettings, shrink: int) -> None:
+        self._stack, self._plan, self._shrink = stack, plan, shrink
+        self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="isles-defaults-")))
+        broker = self._start("broker", "broker", "--store", str(self._folder / "store"), "--port", "0")
+        self._address = wait_for_address(self._folder, broker)
+        self._network = Network(Address.parse(self._address), SITES)
+        self._network.start()
+        stack.callback(self._network.close)
+        self._outer = self._start("outer", "outer", "--broker", self._address)
+        self._sites: list[Site] = []
+
+    def join(self) -> tuple[float, float]:
+        """Start the run, and add a learner after its first round. Return the planned and the measured seconds."""
+        self._add_site(SITES[0])
+        self._train_until(lambda: bool(self._events("broker", "round.committed")))
+        seconds = self._add_site(SITES[1])
+        num_versions = statistics.mean(self._sites[1].learner.versions.values())
+        return planning.join_seconds(self._plan, num_versions), seconds
+
+    def train(self) -> dict[str, tuple[float, float]]:
+        """Train until every fragment has a version of both learners, and compare H and the time of these versions."""
+        self._train_until(lambda: len(self._full_rounds()) == self._plan.num_fragments)
+        opened = {(line["fragment"], line["version"] + 1): line for line in self._events("outer", "round.opened")}
+        busy = covered = 0.0
+        for start, end in sorted(
+            (_unix(opened[fragment, line["version"]]) + line["waited_seconds"], _unix(line))
+            for fragment, line in self._full_rounds().items()
+        ):
+            busy += max(0.0, end - max(start, covered))
+            covered = max(covered, end)
+        command = isles_command("status", "--broker", self._address, "--json")
+        sync = json.loads(subprocess.check_output(command, timeout=WAIT_SECONDS))["sync"]
+        planned = forecast(self._plan, 0.0)
+        print(f"H is set by {sync['interval_limit']}; planned: {planned.interval_limit}")
+        return {
+            "H": (planned.interval_steps, sync["interval_steps"]),
+            "version, s": (planning.merge_seconds(self._plan), busy),
+        }
+
+    def restart(self) -> tuple[float, float]:
+        """Kill the outer. Return the planned and the measured seconds from its successor's lease to its last state."""
+        self._outer.kill()
+        self._outer.wait(WAIT_SECONDS)
+        self._outer = self._start("successor", "outer", "--broker", self._address)
+        self._train_until(lambda: len(self._events("successor", "state.recovered")) >= self._plan.num_fragments)
+        lines = self._events("successor", "state.recovered")
+        num_versions = statistics.mean(line["num_versions"] for line in lines)
+        num_parts = statistics.mean(STATE_PARTS if line["checkpoint"] else 1 for line in lines)
+        seconds = _unix(lines[-1]) - min(_unix(line) - line["seconds"] for line in lines)
+        return planning.restart_seconds(self._plan, num_versions, num_parts), seconds
+
+    def _add_site(self, name: str) -> float:
+        self._network.shape(name, LinkShape(delay_seconds=ROUND_TRIP_SECONDS / 2))
+        site = Site(name, self._network.addresses[name], self._shrink)
+        self._stack.callback(site.learner.close)
+        with ThreadPoolExecutor(1) as pool:
+            joining = pool.submit(site.join)
+            self._train_until(joining.done)
+        self._sites.append(site)
+        return joining.result()
+
+    def _train_until(self, is_done: Callable[[], bool]) -> None:
+        deadline = time.monotonic() + WAIT_SECONDS
+        while not is_done():
+            step_end = time.monotonic() + self._plan.step_seconds
+            if step_end > deadline or self._outer.poll() is not None:
+                raise SystemExit(f"the run stalled (the outer's exit code: {self._outer.poll()}). Try --shrink 2.")
+            for site in self._sites:
+                site.step()
+            time.sleep(max(0.0, step_end - time.monotonic()))
+
+    def _start(self, name: str, *arguments: str) -> ChildProcess:
+        log = ["--log-file", str(self._folder / f"{name}.jsonl"), "--log-level", "debug", "--exit-with-parent"]
+        child = ChildProcess([*arguments, *log], output=self._folder / f"{name}.err", environment=child_environment(1))
+        self._stack.callback(child.close)
+        self._stack.callback(child.wait, WAIT_SECONDS)
+        self._stack.callback(child.kill)
+        return child
+
+    def _full_rounds(self) -> dict[int, dict[str, Any]]:
+        lines = self._events("outer", "round.merged")
+        return {line["fragment"]: line for line in lines if line["participants"] == len(SITES)}
+
+    def _events(self, name: str, event: str) -> list[dict[str, Any]]:
+        path = self._folder / f"{name}.jsonl"
+        lines = path.read_bytes().split(b"\n")[:-1] if path.exists() else []
+        return [line for line in map(json.loads, lines) if line["event"] == event]
+
+
+def _unix(line: dict[str, Any]) -> float:
+    return datetime.fromisoformat(line["timestamp"]).timestamp()
+
+
+def make_plan(shrink: int, step_seconds: float) -> PlanSettings:
+    """Plan for this machine. Its learners train on the CPU, so their coding counts as overhead."""
+    tensors, sync = describe(build_model(shrink, "meta"), allow_meta=True), SyncSettings()
+    count = choose_num_fragments([spec.num_values for spec in tensors.specs], sync)
+    size = ModelSize.of(Manifest.build(tensors.specs, tensors.aliases, count))
+    rates = measure_rates(size.num_values // count, sync)
+    return PlanSettings(
+        parameters=size.num_values,
+        largest_fragment=size.largest_values,
+        num_fragments=count,
+        rates=rates.model_copy(update={"blocking": rates.blocking + rates.learner}),
+        sites=len(SITES),
+        step_seconds=step_seconds,
+        up_gbit=LINK_GBIT,
+        down_gbit=LINK_GBIT,
+        round_trip_seconds=ROUND_TRIP_SECONDS,
+        cores_per_outer=available_cores(),
+    )
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--shrink", type=int, choices=(1, 2, 4, 8, 16), default=1, help="divisor of every dimension")
+    shrink = parser.parse_args().shrink
+    announce()
+    plan = make_plan(shrink, step_seconds=4 / shrink)
+    print(f"{plan.parameters} parameters in {plan.num_fragments} fragments; rates: {plan.rates}", flush=True)
+    with ExitStack() as stack:
+        experiment = Experiment(stack, plan, shrink)
+        rows = {"join, s": experiment.join(), **experiment.train(), "restart, s": experiment.restart()}
+        print(f"{'':<12}{'planned':>10}{'measured':>10}{'ratio':>8}")
+        for name, (planned, measured) in rows.items():
+            print(f"{name:<12}{planned:>10.1f}{measured:>10.1f}{measured / planned:>8.2f}", flush=True)
+    return int(any(max(pair) > FACTOR_MAX * min(pair) for pair in rows.values()))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
