@@ -51,6 +51,14 @@ class Seq2SeqTask(PretrainedTask, TextTask):
         warning = "The chat template of an encoder-decoder model is not applied. Put any markup into the prompts."
         return [*self.data.warnings, warning]
 
+    def _adapt(self, model: Any) -> None:
+        """Freeze what the architecture does. Loading makes Marian's fixed positions trainable, but none are saved."""
+        with torch.device("meta"):
+            declared = self._source.load(self._config(), torch.float32, from_scratch=True)
+        for name, parameter in declared.named_parameters():
+            if not parameter.requires_grad:
+                model.get_parameter(name).requires_grad_(False)
+
     def _collate(self, examples: Sequence[Any]) -> Batch:
         prompts = [torch.tensor(ids[labels == IGNORE_INDEX]) for ids, labels in examples]
         completions = [torch.tensor(ids[labels != IGNORE_INDEX]) for ids, labels in examples]

@@ -1,6 +1,7 @@
 """Encoder-decoder models with `--model`."""
 
 import json
+from itertools import product
 
 import peft
 import pytest
@@ -26,7 +27,12 @@ from support.text_classifiers import save_classifier, write_table
 
 AUTO = transformers.AutoModelForSeq2SeqLM
 ROWS = [{"prompt": "Bay " * (1 + 3 * (number // 3)), "completion": "far " * (6 - number)} for number in range(6)]
-OTHER_TYPES = ("longt5", "m2m_100", "marian", "mbart", "mt5", "pegasus", "umt5")
+TYPES = ("t5", "bart", "longt5", "m2m_100", "marian", "mbart", "mt5", "pegasus", "umt5")
+SAMPLE = {*product(["t5"], [True, False], [0, 4]), ("bart", True, 4), ("bart", False, 0), ("marian", True, 0)}
+CASES = [
+    pytest.param(*case, marks=() if case in SAMPLE else pytest.mark.soak)
+    for case in product(TYPES, [True, False], [0, 4])
+]
 
 
 @pytest.fixture(autouse=True)
@@ -69,9 +75,7 @@ def outputs(model, folder):
     return logits, torch.nn.functional.cross_entropy(logits, torch.cat([row["labels"][0] for row in rows])).item()
 
 
-@pytest.mark.parametrize("rank", [0, 4])
-@pytest.mark.parametrize("is_tied", [True, False])
-@pytest.mark.parametrize("kind", ["t5", "bart", *(pytest.param(kind, marks=pytest.mark.soak) for kind in OTHER_TYPES)])
+@pytest.mark.parametrize(("kind", "is_tied", "rank"), CASES)
 def test_the_published_model_starts_and_the_trained_one_loads(tmp_path, kind, is_tied, rank):
     base = save_model(tmp_path / "base", kind, is_tied)
     task = task_for(base, tmp_path, lora_rank=rank, learning_rate=0.003)
