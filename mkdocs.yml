@@ -31,6 +31,7 @@ nav:
   - Train:
       - guides/fine-tuning.md
       - guides/text-classification.md
+      - guides/seq2seq.md
       - guides/data.md
       - guides/training-loop.md
       - guides/custom-task.md
