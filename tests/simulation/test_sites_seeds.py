@@ -3,6 +3,7 @@
 from isles.brokers.core.sites import Sites
 from isles.ops.simulation.nodes.learner import LearnerActor
 from isles.ops.simulation.simulator import Simulator
+from isles.ops.simulation.sites_scenario import is_sites_seed
 from isles.outer.rounds import site_weights
 
 SEED = 27
@@ -38,4 +39,5 @@ def test_a_weight_for_each_worker_of_a_site_is_caught(monkeypatch):
         return {info.learner: info.site_weight for info in present}
 
     monkeypatch.setattr(site_weights, "_divide_within_sites", undivided)
-    assert "counts for more than its size" in Simulator(SEED).run().fault
+    seeds = filter(is_sites_seed, range(200))  # not every history merges two workers of one site together
+    assert any("counts for more than its size" in Simulator(seed).run().fault for seed in seeds)
