@@ -17,8 +17,8 @@ def test_the_codec_may_change_with_every_version(cluster, monkeypatch):
         return encoded
 
     monkeypatch.setattr(thread, "encode_delta", encode_and_record)
-    monkeypatch.setattr(RoundInputs, "_codec", lambda inputs, *_: CODECS[(inputs.head.version + 1) % len(CODECS)])
-    monkeypatch.setattr(RoundInputs, "_interval", lambda *_: (5, "schedule"))
+    monkeypatch.setattr(RoundInputs, "codec", lambda inputs, *_: CODECS[(inputs.head.version + 1) % len(CODECS)])
+    monkeypatch.setattr(RoundInputs, "interval", lambda *_: (5, "schedule"))
     cluster.start_outer()
     with cluster.make(sync=SyncSettings(num_fragments=1)) as toy:
         toy.train_to(len(CODECS))
