@@ -56,11 +56,22 @@ def inputs_for(model, head):
     return {"input_ids": ids, **extra}
 
 
-@torch.no_grad()
-def outputs_of(model, inputs):
+def logits_of(model, inputs):
     torch.manual_seed(0)
     outputs = model.eval()(**inputs)
     return torch.cat([outputs[name].flatten() for name in ("logits", "start_logits", "end_logits") if name in outputs])
+
+
+outputs_of = torch.no_grad()(logits_of)
+
+
+def train(model, inputs):
+    """Move each tensor that has a gradient. WavLM reads its attention weights directly, so their adapters have none."""
+    logits_of(model, inputs).sum().backward()
+    for parameter in model.parameters():
+        if parameter.grad is not None:
+            parameter.detach().add_(0.02 * torch.randn_like(parameter))
+    return model
 
 
 def publish(folder, head, kind, is_tied):
@@ -132,7 +143,7 @@ def check_task(published, task, labels, folder):
     start = outputs_of(model, inputs)
     if not labels:
         assert_same(start, published.outputs, "the model at the start")
-    trained = outputs_of(disturb(model), inputs)
+    trained = outputs_of(train(model, inputs), inputs)
     with pytest.raises(AssertionError):
         assert_same(trained, start, "a trained model")
 
@@ -149,6 +160,11 @@ def check_task(published, task, labels, folder):
         config = transformers.AutoConfig.from_pretrained(result / "adapter" / "base_config")
         base = auto.from_pretrained(published.folder, config=config, ignore_mismatched_sizes=True)
         loaded["the adapter within"] = peft.PeftModel.from_pretrained(base, result / "adapter")
+    else:  # as `isles export` writes a fully trained model
+        skeleton = task.build_skeleton()
+        skeleton.load_state_dict(model.state_dict(), assign=True)
+        task.save(skeleton, folder / "exported")
+        loaded["the export"] = auto.from_pretrained(folder / "exported")
     names = labels or {0: "no", 1: "yes"}
     for what, other in loaded.items():
         assert_same(outputs_of(other, inputs), trained, what)

@@ -32,7 +32,7 @@ def trained_heads(model: Any, new_tensors: Collection[str]) -> dict[str, nn.Modu
 
     A tied layer stays frozen, since a copy would untie it. So does a published layer that scores the vocabulary.
     """
-    frozen = _tied(model)
+    frozen = tied_parameters(model)
     for path, module in model.named_modules():
         if module is output_embeddings(model) and f"{path}.weight" not in new_tensors:
             frozen.update(module.parameters())
@@ -76,7 +76,8 @@ def _largest_child(model: nn.Module) -> nn.Module:
     return max(model.children(), key=lambda child: len(list(child.modules())))
 
 
-def _tied(model: nn.Module) -> set[nn.Parameter]:
+def tied_parameters(model: nn.Module) -> set[nn.Parameter]:
+    """Return the parameters that several layers share."""
     uses = Counter(parameter for _, parameter in model.named_parameters(remove_duplicate=False))
     return {parameter for parameter, count in uses.items() if count > 1}
 

@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from isles.proto.errors import UsageError
+from isles.workers.models.heads import output_embeddings, tied_parameters
 
 VALUES_AT_A_TIME: Final = 1 << 18
 """Few enough for the temporaries to stay in the CPU's cache."""
@@ -85,9 +86,13 @@ def merge_adapters(wrapped: Any, dtype: torch.dtype) -> Any:
         if isinstance(layer, LoraLayer):
             _merge_layer(layer, path, _loaded_type(wrapped, path, dtype), uses)
     convert_weights(wrapped, dtype)  # with the trained rows and modules, which peft would round to the nearest value
+    was_tied = getattr(wrapped.config, "tie_word_embeddings", False)
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", message="(?s)All adapters are already merged|.*tie_word_embeddings")
-        return wrapped.merge_and_unload()
+        merged = wrapped.merge_and_unload()
+    if was_tied and getattr(output_embeddings(merged), "weight", None) in tied_parameters(merged):
+        merged.config.tie_word_embeddings = True  # peft clears it if the tie is to a decoder's own embeddings
+    return merged
 
 
 def _merge_layer(layer: Any, path: str, dtype: torch.dtype, uses: Counter[nn.Parameter]) -> None:

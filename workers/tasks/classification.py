@@ -57,8 +57,8 @@ class ClassificationTask(PretrainedTask):
         return [*warnings, *head_warnings(name, own, self._classes, is_kept=not self._has_new_classes)]
 
     @property
-    def _always_merges(self) -> bool:
-        return super()._always_merges and "id2label" in self._config_changes
+    def _needs_merging(self) -> bool:
+        return "id2label" in self._config_changes
 
     @cached_property
     def _class_ids(self) -> dict[str, int]:

@@ -121,9 +121,14 @@ class PretrainedTask(DataTask):
         return False
 
     @property
-    def _always_merges(self) -> bool:
+    def _needs_merging(self) -> bool:
         """Whether an adapter alone would load wrongly, because transformers and peft take the config from its base."""
-        return bool(self._settings.lora_rank and self._settings.model_version > 2 and self._config_changes)
+        return bool(self._config_changes)
+
+    @property
+    def _always_merges(self) -> bool:
+        """Whether the result of LoRA is a merged model, with the adapter in `ADAPTER_FOLDER`."""
+        return bool(self._settings.lora_rank) and self._settings.model_version > 2 and self._needs_merging
 
     @cached_property
     def _model_digest(self) -> str:
@@ -276,10 +281,10 @@ class PretrainedTask(DataTask):
         self.save(model, folder)
 
     def _save_adapter(self, model: Any, folder: Path) -> None:
-        """Write the adapter, and beside it the config of a classifier or any that differs from its base's."""
+        """Write the adapter, and beside it the config that its base may need."""
         save_adapter(model, folder)
         changes = self._config_changes
-        if changes or "Classification" in self._source.head.auto_class:
+        if changes or self._always_merges or not self._source.head.reads_text:
             (place := (folder / CLASSES_CONFIG).parent).mkdir(exist_ok=True)
             source = self._source
             write_config(self._config(), source.config, source.folder, place, DTYPES[self._settings.dtype], changes)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import cached_property
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
 import torch
+import transformers
 from torch import nn
 
 from isles.proto.errors import ConfigError
@@ -110,11 +112,22 @@ class TransformersTask(PretrainedTask):
             warnings += head_warnings(self._source.name, own, classes, is_kept=False)
         return warnings
 
+    @cached_property
+    def _structure(self) -> Any:
+        """The model without values or adapters."""
+        with torch.random.fork_rng(devices=[]), torch.device("meta"):
+            return self._source.load(self._config(), torch.float32, from_scratch=True)
+
+    @property
+    def _needs_merging(self) -> bool:
+        """Wav2Vec2 has a `load_adapter` for its own kind of adapter, so `from_pretrained` cannot load peft's."""
+        has_own_adapters = type(self._structure).load_adapter is not transformers.PreTrainedModel.load_adapter
+        return super()._needs_merging or has_own_adapters
+
     def check_model(self) -> None:
         super().check_model()
         if self._settings.lora_rank and self._source.has_former_heads and not self._source.head.is_causal:
-            with torch.random.fork_rng(devices=[]), torch.device("meta"):
-                model = self._source.load(self._config(), torch.float32, from_scratch=True)
+            model = self._structure
             if zeroed := tied_to_heads(model, classifier_heads(model, self._source)):
                 raise ConfigError(
                     f"This run has the LoRA rules of isles 0.4.0, which set {', '.join(zeroed[:3])} of --model "

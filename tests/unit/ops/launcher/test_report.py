@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import shlex
 from pathlib import Path
 
 import pytest
 
-from isles.ops.launcher.report import next_steps
+from isles.ops.launcher.report import next_steps, print_summary
+from isles.ops.launcher.summary import summarise
+from isles.ops.monitor.loss_curve import LossCurve
 from isles.ops.run_dir import RunFolder
 from isles.proto.run_record import Budget
 
@@ -58,3 +61,26 @@ def test_only_an_adapter_gets_the_merge_command(tmp_path):
     (folder.model_dir / "adapter_config.json").write_text("{}")
     command = shlex.split(dict(next_steps(folder, "finished", "hf", Budget(tokens=9)))["merge into base"])
     assert command[1:] == ["export", "--run-dir", str(folder.path), "--merge", "--output", str(folder.path / "merged")]
+
+
+@pytest.mark.parametrize(("unit", "can_sample"), [("examples", False), ("tokens", True)])
+def test_a_custom_task_gets_its_own_unit_and_hints(tmp_path, capsys, unit, can_sample):
+    folder = RunFolder(tmp_path)
+    folder.logs.mkdir()
+    event = {"timestamp": "2026-01-01T00:00:00Z", "event": "steps.planned", "unit": unit, "can_sample": can_sample}
+    folder.log("us-0").write_text(json.dumps(event) + "\n")
+    summary = summarise(
+        None,
+        LossCurve(),
+        ended="finished",
+        text="",
+        wall_seconds=1,
+        starts=1,
+        restarts={},
+        task="own:make",
+        num_fragments=1,
+    )
+    print_summary(folder, summary.model_copy(update={"num_parameters": 9}), Budget(tokens=9))
+    printed = capsys.readouterr().out
+    assert f"  {unit} " in printed
+    assert ("isles sample" in printed) == can_sample

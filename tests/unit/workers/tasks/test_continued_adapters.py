@@ -127,7 +127,7 @@ def test_adapters_on_a_vision_tower_are_kept_but_not_trained(tiny_model, chat_fi
 def test_a_classifier_s_adapter_keeps_its_head_for_the_same_classes(tiny_model, image_folder, tmp_path):
     images = image_folder()
     first = task_of(tiny_model("vit"), images, lora_rank=4)
-    first.save(model := disturb(first.build_model(1)), tmp_path / "adapter")
+    first.export(model := disturb(first.build_model(1)), tmp_path)
     task = task_of(tmp_path / "adapter", images)
     assert task.validation_loss(task.build_model(2).eval()) == pytest.approx(first.validation_loss(model), abs=1e-6)
     other = task_of(tmp_path / "adapter", image_folder("other", ("pink", "red")))

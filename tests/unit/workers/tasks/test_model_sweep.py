@@ -27,15 +27,20 @@ KINDS = {
     "SpeechSeq2Seq": "whisper speech_to_text moonshine",
 }
 """An auto class -> model types. The first of each is the sample that always runs."""
+TIED_TO_DECODER = "t5gemma"
+"""Also in the sample, because peft mistakes it for an untied model."""
 HAS_VOCABULARY = ("CausalLM", "Seq2SeqLM", "MaskedLM", "SpeechSeq2Seq")
 ROWS = [
-    pytest.param(head, kind, is_tied, marks=[] if number == 0 and is_tied else [pytest.mark.soak])
+    pytest.param(
+        head, kind, is_tied, marks=[] if (number == 0 or kind == TIED_TO_DECODER) and is_tied else [pytest.mark.soak]
+    )
     for head, kinds in KINDS.items()
     for number, kind in enumerate(kinds.split())
     for is_tied in ((True, False) if head in HAS_VOCABULARY else (True,))
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("head", "kind", "is_tied"), ROWS)
 def test_a_run_starts_as_published_and_its_folders_load_as_trained(head, kind, is_tied, tmp_path):
     warnings.filterwarnings("ignore", module="transformers|torch")  # deprecations in their own code

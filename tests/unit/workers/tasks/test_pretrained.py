@@ -87,15 +87,16 @@ def test_an_image_classifier_gets_a_head_for_the_classes_of_the_data(tiny_model,
     assert task.validation_metrics(loaded) == pytest.approx(metrics, abs=1e-5)
 
 
-def test_an_image_adapter_loads_with_its_base_config(tiny_model, image_folder, tmp_path):
+@pytest.mark.parametrize(("version", "place"), [(2, "out"), (3, "out/adapter")])
+def test_an_image_adapter_loads_with_its_base_config(tiny_model, image_folder, tmp_path, version, place):
     from transformers import AutoConfig, AutoModelForImageClassification
 
-    task = task_of(tiny_model("vit"), image_folder(), lora_rank=4, learning_rate=0.01)
+    task = task_of(tiny_model("vit"), image_folder(), lora_rank=4, learning_rate=0.01, model_version=version)
     model, _ = trained(task)
-    task.save(model, tmp_path / "out")
-    config = AutoConfig.from_pretrained(tmp_path / "out" / "base_config")
+    task.export(model, tmp_path / "out")
+    config = AutoConfig.from_pretrained(tmp_path / place / "base_config")
     loaded = AutoModelForImageClassification.from_pretrained(
-        tmp_path / "out", config=config, ignore_mismatched_sizes=True
+        tmp_path / place, config=config, ignore_mismatched_sizes=True
     )
     assert task.validation_loss(loaded) == pytest.approx(task.validation_loss(model.eval()), abs=1e-5)
 
