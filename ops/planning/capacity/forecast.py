@@ -29,11 +29,13 @@ class Forecast:
 def forecast(settings: PlanSettings, progress: float) -> Forecast:
     """Follow a run, which measures its links with the coarsest codec and then with each one that it chooses."""
     codec = CODECS[0]
+    forecasts = []
     for _ in CODECS:  # enough rounds to reach any of them
         inputs = _round(settings, progress, codec)
         interval, limit = inputs.interval()
         codec = inputs.codec(interval)
-    return Forecast(progress, interval, limit, codec, inputs.bounds())
+        forecasts.append(Forecast(progress, interval, limit, codec, inputs.bounds()))
+    return forecasts[-1]
 
 
 def _round(settings: PlanSettings, progress: float, codec: str) -> RoundInputs:
