@@ -183,12 +183,13 @@ class TransformersTask(PretrainedTask):
             config.label2id = {label: number for number, label in config.id2label.items()}
         return config
 
-    def _data_metadata(self) -> dict[str, Scalar]:
-        return {}
-
     def _save_processor(self, folder: Path) -> None:
         if any(map(is_tokenizer_file, self._source.companion_files)):  # a model of images or sound may have none
             self._source.save_tokenizer(self.tokenizer, folder)
 
     def _adapt(self, model: Any) -> None:
-        pass
+        """Freeze what `save_pretrained` leaves out, such as Marian's positions: its training would be lost."""
+        unsaved = getattr(model, "_keys_to_ignore_on_save", None) or ()
+        for name, parameter in model.named_parameters():
+            if name in unsaved and self._settings.model_version > 2:
+                parameter.requires_grad_(False)
