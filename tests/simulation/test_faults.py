@@ -43,26 +43,26 @@ SEEDS_PER_MUTATION = 100
 """Every mutation is detected within this many seeds."""
 QUICK_SEEDS = {
     "fence": 2,
-    "ids-at-restart": 23,
+    "ids-at-restart": 1,
     "comparison-at-restart": 2,
-    "permanent-row": 5,
+    "permanent-row": 12,
     "row-in-version": 0,
-    "states-in-commit": 34,
+    "states-in-commit": 5,
     "settle": 2,
     "reset": 2,
     "live-quorum": 14,
     "one-open": 0,
-    "subtract-when-applied": 2,
+    "subtract-when-applied": 0,
     "payloads-till-checkpoint": 1,
     "payloads-of-versions": 0,
     "checkpoint-till-later": 1,
     "fsync": 2,
     "folder-fsync": 2,
     "digests": 6,
-    "lost-payloads": 6,
+    "lost-payloads": 9,
     "upload-credit": 6,
     "download-credit": 6,
-    "relay-receipt": 20,
+    "relay-receipt": 57,
     "relay-answers": 1,
     "old-states": 0,
     "way-to-head": 5,
@@ -183,8 +183,32 @@ def test_seeds_draw_varying_subsets_of_fault_kinds() -> None:
     assert set(KINDS) == {*NETWORK_FAULTS, *PROCESS_FAULTS, *PERSISTENT_FAULTS}
 
 
+def cut_all_learners_off(monkeypatch: pytest.MonkeyPatch) -> None:
+    """End the faults by damaging each head's update and restarting the learners. Random faults rarely do both."""
+    heal = Simulator._heal
+
+    def damage_and_heal(simulator: Simulator) -> None:
+        files = simulator.machine._files
+        for head in simulator.machine.broker.index.heads():
+            if head.update is not None and not files.is_corrupt(head.update.digest):
+                simulator.invariants.record_corruption(head.update.digest)
+                files.corrupt(head.update.digest)
+        for learner in simulator.learners():
+            simulator.kill(learner, simulator.timeline.now + 1)
+        heal(simulator)
+
+    monkeypatch.setattr(Simulator, "_heal", damage_and_heal)
+
+
+def test_learners_that_are_cut_off_from_the_head_get_a_checkpoint(monkeypatch: pytest.MonkeyPatch) -> None:
+    cut_all_learners_off(monkeypatch)
+    check([run_seed(QUICK_SEEDS["way-to-head"])])
+
+
 @pytest.mark.parametrize("rule", MUTATIONS)
-def test_mutation_violates_an_invariant(rule: str) -> None:
+def test_mutation_violates_an_invariant(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    if rule == "way-to-head":
+        cut_all_learners_off(monkeypatch)
     seeds = (QUICK_SEEDS[rule], *range(SEEDS_PER_MUTATION))
     fault = next(filter(None, (run_seed(seed, rule).fault for seed in seeds)), "")
     assert fault
