@@ -48,11 +48,10 @@ def trained_heads(model: Any, new_tensors: Collection[str]) -> dict[str, nn.Modu
     return dict(visit(outside_body(model)))
 
 
-def output_embeddings(model: Any) -> nn.Module | None:
-    """Return the layer that scores the vocabulary, if there is one."""
+def output_embeddings(model: Any) -> Any:
+    """Return the layer that scores the vocabulary, or None."""
     with suppress(AttributeError, NotImplementedError):
-        layer: nn.Module | None = model.get_output_embeddings()
-        return layer
+        return model.get_output_embeddings()
     return None
 
 
