@@ -31,6 +31,9 @@ SCHEDULE_SETTINGS: Final = frozenset({"lr_scheduler_type", "decay_fraction"})
 class CustomTask(TaskAdapter, ConfiguredTask):
     """Adds an optimizer, a schedule, batches and validation to a task that lacks some of them."""
 
+    has_random_validation = True
+    """False in a stored run that validated on evenly spaced rows."""
+
     def __init__(self, own: Any, settings: Mapping[str, Scalar]) -> None:
         TaskAdapter.__init__(self, own)
         # A task that makes its own optimizer may give `optimizer` any meaning, and likewise for its own schedule.
@@ -133,7 +136,7 @@ class CustomTask(TaskAdapter, ConfiguredTask):
         examples = self._validation_set
         if examples is None:
             raise UsageError("The task has no validation data. Define validation_dataset or validation_loss(model).")
-        groups = validation_indices(len(examples), self._settings)
+        groups = validation_indices(len(examples), self._settings, is_random=self.has_random_validation)
         self.num_validated = min(len(examples), self._settings.validation_windows)
         batches = (self.collate([examples[index] for index in indices]) for indices in groups)
         return weighted_mean([(float(self.loss(model, batch)), int(self.count_targets(batch))) for batch in batches])
