@@ -503,6 +503,8 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
     """With private data: the size of an epoch, or 0. The broker extends it to the sites of `--min-sites`."""
     labels: Annotated[str, StringConstraints(max_length=LABELS_CHARACTERS_MAX)] = ""
     """The label names that the model of a script or a custom task states, one per line in the order of its outputs."""
+    has_random_validation: bool = False
+    """Whether a custom task validates on a random sample. Runs from before 0.5.0 keep their evenly spaced rows."""
 
     @model_validator(mode="after")
     def _mark_automatic(self) -> Self:

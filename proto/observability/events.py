@@ -153,7 +153,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "data.prepared": ("text",),
     "data.warning": ("text",),
     "shards.few": ("text",),
-    "steps.planned": ("tokens_per_step", "num_steps", "text"),
+    "steps.planned": ("tokens_per_step", "num_steps", "text", "unit", "can_sample"),
     "steps.few": ("num_steps", "text"),
     "model.prepared": ("text",),
     "memory.planned": ("text", "micro_batch_size", "gradient_checkpointing"),

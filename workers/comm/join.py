@@ -181,6 +181,7 @@ class NewRun:
             epochs=self.epochs,
             tokens_per_epoch=self.tokens_per_epoch,
             labels="" if self.task in BUILT_IN_TASKS else self.labels,
+            has_random_validation=bool(self.task) and self.task not in BUILT_IN_TASKS,
             features=without_fixed(used, self.sync.model_fields_set, is_deterministic=self.sync.is_deterministic),
         ).with_sync(self.sync.model_copy(update={"num_fragments": count}))
 

@@ -124,7 +124,16 @@ def _load(record: RunRecord | None, name: str, own: Mapping[str, Scalar]) -> Bas
         )
     if is_built_in:
         return _check_data(record, _adopt_built_in(record, own))
-    return _check_data(record, load_task(name, adopt_custom(record.task_settings, own)))
+    return _check_data(record, _adopt_custom(record, name, own))
+
+
+def _adopt_custom(record: RunRecord, name: str, own: Mapping[str, Scalar]) -> BaseTask:
+    from isles.workers.tasks.custom import CustomTask
+
+    task = load_task(name, adopt_custom(record.task_settings, own))
+    if isinstance(task, CustomTask):
+        task.has_random_validation = record.has_random_validation
+    return task
 
 
 def _adopt_built_in(record: RunRecord, own: Mapping[str, Scalar]) -> BaseTask:
