@@ -37,11 +37,14 @@ PARALLEL := -n 3 --dist loadfile --no-loadscope-reorder --durations=30
 # tests/gpu needs a pytest of its own. TEST_FLAGS may select nothing in one of the two, which then exits with 5.
 NONE_SELECTED = $(if $(TEST_FLAGS),[ $$? = 5 ],false)
 
-.PHONY: help setup demo test long long-cpu long-gpu gpu lint check types docs site soak bench clean
+.PHONY: help install setup demo test long long-cpu long-gpu gpu lint check types docs site soak bench clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-8s %s\n", $$1, $$2}' Makefile
 	@sed -n '2,/^$$/s/^#//p' Makefile
+
+install: $(VENV)/.installed-train ## make .venv and install only what the demo needs (TORCH_SOURCE=...)
+	@:
 
 setup: $(VENV)/.installed-dev ## make .venv and install everything (TORCH_SOURCE=...)
 	@:
@@ -87,7 +90,7 @@ docs: setup ## write the generated pages of docs/reference/
 site: setup ## build the manual into site/; a broken link fails the build
 	@$(BIN)/python -P docs/build_site.py
 
-soak: setup ## the tests that take minutes
+soak: setup ## the full-size tests: minutes each, and hours in all
 	@status=0; for folder in "" tests/gpu; do \
 	  $(PYTEST) $$folder -m soak --timeout 3600 $(TEST_FLAGS) || $(NONE_SELECTED) || status=1; \
 	done; exit $$status

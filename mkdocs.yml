@@ -40,6 +40,7 @@ nav:
       - guides/models.md
       - guides/tuning.md
       - guides/private-sites.md
+      - guides/differential-privacy.md
   - Deploy:
       - guides/machines.md
       - guides/compose.md
