@@ -16,7 +16,7 @@ from isles.proto.messages import COUNT_MAX, Limits, Status
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import Features, SyncSettings
 from isles.proto.runtime.resources import free_disk_bytes, free_memory
-from isles.proto.sizing import VALUE_BYTES, ModelSize, blob_bytes_bound, bytes_text
+from isles.proto.sizing import CHECKPOINT_VERSIONS_MIN, VALUE_BYTES, ModelSize, blob_bytes_bound, bytes_text
 
 CHECKPOINT_BYTES_PER_VALUE: Final = 16
 """A learner's checkpoint with AdamW in float32: parameters, two moments and anchors."""
@@ -61,7 +61,12 @@ def check_store(size: ModelSize, sync: SyncSettings, status: Status, log: Logger
     if store.stored_bytes_max is not None and store.stored_bytes_max < space:
         space, remedy = store.stored_bytes_max, "Raise broker.stored_bytes_max."
     least = size.store_bytes_min(sync, features=features)
-    peak = size.store_bytes(sync, max(1, len(status.learners)), features=features)
+    num_learners = max(1, len(status.learners))
+    # With the most frequent checkpoints, the store has a third one and fewer payloads.
+    with_three = (
+        size.store_bytes(sync, num_learners, 3 * CHECKPOINT_VERSIONS_MIN, features) + least - size.snapshot_bytes
+    )
+    peak = max(with_three, size.store_bytes(sync, num_learners, features=features))
     text = (
         f"The broker's store has space for {bytes_text(space)}, but this model needs {bytes_text(least)} for its first "
         f"checkpoint and about {bytes_text(peak)} later. {remedy}"
