@@ -81,7 +81,7 @@ class Workload:
             "outer round uncached": partial(self.outer_round, is_cached=False),
             "outer round of one": partial(self.outer_round, 1),
             "encode state": partial(self.backend.encode_part, self.values),
-            "decode state": partial(self.backend.decode_part, checkpoint),
+            "decode state": partial(self.backend.decode_part, bytes(checkpoint)),
         }
 
     def outer_round(self, count: int | None = None, *, is_cached: bool = True) -> None:

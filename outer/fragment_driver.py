@@ -41,7 +41,7 @@ from isles.proto.messages import (
 )
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import RunRecord
-from isles.proto.sizing import CHECKPOINT_VERSIONS
+from isles.proto.sizing import CHECKPOINT_VERSIONS, REPLAY_SECONDS_MIN
 
 FAILURES_MAX: Final = 10
 """Consecutive merges or recoveries of a fragment that may fail on unavailable blobs before the outer exits.
@@ -54,8 +54,6 @@ IDLE_SECONDS: Final = 300.0
 Otherwise the next outer must recompute the head, which is impossible if an input payload is damaged. The value exceeds
 most round times, so that slow rounds do not each store a state, which is several times larger than a payload.
 """
-REPLAY_SECONDS_MIN: Final = 30.0
-"""A replay of all fragments that is shorter than this is not worth more frequent checkpoints."""
 EXPORT_REMEDY: Final = "save the model with `isles export` and start a new run from it with `isles init`"
 RESTORE_REMEDY: Final = f"Restore the store from a backup, or {EXPORT_REMEDY}"
 

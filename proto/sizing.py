@@ -42,6 +42,8 @@ CHECKPOINT_VERSIONS: Final = 16
 """Most versions between automatic checkpoints."""
 CHECKPOINT_VERSIONS_MIN: Final = 4
 """Fewest versions between automatic checkpoints. The store keeps all within `broker.versions_kept`, here three."""
+REPLAY_SECONDS_MIN: Final = 30.0
+"""A replay of all fragments that is shorter than this is not worth more frequent checkpoints."""
 BUFFERED_BYTES: Final = 256 << 20
 """Downloads that a learner or an outer holds in memory."""
 

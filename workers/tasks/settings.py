@@ -52,7 +52,7 @@ class _TrainingSettings(BaseModel):
         Trait.BY_WORKER_NAME,
         Trait.AFFECTS_MEMORY,
         Trait.ON_CARD,
-    ] = Field(default=4, description="examples per batch and worker; a text classifier defaults to 16")
+    ] = Field(default=4, description="examples per worker step; text classifiers use 16")
     optimizer: Annotated[
         Literal["adamw", "adamw_8bit", "muon"], Flag(aliases=("--task.optimizer",)), Trait.AFFECTS_MEMORY, Trait.ON_CARD
     ] = Field(

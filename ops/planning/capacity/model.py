@@ -21,9 +21,8 @@ from dataclasses import dataclass
 
 from isles.brokers.core.limits import RoutingSettings
 from isles.ops.planning.capacity.settings import PUBLISHED_BITS, Direction, PlanSettings
-from isles.outer.fragment_driver import REPLAY_SECONDS_MIN
 from isles.outer.rounds.load import CORES_PER_MERGE, unhindered_merges
-from isles.proto.sizing import CHECKPOINT_VERSIONS_MIN, STATE_PARTS, VALUE_BYTES, bits_of
+from isles.proto.sizing import CHECKPOINT_VERSIONS_MIN, REPLAY_SECONDS_MIN, STATE_PARTS, VALUE_BYTES, bits_of
 
 GIGA = 1e9
 DAY_SECONDS = 86_400.0
