@@ -40,7 +40,7 @@ class Fragment:
         noise = np.random.default_rng(1).standard_normal(rows * columns, np.float32) * np.float32(1e-3)
         self.sync = SyncSettings(codec_up=CODEC, codec_down=CODEC)
         self.backend = open_backend([TensorSlice("weight", 0, noise.size, (rows, columns))], self.sync)
-        self.state = FragmentState(np.roll(noise, -1) * 20, np.roll(noise, -2), np.roll(noise, -3) / np.float32(10))
+        self.state = FragmentState(np.roll(noise, -1) * 20, np.roll(noise, -2), np.roll(noise, -3) * np.float32(0.1))
         self.payloads = [encode(CODEC, np.roll(noise, 1001 * number)) for number in range(NUM_LEARNERS)]
         names = [ContributionId(f"l{number}", 0, "ab" * 8, 1) for number in range(NUM_LEARNERS)]
         blob = BlobRef(digest="0" * 64, size_bytes=1)
