@@ -28,8 +28,9 @@ class PrivacyBudget:
     UsageError. The run ends once all sites have stopped. Noise, sampling and dropout take fresh entropy from the
     system, whatever the seeds. A site has one worker, with one process and one device.
 
-    Use each batch of the loader once, whole and in order. `optimizer.step()` raises UsageError otherwise, and also if
-    Opacus has not clipped every example.
+    Use each batch of the loader once, whole and in order. `optimizer.step()` raises UsageError if the sizes show
+    otherwise, or if Opacus has not clipped every example. It cannot notice that you discard a `next(iter(loader))`,
+    so never choose batches by their size or content.
 
     Example:
         Train until the budget is spent:

@@ -114,8 +114,11 @@ def _count_uses(loss: Tensor) -> Counter[int]:
     seen = set(pending)
     while pending:
         for node, _ in pending.pop().next_functions:
-            if hasattr(node, "variable"):
-                uses[id(node.variable)] += 1
+            # Under autocast, all uses of a weight share one cast.
+            is_cast = node is not None and node.name() == "ToCopyBackward0"
+            source: Any = node.next_functions[0][0] if is_cast else node
+            if hasattr(source, "variable"):
+                uses[id(source.variable)] += 1
             elif node is not None and node not in seen:
                 seen.add(node)
                 pending.append(node)

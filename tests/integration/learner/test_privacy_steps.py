@@ -272,6 +272,22 @@ def test_ghost_clipping_refuses_several_losses_for_an_example(make):
     loop.assert_refused("one loss for each example", loss.backward)
 
 
+def test_ghost_clipping_counts_the_uses_of_a_weight_under_autocast(make):
+    loop = make(**GHOST)
+
+    def loss(is_used_outside):
+        features, labels = loop.draw()
+        with torch.autocast("cpu"):
+            logits = loop.model(features)
+            if is_used_outside:
+                logits = logits + nn.functional.linear(features[:, 0], loop.plain[-1].weight)
+            return loop.criterion(logits, labels)
+
+    loss(False).backward()
+    loop.optimizer.step()
+    loop.assert_refused("uses Linear.weight outside", loss(True).backward)
+
+
 def test_ghost_clipping_refuses_a_weight_that_is_used_outside_its_layer(make):
     loop = make(**GHOST)
     features, labels = loop.draw()
