@@ -14,7 +14,7 @@ from torch import nn
 from isles.proto.digests import digest_of
 from isles.proto.errors import ManifestMismatchError, shown
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import LABELS_CHARACTERS_MAX, PRIVATE_SITES, RunRecord
+from isles.proto.run_record import LABELS_CHARACTERS_MAX, PACED_SITES, RunRecord
 from isles.workers.task_names import BUILT_IN_TASKS
 from isles.workers.tensors.local_tensors import find_local_tensors
 
@@ -42,7 +42,7 @@ def check_labels(record: RunRecord, own: str, log: Logger) -> None:
         return
     if own and record.labels:
         raise ManifestMismatchError(_difference(record.run, record.labels.split("\n"), own.split("\n")))
-    if PRIVATE_SITES in record.features:
+    if PACED_SITES in record.features:  # earlier runs of private sites could not record their labels
         named, unnamed = ("This site's model", "the run") if own else ("The run", "this site's model")
         listed = _listed((own or record.labels).split("\n"))
         text = (
