@@ -48,7 +48,7 @@ class Columns(NamedTuple):
 
 
 class _Table:
-    """What the rows of a file show about its columns."""
+    """Statistics of the columns of a file, collected from its rows."""
 
     def __init__(self, rows: Iterable[dict[str, Any]]) -> None:
         self.hashes: dict[str, set[int]] = defaultdict(set)

@@ -17,7 +17,7 @@ SAMPLED_VALUES: Final = 16
 """Values compared in each tensor. Reading all of them would load the whole of a memory-mapped checkpoint."""
 NAMES_SHOWN: Final = 8
 PEFT_WRAPPERS: Final = re.compile(r"\.(base_layer|token_adapter|modules_to_save\.default)(?=\.)")
-"""What peft inserts into the name of a tensor that the model still computes with."""
+"""Name segments that peft adds when it wraps a tensor that stays in use."""
 
 
 class LoadedTensors:

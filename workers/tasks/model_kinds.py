@@ -74,7 +74,7 @@ MODEL_KINDS: Final = (
         architecture="ForSequenceClassification",
     ),
 )
-"""Of the rows that accept a model, `--layout` chooses, then the checkpoint's architecture, then the order.
+"""If several rows accept a model, choose by `--layout`, then by its architecture, then take the first.
 
 The rows that are not recorded must stay first, since stored runs depend on their order.
 """

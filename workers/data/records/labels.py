@@ -18,7 +18,7 @@ WHOLE_NUMBER: Final = re.compile(r"(-?\d+)[.,]0{1,2}")
 INTEGER: Final = re.compile(r"[-+]?\d+")
 FAILED_FORMULA: Final = re.compile(r"#[A-Z/0]+[!?]")
 PLACEHOLDER: Final = re.compile(r"-(1|100|99+)|[-\u2013\u2014?._]+|n/?a|none|unknown|unlabell?ed", re.IGNORECASE)
-"""What people write for "no label". Each of these is a class in some data, so the other labels decide."""
+"""Common placeholders for "no label". Each of these is a class in some data, so the other labels decide."""
 
 _ITEM: Final = r"""(?:'[^']*'|"[^"]*"|-?\d[\d.]*+(?!-)|True|False|np\.\w+\([^)]*\))"""
 _ITEMS: Final = rf"\s*+(?:{_ITEM}[\s,]*+)*+"
