@@ -178,7 +178,7 @@ class ShardLeases:
         return kept
 
 
-class StallTimer:
+class PeerStallWatch:
     """Tells a waiting learner when no learner of the run has made progress for `STALL_SECONDS`."""
 
     def __init__(self, learner: Learner) -> None:

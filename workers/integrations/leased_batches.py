@@ -23,7 +23,7 @@ from isles.workers.data.sampling.sampler import ExampleSampler, shuffled_index
 from isles.workers.integrations.batch_rules import BatchRule
 from isles.workers.integrations.held_shards import HeldShards, Lease, Slot, put_back
 from isles.workers.learner import Learner
-from isles.workers.leases import STEPS_AHEAD, ShardLeases, StallTimer
+from isles.workers.leases import STEPS_AHEAD, PeerStallWatch, ShardLeases
 
 POLL_SECONDS: Final = 0.002
 """Poll interval while waiting for shard leases."""
@@ -164,7 +164,7 @@ class LeasedBatches:
         The wait ends when the budget is reached, a stop is requested, unread examples become free, or examples must be
         repeated because work was lost or the broker is unreachable.
         """
-        learner, leases, stall = self._learner, self._leases, StallTimer(self._learner)
+        learner, leases, stall = self._learner, self._leases, PeerStallWatch(self._learner)
         if self._delivered or leases.cursor_end == COUNT_MAX or self._unspent():
             return
         while learner.is_connected and not (learner.budget_reached or learner.stop_requested):

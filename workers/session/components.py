@@ -26,13 +26,13 @@ class Components:
     machine: SyncStateMachine
     executor: SyncExecutor
     comm_thread: CommThread
-    run: RunProgress
-    own: OwnProgress
+    run_progress: RunProgress
+    own_progress: OwnProgress
     checkpoints: CheckpointSchedule
     validation: SiteValidation
     swap: WeightSwap
-    loads: LoadWatch
-    watch: ModelWatch | None
+    load_watch: LoadWatch
+    model_watch: ModelWatch | None
     """None with several ranks, which each watch their own part."""
     shard_request: RequestShards | None = None
     """The latest request for data shards."""

@@ -57,8 +57,10 @@ def prefetched_first(instructions: Sequence[Instruction], prefetched: set[int]) 
     """Move the versions of these fragments to the front, but past no submission, reset or stop."""
     if not prefetched:
         return instructions
-    front = list(takewhile(lambda one: not isinstance(one, SubmitDelta | Reset | Stop), instructions))
-    front.sort(key=lambda one: not (isinstance(one, ApplyVersion) and one.fragment in prefetched))
+    front = list(takewhile(lambda instruction: not isinstance(instruction, SubmitDelta | Reset | Stop), instructions))
+    front.sort(
+        key=lambda instruction: not (isinstance(instruction, ApplyVersion) and instruction.fragment in prefetched)
+    )
     return [*front, *instructions[len(front) :]]
 
 
@@ -67,7 +69,7 @@ class SyncExecutor:
 
     def __init__(
         self,
-        session: SyncStateMachine,
+        machine: SyncStateMachine,
         flat: FlatModel,
         optimizer: Optimizer | Sequence[Optimizer],
         buffers: Mapping[str, BufferSlot],
@@ -82,7 +84,7 @@ class SyncExecutor:
 
         `check_model` runs before the model is read or written, and raises ManifestError if it has changed.
         """
-        self._session = session
+        self._machine = machine
         self._flat = flat
         self._optimizers = InnerOptimizers(optimizer)
         self._check_model = check_model
@@ -91,7 +93,7 @@ class SyncExecutor:
         self._should_stop = should_stop
         self._clock = clock
         self._log = log
-        self.deltas = DeltaBuffers(flat, session.sync)
+        self.deltas = DeltaBuffers(flat, machine.sync)
         self.snapshots = Snapshotter(flat, optimizer, clock)
         self._encoding: set[ContributionId] = set()
         """Contributions that are being encoded."""
@@ -150,7 +152,7 @@ class SyncExecutor:
             self.dispatch_events()
         if not tokens:
             self._check_buffers()
-        if not self._session.count_step(tokens, seconds, cursor):
+        if not self._machine.count_step(tokens, seconds, cursor):
             self.dispatch(Boundary())
             self._await_versions()
         self.is_inconsistent = False
@@ -168,13 +170,13 @@ class SyncExecutor:
     def _inconsistency_error(self) -> Exception:
         """Return the error for use after an interrupted call, when a contribution could undo other learners' work."""
         return self._mailbox.failure or UsageError(
-            f"A step of learner {self._session.learner} was interrupted halfway, so its sync state and parameters may "
+            f"A step of learner {self._machine.learner} was interrupted halfway, so its sync state and parameters may "
             "disagree. Restart this process from the last checkpoint."
         )
 
     def dispatch(self, event: Event) -> None:
         """Pass one event to the state machine and execute the resulting instructions."""
-        if instructions := self._session.handle(event, self._clock.now()):
+        if instructions := self._machine.handle(event, self._clock.now()):
             self.execute(instructions)
 
     def _await_versions(self) -> None:
@@ -205,21 +207,21 @@ class SyncExecutor:
     def execute(self, instructions: Sequence[Instruction]) -> None:
         """Execute instructions in order. Raises FencedError or RefusedError for Stop."""
         since = self._clock.now()
-        if any(isinstance(one, SubmitDelta | ApplyVersion | Reset) for one in instructions):
+        if any(isinstance(instruction, SubmitDelta | ApplyVersion | Reset) for instruction in instructions):
             self.check_model()
         is_non_finite = False
-        submitted = [one for one in instructions if isinstance(one, SubmitDelta)]
-        for one in prefetched_first(instructions, self._flat.prefetched):
-            match one:
+        submitted = [instruction for instruction in instructions if isinstance(instruction, SubmitDelta)]
+        for instruction in prefetched_first(instructions, self._flat.prefetched):
+            match instruction:
                 case SubmitDelta():
-                    self._submit_delta(one, is_last=one is submitted[-1])
-                    since = self._charge("submit", one.fragment, since)
+                    self._submit_delta(instruction, is_last=instruction is submitted[-1])
+                    since = self._charge("submit", instruction.fragment, since)
                 case ApplyVersion():
-                    self._apply(one)
-                    since = self._charge("apply", one.fragment, since)
+                    self._apply(instruction)
+                    since = self._charge("apply", instruction.fragment, since)
                 case Reset():
-                    self._reset(one)
-                    is_non_finite |= one.is_not_finite
+                    self._reset(instruction)
+                    is_non_finite |= instruction.is_not_finite
                 case AskVersion(fragment=fragment):
                     self._comm_thread.submit(FetchVersion(fragment))
                 case ForgetPayload(id=closed):
@@ -332,34 +334,36 @@ class SyncExecutor:
         if self._encoding:
             self.dispatch_events()
         timer = StallTimer(self._await_seconds, self._clock.now, lambda: len(self._encoding))
-        while self._encoding and (is_last or self._session.sync.is_deterministic):
+        must_wait = is_last or self._machine.sync.is_deterministic
+        while self._encoding and must_wait:
             self._wait(timer, "this worker to encode a payload")
             self.dispatch_events()
-        self._session.hold_contributions(is_held=bool(self._encoding))
+        self._machine.hold_contributions(is_held=bool(self._encoding))
         deltas = {} if self._encoding else self.deltas.snapshots()
         if self._encoding or self.deltas.is_inconsistent:
             return None
         self.check_model()
         self._check_local_parameters()  # the previous checkpoint has their only finite copy
-        states = self._session.checkpoint_states()
-        opened = [one.open.id for one in states if one.open is not None and one.open.has_payload]
+        states = self._machine.checkpoint_states()
+        opened = [state.open.id for state in states if state.open is not None and state.open.has_payload]
         lives: dict[str, torch.Tensor] = {}
         lags: dict[str, torch.Tensor] = {}
         for fragment in deltas:
             for kept, found in zip((lives, lags), self._flat.rounded(fragment), strict=True):
                 kept.update(found)
+        residuals = {fragment: delta.residual for fragment, delta in deltas.items() if delta.residual is not None}
         return Checkpoint(
             learner=learner,
             run=run,
             manifest_digest=manifest_digest,
             incarnation=incarnation,
-            num_steps=self._session.num_steps,
+            num_steps=self._machine.num_steps,
             tokens=tokens,
-            cursor=dict(self._session.cursor),
+            cursor=dict(self._machine.cursor),
             books=states,
             thetas={fragment: self._flat.gather(fragment) for fragment in deltas},
             anchors={fragment: delta.anchor for fragment, delta in deltas.items()},
-            residuals={fragment: one.residual for fragment, one in deltas.items() if one.residual is not None},
+            residuals=residuals,
             anchor_versions={fragment: delta.version for fragment, delta in deltas.items()},
             subtracted=tuple(named.fragment for named in opened if deltas[named.fragment].open != named),
             payloads={named: self._comm_thread.payloads[named] for named in opened},
@@ -372,7 +376,7 @@ class SyncExecutor:
 
     def _save_local_state(self) -> dict[str, Any]:
         """Return the checkpoint's fields for what is not synchronised."""
-        buffers = {name: one for name, slot in self._buffers.items() if (one := slot.saved()) is not None}
+        buffers = {name: saved for name, slot in self._buffers.items() if (saved := slot.saved()) is not None}
         for name, parameter in self._local_parameters.items():
             buffers[name] = parameter.detach().to("cpu", copy=True).contiguous()
         return {"buffers": buffers, "optimizer_state": self._optimizers.save()}
@@ -399,7 +403,7 @@ class SyncExecutor:
                 f"this worker trains with {name}. Use the same inner optimizer, or another checkpoint folder."
             )
         self._restore_model(checkpoint if unshard is None else unshard(checkpoint))
-        for state in self._session.fragments:
+        for state in self._machine.fragments:
             fragment = state.fragment
             if state.base is None:
                 continue

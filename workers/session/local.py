@@ -78,18 +78,18 @@ class LocalSession(LearnerSession):
 
     @property
     def record(self) -> RunRecord:
-        return self.parts.run.record
+        return self.parts.run_progress.record
 
     @property
     def tokens(self) -> int:
         """See `Learner.tokens`. A checkpoint replaces a value that is set before `start`."""
-        return self._first_tokens if self._parts is None else self._parts.own.tokens
+        return self._first_tokens if self._parts is None else self._parts.own_progress.tokens
 
     def set_tokens(self, tokens: int) -> None:
         if self._parts is None:
             self._first_tokens = tokens
         else:
-            self._parts.own.tokens = tokens
+            self._parts.own_progress.tokens = tokens
 
     @property
     def stop_requested(self) -> bool:
@@ -131,9 +131,11 @@ class LocalSession(LearnerSession):
         startup = Startup(self._options, access, self._identity, self.loaded, self._first_tokens)
         self._log = startup.log
         self._parts = startup.join(wanted_budget, lambda: access.poll_stop() or self.has_lost_broker())
-        self._parts.run.counts_peers = self._counts_peers
+        self._parts.run_progress.counts_peers = self._counts_peers
         if PACED_SITES in self.record.features:
-            self._parts.own.pacer = Pacer(self._read_pace, access.poll_stop, self._options.clock, startup.progress_log)
+            self._parts.own_progress.pacer = Pacer(
+                self._read_pace, access.poll_stop, self._options.clock, startup.progress_log
+            )
         startup.start(self._parts)
         if self._options.num_shards:
             self.request_shards(self._options.num_shards, {}, 0)
@@ -141,7 +143,8 @@ class LocalSession(LearnerSession):
     # --------------------------------------------------------------------------------------------------------- training
 
     def step(self, tokens: SupportsInt, cursor: Mapping[int, int] | None, reading: Reading | None) -> None:
-        if self._parts is not None and not self._parts.own.counters.steps and (topology := self.find_topology()):
+        is_first_step = self._parts is not None and not self._parts.own_progress.counters.steps
+        if is_first_step and (topology := self.find_topology()):
             raise UsageError(
                 f"The model was wrapped for ranks {topology.ranks} after learner {self.label} started, so they would "
                 "drift apart. Start the Learner after DistributedDataParallel, fully_shard or accelerator.prepare."
@@ -151,50 +154,55 @@ class LocalSession(LearnerSession):
     def take_step(self, tokens: int, cursor: Mapping[int, int], readings: Sequence[Reading | None]) -> None:
         """Record one inner step of the whole learner, with valid arguments and the metrics of each rank."""
         parts = self._active_parts
-        parts.loads.check()
-        own, begun = parts.own, self._options.clock.now()
-        if parts.watch is not None and parts.watch.suspects:
+        parts.load_watch.check()
+        own_progress, begun = parts.own_progress, self._options.clock.now()
+        if parts.model_watch is not None and parts.model_watch.suspects:
             parts.executor.check_model()
         if self._is_flushing:
             self._is_flushing = False
-            own.resume()
+            own_progress.resume()
             parts.machine.resume()
-        seconds = own.count_step(tokens, readings, begun)
+        seconds = own_progress.count_step(tokens, readings, begun)
         parts.checkpoints.has_unsaved_steps = True
         parts.executor.take_step(tokens, seconds, cursor)
-        if own.is_report_due:
-            own.report(parts.comm_thread, parts.run)
+        if own_progress.is_report_due:
+            own_progress.report(parts.comm_thread, parts.run_progress)
         parts.checkpoints.write_if_due()
-        own.end_step(begun)
+        own_progress.end_step(begun)
 
     def _read_pace(self) -> Pace | None:
         """Return the broker's pace, unless it is out of date or no step is left to share."""
         comm_thread = self.parts.comm_thread
-        if (pace := comm_thread.watch.pace) is None or not comm_thread.is_connected or comm_thread.mailbox.failure:
+        pace = comm_thread.watch.pace
+        if pace is None or not comm_thread.is_connected or comm_thread.mailbox.failure:
             return None
-        return None if self.parts.run.budget_reached else pace
+        return None if self.parts.run_progress.budget_reached else pace
 
     def flush(self, timeout_seconds: float) -> bool:
         parts = self._active_parts
-        parts.loads.check()
+        parts.load_watch.check()
         if self._is_flushing:
             parts.comm_thread.mailbox.wait(timeout_seconds)
         parts.executor.process_pending(DrainRequested())
         parts.executor.snapshots.finish()
-        own = parts.own
+        own_progress = parts.own_progress
         if not self._is_flushing:
             self._is_flushing = True
-            own.add_readings([self.metrics.finish()], self._options.clock.now())
-            own.report(parts.comm_thread, parts.run)
-        if own.is_drained != (
-            parts.machine.is_drained and (parts.run.merged_progress >= 1.0 or parts.run.is_site_spent())
-        ):
-            own.is_drained = not own.is_drained
-            own.report(parts.comm_thread, parts.run)
+            own_progress.add_readings([self.metrics.finish()], self._options.clock.now())
+            own_progress.report(parts.comm_thread, parts.run_progress)
+        is_drained = parts.machine.is_drained and self._is_training_over()
+        if own_progress.is_drained != is_drained:
+            own_progress.is_drained = is_drained
+            own_progress.report(parts.comm_thread, parts.run_progress)
         if parts.checkpoints.has_unsaved_steps:
             parts.checkpoints.write_if_due()
-        own.restart_step_timer()
+        own_progress.restart_step_timer()
         return parts.machine.is_drained
+
+    def _is_training_over(self) -> bool:
+        """Return whether the run's budget is merged, or this site's privacy budget is spent."""
+        run_progress = self.parts.run_progress
+        return run_progress.merged_progress >= 1.0 or run_progress.is_site_spent()
 
     def poll(self) -> None:
         self.raise_failure()
@@ -212,21 +220,22 @@ class LocalSession(LearnerSession):
 
     def wait_for_snapshot(self) -> None:
         self.parts.executor.snapshots.finish()
-        self.parts.loads.take_reference()
+        self.parts.load_watch.take_reference()
 
     def ignore_peers(self) -> None:
         """See `Learner.ignore_peers`."""
         self._counts_peers = False
         if self._parts is not None:
-            self._parts.run.counts_peers = False
+            self._parts.run_progress.counts_peers = False
 
     # ------------------------------------------------------------------------------------------------------- validation
 
     def begin_validation(self) -> None:
         parts = self.parts if self.holds_final is not None else self._active_parts
         if not self.has_left:
-            parts.loads.check()
-        parts.validation.begin(parts.run.merged_progress, parts.machine.versions if self.holds_final else None)
+            parts.load_watch.check()
+        final_versions = parts.machine.versions if self.holds_final else None
+        parts.validation.begin(parts.run_progress.merged_progress, final_versions)
 
     def end_validation(self) -> None:
         if self._parts is not None:
@@ -242,7 +251,7 @@ class LocalSession(LearnerSession):
         parts.validation.finish(readings)
         if self._is_lingering:
             parts.validation.await_delivery()
-        parts.own.restart_step_timer()
+        parts.own_progress.restart_step_timer()
 
     # ---------------------------------------------------------------------------------------------------------- leaving
 
@@ -251,19 +260,19 @@ class LocalSession(LearnerSession):
         machine, executor = parts.machine, parts.executor
         if self.has_left:
             return machine.is_drained
-        parts.loads.check()
+        parts.load_watch.check()
         executor.check_model()
         executor.snapshots.finish()
         executor.close()  # no more optimizer steps follow
         if self._options.privacy is not None and not self.stop_requested:
             self._options.privacy.stop()
-        parts.own.add_readings([self.metrics.finish()], self._options.clock.now())
-        parts.loads.close()
+        parts.own_progress.add_readings([self.metrics.finish()], self._options.clock.now())
+        parts.load_watch.close()
         try:
             is_final = self._await_merge(total_seconds, is_final_wanted=is_final_wanted)
         finally:  # write the checkpoint even after an interrupt
             unstorable = parts.checkpoints.write_last()
-        fields = {"steps": machine.num_steps, "tokens": parts.own.tokens, "is_complete": machine.is_drained}
+        fields = {"steps": machine.num_steps, "tokens": parts.own_progress.tokens, "is_complete": machine.is_drained}
         self._log.info("learner.drained", learner=self.label, **fields)
         self.has_left = True
         self._is_lingering = is_final and parts.validation.has_sites
@@ -281,8 +290,9 @@ class LocalSession(LearnerSession):
         """Submit all work and wait until it is merged. Return whether the final versions were wanted and are held."""
         parts, clock, limit = self.parts, self._options.clock, self._options.drain_limit(total_seconds)
         machine, executor, comm_thread = parts.machine, parts.executor, parts.comm_thread
+        will_wait = limit > 0 and (is_final_wanted or not machine.is_drained)
         # A preempted job may be killed during the wait. A fenced learner must not overwrite its successor's file.
-        if limit > 0 and (is_final_wanted or not machine.is_drained) and comm_thread.mailbox.failure is None:
+        if will_wait and comm_thread.mailbox.failure is None:
             parts.checkpoints.write_last()
         deadline = clock.now() + (math.inf if total_seconds is None else total_seconds)
         executor.process_pending(DrainRequested())
@@ -290,11 +300,11 @@ class LocalSession(LearnerSession):
         while not machine.is_drained and (left := min(timer.left(), deadline - clock.now())) > 0:
             comm_thread.mailbox.wait(min(left, SLICE_SECONDS))
             executor.process_pending()
-        if is_final_wanted or parts.run.is_site_spent():
-            parts.own.is_drained = machine.is_drained
+        if is_final_wanted or parts.run_progress.is_site_spent():
+            parts.own_progress.is_drained = machine.is_drained
         if not is_final_wanted:
             return False
-        end = RunEnd(machine, comm_thread, parts.run, clock, self._log)
+        end = RunEnd(machine, comm_thread, parts.run_progress, clock, self._log)
         return end.wait(executor.process_pending, self._access.poll_stop, limit, deadline)
 
     def log_broker_timeout(self, text: str) -> None:
@@ -307,7 +317,7 @@ class LocalSession(LearnerSession):
             self.has_left = True
             try:
                 parts.swap.discard()
-                parts.loads.close()
+                parts.load_watch.close()
                 parts.executor.close()
             finally:  # even after an interrupt, or heartbeats would keep the lease alive
                 was_lingering, self._is_lingering = self._is_lingering, False

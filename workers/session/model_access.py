@@ -130,11 +130,11 @@ class GroupExecutor(SyncExecutor):
     """Passes on to all ranks what concerns their optimizers and buffers."""
 
     def __init__(
-        self, group: RankGroup, session: SyncStateMachine, optimizers: Sequence[Optimizer], **arguments: Any
+        self, group: RankGroup, machine: SyncStateMachine, optimizers: Sequence[Optimizer], **arguments: Any
     ) -> None:
         tensors = group.rank.tensors
         super().__init__(
-            session,
+            machine,
             group.flat,
             optimizers,
             tensors.buffers,
@@ -170,7 +170,7 @@ class GroupExecutor(SyncExecutor):
         is_plain = not any(map(is_dtensor, (*self._rank.tensors.parameters.values(), *self._local_parameters.values())))
         if is_plain and layout.replicated == layout.specs.keys():  # the leader has it all, and writes in the background
             return super()._save_local_state()
-        prefix = self._group.folder / f"checkpoint-{self._session.num_steps}-{secrets.token_hex(4)}"
+        prefix = self._group.folder / f"checkpoint-{self._machine.num_steps}-{secrets.token_hex(4)}"
         written = self._ask(self._rank.save, str(prefix))
         return {
             "buffers": {},

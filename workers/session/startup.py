@@ -126,10 +126,10 @@ class Startup:
         options, joined = self._options, self._joined
         if options.privacy is not None:
             options.privacy.start(joined.welcome, parts.machine.num_steps)
-            parts.run.is_site_spent = options.privacy.is_spent
+            parts.run_progress.is_site_spent = options.privacy.is_spent
         parts.comm_thread.start()
         parts.executor.start()
-        parts.loads.start()
+        parts.load_watch.start()
         await_heads(
             parts.machine,
             parts.comm_thread,
@@ -143,9 +143,9 @@ class Startup:
         )
         if self._connection.cache is not None:
             self._connection.cache.delete()
-        parts.own.restart_step_timer()
+        parts.own_progress.restart_step_timer()
         parts.checkpoints.start()
-        fields = {"versions": parts.machine.versions, "progress": round(parts.run.progress, 4)}
+        fields = {"versions": parts.machine.versions, "progress": round(parts.run_progress.progress, 4)}
         identify(self.log, run=joined.record.run)
         self.log.info("learner.joined", learner=self._name, region=self._hello.region, **fields)
         self.log.info("model.described", learner=self._name, **summarize_roles(joined.manifest))
@@ -193,17 +193,18 @@ class Startup:
             num_steps=0 if counted is None else counted.num_steps,
         )
         instructions = machine.handle(Welcomed(joined.welcome.heads, joined.welcome.rows), options.clock.now())
-        flat, executor, watch = self._access.bind(joined, machine, should_stop, self.log)
+        flat, executor, model_watch = self._access.bind(joined, machine, should_stop, self.log)
         executor.deltas.use_features(record.features, joined.manifest)
         if checkpoint is not None:
             self._access.restore(executor, checkpoint, joined.tensors)
         elif self._loaded is not None:
             executor.adopt_copies(self._loaded.is_copy_by_key)
-        if options.local_tensors and (checkpoint is not None or self._loaded is None):
+        is_restored_by_user = checkpoint is None and self._loaded is not None
+        if options.local_tensors and not is_restored_by_user:
             rows, has_folder = joined.welcome.rows, self._folder is not None
             warn_of_lost_training(self._name, checkpoint, rows, self.log, has_folder=has_folder)
         tokens = self._tokens if counted is None else counted.tokens
-        own = OwnProgress(options, machine, executor.snapshots, reporter, tokens)
+        own_progress = OwnProgress(options, machine, executor.snapshots, reporter, tokens)
         executor.comm_thread = CommThread(
             self._connection,
             record.sync,
@@ -213,10 +214,10 @@ class Startup:
             address=options.route.address,
             payloads={} if checkpoint is None else checkpoint.payloads,
             shards=joined.welcome.shards,
-            progress=own.message,
+            progress=own_progress.message,
             clock=options.clock,
             log=self.log,
-            check_model=watch.check_frozen if watch is not None else lambda: None,
+            check_model=model_watch.check_frozen if model_watch is not None else lambda: None,
             features=record.features,
             shares_cpu=all(parameter.is_cpu for parameter in options.model.parameters()),
         )
@@ -226,13 +227,13 @@ class Startup:
             machine=machine,
             executor=executor,
             comm_thread=executor.comm_thread,
-            run=RunProgress(record, machine, executor.comm_thread, own.counters, self.log),
-            own=own,
-            checkpoints=self._schedule_checkpoints(executor, own),
+            run_progress=RunProgress(record, machine, executor.comm_thread, own_progress.counters, self.log),
+            own_progress=own_progress,
+            checkpoints=self._schedule_checkpoints(executor, own_progress),
             validation=SiteValidation(options, executor, record, self._name, self.log),
             swap=flat.swap,
-            loads=LoadWatch(joined.tensors, options.optimizers, executor.snapshots.finish),
-            watch=watch,
+            load_watch=LoadWatch(joined.tensors, options.optimizers, executor.snapshots.finish),
+            model_watch=model_watch,
         )
 
     def _read_checkpoint(self) -> Checkpoint | None:
@@ -248,14 +249,16 @@ class Startup:
             has_local_tensors=bool(self._options.local_tensors),
         )
 
-    def _schedule_checkpoints(self, executor: SyncExecutor, own: OwnProgress) -> CheckpointSchedule:
+    def _schedule_checkpoints(self, executor: SyncExecutor, own_progress: OwnProgress) -> CheckpointSchedule:
         name, folder, incarnation, clock = self._name, self._folder, self._hello.incarnation, self._options.clock
         run, digest, store = self._joined.record.run, self._joined.record.manifest_digest, self._joined.welcome.store
 
         def capture(is_last: bool) -> Checkpoint | None:
             if executor.is_inconsistent:
                 return None
-            checkpoint = executor.capture_checkpoint(name, incarnation, run, digest, own.tokens, is_last=is_last)
+            checkpoint = executor.capture_checkpoint(
+                name, incarnation, run, digest, own_progress.tokens, is_last=is_last
+            )
             if checkpoint is not None:
                 checkpoint.store = store
             return checkpoint

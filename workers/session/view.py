@@ -36,11 +36,11 @@ class View:
     @property
     def budget(self) -> dict[str, Any]:
         """The fields of `Learner.record.budget`."""
-        return self._parts.run.record.budget.model_dump()
+        return self._parts.run_progress.record.budget.model_dump()
 
     @property
     def tokens(self) -> int:
-        return self._parts.own.tokens
+        return self._parts.own_progress.tokens
 
     @property
     def num_steps(self) -> int:
@@ -48,19 +48,19 @@ class View:
 
     @property
     def progress(self) -> float:
-        return self._parts.run.progress
+        return self._parts.run_progress.progress
 
     @property
     def merged_progress(self) -> float:
-        return self._parts.run.merged_progress
+        return self._parts.run_progress.merged_progress
 
     @property
     def budget_reached(self) -> bool:
-        return self._parts.run.budget_reached
+        return self._parts.run_progress.budget_reached
 
     @property
     def is_validation_due(self) -> bool:
-        return self._parts.validation.is_due(self._parts.run.merged_progress)
+        return self._parts.validation.is_due(self._parts.run_progress.merged_progress)
 
     @property
     def is_privacy_spent(self) -> bool:
@@ -89,14 +89,14 @@ class View:
 
     @property
     def seconds_blocked(self) -> float:
-        return self._parts.own.seconds_blocked
+        return self._parts.own_progress.seconds_blocked
 
     @property
     def state(self) -> dict[str, Any]:
         """The result of `Learner.state_dict`."""
         parts = self._parts
         return SavedState(
-            run=parts.run.record.run,
+            run=parts.run_progress.record.run,
             store=parts.store,
             num_steps=self.num_steps,
             tokens=self.tokens,

@@ -32,8 +32,8 @@ class AveragedBuffers:
         """The last version applied to the live values."""
         self.mask = torch.zeros(flat.num_values[fragment], dtype=torch.bool, device=HOST)
         """True for averaged values, False for counters."""
-        for one in slices:
-            self.mask[one.start : one.stop] = True
+        for buffer in slices:
+            self.mask[buffer.start : buffer.stop] = True
         self._moved: torch.Tensor | float = 0.0
         """How far versions have moved the live values since the last contribution. A restart loses it, which affects
         one update, but not its bounds."""
@@ -67,9 +67,9 @@ class AveragedBuffers:
     def _live(self, exact: torch.Tensor) -> torch.Tensor:
         """Return `exact` with the averaged values as the model holds them, without rounding residuals."""
         live, (rounded, _) = exact.clone(), self._flat.rounded(self._fragment)
-        for one in self._slices:
-            if one.name in rounded:
-                live[one.start : one.stop] = rounded[one.name].reshape(-1)
+        for buffer in self._slices:
+            if buffer.name in rounded:
+                live[buffer.start : buffer.stop] = rounded[buffer.name].reshape(-1)
         return live
 
     def _write(self, before: torch.Tensor, after: torch.Tensor) -> None:

@@ -92,7 +92,7 @@ class DeltaBuffers:
         assert not self._deltas
         if ABSOLUTE_BUFFERS in features:
             slices = manifest.slices(manifest.fragments[-1].fragment_id)
-            self._absolute = [one for one in slices if one.role == "buffer_average"]
+            self._absolute = [tensor for tensor in slices if tensor.role == "buffer_average"]
 
     def __iter__(self) -> Iterator[int]:
         """Iterate over the fragments held."""
@@ -101,7 +101,7 @@ class DeltaBuffers:
     @property
     def held(self) -> dict[int, CachedVersion]:
         """Fragment -> the version whose values are its anchor."""
-        return {fragment: CachedVersion(one.version, one.anchor) for fragment, one in self._deltas.items()}
+        return {fragment: CachedVersion(delta.version, delta.anchor) for fragment, delta in self._deltas.items()}
 
     def open(
         self,
@@ -228,7 +228,8 @@ class DeltaBuffers:
     def _follow_in_buckets(self, fragment: int, delta: PendingDelta[torch.Tensor]) -> None:
         """Apply the element-wise rule one bucket at a time, to bound temporary memory."""
         residual = delta.residual
-        out = torch.empty_like(delta.anchor) if residual is None or fragment in self._readers else residual
+        is_being_read = fragment in self._readers
+        out = torch.empty_like(delta.anchor) if residual is None or is_being_read else residual
         for bucket in self._flat.buckets(fragment):
             span = bucket.values
             part = replace(delta, anchor=delta.anchor[span], residual=None if residual is None else residual[span])

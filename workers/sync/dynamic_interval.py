@@ -27,8 +27,11 @@ class SyncInterval:
 
     def follow(self, fragment: int, interval_steps: int, *, is_new: bool = True) -> None:
         """Take the choice that came with a version, if any. The longest of the newest choices applies."""
-        if self.is_automatic and interval_steps and (is_new or fragment not in self._chosen):
-            if fragment not in self._chosen:  # it may stem from a bandwidth cap that was since lifted
+        if not self.is_automatic or not interval_steps:
+            return
+        is_first = fragment not in self._chosen
+        if is_new or is_first:
+            if is_first:  # it may stem from a bandwidth cap that was since lifted
                 interval_steps = min(interval_steps, COSTLY_INTERVAL_MAX)
             self._chosen.pop(fragment, None)  # keeps the choices in the order of their arrival
             self._chosen[fragment] = interval_steps

@@ -135,13 +135,13 @@ class Uncounted:
         """Add the recorded steps to every fragment and clear them here."""
         if not self.steps:
             return
-        for one in states:
-            one.tokens += self.tokens
-            one.seconds += self.seconds
-            one.steps += self.steps
-            one.clock += self.steps
-            if one.since is None:
-                one.since = one.base
+        for state in states:
+            state.tokens += self.tokens
+            state.seconds += self.seconds
+            state.steps += self.steps
+            state.clock += self.steps
+            if state.since is None:
+                state.since = state.base
         for events in pending:
             events.is_zero = False
         self.tokens, self.steps, self.seconds = 0, 0, 0.0
@@ -159,30 +159,31 @@ def changes_nothing(event: Event, states: Sequence[FragmentSyncState]) -> bool:
     return False
 
 
-def is_merged(row: Row | None, open_one: OpenContribution | None, version: int) -> bool:
+def is_merged(row: Row | None, contribution: OpenContribution | None, version: int) -> bool:
     """Return whether `version` contains the open contribution."""
     return (
         row is not None
-        and open_one is not None
-        and row.id == open_one.id
+        and contribution is not None
+        and row.id == contribution.id
         and row.state == "merged"
         and row.settled_in is not None
         and row.settled_in <= version
     )
 
 
-def reason_of_rejection(row: Row | None, open_one: OpenContribution | None) -> str | None:
+def reason_of_rejection(row: Row | None, contribution: OpenContribution | None) -> str | None:
     """Return why screening rejected the open contribution, or None if it did not."""
-    if row is None or open_one is None or row.id != open_one.id or row.state != "rejected":
+    if row is None or contribution is None or row.id != contribution.id or row.state != "rejected":
         return None
     return row.reason
 
 
-def is_settled(open_one: OpenContribution | None, arrival: VersionArrived | None) -> bool:
+def is_settled(contribution: OpenContribution | None, arrival: VersionArrived | None) -> bool:
     """Return whether the arrived version shows the open contribution as merged or rejected."""
     if arrival is None:
         return False
-    return is_merged(arrival.row, open_one, arrival.version) or reason_of_rejection(arrival.row, open_one) is not None
+    is_rejected = reason_of_rejection(arrival.row, contribution) is not None
+    return is_rejected or is_merged(arrival.row, contribution, arrival.version)
 
 
 def compare_at_restart(state: FragmentSyncState, row: Row | None) -> Literal["go on", "drop open", "start over"]:

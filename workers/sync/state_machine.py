@@ -108,8 +108,8 @@ class SyncStateMachine:
         self._is_staggered = is_staggered
         if restored is None:
             restored = initial_states(count, self._interval.steps if is_staggered else 1)
-        assert [one.fragment for one in restored] == list(range(count)), "one entry per fragment, in order"
-        self._states: tuple[FragmentSyncState, ...] = tuple(replace(one) for one in restored)
+        assert [state.fragment for state in restored] == list(range(count)), "one entry per fragment, in order"
+        self._states: tuple[FragmentSyncState, ...] = tuple(replace(state) for state in restored)
         self._pending = tuple(PendingEvents() for _ in self._states)
         self._uncounted = Uncounted()
         self._num_quiet = 0
@@ -457,14 +457,17 @@ class SyncStateMachine:
     def _contribute(self) -> list[Instruction]:
         """Submit all requested or draining fragments, and just enough due ones to keep up with the interval."""
         # Wait for the first WELCOME: it drops open contributions that the broker has not recorded.
-        if not self._is_joined or (self._is_holding_back and not self._is_draining):
+        if not self._is_joined:
+            return []
+        if self._is_holding_back and not self._is_draining:
             return []
         urgent: list[FragmentSyncState] = []
         due: list[FragmentSyncState] = []
         for state in self._states:
-            is_urgent = self._is_urgent(state)
-            if (is_urgent or state.clock >= self._interval.steps) and self._is_able(state):
-                (urgent if is_urgent else due).append(state)
+            if self._is_urgent(state) and self._is_able(state):
+                urgent.append(state)
+            elif state.clock >= self._interval.steps and self._is_able(state):
+                due.append(state)
         due.sort(key=lambda state: (-state.clock, state.fragment))
         if self._is_staggered:
             due = due[: ceil(len(self._states) / self._interval.steps)]
@@ -495,8 +498,9 @@ class SyncStateMachine:
         return state.can_contribute and self._has_work(state)
 
     def _has_work(self, state: FragmentSyncState) -> bool:
-        has_some = state.tokens > 0 or (self._is_draining and self._is_exact_drain)
-        return has_some and not self._pending[state.fragment].is_zero
+        if self._pending[state.fragment].is_zero:
+            return False
+        return state.tokens > 0 or (self._is_draining and self._is_exact_drain)
 
     def _is_urgent(self, state: FragmentSyncState) -> bool:
         is_requested = self._pending[state.fragment].sync_request is not None and self.sync.has_cues
@@ -522,8 +526,8 @@ class SyncStateMachine:
 
     def _cross_in_order(self) -> list[Instruction]:
         """Process a boundary deterministically: each version is applied at a fixed step, which waits for it."""
-        instructions = [one for state in self.fragments for one in self._process_pending(state)]
-        if not any(isinstance(one, Await) for one in instructions):
+        instructions = [instruction for state in self.fragments for instruction in self._process_pending(state)]
+        if not any(isinstance(instruction, Await) for instruction in instructions):
             instructions += self._contribute()
             if self.sync.overlap_steps == 0:
                 instructions += [Await(state.fragment) for state in self._states if self._must_wait(state)]

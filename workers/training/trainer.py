@@ -26,7 +26,7 @@ from isles.proto.run_record import Budget
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.workers.data.sampling.stream import as_stream
 from isles.workers.learner import Learner
-from isles.workers.leases import StallTimer
+from isles.workers.leases import PeerStallWatch
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.base import Batches, Task
 from isles.workers.training.data_supply import SupplyOptions, make_supply
@@ -176,7 +176,7 @@ class Trainer:
     def _await_work(self) -> bool:
         """Wait until a step is needed and has data (True), or training is over (False)."""
         learner, supply = self._learner, self._supply
-        stall = StallTimer(learner)
+        stall = PeerStallWatch(learner)
         healthy_at = -math.inf
         while not self._should_stop() and not learner.is_finished:
             budget_reached = learner.budget_reached

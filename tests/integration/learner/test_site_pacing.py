@@ -8,10 +8,10 @@ def test_a_fast_site_waits_until_the_slow_one_leaves(cluster):
     cluster.start_outer()
     options = {"private_data": True, "budget": Budget(tokens=10**9)}
     with cluster.make("north", num_examples=100, **options) as north:
-        own, pauses = north.learner._running.own, []
+        own, pauses = north.learner._running.own_progress, []
         own.pacer._sleep = pauses.append
         with cluster.make("south", num_examples=300, **options) as south:
-            south.learner._running.own._stepped_at -= 100  # its step took that many seconds
+            south.learner._running.own_progress._stepped_at -= 100  # its step took that many seconds
             south.train(1)
             north.train_until(lambda: pauses)
             assert [site.paced_by for site in cluster.status().sites] == ["south", ""]
