@@ -265,6 +265,9 @@ class EvaluatorSettings(_ClientSettings):
     save_every: Annotated[int, Field(ge=0, le=BUDGET_MAX), Flag()] = Field(
         default=0, description="keep an intermediate model every this many merged tokens; 0 = none"
     )
+    save_total_limit: Annotated[int, Field(ge=0, le=BUDGET_MAX), Flag()] = Field(
+        default=0, description="keep only this many of the newest --save-every models, besides the best one; 0 = all"
+    )
     save_best: Annotated[bool, Flag()] = Field(
         default=False, description="keep the model with the lowest validation loss in models/best"
     )

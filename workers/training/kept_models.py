@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import shutil
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -52,7 +53,23 @@ class KeptModels:
         """Write an intermediate model if one is due. The model must hold `parameters`."""
         if self.is_due(parameters.tokens):
             self.tokens_saved = int(parameters.tokens)
-            self._write(parameters, self._settings.save_dir / f"{SAVE_PREFIX}{self.tokens_saved}")
+            if self._write(parameters, self._settings.save_dir / f"{SAVE_PREFIX}{self.tokens_saved}"):
+                self._delete_oldest()
+
+    def _delete_oldest(self) -> None:
+        """Apply `save_total_limit`. The empty folder that a failed save leaves does not count as a model."""
+        if not (limit := self._settings.save_total_limit):
+            return
+        try:
+            models = []
+            for folder in self._settings.save_dir.glob(f"{SAVE_PREFIX}*/"):
+                tokens = folder.name.removeprefix(SAVE_PREFIX)
+                if tokens.isdecimal() and int(tokens) <= self.tokens_saved and any(folder.glob("[!.]*")):
+                    models.append((int(tokens), folder))
+            for _, folder in sorted(models)[:-limit]:
+                shutil.rmtree(folder)
+        except OSError as error:
+            self._logger.warning("model.unsaved", text=f"--save-total-limit cannot delete an older model: {error}")
 
     def keep_if_best(self, parameters: GlobalParameters, loss: float) -> None:
         """Replace the best model if `loss` is lower than its loss. The model must hold `parameters`."""
