@@ -79,6 +79,8 @@ LOSS_METRIC: Final = "loss"
 LEARNING_RATE_METRIC: Final = "learning_rate"
 UNUSED_REASON: Final = "unused: the run had already finished. Raise its budget to train further"
 """Reason in REJECTED, and in the contribution status, for work that arrives too late. Stored, so never change it."""
+ROLLBACK_REASON: Final = "unused: the run was rolled back"
+"""The same for work from before a rollback."""
 TELEMETRY_PAGE: Final = 256
 """Maximum samples, and maximum timeline entries, in one STATUS."""
 
@@ -328,6 +330,13 @@ class VersionInfo(Part):
     in the store.
     """
     committed_unix: NotNegative = 0.0
+    restored_from: Version | None = None
+    """Set by a rollback: the version whose state this checkpoint repeats. It has no update and no merge record."""
+
+    @property
+    def is_retained(self) -> bool:
+        """Whether the store still has the blobs of this version."""
+        return self.update is not None or self.parameters is not None
 
     @property
     def interval_steps(self) -> int:
@@ -506,7 +515,7 @@ class Totals(Part):
     update_bytes: Count = 0
     """Payload bytes of all published updates, each counted once."""
     unused: Count = 0
-    """Contributions that arrived after the run had finished. They are not counted in `rejected`."""
+    """Contributions that came too late for the run's end or for a rollback. They are not counted in `rejected`."""
 
 
 class WarningInfo(Part):
@@ -1058,6 +1067,8 @@ class Listing(Message):
     """No intact update chain reaches the head, so clients that are behind need a checkpoint of it."""
     budget: Budget | None = None
     """The run's current budget. None from a broker older than protocol 3.2."""
+    checkpoint_wanted: Version = 0
+    """A rollback point is waiting for a checkpoint of this version or a later one."""
 
 
 class Rejection(Part):

@@ -39,7 +39,7 @@ from isles.proto.config.renamed import with_field_names
 from isles.proto.config.traits import Flag
 from isles.proto.digests import digest_of
 from isles.proto.errors import ConfigError
-from isles.proto.ids import Digest, Name
+from isles.proto.ids import Digest, Name, Version
 from isles.proto.local_tensors import LOCAL_TENSORS, recorded_patterns
 from isles.proto.presets import PRESETS, QUORUM_MAX, Preset
 
@@ -121,6 +121,8 @@ PACED_SITES: Final = "paced-sites"
 """Feature: a site that is too fast for its share of the steps waits, and retired sites affect no weight."""
 SEQ2SEQ: Final = "seq2seq"
 """Feature: the built-in trainer trains an encoder-decoder model, which an older worker would take for another kind."""
+ROLLBACK: Final = "rollback"
+"""Feature: the run was rolled back. An older process would keep its unmerged work and misjudge the progress."""
 MODEL_KIND: Final = "meta_model_kind"
 """The task setting that names this kind of model."""
 FEATURES: Final = (
@@ -137,6 +139,7 @@ FEATURES: Final = (
     DATA_VERSION_4,
     PACED_SITES,
     SEQ2SEQ,
+    ROLLBACK,
     *AUTOMATIC,
 )
 """The features that this release implements. Protocol 3.0 has none."""
@@ -465,6 +468,31 @@ def raise_budget_command(budget: Budget, broker: str = "ADDRESS") -> str:
     return f"isles change --broker {shlex.quote(broker)} --{budget.unit} {budget.amount}"
 
 
+ROLLBACKS_MAX: Final = 200
+"""Maximum rollbacks per run. With the largest number of fragments, the record then still fits in a header."""
+
+
+class Rollback(BaseModel):
+    """One rollback, which published an earlier state as the next version of every fragment.
+
+    Version numbers and token totals never decrease. A round is the sum of the versions of the trained fragments.
+    """
+
+    model_config = ConfigDict(frozen=True, extra="ignore", allow_inf_nan=False)
+
+    versions: Annotated[tuple[Version, ...], Field(max_length=4096, fail_fast=True)]
+    """The published version of every fragment, in order. Work on earlier versions is no longer merged."""
+    at_round: Version
+    """The round of `versions`."""
+    to_round: Version
+    """The round whose state they hold."""
+    tokens_undone: Annotated[int, Field(ge=0, le=BUDGET_MAX)]
+    """Merged tokens that no longer count as progress, including those of earlier rollbacks."""
+    rounds_undone: Version
+    """The same in rounds."""
+    unix: NotNegative
+
+
 def _fixed_values(sync: SyncSettings, info: SerializationInfo) -> dict[str, Any]:
     return sync.fixed_values(info.mode)
 
@@ -505,6 +533,8 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
     """The label names that the model of a script or a custom task states, one per line in the order of its outputs."""
     has_random_validation: bool = False
     """Whether a custom task validates on a random sample. Runs from before 0.5.0 keep their evenly spaced rows."""
+    rollbacks: Annotated[tuple[Rollback, ...], Field(max_length=ROLLBACKS_MAX, fail_fast=True)] = ()
+    """The run's rollbacks, oldest first."""
 
     @model_validator(mode="after")
     def _mark_automatic(self) -> Self:
@@ -522,6 +552,35 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
         if not isinstance(other, RunRecord):
             return NotImplemented
         return self.model_dump(warnings=False) == other.model_dump(warnings=False)
+
+    def net_totals(self, *, tokens_merged: float, rounds_committed: int) -> tuple[float, int]:
+        """Return the totals of any moment of the run, less the tokens and rounds that were undone by then."""
+        for rollback in reversed(self.rollbacks):
+            if rollback.at_round <= rounds_committed:
+                return max(0.0, tokens_merged - rollback.tokens_undone), rounds_committed - rollback.rounds_undone
+        return tokens_merged, rounds_committed
+
+    def progress(self, *, tokens_merged: float, rounds_committed: int) -> float:
+        """Return `Budget.progress` of the work that no rollback had undone at the moment of these totals."""
+        tokens, rounds = self.net_totals(tokens_merged=tokens_merged, rounds_committed=rounds_committed)
+        return self.budget.progress(tokens_merged=tokens, rounds_committed=rounds)
+
+    def round_of(self, versions: Mapping[int, int]) -> int:
+        """Return the committed rounds in these versions, which are given by fragment."""
+        return sum(version for fragment, version in versions.items() if fragment < self.sync.num_fragments)
+
+    def is_undone(self, rounds_committed: int) -> bool:
+        """Return whether a rollback has abandoned this round, so that the present weights do not descend from it."""
+        last = BUDGET_MAX
+        for rollback in reversed(self.rollbacks):
+            if rounds_committed < rollback.at_round <= last:
+                last = rollback.to_round
+        return rounds_committed > last
+
+    def rollback_version(self, fragment: int) -> int:
+        """Return the version of a fragment that the last rollback published, or 0 if there is none."""
+        versions = self.rollbacks[-1].versions if self.rollbacks else ()
+        return versions[fragment] if fragment < len(versions) else 0
 
     def with_budget(self, budget: Budget) -> Self:
         """Return a copy with this budget if it is larger, or else this record. Budgets may arrive out of order."""
@@ -556,8 +615,9 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
 
     @property
     def needed_features(self) -> tuple[str, ...]:
-        """`features`, and those that follow from the task settings."""
-        return (*self.features, LOCAL_TENSORS) if recorded_patterns(self.task_settings) else self.features
+        """`features`, and those that follow from the rest of the record."""
+        derived = {LOCAL_TENSORS: recorded_patterns(self.task_settings), ROLLBACK: self.rollbacks}
+        return (*self.features, *(feature for feature, is_used in derived.items() if is_used))
 
     @property
     def every_sync(self) -> tuple[SyncSettings, ...]:
