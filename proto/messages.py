@@ -29,7 +29,18 @@ from isles.proto.auth.keys import ALLOWED_MAX, BROKER_KEYS_MAX, KEY_LENGTH, KeyR
 from isles.proto.digests import digest_of
 from isles.proto.errors import MessageError, place_of
 from isles.proto.ids import ContributionId, Digest, FragmentId, Name, NameOrNone, Token, Version
-from isles.proto.run_record import FEATURES, INTERVAL_STEPS_MAX, Budget, Features, NotNegative, RunRecord, Scalar, Share
+from isles.proto.run_record import (
+    FEATURES,
+    INTERVAL_STEPS_MAX,
+    Budget,
+    Features,
+    NotNegative,
+    Positive,
+    RateChange,
+    RunRecord,
+    Scalar,
+    Share,
+)
 
 PROTOCOL_MAJOR: Final = 3
 PROTOCOL_MINOR: Final = 4
@@ -39,6 +50,8 @@ CODEC_PROTOCOL: Final = (3, 2)
 """The first protocol version in which a broker keeps the codec of a merge record."""
 SITES_PROTOCOL: Final = (3, 3)
 """The first protocol version in which a broker knows sites."""
+RATE_PROTOCOL: Final = (3, 4)
+"""The first protocol version in which the learning rate can be changed."""
 PACING_PROTOCOL: Final = (3, 4)
 """The first protocol version in which a broker paces sites."""
 PACE_SECONDS_MAX: Final = 86_400.0
@@ -606,6 +619,8 @@ class RunState(Part):
     """The run has finished short of its budget, because every site has spent its privacy budget. A site that joins with
     some left reopens it.
     """
+    rate_change: RateChange | None = None
+    """The last change of the learning rate, if there was any."""
 
 
 class LearnerReport(Part):
@@ -1283,6 +1298,16 @@ class BudgetRaised(Message):
     """Role and ID of the connected processes that are too old to follow the budget before they restart."""
 
 
+class ChangeRate(Message):
+    """Operator -> broker, since protocol 3.4: set the built-in trainer's peak learning rate. Answered by DONE.
+
+    It is refused while a worker or relay is connected that would not follow it. Idempotent.
+    """
+
+    tag = 59
+    learning_rate: Positive
+
+
 # -------------------------------------------------------------------------------------------------------------- relays
 
 
@@ -1378,7 +1403,7 @@ MESSAGES: Final[dict[int, type[Message]]] = {
         Chunk, Credit, Fetch,
         AskVersion, VersionReply, AskHeads, Heads, AskHistory, History,
         Lease, Leased, List, Listing, Settle, Settled, Commit, Committed, Stale, Checkpoint,
-        Shards, ShardsLeased, Report, Done, AskStatus, Status, Pardon, RaiseBudget, BudgetRaised,
+        Shards, ShardsLeased, Report, Done, AskStatus, Status, Pardon, RaiseBudget, BudgetRaised, ChangeRate,
         Hint, Error,
         Receipt, RelayBeat, RelayAlive,
     )

@@ -123,6 +123,8 @@ SEQ2SEQ: Final = "seq2seq"
 """Feature: the built-in trainer trains an encoder-decoder model, which an older worker would take for another kind."""
 ROLLBACK: Final = "rollback"
 """Feature: the run was rolled back. An older process would keep its unmerged work and misjudge the progress."""
+RATE_CHANGES: Final = "rate-changes"
+"""Feature: the operator has changed the built-in trainer's learning rate, which an older worker would ignore."""
 MODEL_KIND: Final = "meta_model_kind"
 """The task setting that names this kind of model."""
 FEATURES: Final = (
@@ -140,6 +142,7 @@ FEATURES: Final = (
     PACED_SITES,
     SEQ2SEQ,
     ROLLBACK,
+    RATE_CHANGES,
     *AUTOMATIC,
 )
 """The features that this release implements. Protocol 3.0 has none."""
@@ -463,6 +466,22 @@ class Budget(BaseModel):
         return self.unit == other.unit and self.amount > other.amount
 
 
+RATE_CHANGES_MAX: Final = 1000
+"""Maximum changes of the learning rate per run. Every WELCOME repeats them."""
+
+
+class RateChange(BaseModel):
+    """A new peak for the learning-rate schedule of the built-in trainer."""
+
+    model_config = ConfigDict(frozen=True, extra="ignore")
+
+    number: Annotated[int, Field(ge=1, le=RATE_CHANGES_MAX)]
+    """Counts the run's changes from 1, since replies may arrive out of order."""
+    learning_rate: Positive
+    unix: NotNegative
+    """When it was made."""
+
+
 def raise_budget_command(budget: Budget, broker: str = "ADDRESS") -> str:
     """Return the command that raises a run's budget to `budget`."""
     return f"isles change --broker {shlex.quote(broker)} --{budget.unit} {budget.amount}"
@@ -533,6 +552,8 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
     """The label names that the model of a script or a custom task states, one per line in the order of its outputs."""
     has_random_validation: bool = False
     """Whether a custom task validates on a random sample. Runs from before 0.5.0 keep their evenly spaced rows."""
+    rate_changes: Annotated[tuple[RateChange, ...], Field(max_length=RATE_CHANGES_MAX, fail_fast=True)] = ()
+    """Changes of the inner learning rate, oldest first. `task_settings` keeps the rate with which the run began."""
     rollbacks: Annotated[tuple[Rollback, ...], Field(max_length=ROLLBACKS_MAX, fail_fast=True)] = ()
     """The run's rollbacks, oldest first."""
 
@@ -598,6 +619,38 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
             return f"{mine}, which can be raised but not lowered to {budget.amount}. Start another run."
         return None
 
+    @property
+    def last_rate_change(self) -> RateChange | None:
+        """The change of the learning rate that applies now, if there was any."""
+        return self.rate_changes[-1] if self.rate_changes else None
+
+    @property
+    def learning_rate(self) -> Scalar:
+        """The present peak rate of the built-in trainer. None if a script or the code of a custom task sets it."""
+        return self.rate_changes[-1].learning_rate if self.rate_changes else self.task_settings.get("learning_rate")
+
+    def with_learning_rate(self, rate: float, unix: float) -> Self:
+        """Return a copy with this peak rate from the time `unix` on. Raises ConfigError if the run cannot have it."""
+        if not self.task:
+            raise ConfigError(
+                f"The run {self.run} is trained by a script, which sets its own learning rate. Change it in the "
+                "script, and restart the workers."
+            )
+        if rate == self.learning_rate:
+            return self
+        if len(self.rate_changes) >= RATE_CHANGES_MAX:
+            raise ConfigError(
+                f"The learning rate of the run {self.run} was changed {RATE_CHANGES_MAX} times, which is the limit. "
+                "Start another run."
+            )
+        return self.with_rate_change(RateChange(number=len(self.rate_changes) + 1, learning_rate=rate, unix=unix))
+
+    def with_rate_change(self, change: RateChange | None) -> Self:
+        """Return a copy with this change if it is newer than the last one, or else this record."""
+        if change is None or (self.rate_changes and change.number <= self.rate_changes[-1].number):
+            return self
+        return self.model_copy(update={"rate_changes": (*self.rate_changes, change)})
+
     def with_sync(self, sync: SyncSettings) -> Self:
         """Return a copy with these settings. Raises ConfigError for a bandwidth cap that could have no effect."""
         if sync.bandwidth_mbit and AUTO_INTERVAL not in self.features:
@@ -616,7 +669,11 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
     @property
     def needed_features(self) -> tuple[str, ...]:
         """`features`, and those that follow from the rest of the record."""
-        derived = {LOCAL_TENSORS: recorded_patterns(self.task_settings), ROLLBACK: self.rollbacks}
+        derived = {
+            LOCAL_TENSORS: recorded_patterns(self.task_settings),
+            ROLLBACK: self.rollbacks,
+            RATE_CHANGES: self.rate_changes,
+        }
         return (*self.features, *(feature for feature, is_used in derived.items() if is_used))
 
     @property
@@ -638,12 +695,13 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
 
         `stated` has dotted keys such as `sync.interval_steps`. An unknown key counts as a difference. A setting of an
         automatic part matches its stored value, so that a process which spells out the defaults can join. A budget
-        matches if the run has ever had it, so that raising the budget locks no process out.
+        or learning rate matches if the run has ever had it, so that changing it locks no process out.
         """
         mine = self.model_dump(mode="json")
         mine["sync"]["bandwidth_mbit"] = self.bandwidth_mbit or 0.0
         mine["sync"]["bounded_influence"] = self.sync.bounded_influence
-        past = [(f"budget.{one.unit}", one.amount) for one in self.past_budgets]
+        past: list[tuple[str, float]] = [(f"budget.{budget.unit}", budget.amount) for budget in self.past_budgets]
+        past += [("task_settings.learning_rate", change.learning_rate) for change in self.rate_changes]
         for key in sorted(key for key in stated if (key, stated[key]) not in past):
             if key.startswith("sync.") and _means_unset(key.removeprefix("sync."), stated[key]):
                 continue
@@ -654,6 +712,11 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
                 node = node[part]
             if node != stated[key] and key in automatic_keys(self.features):
                 return f"{key} = {stated[key]!r} would fix values that are automatic in this run: omit it"
+            if node != stated[key] and key == "task_settings.learning_rate":
+                return (
+                    f"{key} is {self.learning_rate!r} in this run and {stated[key]!r} here: omit it, or change it for "
+                    "all workers with `isles change --learning-rate`"
+                )
             if node != stated[key]:
                 text = f"{key} is {node!r} in this run and {stated[key]!r} here: omit it or make them equal"
                 return text + self._raising_remedy(key, stated[key])

@@ -47,7 +47,7 @@ from isles.brokers.core.replies import joined_log, log, refusal_log, refuse, rep
 from isles.brokers.core.retention import prune
 from isles.brokers.core.sessions import Session
 from isles.brokers.core.state import State
-from isles.brokers.handlers.budget import handle_raise_budget
+from isles.brokers.handlers.budget import handle_change_rate, handle_raise_budget
 from isles.brokers.handlers.download import chunk_read, handle_credit, handle_fetch, read_failed
 from isles.brokers.handlers.join import handle_hello, handle_init, handle_leave, handle_progress, handle_shards
 from isles.brokers.handlers.outer import handle_checkpoint, handle_commit, handle_lease, handle_list, handle_settle
@@ -75,6 +75,7 @@ from isles.proto.messages import (
     AskHistory,
     AskStatus,
     AskVersion,
+    ChangeRate,
     Channel,
     Checkpoint,
     Chunk,
@@ -144,6 +145,7 @@ HANDLERS: Final[dict[type[Message], Handler]] = {
     Checkpoint: Handler(_OUTER, handle_checkpoint),
     Pardon: Handler(_OPERATOR, handle_unquarantine, needs_run=False),
     RaiseBudget: Handler(_OPERATOR, handle_raise_budget),
+    ChangeRate: Handler(_OPERATOR, handle_change_rate),
     RelayBeat: Handler(_RELAY, handle_relay_beat, needs_run=False),
 }
 """Messages that require a session. HELLO and ASK_STATUS need only a valid key, if keys are enabled."""

@@ -151,6 +151,13 @@ class State:
         assert self.record is not None
         self.extend_run(self.record.with_budget(budget))
 
+    def change_rate(self, learning_rate: float) -> None:
+        """Store another learning rate. A finished run stays finished. Raises ConfigError if the run cannot have it."""
+        assert self.record is not None
+        record = self.record.with_learning_rate(learning_rate, self.unix)
+        ledger.put_run_record(self.index, record)
+        self._record = record
+
     def extend_run(self, record: RunRecord) -> None:
         """Store a record whose budget is no smaller, and reopen the run."""
         ledger.put_run_record(self.index, record)
@@ -169,7 +176,10 @@ class State:
     @property
     def run_state(self) -> RunState | None:
         """The budget and the phase of the run, or None before INIT."""
-        return None if self.record is None else self.ending.run_state(self.record.budget)
+        if self.record is None:
+            return None
+        state, change = self.ending.run_state(self.record.budget), self.record.last_rate_change
+        return state if change is None else state.model_copy(update={"rate_change": change})
 
     @property
     def fragment_sizes(self) -> list[int]:

@@ -1,4 +1,4 @@
-"""Handler for RAISE_BUDGET, the one change to a run that its broker makes while it runs. Pure."""
+"""Handlers for RAISE_BUDGET and CHANGE_RATE, the changes to a run that its broker makes while it runs. Pure."""
 
 from __future__ import annotations
 
@@ -6,7 +6,17 @@ from isles.brokers.core.events import Instruction, MessageArrived
 from isles.brokers.core.replies import log, reply, respond
 from isles.brokers.core.sessions import Session
 from isles.brokers.core.state import State
-from isles.proto.messages import BUDGET_PROTOCOL, LEARNERS_MAX, BudgetRaised, Error, RaiseBudget
+from isles.proto.errors import ConfigError
+from isles.proto.messages import (
+    BUDGET_PROTOCOL,
+    LEARNERS_MAX,
+    RATE_PROTOCOL,
+    BudgetRaised,
+    ChangeRate,
+    Done,
+    Error,
+    RaiseBudget,
+)
 
 
 def handle_raise_budget(
@@ -17,7 +27,8 @@ def handle_raise_budget(
     assert record is not None
     if fault := record.budget_fault(budget):
         return respond(arrival, Error(code="settings", text=fault))
-    answer = reply(arrival, BudgetRaised(outdated=_outdated(state)))
+    outdated = _outdated(state, BUDGET_PROTOCOL, ("worker", "relay", "outer", "evaluator"))
+    answer = reply(arrival, BudgetRaised(outdated=outdated))
     if budget == record.budget:  # a repeated request
         return answer
     state.raise_budget(budget)
@@ -26,15 +37,36 @@ def handle_raise_budget(
     return [*answer, logged, *state.review_ending()]
 
 
-def _outdated(state: State) -> tuple[str, ...]:
-    """Name the connected clients that keep the budget with which they joined, or hide the new one from others."""
+def handle_change_rate(
+    state: State, session: Session, arrival: MessageArrived, message: ChangeRate
+) -> list[Instruction]:
+    """Handle CHANGE_RATE: store the rate, which workers learn from the answer to their next heartbeat."""
+    record, rate = state.record, message.learning_rate
+    assert record is not None
+    if rate == record.learning_rate:  # a repeated request
+        return reply(arrival, Done())
+    if outdated := _outdated(state, RATE_PROTOCOL, ("worker", "relay")):
+        others = f" and {len(outdated) - 1} more" if outdated[1:] else ""
+        text = f"{outdated[0]}{others} would keep the old rate. Upgrade isles there, or stop those processes."
+        return respond(arrival, Error(code="settings", text=text))
+    try:
+        state.change_rate(rate)
+    except ConfigError as error:
+        return respond(arrival, Error(code="settings", text=str(error)))
+    changes = {"task.learning_rate": [record.learning_rate, rate]}
+    logged = log("info", "run.changed", settings_epoch=len(record.past_sync), changes=changes, operator=session.id)
+    return [*reply(arrival, Done()), logged]
+
+
+def _outdated(state: State, protocol: tuple[int, int], roles: tuple[str, ...]) -> tuple[str, ...]:
+    """Name the connected clients that are too old to follow a change, or hide it from others."""
     heard_after = state.now - state.settings.learner_lease_seconds
     names = {
-        str(one.owner)
-        for one in state.sessions
-        if one.protocol < BUDGET_PROTOCOL
-        and one.role != "operator"
-        and not one.has_left
-        and one.heard_at >= heard_after
+        str(client.owner)
+        for client in state.sessions
+        if client.protocol < protocol
+        and client.role in roles
+        and not client.has_left
+        and client.heard_at >= heard_after
     }
     return tuple(sorted(names)[:LEARNERS_MAX])

@@ -52,6 +52,7 @@ from isles.proto.run_record import (
     LR_SCHEDULER,
     PACED_SITES,
     PRIVATE_SITES,
+    RATE_CHANGES,
     SEQ2SEQ,
     TEXT_CLASSIFICATION,
     RunRecord,
@@ -78,6 +79,7 @@ FEATURE_ROLES: Final = {
     DATA_VERSION_3: ("outer", "worker", "evaluator"),
     DATA_VERSION_4: ("outer", "worker", "evaluator"),
     PRIVATE_SITES: ("outer", "worker", "relay"),  # an older relay would drop the sizes in HELLO
+    RATE_CHANGES: ("worker", "relay"),  # an older relay would drop the rate in WELCOME and ALIVE
     PACED_SITES: ("outer", "worker", "relay"),  # an older relay would drop the pace in ALIVE
 }
 """Run feature -> the roles that must implement it. All roles need a feature that is not listed."""

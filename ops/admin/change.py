@@ -1,4 +1,4 @@
-"""Apply requested settings to a stored run, or raise the budget of a running one."""
+"""Apply requested settings to a stored run, or change the budget and learning rate of a running one."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from pydantic import BaseModel
 
 from isles.brokers.store.places import Place
 from isles.ops.admin.reconfigure import (
+    LEARNING_RATE,
     Changes,
     RunningBroker,
     changed,
@@ -18,6 +19,7 @@ from isles.ops.admin.reconfigure import (
     format_changes,
     read_record,
     record_overrides,
+    with_stated_rate,
     write_record,
 )
 from isles.ops.monitor.client import BrokerEndpoint
@@ -42,7 +44,7 @@ def change_stopped(store: Place, requested: Config) -> ChangeResult:
     try:
         record = read_record(store)
     except StoreLockedError as error:
-        remedy = "To raise the budget of a running broker, pass --broker instead of --store."
+        remedy = "To change the budget or learning rate of a running broker, pass --broker instead of --store."
         raise StoreLockedError(f"{str(error).rstrip('.')}. {remedy}") from error
     if record is None:
         raise UsageError(f"No run found in {store}. Pass the broker's store folder or index URL as --store.")
@@ -53,17 +55,20 @@ def change_stopped(store: Place, requested: Config) -> ChangeResult:
 
 
 def change_running(endpoint: BrokerEndpoint, requested: Config, timeout_seconds: float) -> ChangeResult:
-    """Raise the budget through a running broker. Raises UsageError if any other setting would change."""
+    """Change the budget and learning rate through a running broker. Raises UsageError for any other change."""
     with closing(endpoint.connect("change")) as connection:
         broker = RunningBroker(connection, endpoint.address, timeout_seconds)
         new = _changed_record(broker.record, requested)
         changes = differences(broker.record, new)
-        if others := {key: pair for key, pair in changes.items() if key not in BUDGETS}:
+        if others := {key: pair for key, pair in changes.items() if key not in (*BUDGETS, LEARNING_RATE)}:
             raise UsageError(
-                f"Only the budget can change while the broker runs, not {format_changes(others)}. Nothing was "
-                "changed. Stop all processes and pass --store, or give the settings to `isles up`."
+                f"Only the budget and learning rate can change while the broker runs, not {format_changes(others)}. "
+                "Nothing was changed. Stop all processes and pass --store, or give the settings to `isles up`."
             )
-        return ChangeResult(new, changes, broker.raise_budget(new.budget).outdated if changes else ())
+        if LEARNING_RATE in changes:  # first, so that a run that reopens takes no step at the old rate
+            broker.change_rate(new.rate_changes[-1].learning_rate)
+        is_raised = new.budget != broker.record.budget
+        return ChangeResult(new, changes, broker.raise_budget(new.budget).outdated if is_raised else ())
 
 
 def check_changeable(assignments: Sequence[str]) -> None:
@@ -71,7 +76,8 @@ def check_changeable(assignments: Sequence[str]) -> None:
     for one in map(from_assignment, assignments):
         if not _is_changeable(one.key) and not one.key.startswith("log."):
             raise ConfigError(
-                f"{one.source}: {one.key} cannot be changed. You can only raise the budget or change [sync] settings."
+                f"{one.source}: {one.key} cannot be changed. You can only raise the budget, pass --learning-rate "
+                "or change [sync] settings."
             )
 
 
@@ -81,6 +87,7 @@ def _changed_record(record: RunRecord, requested: Config) -> RunRecord:
     own = [one for key, one in requested.stated.items() if _is_changeable(key)]
     config = resolve(models, flags=[*record_overrides(record, requested), *own])
     sync, budget = config.section("sync", SyncSettings), config.section("run", RunSettings).budget
+    record = with_stated_rate(record, requested.stated.get(LEARNING_RATE))
     return changed(record, sync, budget, requested.stated_in("sync"))
 
 

@@ -1,4 +1,4 @@
-"""Change the budget and sync settings of a stopped run, or raise the budget of a running one.
+"""Change the budget and learning rate of a run, and the sync settings of a stopped one.
 
 The run record in the store is authoritative, and the run folder's config.toml follows it. Changing `sync` starts a new
 settings epoch. The record keeps the old settings so that earlier versions can still be recomputed. Pending
@@ -7,6 +7,8 @@ contributions and updates that learners still need remain readable in their orig
 
 from __future__ import annotations
 
+import math
+import time
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -20,12 +22,13 @@ from isles.proto.client.protocol import as_error
 from isles.proto.config.loader import Config, Override
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError, StoreError, UsageError
-from isles.proto.messages import BUDGET_PROTOCOL, BudgetRaised, RaiseBudget
+from isles.proto.messages import BUDGET_PROTOCOL, RATE_PROTOCOL, BudgetRaised, ChangeRate, Done, RaiseBudget
 from isles.proto.run_record import SETTINGS_EPOCHS_MAX, Budget, RunRecord, SyncSettings
 
 SOURCE: Final = "the run's record"
 NUM_FRAGMENTS: Final = "sync.num_fragments"
 PRESET: Final = "sync.preset"
+LEARNING_RATE: Final = "task.learning_rate"
 
 Changes = Mapping[str, Sequence[Any]]
 """Dotted key -> (old value, new value)."""
@@ -100,8 +103,21 @@ def changed(record: RunRecord, sync: SyncSettings, budget: Budget, explicit: Col
     return new.model_copy(update={"past_sync": (*record.past_sync, record.sync)})
 
 
+def with_stated_rate(record: RunRecord, stated: Override | None) -> RunRecord:
+    """Return the record with the learning rate that the user gave, if any. Raises ConfigError if not allowed."""
+    if stated is None:
+        return record
+    try:
+        rate = float(str(stated.value))
+    except ValueError:
+        rate = math.nan
+    if not 0 < rate < math.inf:
+        raise ConfigError(f"{stated.source}: {stated.value!r:.80} is not a learning rate. Give a number above 0.")
+    return record.with_learning_rate(rate, time.time())
+
+
 def differences(old: RunRecord, new: RunRecord) -> dict[str, list[Any]]:
-    """Return the budget and sync settings that differ, as dotted key -> [old, new]."""
+    """Return the settings that differ, as dotted key -> [old, new]."""
     found: dict[str, list[Any]] = {}
     unbounded = {"bounded_influence": False}  # a record omits it
     for section, before, after in (
@@ -114,6 +130,8 @@ def differences(old: RunRecord, new: RunRecord) -> dict[str, list[Any]]:
         found |= {f"sync.{name}": ["automatic", getattr(new.sync, name)] for name in names}
     if old.bandwidth_mbit != new.bandwidth_mbit:
         found["sync.bandwidth_mbit"] = [old.bandwidth_mbit or 0, new.bandwidth_mbit or 0]
+    if old.learning_rate != new.learning_rate:
+        found[LEARNING_RATE] = [old.learning_rate or "unset", new.learning_rate]
     return found
 
 
@@ -167,6 +185,17 @@ class RunningBroker:
                 f"The broker at {address} is too old to change its run while it runs. Stop it and pass --store."
             )
         self.record: Final = welcome.run_record
+        self._protocol = welcome.protocol
+
+    def change_rate(self, learning_rate: float) -> None:
+        """Return once the broker has stored the learning rate. Raises UsageError if it refuses."""
+        failure = f"The broker at {self._address} cannot change the learning rate"
+        if self._protocol < RATE_PROTOCOL:
+            raise UsageError(f"{failure}: it is too old. Upgrade isles there, and on the workers.")
+        request = ChangeRate(learning_rate=learning_rate)
+        answer = self._connection.ask_and_wait(request, self._timeout_seconds, address=self._address)
+        if not isinstance(answer, Done):
+            raise UsageError(f"{failure}: {as_error(answer).text}")
 
     def raise_budget(self, budget: Budget) -> BudgetRaised:
         """Return once the broker has stored the budget. Raises UsageError if it refuses."""

@@ -1,4 +1,4 @@
-"""`isles change`: raise the budget of a run, or change the sync settings of a stopped one."""
+"""`isles change`: change the budget or learning rate of a run, or the sync settings of a stopped one."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ import click
 from isles.brokers.store.places import Place
 from isles.ops.admin.change import change_running, change_stopped, check_changeable
 from isles.ops.admin.reconfigure import (
+    LEARNING_RATE,
     Changes,
     format_changes,
 )
@@ -26,22 +27,23 @@ from isles.ops.cli.options import (
 )
 from isles.ops.cli.store_options import PLACE
 from isles.ops.monitor.client import find_endpoint, key_option
+from isles.ops.run_dir import RunFolder
 from isles.ops.settings import LogSettings
 from isles.proto.config.loader import Config, Override
 from isles.proto.run_record import RunRecord
 
 SECTIONS: Final = ("run", "sync", "log")
 NAMES_SHOWN: Final = 10
-TEXT: Final = """Raise the budget of a run, or change the sync settings of a stopped one.
+TEXT: Final = """Change the budget or learning rate of a run, or the sync settings of a stopped one.
 
-With --broker, or the folder RUN of a running `isles up`, this raises the budget while the run goes on, and reopens a
-finished run. Running processes follow it. Start again those that have exited.
+RUN is the folder of `isles up`, running or stopped. For other runs, pass --broker, or --store if the broker is stopped.
 
-With --store, stop all processes first and restart them afterwards; they read the settings from the broker. Every sync
-setting can change except the number of fragments. Pending contributions are still merged, workers resume from their
-checkpoints, and earlier versions can still be replayed.
+The budget and the learning rate can change while the run goes on, and running processes follow them. A larger budget
+reopens a finished run. Start again the processes that have exited.
 
-For a stopped run of `isles up`, pass the new settings to `isles up` instead.
+For sync settings, stop all processes first and restart them afterwards. Every one can change except the number of
+fragments. Pending contributions are still merged, workers resume from their checkpoints, and earlier versions can still
+be replayed.
 """
 
 
@@ -53,7 +55,7 @@ def build(name: str) -> click.Command:
             ["--run-dir"],
             type=click.Path(path_type=Path),
             metavar="DIR",
-            help="Use the broker of the `isles up` running there.",
+            help="The run folder of `isles up`.",
         ),
         click.Option(
             ["--timeout"], default=30.0, type=Timeout(), show_default=True, metavar="SECONDS", help="How long to wait."
@@ -66,6 +68,13 @@ def build(name: str) -> click.Command:
             help="The store folder or index URL of the stopped broker.",
         ),
         *setting_options("run", "Run", own="change", only=("tokens", "rounds")),
+        # Not a setting: the file or variable that started the run must not undo a later change.
+        HeadedOption(
+            ["--learning-rate", "--lr"],
+            heading="Run",
+            metavar="X",
+            help="New peak learning rate of the built-in trainer. The schedule keeps its shape.",
+        ),
         *setting_options("sync", "Synchronisation", own="change"),
         *shared_options(),
         set_option(),
@@ -83,6 +92,7 @@ def _change(
     key: Path | None,
     run_dir: Path | None,
     timeout: float,
+    learning_rate: str | None,
 ) -> int:
     is_running = broker is not None or run_dir is not None
     if store is None and not is_running:
@@ -94,7 +104,14 @@ def _change(
     requested = load_config(SECTIONS, file=config_file, stated=stated, assignments=assignments)
     check_changeable(assignments)
     requested = replace(requested, stated={name: one for name, one in requested.stated.items() if name != "run.epochs"})
-    if store is not None:
+    if learning_rate is not None:
+        rate = Override(LEARNING_RATE, learning_rate, "the flag --learning-rate")
+        requested = replace(requested, stated={**requested.stated, LEARNING_RATE: rate})
+    folder = RunFolder(run_dir) if run_dir is not None and broker is None else None
+    if folder is not None and folder.store.is_dir() and not folder.is_locked():
+        with folder:  # so that no `isles up` starts in between
+            record, changes, outdated = change_stopped(folder.store, requested)
+    elif store is not None:
         record, changes, outdated = change_stopped(store, requested)
     else:
         record, changes, outdated = change_running(find_endpoint(broker, key, run_dir), requested, timeout)

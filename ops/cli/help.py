@@ -66,7 +66,7 @@ SHORT_HELP: Final = {
     "history": ShortHelp("isles history runs/demo --fragment 0 --last 20"),
     "change": ShortHelp(
         "isles change --broker tcp://127.0.0.1:7700 --tokens 10M",
-        "--broker --key --store --tokens --rounds --sync.interval-steps --config --set",
+        "--broker --key --store --tokens --rounds --learning-rate --sync.interval-steps --config --set",
     ),
     "store": ShortHelp("isles store copy runs/demo backups/demo"),
     "store adopt": ShortHelp("isles store adopt postgresql://isles@new-db/runs"),

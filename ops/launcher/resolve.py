@@ -6,7 +6,15 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from isles.ops.admin.reconfigure import Changes, changed, check_budget, differences, read_record
+from isles.ops.admin.reconfigure import (
+    LEARNING_RATE,
+    Changes,
+    changed,
+    check_budget,
+    differences,
+    read_record,
+    with_stated_rate,
+)
 from isles.ops.chaos.plan import Plan
 from isles.ops.chaos.target_list import TargetList, targets_of
 from isles.ops.hosts.logins import Logins
@@ -155,13 +163,14 @@ def _merge_settings(
 def _change_run(
     request: StartRequest, config: Config, record: RunRecord, budget: Budget
 ) -> tuple[Config, RunRecord, Changes]:
-    """Return the settings and the record of a stored run with the requested budget and sync settings."""
+    """Return the settings and the record of a stored run with the requested budget, rate and sync settings."""
     if "run.epochs" in config.stated:
         if record.tokens_per_epoch:  # the run may still wait for its sites
             record = record.model_copy(update={"epochs": config.section("run", RunSettings).epochs})
         config = with_token_budget(config, budget)
         check_budget(record, config)
     new_record = changed(record, config.section("sync", SyncSettings), budget, request.config.stated_in("sync"))
+    new_record = with_stated_rate(new_record, request.config.stated.get(LEARNING_RATE))
     return config, new_record, differences(record, new_record)
 
 

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from isles.brokers.settings import BrokerSettings
 from isles.ops.admin.reconfigure import (
+    LEARNING_RATE,
     check_budget,
     record_overrides,
 )
@@ -59,6 +60,7 @@ def merge_with_stored(folder: RunFolder, requested: Config, record: RunRecord | 
     changed_keys = dict(_fixed_setting_changes(stored, requested, record))
     if record is None:
         return _merge_unstarted(stored, requested, is_changed=bool(changed_keys))
+    changed_keys.pop(LEARNING_RATE, None)
     for key, (old, new) in changed_keys.items():
         raise ConfigError(
             f"{requested.stated[key].source}: {key} is {old!r} in the run of {folder.path} and cannot become {new!r} "

@@ -69,6 +69,12 @@ def model_card(
     if EXPORTS_FOLDER in settings:  # a custom task records only the settings that were given
         names = [name for name in names if name in settings]
     rows |= {f"`{name}`": str(settings.get(name, implied(name))) for name in names}
+    if record.rate_changes:
+        rates = [
+            rows.get("`learning_rate`", "set by the task"),
+            *(change.learning_rate for change in record.rate_changes),
+        ]
+        rows["`learning_rate`"] = ", then ".join(map(str, rates))
     with_lora = "A LoRA adapter" if is_adapter else "A model with a merged LoRA adapter"
     kind = with_lora if settings.get("lora_rank") else "A new model" if is_new else "A fully fine-tuned model"
     lines = ["---", *(f"{key}: {json.dumps(value)}" for key, value in header.items() if value), "---", ""]

@@ -15,6 +15,7 @@ import math
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any, Final
 
 from torch import Tensor, nn
@@ -212,11 +213,19 @@ class Trainer:
 
     # ------------------------------------------------------------------------------------------------- the inner step
 
+    @cached_property
+    def _first_peak(self) -> float:
+        """The highest rate of the task's schedule. That of a custom task may have only `at`."""
+        schedule = self._task.schedule
+        return getattr(schedule, "peak", 0.0) or max(schedule.at(permille / 1000) for permille in range(1001))
+
     def _set_learning_rate(self) -> float:
         schedule = self._task.schedule
         if getattr(schedule, "has_fixed_warmup", False) and (record := self._learner.record).past_budgets:
             schedule = schedule.extended(record.budget.amount / record.past_budgets[0].amount)
         rate = schedule.at(self._learner.progress)
+        if (change := self._learner.record.last_rate_change) is not None:
+            rate = change.learning_rate * (rate / self._first_peak)
         for group, share in zip(self._optimizer.param_groups, self._rate_fractions, strict=True):
             if isinstance(group.get("lr"), Tensor):
                 group["lr"].fill_(rate * share)
