@@ -529,6 +529,8 @@ class Totals(Part):
     """Payload bytes of all published updates, each counted once."""
     unused: Count = 0
     """Contributions that came too late for the run's end or for a rollback. They are not counted in `rejected`."""
+    examples_missed: Count = 0
+    """In a finished run of whole epochs: an estimate of the examples whose place in the budget went to repeats."""
 
 
 class WarningInfo(Part):
@@ -830,6 +832,14 @@ class Progress(Message):
     """The learner is validating the global model, so a pause in its steps is no cause for an alert."""
     unpaced_step_seconds: NotNegative = 0.0
     """`step_seconds` without the waits for other sites. 0 if the learner takes no part in pacing."""
+    is_not_finite: bool = False
+    """The learner keeps computing NaN or infinity, so its steps yield no work."""
+    checkpoint_error: Text = ""
+    """Why its last checkpoint could not be written. Empty if it was."""
+    examples_repeated: Count = 0
+    """Examples that it trained on out of turn, to fill a budget of whole epochs."""
+    tokens_repeated: Count = 0
+    """The tokens of those examples."""
 
 
 class Alive(Message):
@@ -854,6 +864,8 @@ class Leave(Message):
     """Client -> broker: end the session and release its leases. Answered by DONE."""
 
     tag = 7
+    untrained: Annotated[dict[Count, tuple[Count, Count]], Field(max_length=SHARDS_MAX)] = {}
+    """Data shard -> the cursors between which this learner computed only NaN. Others should read that data again."""
 
 
 # ------------------------------------------------------------------------------------------------------- contributing

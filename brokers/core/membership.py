@@ -5,7 +5,8 @@ liveness are stored in the index; after a broker restart, a held lease lasts one
 
 Heartbeats continue while a training thread hangs. A live learner whose step count stands still is therefore marked as
 stalled, and nothing waits for it until it steps again. It may only have paused, so its contributions are still merged,
-and it keeps its shards until another learner runs out of data.
+and it keeps its shards until another learner runs out of data. Nothing waits either for a learner that keeps computing
+NaN. When that one leaves, the data that it read goes back to the others.
 
 The index keeps every learner ever seen. Only active learners (live, recently seen or with pending work) stay in memory.
 The rest are archived ("dormant" in the index) until they return, since a run may see months of machine churn.
@@ -74,6 +75,8 @@ class _Learner:
     """Time from `stepped_at` to the last PROGRESS. Silence after that says nothing about the training thread."""
     is_stalled: bool = False
     is_validating: bool = False
+    is_not_finite: bool = False
+    checkpoint_error: str = ""
     is_starting: bool = False
     """Whether this incarnation has a broker-assigned ID and has sent no heartbeat yet."""
     has_lost_shards: bool = False
@@ -122,6 +125,8 @@ class Membership:
         self._index = index
         self._lease_seconds = lease_seconds
         self._num_shards = self._num_shards_created = num_shards
+        self._rewound: dict[int, int] = {}
+        """Shard -> the end of the last data that was taken back from a learner that computed NaN."""
         index.create_shards(num_shards)
         work = index.active_work()
         self._learners = {
@@ -185,6 +190,7 @@ class Membership:
         is_spent = message.privacy is not None and message.privacy.is_spent
         known.unpaced_step_seconds = 0.0 if is_spent else message.unpaced_step_seconds
         known.costs, known.uses_muon = message.costs, message.uses_muon
+        known.is_not_finite, known.checkpoint_error = message.is_not_finite, message.checkpoint_error
         if known.measured_at is None:
             known.measured_at, known.measured_tokens, known.tokens_per_second = now, known.tokens, 0.0
             return
@@ -222,18 +228,36 @@ class Membership:
         """`stalled`, without the learners that have paused for a validation."""
         return {name: seconds for name, seconds in self.stalled.items() if not self._learners[name].is_validating}
 
+    @property
+    def not_finite(self) -> frozenset[str]:
+        """The live learners that keep computing NaN or infinity."""
+        return frozenset(name for name, known in self._learners.items() if known.is_live and known.is_not_finite)
+
+    @property
+    def _unproductive(self) -> frozenset[str]:
+        """The live learners from which no work is expected."""
+        return self.not_finite.union(self.stalled)
+
+    @property
+    def checkpoint_errors(self) -> dict[str, str]:
+        """The live learners whose last checkpoint failed, each with the reason."""
+        learners = self._learners.items()
+        return {name: known.checkpoint_error for name, known in learners if known.is_live and known.checkpoint_error}
+
     def is_working(self, learner: str) -> bool:
-        """Return whether a learner is live, and neither draining nor hung."""
+        """Return whether a learner is live, and neither draining, hung nor computing NaN."""
         known = self._learners.get(learner)
-        if known is None or not known.is_live or known.is_draining:
+        if known is None or not known.is_live or known.is_draining or known.is_not_finite:
             return False
         return known.is_validating or not known.is_stalled
 
     def workload(self, learner: str, num_fragments: int, num_shards: int) -> Workload:
         """Count the run's merged and unmerged work for a learner whose data set has `num_shards` shards."""
-        peers = self.live - {learner, *self.stalled}
+        peers = self.live - {learner, *self._unproductive}
         num_training = sum(not self._learners[name].is_draining for name in peers)
         is_idle = not num_training and self._wake(learner).is_draining
+        if is_idle and self.not_finite and learner not in self.not_finite:
+            is_idle = False  # data may come back, so it is too early to repeat any
         return Workload(
             tokens_merged=min(COUNT_MAX, self.work.merged(num_fragments)),
             tokens_own=min(COUNT_MAX, self.work.unmerged([learner])),
@@ -269,10 +293,10 @@ class Membership:
 
     @property
     def training(self) -> frozenset[str]:
-        """The live learners that have taken a step since starting and are neither draining nor stalled."""
+        """The live learners that have taken a step since starting and are not draining, stalled or computing NaN."""
         return frozenset(
             name for name, one in self._learners.items() if one.is_live and one.steps and not one.is_draining
-        ).difference(self.stalled)
+        ).difference(self._unproductive)
 
     def unpaced_step_seconds(self, heard_after: float) -> dict[str, float]:
         """Return the step times without waits of the training learners that were heard after this time."""
@@ -392,18 +416,18 @@ class Membership:
 
         These are the live learners, the contributors and the most recently seen learner, which gives the outer the
         time. Once no live learner is training, learners that left while draining are included and count as present.
-        A stalled learner is reported as not live, so that outers of any version stop waiting for it.
+        One that is stalled or computes NaN is reported as not live, so that outers of any version stop counting it.
         """
         if not self._learners:
             return ()
-        stalled = self.stalled
-        live = self.live.difference(stalled)
+        unproductive = self._unproductive
+        live = self.live - unproductive
         last = max(self._learners, key=lambda name: self._learners[name].last_seen_unix)
         drained: set[str] = set()
         if all(self._learners[name].is_draining for name in live):
             drained = {name for name, one in self._learners.items() if one.is_draining}
         infos = self._infos(live | drained | {last} | self._learners.keys() & set(contributors))
-        return tuple(info.changed(is_live=False) if info.learner in stalled else info for info in infos)
+        return tuple(info.changed(is_live=False) if info.learner in unproductive else info for info in infos)
 
     def _infos(self, learners: Collection[str]) -> tuple[LearnerInfo, ...]:
         if len(learners) > LEARNERS_MAX:  # relays may forward work of more learners than fit in a message
@@ -540,6 +564,20 @@ class Membership:
             self._free_shards(self.stalled.keys() - {learner})
         free = self._index.free_shards(group.num_wanted - num_held, group.end, group.first, cursor_max)
         self._index.put_shard_holder(free, learner)
+
+    def take_back(self, learner: str, untrained: dict[int, tuple[int, int]]) -> None:
+        """Let others read the data on which a departed learner computed NaN, unless its next pass has begun.
+
+        The data may be the cause, and must not end one learner after another. So it does not come back a second time
+        from a learner that trained well until it got there, or from the only one.
+        """
+        incarnation = self._wake(learner).incarnation
+        if self.num_active == 1 or any(row.id.incarnation == incarnation for row in self._index.rows_of(learner)):
+            untrained = {shard: span for shard, span in untrained.items() if span[0] >= self._rewound.get(shard, 0)}
+        self._rewound |= {shard: end for shard, (_, end) in untrained.items() if shard < self._num_shards_created}
+        idle = sorted(name for name in self.live if self._learners[name].is_draining)  # they hold only spent shards
+        for holder in ("", *idle):
+            self._index.rewind_shards(holder, untrained)
 
     def _free_shards(self, learners: Collection[str]) -> None:
         for name in sorted(learners):

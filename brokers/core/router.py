@@ -331,11 +331,15 @@ class Router:
         self.state.recorder.flush(self.state.now, self.state.unix)
 
     def _check_stalls(self) -> list[Log]:
-        """Detect hung learners, except in a deterministic run, whose only learner blocks while it awaits a version."""
+        """Detect faulty learners. That of a deterministic run blocks while it awaits a version, which is no stall."""
         state, membership = self.state, self.state.membership
         if (overdue := membership.overdue) and state.record is not None and not state.record.sync.is_deterministic:
             membership.mark_stalled(overdue)
-        return state.alerts.record_stalls(membership.hung, membership.live, state.unix)
+        return [
+            *state.alerts.record_stalls(membership.hung, membership.live, state.unix),
+            *state.alerts.record_not_finite(membership.not_finite, membership.training, state.unix),
+            *state.alerts.record_checkpoint_errors(membership.checkpoint_errors, membership.training, state.unix),
+        ]
 
     def _poll_alerts(self, event: Tick) -> list[Log]:
         """Update the alerts that no message triggers."""

@@ -16,6 +16,7 @@ from isles.brokers.core.events import (
 from isles.brokers.core.replies import joined_log, log, reply, respond
 from isles.brokers.core.sessions import Session
 from isles.brokers.core.state import State
+from isles.brokers.monitoring.status import count_repeats
 from isles.proto.automatic import (
     ADAPTIVE_WHITENING,
     AUTO_CODEC,
@@ -280,6 +281,7 @@ def handle_progress(state: State, session: Session, arrival: MessageArrived, mes
     membership, has_lost_shards, workload = state.membership, False, None
     if session.role == "worker":
         membership.progress(session.id, message, state.now)
+        count_repeats(state.index, session.incarnation, message)
         if not session.has_left:
             state.recorder.beat(session.id, message, state.now, state.unix)
         has_lost_shards = membership.has_lost_shards(session.id)
@@ -311,13 +313,15 @@ def _validates_for_site(state: State, session: Session) -> bool:
     return reporter == session.id or not state.membership.is_working(reporter)
 
 
-def handle_leave(state: State, session: Session, arrival: MessageArrived, _: Leave) -> list[Instruction]:
+def handle_leave(state: State, session: Session, arrival: MessageArrived, message: Leave) -> list[Instruction]:
     """Handle LEAVE: release the client's leases immediately. Idempotent."""
     if session.has_left:
         return reply(arrival, Done())
     session.has_left = True
     if session.role == "worker":
         state.membership.leave(session.id)
+        if message.untrained:
+            state.membership.take_back(session.id, message.untrained)
     if session.role == "outer":
         state.leases.release(session.id, session.incarnation)
     if session.role == "relay":

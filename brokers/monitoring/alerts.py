@@ -107,11 +107,8 @@ class Alerts:
 
     def record_stalls(self, stalled: Mapping[str, float], live: Collection[str], unix: float) -> list[Log]:
         """Keep one alert for each learner in `stalled`, which maps it to its seconds without a step."""
-        name, logs = "learner.stalled", []
-        for learner in [subject for event, subject in self._active if event == name and subject not in stalled]:
-            ended = self._end(name, learner, "learner.resumed", learner=learner)
-            if learner in live:  # a departure has already been logged
-                logs += ended
+        name = "learner.stalled"
+        logs = self._end_others(name, "learner.resumed", stalled, live)
         for learner, seconds in stalled.items():
             text = (
                 f"Learner {learner} sends heartbeats but takes no steps, so rounds go on without it until it steps "
@@ -119,6 +116,39 @@ class Alerts:
                 "Learner.flush()."
             )
             logs += self._begin(name, learner, text, unix, learner=learner, seconds=round(seconds, 1))
+        return logs
+
+    def record_not_finite(self, learners: Collection[str], training: Collection[str], unix: float) -> list[Log]:
+        """Keep one alert for each of the `learners`, which keep computing NaN or infinity."""
+        name = "learner.not_finite"
+        logs = self._end_others(name, "learner.recovered", learners, training)
+        for learner in sorted(learners):
+            text = (
+                f"Learner {learner} keeps computing NaN or infinity, so rounds go on without it. If the others train "
+                "well, check its device. Otherwise lower the learning rate, or check the data."
+            )
+            logs += self._begin(name, learner, text, unix, learner=learner)
+        return logs
+
+    def record_checkpoint_errors(self, errors: Mapping[str, str], training: Collection[str], unix: float) -> list[Log]:
+        """Keep one alert for each learner in `errors`, which maps it to the reason why its checkpoint failed."""
+        name = "checkpoint.failing"
+        logs = self._end_others(name, "checkpoint.recovered", errors, training)
+        for learner, error in errors.items():
+            text = (
+                f"Learner {learner} cannot write its checkpoint, so a restart would lose its recent work. Free space "
+                f"in its checkpoint folder, or check that disk. The error: {error:.300}"
+            )
+            logs += self._begin(name, learner, text, unix, learner=learner)
+        return logs
+
+    def _end_others(self, name: str, ending: str, affected: Collection[str], present: Collection[str]) -> list[Log]:
+        """End this alert for the learners that are no longer affected."""
+        logs = []
+        for learner in [subject for event, subject in self._active if event == name and subject not in affected]:
+            ended = self._end(name, learner, ending, learner=learner)
+            if learner in present:  # a departure has already been logged
+                logs += ended
         return logs
 
     def _check_participation(

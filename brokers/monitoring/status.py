@@ -16,6 +16,7 @@ from isles.proto.messages import (
     LearnerInfo,
     LeaseInfo,
     Limits,
+    Progress,
     RelayInfo,
     Status,
     StoreInfo,
@@ -31,6 +32,8 @@ REPORTS_MAX: Final = 4096
 REPORTS_BYTES_MAX: Final = HEADER_BYTES_MAX // 4
 """Size limit for those reports, so that the reply always fits in a header."""
 BYTES_DOWN_COUNTER: Final = "bytes_down"
+EXAMPLES_REPEATED_COUNTER: Final = "examples_repeated"
+TOKENS_REPEATED_COUNTER: Final = "tokens_repeated"
 
 
 def make_status(
@@ -55,6 +58,8 @@ def make_status(
     """Build the status. Call inside one index transaction."""
     heads = index.heads()
     totals, progress = measure_progress(index, record, heads, tokens_produced)
+    if record is not None and record.budget.tokens and progress >= 1:
+        totals = totals.changed(examples_missed=_count_missed(index, totals.tokens_merged - record.budget.tokens))
     return Status(
         run="" if record is None else record.run,
         broker_incarnation=broker_incarnation,
@@ -77,6 +82,22 @@ def make_status(
         relays=relays,
         sync=None if record is None else make_sync_info(record, heads),
     )
+
+
+def count_repeats(index: Index, incarnation: str, progress: Progress) -> None:
+    """Add the repeats that a learner has not reported before, also to an earlier broker, to the run's counters."""
+    counts = {EXAMPLES_REPEATED_COUNTER: progress.examples_repeated, TOKENS_REPEATED_COUNTER: progress.tokens_repeated}
+    for name, count in counts.items():
+        if count and (gained := count - index.counter(f"{name}/{incarnation}")) > 0:
+            index.add_to_counter(f"{name}/{incarnation}", gained)
+            index.add_to_counter(name, gained)
+
+
+def _count_missed(index: Index, tokens_over_budget: float) -> int:
+    """Estimate the examples that the model lacks. Each repeat within a budget of whole epochs has displaced one."""
+    if (tokens := index.counter(TOKENS_REPEATED_COUNTER)) <= max(0.0, tokens_over_budget):
+        return 0
+    return min(COUNT_MAX, round(index.counter(EXAMPLES_REPEATED_COUNTER) * (1 - tokens_over_budget / tokens)))
 
 
 def make_sync_info(record: RunRecord, heads: Sequence[VersionInfo]) -> SyncInfo | None:

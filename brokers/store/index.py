@@ -281,6 +281,9 @@ class Index(Protocol):
     def advance_shards(self, learner: str, cursor: dict[int, int]) -> None:
         """Advance the cursors of the shards that the learner holds. Cursors never decrease."""
 
+    def rewind_shards(self, holder: str, ranges: dict[int, tuple[int, int]]) -> None:
+        """Free the shards of `holder` whose cursors are within their ranges, and move those to the ranges' starts."""
+
     def num_shards_of(self) -> dict[str, int]: ...
 
     # reports

@@ -146,5 +146,11 @@ class LearnerTables(Tables):
             [(position, shard, learner, position) for shard, position in cursor.items()],
         )
 
+    def rewind_shards(self, holder: str, ranges: dict[int, tuple[int, int]]) -> None:
+        self._do_for_each(
+            "UPDATE shards SET cursor = ?, holder = '' WHERE shard = ? AND holder = ? AND cursor > ? AND cursor <= ?",
+            [(first, shard, holder, first, end) for shard, (first, end) in ranges.items()],
+        )
+
     def num_shards_of(self) -> dict[str, int]:
         return dict(self._all("SELECT holder, COUNT(*) FROM shards WHERE holder != '' GROUP BY holder"))
