@@ -33,7 +33,8 @@ groups:
 
       - alert: IslesLearnersDown
         expr: >-
-          isles_learners{state=~"silent|stalled|quarantined"} > 0
+          (isles_learners{state=~"stalled|quarantined"} > 0
+          or isles_learners{state="silent"} > 0 unless on (run) isles_finding{name="learner.silent", level="info"} == 1)
           unless ignoring (region, state) isles_progress_ratio >= 1
         for: 5m
         labels: {severity: warning}
@@ -76,7 +77,7 @@ groups:
       - alert: IslesRunNeedsAttention
         expr: >-
           isles_finding{level="warning",
-          name!~"learner.(silent|stalled|quarantined)|store.(deletes_refused|damaged)|standby.lost|validation..*"} == 1
+          name!~"learner.(silent|stalled|not_finite|quarantined)|store.(deletes_refused|damaged)|standby.lost|validation..*"} == 1
         for: 5m
         labels: {severity: warning}
         annotations:

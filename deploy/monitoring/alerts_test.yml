@@ -66,6 +66,8 @@ tests:
     input_series:
       - {series: 'isles_learners{run="bad", region="eu", state="silent"}', values: 2x10}
       - {series: 'isles_learners{run="good", region="eu", state="left"}', values: 2x10}
+      - {series: 'isles_learners{run="churning", region="eu", state="silent"}', values: 2x10}
+      - {series: 'isles_finding{run="churning", level="info", name="learner.silent"}', values: 1x10}
       - {series: 'isles_learners{run="restarting", region="eu", state="silent"}', values: 0x8 1 1}
       - {series: 'isles_learners{run="finished", region="eu", state="silent"}', values: 2x10}
       - {series: 'isles_progress_ratio{run="bad"}', values: 0.5x60}

@@ -19,6 +19,8 @@ TEMPLATES: Final = {
     "learner.returned": "Learner {learner} is back after {silent_seconds} s of silence.",
     "learner.expired": "Learner {learner} lost its lease after {silent_seconds} s of silence.",
     "learner.resumed": "Learner {learner} takes steps again.",
+    "learner.recovered": "Learner {learner} computes finite values again.",
+    "checkpoint.recovered": "Learner {learner} writes checkpoints again.",
     "learner.caught_up": "Learner {learner} contributes in time again.",
     "learner.accompanied": "Learner {learner} is no longer the only contributor.",
     "learner.quarantined": "Learner {learner} is quarantined after {num_rejected} rejections: {reason}",

@@ -26,6 +26,8 @@ FIRST_ROUND_SECONDS: Final = 900.0
 """The same limit while no cycle has been measured."""
 REJECTION_SECONDS: Final = 600.0
 """How long a rejection is listed."""
+SHRUNK_FRACTION: Final = 0.5
+"""Silent learners are a warning if at most this share of the earlier number still works. Otherwise they are churn."""
 DATA_WAIT_MAX: Final = 0.1
 DATA_WAIT_STEPS_MIN: Final = 100
 """A learner's share of time spent waiting for data is reported above `DATA_WAIT_MAX`, after this many steps."""
@@ -57,6 +59,7 @@ def assess(view: RunView, status: Status, trends: Trends, losses: LossTrend) -> 
     blockers = list(_missing_processes(view, status))
     problems = [
         *validation,
+        *_silent_learners(view, status),
         *_learner_problems(view),
         *_data_problems(view),
         *(one for one in alerts if one not in outages),
@@ -170,13 +173,24 @@ def _site_problems(view: RunView) -> Iterator[Finding]:
         yield Finding("validation.not_finite", "warning", text, remedy, names)
 
 
+def _silent_learners(view: RunView, status: Status) -> Iterator[Finding]:
+    silent = {learner.learner: learner.last_seen_seconds for learner in view.learners if learner.state == "silent"}
+    if not silent:
+        return
+    names, since = tuple(sorted(silent, key=silent.__getitem__)), view.unix - max(silent.values())
+    text = f"No heartbeat from {_few(names)} for {seconds_text(min(silent.values()))}."
+    earlier = [point.value for point in view.history.learners if point.unix <= since]
+    later = [point.value for point in view.history.learners if point.unix > since]
+    num_before = max([*earlier[-1:], *later, sum(info.is_live for info in status.learners)])
+    if sum(region.num_working for region in view.regions) > SHRUNK_FRACTION * num_before:
+        yield Finding("learner.silent", "info", text, "The other learners go on.", names, since)
+    else:
+        remedy = "Check the machine and its link, and restart the worker. Any other learners go on without it."
+        yield Finding("learner.silent", "warning", text, remedy, names, since)
+
+
 def _learner_problems(view: RunView) -> Iterator[Finding]:
     learners = view.learners
-    if silent := {one.learner: one.last_seen_seconds for one in learners if one.state == "silent"}:
-        names = tuple(silent)
-        text = f"No heartbeat from {_few(names)} for {seconds_text(min(silent.values()))}."
-        remedy = "Check the machine and its link, and restart the worker. Any other learners go on without it."
-        yield Finding("learner.silent", "warning", text, remedy, names, view.unix - max(silent.values()))
     if names := tuple(one.learner for one in learners if one.state in WORKING_STATES and LOSS_METRIC in one.not_finite):
         remedy = "Lower the learning rate, or check the data and the precision."
         yield Finding("loss.not_finite", "warning", f"The loss of {_few(names)} is NaN or infinite.", remedy, names)

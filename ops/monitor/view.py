@@ -16,7 +16,7 @@ Verdict = Literal["healthy", "warning", "critical", "waiting", "finished", "stop
 """`warning`: the run advances, but needs attention. `critical`: it does not advance. `waiting`: it has not begun."""
 
 LearnerState = Literal["starting", "training", "draining", "stalled", "silent", "quarantined", "left", "gone"]
-"""`stalled`: heartbeats without steps. `silent`: no heartbeats. `left`: a clean exit. `gone`: silent for a long time,
+"""`stalled`: heartbeats without work. `silent`: no heartbeats. `left`: a clean exit. `gone`: silent for a long time,
 or absent for an unknown reason.
 """
 WORKING_STATES: Final[frozenset[LearnerState]] = frozenset({"starting", "training", "draining"})

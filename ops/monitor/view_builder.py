@@ -175,7 +175,7 @@ def _state(info: LearnerInfo, presence: str, alerts: Collection[tuple[str, str]]
         if status.unix - info.last_seen_unix > GONE_SECONDS or presence not in ("silent", "joined"):
             return "gone"
         return "silent" if presence == "silent" else "starting"  # heartbeats begin once the model is loaded
-    if ("learner.stalled", info.learner) in alerts:
+    if ("learner.stalled", info.learner) in alerts or ("learner.not_finite", info.learner) in alerts:
         return "stalled"
     if info.is_draining:
         return "draining"

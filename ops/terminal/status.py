@@ -44,8 +44,11 @@ STYLES: Final = {
     **dict.fromkeys(("critical", "error", "unreachable", "silent", "quarantined"), "red"),
     **dict.fromkeys(("left", "gone"), "dim"),
 }
-STATE_ORDER: Final = {"silent": -1, "stalled": -1, "quarantined": -1, "left": 1, "gone": 1}
-"""Puts learners with a problem first on a screen that may not fit all."""
+PROBLEM_STATES: Final = frozenset({"stalled", "quarantined"})
+VANISHED_STATES: Final = frozenset({"silent", "left", "gone"})
+VANISHED_SHOWN: Final = 3
+ENDED_SHOWN: Final = 16
+"""Rows for the learners that vanished last: `VANISHED_SHOWN` beside live ones, and `ENDED_SHOWN` if none is left."""
 COLUMNS: Final[dict[str, Callable[[LearnerView], str]]] = {
     "region": lambda one: one.region,
     "learner": lambda one: one.learner,
@@ -76,10 +79,11 @@ def render(view: RunView) -> list[RenderableType]:
     parts += [_finding(one, view) for one in view.health.findings]
     parts += render_sites(view.sites, view.site_mean, is_live=view.is_live and view.progress < 1)
     counters = ("steps", "tokens", "tokens/s", "s/step", "shards", "last seen")
-    parts.append(
-        _learner_table(view.learners, NAME_COLUMNS, counters if view.is_live else ("steps", "tokens", "s/step"))
-    )
-    if reporting := [one for one in view.learners if one.device]:
+    learners, folded = _fold(view.learners)
+    parts.append(_learner_table(learners, NAME_COLUMNS, counters if view.is_live else ("steps", "tokens", "s/step")))
+    if folded:
+        parts.append(_not_shown(folded).append("; --json lists them"))
+    if reporting := [learner for learner in learners if learner.device]:
         parts.append(_learner_table(reporting, ("learner", "device"), ("loss", "lr", "blocked", "contributed")))
     if status.relays:
         parts.append(_relay_table(status, view.unix))
@@ -101,14 +105,30 @@ def render_screen(view: RunView, console: Console) -> list[RenderableType]:
     top: list[RenderableType] = [*_headline(view), *_one_line(_metric_lines(view)), *findings]
     top += _sites_on_screen(view, console, console.height - _height(top, console))
     height = console.height - TABLE_HEAD_LINES - 1 - _height(top, console)
-    num_events = min(len(view.events), max(height // 3, height - len(view.learners), 0))
-    learners = sorted(view.learners, key=lambda one: STATE_ORDER.get(one.state, 0))
+    learners, folded = _fold(view.learners)
+    num_events = min(len(view.events), max(height // 3, height - len(learners) - bool(folded), 0))
     bottom = list(map(_event, view.events[len(view.events) - num_events :]))
-    if len(learners) > height - num_events:
+    if folded or len(learners) > height - num_events:
         num_shown = max(0, height - num_events - 1)
-        learners, hidden = learners[:num_shown], Counter(one.state for one in learners[num_shown:])
-        bottom.insert(0, Text("not shown: " + ", ".join(f"{num} {state}" for state, num in hidden.items()), "dim"))
+        bottom.insert(0, _not_shown([*learners[num_shown:], *folded]))
+        learners = learners[:num_shown]
     return [*top, _widest_table(learners, console), *_one_line(bottom)]
+
+
+def _fold(learners: Sequence[LearnerView]) -> tuple[list[LearnerView], list[LearnerView]]:
+    """Return the learners that get a row, and the rest. Live ones come first, starting with those that have a fault."""
+    live = [learner for learner in learners if learner.state not in VANISHED_STATES]
+    live.sort(key=lambda learner: learner.state not in PROBLEM_STATES)
+    vanished = [learner for learner in learners if learner.state in VANISHED_STATES]
+    num_shown = VANISHED_SHOWN if live else ENDED_SHOWN
+    if len(vanished) > num_shown:
+        vanished.sort(key=lambda learner: learner.last_seen_seconds)
+    return [*live, *vanished[:num_shown]], vanished[num_shown:]
+
+
+def _not_shown(learners: Iterable[LearnerView]) -> Text:
+    counts = Counter(learner.state for learner in learners)
+    return Text("not shown: " + ", ".join(f"{num} {state}" for state, num in counts.items()), "dim")
 
 
 def _sites_on_screen(view: RunView, console: Console, lines_left: int) -> list[RenderableType]:

@@ -6,9 +6,22 @@ import { ago, amount, counted, duration, number, percent, rate } from "./format.
 const TONES = { silent: "bad", quarantined: "bad", stalled: "warn", training: "good", starting: "info", draining: "info" };
 const RANKS = { bad: 0, warn: 1, good: 2, info: 2, idle: 3 };
 const ROWS = 16; // shared by the regions until one is expanded: about one screen
+const VANISHED_ROWS = 3; // for the learners of a region that vanished last, while any learner is live
+const hasVanished = (learner) => ["silent", "left", "gone"].includes(learner.state);
+const isDeserted = (region) => region.learners.every(hasVanished);
 const byName = new Intl.Collator("en", { numeric: true }).compare;
 const hasDiverged = (learner) => learner.not_finite.includes("loss");
-const tone = (learner) => (learner.state === "training" && hasDiverged(learner) ? "warn" : (TONES[learner.state] ?? "idle"));
+
+// Whether a learner is counted in "3 of 4 working". A silent one is not while the losses are ordinary churn.
+export function isExpected(learner, state) {
+  if (learner.state !== "silent") return !hasVanished(learner);
+  return !state.health.findings.some(({ name, level }) => name === "learner.silent" && level === "info");
+}
+
+function tone(learner) {
+  if (!isExpected(learner, shown)) return "idle";
+  return learner.state === "training" && hasDiverged(learner) ? "warn" : (TONES[learner.state] ?? "idle");
+}
 
 // Heading, classes and text. Narrow screens hide the `wide` and then the `medium` columns.
 const COLUMNS = [
@@ -39,7 +52,8 @@ table.addEventListener("click", ({ target }) => {
 export function showLearners(state) {
   shown = state;
   const head = h("tr", {}, COLUMNS.map(([label, classes]) => h("th", { scope: "col", class: classes.replace("state", "") }, label)));
-  const bodies = state.regions.map((region) => regionBody(region, state)).filter(Boolean);
+  const regions = state.regions.toSorted((a, b) => isDeserted(a) - isDeserted(b));
+  const bodies = regions.map((region) => regionBody(region, state)).filter(Boolean);
   const empty = h("tbody", { class: "muted" }, fullRow(filter.value ? "No learner matches." : "No learner has joined yet."));
   update(table, h("thead", {}, head), bodies.length ? bodies : empty);
 }
@@ -53,19 +67,21 @@ const fullRow = (content) => h("tr", {}, h("td", { colspan: COLUMNS.length }, co
 
 function regionBody(region, state) {
   const all = region.learners.toSorted((a, b) => byName(a.learner, b.learner));
-  const found = all
-    .filter((one) => matches(filter, one.learner, one.region, one.state, one.device))
-    .sort((a, b) => RANKS[tone(a)] - RANKS[tone(b)]);
+  const found = all.filter((one) => matches(filter, one.learner, one.region, one.state, one.device));
   if (filter.value && !found.length) return null;
-  const problems = found.filter((one) => RANKS[tone(one)] < RANKS.good).length;
+  const live = found.filter((learner) => !hasVanished(learner)).sort((a, b) => RANKS[tone(a)] - RANKS[tone(b)]);
+  const vanished = found.filter(hasVanished).sort((a, b) => a.last_seen_seconds - b.last_seen_seconds);
+  const problems = live.filter((one) => RANKS[tone(one)] < RANKS.good).length;
   const limit = Math.max(2, Math.ceil(ROWS / state.regions.length), Math.min(problems, ROWS));
-  const isLong = found.length > limit + 1;
+  const vanishedLimit = filter.value || state.regions.every(isDeserted) ? limit : VANISHED_ROWS;
+  const few = [...live.slice(0, limit), ...vanished.slice(0, vanishedLimit)];
+  const isLong = found.length > few.length + 1;
   const isFolded = isLong && !expanded.has(region.region);
   const row = (one) => h("tr", { class: tone(one), "data-learner": one.learner },
     COLUMNS.map(([, classes, text]) => h("td", { class: classes }, text(one, state))));
   return h("tbody", {},
     regionHeading(region, all),
-    (isFolded ? found.slice(0, limit) : found).map(row),
+    (isFolded ? few : [...live, ...vanished]).map(row),
     isLong && fullRow(h("button", { class: "more", "data-expand": region.region }, isFolded ? `Show all ${found.length}` : "Show fewer")));
 }
 
