@@ -1,4 +1,9 @@
-"""The `Learner` for custom training loops, and the built-in trainer, models and data loading.
+"""The `Learner` library, and the built-in trainer that uses it.
+
+- The library connects any training loop to a run. Start at `learner.py`. Its folders are `session`, `sync`, `comm`,
+  `tensors`, `distributed`, `privacy` and `integrations`.
+- The trainer is the loop that `isles worker` runs. Start at `training/worker.py`. Its folders are `training`, `tasks`,
+  `data`, `models` and `optim`. The library shares the samplers in `data/sampling`.
 
 `Learner` is imported on first use, so that the pure modules of this package load no tensor library.
 """

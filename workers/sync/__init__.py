@@ -1,1 +1,1 @@
-"""The learner's sync state machine, its pending deltas and the executor of its instructions."""
+"""The learner's sync state machine and its pending deltas."""
