@@ -34,7 +34,9 @@ from isles.proto.observability.events import EVENTS
 from isles.workers.learner import Learner
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = sorted([ROOT / "README.md", ROOT / "CONTRIBUTING.md", *(ROOT / "docs").rglob("*.md")])
+PAGES = sorted(
+    [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("benchmarks/**/*.md")]
+)
 HANDWRITTEN_PAGES = [path for path in PAGES if "<!-- Written by `make docs`." not in path.read_text(encoding="utf-8")]
 """Pages that are not generated."""
 
