@@ -99,31 +99,6 @@ class Disk(Protocol):
         """Stop the executor. Idempotent."""
 
 
-class InlineDisk:
-    """Synchronous executor for tests and simulations."""
-
-    def __init__(self, blobs: BlobStore, wake: Callable[[], None]) -> None:
-        self._blobs = blobs
-        self._wake = wake
-        self._events: list[DiskEvent] = []
-
-    def start(self) -> None:
-        """Nothing to start."""
-
-    def submit(self, instruction: DiskInstruction) -> None:
-        event = perform(self._blobs, instruction)
-        if event is not None:
-            self._events.append(event)
-            self._wake()
-
-    def completed(self) -> list[DiskEvent]:
-        events, self._events = self._events, []
-        return events
-
-    def close(self) -> None:
-        """Nothing to end."""
-
-
 class IoThreadPool(Generic[_Instruction, _Done]):
     """Threads with one queue each. `wake` is called when a result is ready."""
 

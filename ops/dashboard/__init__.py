@@ -8,8 +8,3 @@ from typing import Final
 LIBRARIES: Final = ("aiohttp", "plotly", "prometheus_client")
 DEFAULT_HOST: Final = "127.0.0.1"
 DEFAULT_PORT: Final = 7780
-
-
-def is_installed() -> bool:
-    """Return whether the extra `dashboard` is installed, without importing it."""
-    return all(find_spec(name) is not None for name in LIBRARIES)

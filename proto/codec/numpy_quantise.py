@@ -14,7 +14,6 @@ Run-length coded levels are chosen differently, in one pass; see `isles.proto.co
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from functools import lru_cache
 from typing import Final
 
 import numpy as np
@@ -228,15 +227,6 @@ def read_packed(codec: StepCodec, header: PayloadHeader, raw: Buffer) -> Bytes:
         block = int(packed.argmax()) // codec.block_bytes
         raise refusal(f"byte {packed.max()} in block {block} is not a valid level of {codec.name}")
     return packed.reshape(-1, codec.block_bytes)
-
-
-@lru_cache(maxsize=8)
-def level_tables(codec: StepCodec) -> Vector:
-    """Return a read-only table [codes_per_byte, 256] float32 from digit position and packed byte to level."""
-    places = np.arange(codec.codes_per_byte)[:, None]
-    tables = (np.arange(256) // codec.base**places % codec.base - codec.level_max).astype(np.float32)
-    tables.setflags(write=False)
-    return tables
 
 
 def _decode_packed(codec: StepCodec, packed: Bytes, scales: Vector, out: Vector) -> None:

@@ -9,10 +9,21 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from isles.brokers.core.events import AllowListChanged, Event, Instruction, Log, MessageArrived, Publish, Send, Tick
+from isles.brokers.core.events import (
+    AllowListChanged,
+    DiskEvent,
+    DiskInstruction,
+    Event,
+    Instruction,
+    Log,
+    MessageArrived,
+    Publish,
+    Send,
+    Tick,
+)
 from isles.brokers.core.limits import RoutingSettings
 from isles.brokers.core.router import Router
-from isles.brokers.store.blobs import MemoryBlobs
+from isles.brokers.store.blobs import BlobStore, MemoryBlobs
 from isles.brokers.store.io_pool import perform
 from isles.brokers.store.sqlite.index import IN_MEMORY, SqliteIndex
 from isles.proto.auth.keys import AllowList
@@ -31,6 +42,31 @@ from isles.proto.messages import (
     Role,
     Welcome,
 )
+
+
+class InlineDisk:
+    """A disk executor without threads, which performs each instruction at once."""
+
+    def __init__(self, blobs: BlobStore, wake: Callable[[], None]) -> None:
+        self._blobs = blobs
+        self._wake = wake
+        self._events: list[DiskEvent] = []
+
+    def start(self) -> None:
+        """Nothing to start."""
+
+    def submit(self, instruction: DiskInstruction) -> None:
+        event = perform(self._blobs, instruction)
+        if event is not None:
+            self._events.append(event)
+            self._wake()
+
+    def completed(self) -> list[DiskEvent]:
+        events, self._events = self._events, []
+        return events
+
+    def close(self) -> None:
+        """Nothing to end."""
 
 
 def blob_of(data: bytes) -> BlobRef:

@@ -13,7 +13,6 @@ import pytest
 
 from isles.brokers.service import Broker
 from isles.brokers.settings import BrokerSettings
-from isles.brokers.store.io_pool import InlineDisk
 from isles.brokers.store.store import Store
 from isles.outer.merge.compute import compute_version
 from isles.outer.service import Outer
@@ -45,6 +44,7 @@ from isles.proto.observability.logs import ListLogger
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import ManualClock
 from isles.proto.transport.memory import MemoryBroker
+from support.broker_harness import InlineDisk
 
 Vector = npt.NDArray[np.float32]
 _Kind = TypeVar("_Kind", bound=Message)

@@ -13,7 +13,6 @@ import pytest
 from isles.brokers.service import STALLED_SECONDS, Broker, _write_address
 from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.errors import StoreFencedError, StoreUnavailableError
-from isles.brokers.store.io_pool import InlineDisk
 from isles.brokers.store.store import Store
 from isles.proto.client.connection import Connection
 from isles.proto.client.protocol import Answered, Fetched, Refused
@@ -53,7 +52,7 @@ from isles.proto.observability.logs import ListLogger
 from isles.proto.run_record import RunRecord
 from isles.proto.runtime.clock import ManualClock, SystemClock
 from isles.proto.transport.memory import MemoryBroker
-from support.broker_harness import blob_of
+from support.broker_harness import InlineDisk, blob_of
 from support.wait import WAIT_SECONDS
 
 

@@ -12,7 +12,6 @@ import pytest
 from isles.brokers.auth.allow_list import REMIND_SECONDS, AllowListFile
 from isles.brokers.service import Broker
 from isles.brokers.settings import BrokerSettings
-from isles.brokers.store.io_pool import InlineDisk
 from isles.brokers.store.store import Store
 from isles.proto.auth.key_files import ALLOW_LIST_FILE, write_allow_list
 from isles.proto.auth.keys import AllowList
@@ -23,6 +22,7 @@ from isles.proto.messages import AskHeads, Hello, Role
 from isles.proto.observability.logs import ListLogger
 from isles.proto.runtime.clock import ManualClock
 from isles.proto.transport.memory import MemoryBroker
+from support.broker_harness import InlineDisk
 
 Allow = Callable[..., AllowList]
 

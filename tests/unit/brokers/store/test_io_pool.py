@@ -22,9 +22,9 @@ from isles.brokers.core.events import (
     WriteChunk,
 )
 from isles.brokers.store.blobs import FolderBlobs, MemoryBlobs
-from isles.brokers.store.io_pool import DiskThreads, InlineDisk
+from isles.brokers.store.io_pool import DiskThreads
 from isles.proto.errors import StoreError
-from support.broker_harness import blob_of
+from support.broker_harness import InlineDisk, blob_of
 from support.wait import WAIT_SECONDS
 
 DATA = bytes(range(256)) * 64

@@ -14,7 +14,6 @@ from isles.brokers.core.events import DiskEvent, DiskInstruction
 from isles.brokers.service import Broker
 from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.blobs import FolderBlobs
-from isles.brokers.store.io_pool import InlineDisk
 from isles.brokers.store.local.recycling import SPARE_BYTES_MAX
 from isles.brokers.store.store import BLOBS_NAME, INDEX_NAME, Store
 from isles.proto.ids import ContributionId
@@ -53,7 +52,7 @@ from isles.proto.observability.logs import ListLogger
 from isles.proto.run_record import RunRecord
 from isles.proto.runtime.clock import ManualClock
 from isles.proto.transport.interface import Arrival, Bytes
-from support.broker_harness import blob_of
+from support.broker_harness import InlineDisk, blob_of
 from support.crash_states import (
     Acknowledged,
     Operation,
