@@ -93,6 +93,7 @@ class FragmentDriver:
             num_values=manifest.fragments[fragment].num_values,
             num_model_values=manifest.num_values,
             load=resources.load,
+            rollback=record.last_rollback,
         )
         self.timer_at: float | None = None
         self._fragment = fragment
@@ -132,6 +133,8 @@ class FragmentDriver:
         """
         self._idle_since = 0.0
         """Time of the last head change or idle checkpoint."""
+        self._wanted_at = 0
+        """The head at the last checkpoint for a rollback point."""
         self._screenings = ScreeningPipeline(
             fragment,
             record,
@@ -270,6 +273,7 @@ class FragmentDriver:
             self._checkpointer.learn(_checkpoint_of(reply).version)
             self._recover(reply)
             self._checkpoint_if_stalled(reply)
+            self._checkpoint_if_wanted(reply)
         self.handle(events.Listed(reply))
 
     def _handle_reply(self, ask: Any, epoch: int, reply: Message) -> None:
@@ -363,6 +367,13 @@ class FragmentDriver:
 
     def _consider_checkpoint(self) -> None:
         if self._checkpointer.is_due and not self.rounds.is_standing_by:
+            self._checkpointer.begin(self.rounds.epoch)
+
+    def _checkpoint_if_wanted(self, listing: Listing) -> None:
+        """Checkpoint the head for a rollback point. After a failure, wait for the next version."""
+        is_wanted = _checkpoint_of(listing).version < listing.checkpoint_wanted
+        if is_wanted and listing.head.version > self._wanted_at and self._head_state.has(listing.head):
+            self._wanted_at = listing.head.version
             self._checkpointer.begin(self.rounds.epoch)
 
     def _checkpoint_if_stalled(self, listing: Listing) -> None:

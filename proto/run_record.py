@@ -598,6 +598,11 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
                 last = rollback.to_round
         return rounds_committed > last
 
+    @property
+    def last_rollback(self) -> Rollback | None:
+        """The newest rollback, if there is one."""
+        return self.rollbacks[-1] if self.rollbacks else None
+
     def rollback_version(self, fragment: int) -> int:
         """Return the version of a fragment that the last rollback published, or 0 if there is none."""
         versions = self.rollbacks[-1].versions if self.rollbacks else ()

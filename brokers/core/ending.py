@@ -133,7 +133,7 @@ class Ending:
     def _is_spent(self, record: RunRecord) -> bool:
         trained = [head for fragment, head in self._heads.items() if fragment < record.sync.num_fragments]
         tokens = sum(head.tokens_total for head in trained) / record.sync.num_fragments
-        return record.budget.progress(tokens_merged=tokens, rounds_committed=sum(one.version for one in trained)) >= 1
+        return record.progress(tokens_merged=tokens, rounds_committed=sum(one.version for one in trained)) >= 1
 
     def _finish(self, record: RunRecord, now: float) -> list[Log]:
         self._find_absence()

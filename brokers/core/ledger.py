@@ -19,6 +19,7 @@ from isles.brokers.core.retention import (
     prune,
     version_owner,
 )
+from isles.brokers.core.rollback_points import DEFAULT_NUM_POINTS, NUM_POINTS
 from isles.brokers.store.index import CommitStats, Index, StoredRow
 from isles.proto.errors import MessageError
 from isles.proto.ids import ContributionId
@@ -27,6 +28,7 @@ from isles.proto.messages import (
     COUNT_MAX,
     HEADER_BYTES_MAX,
     LEARNERS_MAX,
+    ROLLBACK_REASON,
     UNUSED_REASON,
     Accepted,
     Commit,
@@ -118,6 +120,7 @@ def init(index: Index, message: Init, *, initialiser: str, unix: float) -> Messa
         return Error(code="broken-rule", text=fault)
     put_run_record(index, record)
     index.put_value(INITIALISER, initialiser.encode())
+    index.put_value(DEFAULT_NUM_POINTS, str(NUM_POINTS).encode())
     index.put_value(NUM_PARAMETERS, str(manifest.num_values).encode())
     for info in message.versions:
         assert info.parameters is not None
@@ -171,8 +174,13 @@ def is_expired(head: int, base_version: int, horizon_versions: int) -> bool:
     return head - base_version > horizon_versions
 
 
+def is_rolled_back(contribution: Contribution, rollback_version: int) -> bool:
+    """Return whether any of a contribution's work was done before the version that the last rollback published."""
+    return contribution.first_version < rollback_version
+
+
 def check_offer(
-    index: Index, contribution: Contribution, *, horizon_versions: int, is_late: bool = False
+    index: Index, contribution: Contribution, *, horizon_versions: int, is_late: bool = False, rollback_version: int = 0
 ) -> Message | None:
     """Return the reply to an OFFER that has no open upload, or None if its payload should be uploaded."""
     if (answer := _check_contribution(index, contribution)) is not None:
@@ -186,8 +194,10 @@ def check_offer(
             text=f"Contribution {contribution.id} has base version {contribution.base_version}, but the newest "
             f"version is {head}. Check whether the store was replaced by an older one.",
         )
+    if is_rolled_back(contribution, rollback_version):
+        return leave_unused(index, contribution, ROLLBACK_REASON)
     if is_late:
-        return _leave_unused(index, contribution)
+        return leave_unused(index, contribution)
     if is_expired(head, contribution.base_version, horizon_versions):
         _put_answered(index, contribution.id)
         index.add_to_counter(EXPIRED_COUNTER, 1)
@@ -200,7 +210,7 @@ def accept(index: Index, contribution: Contribution, *, unix: float, is_late: bo
     if (answer := _check_contribution(index, contribution)) is not None:
         return answer
     if is_late:
-        return _leave_unused(index, contribution)
+        return leave_unused(index, contribution)
     learner, fragment = contribution.id.learner, contribution.id.fragment
     index.put_blob(contribution.blob, unix)
     index.drop_references(_row_owner(learner, fragment))
@@ -212,12 +222,13 @@ def accept(index: Index, contribution: Contribution, *, unix: float, is_late: bo
     return Accepted(id=contribution.id)
 
 
-def _leave_unused(index: Index, contribution: Contribution) -> Rejected:
-    """Settle a late contribution without storing its payload. Learners of all releases understand a rejection."""
-    index.put_row(StoredRow(contribution, "rejected", None, UNUSED_REASON))
+def leave_unused(index: Index, contribution: Contribution, reason: str = UNUSED_REASON) -> Rejected:
+    """Settle a late contribution without keeping its payload. Learners of all releases understand a rejection."""
+    index.put_row(StoredRow(contribution, "rejected", None, reason))
+    index.drop_references(_row_owner(contribution.id.learner, contribution.id.fragment))
     _put_answered(index, contribution.id)
     index.add_to_counter(UNUSED_COUNTER, 1)
-    return Rejected(id=contribution.id, reason=UNUSED_REASON)
+    return Rejected(id=contribution.id, reason=reason)
 
 
 def _check_contribution(index: Index, contribution: Contribution) -> Message | None:

@@ -58,6 +58,11 @@ class RoutingSettings(BaseModel):
     versions_kept: Annotated[int, Field(ge=VERSIONS_KEPT_MIN, le=100_000)] = Field(
         default=8, description="Age that a checkpoint must reach before older data is deleted, in versions."
     )
+    rollback_points: Annotated[int, Field(ge=0, le=100)] | None = Field(
+        default=None,
+        description="Number of earlier states kept for `isles rollback`, within a quarter of the free space. If "
+        "unset, 5, or 0 in a run from before 0.5.0.",
+    )
     num_shards: Annotated[int, Field(ge=1, le=SHARDS_MAX)] = Field(
         default=1024, description="Number of data shards for learners that do not state their data set's shard count."
     )

@@ -107,23 +107,25 @@ def checkpoint(
         return Error(code="not-found", text=f"CHECKPOINT: fragment {fragment} has no version {version}, only {head}")
     if info.parameters is not None and is_readable(info, damaged):
         return Done()
-    if info.update is None and version:
+    if not info.is_retained:
         text = f"CHECKPOINT: version {version} of fragment {fragment} has been pruned: a later checkpoint covers it"
         return Error(code="not-found", text=text)
     for blob in state_blobs(message):
         if fault := blob_fault(index, blob, damaged):
             return Error(code="not-found", text=f"CHECKPOINT: {fault}")
-    index.drop_references(_state_owner(fragment, version))
-    _refer_to_state(index, message)
     fields = {"parameters": message.parameters, "momentum": message.momentum, "remainder": message.remainder}
-    index.put_checkpoint(info.model_copy(update=fields))
+    put_state(index, info.model_copy(update=fields))
     prune(index, fragment, head, versions_kept=versions_kept, damaged=damaged)
     return Done()
 
 
-def _refer_to_state(index: Index, message: Checkpoint) -> None:
-    for blob in state_blobs(message):
-        index.add_reference(blob.digest, _state_owner(message.fragment, message.version))
+def put_state(index: Index, info: VersionInfo) -> None:
+    """Record the full state of an existing version, in place of any earlier one."""
+    owner = _state_owner(info.fragment, info.version)
+    index.drop_references(owner)
+    for blob in state_blobs(info):
+        index.add_reference(blob.digest, owner)
+    index.put_checkpoint(info)
 
 
 # ---------------------------------------------------------------------------------------------------------- retention

@@ -15,6 +15,7 @@ from isles.brokers.core.limits import RoutingSettings
 from isles.brokers.core.membership import Membership
 from isles.brokers.core.privacy import PrivacyBudgets
 from isles.brokers.core.relay_registry import RelayRegistry
+from isles.brokers.core.rollback_points import PointKeeper
 from isles.brokers.core.sessions import Sessions
 from isles.brokers.core.site_epoch import SiteEpoch
 from isles.brokers.core.sites import Sites
@@ -79,6 +80,7 @@ class State:
     site_reports: SiteReports = field(init=False)
     privacy: PrivacyBudgets = field(init=False)
     ending: Ending = field(init=False)
+    points: PointKeeper = field(init=False)
     leases: Leases = field(init=False)
     offers: OfferRates = field(init=False)
     relays: RelayRegistry = field(init=False)
@@ -114,6 +116,7 @@ class State:
             self.privacy = PrivacyBudgets(self.index, self.membership)
             self.recorder = Recorder(self.index, self.membership, self.relays, settings.heartbeat_seconds, now)
         self.ending = Ending(self.index, self.membership, settings, now)
+        self.points = PointKeeper(self.index, settings, self.damaged)
         self.recorder.start(self.incarnation, self.unix)
 
     def share_memory(self, allowed: AllowList | None) -> None:

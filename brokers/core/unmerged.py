@@ -11,7 +11,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
 from isles.brokers.store.index import Index
-from isles.proto.messages import MergeInput, Progress, VersionInfo
+from isles.proto.messages import ROLLBACK_REASON, MergeInput, Progress, VersionInfo
 
 
 @dataclass(slots=True)
@@ -78,7 +78,7 @@ class UnmergedWork:
     def _load(self, learner: str) -> _Work:
         work = self._work[learner] = _Work()
         for row in self._index.rows_of(learner):
-            if row.state == "rejected":
+            if row.state == "rejected" and row.reason != ROLLBACK_REASON:
                 work.rejected.add(row.id.fragment)
             elif row.settled_in is not None:
                 work.last_merged[row.id.fragment] = row.settled_in, row.contribution.tokens

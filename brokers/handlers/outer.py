@@ -63,7 +63,8 @@ def handle_list(state: State, _: Session, arrival: MessageArrived, message: List
         )
     if state.has_sites:
         learners = state.sites.with_weights(learners, state.record)
-    return reply(arrival, listing.changed(learners=learners, budget=state.record.budget))
+    wanted = state.points.wanted.get(message.fragment, 0)
+    return reply(arrival, listing.changed(learners=learners, budget=state.record.budget, checkpoint_wanted=wanted))
 
 
 def handle_settle(state: State, session: Session, arrival: MessageArrived, message: Settle) -> list[Instruction]:
@@ -145,6 +146,8 @@ def handle_checkpoint(
         return [*respond(arrival, answer), *state.alerts.record_checkpoint(message.fragment, answer.text, state.unix)]
     if not isinstance(answer, Done) or state.index.version(message.fragment, message.version) == before:
         return respond(arrival, answer)
+    assert state.record is not None
+    state.points.add_checkpoint(state.record, message.fragment, message.version, state.uploads.disk_free_bytes)
     num_bytes = sum(blob.size_bytes for blob in retention.state_blobs(message))
     logged = log("info", "version.checkpointed", fragment=message.fragment, version=message.version, bytes=num_bytes)
     return [*reply(arrival, answer), logged, *state.alerts.record_checkpoint(message.fragment, "", state.unix)]

@@ -17,6 +17,7 @@ from isles.brokers.handlers.relay import for_offerer, offer_error
 from isles.brokers.transfer.uploads import DISK_FULL_RETRY_SECONDS
 from isles.proto.ids import ContributionId
 from isles.proto.messages import (
+    ROLLBACK_REASON,
     Accepted,
     Channel,
     Chunk,
@@ -55,8 +56,13 @@ def handle_offer(state: State, session: Session, arrival: MessageArrived, messag
     if contribution.blob.size_bytes > (bytes_max := state.contribution_bytes_max(name.fragment)):
         text = f"Contribution {name} has {contribution.blob.size_bytes} bytes; the limit is {bytes_max}."
         return refuse(arrival, Error(code="too-large", text=text))
-    is_late = _is_late(state, name)
-    answer = ledger.check_offer(state.index, contribution, horizon_versions=horizon, is_late=is_late)
+    is_late, rollback_version = _is_late(state, name), state.record.rollback_version(name.fragment)
+    answer = ledger.check_offer(
+        state.index, contribution, horizon_versions=horizon, is_late=is_late, rollback_version=rollback_version
+    )
+    if isinstance(answer, Rejected) and answer.reason == ROLLBACK_REASON:
+        state.membership.advance_shards(name.learner, dict(contribution.cursor))  # these batches may be the bad ones
+        return reply(arrival, answer)
     if is_late and isinstance(answer, Rejected):
         return [*reply(arrival, answer), _unused_log(contribution)]
     if isinstance(answer, Expired):

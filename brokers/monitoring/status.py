@@ -81,6 +81,7 @@ def make_status(
         num_required=num_required,
         relays=relays,
         sync=None if record is None else make_sync_info(record, heads),
+        rollback=None if record is None else record.last_rollback,
     )
 
 
@@ -132,7 +133,7 @@ def measure_progress(
         return make_totals(index, heads, tokens_produced), 0.0
     # The buffer fragment comes last. It may never change, so it is excluded from the means.
     totals = make_totals(index, [head for head in heads if head.fragment < record.sync.num_fragments], tokens_produced)
-    return totals, record.budget.progress(tokens_merged=totals.tokens_merged, rounds_committed=totals.rounds_committed)
+    return totals, record.progress(tokens_merged=totals.tokens_merged, rounds_committed=totals.rounds_committed)
 
 
 def make_store_info(

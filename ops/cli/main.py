@@ -71,6 +71,9 @@ GROUPS: Final[dict[str, dict[str, _Entry]]] = {
         "doctor": _Entry("isles.ops.cli.doctor", "Diagnose the connection to a broker, or a GPU."),
         "history": _Entry("isles.ops.cli.history", "List the versions of a run and their inputs."),
         "change": _Entry("isles.ops.cli.change", "Raise a run's budget, or change its sync settings."),
+        "rollback": _Entry(
+            "isles.ops.cli.rollback", "Take a run back to earlier weights, such as before a loss spike."
+        ),
         "store": _Entry("isles.ops.cli.store", "Back up, restore or move a run."),
         "unquarantine": _Entry("isles.ops.cli.quarantine", "End the quarantine of a learner."),
     },

@@ -353,6 +353,11 @@ def _problems(view: ProgressView, status: Status) -> list[str]:
 def _done_text(view: ProgressView, status: Status) -> str:
     """Format the progress in the unit that the user gave the budget in."""
     totals, budget = status.totals, view.budget
+    if (rollback := status.rollback) is not None:
+        totals = totals.changed(
+            tokens_merged=totals.tokens_merged - rollback.tokens_undone,
+            rounds_committed=totals.rounds_committed - rollback.rounds_undone,
+        )
     if budget.tokens is None:
         return f"{amount(totals.rounds_committed)} of {counted(budget.amount, 'round')}"
     if size := view.tokens_per_epoch:

@@ -58,6 +58,7 @@ def view_of_index(index: Index, place: str) -> RunView:
         totals=totals,
         sites=sites,
         sync=None if record is None else make_sync_info(record, heads),
+        rollback=None if record is None else record.last_rollback,
         unix=max([*times, *(one.committed_unix for one in heads), *(one.last_seen_unix for one in learners)]),
         telemetry=Telemetry(
             store=(index.value(ledger.STORE_NAME) or b"").decode(),

@@ -42,6 +42,7 @@ from isles.proto.messages import (
     TimelineEntry,
 )
 from isles.proto.observability.validation import LOSS_NAME, NOT_FINITE_NAME, LossTrend
+from isles.proto.run_record import Rollback
 
 GONE_SECONDS: Final = 900.0
 """Silence after which a learner counts as gone for good, like a reclaimed spot instance, and stops being a fault."""
@@ -142,11 +143,29 @@ class ViewBuilder:
             site_mean=site_mean(status),
             sites_awaited=status.sites_awaited,
         )
-        health = assess(view, status, trends, self._trend)
+        losses, advance = self._trend, trends
+        if status.rollback is not None:
+            losses, advance = self._trends_since(status.rollback)
+            view = replace(view, validation_loss=losses.newest)
+        health = assess(view, status, trends, losses)
         is_advancing = health.verdict in ("healthy", "warning")
         budget = status.run_state.budget if status.run_state else None
-        left = trends.seconds_left(view.progress, budget) if is_advancing else None
+        left = advance.seconds_left(view.progress, budget) if is_advancing else None
         return replace(view, health=health, eta_seconds=left)
+
+    def _trends_since(self, rollback: Rollback) -> tuple[LossTrend, Trends]:
+        """Follow the loss and the progress from a rollback on. What it undid says nothing about either."""
+        losses = LossTrend(first=self._trend.first)
+        losses.take(report for report in self.reports if report.versions.get(0, 0) >= rollback.versions[0])
+        samples = [
+            sample.changed(
+                tokens_merged=sample.tokens_merged - rollback.tokens_undone,
+                rounds=sample.rounds - rollback.rounds_undone,
+            )
+            for sample in self._samples
+            if sample.rounds >= rollback.at_round
+        ]
+        return losses, Trends(samples, len(rollback.versions))
 
 
 def _regions(status: Status, *, is_live: bool) -> tuple[RegionView, ...]:

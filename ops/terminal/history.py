@@ -32,6 +32,8 @@ def render(found: Mapping[str, Any], place: str) -> list[RenderableType]:
     has_days = len({time.date() for time in known}) > 1
     has_changed = len(found["settings"]) > 1
     parts += [Text(line) for line in settings_lines(found["settings"])]
+    for rollback in found.get("rollbacks", ()):
+        parts.append(Text(f"round {rollback['at_round']}: rolled back to round {rollback['to_round']}"))
     if found["automatic"]:
         names = ", ".join(one.removeprefix("auto-").replace("-", " ") for one in found["automatic"])
         cap = f"; cap {found['bandwidth_mbit']:g} Mbit/s" if found["bandwidth_mbit"] else ""
@@ -118,7 +120,8 @@ def _cells(one: Mapping[str, Any], all_learners: set[str]) -> tuple[str, ...]:
     time = _local(one["committed_unix"])
     clock = "" if time is None else f"{time:%H:%M:%S}"
     if one["fraction"] is None:
-        return (str(one["version"]), clock, "[dim]beginning[/]", "", "", "", "", "", kept)
+        origin = f"[yellow]rollback to {one['restored_from']}[/]" if one["version"] else "[dim]beginning[/]"
+        return (str(one["version"]), clock, origin, "", "", "", "", "", kept)
     return (
         str(one["version"]),
         clock,

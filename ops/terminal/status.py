@@ -186,9 +186,12 @@ def _totals(status: Status, *, is_live: bool) -> Text:
         uptime += f", {counted(status.store.num_standbys, 'standby broker')}"
     wire = f"; {bits_up(status):.2f} bits per parameter up, {bits_down(status):.2f} down"
     unused = f", {totals.unused} unused" if totals.unused else ""
+    undone = ""
+    if (rollback := status.rollback) is not None:
+        undone = f"rolled back to round {rollback.to_round}: {amount(rollback.tokens_undone)} merged tokens undone\n"
     return Text(
         f"{learners}, {amount(status.num_parameters)} parameters{uptime}\n"
-        f"{_settings_line(status.settings_epoch)}"
+        f"{_settings_line(status.settings_epoch)}{undone}"
         f"{counted(totals.merged, 'contribution')} merged, {sum(status.num_pending.values())} pending, "
         f"{totals.rejected} rejected, {totals.expired} expired{unused}\n"
         f"{bytes_text(totals.bytes_up)} up, {bytes_text(totals.bytes_down)} down{wire if totals.merged else ''}"

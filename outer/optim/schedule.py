@@ -10,13 +10,23 @@ import math
 from typing import Final
 
 from isles.proto.messages import VersionInfo
-from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.run_record import Budget, Rollback, SyncSettings
 
 WARMUP_START_FRACTION: Final = 0.1
 """Initial warm-up rate as a fraction of the peak. Starting at zero would discard the work of the first rounds."""
 
 BUFFER_RATE: Final = 1.0
 """Learning rate for buffers. They hold statistics, so they take the merged value without momentum."""
+
+
+def net_head(head: VersionInfo, rollback: Rollback | None, num_fragments: int) -> VersionInfo:
+    """Return the head as the schedules see it: without the tokens and versions that were undone."""
+    if rollback is None:
+        return head
+    return head.changed(
+        version=max(0, head.version - rollback.rounds_undone // num_fragments),
+        tokens_total=max(0, head.tokens_total - rollback.tokens_undone),
+    )
 
 
 def fragment_progress(head: VersionInfo, budget: Budget, num_fragments: int) -> float:

@@ -19,7 +19,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from enum import StrEnum
 from typing import Any, Final, Literal
 
-from isles.outer.optim.schedule import BUFFER_RATE, fragment_progress, outer_rate
+from isles.outer.optim.schedule import BUFFER_RATE, fragment_progress, net_head, outer_rate
 from isles.outer.rounds import automatic
 from isles.outer.rounds.events import (
     Commit,
@@ -66,7 +66,7 @@ from isles.proto.messages import (
     Stale,
     VersionInfo,
 )
-from isles.proto.run_record import Budget, Features, SyncSettings
+from isles.proto.run_record import Budget, Features, Rollback, SyncSettings
 
 
 class ScreeningResults:
@@ -176,6 +176,7 @@ class RoundStateMachine:
         limits: Limits = DEFAULT_LIMITS,
         num_required: int = 0,
         load: OuterLoad | None = None,
+        rollback: Rollback | None = None,
     ) -> None:
         """Start in standby. Merging pauses below `num_required` live learners, which only fragment 0 logs."""
         self.fragment = fragment
@@ -183,6 +184,7 @@ class RoundStateMachine:
         self.budget = budget
         self.is_buffers = is_buffers
         self._features = features
+        self._rollback = rollback
         self._bandwidth_mbit = bandwidth_mbit
         self._num_values, self._num_model_values = num_values, num_model_values
         self._load = load or OuterLoad([num_values] * max(sync.num_fragments, fragment + 1))
@@ -478,7 +480,8 @@ class RoundStateMachine:
         self, contributions: tuple[Contribution, ...], decision: OutlierDecision, now: float
     ) -> list[Instruction]:
         assert self._head is not None
-        progress = fragment_progress(self._head, self.budget, self.sync.num_fragments)
+        scheduled_head = net_head(self._head, self._rollback, self.sync.num_fragments)
+        progress = fragment_progress(scheduled_head, self.budget, self.sync.num_fragments)
         recipe = make_merge_record(
             contributions,
             self._expected({contribution.id.learner for contribution in contributions}),
@@ -498,7 +501,7 @@ class RoundStateMachine:
             recipe = automatic.RoundInputs(
                 self.sync,
                 self.budget,
-                self._head,
+                scheduled_head,
                 contributions,
                 self._learners,
                 self._bandwidth_mbit,

@@ -11,7 +11,8 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, Protocol, cast
 
 from isles.outer.merge.backends import open_backend
-from isles.outer.merge.interface import StepResult
+from isles.outer.merge.compute import Encoded, with_blob_ref
+from isles.outer.merge.interface import PARTS, StepResult
 from isles.outer.optim.nesterov import (
     FragmentState,
     Vector,
@@ -97,7 +98,7 @@ class Replayed:
         return self.last - self.checkpoint
 
 
-class _DiffersError(IslesError):
+class _DiffersError(RemoteDataError):
     """A recomputed version or one of its inputs differs from the commit."""
 
 
@@ -114,7 +115,7 @@ def find_replay_range(history: HistorySource, fragment: int, *, to_version: int 
     last = -1
     for info in _entries(history, fragment, _oldest_kept(history, fragment) - 1):
         last = info.version
-        if info.version and info.update is None:
+        if not info.is_retained:
             start = None
         if start is None and info.parameters is not None:
             start = info
@@ -139,7 +140,7 @@ def _oldest_kept(history: HistorySource, fragment: int) -> int:
             page = history.versions(fragment, version, 1)
         except RemoteDataError:
             return False
-        return not page or page[0].update is not None
+        return not page or page[0].is_retained
 
     gone, kept = 0, 1
     while kept < VERSIONS_MAX and not is_kept(kept):
@@ -184,6 +185,16 @@ class Replay:
         )
         return self._outrun(version_range, text)
 
+    def encode_head(self, checkpoint: VersionInfo) -> Iterator[tuple[str, Encoded]]:
+        """Recompute a stopped run's head from a checkpoint, and yield its parts by name. Raises RemoteDataError."""
+        before, state = checkpoint, self._state_of(checkpoint)
+        for info in _entries(self.history, checkpoint.fragment, checkpoint.version + 1):
+            before, state = info, self._step(before, info, state)
+        backend = open_backend(self._manifest.slices(checkpoint.fragment), self.record.sync)
+        for name in PARTS:
+            if (part := getattr(state, name)) is not None:
+                yield name, with_blob_ref(backend.encode_part(part))
+
     @staticmethod
     def _outrun(version_range: VersionRange, text: str) -> Replayed:
         start = version_range.start.version
@@ -203,7 +214,7 @@ class Replay:
                 state = self._step(before, info, state)
                 before = info
                 self.on_version(fragment, version)
-        except (_DiffersError, RemoteDataError) as error:
+        except RemoteDataError as error:
             self._check_kept(fragment, version)
             kind: Kind = "differs" if isinstance(error, _DiffersError) else "unreadable"
             return Replayed(
@@ -217,13 +228,15 @@ class Replay:
             found = next(iter(self.history.versions(fragment, version, 1)), None) if version else None
         except RemoteDataError:
             return  # the entry itself is damaged
-        if found is not None and found.update is None:
+        if found is not None and not found.is_retained:
             raise _PrunedError(f"version {version} of fragment {fragment} has been pruned")
 
     # ------------------------------------------------------------------------------------------------- one version
 
     def _step(self, before: VersionInfo, info: VersionInfo, state: FragmentState) -> FragmentState:
         """Recompute and verify a version from the previous state. Raises _DiffersError or RemoteDataError."""
+        if info.restored_from is not None:
+            return self._restore(info, info.restored_from)
         if info.recipe is None or info.update is None:
             raise PayloadError("its merge record or update is missing from the history")
         if info.recipe_digest not in (None, info.recipe.digest()):
@@ -240,6 +253,14 @@ class Replay:
         if info.parameters is not None:
             self._state_of(info)
         return cast("FragmentState", made.state)
+
+    def _restore(self, info: VersionInfo, restored_from: int) -> FragmentState:
+        """Load a version that a rollback published, and verify that it repeats the earlier one."""
+        sources = self.history.versions(info.fragment, restored_from, 1)
+        digests = [(source.parameters_digest, source.optimizer_digest) for source in sources]
+        if digests != [(info.parameters_digest, info.optimizer_digest)]:
+            raise _DiffersError(f"it differs from version {restored_from}, which its rollback restored")
+        return self._state_of(info)
 
     def _settings_of(self, recipe: MergeRecord) -> SyncSettings:
         sync = self.record.sync_of(recipe.settings_digest)

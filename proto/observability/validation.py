@@ -71,6 +71,7 @@ class LossTrend:
         """The alert that the newest loss raises, if any."""
         if self.is_not_finite:
             remedy = "Lower the learning rate, or check the validation data and the precision."
+            remedy += " `isles rollback` returns to earlier weights."
             return Problem("validation.not_finite", "The validation loss is NaN or infinite.", remedy)
         if self.first is None or self.best is None or self.newest is None:
             return None
@@ -80,5 +81,8 @@ class LossTrend:
             f"The validation loss is {self.newest:.4g}, far above its best of {self.best:.4g} at "
             f"{self.best_tokens:,.0f} tokens."
         )
-        remedy = "If the training loss rose too, lower the learning rate. If not, the model overfits: use --save-best."
+        remedy = (
+            "If the training loss rose too, go back with `isles rollback` and lower the learning rate. If not, the "
+            "model overfits: use --save-best."
+        )
         return Problem("validation.rising", text, remedy)

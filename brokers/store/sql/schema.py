@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from isles.proto.automatic import AUTO_CODEC
 from isles.proto.errors import StoreError
-from isles.proto.run_record import BOUNDED_INFLUENCE, PRIVATE_SITES, Features
+from isles.proto.run_record import BOUNDED_INFLUENCE, PRIVATE_SITES, ROLLBACK, Features
 
 FORMAT: Final = 5
 """Schema version. Use a new number for every change that an older broker cannot read."""
@@ -21,11 +21,15 @@ NEW_FIELD_FEATURES: Final = frozenset({AUTO_CODEC, BOUNDED_INFLUENCE})
 """Features that add fields to merge records or settings, which a broker of protocol 3.1 would drop."""
 FORMAT_WITH_SITES: Final = 8
 """The same schema, for a run with private sites. A broker of protocol 3.2 would drop the scales in merge records."""
-FORMATS: Final = (FORMAT, FORMAT_WITH_FEATURES, FORMAT_WITH_NEW_FIELDS, FORMAT_WITH_SITES)
+FORMAT_WITH_STEERING: Final = 9
+"""The same schema, for a run that was rolled back. A broker of protocol 3.3 would merge work from before that."""
+FORMATS: Final = (FORMAT, FORMAT_WITH_FEATURES, FORMAT_WITH_NEW_FIELDS, FORMAT_WITH_SITES, FORMAT_WITH_STEERING)
 
 
 def format_for(features: Features) -> int:
     """Return the oldest format whose releases can store a run with these features."""
+    if ROLLBACK in features:
+        return FORMAT_WITH_STEERING
     if PRIVATE_SITES in features:
         return FORMAT_WITH_SITES
     return FORMAT_WITH_FEATURES if NEW_FIELD_FEATURES.isdisjoint(features) else FORMAT_WITH_NEW_FIELDS

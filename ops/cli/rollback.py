@@ -1,0 +1,73 @@
+"""`isles rollback`: list the points that a run can return to, or take a stopped run back to one."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import time
+from dataclasses import asdict
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from isles.ops.cli.options import Number
+from isles.ops.cli.store_options import PLACE
+from isles.ops.format import make_table, percent, show
+
+if TYPE_CHECKING:
+    from isles.brokers.store.places import Place
+    from isles.ops.admin.rollback import PointList
+
+TEXT: Final = """List the points that a run can return to, or take a stopped run back to one.
+
+RUN is a run folder, store folder or index URL. With --to, the weights, the progress and the learning-rate schedule go
+back, and the data goes on. Start the run again as before: its workers drop their unmerged work and optimizer state.
+
+The present state becomes a point too, so a rollback can be undone.
+"""
+
+
+def build(name: str) -> click.Command:
+
+    @click.command(name, help=TEXT)
+    @click.argument("run", type=PLACE)
+    @click.option("--to", type=Number(0), default=None, metavar="ROUND", help="Return to the point at this round.")
+    @click.option("--json", "is_json", is_flag=True, help="Print one JSON object instead of text.")
+    def rollback(run: Place, to: int | None, is_json: bool) -> int:
+        from isles.ops.admin.rollback import list_points, roll_back_run
+
+        undo = None if to is None else roll_back_run(run, to, partial(click.echo, err=True))
+        found = list_points(run)
+        command = f"isles rollback {shlex.quote(str(run))} --to"
+        if is_json:
+            click.echo(json.dumps({**found._asdict(), "undo_round": undo}, indent=2, default=asdict))
+        elif to is None:
+            _show(found)
+            click.echo(f"To return to a point, stop the run and use: {command} ROUND")
+        elif undo is None:
+            click.echo(f"run {found.run}: nothing to change, it is rolled back to round {to} already")
+        else:
+            click.echo(f"run {found.run}: rolled back to round {to}, {percent(found.progress)} done")
+            click.echo(f"Start the run again to continue. To undo this: {command} {undo}")
+        return 0
+
+    return rollback
+
+
+def _show(found: PointList) -> None:
+    click.echo(f"run {found.run} is at round {found.round}, {percent(found.progress)} done")
+    table = make_table(["round", f"time ({time.strftime('%Z')})"], ["progress", "train loss", "validation loss"])
+    for point in found.points:
+        validation = ""
+        if point.validation_round is not None:
+            loss = "not finite" if point.validation_loss is None else f"{point.validation_loss:#.4g}"
+            validation = f"{loss} (round {point.validation_round})"
+        table.add_row(
+            f"{point.round} (undone)" if point.is_undone else str(point.round),
+            time.strftime("%b %d %H:%M:%S", time.localtime(point.unix)),
+            percent(point.progress),
+            "" if point.train_loss is None else f"{point.train_loss:#.4g}",
+            validation,
+        )
+    show([table])
