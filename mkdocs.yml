@@ -64,6 +64,7 @@ nav:
       - reference/gpus.md
       - reference/ranks.md
       - reference/machines.md
+      - reference/operations.md
       - reference/storage.md
       - reference/monitoring.md
       - reference/resources.md
