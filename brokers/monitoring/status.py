@@ -91,7 +91,7 @@ def count_repeats(index: Index, incarnation: str, progress: Progress) -> None:
     for name, count in counts.items():
         if count and (gained := count - index.counter(f"{name}/{incarnation}")) > 0:
             index.add_to_counter(f"{name}/{incarnation}", gained)
-            index.add_to_counter(name, gained)
+            index.add_to_counter(name, min(gained, COUNT_MAX - index.counter(name)))
 
 
 def _count_missed(index: Index, tokens_over_budget: float) -> int:

@@ -41,10 +41,10 @@ class RepeatedErrors:
         return self._counts[error]
 
     def observe(self, work: float, *, has_new_round: bool) -> None:
-        """Record a counter of the child's work, such as its steps, and forget the errors if it shows progress.
+        """Record a number that grows with the child's work, and forget the errors if it shows progress.
 
-        Repeating earlier steps is no progress, unless a round was committed since the child started: a worker without
-        checkpoints counts from 0 at every start.
+        The number may fall, as when a clock is set back. Growth below its peak then counts only if a round was
+        committed since the child started.
         """
         if work > self._work_max or (has_new_round and work > self._work > 0):
             self._counts.clear()

@@ -103,7 +103,7 @@ class Observed:
     cycle_seconds: float = 0.0
     """Length of a cycle under automatic synchronisation; 0 with fixed settings."""
     work: Mapping[str, float] = field(default_factory=dict)
-    """Child -> a counter that grows with its progress: a worker's steps, or the tokens at the last validation."""
+    """Child -> a number that grows with its progress: when it last contributed, or the tokens that it validated."""
     sites_awaited: int = 0
     """Further sites that must join before the first step. That may take hours, and is no stall."""
     is_validating: bool = False

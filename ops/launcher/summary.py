@@ -66,6 +66,8 @@ class Summary(BaseModel):
     progress: float = 0.0
     tokens_produced: int = 0
     tokens_merged: int = 0
+    examples_missed: int = 0
+    """In a finished run of whole epochs: about how many examples were skipped, or lost with a worker, in an epoch."""
     rounds_committed: int = 0
     wall_seconds: float = 0.0
     """Total over all starts."""
@@ -192,6 +194,7 @@ def _broker_fields(status: Status, num_fragments: int) -> dict[str, Any]:
         "progress": status.progress,
         "tokens_produced": totals.tokens_produced,
         "tokens_merged": round(totals.tokens_merged),
+        "examples_missed": totals.examples_missed,
         "rounds_committed": totals.rounds_committed,
         "participation_mean": totals.participation_mean,
         "staleness_mean": totals.staleness_mean,

@@ -9,7 +9,7 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
-from isles.ops.format import amount, bytes_text, percent, seconds_text, sparkline
+from isles.ops.format import amount, bytes_text, counted, percent, seconds_text, sparkline
 from isles.ops.launcher.summary import RelayLink, Summary
 from isles.ops.terminal.sites import render_sites
 from isles.proto.observability.validation import coverage_text
@@ -67,6 +67,9 @@ def _summary_grid(summary: Summary, counts_examples: bool) -> Table:
         "  examples" if counts_examples or is_classifier else "  tokens",
         f"{amount(summary.tokens_merged)} merged of {amount(summary.tokens_produced)} produced ({percent(fraction)})",
     )
+    if summary.examples_missed:
+        text = f"about {counted(summary.examples_missed, 'example')} of an epoch; others were repeated instead"
+        grid.add_row("  not trained on", Text(text, style="yellow"))
     outcomes = summary.contributions
     if outcomes.rejected or outcomes.expired:
         grid.add_row(

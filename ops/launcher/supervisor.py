@@ -235,7 +235,8 @@ class Supervisor:
         self._describe_model()
         self._follow_budget(status)
         is_live = {learner.learner: learner.is_live for learner in status.learners}
-        work: dict[str, float] = {learner.learner: learner.steps for learner in status.learners}
+        activities = status.telemetry.learners if status.telemetry else ()
+        work = {known.learner: known.contributed_unix or 0.0 for known in activities}  # steps may all have been NaN
         if points := self._poller.curve.points:
             work["evaluator"] = points[-1].tokens
         sites = self._poller.view.sites if self._poller.view else ()
