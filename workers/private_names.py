@@ -73,6 +73,8 @@ MEMBERS: Final = {
     "schema_of": "torch:_schema",
     "version_counter_of": "torch:_version",
     "encode_plus_of": "transformers:_encode_plus",
+    "last_stage_of": "datasets:_ex_iterable",
+    "node_split_of": "datasets:_distributed",
     "forward_counter_of": "opacus:_forward_counter",
     "hooked_module_of": "opacus:_module",
 }

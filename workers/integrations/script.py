@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader
 from isles.workers.integrations.batch_rules import BatchRule
 from isles.workers.integrations.loaders import dataset_size
 from isles.workers.integrations.schedulers import DrivenScheduler
+from isles.workers.integrations.script_stream import ScriptStream
 
 
 @dataclass(frozen=True)
@@ -68,7 +69,7 @@ class Script:
     model: nn.Module
     optimizer: Optimizer
     schedulers: Sequence[DrivenScheduler]
-    data: ScriptData | None
+    data: ScriptData | ScriptStream | None
     """None if the script keeps its own loader."""
     first_step: int
     """Optimizer steps restored from the framework's checkpoint."""

@@ -20,6 +20,7 @@ from isles.workers.data.sampling.loader_signals import shield_spawned_workers
 from isles.workers.environment import default_budget, worker_settings
 from isles.workers.integrations.epoch_sampler import EpochSampler
 from isles.workers.integrations.leased_batches import FLUSH_SECONDS, LeasedBatches
+from isles.workers.integrations.leased_stream import LeasedStream
 from isles.workers.integrations.loaders import (
     TokenCounter,
     check_prefetching,
@@ -29,12 +30,14 @@ from isles.workers.integrations.loaders import (
     with_batches,
 )
 from isles.workers.integrations.script import Script, ScriptData
+from isles.workers.integrations.script_stream import ScriptStream, split_files
 from isles.workers.integrations.site_validation import CallbackValidation
 from isles.workers.learner import Learner
 from isles.workers.seeding import generator_digest, script_seed
 
 # Keys of the run record's task settings.
 NUM_EXAMPLES: Final = "script_examples"
+STREAM_LAYOUT: Final = "script_stream"
 EXAMPLE_TOKENS: Final = "script_tokens_per_example"
 START_FRACTION: Final = "script_start_fraction"
 
@@ -111,6 +114,7 @@ class FrameworkSession:
         """The loader to use instead of the script's."""
         self._leased: LeasedBatches | None = None
         self._sampler: EpochSampler | None = None
+        self._stream: LeasedStream | None = None
         self._examples = 0
         self._steps_left = script.num_steps - script.first_step
         self.validation = CallbackValidation(learner)
@@ -149,6 +153,9 @@ class FrameworkSession:
 
     def end_batch(self, num_examples: int = 0) -> None:
         """Record a forward and backward pass. `num_examples` is used only if the script keeps its own loader."""
+        if self._stream is not None and (data := self._script.data) is not None:
+            num_examples = data.batch_size
+            self._stream.deliver(num_examples * data.num_ranks)
         self._examples += num_examples if self._sampler is None else self._sampler.deliver()
 
     def step(self, tokens: int | None, metrics: Mapping[str, Any] | None = None) -> None:
@@ -160,8 +167,9 @@ class FrameworkSession:
             tokens = self._examples * (self.tokens_per_example or 1)
         self._examples = 0
         try:
-            (self._leased or self.learner).step(tokens, metrics=metrics)
+            (self._leased or self._stream or self.learner).step(tokens, metrics=metrics)
             self._follow_run(step_min=1)  # a warm-up starts at rate 0, and progress may wait for the first round
+            self._read_ahead()
         except BaseException:
             self.close()
             raise
@@ -217,23 +225,29 @@ class FrameworkSession:
         distributed.all_reduce(flag, group=self._process_group)
         return bool(flag)
 
-    def _divide(self, data: ScriptData) -> None:
-        learner, size = self.learner, dataset_size(data.loader)
-        if (expected := learner.record.task_settings.get(NUM_EXAMPLES, size)) != size:
-            raise UsageError(
-                f"The training set has {size} examples, but that of run {learner.record.run} has {expected}. Give all "
-                "learners the same data set, or pass private_data=True to the callback."
-            )
+    def _divide(self, data: ScriptData | ScriptStream) -> None:
+        learner = self.learner
+        _check_same_data(data, learner.record)
         if data.num_ranks != learner.data_world_size:
             raise UsageError(
                 f"The framework divides batches among {data.num_ranks} ranks, but the learner has "
                 f"{learner.data_world_size} data-parallel ranks. Use DDP or FSDP2 with the framework's default sampler."
             )
+        if isinstance(data, ScriptStream):
+            self._stream = LeasedStream(learner, *split_files(data.dataset))
+            self.loader = data.leased_loader(self._stream, learner.data_rank)
+            self._read_ahead()
+            return
         check_prefetching(learner, data.loader, data.batch_size)
-        self._leased = LeasedBatches(learner, size, data.rule)
+        self._leased = LeasedBatches(learner, dataset_size(data.loader), data.rule)
         self._sampler = EpochSampler(learner, self._leased, data, lambda: self.is_over)
         self.loader = with_batches(data.loader, self._sampler)
         shield_spawned_workers(self.loader)
+
+    def _read_ahead(self) -> None:
+        """Read a stream for the next step. Its loader may run on one rank alone, which could not lease a shard."""
+        if self._stream is not None and isinstance(data := self._script.data, ScriptStream) and not self.is_over:
+            self._stream.read_ahead(data.examples_ahead)
 
     def _follow_run(self, step_min: int) -> None:
         """Leave if the run is over, else set the learning rate of the next step."""
@@ -266,11 +280,25 @@ class FrameworkSession:
             scheduler.advance_to(max(step, step_min))
 
 
+def _check_same_data(data: ScriptData | ScriptStream, record: RunRecord) -> None:
+    """Raise UsageError if the run's cursors count the examples of another data set."""
+    settings = record.task_settings
+    own = data.layout if isinstance(data, ScriptStream) else dataset_size(data.loader)
+    if (expected := settings.get(STREAM_LAYOUT, settings.get(NUM_EXAMPLES, own))) != own:
+        found, seed = (own, " and shuffle seed") if isinstance(own, str) else (f"{own} examples", "")
+        raise UsageError(
+            f"The training set has {found}, but that of run {record.run} has {expected}. Give all learners the same "
+            f"data set{seed}, or pass private_data=True to the callback."
+        )
+
+
 def _with_new_run(script: Script, options: Mapping[str, Any], count_tokens: TokenCounter) -> dict[str, Any]:
     """Add the budget and task settings that apply if this learner starts the run."""
     data, done, total = script.data, script.work_in(script.first_step), script.work_in(script.num_steps)
     settings: dict[str, Scalar] = dict(options.get("task_settings") or {})
-    if data is not None:
+    if isinstance(data, ScriptStream):
+        settings[STREAM_LAYOUT] = data.layout
+    elif data is not None:
         settings[NUM_EXAMPLES] = dataset_size(data.loader)
     if done and total:
         settings[START_FRACTION] = min(1.0, done / total)
@@ -283,6 +311,10 @@ def _with_new_run(script: Script, options: Mapping[str, Any], count_tokens: Toke
                 "callback, or set ISLES_RUN__TOKENS."
             )
         # With a fixed count per example, the run ends after exactly the script's examples, whatever their lengths.
-        settings[EXAMPLE_TOKENS] = tokens = mean_tokens(data.loader, data.batch_size, count_tokens)
+        if isinstance(data, ScriptStream):
+            tokens = data.mean_tokens(count_tokens)
+        else:
+            tokens = mean_tokens(data.loader, data.batch_size, count_tokens)
+        settings[EXAMPLE_TOKENS] = tokens
         budget = Budget(tokens=max(1, total - done) * tokens)
     return {**options, "budget": budget, "task_settings": settings, "private_data": data is None}

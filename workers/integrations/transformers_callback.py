@@ -9,18 +9,20 @@ import warnings
 from pathlib import Path
 from typing import Any, Final
 
-from accelerate.data_loader import BatchSamplerShard, DataLoaderShard
+from accelerate.data_loader import BatchSamplerShard, DataLoaderDispatcher, DataLoaderShard
 from accelerate.optimizer import AcceleratedOptimizer
 from torch.utils.data import IterableDataset
 from transformers import Trainer, TrainerCallback
 
 from isles.proto.errors import BrokerLostError, UsageError
+from isles.workers import private_names
 from isles.workers.integrations.batch_rules import BatchRule
 from isles.workers.integrations.loaders import batch_rule, check_replaceable, indivisible, warn_if_sequential
 from isles.workers.integrations.loss_parameters import with_loss_parameters
 from isles.workers.integrations.own_samplers import is_from, is_plain
 from isles.workers.integrations.schedulers import DrivenScheduler
 from isles.workers.integrations.script import Groups, Script, ScriptData
+from isles.workers.integrations.script_stream import ScriptStream
 from isles.workers.integrations.session import FrameworkSession, check_options, own_folder
 from isles.workers.integrations.sigterm import SIGTERM_EXIT_CODE, DeferredSigterm
 from isles.workers.integrations.site_size import describe_site
@@ -221,8 +223,8 @@ class _TokenCounter:
     steps. Each of those gets an equal share, because a step without tokens would have no weight in a merge.
     """
 
-    def __init__(self, args: Any, state: Any, data: ScriptData | None) -> None:
-        if data is not None and data.groups is not None:
+    def __init__(self, args: Any, state: Any, data: ScriptData | ScriptStream | None) -> None:
+        if isinstance(data, ScriptData) and data.groups is not None:
             num_repeats = data.groups.num_repeats
         else:  # also for a stream, which has no sampler
             num_repeats = (getattr(args, "steps_per_generation", 0) or 0) * getattr(args, "num_iterations", 1)
@@ -299,9 +301,9 @@ def _describe_site(args: Any, loader: Any) -> dict[str, int]:
     return describe_site(loader, args.train_batch_size, accumulation=accumulation, num_ranks=args.world_size)
 
 
-def _describe_data(args: Any, loader: Any) -> ScriptData:
+def _describe_data(args: Any, loader: Any) -> ScriptData | ScriptStream:
     if isinstance(getattr(loader, "dataset", None), IterableDataset):
-        raise indivisible("an IterableDataset")
+        return _describe_stream(args, loader)
     if type(loader) is not DataLoaderShard:
         raise indivisible(f"dispatch_batches or a custom loader ({type(loader).__name__})")
     batches, num_ranks, is_split = loader.batch_sampler, 1, False
@@ -320,6 +322,26 @@ def _describe_data(args: Any, loader: Any) -> ScriptData:
         batch_size, groups = args.train_batch_size, _describe_groups(sampler, batch_size * num_ranks)
     return ScriptData(
         loader.base_dataloader, batch_size, len(loader), args.gradient_accumulation_steps, num_ranks, groups, rule
+    )
+
+
+def _describe_stream(args: Any, loader: Any) -> ScriptStream:
+    """Take the data set from the trainer, because the loader may have only this rank's part."""
+    trainer = _calling_trainer()
+    if trainer is None or not is_from("datasets", "IterableDataset", trainer.train_dataset):
+        raise indivisible("an IterableDataset that is not from the datasets library")
+    if type(trainer).get_train_dataloader is not Trainer.get_train_dataloader:
+        raise indivisible(f"an IterableDataset in the custom loader of {type(trainer).__name__}")
+    if private_names.node_split_of(trainer.train_dataset) is not None:
+        raise indivisible("split_dataset_by_node")
+    batch_size = args.train_batch_size // (args.world_size if trainer.accelerator.split_batches else 1)
+    return ScriptStream(
+        trainer.train_dataset,
+        loader.base_dataloader,
+        batch_size,
+        args.gradient_accumulation_steps,
+        args.world_size,
+        is_dispatched=type(loader) is DataLoaderDispatcher,
     )
 
 

@@ -1,0 +1,95 @@
+"""Describe a script's streamed `datasets` data set, and load its batches from a `LeasedStream`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any
+
+from torch.utils.data import DataLoader, IterableDataset
+
+from isles.proto.digests import digest_of
+from isles.proto.messages import SHARDS_MAX
+from isles.workers import private_names
+from isles.workers.integrations.leased_stream import LeasedStream, ReadFile
+from isles.workers.integrations.loaders import SAMPLE_EXAMPLES, TokenCounter
+
+
+def split_files(dataset: Any) -> tuple[int, ReadFile]:
+    """Return the number of files of a `datasets.IterableDataset`, and a function that reads one.
+
+    After `skip` or `take`, it counts as one file. `shard` would spread their counts over the files, and so put examples
+    into the training set that the script has held out.
+    """
+    is_cut = any(hasattr(stage, "split_when_sharding") for stage in _stages(private_names.last_stage_of(dataset)))
+    num_files = 1 if is_cut else min(max(1, dataset.num_shards), SHARDS_MAX)
+
+    def read(file: int, epoch: int) -> Any:
+        part = dataset.shard(num_files, file)
+        part.set_epoch(0 if is_cut else epoch)  # another epoch's shuffle would hold out other examples
+        return part
+
+    return num_files, read
+
+
+def _stages(stage: Any) -> Iterator[Any]:
+    """Yield a stage of a data set's pipeline, and all that it reads from."""
+    yield stage
+    for source in [stage.ex_iterable] if hasattr(stage, "ex_iterable") else getattr(stage, "ex_iterables", ()):
+        yield from _stages(source)
+
+
+@dataclass(frozen=True)
+class ScriptStream:
+    """A `datasets.IterableDataset` that is to be divided among learners. The other fields are as in `ScriptData`."""
+
+    dataset: Any
+    loader: DataLoader[Any]
+    batch_size: int
+    accumulation: int
+    num_ranks: int
+    is_dispatched: bool
+    """Whether the first rank loads the batches of all ranks."""
+
+    @property
+    def layout(self) -> str:
+        """What must be equal in all processes for a cursor to mean the same example."""
+        stages = _stages(private_names.last_stage_of(self.dataset))
+        states = [stage.generator.bit_generator.state for stage in stages if hasattr(stage, "generator")]
+        order = f"shuffle {digest_of(str(states).encode())[:8]}" if states else "no shuffle"
+        return f"num_shards={self.dataset.num_shards} and {order}"
+
+    @property
+    def examples_ahead(self) -> int:
+        """The examples of one step, and of the batch that Accelerate loads in advance."""
+        return (self.accumulation + 1) * self.batch_size * self.num_ranks
+
+    def examples_in(self, num_steps: int) -> int:
+        return num_steps * self.accumulation * self.batch_size * self.num_ranks
+
+    def mean_tokens(self, count_tokens: TokenCounter) -> int:
+        """Estimate the tokens per example from the start of the stream."""
+        sample: Any = list(islice(self.dataset, SAMPLE_EXAMPLES))
+        batches = DataLoader(sample, self.batch_size, collate_fn=self.loader.collate_fn)
+        return max(1, round(sum(count_tokens(batch) or 0 for batch in batches) / max(1, len(sample))))
+
+    def leased_loader(self, leased: LeasedStream, data_rank: int) -> DataLoader[Any]:
+        """Build the loader that replaces the script's. It has no worker processes, which could not lease."""
+        own = slice(None) if self.is_dispatched else slice(data_rank, None, self.num_ranks)
+        examples, loader = _RankExamples(leased, self.batch_size * self.num_ranks, own), self.loader
+        return DataLoader(examples, loader.batch_size, collate_fn=loader.collate_fn, pin_memory=loader.pin_memory)
+
+
+class _RankExamples(IterableDataset[Any]):
+    """Yields the slice `own` of every `count` examples."""
+
+    def __init__(self, leased: LeasedStream, count: int, own: slice) -> None:
+        self._leased = leased
+        self._count = count
+        self._own = own
+
+    def __iter__(self) -> Iterator[Any]:
+        self._leased.rewind()
+        while True:
+            yield from self._leased.draw(self._count)[self._own]
