@@ -45,6 +45,7 @@ from isles.workers.environment import (
 from isles.workers.identity import new_incarnation
 from isles.workers.privacy.budget import PrivacyBudget
 from isles.workers.privacy.guard import PrivacyGuard
+from isles.workers.seeding import DATA_SEEDS
 from isles.workers.session.components import Components
 from isles.workers.session.interface import LearnerSession
 from isles.workers.session.local import LocalSession
@@ -76,8 +77,8 @@ class Learner:
 
     The ranks of a DDP or DTensor model form one learner. Create it on each of them, and call `start`, `step`, `flush`,
     `request_shards`, `drain`, `load_final_weights`, `poll` and `broadcast` on all in the same order. Properties are
-    then equal on all ranks, except `data_rank`, and change only in those calls. The first rank leads: it talks to the
-    broker and logs.
+    then equal on all ranks, except `data_rank` and `data_seed`, and change only in those calls. The first rank leads:
+    it talks to the broker and logs.
 
     In a new run, a low learning rate of Adam is multiplied by the number of learners inside `optimizer.step()`, so that
     they learn as much from the same data as one would. A fixed outer step in `sync` turns that off.
@@ -607,6 +608,15 @@ class Learner:
     def data_world_size(self) -> int:
         """The number of different batches in one step of this learner; 1 for a single process."""
         return self._session.data_place[1]
+
+    @property
+    def data_seed(self) -> int:
+        """A 32-bit seed for drawing batches, which differs between learners, restarts and data ranks.
+
+        It is available after `start`, and constant from then on. It is random, except that in a deterministic run it
+        follows from the run's seed. For a sampler that needs one seed on all ranks, pass it through `broadcast`.
+        """
+        return (self._session.view.data_seed + self.data_rank) % DATA_SEEDS
 
     # --------------------------------------------------------------------------------------------------------- advanced
 

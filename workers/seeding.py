@@ -17,6 +17,8 @@ from isles.workers.identity import learner_seed
 
 SEED_BITS: Final = 63
 """As in `learner_seed`. A rank can be added, and torch still takes the sum."""
+DATA_SEEDS: Final = 1 << 32
+"""Limit of `Learner.data_seed`. `numpy.random.seed` takes no larger one."""
 
 
 def generator_digest(model: nn.Module) -> str:

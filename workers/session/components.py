@@ -23,6 +23,7 @@ class Components:
 
     store: str
     """The name of the run's store."""
+    data_seed: int
     machine: SyncStateMachine
     executor: SyncExecutor
     comm_thread: CommThread

@@ -18,6 +18,7 @@ from isles.workers.comm.learner_id import acquire_identity
 from isles.workers.comm.run_progress import RunProgress, warn_if_ignored
 from isles.workers.comm.thread import CommThread
 from isles.workers.identity import IdentityLock
+from isles.workers.seeding import worker_seed
 from isles.workers.session.checkpoint_schedule import CheckpointSchedule
 from isles.workers.session.components import Components
 from isles.workers.session.executor import SyncExecutor
@@ -224,6 +225,7 @@ class Startup:
         executor.execute(instructions)
         return Components(
             store=joined.welcome.store,
+            data_seed=worker_seed(record, self._name, machine.num_steps, is_private=True),
             machine=machine,
             executor=executor,
             comm_thread=executor.comm_thread,

@@ -34,6 +34,10 @@ class View:
         return self._parts.machine.learner
 
     @property
+    def data_seed(self) -> int:
+        return self._parts.data_seed
+
+    @property
     def budget(self) -> dict[str, Any]:
         """The fields of `Learner.record.budget`."""
         return self._parts.run_progress.record.budget.model_dump()
