@@ -832,6 +832,8 @@ class Progress(Message):
     """The learner is validating the global model, so a pause in its steps is no cause for an alert."""
     unpaced_step_seconds: NotNegative = 0.0
     """`step_seconds` without the waits for other sites. 0 if the learner takes no part in pacing."""
+    batches_checksum: Count | None = None
+    """CRC-32 of the inputs of this incarnation's first steps, if it chooses its own data and has no privacy budget."""
     is_not_finite: bool = False
     """The learner keeps computing NaN or infinity, so its steps yield no work."""
     checkpoint_error: Text = ""

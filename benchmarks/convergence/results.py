@@ -41,6 +41,8 @@ class Run:
     """Time of the last inner step, in inner steps of an average learner."""
     settings: Mapping[str, Any] = field(default_factory=dict)
     """The run's full settings, if the benchmark records more than the key."""
+    has_duplicated_batches: bool | None = None
+    """Whether the run raises the alert `batches.duplicated`; None if that was not checked."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -38,6 +38,7 @@ from isles.workers.sync.delta import PendingDelta
 from isles.workers.sync.dynamic_interval import SyncInterval, scaled_interval
 from isles.workers.sync.fragment_state import first_clock
 from isles.workers.tasks.base import Task
+from isles.workers.tensors.batch_watch import BatchWatch
 from isles.workers.tensors.optimizers import uses_muon
 from isles.workers.tensors.step_scaling import StepScaler, rate_limit
 
@@ -176,6 +177,7 @@ class Simulator:
         self.manifest = Manifest.build(specs, {}, sync.num_fragments)
         self.fragments = range(sync.num_fragments)
         self.fleet = Fleet(task, self.manifest, seed=seed, num_members=num_learners)
+        self.batch_watches = [BatchWatch(member) for member in self.fleet.models]
         self.states = [FragmentState(values.copy()) for values in self.fleet.fragments_of(0)]
         self.rounds = [Round() for _ in self.fragments]
         self.participants: list[int] = []
@@ -227,6 +229,12 @@ class Simulator:
     def progress(self) -> float:
         return min(1.0, self.num_done / self.num_steps_all)
 
+    @property
+    def has_duplicated_batches(self) -> bool:
+        """Whether a broker would raise the alert `batches.duplicated`."""
+        checksums = [watch.checksum for watch in self.batch_watches if watch.checksum is not None]
+        return len(set(checksums)) < len(checksums)
+
     def run(self) -> float:
         """Train, drain all learners and return the final loss of the global parameters."""
         now = 0.0
@@ -257,6 +265,7 @@ class Simulator:
             group["lr"] = self.task.schedule.at(self.progress)
         learner.scaler.num_learners = sum(peer.is_live for peer in self.learners)
         learner.optimizer.step()
+        self.batch_watches[learner.member].end_step()
         self.num_done += 1
         self.duration = now
         for fragment in self.fragments:

@@ -122,6 +122,7 @@ def rows(workload: Workload, results: Results) -> Iterator[str]:
         losses = {run.seed: run.loss for run in runs}
         gap = difference(losses, results.losses(Trial(workload, DATA_PARALLEL, best[DATA_PARALLEL]).key))
         bits = statistics.fmean((run.bits_up or 0) + (run.bits_down or 0) for run in runs)
+        alerts = [run.has_duplicated_batches for run in runs if run.has_duplicated_batches is not None]
         cells = (
             workload.name + (f", {workload.num_steps} steps" if workload in ALONE else ""),
             method + ("" if rate == best.get(method, rate) else ", unchanged rate"),
@@ -131,6 +132,7 @@ def rows(workload: Workload, results: Results) -> Iterator[str]:
             "" if method == DATA_PARALLEL else gap,
             f"1/{64 / bits:.0f}",
             f"{statistics.fmean(run.cpu_seconds for run in runs):.0f}",
+            f"{sum(alerts)} of {len(alerts)}" if alerts else "",
         )
         yield f"| {' | '.join(map(str, cells))} |"
 
@@ -154,7 +156,8 @@ def main() -> int:
     results = Results.load(arguments.json, {})
     sources = Sources(arguments.text, arguments.fine_tuning_text, arguments.model, arguments.images)
     train_missing(workloads, results, sources, num_jobs=0 if arguments.no_runs else arguments.jobs, path=arguments.json)
-    print("\n| Workload | Method | Rate | Seeds | Loss | Against data parallel | Bytes | CPU s |\n" + "|---" * 8 + "|")
+    print("\n| Workload | Method | Rate | Seeds | Loss | Against data parallel | Bytes | CPU s | Duplicated batches |")
+    print("|---" * 9 + "|")
     for workload in workloads:
         print(*rows(workload, results), sep="\n")
     print("", *speed_ups(workloads, results), sep="\n")

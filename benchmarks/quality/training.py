@@ -151,6 +151,7 @@ def train(trial: Trial, sources: Sources) -> Run:
         participants=statistics.fmean(simulator.participants or [0]),
         cpu_seconds=time.process_time() - begun,
         duration=simulator.duration,
+        has_duplicated_batches=simulator.has_duplicated_batches,
     )
 
 

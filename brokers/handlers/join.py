@@ -293,6 +293,8 @@ def handle_progress(state: State, session: Session, arrival: MessageArrived, mes
     ended: list[Log] = []
     if session.role == "worker" and message.privacy is not None:
         ended += state.privacy.hear(session.id, message.privacy, is_drained=message.is_drained)
+    if session.role == "worker" and not session.has_left:
+        ended += state.alerts.record_batches(session.id, message.batches_checksum, state.unix)
     ended += state.review_ending() if message.is_drained else []
     alive = Alive(
         typical_step_seconds=typical,

@@ -6,6 +6,7 @@ persisted; a restarted broker detects them again.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
@@ -70,6 +71,8 @@ class Alerts:
     """Consecutive rounds with only that contributor."""
     _expired: dict[str, tuple[ContributionId, int]] = field(default_factory=dict)
     """Learner -> its last expired contribution and the number of consecutive expiries."""
+    _batches: dict[str, int | None] = field(default_factory=dict)
+    """Live learner -> the checksum of its first batches."""
 
     _unsaved: set[int] = field(default_factory=set)
     """Fragments whose last checkpoint could not be stored."""
@@ -235,6 +238,24 @@ class Alerts:
         self._expired.pop(learner, None)
         return self._end("learner.outdated", learner, "learner.caught_up", learner=learner)
 
+    def record_batches(self, learner: str, checksum: int | None, unix: float) -> list[Log]:
+        """Record the checksum of a learner's first batches, from its heartbeat."""
+        if self._batches.get(learner) == checksum:
+            return []
+        self._batches[learner] = checksum
+        return self._check_batches(unix)
+
+    def _check_batches(self, unix: float) -> list[Log]:
+        counts = Counter(checksum for checksum in self._batches.values() if checksum is not None)
+        copies = sorted(name for name, checksum in self._batches.items() if checksum and counts[checksum] > 1)
+        if not copies:
+            return self._end("batches.duplicated", "", "batches.distinct")
+        text = (
+            f"Learners {_few(copies)} train on the same batches, so they repeat each other's work. Seed the data with "
+            "learner.data_seed, or divide it with LeasedSampler."
+        )
+        return self._show("batches.duplicated", text, unix, learners=copies)
+
     # ----------------------------------------------------------------------------------------------------------- sites
 
     def record_sites(self, sites: Sites, record: RunRecord, num_cycles: int, unix: float) -> list[Log]:
@@ -260,7 +281,11 @@ class Alerts:
             # The learner's departure has already been logged.
             del self._expired[learner]
             self._active.pop(("learner.outdated", learner), None)
-        return [*self._check_disk(disk_free_bytes, unix), *self._check_stored(stored_bytes, unix)]
+        departed = self._batches.keys() - set(live)
+        for learner in departed:
+            del self._batches[learner]
+        logs = self._check_batches(unix) if departed else []
+        return [*logs, *self._check_disk(disk_free_bytes, unix), *self._check_stored(stored_bytes, unix)]
 
     def _check_disk(self, free: int, unix: float) -> list[Log]:
         limit = self.settings.disk_free_bytes_min

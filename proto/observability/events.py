@@ -86,6 +86,8 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "site.cycling": ("site", "text"),
     "site.size_unclear": ("site", "text"),
     "site.alert_ended": ("site", "alert"),
+    "batches.duplicated": ("learners", "text"),
+    "batches.distinct": (),
     "learner.outdated": ("learner", "num_expired", "versions_behind", "text"),
     "learner.caught_up": ("learner",),
     "learner.not_finite": ("learner", "text"),

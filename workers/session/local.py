@@ -163,6 +163,9 @@ class LocalSession(LearnerSession):
             own_progress.resume()
             parts.machine.resume()
         seconds = own_progress.count_step(tokens, readings, begun)
+        if cursor:  # the broker divides the data
+            own_progress.batch_watch.close()
+        own_progress.batch_watch.end_step()
         parts.checkpoints.has_unsaved_steps = True
         parts.executor.take_step(tokens, seconds, cursor)
         if own_progress.is_report_due:
@@ -267,6 +270,7 @@ class LocalSession(LearnerSession):
         if self._options.privacy is not None and not self.stop_requested:
             self._options.privacy.stop()
         parts.own_progress.add_readings([self.metrics.finish()], self._options.clock.now())
+        parts.own_progress.batch_watch.close()
         parts.load_watch.close()
         try:
             is_final = self._await_merge(total_seconds, is_final_wanted=is_final_wanted)
@@ -317,6 +321,7 @@ class LocalSession(LearnerSession):
             self.has_left = True
             try:
                 parts.swap.discard()
+                parts.own_progress.batch_watch.close()
                 parts.load_watch.close()
                 parts.executor.close()
             finally:  # even after an interrupt, or heartbeats would keep the lease alive

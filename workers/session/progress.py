@@ -13,6 +13,7 @@ from isles.workers.session.pacer import Pacer
 from isles.workers.sync.counters import Counters
 from isles.workers.sync.state_machine import SyncStateMachine
 from isles.workers.telemetry import Reading, Reporter
+from isles.workers.tensors.batch_watch import BatchWatch
 from isles.workers.tensors.optimizers import uses_muon
 from isles.workers.tensors.snapshots import Snapshotter
 
@@ -37,6 +38,9 @@ class OwnProgress:
         """Whether all work is settled and no step is expected under the present budget. The broker is told."""
         self.pacer: Pacer | None = None
         """Set in a run that paces its sites."""
+        self.batch_watch = BatchWatch(options.model)
+        if options.privacy is not None:  # the checksum has no noise
+            self.batch_watch.close()
         self._unpaced = Counters()
         self._optimizers = options.optimizers
         self._clock = options.clock
@@ -106,5 +110,6 @@ class OwnProgress:
             telemetry=self._reporter.report,
             uses_muon=uses_muon(self._optimizers),
             is_drained=self.is_drained,
+            batches_checksum=self.batch_watch.checksum,
             privacy=None if self._privacy is None else self._privacy.report(),
         )

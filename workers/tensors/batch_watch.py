@@ -1,0 +1,87 @@
+"""Hash a learner's first batches, so that the broker can tell when two learners train on the same ones.
+
+The deltas cannot show this. Learners that start a few steps apart send different deltas for the same batches, and
+sites with large batches send nearly equal deltas for different ones.
+"""
+
+from __future__ import annotations
+
+import logging
+import zlib
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+from torch.utils.hooks import RemovableHandle
+
+from isles.workers.tensors.dtensors import local
+
+WATCHED_STEPS: Final = 4
+"""Steps whose batches are hashed. With fewer, learners that draw from a tiny data set could agree by chance."""
+TENSORS_MAX: Final = 16
+VALUES_MAX: Final = 1 << 16
+"""Limits of the inputs that are hashed in one step, and of the values that are copied from each."""
+
+
+class BatchWatch:
+    """Hashes the inputs of one forward pass in each of a few steps. Use it only on the training thread.
+
+    It starts after the first step, in which torch.compile traces the model, and sees no calls inside compiled code.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        self.checksum: int | None = None
+        """Set after the last watched step, unless the inputs were constant: the labels may differ then."""
+        self._model = model
+        self._steps_left = WATCHED_STEPS
+        self._checksums: list[int] = []
+        self._hooks: list[RemovableHandle] = []
+
+    def end_step(self) -> None:
+        """Watch the next step, if it is one of the first."""
+        self._remove_hooks()
+        if self._steps_left:
+            self._steps_left -= 1
+            for module in (self._model, *self._model.children()):  # a script may call other methods than `forward`
+                self._hooks.append(nn.Module.register_forward_pre_hook(module, self, prepend=True, with_kwargs=True))
+
+    def close(self) -> None:
+        """Stop watching. Idempotent."""
+        self._steps_left = 0
+        self._remove_hooks()
+
+    def __call__(self, module: nn.Module, args: Any, kwargs: Any = None) -> None:
+        if torch.compiler.is_compiling() or not torch.is_grad_enabled():  # all learners may validate on one batch
+            return
+        self._remove_hooks()
+        with suppress(RuntimeError, TypeError):  # sparse, nested and vmap's tensors cannot be read
+            checksum = 0
+            for tensor in islice(_tensors((args, kwargs)), TENSORS_MAX):
+                if tensor.is_cuda and torch.cuda.is_current_stream_capturing():
+                    return
+                values = local(tensor.detach()).flatten()
+                sample = values[:: (len(values) // VALUES_MAX + 1) | 1].cpu()  # an odd stride visits all columns
+                checksum = zlib.crc32(sample.contiguous().view(torch.uint8).numpy().tobytes(), checksum)
+            self._checksums.append(checksum)
+        if len(self._checksums) == WATCHED_STEPS and len(set(self._checksums)) > 1:
+            self.checksum = zlib.crc32(str(self._checksums).encode())
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Become a hook that does nothing in a copied or pickled model, which then does not need isles."""
+        return partial, (logging.getLogger().log, logging.NOTSET, "")  # takes any arguments, and never logs
+
+    def _remove_hooks(self) -> None:
+        while self._hooks:
+            self._hooks.pop().remove()
+
+
+def _tensors(inputs: Any) -> Iterator[Tensor]:
+    if isinstance(inputs, Tensor):
+        yield inputs
+    elif isinstance(inputs, Mapping | list | tuple):
+        for item in inputs.values() if isinstance(inputs, Mapping) else inputs:
+            yield from _tensors(item)
