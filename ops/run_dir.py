@@ -26,6 +26,7 @@ from typing import IO, Any, Final, Self
 
 from isles.ops.format import bytes_text
 from isles.proto.errors import UsageError
+from isles.proto.observability.rotation import part_numbers, part_path
 from isles.proto.runtime import atomic_files
 from isles.proto.runtime.file_locks import try_lock
 from isles.proto.transport.address import Address
@@ -240,8 +241,11 @@ class RunFolder:
 
     def last_output(self, process: str) -> str:
         """Return the last line that a process printed, without the `isles: ` prefix, or an empty string."""
+        path = self.errors(process)
         try:
-            with self.errors(process).open("rb") as file:
+            if path.stat().st_size == 0 and (numbers := part_numbers(path)):
+                path = part_path(path, numbers[-1])
+            with path.open("rb") as file:
                 file.seek(max(0, file.seek(0, os.SEEK_END) - ERROR_TAIL_BYTES))
                 lines = file.read().decode(errors="replace").strip().splitlines()
         except OSError:
@@ -251,7 +255,7 @@ class RunFolder:
     def tidy(self) -> None:
         """Delete empty `.err` files."""
         for path in self.logs.glob("*.err"):
-            if path.stat().st_size == 0:
+            if path.stat().st_size == 0 and not part_numbers(path):
                 path.unlink()
 
 

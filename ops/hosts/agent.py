@@ -25,6 +25,7 @@ from isles.ops.monitor.activity import ActivityMonitor
 from isles.ops.run_dir import RunFolder
 from isles.proto.auth.secret_files import remove_secret, write_secret
 from isles.proto.errors import UsageError
+from isles.proto.observability.rotation import open_part
 from isles.proto.runtime.atomic_files import atomic_write
 from isles.proto.runtime.file_locks import NO_LOCKS, try_lock
 from isles.proto.transport.address import Address
@@ -148,17 +149,26 @@ class LogSpool:
         """Return new text by file number, and the position after it. A partial line waits unless `is_final`."""
         ranks = [job.name, *(f"{job.name}.rank{rank}" for rank in range(1, job.num_ranks))]
         paths = [self._folder.log(job.name), *map(self._folder.errors, ranks)]
-        offsets, texts = dict(cursor.offsets) if cursor.spool == self._id else {}, {}
+        cursor = cursor if cursor.spool == self._id else Cursor()
+        offsets, parts, texts = dict(cursor.offsets), dict(cursor.parts), {}
         limit = LOG_BYTES_MAX // len(paths)
         for number, path in enumerate(paths):
-            with suppress(FileNotFoundError), path.open("rb") as file:
-                offset = offsets.get(number, 0)
-                file.seek(offset if offset <= os.fstat(file.fileno()).st_size else 0)
-                offset, data = file.tell(), file.read(limit)
+            with suppress(FileNotFoundError):
+                part, offset, data, is_current = _read_from(path, parts.get(number, 1), offsets.get(number, 0), limit)
                 whole = max(data.rfind(b"\n"), data.rfind(b"\r")) + 1
-                if size := whole or (len(data) if is_final or len(data) == limit else 0):
-                    texts[number], offsets[number] = data[:size].decode(errors="replace"), offset + size
-        return texts, Cursor(spool=self._id, offsets=offsets)
+                if size := whole or (len(data) if is_final or not is_current or len(data) == limit else 0):
+                    texts[number] = data[:size].decode(errors="replace")
+                    parts[number], offsets[number] = part, offset + size
+        return texts, Cursor(spool=self._id, offsets=offsets, parts=parts)
+
+
+def _read_from(path: Path, part: int, offset: int, bytes_max: int) -> tuple[int, int, bytes, bool]:
+    """Return the part and offset of a log's next bytes, those bytes, and whether they are in its current file."""
+    file, number, is_current = open_part(path, part)
+    with file:
+        offset = file.seek(offset if number <= part and offset <= os.fstat(file.fileno()).st_size else 0)
+        data = file.read(bytes_max)
+    return (number, offset, data, is_current) if data or is_current else _read_from(path, number + 1, 0, bytes_max)
 
 
 class Agent:

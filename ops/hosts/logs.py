@@ -14,10 +14,9 @@ from isles.ops.format import printable
 from isles.ops.hosts.host_list import Host
 from isles.ops.hosts.messages import AgentReport, Cursor
 from isles.ops.run_dir import RunFolder
+from isles.proto.observability import rotation
 from isles.proto.runtime.atomic_files import atomic_write
 
-BYTES_MAX: Final = 1 << 30
-"""Logs that one host may add during one `isles up`. A worker at debug level takes weeks to write as much."""
 OTHERS_EVENTS: Final = re.compile(r"(child|host|relay|fault)\.|run\.(finished|stopping)|contribution\.(kept|forwarded)")
 """Events of the launcher and of relays, on which `isles tail` and `isles check` act whichever file they are in."""
 REMOVED_SUFFIX: Final = ".removed"
@@ -36,7 +35,6 @@ class LogSink:
     def __init__(self, folder: RunFolder, host: Host) -> None:
         self._folder, self._host = folder, host
         self._file = cursor_file(folder, host.worker)
-        self._bytes_left = BYTES_MAX
         self.cursor = Cursor()
         for path in (self._file.with_suffix(REMOVED_SUFFIX), self._file):
             with suppress(OSError, ValidationError):
@@ -55,17 +53,9 @@ class LogSink:
             # The position comes first: after a crash, `isles check` tolerates missing lines, but not repeated ones.
             atomic_write(self._file, self.cursor.model_dump_json(), is_durable=False)
             for number, path in enumerate(paths):
-                if self._bytes_left > 0 and (text := report.logs.get(number)):
+                if text := report.logs.get(number):
                     lines = (self._clean(line, is_structured=number == 0) for line in re.split(r"[\r\n]+", text))
-                    data = "".join(f"{line}\n" for line in lines if line).encode()
-                    self._bytes_left -= len(data)
-                    with path.open("ab") as file:
-                        file.write(data)
-                    if self._bytes_left <= 0:
-                        with paths[1].open("a", encoding="utf-8") as file:
-                            file.write(
-                                f"Over {BYTES_MAX >> 20} MiB of logs have arrived. The rest stays on the host.\n"
-                            )
+                    rotation.append(path, "".join(f"{line}\n" for line in lines if line).encode())
 
     def _clean(self, line: str, *, is_structured: bool) -> str:
         with suppress(ValueError, RecursionError):

@@ -78,6 +78,8 @@ class Cursor(_Message):
     """Random ID of the host's log files, which changes if they are deleted."""
     offsets: dict[Annotated[int, Field(ge=0, le=RANKS_MAX)], Offset] = {}
     """Bytes by file number: 0 is the structured log, and 1 + N the output of rank N."""
+    parts: dict[Annotated[int, Field(ge=0, le=RANKS_MAX)], Offset] = {}
+    """The part of each rotating file to which its offset refers; 1 if missing."""
 
 
 Wish = Literal["run", "terminate", "kill", "quit"]

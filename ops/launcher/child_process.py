@@ -15,6 +15,7 @@ from typing import Final
 
 from isles.proto.config.loader import VARIABLE_PREFIX
 from isles.proto.errors import ConfigError, OutOfMemoryError
+from isles.proto.observability.rotation import rotate_output
 
 OOM_EXIT_SECONDS: Final = 5.0
 """A SIGKILL this soon after an OOM kill on the machine is taken to be that kill. Freeing much memory takes seconds."""
@@ -109,13 +110,14 @@ class ChildProcess:
     def poll(self) -> int | None:
         """Return the exit code (negative for a signal), or None while running.
 
-        An OOM kill yields `OutOfMemoryError.exit_code`.
+        An OOM kill yields `OutOfMemoryError.exit_code`. Also rotates the child's output.
         """
         if self._code is not None:
             return self._code
         now, kills = time.monotonic(), count_oom_kills()
         if kills > self._oom_kills:
             self._oom_kills, self._oom_at = kills, now
+        rotate_output(self._output)
         self._code = self._process.poll()
         if self._code == -signal.SIGKILL and now - self._oom_at < OOM_EXIT_SECONDS:
             self._code = OutOfMemoryError.exit_code

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import codecs
 import os
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, Final
+
+from isles.proto.observability.rotation import OpenPart, open_part
 
 LINE_BYTES_MAX: Final = 1 << 20
 """isles never writes a longer line. Longer ones are split, which bounds memory."""
@@ -39,6 +42,8 @@ class LineDecoder:
 class LogFile:
     """A read position in a file that may not exist yet, and may be rotated or truncated.
 
+    Reading starts with the oldest rotated part.
+
     Args:
         path: The file.
         find_start: Given a newly seen file and its size, returns the offset to start at. The default is 0.
@@ -49,6 +54,7 @@ class LogFile:
         self.modified_unix = 0.0
         """Modification time of the file at the last read."""
         self._find_start = find_start
+        self._part = 0
         self._inode = -1
         self._offset = 0
         self._decoder = LineDecoder()
@@ -56,7 +62,9 @@ class LogFile:
     def skip_to_end(self) -> None:
         """Ignore the file's current content."""
         with suppress(OSError):
-            status = self.path.stat()
+            file, self._part, _ = open_part(self.path, sys.maxsize)
+            with file:
+                status = os.fstat(file.fileno())
             self._inode, self._offset, self._decoder = status.st_ino, status.st_size, LineDecoder(status.st_size)
 
     def new_lines(self, *, is_last: bool = False, bytes_max: int | None = None) -> Iterator[str]:
@@ -66,16 +74,36 @@ class LogFile:
             is_last: Also yield a last line that has no newline.
             bytes_max: Stop after about this many bytes, and leave the rest for the next call.
         """
-        with suppress(FileNotFoundError), self.path.open("rb") as file:
-            status = os.fstat(file.fileno())
-            self.modified_unix = status.st_mtime
-            if status.st_ino != self._inode or status.st_size < self._offset:
-                self._offset = self._find_start(file, status.st_size) if self._find_start else 0
-                self._inode, self._decoder = status.st_ino, LineDecoder(self._offset)
-            end = status.st_size if bytes_max is None else min(status.st_size, self._offset + bytes_max)
-            file.seek(self._offset)
-            while self._offset < end and (data := file.read(READ_BYTES)):
-                self._offset += len(data)
-                yield from self._decoder.feed(data)
-            if is_last and self._decoder.rest:
-                yield self._decoder.rest
+        bytes_left, number = bytes_max or sys.maxsize, self._part
+        is_done = self._is_unchanged()
+        with suppress(FileNotFoundError):
+            while not is_done and bytes_left > 0:
+                part = open_part(self.path, number)
+                with part.file:
+                    size = self._seek(part)
+                    while self._offset < size and bytes_left > 0 and (data := part.file.read(READ_BYTES)):
+                        self._offset += len(data)
+                        bytes_left -= len(data)
+                        yield from self._decoder.feed(data)
+                number, is_done = part.number + 1, part.is_current
+        if is_last and self._decoder.rest:
+            yield self._decoder.rest
+
+    def _is_unchanged(self) -> bool:
+        """Return whether everything was read, without listing a folder that may hold hundreds of logs."""
+        with suppress(FileNotFoundError):
+            status = self.path.stat()
+            return (status.st_ino, status.st_size, status.st_mtime) == (self._inode, self._offset, self.modified_unix)
+        return False
+
+    def _seek(self, part: OpenPart) -> int:
+        """Go to the first unread byte of a part, and return the part's size."""
+        status = os.fstat(part.file.fileno())
+        is_replaced = (part.is_current and status.st_ino != self._inode) or status.st_size < self._offset
+        if part.number > self._part or is_replaced:
+            self._offset = self._find_start(part.file, status.st_size) if self._find_start else 0
+            if self._offset or part.number != self._part + 1:  # a line of output may continue in the next part
+                self._decoder = LineDecoder(self._offset)
+        self._part, self._inode, self.modified_unix = part.number, status.st_ino, status.st_mtime
+        part.file.seek(self._offset)
+        return status.st_size

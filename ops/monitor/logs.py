@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
@@ -27,11 +27,13 @@ class LogReader:
 
     def read(self, bytes_max: int | None = None) -> list[Line]:
         """Return the events added since the last call. Invalid lines and a missing or unreadable file are ignored."""
-        events: list[Line] = []
+        return list(self.stream(bytes_max))
+
+    def stream(self, bytes_max: int | None = None) -> Iterator[Line]:
+        """Yield the events of `read` one at a time."""
         with suppress(OSError):
             texts = (text for text in self._file.new_lines(bytes_max=bytes_max) if len(text) <= LINE_BYTES_MAX)
-            events.extend(line for line in map(parse, texts) if line is not None)
-        return events
+            yield from (line for line in map(parse, texts) if line is not None)
 
 
 def parse(data: bytes | str) -> Line | None:

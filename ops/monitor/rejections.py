@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from isles.ops.monitor.log_file import LogFile
 from isles.ops.monitor.logs import parse
 from isles.proto.messages import UNUSED_REASON
 
@@ -18,8 +19,8 @@ FIELDS: Final = ("learner", "fragment", "number", "reason")
 def find_rejections(reader: HistoryReader, run: Path | None) -> list[dict[str, Any]]:
     """Return the learner, fragment, number and reason of each known rejection, in order.
 
-    The broker's log has all of them. Without it, a stopped run's store has the last rejection per learner and fragment,
-    unless a later contribution was accepted. A running broker reports only a count.
+    The broker's log has all that rotation has kept. Without it, a stopped run's store has the last rejection per
+    learner and fragment, unless a later contribution was accepted. A running broker reports only a count.
     """
     logged = _from_log(run / "logs" / "broker.jsonl") if run is not None else []
     rows = [row for row in reader.rejected_rows() if row.reason != UNUSED_REASON]
@@ -32,13 +33,12 @@ def find_rejections(reader: HistoryReader, run: Path | None) -> list[dict[str, A
 
 
 def _from_log(path: Path) -> list[dict[str, Any]]:
+    found = (parse(text) for text in LogFile(path).new_lines(is_last=True) if EVENT in text)
     try:
-        with path.open("rb") as file:
-            found = [parse(line) for line in file if EVENT.encode() in line]
+        return [
+            {name: line[name] for name in FIELDS}
+            for line in found
+            if line is not None and line["event"] == EVENT and set(FIELDS) <= line.keys()
+        ]
     except OSError:
         return []
-    return [
-        {name: line[name] for name in FIELDS}
-        for line in found
-        if line is not None and line["event"] == EVENT and set(FIELDS) <= line.keys()
-    ]

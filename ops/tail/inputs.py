@@ -85,7 +85,7 @@ class _TimedLines:
 
 
 def _offset_before(file: BinaryIO, size: int, unix: float) -> int:
-    """Return the start of a line shortly before `unix`, by bisection, since the log of a long run has gigabytes."""
+    """Return the start of a line shortly before `unix`, by bisection, since a long run has large logs."""
     low, high = 0, size
     while high - low > READ_BYTES:
         middle = file.seek((low + high) // 2)

@@ -16,6 +16,7 @@ from typing import Any, Final, Protocol, TextIO
 
 from isles.proto.errors import ConfigError
 from isles.proto.ids import is_name
+from isles.proto.observability import rotation
 
 RUN_EVENTS: Final = frozenset({"broker.started", "broker.joined", "link.joined", "run.initialised"})
 """Events whose `run` field is the run of the process that logs them."""
@@ -87,8 +88,7 @@ def _appender(path: Path) -> Callable[[str], object]:
     """Return a writer that reopens `path` for each line, which allows log rotation and leaks no descriptor."""
 
     def append(text: str) -> None:
-        with path.open("a", encoding="utf-8") as file:
-            file.write(text)
+        rotation.append(path, text.encode())
 
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -117,7 +117,7 @@ def make_logger(process: str, name: str, *, file: Path | None = None, level: str
     Args:
         process: Role of the process, such as `worker`.
         name: ID of the process.
-        file: File to append JSON lines to. None logs to standard error.
+        file: File to append JSON lines to, which is rotated when it is full. None logs to standard error.
         level: Minimum level: `debug`, `info`, `warning` or `error`.
         **bound: Fields to add to every event.
 

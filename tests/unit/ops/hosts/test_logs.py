@@ -2,13 +2,13 @@ import json
 
 import pytest
 
-from isles.ops.hosts import logs
 from isles.ops.hosts.agent import LogSpool
 from isles.ops.hosts.host_list import Host
 from isles.ops.hosts.logs import LogSink
 from isles.ops.hosts.messages import LOG_BYTES_MAX, AgentReport, Cursor, Job
 from isles.ops.run_dir import RunFolder
 from isles.ops.tail.records import parse_record
+from isles.proto.observability import rotation
 
 HOST = Host("us", "gpu1")
 JOB = Job(
@@ -77,13 +77,24 @@ def test_control_codes_are_escaped(folder):
 
 
 def test_a_host_writes_only_the_files_of_its_ranks_and_only_so_much(folder, monkeypatch):
-    monkeypatch.setattr(logs, "BYTES_MAX", 10)
+    monkeypatch.setattr(rotation, "PART_BYTES", 10)
     sink = LogSink(folder, HOST)
-    receive(folder, {1: "0123456789", 2: "a rank that it does not have"}, sink)
-    text = receive(folder, {1: "more"}, sink)
-    assert [path.name for path in folder.logs.iterdir()] == ["us-gpu1.err"]
-    assert text.startswith("0123456789\nOver ")
-    assert "more" not in text
+    for _ in range(20):
+        text = receive(folder, {1: "0123456789", 2: "a rank that it does not have"}, sink)
+    assert all(path.name.startswith("us-gpu1.err") for path in folder.logs.iterdir())
+    assert text == "0123456789\n" * rotation.PARTS_KEPT
+
+
+@pytest.mark.parametrize("lines_per_transfer", [1, 2, 10])
+def test_each_line_arrives_once_while_the_host_rotates(folder, monkeypatch, lines_per_transfer):
+    monkeypatch.setattr(rotation, "PART_BYTES", 10)
+    spool, cursor, received = LogSpool(folder), Cursor(), ""
+    lines = [f"{number:03}\n" for number in range(40)]
+    for count, line in enumerate(lines, 1):
+        rotation.append(folder.log(JOB.name), line.encode())
+        while count % lines_per_transfer == 0 and (found := spool.read(JOB, cursor, is_final=False))[0]:
+            received, cursor = received + found[0][0], found[1]
+    assert received == "".join(lines)
 
 
 def test_each_line_arrives_once_through_restarts_and_a_wiped_host(folder, tmp_path):
