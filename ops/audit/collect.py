@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -12,6 +13,7 @@ from isles.brokers.store.places import Place, is_leased
 from isles.brokers.store.urls import IndexUrl
 from isles.ops.audit.invariants import Evidence, HeldVersion, RelayEntry, ReplayOutcome, StatusEntry, VersionEntry
 from isles.ops.audit.replay import replay_run
+from isles.ops.audit.spool import Spool
 from isles.ops.monitor.client import BrokerEndpoint
 from isles.ops.monitor.history import pages
 from isles.ops.monitor.history_reader import (
@@ -26,6 +28,7 @@ from isles.ops.run_dir import RunFolder
 from isles.proto.errors import ConfigError, IslesError, StoreError, UsageError
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Row
+from isles.proto.observability.rotation import has_lost_start
 
 _Entry = TypeVar("_Entry")
 
@@ -45,7 +48,7 @@ def collect_evidence(
     damaged_on_purpose: Sequence[str] = (),
     has_replay: bool = True,
     is_ended: bool = False,
-    lines: Sequence[Line] | None = None,
+    lines: Iterable[Line] | None = None,
 ) -> Iterator[Evidence]:
     """Collect all available evidence. Versions are read lazily and only within this context.
 
@@ -155,85 +158,120 @@ def _missing_logs() -> dict[str, str]:
 
 def logged(folder: RunFolder) -> dict[str, Any]:
     """Return the `Evidence` fields that come from a run folder's logs, by name."""
-    missing: dict[str, str] = {}
     restarts = folder.read_state().restarts  # before the log: a restart is logged, then counted
-    broker = LogReader(folder.log("broker")).read()
-    up = LogReader(folder.log("up")).read()
-    if not up:
-        missing["the log of `isles up`"] = f"{folder.log('up')} is missing or empty"
+    entries, broker, up = _LogEntries(), folder.log("broker"), folder.log("up")
+    for line in LogReader(broker).stream():
+        entries.add_of_broker(line)
+    starts, num_up_starts, last_event = Counter[str](), 0, ""
+    for line in LogReader(up).stream():
+        last_event = line["event"]
+        num_up_starts += last_event == "process.started"
+        if last_event == "child.started":
+            starts[str(line.get("child"))] += 1
+    missing = {}
+    if not last_event:
+        missing["the log of `isles up`"] = f"{up} is missing or empty"
+    elif has_lost_start(up):
+        missing["the log of `isles up`"] = f"rotation has deleted the start of {up}"
     summary = folder.read_summary() or {}
-    from_logs = [LogReader(path).read() for path in sorted(folder.logs.glob("*.jsonl"))]
+    for path in sorted(set(folder.logs.glob("*.jsonl")) - {broker, up}):
+        for line in LogReader(path).stream():
+            entries.add_of_learner(line, path.name)
+            entries.add_of_relay(line)
     return {
-        **_of_broker(broker, missing, f"{folder.log('broker')} is missing or empty"),
-        "held": [one for lines in from_logs for one in _held(lines)],
-        "relayed": _relayed((line for lines in from_logs for line in lines), missing),
-        "starts": _starts(up) if up else None,
-        "num_up_starts": sum(line["event"] == "process.started" for line in up),
+        **entries.fields(missing, f"{broker} is missing or empty"),
+        "has_lost_log_start": has_lost_start(broker),
+        "starts": None if missing else starts,
+        "num_up_starts": num_up_starts,
         "restarts_counted": restarts,
-        "has_ended_in_order": bool(up) and up[-1]["event"] == "run.finished",
+        "has_ended_in_order": last_event == "run.finished",
         "tokens_merged": summary.get("tokens_merged"),
-        "missing": missing,
     }
 
 
-def logged_in(lines: Sequence[Line]) -> dict[str, Any]:
+def logged_in(lines: Iterable[Line]) -> dict[str, Any]:
     """Return the `Evidence` fields that come from the interleaved, ordered log lines of all processes.
 
     Debug-level `version.applied` lines are ignored, because they cannot be attributed to a process start.
     """
-    missing = {"the log of `isles up`": NO_UP}
-    broker = _in_epoch_order([line for line in lines if line.get("process") == "broker"])
-    learners: dict[str, list[Line]] = {}
+    entries = _LogEntries()
     for line in lines:
+        if line.get("process") == "broker":
+            entries.add_of_broker(line)
         if line["event"] in ("learner.joined", "learner.progressed"):
-            learners.setdefault(str(line.get("learner")), []).append(line)
-    return {
-        **_of_broker(broker, missing, "the log that was given has no lines of a broker"),
-        "held": [one for from_logs in learners.values() for one in _held(from_logs)],
-        "relayed": _relayed(lines, missing),
-        "missing": missing,
-    }
+            entries.add_of_learner(line, str(line.get("learner")))
+        entries.add_of_relay(line)
+    return entries.fields({"the log of `isles up`": NO_UP}, "the log that was given has no lines of a broker")
 
 
-def _in_epoch_order(lines: Sequence[Line]) -> list[Line]:
-    """Order the lines of brokers that took turns on a shared store. A woken broker logs late, so time would not do."""
-    shared = (line for line in lines if isinstance(line.get("broker_epoch"), int))
-    ordered = iter(sorted(shared, key=lambda line: line["broker_epoch"]))
-    return [next(ordered) if isinstance(line.get("broker_epoch"), int) else line for line in lines]
+class _LogEntries:
+    """Takes log lines one at a time, and keeps the entries that every round adds in temporary files."""
 
+    def __init__(self) -> None:
+        self._accepted = Spool(ContributionId._make)
+        self._commits: Spool[tuple[int, ...]] = Spool(tuple)
+        self._held = Spool(HeldVersion._make)
+        self._rejected: list[ContributionId] = []
+        self._relayed: list[RelayEntry] = []
+        self._has_broker = self._has_relays = False
+        self._newest_epoch = 0
+        self._starts: dict[str, tuple[int, bool]] = {}
+        """Writer of a log -> how often its process has started, and whether it has yet to join."""
 
-def _of_broker(lines: Sequence[Line], missing: dict[str, str], why: str) -> dict[str, Any]:
-    if not lines:
-        missing["the broker's log"] = why
-        return {"accepted": None, "commits": None}
-    commits = [one for line in lines if line["event"] == "round.committed" for one in _readable(line, _commit)]
-    accepted, rejected = (_contributions(lines, f"contribution.{fate}") for fate in ("accepted", "rejected"))
-    return {"accepted": accepted, "rejected": rejected, "commits": commits}
+    def add_of_broker(self, line: Line) -> None:
+        """Add a broker's line. Brokers that took turns are ordered by epoch, because a woken one logs late."""
+        epoch = line.get("broker_epoch")
+        if not isinstance(epoch, int):
+            epoch = self._newest_epoch
+        self._has_broker, self._newest_epoch = True, max(epoch, self._newest_epoch)
+        match line["event"]:
+            case "round.committed":
+                self._commits.extend(_readable(line, _commit), epoch)
+            case "contribution.accepted":
+                self._accepted.extend(_readable(line, lambda line: [_id_in(line)]), epoch)
+            case "contribution.rejected":
+                self._rejected += _readable(line, lambda line: [_id_in(line)])
 
+    def add_of_learner(self, line: Line, writer: str) -> None:
+        """Add the versions that a learner logged: on joining, in progress reports and, at debug level, on applying."""
+        start, is_joining = self._starts.get(writer, (0, True))
+        if line["event"] == "process.started":
+            start, is_joining = start + 1, True
+        elif line["event"] == "learner.joined":
+            start += not is_joining  # a second join implies a restart whose first lines are missing
+            is_joining = False
+        self._starts[writer] = start, is_joining
+        learner, is_early = str(line.get("learner")), is_joining and line["event"] == "version.applied"
+        self._held.extend(HeldVersion(learner, start, *held, is_early) for held in _readable(line, _versions))
 
-def _contributions(lines: Sequence[Line], event: str) -> list[ContributionId]:
-    return [one for line in lines if line["event"] == event for one in _readable(line, lambda line: [_id_in(line)])]
+    def add_of_relay(self, line: Line) -> None:
+        self._has_relays |= line["event"] == "relay.started"
+        if line["event"] in ("contribution.kept", "contribution.forwarded"):
+            self._relayed += _readable(line, _relay_entry)
+
+    def fields(self, missing: dict[str, str], why_no_broker: str) -> dict[str, Any]:
+        """Return the entries as `Evidence` fields, with the reasons in `missing` and those for absent entries."""
+        missing = dict(missing)
+        if not self._has_broker:
+            missing["the broker's log"] = why_no_broker
+        if self._has_relays and not self._relayed:
+            missing["relays"] = NO_RELAYED
+        return {
+            "accepted": self._accepted if self._has_broker else None,
+            "commits": self._commits if self._has_broker else None,
+            "rejected": self._rejected,
+            "held": self._held,
+            "relayed": None if "relays" in missing else tuple(self._relayed),
+            "missing": missing,
+        }
 
 
 def _id_in(line: Line) -> ContributionId:
     return ContributionId(str(line["learner"]), int(line["fragment"]), str(line["incarnation"]), int(line["number"]))
 
 
-def _relayed(lines: Iterable[Line], missing: dict[str, str]) -> Sequence[RelayEntry] | None:
-    """Return the contributions that relays logged: empty without relays, None if the relays logged none."""
-
-    def read(line: Line) -> list[RelayEntry]:
-        return [RelayEntry(str(line["id"]), _id_in(line), str(line.get("answer", "")))]
-
-    has_relays, found = False, list[RelayEntry]()
-    for line in lines:
-        has_relays = has_relays or line["event"] == "relay.started"
-        if line["event"] in ("contribution.kept", "contribution.forwarded"):
-            found += _readable(line, read)
-    if has_relays and not found:
-        missing["relays"] = NO_RELAYED
-        return None
-    return tuple(found)
+def _relay_entry(line: Line) -> list[RelayEntry]:
+    return [RelayEntry(str(line["id"]), _id_in(line), str(line.get("answer", "")))]
 
 
 def _commit(line: Line) -> list[tuple[int, int, int]]:
@@ -246,29 +284,6 @@ def _readable(line: Line, read: Callable[[Line], list[_Entry]]) -> list[_Entry]:
         return read(line)
     except (KeyError, TypeError, ValueError):
         return []
-
-
-def _starts(lines: Sequence[Line]) -> dict[str, int]:
-    starts: dict[str, int] = {}
-    for line in lines:
-        if line["event"] == "child.started":
-            child = str(line.get("child"))
-            starts[child] = starts.get(child, 0) + 1
-    return starts
-
-
-def _held(lines: Sequence[Line]) -> Iterator[HeldVersion]:
-    """Yield the versions that a learner logged: on joining, in progress reports and, at debug level, on applying."""
-    start, is_joining = 0, True
-    for line in lines:
-        if line["event"] == "process.started":
-            start, is_joining = start + 1, True
-        elif line["event"] == "learner.joined":
-            start += not is_joining  # a second join implies a restart whose first lines are missing
-            is_joining = False
-        for fragment, version in _readable(line, _versions):
-            is_early = is_joining and line["event"] == "version.applied"
-            yield HeldVersion(str(line.get("learner")), start, fragment, version, is_early)
 
 
 def _versions(line: Line) -> list[tuple[int, int]]:

@@ -5,7 +5,7 @@ store is complete, but a killed process may lose its last log lines, so nothing 
 
 A month with 64 learners and 24 fragments produces two million versions from a hundred million contributions. Versions
 are therefore streamed in one pass. Only violations, per-fragment totals and the outcomes of requested contributions are
-kept, plus one bit per contribution to the current fragment.
+kept, plus bitmaps of the contributions to the current fragment and of those in the broker's log.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from bisect import bisect_right
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 from isles.proto.ids import ContributionId
 
@@ -66,14 +66,22 @@ class FragmentTotals:
 
 
 class _Seen:
-    """Bitmap set of the contributions to one fragment."""
+    """Bitmap set of contributions."""
 
     def __init__(self) -> None:
-        self._bits: dict[tuple[str, str, int], int] = {}
+        self._bits: dict[tuple[str, int, str, int], int] = {}
+
+    def __contains__(self, name: ContributionId) -> bool:
+        key, bit = self._place(name)
+        return bool(self._bits.get(key, 0) & bit)
+
+    @staticmethod
+    def _place(name: ContributionId) -> tuple[tuple[str, int, str, int], int]:
+        return (name.learner, name.fragment, name.incarnation, name.number // BITS), 1 << name.number % BITS
 
     def add(self, name: ContributionId) -> bool:
         """Add a contribution and return whether it is new."""
-        key, bit = (name.learner, name.incarnation, name.number // BITS), 1 << name.number % BITS
+        key, bit = self._place(name)
         before = self._bits.get(key, 0)
         self._bits[key] = before | bit
         return not before & bit
@@ -82,8 +90,11 @@ class _Seen:
 class VersionAudit:
     """Totals and violations accumulated over all merge records."""
 
-    def __init__(self, wanted: Collection[ContributionId]) -> None:
-        """Create an empty audit that tracks the outcome of the `wanted` contributions."""
+    def __init__(self, wanted: Collection[ContributionId], accepted: Iterable[ContributionId] = ()) -> None:
+        """Create an empty audit. It tracks where the `wanted` contributions are merged, and whether `accepted` are."""
+        self.accepted = _Seen()
+        self.accepted_again = Counter(name for name in accepted if not self.accepted.add(name))
+        self.accepted_and_merged = _Seen()
         self.fragments: dict[int, FragmentTotals] = {}
         self.made_into: dict[ContributionId, int] = {}
         """Wanted contribution -> the version that it was merged into."""
@@ -141,6 +152,8 @@ class VersionAudit:
                 self._repeated[name] += 1
             if name in self._wanted:
                 self.made_into[name] = version.version
+            if name in self.accepted:
+                self.accepted_and_merged.add(name)
 
     def _check_bases(self, fragment: int, version: VersionEntry, newest: dict[str, int]) -> None:
         """Check that a learner's base versions never decrease and precede the merged version.
@@ -175,8 +188,7 @@ class StatusEntry:
     settled_in: int | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class HeldVersion:
+class HeldVersion(NamedTuple):
     """A learner logged that it holds this version; `start` counts the starts of its process."""
 
     learner: str
@@ -216,13 +228,15 @@ class Evidence:
     versions: Mapping[int, Iterable[VersionEntry]]
     """Fragment -> all its versions, the oldest first; they are read once, one fragment after the other."""
     rows: Sequence[StatusEntry] | None = None
-    accepted: Sequence[ContributionId] | None = None
-    """Accepted contributions, in the order of the broker's log."""
+    accepted: Iterable[ContributionId] | None = None
+    """Accepted contributions, in the order of the broker's log. Like `commits` and `held`, it is read several times."""
+    has_lost_log_start: bool = False
+    """Rotation has deleted the oldest lines of the broker's log."""
     rejected: Sequence[ContributionId] = ()
     """Rejected contributions, from logs and status rows."""
-    commits: Sequence[tuple[int, int, int]] | None = None
+    commits: Iterable[tuple[int, int, int]] | None = None
     """Fragment, version and epoch of each committed round, as the broker logged them."""
-    held: Sequence[HeldVersion] = ()
+    held: Iterable[HeldVersion] = ()
     """Versions that learners held, in the order of each learner's log."""
     relayed: Sequence[RelayEntry] | None = ()
     """Empty in a run without relays."""
@@ -280,12 +294,8 @@ def guarantee_of(key: str) -> str:
 
 def check(evidence: Evidence) -> list[Finding]:
     """Check all guarantees, in dependency order."""
-    wanted = {
-        *(evidence.accepted or ()),
-        *(row.id for row in evidence.rows or ()),
-        *(one.id for one in evidence.relayed or ()),
-    }
-    audit = VersionAudit(wanted)
+    wanted = {*(row.id for row in evidence.rows or ()), *(entry.id for entry in evidence.relayed or ())}
+    audit = VersionAudit(wanted, evidence.accepted or ())
     for fragment, versions in evidence.versions.items():
         audit.read(fragment, versions)
     return [
@@ -347,7 +357,12 @@ def _commits(evidence: Evidence, audit: VersionAudit) -> Finding:
             faults.append(f"fragment {fragment}: version {version} was announced and is not in the store")
         elif totals.epoch_of(version) != epoch:
             faults.append(f"fragment {fragment}: version {version} has another epoch than was announced")
-    return _finding(guarantee, faults, f"{len(evidence.commits)} announced rounds are in the store")
+    num_commits = sum(1 for _ in evidence.commits)
+    return _finding(guarantee, faults, f"{num_commits} announced rounds are in the store{_coverage(evidence)}")
+
+
+def _coverage(evidence: Evidence) -> str:
+    return "; earlier ones have been rotated out of the log" if evidence.has_lost_log_start else ""
 
 
 # -------------------------------------------------------------------------------------------------- the contributions
@@ -367,7 +382,7 @@ def _outcomes(evidence: Evidence, audit: VersionAudit) -> Finding:
     outcomes = Counter[str]()
     faults = []
     for name in evidence.accepted:
-        if name in audit.made_into:
+        if name in audit.accepted_and_merged:
             outcomes["merged"] += 1
             if name in rejected:
                 faults.append(f"{name} was rejected, and is in a merge record")
@@ -379,12 +394,11 @@ def _outcomes(evidence: Evidence, audit: VersionAudit) -> Finding:
             outcomes["settled since the log was read"] += 1
         else:
             faults.append(f"{name} was accepted and then lost")
-    times_accepted = Counter(evidence.accepted)
-    faults += [f"{name} was accepted {count} times" for name, count in times_accepted.items() if count > 1]
+    faults += [f"{name} was accepted {count + 1} times" for name, count in audit.accepted_again.items()]
     always = ("merged", "rejected", "pending")
     text = ", ".join(f"{outcomes[outcome]} {outcome}" for outcome in (*always, *(outcomes.keys() - always)))
     at_end = "what becomes of the pending ones" if evidence.is_going_on and outcomes["pending"] else ""
-    return _finding(guarantee, faults, f"of {len(evidence.accepted)} accepted: {text}", at_end)
+    return _finding(guarantee, faults, f"of {outcomes.total()} accepted: {text}{_coverage(evidence)}", at_end)
 
 
 def _newest_accepted(evidence: Evidence) -> set[ContributionId]:
@@ -435,9 +449,9 @@ def _relayed(evidence: Evidence, audit: VersionAudit) -> Finding:
     guarantee = "relayed contributions reached the broker"
     if evidence.relayed is None:
         return _unknown(guarantee, evidence, "relays")
-    known = {*audit.made_into, *evidence.rejected, *(evidence.accepted or ())}
     newest = {(row.id.learner, row.id.fragment): row.id for row in evidence.rows or ()}
     taken = {one.id for one in evidence.relayed}
+    known = {*audit.made_into, *evidence.rejected, *(name for name in taken if name in audit.accepted)}
     handed_over = {one.id: one.relay for one in evidence.relayed if one.answer}
     faults = []
     for one in evidence.relayed:
@@ -472,10 +486,11 @@ def _tokens(evidence: Evidence, audit: VersionAudit) -> Finding:
 def _learners(evidence: Evidence, audit: VersionAudit) -> Finding:
     """Check that learners' versions never decrease, using the bases in merge records and the learners' logs."""
     guarantee = "no learner applies an older version after a newer one"
-    if not audit.num_bases and not evidence.held:
+    entries = Counter(held.learner for held in evidence.held)
+    if not audit.num_bases and not entries:
         return _unknown(guarantee, evidence, "versions of learners")
-    learners = audit.learners | {one.learner for one in evidence.held}
-    text = f"bases of {audit.num_bases} contributions and {len(evidence.held)} log entries of {len(learners)} learners"
+    learners = audit.learners.union(entries)
+    text = f"bases of {audit.num_bases} contributions and {entries.total()} log entries of {len(learners)} learners"
     return _finding(guarantee, [*audit.base_faults, *_held_faults(evidence)], text)
 
 

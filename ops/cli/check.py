@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -76,14 +77,14 @@ def build(name: str) -> click.Command:
     return history_options(check)
 
 
-def read_lines(log: Path) -> list[Line]:
-    """Parse a log, skipping lines from other programs. Raises UsageError if the file is unreadable."""
-    from isles.ops.monitor.log_file import LINE_BYTES_MAX
+def read_lines(log: Path) -> Iterator[Line]:
+    """Parse a log and its rotated parts, skipping lines from other programs. Raises UsageError if it is unreadable."""
+    from isles.ops.monitor.log_file import LINE_BYTES_MAX, LogFile
     from isles.ops.monitor.logs import parse
 
     try:
         with click.open_file(str(log), "rb") as file:
-            found = [parse(line) for line in file if len(line) <= LINE_BYTES_MAX]
+            texts = LogFile(log).new_lines(is_last=True) if log.is_file() else file
+            yield from filter(None, (parse(text) for text in texts if len(text) <= LINE_BYTES_MAX))
     except OSError as error:
         raise UsageError(f"the log {log} cannot be read ({error.strerror or error})") from error
-    return [line for line in found if line is not None]

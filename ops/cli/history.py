@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-import json
+import shutil
+import sys
+from functools import partial
 from pathlib import Path
+from tempfile import SpooledTemporaryFile
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -12,11 +15,7 @@ from isles.ops.cli.options import Number, Timeout
 from isles.ops.cli.store_options import PLACE
 from isles.ops.format import show
 from isles.ops.monitor.client import BrokerEndpoint, key_option
-from isles.ops.monitor.history import (
-    as_json,
-    describe,
-    newest,
-)
+from isles.ops.monitor.history import as_json, describe, json_pieces, newest
 
 if TYPE_CHECKING:
     from isles.brokers.store.places import Place
@@ -24,6 +23,8 @@ if TYPE_CHECKING:
 
 LAST_SHOWN: Final = 10
 TIMEOUT_SECONDS: Final = 30.0
+JSON_BYTES_IN_MEMORY: Final = 1 << 20
+"""Longer JSON waits in a temporary file, so that an error prints none of it and a slow pipe keeps no store locked."""
 
 TEXT: Final = """List the newest versions of each fragment, and rejected contributions.
 
@@ -81,19 +82,24 @@ def build(name: str) -> click.Command:
         from isles.ops.monitor.rejections import find_rejections
         from isles.ops.terminal.history import render
 
-        with open_history(run, broker_endpoint(broker, key), timeout, key) as reader:
-            shown = chosen_fragments(reader, fragment)
-            versions = {one: newest(reader, one, last if last or is_json else LAST_SHOWN) for one in shown}
-            num_rejected, rejections = (
-                reader.num_rejected,
-                find_rejections(reader, run if isinstance(run, Path) else None),
-            )
-        described = {one: [describe(reader.record, info) for info in infos] for one, infos in versions.items()}
-        found = as_json(reader.record, described, num_rejected, rejections)
-        if is_json:
-            click.echo(json.dumps(found, indent=2))
-        else:
-            show(render(found, reader.place))
+        with SpooledTemporaryFile(JSON_BYTES_IN_MEMORY, "w+", encoding="utf-8") as text:
+            with open_history(run, broker_endpoint(broker, key), timeout, key) as reader:
+                num_max = last if last or is_json else LAST_SHOWN
+                versions = {
+                    number: map(partial(describe, reader.record), newest(reader, number, num_max))
+                    for number in chosen_fragments(reader, fragment)
+                }
+                listed = {number: [] if is_json else list(described) for number, described in versions.items()}
+                folder = run if isinstance(run, Path) else None
+                found = as_json(reader.record, listed, reader.num_rejected, find_rejections(reader, folder))
+                for piece in json_pieces(found, versions.values()) if is_json else ():
+                    text.write(piece)
+            if is_json:
+                text.seek(0)
+                shutil.copyfileobj(text, sys.stdout)
+                sys.stdout.flush()
+            else:
+                show(render(found, reader.place))
         return 0
 
     return history_options(history)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Iterator, Mapping
+import json
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import islice
+from textwrap import indent
 from typing import TYPE_CHECKING, Any, Final
 
 from isles.proto.automatic import AUTO_INTERVAL, FIXED_BY
@@ -16,11 +18,11 @@ if TYPE_CHECKING:
 PAGE_VERSIONS: Final = 64
 
 
-def newest(reader: HistoryReader, fragment: int, num_max: int | None) -> list[VersionInfo]:
-    """Return a fragment's newest `num_max` versions (all for None), oldest first."""
+def newest(reader: HistoryReader, fragment: int, num_max: int | None) -> Iterator[VersionInfo]:
+    """Iterate over a fragment's newest `num_max` versions (all for None), oldest first."""
     head = next(head.version for head in reader.heads() if head.fragment == fragment)
     first = 0 if num_max is None else max(0, head - num_max + 1)
-    return list(deque(pages(reader, fragment, first), num_max))
+    return islice(pages(reader, fragment, first), num_max)
 
 
 def pages(reader: HistoryReader, fragment: int, first: int) -> Iterator[VersionInfo]:
@@ -102,3 +104,21 @@ def as_json(
         "num_rejected": num_rejected,
         "rejections": rejections,
     }
+
+
+def json_pieces(outline: Mapping[str, Any], versions: Iterable[Iterable[dict[str, Any]]]) -> Iterator[str]:
+    """Yield the JSON text of a history, holding one version at a time.
+
+    Args:
+        outline: The result of `as_json` with an empty list for each fragment.
+        versions: The versions of each of those fragments, in the same order.
+    """
+    opening = '\n      "versions": ['  # JSON escapes the line breaks in strings, so no text can contain this
+    first, *rests = json.dumps(outline, indent=2).split(opening)
+    yield first
+    for described, rest in zip(versions, rests, strict=True):
+        yield opening
+        for index, version in enumerate(described):
+            yield (",\n" if index else "\n") + indent(json.dumps(version, indent=2), " " * 8)
+        yield f"\n      {rest}"
+    yield "\n"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import tracemalloc
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -10,7 +11,7 @@ from typing import Any
 import pytest
 
 from isles.ops.audit.collect import _replayed, logged, logged_in
-from isles.ops.audit.invariants import HeldVersion, RelayEntry
+from isles.ops.audit.invariants import Evidence, HeldVersion, RelayEntry, VersionEntry, check
 from isles.ops.chaos.report import damaged_before, read_logs
 from isles.ops.cli.check import read_lines
 from isles.ops.monitor.logs import LogReader, parse, unix_of
@@ -18,6 +19,7 @@ from isles.ops.run_dir import RunFolder, State
 from isles.outer.state.replay import Difference, Replayed
 from isles.proto.errors import UsageError
 from isles.proto.ids import ContributionId
+from isles.proto.observability import rotation
 
 ACCEPTED = {
     "event": "contribution.accepted", "learner": "us-0", "fragment": 1, "number": 7, "incarnation": "ab" * 8,
@@ -76,10 +78,10 @@ def test_logs_give_contributions_commits_starts_and_applied_versions(folder: Run
     began = {"event": "process.started"}
     write_log(folder, "us-0", began, applied, joined, progressed, applied, began, progressed)
     found = logged(folder)
-    assert found["accepted"] == [ContributionId("us-0", 1, "ab" * 8, 7)]
-    assert found["commits"] == [(1, 3, 2)]
+    assert list(found["accepted"]) == [ContributionId("us-0", 1, "ab" * 8, 7)]
+    assert list(found["commits"]) == [(1, 3, 2)]
     assert (found["starts"], found["num_up_starts"], found["has_ended_in_order"]) == ({"us-0": 2}, 1, True)
-    assert found["held"] == [
+    assert list(found["held"]) == [
         HeldVersion("us-0", 1, 1, 3, is_joining=True),
         *(HeldVersion("us-0", 1, 0, 5), HeldVersion("us-0", 1, 1, 4)),
         *(HeldVersion("us-0", 1, 0, 5), HeldVersion("us-0", 1, 1, 6)),
@@ -99,8 +101,8 @@ def test_damaged_lines_are_skipped(folder: RunFolder) -> None:
         folder, "us-0", {"event": "learner.progressed", "versions": ["x"]}, {"event": "learner.joined", "versions": 3}
     )
     found = logged(folder)
-    assert found["accepted"] == [ContributionId("us-0", 1, "ab" * 8, 7)]
-    assert found["commits"] == found["held"] == []
+    assert list(found["accepted"]) == [ContributionId("us-0", 1, "ab" * 8, 7)]
+    assert list(found["commits"]) == list(found["held"]) == []
 
 
 def test_combined_log_is_split_by_process() -> None:
@@ -113,27 +115,27 @@ def test_combined_log_is_split_by_process() -> None:
     committed = {"event": "round.committed", "process": "broker", "fragment": 1, "version": 3, "epoch": 2}
     lines = [joined("us-0", 4), {**ACCEPTED, "process": "broker"}, joined("eu-0", 3), progressed, applied, committed]
     found = logged_in([*lines, joined("us-0", 6)])
-    assert found["accepted"] == [ContributionId("us-0", 1, "ab" * 8, 7)]
-    assert found["commits"] == [(1, 3, 2)]
-    assert found["held"] == [
-        *(HeldVersion("us-0", 0, 0, 4), HeldVersion("us-0", 0, 0, 5), HeldVersion("us-0", 1, 0, 6)),
-        HeldVersion("eu-0", 0, 0, 3),
+    assert list(found["accepted"]) == [ContributionId("us-0", 1, "ab" * 8, 7)]
+    assert list(found["commits"]) == [(1, 3, 2)]
+    assert list(found["held"]) == [
+        *(HeldVersion("us-0", 0, 0, 4), HeldVersion("eu-0", 0, 0, 3)),
+        *(HeldVersion("us-0", 0, 0, 5), HeldVersion("us-0", 1, 0, 6)),
     ]
     assert "no lines of a broker" in logged_in([progressed])["missing"]["the broker's log"]
 
 
 def test_unreadable_log_is_an_error_and_foreign_lines_are_skipped(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"the log .*nothing cannot be read"):
-        read_lines(tmp_path / "nothing")
+        list(read_lines(tmp_path / "nothing"))
     (tmp_path / "log").write_text('Traceback\n{"event": "a"}\n[1]\n', encoding="utf-8")
-    assert read_lines(tmp_path / "log") == [{"event": "a"}]
+    assert list(read_lines(tmp_path / "log")) == [{"event": "a"}]
 
 
 def test_missing_evidence_is_named(folder: RunFolder) -> None:
     write_log(folder, "us-0", {"event": "process.started"})
     found = logged(folder)
     assert found["accepted"] is found["commits"] is found["starts"] is None
-    assert found["held"] == []
+    assert list(found["held"]) == []
     assert "broker.jsonl is missing" in found["missing"]["the broker's log"]
 
 
@@ -154,14 +156,14 @@ def test_restart_counts_are_read_before_the_log(folder: RunFolder, monkeypatch: 
     """A restart between the two reads is then logged but not yet counted, which the audit accepts."""
     child = {"event": "child.started", "child": "us-0", "pid": 1}
     write_log(folder, "up", {"event": "process.started"}, child)
-    read = LogReader.read
+    read = LogReader.stream
 
     def read_late(reader: LogReader) -> list[Any]:
-        found = read(reader)
+        found = list(read(reader))
         folder.write_state(State(restarts={"us-0": 1}))
         return found
 
-    monkeypatch.setattr(LogReader, "read", read_late)
+    monkeypatch.setattr(LogReader, "stream", read_late)
     found = logged(folder)
     assert (found["starts"], found["restarts_counted"]) == ({"us-0": 1}, {})
 
@@ -182,3 +184,53 @@ def test_relay_logs_give_received_and_forwarded_contributions(folder: RunFolder)
     write_log(folder, "relay-us", taken, {**taken, "event": "contribution.forwarded", "answer": "accepted"})
     name = ContributionId("us-0", 1, "ab" * 8, 7)
     assert logged(folder)["relayed"] == (RelayEntry("relay-us", name), RelayEntry("relay-us", name, "accepted"))
+
+
+def versions_up_to(last):
+    yield VersionEntry(0, 0, 0)
+    for number in range(1, last + 1):
+        yield VersionEntry(number, 0, number, ((ContributionId("us-0", 1, "ab" * 8, number), 1),))
+
+
+def test_rotated_logs_are_checked_as_far_as_they_go(folder, monkeypatch):
+    monkeypatch.setattr(rotation, "PART_BYTES", 1)
+    for number in range(1, 11):
+        rotation.append(folder.log("broker"), json.dumps({**ACCEPTED, "number": number}).encode() + b"\n")
+        event = "process.started" if number in (1, 9) else "child.started"
+        rotation.append(folder.log("up"), json.dumps({"event": event, "child": "us-0"}).encode() + b"\n")
+    folder.write_state(State(restarts={"us-0": 6}))
+
+    def findings(last):
+        evidence = Evidence({1: versions_up_to(last)}, rows=(), **logged(folder))
+        return {finding.text: finding.verdict for finding in check(evidence)}
+
+    text = "of 4 accepted: 4 merged, 0 rejected, 0 pending; earlier ones have been rotated out of the log"
+    assert findings(10)[text] == "holds"
+    assert findings(10)[f"rotation has deleted the start of {folder.log('up')}"] == "unknown"
+    assert findings(9)["us-0/1/abababab/10 was accepted and then lost"] == "broken"
+    assert [line["number"] for line in read_lines(folder.log("broker"))] == [7, 8, 9, 10]
+
+
+def test_late_lines_of_a_replaced_broker_come_before_those_of_its_successor():
+    commit = {"event": "round.committed", "process": "broker", "fragment": 0, "epoch": 1}
+    lines = [{**commit, "version": version, "broker_epoch": epoch} for version, epoch in ((1, 1), (3, 2), (2, 1))]
+    assert [version for _, version, _ in logged_in(lines)["commits"]] == [1, 2, 3]
+
+
+def test_memory_of_a_check_does_not_grow_with_the_log():
+    def lines(num_rounds):
+        for number in range(1, num_rounds + 1):
+            yield {**ACCEPTED, "process": "broker", "number": number}
+            yield {"event": "round.committed", "process": "broker", "fragment": 1, "version": number, "epoch": 0}
+            yield {"event": "learner.progressed", "learner": "us-0", "versions": [number]}
+
+    def peak_bytes(num_rounds):
+        tracemalloc.start()
+        try:
+            findings = check(Evidence({1: versions_up_to(num_rounds)}, **logged_in(lines(num_rounds))))
+            assert any(f"{num_rounds} merged" in finding.text for finding in findings)
+            return tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+
+    assert peak_bytes(2500) < peak_bytes(500) + 100_000
