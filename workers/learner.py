@@ -521,8 +521,8 @@ class Learner:
     def progress(self) -> float:
         """The fraction of the budget that all learners have trained on, merged or not, in [0, 1].
 
-        It decreases only when the budget is raised. Equal to `merged_progress` in deterministic runs and with a budget
-        in rounds.
+        It decreases only when the budget is raised or the run is rolled back. Equal to `merged_progress` in
+        deterministic runs and with a budget in rounds.
         """
         return self._session.view.progress
 

@@ -85,6 +85,8 @@ class ShardLeases:
         self._num_spare_max = num_spare_max
         self._rereads = rereads
         self._budget: Budget | None = None
+        self._tokens_undone = 0
+        """Tokens whose data was read, but whose training a rollback has undone. Further data replaces them."""
         self._epochs_per_unit: float | None = None
         self._spent: dict[int, int] = {}
         self._returned: dict[int, int] = {}
@@ -102,7 +104,7 @@ class ShardLeases:
         """The cursor from which a shard is spent; `COUNT_MAX` without a limit of epochs."""
         if self._budget is None or self._epochs_per_unit is None:
             return COUNT_MAX
-        epochs = math.ceil(round(self._epochs_per_unit * self._budget.amount, 9))
+        epochs = math.ceil(round(self._epochs_per_unit * (self._budget.amount + self._tokens_undone), 9))
         return min(COUNT_MAX, max(1, epochs) * self._pass_length)
 
     @property
@@ -165,12 +167,19 @@ class ShardLeases:
         workload, record = self._learner.workload, self._learner.record
         if workload is None or workload.cursor_min < self.cursor_end or workload.tokens_own or workload.tokens_peers:
             return
-        if workload.tokens_merged / record.sync.num_fragments < (record.budget.tokens or math.inf):
+        if workload.tokens_merged / record.sync.num_fragments - self._tokens_undone < (
+            record.budget.tokens or math.inf
+        ):
             self.is_repeating = True
 
     def _follow_budget(self) -> None:
-        if self._budget is not None and (budget := self._learner.record.budget).exceeds(self._budget):
-            self._budget, self.is_repeating = budget, False  # there is unread data again
+        if self._budget is None:
+            return
+        record = self._learner.record
+        if record.budget.exceeds(self._budget):
+            self._budget, self.is_repeating = record.budget, False  # there is unread data again
+        if record.budget.tokens and record.rollbacks and record.rollbacks[-1].tokens_undone != self._tokens_undone:
+            self._tokens_undone, self.is_repeating = record.rollbacks[-1].tokens_undone, False
 
     def _drop(self, shards: Mapping[int, int]) -> dict[int, int]:
         kept = {shard: cursor for shard, cursor in self._reader.cursors.items() if shard not in shards}

@@ -181,7 +181,8 @@ def _is_finished(summary: Mapping[str, Any] | None, record: RunRecord | None, *,
     tokens, rounds = summary.get("tokens_merged"), summary.get("rounds_committed")
     is_spent = True
     if record is not None and isinstance(tokens, int) and isinstance(rounds, int):  # the budget may have been raised
-        is_spent = record.budget.progress(tokens_merged=tokens, rounds_committed=rounds) >= 1
+        is_outdated = bool(record.rollbacks) and rounds < record.rollbacks[-1].at_round
+        is_spent = not is_outdated and record.progress(tokens_merged=tokens, rounds_committed=rounds) >= 1
     return is_spent and (not has_script or summary.get("progress", 0) >= 1)
 
 

@@ -68,6 +68,8 @@ class Summary(BaseModel):
     tokens_merged: int = 0
     examples_missed: int = 0
     """In a finished run of whole epochs: about how many examples were skipped, or lost with a worker, in an epoch."""
+    tokens_undone: int = 0
+    """The part of `tokens_merged` that rollbacks have taken out of the model."""
     rounds_committed: int = 0
     wall_seconds: float = 0.0
     """Total over all starts."""
@@ -195,6 +197,7 @@ def _broker_fields(status: Status, num_fragments: int) -> dict[str, Any]:
         "tokens_produced": totals.tokens_produced,
         "tokens_merged": round(totals.tokens_merged),
         "examples_missed": totals.examples_missed,
+        "tokens_undone": 0 if status.rollback is None else status.rollback.tokens_undone,
         "rounds_committed": totals.rounds_committed,
         "participation_mean": totals.participation_mean,
         "staleness_mean": totals.staleness_mean,

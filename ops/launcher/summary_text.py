@@ -70,6 +70,9 @@ def _summary_grid(summary: Summary, counts_examples: bool) -> Table:
     if summary.examples_missed:
         text = f"about {counted(summary.examples_missed, 'example')} of an epoch; others were repeated instead"
         grid.add_row("  not trained on", Text(text, style="yellow"))
+    if summary.tokens_undone:
+        kept = amount(summary.tokens_merged - summary.tokens_undone)
+        grid.add_row("  rolled back", f"{amount(summary.tokens_undone)} of those merged; the model has {kept}")
     outcomes = summary.contributions
     if outcomes.rejected or outcomes.expired:
         grid.add_row(

@@ -160,6 +160,8 @@ class Client:
     """Attaches a proof to a relayed HELLO or OFFER, given the message and the store ID. None disables proofs."""
     is_refused: bool = False
     session: str = ""
+    rollbacks: tuple[Rollback, ...] = field(default=(), init=False)
+    """As in the last WELCOME, for blocking callers, which never see that of a reconnection."""
     limits: Limits = field(default_factory=Limits)
     heard_at: float | None = None
     """Time of the last message from the broker."""
@@ -334,6 +336,7 @@ class Client:
             self.hello = self.hello.model_copy(update={"store": welcome.store})
         self.session = welcome.new_session
         self.limits = welcome.limits
+        self.rollbacks = () if welcome.run_record is None else welcome.run_record.rollbacks
         self._has_joined = True
         instructions: list[Instruction] = [Welcomed(welcome)]
         self._uploads = Uploads()  # also resets the congestion window, as the link may have changed

@@ -137,6 +137,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "weights.not_final": ("learner", "text"),
     "weights.unconfirmed": ("learner", "text"),
     "model.described": ("num_parameters", "num_frozen", "num_tied", "num_averaged", "num_maximum", "num_skipped"),
+    "learner.rolled_back": ("learner", "text"),
     "learner.reset": ("learner", "fragment", "reason", "tokens"),
     "learner.progressed": ("learner", "steps", "tokens", "loss", "learning_rate", "progress", "versions"),
     "metric.dropped": ("learner", "text"),

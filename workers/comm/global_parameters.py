@@ -81,7 +81,13 @@ class GlobalParameters:
     def progress(self) -> float:
         """The merged fraction of the budget, in [0, 1]."""
         versions = sum(held.version for held in self._trained())
-        return self.record.budget.progress(tokens_merged=self.tokens, rounds_committed=versions)
+        return self.record.progress(tokens_merged=self.tokens, rounds_committed=versions)
+
+    @property
+    def tokens_trained(self) -> float:
+        """`tokens`, less those that a rollback has taken out of these weights."""
+        rounds = self.record.round_of(self.versions)
+        return self.record.net_totals(tokens_merged=self.tokens, rounds_committed=rounds)[0]
 
     def _trained(self) -> list[FragmentValues]:
         """Return all fragments except the buffer fragment, which is last and may never change."""

@@ -1,4 +1,4 @@
-"""A learner's view of the run's budget, which an operator may raise at any time, and of how much of it is spent."""
+"""A learner's view of the run record, which an operator may change at any time, and of how much budget is spent."""
 
 from __future__ import annotations
 
@@ -34,7 +34,15 @@ class RunProgress:
 
     @property
     def record(self) -> RunRecord:
-        if (budget := self._comm_thread.watch.budget) is not self._seen_budget and budget is not None:
+        """The record with the newest budget and learning rate, and with the rollbacks that the model has followed."""
+        watch = self._comm_thread.watch
+        if watch.rate_change is not None:
+            self._record = self._record.with_rate_change(watch.rate_change)
+        for rollback in watch.rollbacks[len(self._record.rollbacks) :]:
+            if rollback.at_round <= self._session.rounds_committed:
+                self._record = self._record.model_copy(update={"rollbacks": (*self._record.rollbacks, rollback)})
+                self._progress_max, self.has_reached_budget = 0.0, False
+        if (budget := watch.budget) is not self._seen_budget and budget is not None:
             self._seen_budget = budget
             if budget.exceeds(self._record.budget):
                 self._record = self._record.with_budget(budget)
@@ -46,16 +54,14 @@ class RunProgress:
     def progress(self) -> float:
         if self._record.sync.is_deterministic:
             return self.merged_progress
-        estimate = self._estimate()  # first, since a raised budget resets the maximum
+        estimate = self._estimate()  # first, since a raised budget or a rollback resets the maximum
         self._progress_max = max(self._progress_max, estimate)
         return self._progress_max
 
     @property
     def merged_progress(self) -> float:
         session = self._session
-        return self.record.budget.progress(
-            tokens_merged=session.tokens_merged, rounds_committed=session.rounds_committed
-        )
+        return self.record.progress(tokens_merged=session.tokens_merged, rounds_committed=session.rounds_committed)
 
     @property
     def budget_reached(self) -> bool:
@@ -73,6 +79,9 @@ class RunProgress:
 
     def _estimate(self) -> float:
         session, counters, estimate, sync = self._session, self._counters, self._comm_thread.estimate, self._record.sync
+        record = self.record
+        if len(self._comm_thread.watch.rollbacks) > len(record.rollbacks):
+            return self.merged_progress  # the restored versions are on their way, and unmerged work will be dropped
         tokens = session.tokens_known
         discards_work = sync.apply_rule == "overwrite" and sync.books == "published"
         if estimate is not None and self.counts_peers and not sync.is_deterministic and not discards_work:
@@ -81,7 +90,7 @@ class RunProgress:
                 max(sync.interval_steps, session.interval_steps) * counters.tokens / max(1, counters.steps)
             )
             tokens = max(tokens, estimate.tokens(counters.tokens, max(interval_tokens, self._unmerged_max)))
-        return self.record.budget.progress(tokens_merged=tokens, rounds_committed=session.rounds_committed)
+        return record.progress(tokens_merged=tokens, rounds_committed=session.rounds_committed)
 
 
 def warn_if_ignored(own: Budget, record: RunRecord, broker: str | None, log: Logger) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from isles.proto.messages import Heads, Pace, RunState
-from isles.proto.run_record import Budget
+from isles.proto.run_record import Budget, RateChange, Rollback, RunRecord
 
 PAUSE_SECONDS: Final = 10.0
 """A longer gap between two counts means that this process was suspended, since heartbeats are more frequent."""
@@ -24,6 +24,9 @@ class RunWatch:
     def __init__(self) -> None:
         self.budget: Budget | None = None
         """The largest budget reported since the join."""
+        self.rate_change: RateChange | None = None
+        self.rollbacks: tuple[Rollback, ...] = ()
+        """Both are the newest reported since the join."""
         self.state: RunState | None = None
         """None until the first answer, and for ever if the broker or a relay is too old to report it."""
         self.heads: SeenHeads | None = None
@@ -38,11 +41,24 @@ class RunWatch:
         if self.budget is None or budget.exceeds(self.budget):
             self.budget = budget
 
+    def see_record(self, record: RunRecord) -> None:
+        """Take the changes that were made while the broker was down."""
+        self.see_budget(record.budget)
+        self._see_rate_change(record.last_rate_change)
+        if len(record.rollbacks) > len(self.rollbacks):
+            self.state = None  # a finished run has reopened under the same budget
+            self.rollbacks = record.rollbacks
+
+    def _see_rate_change(self, change: RateChange | None) -> None:
+        if change is not None and (self.rate_change is None or change.number > self.rate_change.number):
+            self.rate_change = change
+
     def see_state(self, state: RunState | None) -> None:
         """Record a state, unless a later one has overtaken it."""
         if state is None:
             return
         self.see_budget(state.budget)
+        self._see_rate_change(state.rate_change)
         known = self.state
         is_final = known is not None and known.budget == state.budget and bool(known.final_versions)
         may_reopen = known is not None and known.is_privacy_spent

@@ -67,7 +67,14 @@ from isles.workers.comm.run_watch import RunWatch
 from isles.workers.comm.version_builder import BuiltVersion, VersionBuilder
 from isles.workers.sync.costs import CostMeter
 from isles.workers.sync.delta_buffers import DeltaBuffers
-from isles.workers.sync.events import PayloadEncoded, PayloadFailed, StepTimesReported, SyncRequested, VersionArrived
+from isles.workers.sync.events import (
+    PayloadEncoded,
+    PayloadFailed,
+    RolledBack,
+    StepTimesReported,
+    SyncRequested,
+    VersionArrived,
+)
 from isles.workers.sync.progress_estimate import Estimate
 from isles.workers.sync.state_machine import NOT_FINITE
 from isles.workers.tensors.flat import FlatModel
@@ -456,7 +463,9 @@ class CommThread:
                 "worker; it resumes from its checkpoint."
             )
         self.costs.cancel_all()
-        self.watch.see_budget(welcome.run_record.budget)
+        self.watch.see_record(welcome.run_record)
+        if self.watch.rollbacks:
+            self.mailbox.post(RolledBack(self.watch.rollbacks[-1].versions))
         self._last_seq = welcome.seq
         self._set_shards(welcome.shards)
         self._compare(welcome.heads, welcome.rows)

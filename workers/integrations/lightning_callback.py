@@ -111,6 +111,7 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
             first_step=trainer.global_step,
             num_steps=num_steps,
             world_size=trainer.world_size,
+            on_rollback=lambda: _reset_patience(trainer),
         )
         # Lightning's own handler stops the ranks at different points, from which they cannot submit their work.
         script_handler = trainer._signal_connector._original_handlers.get(signal.SIGTERM)
@@ -202,6 +203,11 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
         for saver in trainer.checkpoint_callbacks:
             if isinstance(saver, callbacks.ModelCheckpoint):
                 _save_once(trainer, saver, has_new_weights=has_new_weights)
+
+
+def _reset_patience(trainer: Any) -> None:
+    for callback in trainer.early_stopping_callbacks:
+        callback.wait_count = 0
 
 
 def _save_once(trainer: Any, saver: Any, *, has_new_weights: bool) -> None:

@@ -7,7 +7,7 @@ import warnings
 from typing import Any, Final
 
 from torch import Tensor
-from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import ChainedScheduler, CosineAnnealingWarmRestarts, LRScheduler, ReduceLROnPlateau
 
 from isles.proto.errors import UsageError
 
@@ -48,12 +48,7 @@ class DrivenScheduler:
     def attach(self) -> None:
         """Disable the framework's calls of `step`. Call it after the learner has started."""
         # The learner's checkpoint restores a later rate, and many schedulers compute each rate from the last.
-        for group, values in zip(self._scheduler.optimizer.param_groups, self._groups, strict=True):
-            for key, value in values.items():
-                if isinstance(group[key], Tensor):
-                    group[key].fill_(value)
-                else:
-                    group[key] = value
+        _set_groups(self._scheduler, self._groups)
         # An instance attribute would end up in the scheduler's state_dict, and so in the framework's checkpoints.
         self._scheduler.__class__ = type(self._class.__name__, (self._class,), {"step": lambda *_, **__: None})
 
@@ -68,6 +63,41 @@ class DrivenScheduler:
                 self._class.step(self._scheduler)
             self._position += 1
 
+    def rewind(self) -> None:
+        """Go back to the start of the schedule, from where `advance_to` reaches the point of a rollback."""
+        if self._position:
+            attached = type(self._scheduler)
+            self.detach()
+            _restart(self._scheduler)
+            self._scheduler.__class__, self._position = attached, 0
+
     def detach(self) -> None:
         """Give the scheduler back to the framework."""
         self._scheduler.__class__ = self._class
+
+
+def _set_groups(scheduler: LRScheduler, groups: list[dict[str, Any]]) -> None:
+    for group, values in zip(scheduler.optimizer.param_groups, groups, strict=True):
+        for key, value in values.items():
+            if isinstance(group.get(key), Tensor):
+                group[key].fill_(value)
+            else:
+                group[key] = value
+
+
+def _restart(scheduler: LRScheduler, *, keeps_rates: bool = False) -> None:
+    """Put a scheduler at step 0. No copy of that state exists if the framework has restored it from a checkpoint."""
+    parts = vars(scheduler).get("_schedulers", ())
+    if isinstance(scheduler, ChainedScheduler):  # each part changes the rate that the one before it has set
+        for index, part in enumerate(parts):
+            _restart(part, keeps_rates=keeps_rates or index > 0)
+    elif parts:  # a SequentialLR, whose first part must have the last word
+        for part in reversed(parts):
+            _restart(part, keeps_rates=keeps_rates)
+        scheduler.last_epoch = 0
+    else:
+        if not keeps_rates:
+            _set_groups(scheduler, [{"lr": rate, "initial_lr": rate} for rate in scheduler.base_lrs])
+        if isinstance(scheduler, CosineAnnealingWarmRestarts):
+            scheduler.T_i, scheduler.T_cur = scheduler.T_0, -1
+        LRScheduler.__init__(scheduler, scheduler.optimizer)

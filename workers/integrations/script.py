@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import bisect
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -76,6 +76,8 @@ class Script:
     num_steps: int
     """The script's limit of optimizer steps; 0 if it has none."""
     world_size: int
+    on_rollback: Callable[[], None] = lambda: None
+    """Resets the patience of the framework's early stopping, which the abandoned weights may have used up."""
 
     def work_in(self, num_steps: int) -> int:
         """Return the work of the first steps: their examples if those are known, else their number."""

@@ -116,6 +116,7 @@ class FrameworkSession:
         self._sampler: EpochSampler | None = None
         self._stream: LeasedStream | None = None
         self._examples = 0
+        self._num_rollbacks = 0
         self._steps_left = script.num_steps - script.first_step
         self.validation = CallbackValidation(learner)
         self._can_validate = PRIVATE_SITES in learner.record.features
@@ -198,6 +199,8 @@ class FrameworkSession:
                 self.close()
         if not is_ending and not learner.stop_requested:
             remedy = "Other learners, or another start of this script, can finish the run"
+            if learner.record.rollbacks:
+                remedy += ". A rollback does not restore the trainer's own step count, so start without its checkpoint"
             warnings.warn(
                 f"Learner {learner.name} left with {learner.merged_progress:.1%} of the run merged, so its model is "
                 f"not the final one. {'`isles export` writes that one' if learner.is_finished else remedy}.",
@@ -273,6 +276,12 @@ class FrameworkSession:
             self.leave()
             return
         progress = learner.progress
+        if (num_rollbacks := len(learner.record.rollbacks)) > self._num_rollbacks:
+            self._num_rollbacks = num_rollbacks
+            self._tokens_of_others = progress * (learner.record.budget.tokens or 0) - learner.tokens
+            self._script.on_rollback()
+            for scheduler in self._script.schedulers:
+                scheduler.rewind()
         if budget := learner.record.budget.tokens:  # in a deterministic run, `progress` moves only once per round
             progress = max(progress, (self._tokens_of_others + learner.tokens) / budget)
         step = self._script.step_at(self._start_fraction + progress * (1 - self._start_fraction))

@@ -12,7 +12,7 @@ from typing import Any, Final
 from accelerate.data_loader import BatchSamplerShard, DataLoaderDispatcher, DataLoaderShard
 from accelerate.optimizer import AcceleratedOptimizer
 from torch.utils.data import IterableDataset
-from transformers import Trainer, TrainerCallback
+from transformers import EarlyStoppingCallback, Trainer, TrainerCallback
 
 from isles.proto.errors import BrokerLostError, UsageError
 from isles.workers import private_names
@@ -97,6 +97,7 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
             first_step=state.global_step,
             num_steps=state.max_steps,
             world_size=args.world_size,
+            on_rollback=_reset_patience,
         )
         self._sigterm = sigterm = DeferredSigterm(inspect.unwrap(Trainer.train).__code__)
         options = _describe_site(args, loader) | self._options if self._private_data else self._options
@@ -253,6 +254,13 @@ def _calling_trainer() -> Trainer | None:
             return caller
         frame = frame.f_back
     return None
+
+
+def _reset_patience() -> None:
+    trainer = _calling_trainer()
+    for callback in () if trainer is None else trainer.callback_handler.callbacks:
+        if isinstance(callback, EarlyStoppingCallback):
+            callback.early_stopping_patience_counter = 0
 
 
 def _reported(logs: Any) -> dict[str, float]:

@@ -281,8 +281,13 @@ class SyncExecutor:
         is_non_finite = instruction.is_not_finite or not self._flat.is_finite(instruction.fragment)  # or restored so
         with self._optimizers.following(parameters):
             self.deltas.reset(instruction.fragment)
-        if is_non_finite:
+        if is_non_finite or instruction.is_rollback:
             self._forget(instruction.fragment)
+
+    def drop_optimizer_state(self) -> None:
+        """Clear the inner optimizers' state of all synchronised parameters."""
+        for fragment in self._flat.fragments:
+            self._forget(fragment.fragment_id)
 
     def load_anchors(self) -> None:
         """Set the model to the newest versions received, bit for bit. Call it only after the last checkpoint.

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, SupportsInt
 
 from isles.proto.messages import ShardGroup
-from isles.proto.run_record import Budget, RunRecord
+from isles.proto.run_record import Budget, RateChange, Rollback, RunRecord
 from isles.workers.distributed.group import RankGroup
 from isles.workers.distributed.topology import Topology
 from isles.workers.session.interface import LearnerSession, already_left, not_started
@@ -195,7 +195,18 @@ class RankSession(LearnerSession):
         if shared is not None:
             values, self._has_lost_broker = shared
             self._view = unpack_view(values)
-            self.label, budget = self._view.name, self._view.budget
-            if self._record is not None and budget[self._record.budget.unit] != self._record.budget.amount:
-                self._record = self._record.with_budget(Budget(**budget))
+            self.label = self._view.name
+            if self._record is not None:
+                self._record = _follow_leader(self._record, self._view)
         return result
+
+
+def _follow_leader(record: RunRecord, view: View) -> RunRecord:
+    """Return the record with the changes that the leader has adopted since the join."""
+    if view.budget[record.budget.unit] != record.budget.amount:
+        record = record.with_budget(Budget(**view.budget))
+    if view.rate_change is not None:
+        record = record.with_rate_change(RateChange(**view.rate_change))
+    if len(view.rollbacks) > len(record.rollbacks):
+        record = record.model_copy(update={"rollbacks": tuple(Rollback(**fields) for fields in view.rollbacks)})
+    return record

@@ -22,6 +22,8 @@ class SavedState(BaseModel):
     cursor: dict[Annotated[int, Field(ge=0, lt=SHARDS_MAX)], Count]
     is_copy_by_key: dict[str, bool]
     """Optimizer state key -> whether it holds copies of the parameters."""
+    num_rollbacks: Count = 0
+    """The run's rollbacks that the learner had followed. After a further one, its optimizer state is dropped."""
 
 
 def parse_state(state: Mapping[str, Any]) -> SavedState:

@@ -28,7 +28,8 @@ from isles.workers.session.options import Options
 from isles.workers.session.progress import OwnProgress
 from isles.workers.session.saved_state import SavedState
 from isles.workers.session.validation import SiteValidation
-from isles.workers.sync.events import Welcomed
+from isles.workers.sync.events import Instruction, RolledBack, Welcomed, log_rolled_back
+from isles.workers.sync.fragment_state import predates_rollback
 from isles.workers.sync.state_machine import SyncStateMachine
 from isles.workers.telemetry import Reporter
 from isles.workers.tensors.inspection import check_optimizer
@@ -181,6 +182,10 @@ class Startup:
         reporter = Reporter(options.model, self._name, self.log, options.clock.now())
         checkpoint = self._read_checkpoint()
         counted = checkpoint or self._loaded
+        instructions: list[Instruction] = []
+        if is_abandoned := self._may_predate_rollback(checkpoint):
+            checkpoint = None  # only its counters and data position still hold
+            instructions += [log_rolled_back(self._name)] if counted else []
         machine = SyncStateMachine(
             record.sync,
             self._name,
@@ -193,13 +198,17 @@ class Startup:
             cursor=None if counted is None else counted.cursor,
             num_steps=0 if counted is None else counted.num_steps,
         )
-        instructions = machine.handle(Welcomed(joined.welcome.heads, joined.welcome.rows), options.clock.now())
+        instructions += machine.handle(Welcomed(joined.welcome.heads, joined.welcome.rows), options.clock.now())
+        if record.rollbacks:
+            instructions += machine.handle(RolledBack(record.rollbacks[-1].versions), options.clock.now())
         flat, executor, model_watch = self._access.bind(joined, machine, should_stop, self.log)
         executor.deltas.use_features(record.features, joined.manifest)
         if checkpoint is not None:
             self._access.restore(executor, checkpoint, joined.tensors)
         elif self._loaded is not None:
             executor.adopt_copies(self._loaded.is_copy_by_key)
+        if is_abandoned:
+            executor.drop_optimizer_state()  # which the script may have loaded
         is_restored_by_user = checkpoint is None and self._loaded is not None
         if options.local_tensors and not is_restored_by_user:
             rows, has_folder = joined.welcome.rows, self._folder is not None
@@ -237,6 +246,14 @@ class Startup:
             load_watch=LoadWatch(joined.tensors, options.optimizers, executor.snapshots.finish),
             model_watch=model_watch,
         )
+
+    def _may_predate_rollback(self, checkpoint: Checkpoint | None) -> bool:
+        """Return whether the run was rolled back, and nothing shows that this learner's state is from after that."""
+        if not (rollbacks := self._joined.record.rollbacks):
+            return False
+        if checkpoint is not None:
+            return predates_rollback(checkpoint.books, rollbacks[-1].versions)
+        return self._loaded is None or self._loaded.num_rollbacks < len(rollbacks)
 
     def _read_checkpoint(self) -> Checkpoint | None:
         if self._folder is None:

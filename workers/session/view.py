@@ -43,6 +43,17 @@ class View:
         return self._parts.run_progress.record.budget.model_dump()
 
     @property
+    def rate_change(self) -> dict[str, Any] | None:
+        """The fields of `Learner.record.last_rate_change`."""
+        change = self._parts.run_progress.record.last_rate_change
+        return None if change is None else change.model_dump()
+
+    @property
+    def rollbacks(self) -> list[dict[str, Any]]:
+        """The fields of each of `Learner.record.rollbacks`."""
+        return [rollback.model_dump() for rollback in self._parts.run_progress.record.rollbacks]
+
+    @property
     def tokens(self) -> int:
         return self._parts.own_progress.tokens
 
@@ -106,6 +117,7 @@ class View:
             tokens=self.tokens,
             cursor=dict(parts.machine.cursor),
             is_copy_by_key=parts.executor.is_copy_by_key,
+            num_rollbacks=len(parts.run_progress.record.rollbacks),
         ).model_dump(mode="json")
 
 

@@ -91,6 +91,13 @@ class Welcomed:
 
 
 @value
+class RolledBack:
+    """The run's last rollback published these versions, one per fragment. It may be reported any number of times."""
+
+    versions: Sequence[int]
+
+
+@value
 class DrainRequested:
     """Submit all unmerged work at the next boundaries.
 
@@ -112,6 +119,7 @@ Event = (
     | PayloadFailed
     | FragmentNonFinite
     | Welcomed
+    | RolledBack
     | DrainRequested
     | Answer
 )
@@ -154,6 +162,8 @@ class Reset:
     version: int | None
     is_not_finite: bool = False
     """Also forget the inner optimizer's state of the fragment."""
+    is_rollback: bool = False
+    """The same, because that state was built on weights that the run has abandoned."""
 
 
 @value
@@ -203,6 +213,15 @@ def log_reset(learner: str, fragment: int, tokens: int, reason: str) -> Log:
     return Log(
         "warning", "learner.reset", {"learner": learner, "fragment": fragment, "reason": reason, "tokens": tokens}
     )
+
+
+def log_rolled_back(learner: str) -> Log:
+    """Build the warning for a learner that has followed a rollback."""
+    text = (
+        f"The run was rolled back. Learner {learner} dropped its unmerged work and its optimizer state, and continues "
+        "from the restored weights."
+    )
+    return Log("warning", "learner.rolled_back", {"learner": learner, "text": text})
 
 
 def log_unused(learner: str) -> Log:

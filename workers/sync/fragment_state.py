@@ -203,6 +203,11 @@ def compare_at_restart(state: FragmentSyncState, row: Row | None) -> Literal["go
     return "drop open" if row_id == state.last else "start over"
 
 
+def predates_rollback(states: Iterable[FragmentSyncState], published: Sequence[int]) -> bool:
+    """Return whether some fragment holds an older version than the one that a rollback has published for it."""
+    return any(state.base is not None and state.base < published[state.fragment] for state in states)
+
+
 def is_pending(row: Row | None, version: int) -> bool:
     """Return whether the row's contribution will be in some version after `version`."""
     if row is None or row.state == "rejected":

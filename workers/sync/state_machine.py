@@ -34,6 +34,7 @@ from isles.workers.sync.events import (
     PayloadEncoded,
     PayloadFailed,
     Reset,
+    RolledBack,
     StepTaken,
     StepTimesReported,
     SubmitDelta,
@@ -43,6 +44,7 @@ from isles.workers.sync.events import (
     log_applied,
     log_merged,
     log_reset,
+    log_rolled_back,
     log_unused,
     stop_before_newer_incarnation,
     stop_before_older_store,
@@ -58,6 +60,7 @@ from isles.workers.sync.fragment_state import (
     is_merged,
     is_pending,
     is_settled,
+    predates_rollback,
     reason_of_rejection,
 )
 
@@ -111,6 +114,9 @@ class SyncStateMachine:
         assert [state.fragment for state in restored] == list(range(count)), "one entry per fragment, in order"
         self._states: tuple[FragmentSyncState, ...] = tuple(replace(state) for state in restored)
         self._pending = tuple(PendingEvents() for _ in self._states)
+        self._rollback_versions: Sequence[int] = (0,) * count
+        self._is_rolling_back = False
+        """Whether the versions held are abandoned. Nothing is contributed or applied until all new ones are here."""
         self._uncounted = Uncounted()
         self._num_quiet = 0
         """Number of upcoming steps that need no boundary processing."""
@@ -153,8 +159,8 @@ class SyncStateMachine:
 
     @property
     def is_ready(self) -> bool:
-        """Whether every fragment holds a version."""
-        return all(state.base is not None for state in self._states)
+        """Whether every fragment holds a version that no rollback has abandoned."""
+        return not self._is_rolling_back and all(state.base is not None for state in self._states)
 
     @property
     def versions(self) -> dict[int, int]:
@@ -195,7 +201,7 @@ class SyncStateMachine:
     @property
     def is_drained(self) -> bool:
         """Whether the versions held contain all of this learner's work."""
-        return not any(state.open or self._has_work(state) for state in self.fragments)
+        return not self._is_rolling_back and not any(state.open or self._has_work(state) for state in self.fragments)
 
     def checkpoint_states(self) -> tuple[FragmentSyncState, ...]:
         """Copy the fragment states for a checkpoint at this boundary."""
@@ -239,6 +245,8 @@ class SyncStateMachine:
                 return self._cross_boundary()
             case Welcomed():
                 return self._handle_welcome(event)
+            case RolledBack():
+                return self._handle_rollback(event.versions)
             case DrainRequested():
                 self._is_draining, self._is_exact_drain = True, event.is_exact
                 return []
@@ -260,7 +268,7 @@ class SyncStateMachine:
                     self._pending[event.fragment].sync_request = event.version
             case StepTimesReported(typical_seconds=typical, own_seconds=own) if self.sync.has_dynamic_interval:
                 self._interval.set_step_times(typical_seconds=typical, own_seconds=own)
-            case VersionArrived():
+            case VersionArrived() if event.version >= self._rollback_versions[event.fragment]:
                 pending = self._pending[event.fragment]
                 if pending.arrived is None or event.version >= pending.arrived.version:
                     pending.arrived = event
@@ -318,6 +326,17 @@ class SyncStateMachine:
             self._cursor[shard] = max(position, self._cursor.get(shard, 0))
         return instructions
 
+    def _handle_rollback(self, versions: Sequence[int]) -> list[Instruction]:
+        """Forget the older versions that have arrived, and ask for the restored ones if older ones are held."""
+        if sum(versions) <= sum(self._rollback_versions):
+            return []
+        self._rollback_versions = versions
+        for pending, version in zip(self._pending, versions, strict=True):
+            if pending.arrived is not None and pending.arrived.version < version:
+                pending.arrived = None
+        self._is_rolling_back = predates_rollback(self._states, versions)
+        return [AskVersion(state.fragment, state.base) for state in self._states if self._is_rolling_back]
+
     def _restart(self, state: FragmentSyncState, row: Row | None) -> list[Instruction]:
         verdict = compare_at_restart(state, row)
         instructions = [] if verdict == "go on" else self._close(state)
@@ -331,10 +350,28 @@ class SyncStateMachine:
     # -------------------------------------------------------------------------------------------------------- boundary
 
     def _cross_boundary(self) -> list[Instruction]:
-        instructions = self._cross_in_order() if self.sync.is_deterministic else self._cross_freely()
+        if self._is_rolling_back:
+            instructions = self._complete_rollback()
+        else:
+            instructions = self._cross_in_order() if self.sync.is_deterministic else self._cross_freely()
         counted = self._tokens_counted
         self._offsets = tuple((state.base or 0, state.tokens - counted) for state in self._trained)
         return instructions
+
+    def _complete_rollback(self) -> list[Instruction]:
+        """Reset all fragments at one boundary, since steps on a half-restored model would spoil the restored part."""
+        arrivals = [pending.arrived for pending in self._pending if pending.arrived is not None]
+        if len(arrivals) < len(self.fragments):
+            return []
+        self._is_rolling_back = False
+        instructions: list[Instruction] = []
+        for state, arrival in zip(self._states, arrivals, strict=True):
+            closing = self._close(state)
+            state.start_over()
+            self._pending[state.fragment].non_finite = None
+            self._interval.follow(state.fragment, arrival.interval_steps, is_new=True)
+            instructions += [*self._adopt_head(state, arrival, is_rollback=True), *closing]
+        return [*instructions, log_rolled_back(self.learner)]
 
     def _cross_freely(self) -> list[Instruction]:
         instructions: list[Instruction] = []
@@ -401,7 +438,9 @@ class SyncStateMachine:
         self._hold(state, arrival)
         return [*instructions, log_applied(self.learner, state.fragment, arrival.version, base)]
 
-    def _adopt_head(self, state: FragmentSyncState, arrival: VersionArrived) -> list[Instruction]:
+    def _adopt_head(
+        self, state: FragmentSyncState, arrival: VersionArrived, *, is_rollback: bool = False
+    ) -> list[Instruction]:
         """Adopt the head. An earlier incarnation's pending contribution becomes open, with nothing to subtract."""
         row = arrival.row
         if row is not None and is_pending(row, arrival.version):
@@ -410,7 +449,7 @@ class SyncStateMachine:
             state.last = None if row is None else row.id
         self._pending[state.fragment].arrived = None
         self._hold(state, arrival)
-        return [Reset(state.fragment, arrival.version)]
+        return [Reset(state.fragment, arrival.version, is_rollback=is_rollback)]
 
     def _fail(
         self, state: FragmentSyncState, reason: str, is_not_finite: bool, *, is_stored: bool = True

@@ -89,7 +89,8 @@ class SiteJury:
         self._sites = status.sites
         self._last_seq = max([self._last_seq, *(report.seq for report in status.reports)])
         for report in (*status.reports, *(site.validation for site in status.sites if site.validation)):
-            if report.site and LOSS_METRIC in report.metrics:
+            is_undone = self.record.is_undone(self.record.round_of(report.versions))
+            if report.site and LOSS_METRIC in report.metrics and not is_undone:
                 kept = self._reports[report.site]
                 if not any((known.versions, known.metrics) == (report.versions, report.metrics) for known in kept):
                     kept.append(report)
@@ -146,6 +147,4 @@ class SiteJury:
         return max(self._differences(report)) <= 1 or abs(self._progress_of(report) - self._progress) <= NEAR_FRACTION
 
     def _progress_of(self, report: ReportInfo) -> float:
-        num_trained = self.record.sync.num_fragments
-        rounds = sum(version for fragment, version in report.versions.items() if fragment < num_trained)
-        return self.record.budget.progress(tokens_merged=report.tokens, rounds_committed=rounds)
+        return self.record.progress(tokens_merged=report.tokens, rounds_committed=self.record.round_of(report.versions))

@@ -249,9 +249,10 @@ class Evaluator:
         """Resume from the reported metrics, or evaluate version 0 if it has none."""
         status = ask(self._connection, AskStatus(), Status, ASK_SECONDS, address=self._settings.address)
         earlier = [report for report in status.reports if report.name == LOSS_NAME and report.versions]
-        self._trend.take(earlier)
+        record = self._record
+        self._trend.take(report for report in earlier if not record.is_undone(record.round_of(report.versions)))
         if earlier:
-            self._kept.recall_best()
+            self._kept.recall_best(record)
         if not any(_is_first(report) for report in earlier):
             self._evaluate(self._fetcher(timeout_seconds, should_stop).first(self._parameters), self._clock.now())
             if self._jury is not None:
@@ -264,18 +265,30 @@ class Evaluator:
     def _see_heads(self, timeout_seconds: float) -> float:
         """Record the newest versions and return the run's merged progress."""
         reply = ask(self._connection, AskHeads(), Heads, timeout_seconds, address=self._settings.address)
+        self._follow_rollbacks()
         self._heads = {head.fragment: head.version for head in reply.heads}
         self._schedule.see(self._heads, self._clock.now())
         if reply.run_state is not None:
-            self._record = self._parameters.record = self._record.with_budget(reply.run_state.budget)
+            record = self._record.with_budget(reply.run_state.budget).with_rate_change(reply.run_state.rate_change)
+            self._record = self._parameters.record = record
         trained = [head for head in reply.heads if head.fragment < self._record.sync.num_fragments]
         self._tokens_merged = sum(head.tokens_total for head in trained) / max(1, len(trained))
         if reply.run_state is not None and reply.run_state.is_privacy_spent:
             return 1.0
-        return self._record.budget.progress(
+        return self._record.progress(
             tokens_merged=self._tokens_merged,
             rounds_committed=sum(head.version for head in trained),
         )
+
+    def _follow_rollbacks(self) -> None:
+        """Stop comparing with the models and losses that a new rollback has abandoned."""
+        if len(rollbacks := self._connection.client.rollbacks) <= len(self._record.rollbacks):
+            return
+        self._record = self._parameters.record = self._record.model_copy(update={"rollbacks": rollbacks})
+        self._trend = LossTrend(first=self._trend.first)
+        self._kept.recall_best(self._record)
+        if self._jury is not None:
+            self._jury = SiteJury(self._record)
 
     def _finish(self) -> None:
         if not self._has_first:  # a short run can end while this process is still loading its model

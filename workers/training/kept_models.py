@@ -90,17 +90,24 @@ class KeptModels:
         if not self._write(parameters, folder):
             return False
         values = {"run": self._record.run, **fields, "tokens": int(parameters.tokens)}
+        values["round"] = self._record.round_of(parameters.versions)
         try:
             atomic_write(folder / BEST_FILE, json.dumps(values, indent=2) + "\n")
         except OSError as error:
             self._logger.warning("model.unsaved", text=f"{folder / BEST_FILE} cannot be written: {error.strerror}")
         return True
 
-    def recall_best(self) -> None:
-        """Adopt the best model that an earlier evaluator of this run has kept, if there is one."""
+    def recall_best(self, record: RunRecord) -> None:
+        """Adopt the best model that was kept of this run, or set it aside if a rollback in `record` has undone it."""
+        folder = self._settings.save_dir / BEST_FOLDER
+        self._best_loss, self._best_site_losses = math.inf, {}
         with suppress(OSError, ValueError, KeyError, TypeError):
-            values = json.loads((self._settings.save_dir / BEST_FOLDER / BEST_FILE).read_bytes())
-            if values["run"] == self._record.run:
+            values = json.loads((folder / BEST_FILE).read_bytes())
+            if values["run"] != record.run:
+                return
+            if record.is_undone(rounds := int(values.get("round", 1))):  # before 0.5.0, only round 0 was a point
+                folder.rename(folder.with_name(f"{BEST_FOLDER}-undone-{rounds}"))
+            else:
                 self._best_loss = float(values["validation_loss"])
                 self._best_site_losses = {site: float(loss) for site, loss in dict(values["site_losses"]).items()}
 

@@ -115,7 +115,7 @@ def _write_card(
     losses = [one.value for one in reports if one.name == LOSS_NAME and one.versions == parameters.versions]
     is_adapter = (folder / "adapter_config.json").exists()
     loss = losses[-1] if losses else None
-    card = model_card(parameters.record, parameters.tokens, loss, is_adapter=is_adapter, is_rounded=is_rounded)
+    card = model_card(parameters.record, parameters.tokens_trained, loss, is_adapter=is_adapter, is_rounded=is_rounded)
     (folder / CARD_FILE).write_text(card, encoding="utf-8")
 
 
