@@ -103,8 +103,8 @@ def run_record(index: Index) -> RunRecord | None:
 def put_run_record(index: Index, record: RunRecord) -> None:
     """Store the run record."""
     index.put_value(RUN_RECORD, record.model_dump_json().encode())
-    if record.features:
-        index.require_features(record.features)
+    if record.needed_features:
+        index.require_features(record.needed_features)
 
 
 def init(index: Index, message: Init, *, initialiser: str, unix: float) -> Message:

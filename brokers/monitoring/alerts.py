@@ -128,7 +128,8 @@ class Alerts:
         for learner in sorted(learners):
             text = (
                 f"Learner {learner} keeps computing NaN or infinity, so rounds go on without it. If the others train "
-                "well, check its device. Otherwise lower the learning rate, or check the data."
+                "well, check its device. Otherwise lower the learning rate (`isles change --learning-rate`, or in your "
+                "script), or check the data."
             )
             logs += self._begin(name, learner, text, unix, learner=learner)
         return logs

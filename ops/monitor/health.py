@@ -169,7 +169,10 @@ def _data_problems(view: RunView) -> Iterator[Finding]:
 def _site_problems(view: RunView) -> Iterator[Finding]:
     if names := tuple(site.site for site in view.sites if site.validation.get(LOSS_METRIC, 0.0) is None):
         text = f"The validation loss of {_few(names, 'site')} is NaN or infinite."
-        remedy = "Check the held-out data and the precision there. If all sites are affected, lower the learning rate."
+        remedy = (
+            "Check the held-out data and the precision there. If all sites are affected, lower the learning rate "
+            "(`isles change --learning-rate`, or in your script)."
+        )
         yield Finding("validation.not_finite", "warning", text, remedy, names)
 
 
@@ -192,7 +195,10 @@ def _silent_learners(view: RunView, status: Status) -> Iterator[Finding]:
 def _learner_problems(view: RunView) -> Iterator[Finding]:
     learners = view.learners
     if names := tuple(one.learner for one in learners if one.state in WORKING_STATES and LOSS_METRIC in one.not_finite):
-        remedy = "Lower the learning rate, or check the data and the precision."
+        remedy = (
+            "Lower the learning rate (`isles change --learning-rate`, or in your script), or check the data and the "
+            "precision."
+        )
         yield Finding("loss.not_finite", "warning", f"The loss of {_few(names)} is NaN or infinite.", remedy, names)
     since = view.unix - REJECTION_SECONDS
     if rejected := [one for one in view.events if one.event == "contribution.rejected" and one.unix >= since]:

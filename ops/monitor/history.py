@@ -99,6 +99,8 @@ def as_json(
         "run": record.run,
         "settings": [sync.model_dump(mode="json") for sync in record.every_sync],
         "automatic": [one for one in record.features if one in FIXED_BY],
+        "first_learning_rate": record.task_settings.get("learning_rate"),
+        "rate_changes": [change.model_dump() for change in record.rate_changes],
         "bandwidth_mbit": record.bandwidth_mbit,
         "fragments": [{"fragment": fragment, "versions": infos} for fragment, infos in versions.items()],
         "num_rejected": num_rejected,

@@ -34,6 +34,11 @@ def render(found: Mapping[str, Any], place: str) -> list[RenderableType]:
     parts += [Text(line) for line in settings_lines(found["settings"])]
     for rollback in found.get("rollbacks", ()):
         parts.append(Text(f"round {rollback['at_round']}: rolled back to round {rollback['to_round']}"))
+    rate = found.get("first_learning_rate") or "unset"
+    for change in found.get("rate_changes", ()):
+        when = datetime.fromtimestamp(change["unix"], UTC).astimezone()
+        parts.append(Text(printable(f"{when:%Y-%m-%d %H:%M:%S}: learning rate {rate} -> {change['learning_rate']}")))
+        rate = change["learning_rate"]
     if found["automatic"]:
         names = ", ".join(one.removeprefix("auto-").replace("-", " ") for one in found["automatic"])
         cap = f"; cap {found['bandwidth_mbit']:g} Mbit/s" if found["bandwidth_mbit"] else ""

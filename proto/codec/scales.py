@@ -65,7 +65,7 @@ def check_magnitudes(codec: Codec, magnitudes: npt.NDArray[np.float32], *, span:
     if codec.name != "fp32" and peak > limit:
         raise RangeError(
             f"The local delta reaches {peak:.3g}, but codec {codec.name} represents at most {limit:.3g}. Nothing was "
-            "encoded. Lower the learning rate or use codec fp32."
+            "encoded. Lower the learning rate (`isles change --learning-rate`, or in your script) or use codec fp32."
         )
 
 

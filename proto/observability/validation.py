@@ -70,7 +70,10 @@ class LossTrend:
     def problem(self) -> Problem | None:
         """The alert that the newest loss raises, if any."""
         if self.is_not_finite:
-            remedy = "Lower the learning rate, or check the validation data and the precision."
+            remedy = (
+                "Go back with `isles rollback` and lower the learning rate (`isles change --learning-rate`), or check "
+                "the validation data and the precision."
+            )
             remedy += " `isles rollback` returns to earlier weights."
             return Problem("validation.not_finite", "The validation loss is NaN or infinite.", remedy)
         if self.first is None or self.best is None or self.newest is None:
@@ -82,7 +85,7 @@ class LossTrend:
             f"{self.best_tokens:,.0f} tokens."
         )
         remedy = (
-            "If the training loss rose too, go back with `isles rollback` and lower the learning rate. If not, the "
-            "model overfits: use --save-best."
+            "If the training loss rose too, go back with `isles rollback` and lower the learning rate "
+            "(`isles change --learning-rate`). If not, the model overfits: use --save-best."
         )
         return Problem("validation.rising", text, remedy)

@@ -100,7 +100,7 @@ def test_live_run_follows_a_raised_budget_and_replays(small_run: Any) -> None:
     os.kill(worker, signal.SIGSTOP)
     change = ("change", "--run-dir", small_run.run_dir, "--rounds=140")
     try:
-        assert "Only the budget can change" in small_run.isles(*change, "--sync.quorum=2").stderr
+        assert "Only the budget and learning rate can" in small_run.isles(*change, "--sync.quorum=2").stderr
         assert (
             "has the role worker"
             in small_run.isles(*change, "--key", client_file(small_run.run_dir / "keys", "us-0")).stderr

@@ -250,8 +250,8 @@ class Trainer:
         if self._skipped_in_a_row >= SKIPPED_MAX:
             raise NonFiniteError(
                 f"Learner {self._name} computed a loss or gradient that is not finite {SKIPPED_MAX} times in a row "
-                f"(last loss {loss}, gradient norm {norm}). These steps were not sent. Lower the learning rate, or "
-                "check the data and the model."
+                f"(last loss {loss}, gradient norm {norm}). These steps were not sent. Lower the learning rate "
+                "(`isles change --learning-rate`), or check the data and the model."
             )
 
     # ----------------------------------------------------------------------------------------------- progress and pace

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from isles.proto.automatic import AUTO_CODEC
 from isles.proto.errors import StoreError
-from isles.proto.run_record import BOUNDED_INFLUENCE, PRIVATE_SITES, ROLLBACK, Features
+from isles.proto.run_record import BOUNDED_INFLUENCE, PRIVATE_SITES, RATE_CHANGES, ROLLBACK, Features
 
 FORMAT: Final = 5
 """Schema version. Use a new number for every change that an older broker cannot read."""
@@ -22,13 +22,13 @@ NEW_FIELD_FEATURES: Final = frozenset({AUTO_CODEC, BOUNDED_INFLUENCE})
 FORMAT_WITH_SITES: Final = 8
 """The same schema, for a run with private sites. A broker of protocol 3.2 would drop the scales in merge records."""
 FORMAT_WITH_STEERING: Final = 9
-"""The same schema, for a run that was rolled back. A broker of protocol 3.3 would merge work from before that."""
+"""The same schema, for a run with a rollback or a changed learning rate. A broker of protocol 3.3 would ignore them."""
 FORMATS: Final = (FORMAT, FORMAT_WITH_FEATURES, FORMAT_WITH_NEW_FIELDS, FORMAT_WITH_SITES, FORMAT_WITH_STEERING)
 
 
 def format_for(features: Features) -> int:
     """Return the oldest format whose releases can store a run with these features."""
-    if ROLLBACK in features:
+    if ROLLBACK in features or RATE_CHANGES in features:
         return FORMAT_WITH_STEERING
     if PRIVATE_SITES in features:
         return FORMAT_WITH_SITES

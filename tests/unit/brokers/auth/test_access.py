@@ -19,6 +19,7 @@ from isles.proto.messages import (
     AskStatus,
     AskVersion,
     BlobRef,
+    ChangeRate,
     Channel,
     Checkpoint,
     Chunk,
@@ -103,6 +104,7 @@ def messages(record_init: Init) -> dict[type[Message], Message]:
         ),
         Checkpoint(fragment=0, epoch=1, version=0, parameters=BLOB),
         Pardon(learner="us-1"),
+        ChangeRate(learning_rate=0.001),
         RaiseBudget(budget=Budget(tokens=2000)),
         RelayBeat(),
     ]
