@@ -11,7 +11,6 @@ from __future__ import annotations
 import argparse
 import math
 import os
-import zlib
 
 import torch
 from torch import distributed as dist
@@ -38,7 +37,7 @@ def main(parallel: str, device: str) -> float:
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
 
     with Learner(model, optimizer) as learner:
-        torch.manual_seed(zlib.crc32(f"{learner.name} {learner.data_rank} {learner.num_steps}".encode()))
+        torch.manual_seed(learner.data_seed)
         while not learner.budget_reached:
             x = 2 * math.pi * torch.rand(BATCH_SIZE, 1, device=device)
             loss = functional.mse_loss(model(x), x.sin())

@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 import os
 import sys
-import zlib
 from pathlib import Path
 
 import torch
@@ -26,17 +25,15 @@ def main(name: str, broker: str, tokens: int) -> float:
     torch.manual_seed(1)
     model = nn.Sequential(nn.Linear(1, 64), nn.Tanh(), nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 1))
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
-    generator = torch.Generator()
     sync, budget = SyncSettings(num_fragments=3), Budget(tokens=tokens)
 
     folder = Path("checkpoints", name)
     with Learner(
         model, optimizer, broker=broker, learner=name, sync=sync, budget=budget, checkpoint_dir=folder
     ) as learner:
+        torch.manual_seed(learner.data_seed)  # other points for each learner and restart
         while not learner.budget_reached:
-            # Seed from the step count, so that a restarted learner does not repeat its data.
-            generator.manual_seed(zlib.crc32(f"{name} {learner.num_steps}".encode()))
-            x = 2 * math.pi * torch.rand(BATCH_SIZE, 1, generator=generator)
+            x = 2 * math.pi * torch.rand(BATCH_SIZE, 1)
             loss = functional.mse_loss(model(x), x.sin())
             loss.backward()
             optimizer.step()
