@@ -227,6 +227,8 @@ class CheckpointWriter:
         self._log = log
         self._thread: threading.Thread | None = None
         self._num_values = 0
+        self.error = ""
+        """Why the last write failed; empty if it did not."""
 
     @property
     def is_busy(self) -> bool:
@@ -255,8 +257,10 @@ class CheckpointWriter:
             path = write_checkpoint(self._folder, checkpoint)
         except (ConfigError, MemoryError, OSError, RuntimeError, SafetensorError) as error:  # torch: RuntimeError
             text = str(error) or repr(error)
+            self.error = f"{text:.300}".encode(errors="replace").decode()  # must fit a heartbeat
             self._log.warning("checkpoint.failed", learner=self._learner, path=str(self._folder), text=text)
             return
+        self.error = ""
         seconds = round(self._clock.now() - started, 3)
         self._log.debug("checkpoint.written", learner=self._learner, path=str(path), seconds=seconds)
 

@@ -24,7 +24,7 @@ from torch.optim import Optimizer
 
 from isles.proto.automatic import STEP_SCALING
 from isles.proto.client.route import Route
-from isles.proto.errors import BrokerLostError, UsageError
+from isles.proto.errors import BrokerLostError, NonFiniteError, UsageError
 from isles.proto.local_tensors import as_settings, parse_patterns
 from isles.proto.manifest import Manifest
 from isles.proto.messages import Hello, ShardGroup, Workload
@@ -368,7 +368,8 @@ class Learner:
             UsageError: If an argument is out of range, other weights were loaded, the learner is not in a run, or the
                 model was wrapped for several ranks after `start`.
             ConfigError: If a checkpoint is due and the optimizer's state cannot be stored.
-            NonFiniteError: If a parameter in `local_tensors` has become NaN or infinite.
+            NonFiniteError: If a parameter in `local_tensors` has become NaN or infinite, or if the other parameters or
+                the `loss` of skipped steps keep doing so for 100 steps or more. In that case, the learner has left.
         """
         self._check_not_validating()
         if (privacy := self._options.privacy) is not None:
@@ -382,6 +383,14 @@ class Learner:
         self._scaler.num_learners = self._session.view.num_learners
         if self._session.has_lost_broker():
             self._abandon_run()
+        if self._session.view.stays_not_finite:
+            self.drain()
+            self.close()
+            raise NonFiniteError(
+                f"Learner {self._session.label} keeps computing a loss or gradient that is not finite. These steps "
+                "were not sent. If other learners train well, check this device. Otherwise lower the learning rate "
+                "(for the built-in trainer, with `isles change --learning-rate`), or check the data and the model."
+            )
 
     def flush(self, timeout_seconds: float = 0.0) -> bool:
         """Submit all unmerged work and apply new versions, without leaving the run. Call it repeatedly while idle.
@@ -638,6 +647,20 @@ class Learner:
             The built-in trainer calls it after five minutes without progress, and then does the remaining work itself.
         """
         self._local.ignore_peers()
+
+    def count_repeats(self, num_examples: int, tokens: int) -> None:
+        """Report that the last step trained on examples out of turn, to fill a budget of whole epochs.
+
+        Args:
+            num_examples: Their number, over all ranks.
+            tokens: Their tokens.
+
+        Advanced:
+            The built-in trainer and `LeasedSampler` call it, so that the summary can count the missed examples.
+        """
+        if self._local.is_started and not (own_progress := self._running.own_progress).is_not_finite:
+            own_progress.examples_repeated += num_examples
+            own_progress.tokens_repeated += tokens
 
     @property
     def has_enough(self) -> bool:

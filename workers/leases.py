@@ -108,6 +108,13 @@ class ShardLeases:
         return min(COUNT_MAX, max(1, epochs) * self._pass_length)
 
     @property
+    def has_whole_epochs(self) -> bool:
+        """Whether the budget is meant to train on every item equally often."""
+        if self._budget is None or self._epochs_per_unit is None:
+            return False
+        return round(self._epochs_per_unit * self._budget.amount, 9).is_integer()
+
+    @property
     def has_spent_shards(self) -> bool:
         """Whether the broker's last answer had spent shards. Other learners then hold all unread ones."""
         return bool(self._spent)

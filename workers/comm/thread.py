@@ -135,6 +135,8 @@ class CommThread:
         """From the broker's last answer to PROGRESS; None if it or a relay is too old to give one."""
         self.answered_request: RequestShards | None = None
         """The last request whose answer is in `shards`."""
+        self.untrained: dict[int, tuple[int, int]] = {}
+        """The field of LEAVE. Set by the training thread before `stop`."""
         self.is_validating = False
         """Set by the training thread while it validates the global model."""
         self.unanswered_report: Report | None = None
@@ -285,7 +287,7 @@ class CommThread:
                     self._ask_heads()
                 case LeaveRun():
                     self._report()
-                    self._connection.ask(Leave())
+                    self._connection.ask(Leave(untrained=self.untrained))
 
     # ---------------------------------------------------------------------------------------------------- contributing
 

@@ -50,10 +50,12 @@ class _EpochCounter:
 
     def count(self, num_trained: int) -> None:
         """Record a step that finished this many examples on all ranks."""
-        if num_trained:
-            tokens = self._learner.tokens
+        if num_trained and (tokens := self._learner.tokens) != self._tokens:  # a skipped step says nothing
             ratio, self._tokens = Fraction(tokens - self._tokens, num_trained), tokens
             self._example_tokens = ratio if self._example_tokens in (None, ratio) else Fraction(0)
+
+    def tokens_of(self, num_examples: int) -> int:
+        return round(num_examples * (self._example_tokens or 0))
 
     @property
     def epochs(self) -> int | None:
@@ -147,6 +149,10 @@ class LeasedBatches:
                 lease.cursor = max(lease.cursor, lease.end if cursor + 1 == lease.undrawn.stop else cursor + 1)
         self._learner.step(tokens, self._held.cursors, metrics=metrics)
         self._counter.count(len(trained))
+        if epochs := self._counter.epochs:
+            end = epochs * self._order.slots_per_pass
+            if tokens and (num_repeated := sum(lease is None or cursor >= end for lease, cursor in trained)):
+                self._learner.count_repeats(num_repeated, self._counter.tokens_of(num_repeated))
         self._step_examples = len(trained) or self._step_examples
         record = self._learner.record
         # A deterministic run has no peer to wait for, and repeats are best taken from the next epoch.

@@ -38,6 +38,11 @@ class CheckpointSchedule:
         self._due_at = 0.0
         self.has_unsaved_steps = False
 
+    @property
+    def error(self) -> str:
+        """Why the last write failed; empty if it did not."""
+        return "" if self._writer is None else self._writer.error
+
     def start(self) -> None:
         """Begin the first interval."""
         self._due_at = self._clock.now() + self._seconds

@@ -37,6 +37,7 @@ from isles.workers.sync.events import (
     Stop,
     SubmitDelta,
 )
+from isles.workers.sync.non_finite import NonFiniteWatch
 from isles.workers.sync.state_machine import NOT_FINITE, SyncStateMachine
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import BufferSlot
@@ -95,6 +96,7 @@ class SyncExecutor:
         self._log = log
         self.deltas = DeltaBuffers(flat, machine.sync)
         self.snapshots = Snapshotter(flat, optimizer, clock)
+        self.non_finite = NonFiniteWatch()
         self._encoding: set[ContributionId] = set()
         """Contributions that are being encoded."""
         self._awaited: set[int] = set()
@@ -138,10 +140,21 @@ class SyncExecutor:
         for event in self._mailbox.take():
             if isinstance(event, PayloadEncoded | PayloadFailed):
                 self._encoding.discard(event.id)
+                self._count_delta(event)
                 if isinstance(event, PayloadEncoded) and not event.is_zero:
                     continue  # a no-op for the state machine; skipping it avoids CPU cache misses
             self.dispatch(event)
         self.is_inconsistent = was_inconsistent
+
+    def _count_delta(self, event: PayloadEncoded | PayloadFailed) -> None:
+        machine, fragment = self._machine, event.id.fragment
+        if fragment >= machine.sync.num_fragments:  # buffers may be finite while the parameters are not
+            return
+        if isinstance(event, PayloadEncoded):
+            if not event.is_zero:
+                self.non_finite.count_finite_delta()
+        elif event.is_not_finite and (opened := machine.fragments[fragment].open) is not None:
+            self.non_finite.count_failed_delta(opened.taken_at, machine.num_steps)
 
     def take_step(self, tokens: int, seconds: float, cursor: Mapping[int, int]) -> None:
         """Record an inner step. The common path touches little memory, since CPU caches are cold after a step."""
@@ -150,6 +163,7 @@ class SyncExecutor:
         self.is_inconsistent = True
         if not self._mailbox.is_quiet:
             self.dispatch_events()
+        self.non_finite.count_step(tokens, cursor, self._machine.cursor, self._comm_thread.shards)
         if not tokens:
             self._check_buffers()
         if not self._machine.count_step(tokens, seconds, cursor):

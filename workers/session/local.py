@@ -26,6 +26,7 @@ from isles.workers.session.startup import Startup, WantedBudget, lock_identity
 from isles.workers.session.view import View
 from isles.workers.sync.counters import parse_step
 from isles.workers.sync.events import DrainRequested
+from isles.workers.sync.non_finite import SKIPPED_ALERT
 from isles.workers.telemetry import MetricWindow, Reading
 
 LEAVE_SECONDS: Final = 2.0
@@ -168,10 +169,22 @@ class LocalSession(LearnerSession):
         own_progress.batch_watch.end_step()
         parts.checkpoints.has_unsaved_steps = True
         parts.executor.take_step(tokens, seconds, cursor)
+        self._note_faults(parts)
         if own_progress.is_report_due:
             own_progress.report(parts.comm_thread, parts.run_progress)
         parts.checkpoints.write_if_due()
         own_progress.end_step(begun)
+
+    def _note_faults(self, parts: Components) -> None:
+        """Update what the next report says about NaN and about checkpoints."""
+        own_progress, watch = parts.own_progress, parts.executor.non_finite
+        if watch.num_skipped and watch.num_skipped % SKIPPED_ALERT == 0:
+            own_progress.add_readings([self.metrics.finish()], self._options.clock.now())
+            watch.has_bad_metrics = own_progress.has_bad_metrics
+        own_progress.checkpoint_error = parts.checkpoints.error
+        if own_progress.is_not_finite != watch.is_failing:
+            own_progress.is_not_finite = watch.is_failing
+            own_progress.report(parts.comm_thread, parts.run_progress)
 
     def _read_pace(self) -> Pace | None:
         """Return the broker's pace, unless it is out of date or no step is left to share."""
@@ -275,6 +288,8 @@ class LocalSession(LearnerSession):
         try:
             is_final = self._await_merge(total_seconds, is_final_wanted=is_final_wanted)
         finally:  # write the checkpoint even after an interrupt
+            parts.comm_thread.untrained = executor.non_finite.untrained
+            machine.release_shards(parts.comm_thread.untrained)  # or a restart would skip that data
             unstorable = parts.checkpoints.write_last()
         fields = {"steps": machine.num_steps, "tokens": parts.own_progress.tokens, "is_complete": machine.is_drained}
         self._log.info("learner.drained", learner=self.label, **fields)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from isles.proto.messages import Progress
+from isles.proto.messages import LOSS_METRIC, Progress
 from isles.workers.comm.queues import ReportProgress
 from isles.workers.comm.run_progress import RunProgress
 from isles.workers.comm.thread import CommThread
@@ -36,6 +36,10 @@ class OwnProgress:
         self.counters = Counters()
         self.is_drained = False
         """Whether all work is settled and no step is expected under the present budget. The broker is told."""
+        self.is_not_finite = False
+        """This and the next three are the fields of `Progress`."""
+        self.checkpoint_error = ""
+        self.examples_repeated = self.tokens_repeated = 0
         self.pacer: Pacer | None = None
         """Set in a run that paces its sites."""
         self.batch_watch = BatchWatch(options.model)
@@ -59,6 +63,11 @@ class OwnProgress:
     def is_report_due(self) -> bool:
         """Whether so many tokens have been counted that the broker should not wait for the next heartbeat."""
         return self.tokens >= self._report_at_tokens
+
+    @property
+    def has_bad_metrics(self) -> bool:
+        """Whether the latest loss or gradient norm is NaN or infinite."""
+        return any(self._reporter.report.metrics.get(name, 0.0) is None for name in (LOSS_METRIC, "gradient_norm"))
 
     def count_step(self, tokens: int, readings: Sequence[Reading | None], now: float) -> float:
         """Record an inner step that ended at `now`, with the metrics of each rank. Pace it, and return its duration."""
@@ -110,6 +119,10 @@ class OwnProgress:
             telemetry=self._reporter.report,
             uses_muon=uses_muon(self._optimizers),
             is_drained=self.is_drained,
+            is_not_finite=self.is_not_finite and not self._machine.sync.is_deterministic,
+            checkpoint_error=self.checkpoint_error,
+            examples_repeated=self.examples_repeated,
+            tokens_repeated=self.tokens_repeated,
             batches_checksum=self.batch_watch.checksum,
             privacy=None if self._privacy is None else self._privacy.report(),
         )

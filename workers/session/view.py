@@ -84,6 +84,11 @@ class View:
         return state is not None and state.is_privacy_spent
 
     @property
+    def stays_not_finite(self) -> bool:
+        """Whether the learner has computed NaN for too long. For `Learner.step`."""
+        return self._parts.executor.non_finite.must_stop
+
+    @property
     def is_connected(self) -> bool:
         return self._parts.comm_thread.is_connected
 

@@ -62,6 +62,8 @@ class Supply(ABC):
     """Keeps a stream supplied with data. By default, from the shards that `leases` holds."""
 
     leases: ShardLeases
+    num_repeated = 0
+    """Examples of the prepared step that are read out of turn, to fill a budget of whole epochs."""
     _stream: DataStream
 
     def start(self) -> None:  # noqa: B027 - optional
@@ -149,6 +151,7 @@ class SamplerSupply(Supply):
         if leases.adopt(now):
             leases.request(self._num_needed + leases.num_spare, now)
         num_unread = self._stream.num_unread
+        self.num_repeated = self._step_examples if not num_unread and leases.has_whole_epochs else 0
         if leases.is_asking and self._is_deterministic and not leases.is_repeating:
             return False
         leases.check_for_lost_work()

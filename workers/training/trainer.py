@@ -21,7 +21,6 @@ from typing import Any, Final
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from isles.proto.errors import NonFiniteError
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import Budget
 from isles.proto.runtime.clock import Clock, SystemClock
@@ -34,9 +33,7 @@ from isles.workers.training.data_supply import SupplyOptions, make_supply
 from isles.workers.training.parallel.model import LocalModel
 from isles.workers.training.site_validation import SiteValidator
 from isles.workers.training.step import InnerStep, InnerStepResult
-
-SKIPPED_MAX: Final = 100
-"""Consecutive non-finite steps before the worker fails; more than a burst of bad data causes."""
+from isles.workers.training.watchdog import StepWatchdog
 
 SLICE_SECONDS: Final = 0.05
 """Longest sleep between checks for a stop request."""
@@ -133,7 +130,6 @@ class Trainer:
         self._supply = make_supply(learner, self._stream, options)
         self._inner_step = inner_step or InnerStep(task, model, optimizer, settings.worker)
         self._validator = validator
-        self._skipped_in_a_row = 0
         self._logged_at = self._clock.now()
         self._losses: list[float] = []
 
@@ -148,6 +144,11 @@ class Trainer:
             UnreachableError: If a task's own stream gets no data shard in time.
             NonFiniteError: If the loss stays NaN or infinite.
         """
+        watchdog = StepWatchdog(self._name, self._logger, has_ranks=self._ranks.size > 1)
+        with watchdog.running():
+            return self._train(watchdog)
+
+    def _train(self, watchdog: StepWatchdog) -> bool:
         self._model.module.train()
         self._supply.start()
         while self._await_work():
@@ -156,18 +157,23 @@ class Trainer:
             started = self._clock.now()
             rate = self._set_learning_rate()
             try:
-                batches, num_own = self._inner_step.draw(self._stream)
+                with watchdog.watching(is_loading=True):
+                    batches, num_own = self._inner_step.draw(self._stream)
             except Exception:
                 if self._ranks.size > 1 or not self._should_stop():
                     raise
                 break  # a job-wide SIGTERM may also have killed processes that load the data
-            result = self._take_inner_step(batches, num_own)
+            with watchdog.watching():
+                result = self._take_inner_step(batches, num_own)
+            tokens_before = self._learner.tokens
             metrics = {"loss": result.loss, "learning_rate": rate, "gradient_norm": result.gradient_norm}
             self._learner.step(
                 tokens=result.tokens if result.is_applied else 0,
                 cursor=self._supply.cursors,
                 metrics=metrics | self._supply.metrics(),
             )
+            if result.is_applied and self._supply.num_repeated:
+                self._learner.count_repeats(self._supply.num_repeated, self._learner.tokens - tokens_before)
             self._log_progress(rate)
             self._pace(started)
         if self._validator is not None and self._learner.is_finished and not self._should_stop():
@@ -239,20 +245,12 @@ class Trainer:
         if not result.is_applied:
             self._count_skipped(result.loss, result.gradient_norm)
             return result
-        self._skipped_in_a_row = 0
         self._losses.append(result.loss)
         return result
 
     def _count_skipped(self, loss: float, norm: float) -> None:
         self.num_skipped += 1
-        self._skipped_in_a_row += 1
         self._logger.warning("step.skipped", learner=self._name, steps=self._learner.num_steps, loss=loss, norm=norm)
-        if self._skipped_in_a_row >= SKIPPED_MAX:
-            raise NonFiniteError(
-                f"Learner {self._name} computed a loss or gradient that is not finite {SKIPPED_MAX} times in a row "
-                f"(last loss {loss}, gradient norm {norm}). These steps were not sent. Lower the learning rate "
-                "(`isles change --learning-rate`), or check the data and the model."
-            )
 
     # ----------------------------------------------------------------------------------------------- progress and pace
 

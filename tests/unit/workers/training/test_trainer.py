@@ -17,7 +17,6 @@ from isles.proto.errors import (
     ConfigError,
     FencedError,
     ManifestMismatchError,
-    NonFiniteError,
     RefusedError,
     UnreachableError,
 )
@@ -32,7 +31,7 @@ from isles.workers.optim.lr_schedule import LearningRateSchedule
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.settings import TaskSettings
 from isles.workers.training.run_task import explicit_settings, make_task, shared_task_settings
-from isles.workers.training.trainer import SKIPPED_MAX, Trainer, TrainerRuntime, TrainerSettings
+from isles.workers.training.trainer import Trainer, TrainerRuntime, TrainerSettings
 from isles.workers.training.worker import _Worker, rate_fractions
 
 
@@ -285,13 +284,6 @@ def test_a_step_with_a_non_finite_gradient_is_skipped() -> None:
     harness.trainer.train()
     assert harness.trainer.num_skipped == 10
     assert all(torch.isfinite(parameter).all() for parameter in harness.model.parameters())
-
-
-def test_a_loss_that_stays_nan_ends_the_worker_with_a_remedy() -> None:
-    harness = Harness(FakeLearner(num_steps_max=10 * SKIPPED_MAX), FakeTask(lambda _: math.nan))
-    with pytest.raises(NonFiniteError, match="Lower the learning rate"):
-        harness.trainer.train()
-    assert harness.trainer.num_skipped == SKIPPED_MAX
 
 
 def test_a_paced_step_takes_its_time() -> None:
