@@ -58,7 +58,7 @@ def make_status(
     """Build the status. Call inside one index transaction."""
     heads = index.heads()
     totals, progress = measure_progress(index, record, heads, tokens_produced)
-    if record is not None and record.budget.tokens and progress >= 1:
+    if record is not None and record.budget.tokens and progress >= 1 and not record.rollbacks:
         totals = totals.changed(examples_missed=_count_missed(index, totals.tokens_merged - record.budget.tokens))
     return Status(
         run="" if record is None else record.run,
