@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from collections.abc import Set as AbstractSet
 from typing import Final
 
+from isles.brokers.core.events import Log
 from isles.brokers.core.limits import RoutingSettings
 from isles.brokers.core.retention import newest_checkpoint, state_blobs
 from isles.brokers.store.index import Index
@@ -140,6 +141,16 @@ class PointKeeper:
             points = with_point(before, newest_point(self._index, record, self._damaged))
             bytes_max = SPACE_SHARE * (self._free_bytes(disk_free_bytes) + _num_bytes(before))
             put_points(self._index, thinned(points, record, self._num_max, bytes_max))
+
+    def make_room(self, record: RunRecord) -> list[Log]:
+        """Give up a point for a full store, which would otherwise never reach its next checkpoint."""
+        if not (before := stored_points(self._index)):
+            return []
+        kept = thinned(before, record, len(before), _num_bytes(before) - 1)
+        put_points(self._index, kept)
+        return [
+            Log("warning", "rollback.point_dropped", {"round": point.round}) for point in before if point not in kept
+        ]
 
     def _lagging(self, record: RunRecord) -> dict[int, int]:
         """Find the checkpoints that are further behind their heads than that of fragment 0."""

@@ -303,6 +303,8 @@ class Router:
             if state.uploads.lacks_space:
                 state.uploads.lacks_space = False
                 self.prune(VERSIONS_KEPT_MIN)
+                if state.record is not None and not any(was_used for _, was_used in state.index.unused_blobs()):
+                    instructions += state.points.make_room(state.record)
             instructions += self._sweep()
             instructions += self._poll_alerts(event)
             state.membership.archive_idle(state.unix)  # last, because a rollback would not undo it in memory

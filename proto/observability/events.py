@@ -61,6 +61,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "learner.quarantined": ("learner", "num_rejected", "seconds", "reason"),
     "learner.pardoned": ("learner", "operator"),
     "round.committed": ("fragment", "version", "participants", "fraction", "tokens", "epoch"),
+    "rollback.point_dropped": ("round",),
     "version.checkpointed": ("fragment", "version", "bytes"),
     "commit.stale": ("fragment", "base_version", "head", "text"),
     "outer.leased": ("outer", "fragments", "epoch"),
