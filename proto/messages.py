@@ -37,6 +37,7 @@ from isles.proto.run_record import (
     NotNegative,
     Positive,
     RateChange,
+    Rollback,
     RunRecord,
     Scalar,
     Share,
@@ -345,6 +346,8 @@ class VersionInfo(Part):
     committed_unix: NotNegative = 0.0
     restored_from: Version | None = None
     """Set by a rollback: the version whose state this checkpoint repeats. It has no update and no merge record."""
+    discarded: Annotated[tuple[ContributionId, ...], Field(max_length=LEARNERS_MAX, fail_fast=True)] = ()
+    """The contributions that were pending at that rollback."""
 
     @property
     def is_retained(self) -> bool:
@@ -1288,6 +1291,8 @@ class Status(Message):
     """The sites of a run with private data, sorted by name."""
     sites_awaited: Count = 0
     """As in WELCOME."""
+    rollback: Rollback | None = None
+    """The run's last rollback. `totals` include the work that it undid, and `progress` does not."""
 
 
 class Pardon(Message):

@@ -13,7 +13,7 @@ from isles.brokers.core import ledger, retention
 from isles.brokers.core.ending import RUN_END
 from isles.brokers.core.rollback_points import Point, newest_point, put_points, stored_points, with_point
 from isles.brokers.store.index import CommitStats, Index
-from isles.proto.messages import ROLLBACK_REASON, VersionInfo
+from isles.proto.messages import LEARNERS_MAX, ROLLBACK_REASON, VersionInfo
 from isles.proto.run_record import ROLLBACK, Rollback, RunRecord
 
 
@@ -29,8 +29,6 @@ def roll_back(index: Index, record: RunRecord, point: Point, *, unix: float) -> 
         heads = index.heads()
         for head, checkpoint in zip(heads, point.checkpoints, strict=True):
             _publish(index, head, checkpoint, unix)
-            for row in index.pending(head.fragment):
-                ledger.leave_unused(index, row.contribution, ROLLBACK_REASON)
         versions = {head.fragment: head.version + 1 for head in heads}
         tokens, rounds = record.net_totals(
             tokens_merged=mean_tokens(record, point.checkpoints), rounds_committed=point.round
@@ -60,9 +58,13 @@ def _keep_present_state(index: Index, record: RunRecord) -> int:
 
 
 def _publish(index: Index, head: VersionInfo, checkpoint: VersionInfo, unix: float) -> None:
+    pending = index.pending(head.fragment)
+    for row in pending:
+        ledger.leave_unused(index, row.contribution, ROLLBACK_REASON)
     info = checkpoint.changed(
         version=head.version + 1,
         restored_from=checkpoint.version,
+        discarded=tuple(row.id for row in pending[:LEARNERS_MAX]),
         epoch=head.epoch,
         tokens_total=head.tokens_total,
         num_participants=0,

@@ -286,7 +286,8 @@ def handle_progress(state: State, session: Session, arrival: MessageArrived, mes
             state.recorder.beat(session.id, message, state.now, state.unix)
         has_lost_shards = membership.has_lost_shards(session.id)
         if message.unmerged and state.record is not None and len(message.unmerged) == state.record.sync.num_fragments:
-            membership.work.report(session.id, message)
+            if message.unmerged[0][0] >= state.record.rollback_version(0):  # older work will be dropped
+                membership.work.report(session.id, message)
             num_shards = session.last_shards.num_shards if session.last_shards else 0
             workload = membership.workload(session.id, len(message.unmerged), num_shards)
     typical = membership.typical_step_seconds

@@ -125,7 +125,9 @@ def _version(info: Any) -> VersionEntry:
     inputs = info.recipe.ingredients if info.recipe is not None else ()
     made_from = tuple((one.id, one.tokens) for one in inputs)
     bases = tuple(one.base_version for one in inputs)
-    return VersionEntry(info.version, info.epoch, info.tokens_total, made_from, bases)
+    return VersionEntry(
+        info.version, info.epoch, info.tokens_total, made_from, bases, info.restored_from is not None, info.discarded
+    )
 
 
 def _replay(reader: StoreHistoryReader | BrokerHistoryReader) -> tuple[list[ReplayOutcome] | None, str]:

@@ -33,6 +33,9 @@ class VersionEntry:
     """Merge inputs as (contribution, tokens)."""
     base_versions: tuple[int, ...] = ()
     """Base version of each merge input."""
+    is_rollback: bool = False
+    discarded: tuple[ContributionId, ...] = ()
+    """The contributions that were pending at that rollback."""
 
 
 @dataclass(slots=True)
@@ -105,6 +108,10 @@ class VersionAudit:
         self.epoch_faults: list[str] = []
         self.token_faults: list[str] = []
         self.base_faults: list[str] = []
+        self.rollbacks: dict[int, list[int]] = {}
+        """Fragment -> the versions that rollbacks published."""
+        self.rollback_faults: list[str] = []
+        self.discarded: set[ContributionId] = set()
         self._wanted = wanted
         self._repeated: Counter[ContributionId] = Counter()
         self._misplaced: list[str] = []
@@ -141,6 +148,16 @@ class VersionAudit:
             totals.add(version)
             self._check_inputs(fragment, version, seen)
             self._check_bases(fragment, version, newest_bases)
+            self._check_rollback(fragment, version)
+
+    def _check_rollback(self, fragment: int, version: VersionEntry) -> None:
+        if version.is_rollback:
+            self.rollbacks.setdefault(fragment, []).append(version.version)
+            self.discarded.update(version.discarded)
+        elif (published := self.rollbacks.get(fragment)) and min(version.base_versions, default=0) < published[-1]:
+            self.rollback_faults.append(
+                f"fragment {fragment}: version {version.version} has work from before version {published[-1]}"
+            )
 
     def _check_inputs(self, fragment: int, version: VersionEntry, seen: _Seen) -> None:
         for name, _ in version.inputs:
@@ -303,6 +320,7 @@ def check(evidence: Evidence) -> list[Finding]:
         _epochs(audit),
         _commits(evidence, audit),
         _merged_once(audit),
+        *([_rollbacks(audit)] if audit.rollbacks else []),
         _outcomes(evidence, audit),
         _rows(evidence, audit),
         *([] if evidence.relayed == () else [_relayed(evidence, audit)]),
@@ -373,6 +391,11 @@ def _merged_once(audit: VersionAudit) -> Finding:
     return _finding("no contribution is merged twice", audit.merge_faults, text)
 
 
+def _rollbacks(audit: VersionAudit) -> Finding:
+    text = f"rollbacks: {max(map(len, audit.rollbacks.values()))}"
+    return _finding("no work from before a rollback is merged after it", audit.rollback_faults, text)
+
+
 def _outcomes(evidence: Evidence, audit: VersionAudit) -> Finding:
     guarantee = "every accepted contribution is merged once, rejected, or pending at the head"
     if evidence.accepted is None:
@@ -386,6 +409,8 @@ def _outcomes(evidence: Evidence, audit: VersionAudit) -> Finding:
             outcomes["merged"] += 1
             if name in rejected:
                 faults.append(f"{name} was rejected, and is in a merge record")
+        elif name in audit.discarded:
+            outcomes["discarded by a rollback"] += 1
         elif name in rejected:
             outcomes["rejected"] += 1
         elif name in pending:

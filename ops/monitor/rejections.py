@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from isles.ops.monitor.log_file import LogFile
 from isles.ops.monitor.logs import parse
-from isles.proto.messages import UNUSED_REASON
+from isles.proto.messages import ROLLBACK_REASON, UNUSED_REASON
 
 if TYPE_CHECKING:
     from isles.ops.monitor.history_reader import HistoryReader
@@ -23,7 +23,7 @@ def find_rejections(reader: HistoryReader, run: Path | None) -> list[dict[str, A
     learner and fragment, unless a later contribution was accepted. A running broker reports only a count.
     """
     logged = _from_log(run / "logs" / "broker.jsonl") if run is not None else []
-    rows = [row for row in reader.rejected_rows() if row.reason != UNUSED_REASON]
+    rows = [row for row in reader.rejected_rows() if row.reason not in (UNUSED_REASON, ROLLBACK_REASON)]
     if len(logged) >= len(rows):
         return logged
     return [

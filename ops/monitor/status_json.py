@@ -62,6 +62,7 @@ def as_json(status: Status, unix: float) -> dict[str, Any]:
         "progress": status.progress,
         "num_parameters": status.num_parameters,
         "settings_epoch": status.settings_epoch,
+        "rollback": None if status.rollback is None else status.rollback.model_dump(mode="json"),
         "broker_incarnation": status.broker_incarnation,
         "uptime_seconds": status.uptime_seconds,
         "regions": regions,

@@ -126,9 +126,18 @@ class EndingChecker:
                 record = ledger.run_record(self._index)
                 assert record is not None
                 assert record.budget.exceeds(self._budget), "a raised budget is not in the store"
-                self._budget, self._is_final = record.budget, False
-                self._draining.clear()
-                self._joined.update(one.incarnation for one in self._index.learners())
+                self._budget = record.budget
+                self._reopen()
+
+    def follow_rollback(self, net_rounds: int) -> None:
+        """Expect the run to reopen, unless the restored state has spent the budget too."""
+        self._num_versions = net_rounds
+        self._reopen()
+
+    def _reopen(self) -> None:
+        self._is_final = False
+        self._draining.clear()
+        self._joined.update(learner.incarnation for learner in self._index.learners())
 
     def _on_state(self, state: RunState) -> None:
         assert (state.budget, state.is_finished) == (self._budget, self._is_spent), "a client received a wrong budget"

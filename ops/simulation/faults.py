@@ -10,9 +10,9 @@ NetworkFault = Literal["loss", "duplication", "reordering", "delay", "partition"
 """A temporary fault on a network link."""
 ProcessFault = Literal[
     "kill learner", "kill outer", "kill broker", "power failure", "blackout", "freeze", "zombie", "slow disk",
-    "full disk", "bit rot",
+    "full disk", "bit rot", "rollback",
 ]  # fmt: skip
-"""A fault of a process or its host."""
+"""A fault of a process or its host. Only some seeds have rollbacks."""
 RelayFault = Literal[
     "kill relay", "freeze relay", "cut relay", "lose relay's disk", "old disk of relay", "rot at relay"
 ]
@@ -44,8 +44,9 @@ FAULTS_MIN: Final = 20
 FAULTS_MAX: Final = 28
 GAP_SECONDS: Final = 3.0
 """Mean time between faults when versions are committed slowly."""
-BLACKOUT_WEIGHT: Final = 0.2
-"""Sampling weight of a blackout, which kills all processes. Other faults have weight 1."""
+ROLLBACK: Final[ProcessFault] = "rollback"
+WEIGHTS: Final = {"blackout": 0.2, ROLLBACK: 2.0}
+"""Sampling weights other than 1. A blackout kills all processes, and it takes several rollbacks to undo one."""
 POISON_CHANCE: Final = 0.004
 """Probability that an outer rejects a given data item."""
 
@@ -66,6 +67,6 @@ class Faults:
 
     def next_kind(self, rng: random.Random) -> NetworkFault | ProcessFault | RelayFault:
         """Choose the type of the next fault."""
-        able = [kind for kind in (*NETWORK_FAULTS, *PROCESS_FAULTS, *RELAY_FAULTS) if kind in self.kinds]
-        weights = [BLACKOUT_WEIGHT if kind == "blackout" else 1.0 for kind in able]
+        able = [kind for kind in (*NETWORK_FAULTS, *PROCESS_FAULTS, *RELAY_FAULTS, ROLLBACK) if kind in self.kinds]
+        weights = [WEIGHTS.get(kind, 1.0) for kind in able]
         return rng.choices(able, weights)[0]

@@ -28,6 +28,7 @@ from isles.brokers.store.index import Index
 from isles.ops.simulation.merge_backend import POISON, Values, make_version
 from isles.ops.simulation.nodes.learner import LearnerActor
 from isles.ops.simulation.nodes.outer import OuterActor
+from isles.ops.simulation.rollback_scenario import RollbackChecker
 from isles.ops.simulation.sites_scenario import SitesChecker
 from isles.ops.simulation.values import (
     UP_QUANTUM,
@@ -95,6 +96,9 @@ class InvariantChecker:
         self._increment = increment
         self.sites: SitesChecker | None = None
         """Set if the run has sites."""
+        self.rollbacks = RollbackChecker(index, num_fragments)
+        self._before_rollback: set[ContributionId] = set()
+        """Contributions accepted before the last rollback, which the final model need not contain."""
         self._epochs: dict[int, int] = {}
         self._checkpoints: dict[int, list[int]] = {fragment: [0] for fragment in self.heads}
         self._needs: defaultdict[str, set[tuple[str, int, int]]] = defaultdict(set)
@@ -183,7 +187,9 @@ class InvariantChecker:
         assert ref_of(parameters).digest == head.parameters_digest, "the version does not match its merge record"
         assert is_once_each(parameters.counters), "an item counter is neither 0 nor 1"
         assert not missing(before.counters, parameters.counters), "a merged item disappeared from the model"
-        assert head.tokens_total == num_counted(parameters.counters), "the token total differs from the item count"
+        self.rollbacks.on_version(fragment, made)
+        tokens = head.tokens_total - self.rollbacks.tokens_undone[fragment]
+        assert tokens == num_counted(parameters.counters), "the token total differs from the item count"
         if self.sites is not None:
             self.sites.on_version(head.recipe)
         self.merged.update(ids)
@@ -192,6 +198,15 @@ class InvariantChecker:
         self.num_versions_all += 1
         self.heads[fragment] = made
         self._note_needs(head)
+
+    def follow_rollback(self) -> None:
+        """Continue the reference model from the restored states. Pending work must never be merged."""
+        for fragment, version in enumerate(self.rollbacks.published):
+            self.heads[fragment], self.num_versions[fragment] = self.rollbacks.states[fragment][-1], version
+            self._on_checkpoint(fragment, version)
+        self.rejected.update(self._pending)
+        self._pending.clear()
+        self._before_rollback = set(self.accepted)
 
     # ---------------------------------------------------------------------------------------------------- incarnations
 
@@ -280,7 +295,8 @@ class InvariantChecker:
 
         `num_losses` counts learner crashes and resets. Each may lose half a quantum to rounding.
         """
-        learners = list(learners)
+        is_current = self.rollbacks.is_current
+        learners = [actor for actor in learners if is_current([state.base for state in actor.session.fragments])]
         for fragment, state in self.heads.items():
             for learner in learners:
                 lost = missing(learner.worked[fragment], state.parameters.counters)
@@ -289,7 +305,7 @@ class InvariantChecker:
         for accepted in sorted(self.accepted):
             is_settled = accepted in self.merged or accepted in self.rejected
             assert is_settled, f"{accepted} was accepted but never merged or rejected"
-            if accepted not in self.rejected:
+            if accepted not in self.rejected and accepted not in self._before_rollback:
                 lost = missing(self.offered[accepted], self.heads[accepted.fragment].parameters.counters)
                 assert not lost, f"{accepted} was accepted, and its items {lost[:5]} are in no version"
 

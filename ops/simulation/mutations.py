@@ -212,6 +212,10 @@ def _keeping_the_budget_in_memory(patch: Patch) -> None:
     patch(ledger, "put_run_record", lambda index, record: None if record.past_budgets else original(index, record))
 
 
+def _merging_work_from_before_a_rollback(patch: Patch) -> None:
+    patch(ledger, "is_rolled_back", lambda *args: False)
+
+
 MUTATIONS: Final[dict[str, Callable[[Patch], None]]] = {
     "fence": _without_the_fence,
     "ids-at-restart": _comparing_numbers_at_restart,
@@ -239,6 +243,7 @@ MUTATIONS: Final[dict[str, Callable[[Patch], None]]] = {
     "way-to-head": _assuming_an_update_chain_exists,
     "late-work": _merging_late_work,
     "stored-budget": _keeping_the_budget_in_memory,
+    "rollback-fence": _merging_work_from_before_a_rollback,
 }
 """Rule name -> function that disables the rule."""
 

@@ -9,8 +9,9 @@ from typing import Final
 from isles.brokers.core.limits import RoutingSettings
 from isles.ops.simulation.automatic_scenario import NUM_FRAGMENTS, is_automatic_seed, with_automatic_sync
 from isles.ops.simulation.ending_scenario import is_ending_seed, with_first_budget
-from isles.ops.simulation.faults import Faults
+from isles.ops.simulation.faults import ROLLBACK, Faults
 from isles.ops.simulation.relay_scenario import RelayScenario
+from isles.ops.simulation.rollback_scenario import is_rollback_seed
 from isles.ops.simulation.sites_scenario import is_sites_seed, with_sites, with_wait
 from isles.ops.simulation.values import LEARNERS_MAX
 from isles.outer.settings import OuterSettings
@@ -88,6 +89,10 @@ class Scenario:
             manifest=manifest.to_text(),
         )
         routing = _draw_routing(rng)
+        if is_rollback_seed(seed):
+            faults = replace(faults, kinds=faults.kinds | {ROLLBACK})
+        else:  # points would hide a checkpoint that is pruned too early
+            routing = routing.model_copy(update={"rollback_points": 0})
         relays = RelayScenario.draw(seed, routing)
         return cls(
             seed,

@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from typing import Any, Final, cast
 
 from isles.brokers.core.events import Instruction
+from isles.brokers.core.rollback_points import all_points
 from isles.ops.simulation.delivery import Delivery
 from isles.ops.simulation.ending_scenario import BUDGETS, EndingChecker, OperatorActor, is_ending_seed
 from isles.ops.simulation.event_queue import Timeline
@@ -44,7 +45,7 @@ from isles.ops.simulation.nodes.process import Clock, LearnerSlot, LearnerTimers
 from isles.ops.simulation.nodes.relay_routes import Relays
 from isles.ops.simulation.scenario import Scenario
 from isles.ops.simulation.sites_scenario import LEAVING_SITE, SitesChecker, declaring, is_sites_seed
-from isles.ops.simulation.values import LEARNERS_MAX, UP_QUANTUM, ItemId
+from isles.ops.simulation.values import LEARNERS_MAX, UP_QUANTUM, ItemId, item_id_of
 from isles.proto.messages import Leave
 
 FAULT_WINDOW_SECONDS: Final = (1.0, 8.0)
@@ -173,6 +174,23 @@ def corrupt(simulator: Simulator) -> None:
             simulator.timeline.trace(f"FAULT bit rot: {found}")
 
 
+def roll_back_run(simulator: Simulator) -> None:
+    """Stop the broker and return to a random intact point, which may undo an earlier rollback."""
+    machine, rollbacks = simulator.machine, simulator.invariants.rollbacks
+    points = all_points(machine.broker.index, rollbacks.record)
+    stored, damaged = machine.broker.index.digests(), set(machine.corrupt_digests())
+    assert all(blob.digest in stored for point in points for blob in point.blobs), "a rollback point was deleted"
+    if intact := [point for point in points if damaged.isdisjoint(blob.digest for blob in point.blobs)]:
+        point = simulator.rng.choice(intact)
+        simulator.timeline.trace(f"FAULT rollback to round {point.round}")
+        if machine.broker.is_up:
+            machine.kill(None)
+        rollbacks.roll_back(point, simulator.rng)
+        simulator.invariants.follow_rollback()
+        simulator.ending.follow_rollback(rollbacks.net_rounds)
+        simulator.num_losses += len(simulator.slots)  # every learner's rounding error at that point
+
+
 def kill_relay(simulator: Simulator) -> None:
     """Kill a random relay, or cut its power immediately or during disk operations."""
     relay = simulator.rng.choice(simulator.relays.machines)
@@ -243,6 +261,7 @@ PROCESS_INJECTORS: Final[dict[ProcessFault, Callable[[Simulator], None]]] = {
     "slow disk": slow_disk,
     "full disk": fill_disk,
     "bit rot": corrupt,
+    "rollback": roll_back_run,
 }
 
 
@@ -568,6 +587,7 @@ class Simulator:
         if actor.session.is_draining:
             actor.boundary(now)
         else:
+            self.invariants.rollbacks.on_step(item_id_of(slot.index, actor.session.cursor.get(slot.index, 0)), bases)
             actor.step(now)
         self.invariants.check_bases(bases, actor.session.fragments)
         if actor.session.is_ready and self.rng.random() < CHECKPOINT_CHANCE and not process.is_zombie:

@@ -68,6 +68,7 @@ QUICK_SEEDS = {
     "way-to-head": 5,
     "late-work": 15,
     "stored-budget": 15,
+    "rollback-fence": 3,
 }
 """Mutation -> a seed that detects it early, which is tried first."""
 

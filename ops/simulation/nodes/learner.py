@@ -214,6 +214,9 @@ class LearnerActor:
                 self._forget_values_before(fragment, version)
             case events.Reset(fragment, version):
                 self._reset(fragment, version)
+                if instruction.is_rollback and self.is_paused:
+                    self.is_paused = False
+                    self.session.resume()
             case events.AskVersion(fragment, base_version):
                 if base_version is None:
                     self.accounts.pop(fragment, None)
@@ -274,6 +277,8 @@ class LearnerActor:
                 case Welcomed(welcome):
                     self._is_admitted = True
                     self._dispatch(events.Welcomed(welcome.heads, welcome.rows), now)
+                    if welcome.run_record is not None and (rollback := welcome.run_record.last_rollback):
+                        self._dispatch(events.RolledBack(rollback.versions), now)
                 case Answered(ask, reply):
                     self._handle_reply(ask, reply, now)
                 case Fetched(blob, data):

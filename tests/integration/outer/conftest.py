@@ -188,6 +188,7 @@ class Cluster:
         self.transport = MemoryBroker()
         self.store = Store.in_memory()
         self.broker_logger = ListLogger()
+        self.broker_settings: dict[str, Any] = {}
         self.broker: Broker | None = self._make_broker()
         self.clients: list[ScriptedClient] = []
         self.outers: list[Outer] = []
@@ -204,7 +205,7 @@ class Cluster:
 
     def _make_broker(self) -> Broker:
         disk = InlineDisk(self.store.blobs, self.transport.wake)
-        settings = BrokerSettings(outer_lease_seconds=LEASE_SECONDS, chunk_bytes=4096)
+        settings = BrokerSettings(outer_lease_seconds=LEASE_SECONDS, chunk_bytes=4096, **self.broker_settings)
         broker = Broker(settings, self.transport, self.store, self.clock, self.broker_logger, disk)
         broker.start()
         return broker

@@ -1,0 +1,245 @@
+"""`isles rollback` on a store folder, with a real broker and outer and a scripted learner."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from contextlib import contextmanager
+
+import pytest
+
+from isles.brokers.core import ledger
+from isles.brokers.core.rollback_points import DEFAULT_NUM_POINTS, stored_points
+from isles.brokers.handlers.join import _hello_fault
+from isles.brokers.store.store import Store
+from isles.ops.cli.main import run
+from isles.ops.monitor.stored_run import view_of_index
+from isles.proto.errors import StoreError, StoreLockedError
+from isles.proto.messages import ROLLBACK_REASON, AskStatus, Done, Hello, Report, Status
+from isles.proto.run_record import FEATURES, ROLLBACK, Budget, SyncSettings
+from support.wait import WAIT_SECONDS
+
+
+@pytest.fixture
+def sync():
+    return SyncSettings(num_fragments=2, codec_down="int4", outer_schedule="linear", grace_max_seconds=0.1)
+
+
+class Trial:
+    """A run of 20 versions per fragment, with a checkpoint every 4."""
+
+    def __init__(self, cluster, folder, capsys, budget):
+        self.cluster, self.folder, self.capsys = cluster, folder, capsys
+        cluster.store = Store.open(folder)
+        cluster.restart_broker()
+        self.learner = cluster.learner("a")
+        self.learner.init(cluster.record.model_copy(update={"budget": budget}), cluster.first_parameters())
+        cluster.outer("outer", checkpoint_versions=4)
+
+    @property
+    def index(self):
+        return self.cluster.store.index
+
+    def train(self, num_versions, fragments=(0, 1)):
+        for fragment in num_versions * fragments:
+            delta = self.cluster.delta(self.learner.number, fragment)
+            self.learner.contribute(delta, fragment, base_version=self.index.head_version(fragment))
+            self.cluster.until(lambda: not self.index.num_pending())
+        self.cluster.run(2.5)
+
+    @contextmanager
+    def stopped(self):
+        """Stop only the broker. The others keep their state, as if they were asleep."""
+        self.cluster.store.close()
+        yield
+        self.cluster.store = Store.open(self.folder)
+        self.cluster.restart_broker()
+
+    def isles(self, command, *arguments, code=0):
+        result = run([command, str(self.folder), *arguments])
+        printed = self.capsys.readouterr()
+        assert result == code, printed
+        return printed.err if code else printed.out
+
+    def points(self):
+        return {point["round"]: point for point in json.loads(self.isles("rollback", "--json"))["points"]}
+
+    def roll_back(self, to_round):
+        with self.stopped():
+            return json.loads(self.isles("rollback", f"--to={to_round}", "--json"))
+
+    def state(self):
+        return [(head.parameters_digest, head.optimizer_digest) for head in self.index.heads()]
+
+    def status(self):
+        return self.learner.ask(AskStatus(), Status)
+
+
+@pytest.fixture
+def trial(empty_cluster, tmp_path, capsys, request):
+    yield Trial(empty_cluster, tmp_path / "store", capsys, getattr(request, "param", Budget(tokens=2000)))
+    empty_cluster.store.close()
+
+
+@pytest.mark.parametrize("trial", [Budget(tokens=2000), Budget(rounds=40)], indirect=True)
+def test_a_finished_run_returns_to_a_pruned_state_with_its_progress_and_schedule(trial):
+    trial.train(4)
+    early = trial.state()
+    trial.train(16)
+    assert trial.status().run_state.is_finished
+    assert not trial.index.version(0, 4).is_retained
+    assert trial.roll_back(8)["progress"] == trial.points()[8]["progress"] == 0.2
+    assert trial.state() == early
+    trial.train(1)
+    status = trial.status()
+    assert (status.run_state.is_finished, status.progress, status.totals.tokens_merged) == (False, 0.25, 2100)
+    assert trial.index.head(0).recipe.learning_rate == trial.index.version(0, 5).recipe.learning_rate
+    with trial.stopped():
+        assert "rollback to 4" in trial.isles("history")
+        assert trial.isles("replay").count("13..22") == 2
+        assert "rolled back to round 8" in trial.isles("status")
+    assert trial.roll_back(40)["progress"] == 1
+    assert trial.status().run_state.is_finished
+
+
+def test_an_undo_is_exact_although_the_outer_left_no_checkpoint(trial):
+    trial.train(6)
+    latest = trial.state()
+    assert trial.roll_back(8)["undo_round"] == 12
+    assert trial.roll_back(8)["undo_round"] is None
+    assert trial.roll_back(0)["undo_round"] == 8
+    trial.train(13)
+    assert trial.points()[12]["is_undone"]
+    assert trial.roll_back(12)["progress"] == 0.3
+    assert trial.state() == latest
+    trial.train(1)
+    assert trial.status().progress == 0.35
+
+
+def test_pending_and_late_work_is_discarded_and_the_audit_knows(trial, tmp_path):
+    cluster, learner = trial.cluster, trial.learner
+    trial.train(4)
+    outer = cluster.outers.pop()
+    learner.contribute(cluster.delta(0), base_version=4)
+    trial.roll_back(0)
+    cluster.outers.append(outer)
+    for versions in 2 * ({"base_version": 4}, {"base_version": 5, "since_version": 4}):
+        learner.contribute(cluster.delta(1), **versions)
+        assert learner.row().reason == ROLLBACK_REASON
+    trial.train(1)
+    totals = trial.status().totals
+    assert (totals.merged, totals.unused, totals.rejected) == (10, 5, 0)
+    lines = [
+        {"ts": "2026-01-01T00:00:00Z", "level": level, "process": "broker", "event": event, **fields}
+        for level, event, fields in cluster.broker_logger.records
+    ]
+    (log := tmp_path / "log").write_text("".join(json.dumps(line) + "\n" for line in lines))
+    with trial.stopped():
+        report = " ".join(trial.isles("check", f"--log={log}").split())
+    assert "1 discarded by a rollback" in report
+    assert "no work from before a rollback" in report
+
+
+def test_fragments_that_checkpoint_at_other_times_join_the_point_and_then_stay_aligned(trial):
+    trial.train(2, fragments=(1,))
+    trial.train(12)
+    points = [point["versions"] for point in trial.points().values()][1:]
+    assert [first for first, _ in points] == [4, 8, 12]
+    assert all(abs(second - 2 - first) <= 2 for first, second in points)
+    assert sum(event == "version.checkpointed" for _, event, _ in trial.cluster.broker_logger.records) <= 7
+
+
+def test_the_alert_names_the_command_and_ends_with_the_rollback(trial):
+    evaluator = trial.cluster.client("evaluator", "evaluator", "cd" * 8)
+    for version, loss in ((4, 2.0), (8, 9.0)):
+        trial.train(4)
+        evaluator.ask(Report(name="validation_loss", value=loss, versions={0: version, 1: version}), Done)
+    assert "isles rollback" in view_of_index(trial.index, "").health.findings[-1].remedy
+    assert "9.000 (round 16)" in trial.isles("rollback")
+    assert trial.points()[8]["validation_loss"] == 2.0
+    trial.roll_back(8)
+    assert [finding.name for finding in view_of_index(trial.index, "").health.findings] == ["run.stopped"]
+
+
+def test_released_processes_are_refused_only_after_a_rollback(trial):
+    features = tuple(set(FEATURES) - {ROLLBACK})
+    hellos = [
+        Hello(role=role, id="old", incarnation="ab" * 8, features=features) for role in ("worker", "outer", "relay")
+    ]
+    trial.train(4)
+    assert not any(_hello_fault(hello, ledger.run_record(trial.index)) for hello in hellos)
+    assert int(trial.index.value("format")) < 9
+    trial.roll_back(0)
+    assert all("feature rollback" in _hello_fault(hello, ledger.run_record(trial.index)).text for hello in hellos)
+    assert trial.index.value("format") == b"9"
+
+
+def test_an_older_run_keeps_points_only_on_request(trial):
+    trial.index.delete_value(DEFAULT_NUM_POINTS)
+    trial.cluster.restart_broker()
+    trial.train(4)
+    assert list(trial.points()) == [0]
+    trial.cluster.broker_settings = {"rollback_points": 1}
+    trial.cluster.restart_broker()
+    trial.train(8)
+    assert list(trial.points()) == [0, 24]
+
+
+def test_a_full_store_gives_up_points_and_goes_on(trial):
+    trial.train(16)
+    trial.cluster.broker_settings = {
+        "stored_bytes_max": 4 * sum(blob.size_bytes for blob in stored_points(trial.index)[0].blobs)
+    }
+    trial.cluster.restart_broker()
+    trial.train(1)
+    assert any(event == "rollback.point_dropped" for _, event, _ in trial.cluster.broker_logger.records)
+    assert 32 in trial.points()
+
+
+def test_a_refused_rollback_changes_nothing(trial):
+    trial.train(5)
+    heads, [point] = trial.index.heads(), stored_points(trial.index)
+    assert "in use" in trial.isles("rollback", "--to=8", code=StoreLockedError.exit_code)
+    with trial.stopped():
+        assert "Choose from 0, 8." in trial.isles("rollback", "--to=7", code=2)
+        with (trial.folder / "blobs" / point.blobs[-1].digest).open("r+b") as file:
+            file.seek(-8, os.SEEK_END)
+            file.write(b"bit rot!")
+        assert "round 8 is damaged" in trial.isles("rollback", "--to=8", code=StoreError.exit_code)
+    record = ledger.run_record(trial.index)
+    ledger.put_run_record(trial.index, record.model_copy(update={"features": ("local-tensors",)}))
+    with trial.stopped():
+        assert "local tensors" in trial.isles("rollback", "--to=0", code=2)
+    assert trial.index.heads() == heads
+
+
+def test_a_command_that_is_killed_before_its_last_write_changes_nothing(trial):
+    trial.train(4)
+    before = trial.index.heads(), ledger.run_record(trial.index)
+    program = (
+        "import signal, sys; from isles.brokers.store.sql.index import SqlIndex; from isles.ops.cli.main import run;"
+        "SqlIndex.delete_value = lambda *_: signal.raise_signal(signal.SIGKILL); run(sys.argv[1:])"
+    )
+    with trial.stopped():
+        command = [sys.executable, "-c", program, "rollback", trial.folder, "--to=0"]
+        assert subprocess.run(command, timeout=WAIT_SECONDS, check=False).returncode == -signal.SIGKILL
+    assert (trial.index.heads(), ledger.run_record(trial.index)) == before
+    assert trial.roll_back(0)["progress"] == 0
+
+
+@pytest.mark.long
+def test_a_run_in_postgres_and_s3_is_rolled_back_and_forth(trial, postgres, s3, tmp_path):
+    trial.train(14)
+    latest, index = trial.state(), postgres.url()
+    assert run(["store", "copy", str(trial.folder), index, "--blobs", s3.url()]) == 0
+    trial.folder = index
+    assert "20.0 % done" in trial.isles("rollback", "--to=8")
+    assert "70.0 % done" in trial.isles("rollback", "--to=28")
+    trial.isles("check")
+    with trial.stopped():
+        trial.folder = tmp_path / "copy"
+        assert run(["store", "copy", index, str(trial.folder)]) == 0
+    assert trial.state() == latest
+    trial.train(1)
+    assert trial.status().progress == 0.75
