@@ -77,6 +77,7 @@ MEMBERS: Final = {
     "node_split_of": "datasets:_distributed",
     "forward_counter_of": "opacus:_forward_counter",
     "hooked_module_of": "opacus:_module",
+    "documents_of": "torchtitan:_data",
 }
 """Attributes of objects, as `library:path`. Each key is a function that takes the object."""
 

@@ -67,7 +67,7 @@ class Script:
     """A framework's objects and limits at the start of training."""
 
     model: nn.Module
-    optimizer: Optimizer
+    optimizer: Optimizer | Sequence[Optimizer]
     schedulers: Sequence[DrivenScheduler]
     data: ScriptData | ScriptStream | None
     """None if the script keeps its own loader."""

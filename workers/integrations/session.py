@@ -108,6 +108,7 @@ class FrameworkSession:
         learner.start()
         self.is_over = False
         """Whether the learner has left the run, so that the framework must stop."""
+        self.holds_final_weights = False
         self.is_terminated = False
         """Whether it has left because some rank received SIGTERM. Equal on all ranks."""
         self.loader: DataLoader[Any] | None = None
@@ -183,19 +184,20 @@ class FrameworkSession:
         """
         if self.is_over:
             return
-        learner, is_final = self.learner, False
+        learner = self.learner
         try:
             self.validation.end()
             is_ending = learner.budget_reached and not is_stalled and not learner.stop_requested
             if is_ending:
-                is_final = learner.load_final_weights()  # logs a warning if it cannot
+                self.holds_final_weights = learner.load_final_weights()  # logs a warning if it cannot
             else:
                 learner.drain(0.0 if is_stalled and not learner.is_connected else None)  # an upload may be under way
             if learner.stop_requested:  # which may have happened during that wait
-                self.is_terminated = not self._has_own_stop or self._on_any_rank(self._is_terminated())
+                self.is_terminated = not self._has_own_stop or self.on_any_rank(self._is_terminated())
         finally:
             self._stop_training()
-            if not (is_final and self._can_validate) or self.is_terminated:  # else stay to report the last evaluation
+            awaits_last_evaluation = self.holds_final_weights and self._can_validate
+            if not awaits_last_evaluation or self.is_terminated:
                 self.close()
         if not is_ending and not learner.stop_requested:
             remedy = "Other learners, or another start of this script, can finish the run"
@@ -220,7 +222,8 @@ class FrameworkSession:
             for scheduler in self._script.schedulers:
                 scheduler.detach()
 
-    def _on_any_rank(self, is_true: bool) -> bool:
+    def on_any_rank(self, is_true: bool) -> bool:
+        """Return whether any rank passes True. Collective, and it may wait for the GPU."""
         if self._process_group is None:
             return is_true
         has_gloo = "gloo" in distributed.get_backend_config(self._process_group)
