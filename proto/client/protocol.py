@@ -45,6 +45,7 @@ from isles.proto.messages import (
     RetryAfter,
     Welcome,
 )
+from isles.proto.run_record import Rollback
 from isles.proto.runtime.dataclass import value
 
 RETRY_SECONDS: Final = 1.0

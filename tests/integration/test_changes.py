@@ -85,8 +85,10 @@ def test_change_command_updates_a_stopped_store(small_run: Any, tmp_path: Path) 
     assert result.stdout == "run main, settings epoch 1: sync.interval_steps 6 -> 24\n"
     assert json.loads(log.read_text())["event"] == "run.changed"
     assert "nothing to change" in small_run.isles(*change).stdout
-    process = small_run.start("--rounds=1000")
+    assert "0.002 -> 0.001" in small_run.isles("change", small_run.run_dir, "--learning-rate=0.001").stdout
+    process = small_run.start("--rounds=1000", "--lr=0.0005")
     small_run.wait_for(process, lambda: small_run.count("us-0", "learner.joined") == 2, "resuming")
+    assert "0.0005 -> 0.0001" in small_run.isles("change", small_run.run_dir, "--lr=1e-4").stdout
     process.send_signal(signal.SIGINT)
     process.communicate()
     assert "interval_steps = 24" in (small_run.run_dir / "config.toml").read_text(encoding="utf-8")

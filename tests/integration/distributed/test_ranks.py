@@ -11,6 +11,7 @@ import pytest
 import torch
 from integration.distributed.forms import BATCH, Job, adam, device, mesh
 from integration.learner.conftest import Cluster
+from integration.learner.test_after_rollback import roll_back
 from integration.learner.test_optimizer_copies import ScheduleFree
 from torch import distributed as dist
 from torch import nn
@@ -19,7 +20,7 @@ from torch.distributed.tensor import DTensor, Partial
 
 from isles import Budget, Learner, SyncSettings
 from isles.proto.errors import BrokerLostError, ConfigError, FencedError, ManifestError, UnreachableError, UsageError
-from isles.proto.messages import Fenced, RaiseBudget
+from isles.proto.messages import ChangeRate, Fenced, RaiseBudget
 from isles.proto.runtime.clock import SystemClock
 from isles.workers import checkpoint
 from isles.workers.distributed.channel import Channel
@@ -492,6 +493,35 @@ def test_all_ranks_follow_a_raised_budget_and_hold_the_final_weights(ranks, tmp_
     assert first == second
     assert first.keys() - exported.keys() == {"up.bias"}, "it is frozen"
     assert {name: first[name] for name in exported} == exported
+
+
+def follow_the_operator(folder, form):
+    cluster = Cluster(Path(folder, "store"))
+    with run(folder, cluster, is_deterministic=False) as arguments:
+        job, arguments = Job(form), {**arguments, "task": "gpt", "checkpoint_dir": Path(folder, "checkpoint")}
+        initial = job.values()
+        with job.join(**arguments) as learner:
+            job.train(6)
+            while not learner.flush(0.05):
+                pass
+            job.train(1)
+            if dist.get_rank() == 0:
+                roll_back(cluster)
+                cluster.ask(ChangeRate(learning_rate=0.5))
+            while not (learner.record.rollbacks and learner.record.learning_rate == 0.5):
+                learner.flush(0.05)
+            assert (job.values(), job.optimizer.state, learner.progress) == (initial, {}, 0)
+            job.train(5)
+        if dist.get_rank() == 0:
+            roll_back(cluster)
+        with job.join(**arguments) as learner:
+            assert (job.values(), job.optimizer.state, learner.progress) == (initial, {}, 0)
+            return learner.num_steps
+
+
+@pytest.mark.parametrize("form", ["ddp", "fsdp"])
+def test_all_ranks_follow_a_rollback_and_a_new_rate(ranks, tmp_path, form):
+    assert ranks().run(follow_the_operator, tmp_path, form) == [12, 12]
 
 
 def lose_the_broker(folder):

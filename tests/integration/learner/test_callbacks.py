@@ -15,6 +15,8 @@ from pathlib import Path
 
 import pytest
 import torch
+from integration.learner.test_after_rollback import roll_back
+from integration.learner.test_epochs import flush_until
 from safetensors.torch import load_file
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, WeightedRandomSampler
@@ -93,6 +95,29 @@ def test_a_late_learner_continues_the_data_and_the_schedule(script, make_cluster
             late = script(cluster, "ap-0", size=80, scheduler=lr_scheduler.ConstantLR, **options).train()
         assert late.learner.num_steps == 0
         assert torch.equal(late.net.layers[0].weight, final_weight(cluster, late))
+
+
+@pytest.mark.parametrize("is_live", [True, False], ids=["live", "resumed"])
+def test_the_schedule_goes_back_with_a_rollback_and_the_data_goes_on(script, make_cluster, is_live):
+    cluster, alone = make_cluster(), script(None, size=80).train()
+    with leaves_early():
+        first = script(cluster, size=80, stop_at=7).train()
+    second = script(cluster, size=80)
+
+    def roll_back_once(*_):
+        if not second.learner.record.rollbacks:
+            roll_back(cluster)
+            flush_until(second.learner, lambda: second.learner.record.rollbacks)
+
+    if is_live:
+        second.net.register_forward_pre_hook(roll_back_once)
+        assert second.train().rates[1:] == alone.rates[1:]
+        assert second.learner.is_finished
+    else:
+        roll_back(cluster)
+        with warns("start without its checkpoint"):
+            assert second.train(resume=first.checkpoint).rates[:13] == alone.rates[:13]
+    assert set(first.net.seen).isdisjoint(second.net.seen[:40])
 
 
 def test_the_schedule_stretches_over_a_raised_budget(scripts, make_cluster, tmp_path):

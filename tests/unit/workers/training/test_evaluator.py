@@ -272,6 +272,17 @@ def test_a_rising_loss_is_logged_when_it_begins_and_ends(broker):
     ]
 
 
+@pytest.mark.parametrize(("limit", "kept"), [(0, [50, 100, 150]), (1, [150]), (2, [100, 150])])
+def test_the_total_limit_keeps_the_newest_models_through_restarts(broker, tmp_path, limit, kept):
+    (tmp_path / "tokens-120").mkdir()  # left by a save that failed
+    for tokens in (50, 100, 150):
+        broker.publish(0, torch.zeros(15), tokens=tokens)
+        broker.publish(1, torch.zeros(12), tokens=tokens)
+        start(broker, save_every=50, save_total_limit=limit, save_best=True, save_dir=tmp_path).poll()
+    found = {path.parent.name for path in tmp_path.glob("*/model.safetensors")}
+    assert found == {"best", *(f"tokens-{tokens}" for tokens in kept)}
+
+
 def test_the_best_model_is_kept_through_a_restart(broker, tmp_path):
     def kept():
         model = broker.new_model().eval()

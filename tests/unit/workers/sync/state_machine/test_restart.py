@@ -14,6 +14,7 @@ from isles.workers.sync.events import (
     Instruction,
     Log,
     Reset,
+    RolledBack,
     Stop,
     SubmitDelta,
     Welcomed,
@@ -32,6 +33,22 @@ def restart(
 def checkpoint_states(kit: Any, **fields: Any) -> FragmentSyncState:
     defaults = {"base": 3, "open": OpenContribution(kit.OLDER, 20, 2, 1.0), "tokens": 30, "steps": 3, "seconds": 1.5}
     return FragmentSyncState(0, **{**defaults, **fields})
+
+
+def test_a_rollback_resets_all_fragments_at_one_boundary(kit: Any) -> None:
+    machine = kit.make_started(3, num_fragments=2)
+    opened = kit.contribute(machine)
+    machine.handle(RolledBack((6, 6)), 0.0)
+    assert kit.arrive(machine, 6, None, fragment=0) == kit.arrive(machine, 5, None, fragment=1) == []
+    assert not any(kit.take_step(machine) for _ in range(10))
+    assert kit.without_logs(kit.arrive(machine, 7, None, fragment=1)) == [
+        Reset(0, 6, is_rollback=True),
+        ForgetPayload(opened.id),
+        Reset(1, 7, is_rollback=True),
+    ]
+    assert machine.handle(RolledBack((6, 6)), 0.0) == []
+    first = kit.contribute(machine)
+    assert (first.tokens, first.since_version) == (10, None)
 
 
 def test_a_stored_open_contribution_is_resumed(kit: Any) -> None:
