@@ -75,6 +75,10 @@ def percent(fraction: float) -> str:
     return f"{min(fraction * 100, 99.9):.1f} %" if fraction < 1 else "100 %"
 
 
+UNIT_SECONDS: Final = {"": 1, "s": 1, "m": 60, "min": 60, "h": 3600, "d": 86400}
+"""The units in which flags take a time."""
+
+
 def seconds_text(seconds: float) -> str:
     """Format a duration: `4.2 s`, `38 s`, `3 min 05 s`, `2 h 10 min`, `3 d 4 h`."""
     if seconds < 9.95:

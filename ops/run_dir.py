@@ -6,7 +6,7 @@ store/              broker store                 model.safetensors      final gl
 workers/<id>/       learner checkpoints          summary.json           run summary
 keys/               one key per process          relays/                relay stores and settings
 model/              result of --model            models/tokens-<N>/     models kept by --save-every
-models/best/        kept by --save-best
+models/best/        kept by --save-best          logs/up.out            output of a detached launcher
 """
 
 from __future__ import annotations
@@ -38,7 +38,8 @@ FIRST_PORTS: Final = range(18_000, 29_000, 3)
 ERROR_TAIL_BYTES: Final = 8192
 EPOCH_FILE: Final = "tokens_per_epoch"
 """Lets a resumed run speak of epochs. It is no key of `state.json`, in which released versions refuse new keys."""
-FIRST_NAMES: Final = frozenset({"lock", "logs", "workers", "store", "keys", "state.json.tmp", EPOCH_FILE})
+STOP_FILE: Final = "stop-requested"
+FIRST_NAMES: Final = frozenset({"lock", "logs", "workers", "store", "keys", "state.json.tmp", EPOCH_FILE, STOP_FILE})
 """Entries that a run folder may contain before its state is first written."""
 
 
@@ -119,6 +120,14 @@ class RunFolder:
     def summary(self) -> Path:
         return self.path / "summary.json"
 
+    @property
+    def output(self) -> Path:
+        return self.logs / "up.out"
+
+    @property
+    def stop_request(self) -> Path:
+        return self.path / STOP_FILE
+
     def log(self, process: str) -> Path:
         return self.logs / f"{process}.jsonl"
 
@@ -150,14 +159,15 @@ class RunFolder:
         if not is_ours:
             lock.close()
             raise UsageError(
-                f"Another `isles up` is running in {self.path}. Stop it, or choose another folder with --run-dir."
+                f"Another `isles up` is running in {self.path}. Stop it with `isles stop`, or choose another folder "
+                "with --run-dir."
             )
         self._lock = lock
         return self
 
     def __exit__(self, *_exception: object) -> None:
         if self._lock is not None:
-            self._remove_unused()
+            self.remove_unused()
             self._lock.close()
             self._lock = None
 
@@ -165,7 +175,7 @@ class RunFolder:
     def _lock_file(self) -> Path:
         return self.path / "lock"
 
-    def _remove_unused(self) -> None:
+    def remove_unused(self) -> None:
         """Remove the paths created for a run that never started, for example because of invalid settings."""
         if self.config.exists() or (self.path / "state.json").exists():
             return

@@ -71,6 +71,7 @@ GROUPS: Final[dict[str, dict[str, _Entry]]] = {
         "doctor": _Entry("isles.ops.cli.doctor", "Diagnose the connection to a broker, or a GPU."),
         "history": _Entry("isles.ops.cli.history", "List the versions of a run and their inputs."),
         "change": _Entry("isles.ops.cli.change", "Raise a run's budget, or change its sync settings."),
+        "stop": _Entry("isles.ops.cli.stop", "Drain and stop a run of `isles up` from any shell."),
         "rollback": _Entry(
             "isles.ops.cli.rollback", "Take a run back to earlier weights, such as before a loss spike."
         ),

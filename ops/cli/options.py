@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -13,6 +14,7 @@ import click
 from pydantic import BaseModel
 from pydantic_core import PydanticUndefined
 
+from isles.ops.format import UNIT_SECONDS
 from isles.ops.settings import section_models
 from isles.proto.automatic import AUTO
 from isles.proto.config.loader import (
@@ -96,6 +98,19 @@ class Timeout(click.ParamType[float]):
             seconds = math.nan
         if not seconds > 0:
             self.fail(f"{value!r} is not a number of seconds above 0", param, ctx)
+        return seconds
+
+
+class Duration(click.ParamType[float]):
+    """A positive time with units, as seconds. A bare number is refused, because Slurm would read it as minutes."""
+
+    name = "duration"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        part, text = r"(\d{1,9}(?:\.\d+)?) ?(d|h|min|m|s) ?", str(value).lower()
+        seconds = sum(float(number) * UNIT_SECONDS[unit] for number, unit in re.findall(part, text))
+        if not seconds or re.sub(part, "", text):
+            self.fail(f"{value!r:.80} is not a time above 0 with units, such as 45m, 6h, 1h30m or 2d", param, ctx)
         return seconds
 
 

@@ -9,19 +9,17 @@ from collections.abc import Iterator
 from difflib import get_close_matches
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import Final
 
 import click
 
 from isles.ops.cli.run_source import open_source, source_parameters
+from isles.ops.format import UNIT_SECONDS
 from isles.ops.tail.inputs import Item, log_files, read_files, read_pipe
 from isles.ops.tail.printer import Printer
 from isles.ops.tail.records import LEVELS, Record, Selection
 from isles.ops.tail.timeline import TIMELINE_ONLY, read_timeline
 from isles.proto.errors import UsageError
 from isles.proto.observability.events import EVENTS
-
-UNIT_SECONDS: Final = {"": 1, "s": 1, "m": 60, "min": 60, "h": 3600, "d": 86400}
 
 
 def build(name: str) -> click.Command:

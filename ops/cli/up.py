@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -13,6 +14,8 @@ from isles.ops.chaos.target_list import TargetList
 from isles.ops.cli.chaos_options import chaos_option, random_options, read_plan
 from isles.ops.cli.extras import require
 from isles.ops.cli.options import (
+    Duration,
+    HeadedOption,
     common_settings,
     load_config,
     set_option,
@@ -20,6 +23,7 @@ from isles.ops.cli.options import (
     settings_command,
     shared_options,
 )
+from isles.ops.launcher.event_command import parse_command
 from isles.ops.launcher.prepare import absolute
 from isles.ops.launcher.resolve import StartRequest
 from isles.ops.launcher.run_config import (
@@ -28,6 +32,7 @@ from isles.ops.launcher.run_config import (
 )
 from isles.ops.launcher.script import check_script, default_run_dir
 from isles.ops.launcher.start import start_run
+from isles.ops.run_dir import RunFolder
 from isles.ops.settings import HOST_SETTINGS, UpSettings, section_models
 from isles.proto.config.loader import Config, Override
 from isles.proto.config.settings import RunSettings
@@ -61,6 +66,7 @@ class _UpCommand(click.Command):
         split = args.index("--") if "--" in args else len(args)
         rest = super().parse_args(ctx, args[:split])
         ctx.params["script"] = args[split + 1 :]
+        ctx.meta["without_detach"] = [*(word for word in args[:split] if word != "--detach"), *args[split:]]
         return rest
 
     def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
@@ -83,6 +89,7 @@ def build(name: str) -> click.Command:
         *setting_options("worker", "Workers", own="worker", only=("device", *common_settings("worker"))),
         *setting_options("outer", "Outer optimizer", own="up", only=common_settings("outer")),
         *setting_options("sync", "Synchronisation", own="up"),
+        *_unattended_options(),
         *shared_options(),
         set_option(),
         click.Option(
@@ -99,6 +106,32 @@ def build(name: str) -> click.Command:
     return settings_command(name, TEXT, parameters, _up, example="up.run_dir", kind=_UpCommand)
 
 
+def _unattended_options() -> list[click.Option]:
+    heading = "Unattended runs (for this start only)"
+    return [
+        HeadedOption(
+            ["--detach", "is_detached"],
+            is_flag=True,
+            heading=heading,
+            help="Run in the background, also after you log out. `isles stop RUN` ends it.",
+        ),
+        HeadedOption(
+            ["--time-limit", "limit_seconds"],
+            type=Duration(),
+            metavar="TIME",
+            heading=heading,
+            help="Drain, save and stop within this time, such as 45m, 6h or 2d. The run can be resumed.",
+        ),
+        HeadedOption(
+            ["--on-event"],
+            metavar="COMMAND",
+            heading=heading,
+            help="Run this command for each alert and saved model, and at the end, with the event as JSON on its "
+            "standard input.",
+        ),
+    ]
+
+
 def _up(
     *,
     stated: Sequence[Override],
@@ -107,6 +140,9 @@ def _up(
     keeps_history: bool,
     is_json: bool,
     has_dashboard: bool,
+    is_detached: bool,
+    limit_seconds: float | None,
+    on_event: str | None,
     chaos: str | None,
     script: Sequence[str],
     **chaos_options: Any,
@@ -117,12 +153,20 @@ def _up(
     check_local(requested)
     if has_dashboard:
         require("aiohttp", "plotly", "prometheus_client")
+    event_command = [] if on_event is None else parse_command(on_event)
+    if is_detached:
+        from isles.ops.launcher.detach import detach
+
+        if is_json:
+            raise click.UsageError("--detach returns before the summary of --json exists. Read RUN/summary.json later")
+        folder = RunFolder(requested.section("up", UpSettings).run_dir)
+        return detach(folder, click.get_current_context().meta["without_detach"])
 
     def read_faults(targets: TargetList) -> Plan | None:
         return None if chaos is None else read_plan(chaos, chaos_options, targets, RANDOM_KINDS_WITH_LINKS)
 
     request = StartRequest(requested, assignments, script, read_faults, is_json=is_json, has_dashboard=has_dashboard)
-    return start_run(request)
+    return start_run(request, limit_seconds or math.inf, event_command)
 
 
 def _load_requested(

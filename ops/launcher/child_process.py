@@ -74,7 +74,9 @@ def sigterm_blocked() -> Iterator[None]:
 class ChildProcess:
     """One running child. Its standard input is a pipe that closes when this process dies, however it dies."""
 
-    def __init__(self, arguments: Sequence[str], *, output: Path, environment: Mapping[str, str]) -> None:
+    def __init__(
+        self, arguments: Sequence[str], *, output: Path, environment: Mapping[str, str], stdin: int = subprocess.PIPE
+    ) -> None:
         """Start the process and append its output to `output`. Raises ConfigError if that file is not writable."""
         try:
             file = output.open("ab")
@@ -89,7 +91,7 @@ class ChildProcess:
         with file:
             self._process = subprocess.Popen(
                 self._command(arguments),
-                stdin=subprocess.PIPE,
+                stdin=stdin,
                 stdout=file,
                 stderr=file,
                 env=dict(environment),
@@ -150,9 +152,11 @@ class ChildProcess:
 class ScriptProcess(ChildProcess):
     """A user's command. It does not watch its parent, so a guard process does. Its own children end with it."""
 
-    def __init__(self, arguments: Sequence[str], *, output: Path, environment: Mapping[str, str]) -> None:
+    def __init__(
+        self, arguments: Sequence[str], *, output: Path, environment: Mapping[str, str], stdin: int = subprocess.PIPE
+    ) -> None:
         try:
-            super().__init__(arguments, output=output, environment=environment)
+            super().__init__(arguments, output=output, environment=environment, stdin=stdin)
         except OSError as error:
             raise ConfigError(
                 f"Cannot run {arguments[0]!r}: {error.strerror}. Write it as in `isles up -- python train.py`."

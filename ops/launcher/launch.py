@@ -17,6 +17,7 @@ from isles.ops.admin.reconfigure import Changes, format_changes
 from isles.ops.format import make_console
 from isles.ops.hosts.logins import Logins
 from isles.ops.launcher.child_process import child_environment
+from isles.ops.launcher.event_command import EventCommand
 from isles.ops.launcher.founders import awaited_sites, has_private_data, waiting_flags
 from isles.ops.launcher.gpus import num_required
 from isles.ops.launcher.host_plans import HostPlanner
@@ -29,6 +30,7 @@ from isles.ops.launcher.report import RunFailedError, print_summary, typed_comma
 from isles.ops.launcher.restart_policy import End, RestartPolicy, Role
 from isles.ops.launcher.run_config import all_times, saving_flag, worker_flags
 from isles.ops.launcher.script import WorkerScript, unset_keys
+from isles.ops.launcher.stop_requests import StopRequests
 from isles.ops.launcher.supervisor import ProcessSettings, Reporting, Signals, Supervisor
 from isles.ops.monitor.client import BrokerEndpoint
 from isles.ops.monitor.status_poller import StatusPoller, poll_broker
@@ -68,6 +70,8 @@ class Launch:
     """Faults to inject."""
     budget: Budget
     is_json: bool
+    stops: StopRequests
+    events: EventCommand
     script: WorkerScript | None = None
     has_dashboard: bool = False
     logins: Logins = field(default_factory=Logins)
@@ -84,7 +88,7 @@ class Launch:
         relays = {keys[worker]: names[region] for worker, region in settings.worker_ids.items() if region in names}
         operator = make_run_keys(self.folder.keys, keys.values(), relays)
         poller = poll_broker(BrokerEndpoint(self.state.address, operator))
-        with Signals() as signals:
+        with Signals(lambda: self.stops.reason) as signals:
             try:
                 self._announce_address()
                 with self._dashboard() if self.has_dashboard else nullcontext():
@@ -165,8 +169,13 @@ class Launch:
             num_required=num_required(self.config),
         )
         policy.unreachable_seconds = planner.broker_timeout_seconds
+        broker = self.config.section("broker", BrokerSettings)
+        policy.takes_invites = not is_loopback(broker.host) or broker.websocket_port is not None
+        policy.host_file = settings.hosts[1:] if settings.hosts.startswith("@") else ""
         view = self._view(policy, clock.now())
         lines = {name: line for name, (_, line) in children.items()}
+        if self.events.words and "evaluator" in lines and self.config.section("log", LogSettings).level != "debug":
+            lines["evaluator"] += ["--log-level", "info"]  # its log announces the saved models
         policy.awaited_sites = self._awaited_sites()
         if policy.awaited_sites:
             lines["broker"] += ["--min-sites", str(len(policy.awaited_sites))]
@@ -175,7 +184,7 @@ class Launch:
         supervisor = Supervisor(
             policy,
             self._process_settings(lines),
-            Reporting(view, display, logger, faults=chaos),
+            Reporting(view, display, logger, faults=chaos, events=self.events),
             folder=self.folder,
             state=self.state,
             poller=poller,
@@ -217,6 +226,8 @@ class Launch:
             token_unit=self.token_unit,
             restarts_before=sum(self.state.restarts.values()),
         )
+        if self.stops.notice:
+            view.notices.append(self.stops.notice)
         if self.changes:
             view.note(now, f"changed: {format_changes(self.changes)}")
             if "run.tokens" in self.changes and view.tokens_per_epoch:

@@ -81,7 +81,7 @@ def write_summary(
     return summary
 
 
-def print_summary(folder: RunFolder, summary: Summary, budget: Budget) -> None:
+def print_summary(folder: RunFolder, summary: Summary, budget: Budget | None) -> None:
     """Print the summary and suggested next commands."""
     console = make_console()
     plan = first_step_plan(folder.logs)
@@ -95,7 +95,7 @@ def print_summary(folder: RunFolder, summary: Summary, budget: Budget) -> None:
         console.print(Text.assemble((f"  {what:16} ", "dim"), command), soft_wrap=True)
 
 
-def print_saved_summary(folder: RunFolder, found: Mapping[str, Any], budget: Budget, *, is_json: bool) -> int:
+def print_saved_summary(folder: RunFolder, found: Mapping[str, Any], budget: Budget | None, *, is_json: bool) -> int:
     """Print the summary of a run that finished earlier. `found` is its parsed `summary.json`."""
     if is_json:
         click.echo(json.dumps(found, indent=2))
@@ -108,13 +108,13 @@ def print_saved_summary(folder: RunFolder, found: Mapping[str, Any], budget: Bud
     return 0
 
 
-def next_steps(folder: RunFolder, status: str, task: str, budget: Budget) -> list[tuple[str, str]]:
+def next_steps(folder: RunFolder, status: str, task: str, budget: Budget | None) -> list[tuple[str, str]]:
     """Return suggested next steps as (label, command) pairs. `task` is empty for a script."""
     isles, run_dir = typed_command(), quote(str(folder.path))
     script = "" if task else " -- COMMAND"
     if status != "finished":
         return [("resume", f"{isles} up --run-dir {run_dir}{script}"), ("logs", str(folder.logs))]
-    longer = _doubled(budget, folder.read_epoch_size())
+    longer = "..." if budget is None else _doubled(budget, folder.read_epoch_size())
     if script:
         parameters = f"{folder.model}{_lacking(folder)}"
         return [("parameters", parameters), ("train longer", f"{isles} up --run-dir {run_dir} {longer}{script}")]

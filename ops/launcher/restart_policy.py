@@ -6,8 +6,8 @@ Instructions: Start, Terminate, Kill, Finalize, End.
 A child that dies restarts immediately, then with a backoff of 1, 2, 4 .. 30 s. Ten seconds of uptime reset the backoff.
 A child is given up after running out of memory, repeated refusals or a crash loop; a worker or the evaluator also after
 repeating an error without progress. The run continues without the evaluator, and without a worker while others can
-train. Giving up any other child fails it. The only unbounded wait is for a script that has left a finished run, and may
-be evaluating or saving its model.
+train. Giving up any other child fails it. Two waits are unbounded: for a script that has left a finished run, and may
+be evaluating or saving its model, and for another machine while no learner is live.
 
 A worker on a host starts only while the host is connected. While it is not, the worker is taken to train on, and no
 shutdown waits for it.
@@ -122,6 +122,8 @@ class HostChanged:
 @dataclass(frozen=True, slots=True)
 class Interrupted:
     """Event: the user asked to stop. A second interrupt stops the run immediately."""
+
+    text: str = "stopped as asked"
 
 
 @dataclass(frozen=True, slots=True)
@@ -270,6 +272,10 @@ class RestartPolicy:
     """Learners without which the outer does not merge."""
     unreachable_seconds: float = 0.0
     """How long a worker trains on without a broker. The run waits that long for a host that is out of reach."""
+    takes_invites: bool = False
+    """Other machines can reach the broker."""
+    host_file: str = ""
+    """The file to which hosts can be added during the run, if any."""
     last_warning: str = ""
     """Latest warning from a child, reported as a possible cause of a stall."""
     status: Status | None = None
@@ -298,6 +304,11 @@ class RestartPolicy:
     _has_ended: bool = False
     _invited: list[str] = field(default_factory=list)
     """Live learners that are not children. They too need the broker for their last work."""
+    _expects_invited: bool = False
+    """Invited workers have trained during this start, so more may come."""
+    _empty_at: float | None = None
+    """Time of the latest status, if it had no live learner."""
+    _paused_in_round: int | None = None
 
     @classmethod
     def of(
@@ -333,6 +344,24 @@ class RestartPolicy:
         text = "the script to exit on {names}" if is_finishing and self.has_script else AWAITED[stage]
         return text.format(names=" and ".join(filter(None, (", ".join(names[:-1]), *names[-1:]))))
 
+    @property
+    def awaited_learner(self) -> str:
+        """What a run without a live learner waits for while its stall timer is paused; otherwise empty.
+
+        A worker that runs within reach should be live, so waiting for that one is a stall.
+        """
+        workers = [child for child in self.children.values() if child.role == "worker" and child.host != "removed"]
+        workers = [child for child in workers if not child.failure]
+        is_empty = self._empty_at is not None if self.rounds >= 0 else bool(self.host_file)
+        if not is_empty or self.status or self.progress >= 1 or any(child.is_reachable for child in workers):
+            return ""
+        ways = {
+            "a host to come back": any(child.host == "unreachable" for child in workers),
+            f"a new host in {self.host_file}": self.host_file,
+            "an invited worker": self.takes_invites,
+        }
+        return " or ".join(way for way, is_open in ways.items() if is_open)
+
     def start(self, now: float) -> list[Instruction]:
         """Return the instructions that start all children."""
         self._pause_detector.polled_at = self._progressed_at = now
@@ -360,7 +389,7 @@ class RestartPolicy:
             case Interrupted():
                 if self.status == "interrupted":
                     return self._stop_at_once("stopped at once; unsubmitted work is in the last checkpoints, or lost")
-                self._close("interrupted", "stopped as asked", now)
+                self._close("interrupted", event.text, now)
             case Misconfigured():
                 self._close("failed", event.text, now)
             case Finalized():
@@ -446,7 +475,7 @@ class RestartPolicy:
         failed = [child for child in workers if child.failure or (child.is_absent and child.host == "unusable")]
         unseen = [child for child in workers if child.host == "unreachable" and not child.has_started]
         num_left = len(workers) - len(failed) - len(unseen) + len(self._invited)
-        if not failed or num_left >= max(1, self.num_required):
+        if not failed or num_left >= max(1, self.num_required) or self._expects_invited:
             return
         last = max(failed, key=lambda child: child.ended_at)
         shortage = f"--require-learners {self.num_required} cannot be met" if num_left else "no worker is left"
@@ -490,6 +519,8 @@ class RestartPolicy:
         self._cycle_seconds = max(self._cycle_seconds, observed.cycle_seconds)
         self.progress, self._asked_at = observed.progress, observed.asked_at
         self._invited = sorted(name for name, live in observed.is_live.items() if live and name not in self.children)
+        self._expects_invited |= self.takes_invites and bool(self._invited)
+        self._pause_stall_timer(now, is_empty=not any(observed.is_live.values()))
         for name in observed.is_live.keys() & self.children.keys():
             self.children[name].has_left = not observed.is_live[name]
         for name in observed.work.keys() & self.children.keys():
@@ -506,7 +537,24 @@ class RestartPolicy:
         elif self._completed_at is None:
             self._completed_at = now
 
+    def _pause_stall_timer(self, now: float, *, is_empty: bool) -> None:
+        """Leave out the time between two statuses without a learner. The timer runs while the broker is silent.
+
+        The first pause after a round also restarts the timer, because the next learner needs a whole cycle.
+        """
+        if self._empty_at is not None and self.awaited_learner:
+            seconds = now - self._progressed_at
+            if self._paused_in_round == self.rounds:
+                seconds = min(seconds, now - self._empty_at)
+            self._paused_in_round = self.rounds
+            self._progressed_at += seconds
+            if self._reconnect_deadline is not None:
+                self._reconnect_deadline += seconds
+        self._empty_at = now if is_empty else None
+
     def _tick(self, now: float) -> list[Instruction]:
+        if self.rounds < 0 and self.awaited_learner:  # there is no status before the first worker
+            self._progressed_at = now
         instructions: list[Instruction] = []
         for child in self.children.values():
             is_due = child.restart_at is not None and now >= child.restart_at

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
 from typing import Any
@@ -10,27 +10,76 @@ from typing import Any
 from isles.ops.admin.reconfigure import format_changes, write_record
 from isles.ops.hosts.logins import Logins
 from isles.ops.launcher.checks import check_before_launch
+from isles.ops.launcher.event_command import EventCommand
 from isles.ops.launcher.resolve import ResolvedRun, StartRequest, resolve_run
+from isles.ops.launcher.restart_policy import EXIT_CODES
 from isles.ops.launcher.run_config import bind_to_folder
 from isles.ops.launcher.script import plan_script
+from isles.ops.launcher.stop_requests import StopRequests
 from isles.ops.run_dir import RunFolder
 from isles.ops.settings import UpSettings
+from isles.proto.config.credentials import redact
 from isles.proto.config.settings import RunSettings
-from isles.proto.errors import ConfigError
+from isles.proto.errors import ConfigError, IslesError
+from isles.proto.runtime.clock import SystemClock
 
 
-def start_run(request: StartRequest) -> int:
-    """Run `isles up` to its end and return the exit code. A run that has finished only prints its summary."""
-    run_dir = request.config.section("up", UpSettings).run_dir
-    with RunFolder(run_dir) as folder, closing(Logins()) as logins:
-        run = resolve_run(request, folder, logins)
-        if run.final_summary is not None:
-            return _report_finished(run, run.final_summary, folder, is_json=request.is_json)
-        check_before_launch(run.config, folder, logins)
-        return _launch(run, request, folder, logins)
+class StartInterruptedError(IslesError):
+    """The launcher was stopped before it had started any process."""
+
+    exit_code = EXIT_CODES["interrupted"]
 
 
-def _launch(run: ResolvedRun, request: StartRequest, folder: RunFolder, logins: Logins) -> int:
+def start_run(request: StartRequest, limit_seconds: float, on_event: Sequence[str]) -> int:
+    """Run `isles up` to its end and return the exit code. A run that has finished only prints its summary.
+
+    Args:
+        request: The command line.
+        limit_seconds: The time limit, which may be infinite.
+        on_event: The command that receives events; empty for none.
+    """
+    up = request.config.section("up", UpSettings)
+    folder = RunFolder(up.run_dir)
+    stops = StopRequests(folder, limit_seconds, up.drain_seconds)
+    events = EventCommand(on_event, folder, SystemClock())
+    end: dict[str, Any] = {}
+    try:
+        with folder, stops, closing(Logins()) as logins:
+            earlier = folder.read_summary()
+            try:
+                return _start(request, folder, logins, stops, events)
+            except KeyboardInterrupt:
+                end = {"status": "interrupted", "text": f"{stops.reason}, before training began", "summary": None}
+                raise StartInterruptedError(f"interrupted: {end['text']}") from None
+            except Exception as error:
+                end = {"status": "failed", "text": redact(str(error)), "summary": None}
+                raise
+            finally:
+                if (summary := folder.read_summary()) and summary != earlier:
+                    end = {"status": summary["status"], "text": summary["text"], "summary": summary}
+    finally:
+        if end:  # the folder is unlocked by now, so that the command can use it
+            events.finish(stops.deadline, **end)
+
+
+def _start(request: StartRequest, folder: RunFolder, logins: Logins, stops: StopRequests, events: EventCommand) -> int:
+    run = resolve_run(request, folder, logins)
+    if run.final_summary is not None:
+        return _report_finished(run, run.final_summary, folder, is_json=request.is_json)
+    stops.drain_seconds = run.config.section("up", UpSettings).drain_seconds
+    check_before_launch(run.config, folder, logins)
+    return _launch(run, request, folder, logins, stops=stops, events=events)
+
+
+def _launch(
+    run: ResolvedRun,
+    request: StartRequest,
+    folder: RunFolder,
+    logins: Logins,
+    *,
+    stops: StopRequests,
+    events: EventCommand,
+) -> int:
     """Store the changes to the run, and run its processes."""
     from isles.ops.launcher.launch import Launch
 
@@ -49,6 +98,8 @@ def _launch(run: ResolvedRun, request: StartRequest, folder: RunFolder, logins: 
         plan=run.faults,
         budget=run.budget,
         is_json=request.is_json,
+        stops=stops,
+        events=events,
         script=script,
         has_dashboard=request.has_dashboard,
         logins=logins,

@@ -13,6 +13,7 @@ from isles.ops.hosts.agent import Worker
 from isles.ops.launcher.activities import FIRST, SCRIPT, activity_after
 from isles.ops.launcher.child_logs import ChildLogs
 from isles.ops.launcher.child_process import ChildProcess, ScriptProcess
+from isles.ops.launcher.event_command import EventCommand
 from isles.ops.launcher.failure_text import failure_text, host_remedy
 from isles.ops.launcher.finalize import Finalizer
 from isles.ops.launcher.live import Display, ProgressView, warning_line
@@ -42,12 +43,14 @@ from isles.ops.monitor.activity import ActivityMonitor
 from isles.ops.monitor.client import BrokerEndpoint, key_in
 from isles.ops.monitor.health import automatic_cycle_seconds
 from isles.ops.monitor.status_poller import StatusPoller
+from isles.ops.monitor.view import Finding
 from isles.ops.run_dir import RunFolder, State
 from isles.ops.terminal.faults import FaultSource, NoFaults
 from isles.proto.errors import RestartError, UsageError
 from isles.proto.manifest import Manifest, summarize_roles
 from isles.proto.messages import LearnerInfo, Status
 from isles.proto.observability.logs import Logger, identify
+from isles.proto.observability.rotation import rotate_output
 from isles.proto.observability.validation import coverage_text, examples_of
 from isles.proto.run_record import Budget
 from isles.proto.runtime.clock import Clock
@@ -76,9 +79,11 @@ class Signals:
     """Context manager that counts requests to stop. Signals that are never consumed have no effect.
 
     Every SIGINT counts. SIGTERM counts only as the first signal, because schedulers and wrapper scripts repeat it.
+    `reason` returns the summary's text for a request that has come.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, reason: Callable[[], str] = lambda: Interrupted().text) -> None:
+        self.reason = reason
         self._count = 0
         self._has_come = False
         self._before: dict[signal.Signals, Callable[[int, FrameType | None], object] | int | None] = {}
@@ -130,6 +135,7 @@ class Reporting:
     logger: Logger
     faults: FaultSource | None = None
     """Supplies the injected faults to show."""
+    events: EventCommand | None = None
 
 
 class Supervisor:
@@ -159,6 +165,8 @@ class Supervisor:
         self._display = reporting.display
         self._logger = reporting.logger
         self._faults = reporting.faults or NoFaults()
+        self._events = reporting.events or EventCommand((), folder, clock)
+        self._awaited_learner = ""
         self._folder = folder
         self._state = state
         self._poller = poller
@@ -207,12 +215,14 @@ class Supervisor:
             *self._host_events(),
             *self._exits(),
             *self._busy(),
-            *(Interrupted() for _ in range(self._signals.take())),
+            *(Interrupted(self._signals.reason()) for _ in range(self._signals.take())),
             Tick(),
         ]
         if self._finalizer is not None and (finalized := self._finalizer.poll(self._clock.now())) is not None:
             self._finalizer = None
             events.append(finalized)
+            if not finalized.fault:
+                self._send_last_model()
         for event in events:
             status = self._policy.status
             self._perform(self._policy.handle(event, self._clock.now()))
@@ -221,9 +231,14 @@ class Supervisor:
             if isinstance(event, ChildExited):
                 self._note_exit(event)
             self._note_failures()
+        self._note_wait()
         self._show()
+        self._events.send_alerts(self._view.findings)
+        for failure in self._events.poll():
+            self._view.note(self._clock.now(), f"warning: {failure}")
         if self._clock.now() - self._written_at >= STATE_SECONDS:
             self._write_state()
+            rotate_output(self._folder.output)
 
     # ----------------------------------------------------------------------------------------------------------- events
 
@@ -423,6 +438,22 @@ class Supervisor:
                 text = failure_text(child, message, log, saves_models=self._processes.saves_models)
                 self._logger.error("child.abandoned", child=name, code=child.last_code, text=text)
                 self._view.failures.append(text)
+                self._events.send_alerts([Finding("child.abandoned", "warning", text, subjects=(name,))])
+
+    def _note_wait(self) -> None:
+        """Say why the run waits, whenever the reason changes."""
+        before, self._awaited_learner = self._awaited_learner, self._policy.awaited_learner
+        if self._awaited_learner not in ("", before):
+            text = f"no learner is live: waiting for {self._awaited_learner}; the stall timer is paused"
+            self._logger.info("run.waiting", text=text)
+            self._view.note(self._clock.now(), text)
+
+    def _send_last_model(self) -> None:
+        self._logs_read_at -= LOG_SECONDS  # the evaluator's models come first
+        self._note_warnings()
+        folder, status = self._folder, self._poller.status
+        path = folder.model_dir if folder.model_dir.is_dir() else folder.model
+        self._events.send_model(str(path), round(status.totals.tokens_merged) if status else None, is_last=True)
 
     def _host_warnings(self) -> list[str]:
         """Describe the hosts that were not used or not stopped, and what the one that failed the run may lack."""
@@ -476,6 +507,9 @@ class Supervisor:
                     self._policy.last_warning = f"last {warning_line(warned, 0)}"
             self._view.notices += self._logs.notices
             self._logs.notices.clear()
+            for line in self._logs.saved_models:
+                self._events.send_model(str(line.get("path")), line.get("tokens"))
+            self._logs.saved_models.clear()
             if self._logs.counts_examples:
                 self._view.token_unit = self._step_notice.unit = "examples"
 

@@ -187,6 +187,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "host.connected": ("child", "ranks", "is_adopted"),
     "host.failed": ("child", "text", "retry_seconds"),
     "host.removed": ("child",),
+    "run.waiting": ("text",),
     "run.stopping": ("status", "text"),
     "run.finished": ("status", "summary"),
     # up, chaos
