@@ -20,7 +20,7 @@ from isles.brokers.store.store import Store
 from isles.ops.admin.reconfigure import read_record
 from isles.ops.cli.replay import exit_code, format_result
 from isles.ops.monitor.client import BrokerEndpoint
-from isles.ops.monitor.history import as_json, describe, newest
+from isles.ops.monitor.history import as_json, describe, json_pieces, newest
 from isles.ops.monitor.history_reader import StoreHistoryReader, check_index, index_snapshot, open_history, store_of
 from isles.ops.monitor.rejections import find_rejections
 from isles.ops.terminal.history import NAMES_SHOWN, clip_lines, participants_text, rejection_lines, render
@@ -230,6 +230,14 @@ def test_clipped_contributions_are_listed() -> None:
     [_, line] = clip_lines([{"versions": described}])
     assert line.endswith("unusually large norm: b 2")
     assert list(clip_lines([{"versions": described[:1]}])) == []
+
+
+def test_streamed_json_is_the_text_of_the_whole_history(store: Path) -> None:
+    found = found_in(store)
+    found["fragments"] *= 2
+    outline = {**found, "fragments": [{**fragment, "versions": []} for fragment in found["fragments"]]}
+    versions = (iter(fragment["versions"]) for fragment in found["fragments"])
+    assert "".join(json_pieces(outline, versions)) == json.dumps(found, indent=2) + "\n"
 
 
 def test_the_newest_versions_are_chosen(store: Path) -> None:
