@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
+from isles.outer.concurrency import Release
 from isles.outer.context import OuterContext, SharedResources
 from isles.outer.merge.compute import CachedState, UncommittedVersion
 from isles.outer.merge.interface import MergeBackend
@@ -323,7 +324,7 @@ class FragmentDriver:
         self._head_state.recover(head, _checkpoint_of(listing))
 
     def _handle_recovered(self, restored: RecoveryResult, payload_bytes: dict[int, int]) -> None:
-        """Handle a recovery result and checkpoint any recomputed state immediately.
+        """Handle a recovery result and checkpoint any recomputed state once no recovery is waiting.
 
         The checkpoint shortens the next recovery, and clients blocked by damaged history need not wait for a round.
         """
@@ -339,7 +340,12 @@ class FragmentDriver:
             self._lost, self._is_in_history = ("", 0), True
             self._idle_since = self._context.now()
         self._merge_if_ready(reason)
-        if not reason and self._checkpointer.is_behind and not self.rounds.is_standing_by:
+        if not reason and self._checkpointer.is_behind:
+            self._resources.recoveries.join(self._checkpoint_recovered)
+
+    def _checkpoint_recovered(self, release: Release) -> None:
+        release()  # it only waited its turn, since rounds need the other fragments' states first
+        if self._checkpointer.is_behind and not self.rounds.is_standing_by:
             self._checkpointer.begin(self.rounds.epoch)
 
     def _merge_if_ready(self, reason: str = "") -> None:
