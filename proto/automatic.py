@@ -24,6 +24,8 @@ WIDE_WHITENING: Final = "wide-whitening"
 """Feature: whitening levels a wide matrix's leading directions, and widens its tiles."""
 STEP_SCALING: Final = "step-scaling"
 """Feature: learners multiply a low inner learning rate by their number. An older worker trains without the factor."""
+SHARED_SCALING: Final = "shared-scaling"
+"""Feature: the broker keeps the peak rate and counts learners by their work, and the outer allows for the factor."""
 
 FIXED_BY: Final[Mapping[str, frozenset[str]]] = MappingProxyType(
     {
@@ -52,10 +54,11 @@ REQUIRES: Final[Mapping[str, str]] = MappingProxyType(
         ADAPTIVE_WHITENING: AUTO_OUTER_STEP,
         WIDE_WHITENING: AUTO_OUTER_STEP,
         STEP_SCALING: AUTO_OUTER_STEP,
+        SHARED_SCALING: AUTO_OUTER_STEP,
     }
 )
 """Feature -> the feature without which it is switched off."""
-AUTOMATIC: Final = (*FIXED_BY, ADAPTIVE_WHITENING, STEP_SCALING, WIDE_WHITENING)
+AUTOMATIC: Final = (*FIXED_BY, ADAPTIVE_WHITENING, STEP_SCALING, WIDE_WHITENING, SHARED_SCALING)
 """The features of a new run without sync settings."""
 
 AUTO: Final = "auto"
@@ -99,6 +102,19 @@ WHITENED: Final = "whitened"
 def is_auto(value: object) -> bool:
     """Return whether a setting's value is `auto`, in any case."""
     return isinstance(value, str) and value.strip().lower() == AUTO
+
+
+def effective_learners(throughputs: Collection[float]) -> float:
+    """Return the number of equal learners that these throughputs amount to, which is at least 1.
+
+    A delta's length and its weight both grow with the throughput r, so the sum of the deltas is (sum of r)^2 / (sum of
+    r^2) times their weighted mean. That is Kish's effective sample size. Rounding hides the noise of the measurements.
+    """
+    fastest = max(throughputs, default=0.0)
+    if not fastest:
+        return 1.0
+    shares = [throughput / fastest for throughput in throughputs]
+    return round(sum(shares) ** 2 / sum(share**2 for share in shares), 1)
 
 
 def without_fixed(

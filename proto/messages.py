@@ -53,6 +53,8 @@ SITES_PROTOCOL: Final = (3, 3)
 """The first protocol version in which a broker knows sites."""
 RATE_PROTOCOL: Final = (3, 4)
 """The first protocol version in which the learning rate can be changed."""
+SCALING_PROTOCOL: Final = (3, 4)
+"""The first protocol whose brokers keep the inputs of step scaling."""
 PACING_PROTOCOL: Final = (3, 4)
 """The first protocol version in which a broker paces sites."""
 PACE_SECONDS_MAX: Final = 86_400.0
@@ -430,6 +432,8 @@ class LearnerInfo(Part):
     """Empty unless the run has private data."""
     site_weight: NotNegative = 0.0
     """Weight of that whole site. 0 if the run weighs learners by their tokens."""
+    scale_max: NotNegative = 0.0
+    """From its last PROGRESS to this broker process."""
 
 
 class ReportInfo(Part):
@@ -608,6 +612,15 @@ class Workload(Part):
     """Other live learners that are not draining."""
     cursor_min: Count = 0
     """Lowest cursor of all data shards once every live learner is draining; 0 until then."""
+
+
+class Scaling(Part):
+    """The inputs of step scaling, which are the same for all learners of a run."""
+
+    num_learners: NotNegative = 1.0
+    """The effective number of learners, in which each counts by its throughput."""
+    peak_rate: NotNegative = 0.0
+    """The highest `peak_rate` that a learner has ever reported."""
 
 
 class RunState(Part):
@@ -789,6 +802,8 @@ class Welcome(Message):
     """Further sites that must join before the first step. A site counts once its HELLO has the manifest's digest."""
     keeps_privacy: bool = False
     """The broker has received and accepted the privacy budget in HELLO."""
+    scaling: Scaling | None = None
+    """Set for a worker of a run with the feature `shared-scaling`."""
 
 
 class Init(Message):
@@ -835,6 +850,10 @@ class Progress(Message):
     """The learner is validating the global model, so a pause in its steps is no cause for an alert."""
     unpaced_step_seconds: NotNegative = 0.0
     """`step_seconds` without the waits for other sites. 0 if the learner takes no part in pacing."""
+    peak_rate: NotNegative = 0.0
+    """The highest learning rate that the learner has used or its scheduler declares, before step scaling."""
+    scale_max: NotNegative = 0.0
+    """The largest factor of step scaling that the learner's rate and optimizer allow. 0 if unknown."""
     batches_checksum: Count | None = None
     """CRC-32 of the inputs of this incarnation's first steps, if it chooses its own data and has no privacy budget."""
     is_not_finite: bool = False
@@ -863,6 +882,8 @@ class Alive(Message):
     """False if another worker of the learner's site validates during the run."""
     pace: Pace | None = None
     """Set while the learner's site is too fast for its share of the steps."""
+    scaling: Scaling | None = None
+    """Set for a worker of a run with the feature `shared-scaling`."""
 
 
 class Leave(Message):
