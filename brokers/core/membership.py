@@ -22,7 +22,17 @@ from typing import Any, Final, NamedTuple
 
 from isles.brokers.core.unmerged import UnmergedWork
 from isles.brokers.store.index import Index, StoredLearner
-from isles.proto.messages import COUNT_MAX, LEARNERS_MAX, LearnerInfo, Progress, ShardGroup, SyncCosts, Workload
+from isles.proto.automatic import INTERVAL_MIN, effective_learners
+from isles.proto.messages import (
+    COUNT_MAX,
+    LEARNERS_MAX,
+    LearnerInfo,
+    Progress,
+    Scaling,
+    ShardGroup,
+    SyncCosts,
+    Workload,
+)
 from isles.proto.sites import site_name
 
 RATE_SECONDS: Final = 10.0
@@ -37,6 +47,8 @@ STALLED_STEPS: Final = 10.0
 """Step durations without a step after which a learner is stalled. The limit is at least one lease period."""
 FIRST_STEP_SECONDS_MAX: Final = 1800.0
 """The same limit while the step time is unknown. A first step may compile for many minutes."""
+PEAK_RATE: Final = "peak_rate"
+"""Index key of the highest learning rate so far. It never falls, or step scaling would cancel a lower rate."""
 ARCHIVE_SECONDS: Final = 3 * 3600.0
 """Silence after which a learner without pending work is archived. Long enough to investigate an outage, and short
 enough that a thousand machines replaced hourly stay below `LEARNERS_MAX`.
@@ -60,6 +72,7 @@ class _Learner:
     unpaced_step_seconds: float = 0.0
     costs: SyncCosts | None = None
     uses_muon: bool = False
+    scale_max: float = 0.0
     measured_at: float | None = None
     measured_tokens: int = 0
     key_name: str = ""
@@ -128,6 +141,7 @@ class Membership:
         self._rewound: dict[int, int] = {}
         """Shard -> the end of the last data that was taken back from a learner that computed NaN."""
         index.create_shards(num_shards)
+        self._peak_rate = float(index.value(PEAK_RATE) or 0)
         work = index.active_work()
         self._learners = {
             one.learner: _restore(one, work.get(one.learner, (0, 0)), now) for one in index.active_learners()
@@ -190,6 +204,10 @@ class Membership:
         is_spent = message.privacy is not None and message.privacy.is_spent
         known.unpaced_step_seconds = 0.0 if is_spent else message.unpaced_step_seconds
         known.costs, known.uses_muon = message.costs, message.uses_muon
+        known.scale_max = message.scale_max
+        if message.peak_rate > self._peak_rate:
+            self._index.put_value(PEAK_RATE, repr(message.peak_rate).encode())
+            self._peak_rate = message.peak_rate
         known.is_not_finite, known.checkpoint_error = message.is_not_finite, message.checkpoint_error
         if known.measured_at is None:
             known.measured_at, known.measured_tokens, known.tokens_per_second = now, known.tokens, 0.0
@@ -266,6 +284,16 @@ class Membership:
             num_training=num_training,
             cursor_min=self._index.cursor_min(num_shards) if is_idle else 0,
         )
+
+    @property
+    def scaling(self) -> Scaling:
+        """The inputs of step scaling. Learners count equally in the first steps, whose times say little."""
+        if all(known.steps_before + known.steps < INTERVAL_MIN for known in self._learners.values()):
+            throughputs = [1.0 for name in self._learners if self.is_working(name)]
+        else:
+            delivering = sorted(name for name in self.training if not self.work.is_rejected(name))
+            throughputs = [_throughput(self._learners[name]) for name in delivering]
+        return Scaling(num_learners=effective_learners(throughputs), peak_rate=self._peak_rate)
 
     def keep(self, learner: str) -> None:
         """Store a learner's counters. Call in the transaction that accepts its work, so all merged work is counted."""
@@ -589,6 +617,13 @@ class Membership:
         self._index.advance_shards(learner, cursor)
 
 
+def _throughput(known: _Learner) -> float:
+    """Return a training learner's tokens per second, from its own step time until the broker has measured them."""
+    if known.tokens_per_second or not known.step_seconds:
+        return known.tokens_per_second
+    return min(COUNT_MAX, known.tokens / known.steps / known.step_seconds)
+
+
 def _info(learner: str, known: _Learner, num_shards: int) -> LearnerInfo:
     """Build a LearnerInfo, reusing the cached one: usually only the last-seen time has changed."""
     info_fields: dict[str, Any] = {
@@ -601,6 +636,7 @@ def _info(learner: str, known: _Learner, num_shards: int) -> LearnerInfo:
         "step_seconds": known.step_seconds,
         "costs": known.costs,
         "uses_muon": known.uses_muon,
+        "scale_max": known.scale_max,
         "num_shards": num_shards,
         "is_draining": known.is_draining,
     }

@@ -61,6 +61,10 @@ class UnmergedWork:
         if learner in self._work:
             self._work[learner].rejected.add(fragment)
 
+    def is_rejected(self, learner: str) -> bool:
+        """Return whether a learner's last settled contribution to any fragment was rejected."""
+        return learner in self._work and bool(self._work[learner].rejected)
+
     def forget(self, learner: str) -> None:
         """Drop the report of a learner that has left, expired or restarted."""
         self._work.pop(learner, None)

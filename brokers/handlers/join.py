@@ -23,6 +23,7 @@ from isles.proto.automatic import (
     AUTO_GRACE,
     AUTO_INTERVAL,
     AUTO_OUTER_STEP,
+    SHARED_SCALING,
     STEP_SCALING,
     WIDE_WHITENING,
 )
@@ -40,6 +41,7 @@ from isles.proto.messages import (
     Leave,
     Progress,
     RetryAfter,
+    Scaling,
     Shards,
     ShardsLeased,
     Welcome,
@@ -71,6 +73,7 @@ FEATURE_ROLES: Final = {
     AUTO_CODEC: ("outer",),  # older workers keep sending the coarsest codec, and decode any
     ADAPTIVE_WHITENING: ("outer",),
     STEP_SCALING: ("outer",),
+    SHARED_SCALING: ("outer",),  # an older worker scales by its own peak and the number of learners
     WIDE_WHITENING: ("outer",),
     LOCAL_TENSORS: ("outer", "worker", "evaluator"),
     LR_SCHEDULER: ("outer", "worker"),  # an outer refuses merge records with a feature that it does not know
@@ -231,6 +234,7 @@ def _welcome(state: State, session: Session, hello: Hello) -> Welcome:
         keeps_privacy=hello.privacy is not None,
         bytes_starting=state.uploads.bytes_received if state.record is None else 0,
         sites_awaited=state.sites.num_awaited if state.has_sites else 0,
+        scaling=_scaling(state, session),
     )
 
 
@@ -303,9 +307,16 @@ def handle_progress(state: State, session: Session, arrival: MessageArrived, mes
         workload=workload,
         run_state=state.run_state,
         validates_for_site=_validates_for_site(state, session),
+        scaling=_scaling(state, session),
         pace=state.paces.get(session.id) if session.role == "worker" else None,
     )
     return [*reply(arrival, alive), *ended]
+
+
+def _scaling(state: State, session: Session) -> Scaling | None:
+    if session.role != "worker" or state.record is None or SHARED_SCALING not in state.record.features:
+        return None
+    return state.membership.scaling
 
 
 def _validates_for_site(state: State, session: Session) -> bool:
