@@ -29,6 +29,8 @@ from isles.proto.automatic import (
     AUTO_INTERVAL,
     AUTO_SETTINGS,
     AUTOMATIC,
+    SHARED_SCALING,
+    STEP_SCALING,
     automatic_keys,
     automatic_names,
     is_auto,
@@ -259,6 +261,11 @@ class SyncSettings(BaseModel):
     outer_momentum: Annotated[float, Field(ge=0, lt=1, allow_inf_nan=False)] = Field(
         default=0.5, description="Nesterov momentum of the outer optimizer. 0 gives plain SGD. Automatic if unset."
     )
+    step_scaling: bool | None = Field(
+        default=None,
+        description="Multiply a low inner learning rate by the effective number of learners. If unset, it is on "
+        "wherever the outer step is automatic. Turning it off leaves the rest automatic.",
+    )
     has_fractional_steps: bool = Field(
         default=True, description="Scale the outer step of a partial round by its participation fraction (f)."
     )
@@ -359,6 +366,8 @@ class SyncSettings(BaseModel):
         values = {**{name: getattr(self, name) for name in type(self).model_fields}, **handler(self)}
         if self.bandwidth_mbit is None:  # protocol 3.0 refuses unknown keys here
             del values["bandwidth_mbit"]
+        if self.step_scaling is None:
+            del values["step_scaling"]
         if not self.bounded_influence:
             del values["bounded_influence"]
         return values if info.context is _FIXED_VALUES else values | self._automatic_values()
@@ -657,16 +666,23 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
         return self.model_copy(update={"rate_changes": (*self.rate_changes, change)})
 
     def with_sync(self, sync: SyncSettings) -> Self:
-        """Return a copy with these settings. Raises ConfigError for a bandwidth cap that could have no effect."""
+        """Return a copy with these settings. Raises ConfigError for a setting that could have no effect."""
         if sync.bandwidth_mbit and AUTO_INTERVAL not in self.features:
             raise ConfigError(
                 f"sync.bandwidth_mbit = {sync.bandwidth_mbit:g} needs an automatic interval: a run that was created "
                 "with a budget in tokens or epochs, and has no sync.interval_steps, preset or sync.is_deterministic. "
                 "Set the cap to 0, or leave those out."
             )
-        stored = self._marked(sync.model_copy(update={"bandwidth_mbit": None}))
+        if sync.step_scaling and STEP_SCALING not in self.features:
+            raise ConfigError(
+                f"sync.step_scaling cannot be turned on in the run {self.run}. It needs an automatic outer step, and "
+                "stays off once it is off. Leave it out, or start another run."
+            )
+        stored = self._marked(sync.model_copy(update={"bandwidth_mbit": None, "step_scaling": None}))
         is_added = sync.bounded_influence and BOUNDED_INFLUENCE not in self.features
         features = (*self.features, BOUNDED_INFLUENCE) if is_added else self.features
+        if sync.step_scaling is False:  # only the features record it, so that older processes can read the settings
+            features = tuple(feature for feature in features if feature not in (STEP_SCALING, SHARED_SCALING))
         return self.model_copy(
             update={"sync": stored, "features": features, "bandwidth_mbit": sync.bandwidth_mbit or None}
         )
@@ -705,6 +721,7 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
         mine = self.model_dump(mode="json")
         mine["sync"]["bandwidth_mbit"] = self.bandwidth_mbit or 0.0
         mine["sync"]["bounded_influence"] = self.sync.bounded_influence
+        mine["sync"]["step_scaling"] = STEP_SCALING in self.features
         past: list[tuple[str, float]] = [(f"budget.{budget.unit}", budget.amount) for budget in self.past_budgets]
         past += [("task_settings.learning_rate", change.learning_rate) for change in self.rate_changes]
         for key in sorted(key for key in stated if (key, stated[key]) not in past):

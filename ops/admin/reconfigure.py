@@ -16,7 +16,16 @@ from typing import Any, Final
 from isles.brokers.core.ledger import put_run_record, run_record
 from isles.brokers.store.places import Place, lock_store
 from isles.brokers.store.store import INCOMPLETE, INDEX_NAME
-from isles.proto.automatic import AUTO, AUTO_CODEC, AUTO_INTERVAL, CHOSEN_KEYS, FIXED_BY, automatic_keys, without_fixed
+from isles.proto.automatic import (
+    AUTO,
+    AUTO_CODEC,
+    AUTO_INTERVAL,
+    CHOSEN_KEYS,
+    FIXED_BY,
+    STEP_SCALING,
+    automatic_keys,
+    without_fixed,
+)
 from isles.proto.client.connection import Connection
 from isles.proto.client.protocol import as_error
 from isles.proto.config.loader import Config, Override
@@ -128,6 +137,8 @@ def differences(old: RunRecord, new: RunRecord) -> dict[str, list[Any]]:
     for feature in (one for one in old.features if one not in new.features):
         names = [name for name in sorted(FIXED_BY.get(feature, ())) if f"sync.{name}" in CHOSEN_KEYS]
         found |= {f"sync.{name}": ["automatic", getattr(new.sync, name)] for name in names}
+    if STEP_SCALING in old.features and STEP_SCALING not in new.features:
+        found["sync.step_scaling"] = [True, False]
     if old.bandwidth_mbit != new.bandwidth_mbit:
         found["sync.bandwidth_mbit"] = [old.bandwidth_mbit or 0, new.bandwidth_mbit or 0]
     if old.learning_rate != new.learning_rate:

@@ -337,8 +337,10 @@ class _Worker:
 
 def _is_planned_run(record: RunRecord, task: BaseTask, sync: SyncSettings, seed: int) -> bool:
     """Return whether the run that a worker has joined is the one that it would have created."""
-    # The record keeps the bandwidth cap elsewhere, and the join may have chosen the fragments.
-    recorded_sync = sync.model_copy(update={"bandwidth_mbit": None, "num_fragments": record.sync.num_fragments})
+    # The record keeps the bandwidth cap and step scaling elsewhere, and the join may have chosen the fragments.
+    recorded_sync = sync.model_copy(
+        update={"bandwidth_mbit": None, "step_scaling": None, "num_fragments": record.sync.num_fragments}
+    )
     return (
         record.seed == seed
         and record.sync.fixed_values() == recorded_sync.fixed_values()
