@@ -22,7 +22,7 @@ from torch import nn
 from torch.distributed import ProcessGroup
 from torch.optim import Optimizer
 
-from isles.proto.automatic import STEP_SCALING
+from isles.proto.automatic import SHARED_SCALING, STEP_SCALING
 from isles.proto.client.route import Route
 from isles.proto.errors import BrokerLostError, NonFiniteError, UsageError
 from isles.proto.local_tensors import as_settings, parse_patterns
@@ -80,8 +80,9 @@ class Learner:
     then equal on all ranks, except `data_rank` and `data_seed`, and change only in those calls. The first rank leads:
     it talks to the broker and logs.
 
-    In a new run, a low learning rate of Adam is multiplied by the number of learners inside `optimizer.step()`, so that
-    they learn as much from the same data as one would. A fixed outer step in `sync` turns that off.
+    In a new run, a low learning rate of Adam is multiplied by the effective number of learners inside
+    `optimizer.step()`, so that they learn as much from the same data as one would.
+    `sync=SyncSettings(step_scaling=False)` turns that off.
 
     The errors that its methods raise are in `isles.proto.errors`. All are subclasses of `isles.IslesError`.
 
@@ -139,7 +140,8 @@ class Learner:
             raises `BrokerLostError`. Defaults to `ISLES_WORKER__BROKER_TIMEOUT_SECONDS`, or else 0: no limit.
         should_stop: Polled while waiting to join, for the final weights, or for a version in a deterministic run.
             True ends the wait and sets `stop_requested`.
-        log: Receives log events. By default, warnings, errors and the progress of a long join go to standard error.
+        log: Receives log events. By default, warnings, errors, the progress of a long join and the start of step
+            scaling go to standard error.
 
     Advanced:
         rejoin: Token issued with a broker-assigned ID, required to pass that ID as `learner`.
@@ -378,9 +380,9 @@ class Learner:
             if not tokens and not self._session.has_left:
                 self._session.poll()
                 return
-        self._local.metrics.note_rate_scale(self._scaler.factor)
+        self._local.note_scaling(self._scaler)
         self._session.step(tokens, cursor, self._local.metrics.add(metrics, self._options.clock.now()))
-        self._scaler.num_learners = self._session.view.num_learners
+        self._scaler.follow(*self._session.view.scaling)
         if self._session.has_lost_broker():
             self._abandon_run()
         if self._session.view.stays_not_finite:
@@ -405,6 +407,7 @@ class Learner:
         """
         self._check_not_validating()
         is_merged = self._session.flush(timeout_seconds)
+        self._scaler.follow(*self._session.view.scaling)
         if self._session.has_lost_broker():
             self._abandon_run()
         return is_merged
@@ -701,9 +704,10 @@ class Learner:
         """Scale the learning rate if the run has that feature. All ranks see the same record and count."""
         record = self._session.record
         if STEP_SCALING in record.features:
-            self._scaler.num_learners = self._session.view.num_learners
             unscaled = find_local_tensors(self._options.model, self._options.local_tensors)
-            self._scaler.start(rate_limit(Manifest.from_text(record.manifest)), unscaled)
+            limit = rate_limit(Manifest.from_text(record.manifest))
+            self._scaler.start(limit, unscaled, is_legacy=SHARED_SCALING not in record.features)
+            self._scaler.follow(*self._session.view.scaling)
 
     def _check_not_started(self, remedy: str) -> None:
         if self._session.is_started:

@@ -141,6 +141,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "learner.rolled_back": ("learner", "text"),
     "learner.reset": ("learner", "fragment", "reason", "tokens"),
     "learner.progressed": ("learner", "steps", "tokens", "loss", "learning_rate", "progress", "versions"),
+    "scaling.started": ("learner", "factor", "text"),
     "metric.dropped": ("learner", "text"),
     "site.validated": ("learner", "metrics", "versions", "seconds"),
     "validation.unreported": ("learner", "text"),

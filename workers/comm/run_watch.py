@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from isles.proto.messages import Heads, Pace, RunState
+from isles.proto.messages import Heads, Pace, RunState, Scaling
 from isles.proto.run_record import Budget, RateChange, Rollback, RunRecord
 
 PAUSE_SECONDS: Final = 10.0
@@ -33,6 +33,8 @@ class RunWatch:
         self.validates_for_site = True
         self.pace: Pace | None = None
         """Both as in the newest ALIVE."""
+        self.scaling: Scaling | None = None
+        """As in the newest ALIVE, or else in WELCOME."""
         self.silent_seconds = 0.0
         """How long heartbeats have gone unanswered, not counting time in which this process was suspended."""
         self._counted_at: float | None = None

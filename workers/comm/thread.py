@@ -432,6 +432,7 @@ class CommThread:
         self.watch.see_state(alive.run_state)
         self.watch.validates_for_site = alive.validates_for_site
         self.watch.pace = alive.pace
+        self.watch.scaling = alive.scaling
         self.estimate = Estimate(report, alive.workload) if alive.workload and report.unmerged else None
         if self._sync.has_dynamic_interval:
             self.mailbox.set_step_times(StepTimesReported(alive.typical_step_seconds, report.step_seconds))

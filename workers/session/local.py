@@ -28,6 +28,7 @@ from isles.workers.sync.counters import parse_step
 from isles.workers.sync.events import DrainRequested
 from isles.workers.sync.non_finite import SKIPPED_ALERT
 from isles.workers.telemetry import MetricWindow, Reading
+from isles.workers.tensors.step_scaling import StepScaler
 
 LEAVE_SECONDS: Final = 2.0
 """Longest wait to deliver LEAVE. If it is lost, the lease expires instead."""
@@ -51,8 +52,10 @@ class LocalSession(LearnerSession):
         self._is_lingering = False
         """Whether the learner has drained, but stays connected to report its validation of the final weights."""
         self._is_flushing = self._stop_requested = self._has_lost_broker = False
+        self._has_announced_scaling = False
         self._access: ModelAccess
         self._log: Logger
+        self._progress_log: Logger
 
     # ------------------------------------------------------------------------------------------------------------ state
 
@@ -131,6 +134,7 @@ class LocalSession(LearnerSession):
             self._options.privacy.open(self._identity.folder)
         startup = Startup(self._options, access, self._identity, self.loaded, self._first_tokens)
         self._log = startup.log
+        self._progress_log = startup.progress_log
         self._parts = startup.join(wanted_budget, lambda: access.poll_stop() or self.has_lost_broker())
         self._parts.run_progress.counts_peers = self._counts_peers
         if PACED_SITES in self.record.features:
@@ -185,6 +189,22 @@ class LocalSession(LearnerSession):
         if own_progress.is_not_finite != watch.is_failing:
             own_progress.is_not_finite = watch.is_failing
             own_progress.report(parts.comm_thread, parts.run_progress)
+
+    def note_scaling(self, scaler: StepScaler) -> None:
+        """Report how the last step was scaled, and tell the script the first time that it was."""
+        self.metrics.note_rate_scale(scaler.factor)
+        if (parts := self._parts) is None:
+            return
+        parts.own_progress.peak_rate, parts.own_progress.scale_max = scaler.peak, scaler.factor_max
+        if scaler.factor > 1 and not self._has_announced_scaling:
+            self._has_announced_scaling = True
+            text = (
+                f"Step scaling has begun: optimizer.step() uses {scaler.factor:.3g} times your learning rate, because "
+                "the learners' steps are averaged. The factor follows their work. To turn it off, pass "
+                "`--sync.step-scaling false` to `isles up` or `isles change`, or start a new run with "
+                "ISLES_SYNC__STEP_SCALING=false."
+            )
+            self._progress_log.info("scaling.started", learner=self.label, factor=scaler.factor, text=text)
 
     def _read_pace(self) -> Pace | None:
         """Return the broker's pace, unless it is out of date or no step is left to share."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from isles.proto.messages import LOSS_METRIC, Progress
+from isles.proto.messages import LEARNERS_MAX, LOSS_METRIC, Progress
 from isles.workers.comm.queues import ReportProgress
 from isles.workers.comm.run_progress import RunProgress
 from isles.workers.comm.thread import CommThread
@@ -45,6 +45,8 @@ class OwnProgress:
         self.batch_watch = BatchWatch(options.model)
         if options.privacy is not None:  # the checksum has no noise
             self.batch_watch.close()
+        self.peak_rate = self.scale_max = 0.0
+        """As in PROGRESS."""
         self._unpaced = Counters()
         self._optimizers = options.optimizers
         self._clock = options.clock
@@ -118,6 +120,8 @@ class OwnProgress:
         return progress.changed(
             telemetry=self._reporter.report,
             uses_muon=uses_muon(self._optimizers),
+            peak_rate=self.peak_rate,
+            scale_max=min(self.scale_max, LEARNERS_MAX),
             is_drained=self.is_drained,
             is_not_finite=self.is_not_finite and not self._machine.sync.is_deterministic,
             checkpoint_error=self.checkpoint_error,

@@ -129,6 +129,7 @@ class Startup:
         if options.privacy is not None:
             options.privacy.start(joined.welcome, parts.machine.num_steps)
             parts.run_progress.is_site_spent = options.privacy.is_spent
+        parts.comm_thread.watch.scaling = joined.welcome.scaling
         parts.comm_thread.start()
         parts.executor.start()
         parts.load_watch.start()

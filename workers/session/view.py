@@ -102,10 +102,12 @@ class View:
         return None if estimate is None else estimate.workload.model_dump()
 
     @property
-    def num_learners(self) -> int:
-        """This learner and the others that are training. For step scaling; `Learner` has no such property."""
-        estimate = self._parts.comm_thread.estimate
-        return 1 if estimate is None else 1 + estimate.workload.num_training
+    def scaling(self) -> tuple[float, float]:
+        """The number of learners and the run's peak rate, for step scaling. `Learner` has no such property."""
+        if (scaling := self._parts.comm_thread.watch.scaling) is not None:
+            return scaling.num_learners, scaling.peak_rate
+        estimate = self._parts.comm_thread.estimate  # the run or a relay is older than `shared-scaling`
+        return 1.0 if estimate is None else 1.0 + estimate.workload.num_training, 0.0
 
     @property
     def seconds_blocked(self) -> float:

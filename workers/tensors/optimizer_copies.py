@@ -38,6 +38,12 @@ def with_step_hooks(optimizer: Optimizer) -> Optimizer | None:
     return next((inner for inner, _ in _nested(optimizer) if hasattr(inner, "_optimizer_step_post_hooks")), None)
 
 
+def nested_optimizers(optimizers: Iterable[Optimizer]) -> list[tuple[Optimizer, bool]]:
+    """Return these optimizers and all that they hold, once each, with whether it wraps others."""
+    found = (pair for optimizer in optimizers for pair in _nested(optimizer, (list, tuple, dict)))
+    return list({id(pair[0]): pair for pair in found}.values())
+
+
 class OptimizerParamCopies:
     """The parameter copies of an optimizer and those that it wraps. Use it only on the training thread."""
 
@@ -136,7 +142,7 @@ class OptimizerParamCopies:
                     )
 
 
-def _nested(optimizer: Any) -> Iterator[tuple[Any, bool]]:
+def _nested(optimizer: Any, containers: tuple[type[Any], ...] = (list,)) -> Iterator[tuple[Any, bool]]:
     """Yield an optimizer and those nested in it, each with whether it wraps others."""
     waiting, seen = [optimizer], set[int]()
     while waiting:
@@ -144,7 +150,8 @@ def _nested(optimizer: Any) -> Iterator[tuple[Any, bool]]:
             continue
         seen.add(id(one))
         held = getattr(one, "__dict__", {}).values()
-        parts = [part for value in held for part in (value if isinstance(value, list) else [value])]
+        groups = [value if isinstance(value, containers) else [value] for value in held]
+        parts = [part for group in groups for part in (group.values() if isinstance(group, dict) else group)]
         inner = [part for part in parts if isinstance(part, Optimizer)]
         yield one, bool(inner)
         waiting += inner

@@ -12,23 +12,24 @@ from __future__ import annotations
 import math
 import statistics
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
+from functools import partial, wraps
+from numbers import Real
+from types import MethodType
 from typing import Any, Final
 
 from torch import Tensor
 from torch.optim import Optimizer
-from torch.utils.hooks import RemovableHandle
 
 from isles.proto.manifest import Manifest
-from isles.workers.tensors.optimizer_copies import with_step_hooks
+from isles.workers.tensors.optimizer_copies import nested_optimizers, with_step_hooks
 from isles.workers.tensors.optimizers import uses_muon
 
 SPECTRAL_STEP_MAX: Final = 0.1
 """Limit of the scaled rate times the width. The best rates of the measured models gave 0.2 to 0.4."""
 RATE_MAX: Final = 0.01
 """Limit of the scaled rate, for models that are too narrow for the other limit."""
-RATE_KEYS: Final = ("lr", "initial_lr", "max_lr")
-"""Where a parameter group shows its peak rate. OneCycleLR starts far below its `max_lr`."""
+DECLARED_KEYS: Final = ("initial_lr", "max_lr")
+"""Where a scheduler declares the peak rate of a parameter group. OneCycleLR starts far below its `max_lr`."""
 
 
 def rate_limit(manifest: Manifest) -> float:
@@ -44,8 +45,26 @@ def rate_limit(manifest: Manifest) -> float:
     return min(RATE_MAX, SPECTRAL_STEP_MAX / max(1.0, statistics.median(widths or [1.0])))
 
 
-def _peak_rate(group: dict[str, Any]) -> float:
-    return max((rate for key in RATE_KEYS if isinstance(rate := group.get(key), float)), default=0.0)
+def _add_cleanup(optimizer: Optimizer, cleanup: Callable[[], None]) -> Callable[[], None]:
+    """Make `optimizer.step` call `cleanup` even after an error, when torch runs no hook. Return what undoes this."""
+    attributes, step = vars(optimizer), optimizer.step
+    was_patched = "step" in attributes
+
+    @wraps(getattr(step, "__func__", step))  # schedulers look for their mark, and GradScaler reads the signature
+    def guarded(_: Optimizer, /, *args: Any, **kwargs: Any) -> Any:
+        try:
+            return step(*args, **kwargs)
+        finally:
+            cleanup()
+
+    def undo() -> None:
+        if attributes.get("step") is method:  # otherwise a scheduler has wrapped it since
+            del attributes["step"]
+            if was_patched:
+                attributes["step"] = step
+
+    method = attributes["step"] = MethodType(guarded, optimizer)
+    return undo
 
 
 class StepScaler:
@@ -55,49 +74,58 @@ class StepScaler:
     """
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
-        """Note the present rates, before a checkpoint or a schedule lowers them."""
-        self.num_learners = 1
+        self.num_learners = 1.0
+        self.peak = 0.0
+        """The highest rate so far. With the present one, the factor would cancel the schedule's decay."""
+        self.factor = 1.0
+        """The factor that the last step applied."""
+        self.factor_max = 1.0
+        """The factor that any number of learners could have given that step."""
         self._optimizers = optimizers
         self._limit = 0.0
-        """0 while nothing is scaled."""
-        self._peak = 0.0
-        """The highest rate so far. With the present one, the factor would cancel the schedule's decay."""
+        self._is_legacy = True
         self._unscaled: list[tuple[dict[str, Any], float, float]] = []
         """Each group that is scaled at the moment, with its own rate and the scaled one."""
         self._local_ids: set[int] = set()
         self._split: list[tuple[Optimizer, dict[str, Any], list[Tensor]]] = []
         """Each group that is split at the moment, with its optimizer and all its tensors."""
-        self._hooks: list[RemovableHandle] = []
-        self._first_peaks = [_peak_rate(group) for group in self._groups()]
+        self._undo: list[Callable[[], None]] = []
+        self._legacy_peaks = [self._highest([group], "lr", *DECLARED_KEYS) for group in self._groups()]
 
-    @property
-    def factor(self) -> float:
-        """The factor on the rates in the next step."""
-        if not self._peak:  # reads no hook handles, which torch.compile cannot trace
-            return 1.0
-        return max(1.0, min(float(self.num_learners), self._limit / self._peak))
+    def start(self, limit: float, local_tensors: Iterable[Tensor] = (), *, is_legacy: bool = False) -> None:
+        """Scale all but `local_tensors` up to the rate `limit`, unless one of the optimizers is of another kind.
 
-    def start(self, limit: float, local_tensors: Iterable[Tensor] = ()) -> None:
-        """Scale all but `local_tensors` up to the rate `limit`, unless one of the optimizers is of another kind."""
-        self._local_ids = set(map(id, local_tensors))
-        first_peaks = zip(self._groups(), self._first_peaks, strict=False)  # groups may have been added since
-        self._peak = max((peak for group, peak in first_peaks if self._is_shared(group)), default=0.0)
+        `is_legacy` keeps the arithmetic of a run without `shared-scaling`: rates count toward the peak even if no step
+        used them, and only Python floats in the outermost optimizer are scaled.
+        """
+        self._local_ids, self._is_legacy = set(map(id, local_tensors)), is_legacy
+        nested = nested_optimizers(self._optimizers)
+        if is_legacy:
+            peaks = zip(self._groups(), self._legacy_peaks, strict=False)  # groups may have been added since
+            self.peak = max((peak for group, peak in peaks if self._is_shared(group)), default=0.0)
+        elif not uses_muon(self._optimizers):  # SAM and containers may step these without a step of their own
+            self._optimizers = [optimizer for optimizer, is_wrapper in nested if not is_wrapper]
         shared = filter(self._is_shared, self._groups())
         hookable = [with_step_hooks(optimizer) for optimizer in self._optimizers]
-        is_adam = all("betas" in group and isinstance(group.get("lr"), float) for group in shared)
+        is_adam = all("betas" in group and self._is_rate(group.get("lr")) for group in shared)
         if not is_adam or uses_muon(self._optimizers) or None in hookable:
             return
         self._limit = limit
         for optimizer in filter(None, hookable):
-            self._hooks.append(optimizer.register_step_pre_hook(self._before_step))
-            self._hooks.append(optimizer.register_step_post_hook(self._restore))
+            self._undo.append(optimizer.register_step_pre_hook(self._before_step).remove)
+            self._undo.append(optimizer.register_step_post_hook(self._restore).remove)
+        # Wrappers too: with a GradScaler, Accelerate calls the inner step as it was before this.
+        self._undo += [_add_cleanup(optimizer, self._restore) for optimizer, _ in nested if hasattr(optimizer, "step")]
+
+    def follow(self, num_learners: float, peak: float) -> None:
+        """Adopt the run's effective number of learners and its peak rate."""
+        self.num_learners, self.peak = num_learners, max(self.peak, peak)
 
     def close(self) -> None:
         """Stop scaling. Idempotent."""
         self._restore()
-        self._limit = 0.0
-        while self._hooks:
-            self._hooks.pop().remove()
+        while self._undo:
+            self._undo.pop()()
 
     def _groups(self) -> list[dict[str, Any]]:
         return [group for optimizer in self._optimizers for group in optimizer.param_groups]
@@ -105,8 +133,12 @@ class StepScaler:
     def _is_shared(self, group: dict[str, Any]) -> bool:
         return not self._local_ids or not self._local_ids.issuperset(map(id, group["params"]))
 
-    def _note_rates(self) -> None:
-        self._peak = max([self._peak, *map(_peak_rate, filter(self._is_shared, self._groups()))])
+    def _is_rate(self, value: Any) -> bool:
+        return isinstance(value, float) or (not self._is_legacy and isinstance(value, Real))
+
+    def _highest(self, groups: list[dict[str, Any]], *keys: str) -> float:
+        values = [group.get(key, 0.0) for group in groups if self._is_shared(group) for key in keys]
+        return max([0.0, *(float(value) for value in values if self._is_rate(value) and value < math.inf)])
 
     def _before_step(
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -127,15 +159,19 @@ class StepScaler:
         return loss
 
     def _scale(self, optimizer: Optimizer) -> None:
-        self._restore()  # a step that raised an error ran no hook after it
-        self._note_rates()
-        factor = self.factor
-        for group in list(optimizer.param_groups) if factor > 1 else ():
-            rate = group["lr"]
-            if isinstance(rate, float) and self._is_shared(group):
-                self._split_off_local(optimizer, group)
-                group["lr"] = rate * factor
-                self._unscaled.append((group, rate, group["lr"]))
+        self._restore()  # a subclass's step may run the hooks again
+        used = self._highest(self._groups() if self._is_legacy else optimizer.param_groups, "lr")
+        self.peak = max(self.peak, used, self._highest(self._groups(), *DECLARED_KEYS))
+        if not (shared := [group for group in optimizer.param_groups if self._is_shared(group)]):
+            return
+        scalable = [group for group in shared if self._is_rate(group["lr"])]
+        self.factor_max = max(1.0, self._limit / self.peak) if scalable and self.peak else 1.0
+        self.factor = max(1.0, min(self.num_learners, self.factor_max))
+        for group in scalable if self.factor > 1 else ():
+            self._split_off_local(optimizer, group)
+            rate, scaled = group["lr"], float(group["lr"]) * self.factor
+            self._unscaled.append((group, rate, scaled))
+            group["lr"] = scaled
 
     def _split_off_local(self, optimizer: Optimizer, group: dict[str, Any]) -> None:
         """Move a group's local tensors into a new group for one step.
