@@ -1,5 +1,7 @@
 """An operator takes a run back after a loss spike. learner/test_after_rollback.py has the small version."""
 
+# ruff: noqa: T201 - with `pytest -s`, this shows what the operator sees
+
 import os
 import signal
 import subprocess
@@ -89,11 +91,11 @@ def test_a_run_recovers_from_a_spike_with_a_frozen_and_a_killed_worker(small_run
         if not is_script:
             operate(run, "change", run.run_dir, "--learning-rate", spike.LEARNING_RATE / 2)
         num_rounds = run.count("broker", "round.committed")
-        up = run.spawn("up", run.run_dir, *(("--", *SCRIPT) if is_script else ()))
-        until(lambda: run.count("broker", "round.committed") > num_rounds, "the killed worker's return", [up])
+        resumed = run.spawn("up", run.run_dir, *(("--", *SCRIPT) if is_script else ()))
+        until(lambda: run.count("broker", "round.committed") > num_rounds, "the killed worker's return", [resumed])
         frozen.send_signal(signal.SIGCONT)
-        print(*up.communicate(timeout=WAIT_SECONDS))
-        summary = run.finish(up)
+        print(*resumed.communicate(timeout=WAIT_SECONDS))
+        summary = run.finish(resumed)
     assert summary["tokens_merged"] - summary["tokens_undone"] == pytest.approx(NUM_EXAMPLES, rel=0.02)
     versions = run.ask("history", run.run_dir, "--last=6")["fragments"][0]["versions"]
     assert len({learner for version in versions for learner in version["participants"]}) == 2

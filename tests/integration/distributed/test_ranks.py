@@ -498,7 +498,8 @@ def test_all_ranks_follow_a_raised_budget_and_hold_the_final_weights(ranks, tmp_
 def follow_the_operator(folder, form):
     cluster = Cluster(Path(folder, "store"))
     with run(folder, cluster, is_deterministic=False) as arguments:
-        job, arguments = Job(form), {**arguments, "task": "gpt", "checkpoint_dir": Path(folder, "checkpoint")}
+        arguments.update(task="gpt", checkpoint_dir=Path(folder, "checkpoint"))
+        job = Job(form)
         initial = job.values()
         with job.join(**arguments) as learner:
             job.train(6)
