@@ -28,7 +28,7 @@ from isles.outer.rounds.grace_window import grace_seconds
 from isles.outer.rounds.merge_record import ACCEPT_ALL, make_merge_record
 from isles.outer.rounds.quorum import has_everyone, has_quorum, live_learners
 from isles.outer.screening.outliers import OutlierDecision
-from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL, STEP_SCALING
+from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL, STEP_SCALING, effective_learners
 from isles.proto.codec import decode, encode
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest, TensorSpec
@@ -263,7 +263,8 @@ class Simulator:
         self.fleet.end(learner.member)
         for group in learner.optimizer.param_groups:
             group["lr"] = self.task.schedule.at(self.progress)
-        learner.scaler.num_learners = sum(peer.is_live for peer in self.learners)
+        throughputs = [1 / peer.step_time for peer in self.learners if peer.is_live]
+        learner.scaler.follow(effective_learners(throughputs), self.task.schedule.peak)
         learner.optimizer.step()
         self.batch_watches[learner.member].end_step()
         self.num_done += 1
@@ -442,6 +443,7 @@ class Simulator:
             steps=1,
             costs=COSTS.changed(cycle_bytes=self.manifest.num_values // 4),
             uses_muon=uses_muon([learner.optimizer]),
+            scale_max=learner.scaler.factor_max,
             tokens_per_second=rate,
             step_seconds=learner.step_time,
         )
