@@ -1,5 +1,6 @@
 """The factor on the inner learning rate, and that only the optimizer's step sees it."""
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -11,9 +12,9 @@ from isles.workers.tensors.step_scaling import StepScaler, rate_limit
 LIMIT = 1e-3
 
 
-def scaled(optimizers, num_learners=4):
+def scaled(optimizers, num_learners=4, **options):
     scaler = StepScaler(optimizers)
-    scaler.start(LIMIT)
+    scaler.start(LIMIT, **options)
     scaler.num_learners = num_learners
     return scaler
 
@@ -117,7 +118,10 @@ def test_a_step_that_fails_leaves_no_factor_behind():
     ids=["SGD", "Muon", "rate in a tensor"],
 )
 def test_other_optimizers_are_not_scaled(make):
-    assert scaled([make(nn.Linear(2, 2)), adam(1e-4)]).factor == 1
+    optimizer = adam(1e-4)
+    scaler = scaled([make(nn.Linear(2, 2)), optimizer])
+    assert movement(optimizer) == pytest.approx(1e-4, rel=1e-4)
+    assert scaler.factor == scaler.factor_max == 1
 
 
 @pytest.mark.parametrize(
@@ -142,3 +146,65 @@ def test_a_local_group_keeps_its_rate_and_does_not_limit_the_others():
     scaler.start(LIMIT, head.param_groups[0]["params"])
     scaler.num_learners = 4
     assert [movement(body), movement(head)] == pytest.approx([4e-4, 0.1], rel=1e-3)
+
+
+@pytest.mark.parametrize(("given", "legacy_factor"), [(2e-5, 4), (1e-3, 1), (0, 1)])
+@pytest.mark.parametrize("is_legacy", [False, True])
+def test_the_constructors_rate_counts_only_in_older_runs(given, legacy_factor, is_legacy):
+    optimizer = adam(given)
+    scaler = scaled([optimizer], is_legacy=is_legacy)
+    optimizer.param_groups[0]["lr"] = 2e-5
+    assert movement(optimizer) == pytest.approx(2e-5 * scaler.factor, rel=1e-4)
+    assert scaler.factor == (legacy_factor if is_legacy else 4)
+
+
+class Wrapper(torch.optim.Optimizer):
+    """Like SAM's `second_step` and torchtitan's container, its step runs only the inner optimizer's hooks."""
+
+    def __init__(self, inner, hold):
+        super().__init__(inner.param_groups, inner.defaults)
+        self.held = hold(inner)
+        self.step = inner.step
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: adam(np.float32(1e-4)),
+        lambda: Wrapper(adam(1e-4), lambda inner: inner),
+        lambda: Wrapper(adam(1e-4), lambda inner: [inner]),
+        lambda: Wrapper(adam(1e-4), lambda inner: (inner,)),
+        lambda: Wrapper(adam(1e-4), lambda inner: {"body": inner}),
+    ],
+    ids=["np.float32", "SAM", "list", "tuple", "dict"],
+)
+@pytest.mark.parametrize(("is_legacy", "factor"), [(False, 4), (True, 1)])
+def test_the_reported_factor_is_the_applied_one(make, is_legacy, factor):
+    optimizer = make()
+    rate = optimizer.param_groups[0]["lr"]
+    scaler = scaled([optimizer], is_legacy=is_legacy)
+    assert movement(optimizer) == pytest.approx(factor * 1e-4, rel=1e-4)
+    assert scaler.factor == factor
+    assert optimizer.param_groups[0]["lr"] is rate
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("is_scheduler_first", [False, True])
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_a_scheduler_sees_the_callers_rate_after_an_error(is_scheduler_first, is_wrapped):
+    optimizer = adam(1e-4)
+    stepped = Wrapper(optimizer, lambda inner: inner) if is_wrapped else optimizer
+    if is_scheduler_first:
+        schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+    scaler = scaled([stepped])
+    if not is_scheduler_first:
+        schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+    movement(optimizer)
+    optimizer.param_groups[0]["params"][0].grad = torch.ones(3).to_sparse()
+    with pytest.raises(RuntimeError, match="sparse"):
+        stepped.step()
+    schedule.step()
+    assert optimizer.param_groups[0]["lr"] == 5e-5
+    assert movement(stepped) == pytest.approx(2e-4, rel=1e-3)
+    scaler.close()
+    assert movement(stepped) == pytest.approx(5e-5, rel=1e-3)
