@@ -28,5 +28,5 @@ class RaisedMeanwhile:
 
 def test_all_properties_follow_a_budget_that_is_raised_while_they_are_read(monkeypatch):
     monkeypatch.setattr("isles.workers.session.view.SavedState", MagicMock())
-    copy = unpack_view(pack_view(View(MagicMock(run=RaisedMeanwhile()))))
+    copy = unpack_view(pack_view(View(MagicMock(run_progress=RaisedMeanwhile()))))
     assert (copy.budget["tokens"], copy.progress, copy.budget_reached) == (20, 0.5, False)
