@@ -855,7 +855,7 @@ class Progress(Message):
     scale_max: NotNegative = 0.0
     """The largest factor of step scaling that the learner's rate and optimizer allow. 0 if unknown."""
     batches_checksum: Count | None = None
-    """CRC-32 of the inputs of this incarnation's first steps, if it chooses its own data and has no privacy budget."""
+    """CRC-32 of the inputs of this incarnation's first steps, unless its data is leased or private."""
     is_not_finite: bool = False
     """The learner keeps computing NaN or infinity, so its steps yield no work."""
     checkpoint_error: Text = ""

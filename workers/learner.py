@@ -241,6 +241,7 @@ class Learner:
             connect=connect,
             clock=clock,
             privacy=guard,
+            private_data=private_data,
         )
         self._local = LocalSession(self._options)
         self._session: LearnerSession = self._local

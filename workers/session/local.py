@@ -9,7 +9,7 @@ from typing import Final, SupportsInt
 from isles.proto.errors import UsageError
 from isles.proto.messages import Pace, ShardGroup
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import PACED_SITES, RunRecord
+from isles.proto.run_record import PACED_SITES, PRIVATE_SITES, RunRecord
 from isles.workers.comm.join_progress import drain_timer
 from isles.workers.comm.queues import RequestShards
 from isles.workers.comm.run_end import RunEnd
@@ -137,6 +137,8 @@ class LocalSession(LearnerSession):
         self._progress_log = startup.progress_log
         self._parts = startup.join(wanted_budget, lambda: access.poll_stop() or self.has_lost_broker())
         self._parts.run_progress.counts_peers = self._counts_peers
+        if self._options.private_data or PRIVATE_SITES in self.record.features:
+            self._parts.own_progress.batch_watch.close()  # a checksum would confirm a guess of the examples
         if PACED_SITES in self.record.features:
             self._parts.own_progress.pacer = Pacer(
                 self._read_pace, access.poll_stop, self._options.clock, startup.progress_log

@@ -67,6 +67,7 @@ class Options:
     connect: Callable[[], ClientTransport] | None
     clock: Clock
     privacy: PrivacyGuard | None = None
+    private_data: bool = False
 
     def drain_limit(self, total_seconds: float | None) -> float:
         """Return the longest wait without progress in a drain that may take `total_seconds`."""

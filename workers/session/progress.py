@@ -43,8 +43,6 @@ class OwnProgress:
         self.pacer: Pacer | None = None
         """Set in a run that paces its sites."""
         self.batch_watch = BatchWatch(options.model)
-        if options.privacy is not None:  # the checksum has no noise
-            self.batch_watch.close()
         self.peak_rate = self.scale_max = 0.0
         """As in PROGRESS."""
         self._unpaced = Counters()
