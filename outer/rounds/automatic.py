@@ -24,8 +24,10 @@ from isles.proto.automatic import (
     COSTLY_INTERVAL_MAX,
     INTERVAL_MIN,
     ROUNDS_MIN,
+    SHARED_SCALING,
     TRANSFER_ROUND_TRIPS,
     WHITENED,
+    effective_learners,
 )
 from isles.proto.messages import Averages, Contribution, LearnerInfo, MergeRecord, SyncCosts, VersionInfo
 from isles.proto.run_record import INTERVAL_STEPS_MAX, Budget, SyncSettings
@@ -53,6 +55,12 @@ MOMENTUM_ROUNDS_MIN: Final = 9
 """Rounds per fragment that a run needs before momentum pays off."""
 GAIN_MAX: Final = 2.0
 """Limit of rate / (1 - momentum), the total effect of one delta. Below four learners the limit is sqrt(M)."""
+LOW_RATE_FACTOR: Final = 12.0
+"""An inner rate this many times below the limit of step scaling counts as low on purpose. Nearer to the limit, the
+learners correct a long outer step, and need it to keep up with one machine.
+"""
+LOW_RATE_GAIN: Final = 1.2
+"""How far such a run moves, relative to one machine. It is above 1 because few long steps gain less than many short."""
 WHITENING_DISTANCE: Final = 0.004
 """Movement per weight after which whitening begins: a fifth of the usual initial standard deviation."""
 SHORT_RUN_ROUNDS: Final = 20
@@ -113,6 +121,8 @@ class RoundInputs:
         if AUTO_OUTER_STEP in recipe.features:
             momentum_min = MOMENTUM_MIN if ADAPTIVE_WHITENING in recipe.features else 0.0
             rule, rate, momentum = self._outer_step(interval, momentum_min)
+            if SHARED_SCALING in recipe.features and (gain := self._low_rate_gain()) is not None:
+                rule, rate = "mean", round(min(LOW_RATE_GAIN, gain * (1 - momentum)), 2)
             recipe = recipe.changed(merge_rule=rule, learning_rate=rate, momentum=momentum)
         return recipe
 
@@ -212,6 +222,18 @@ class RoundInputs:
             one for one in CODECS if bits_of(one) <= BITS_PER_STEP * mean and bits_of(one) * steps_per_bit <= unloaded
         ]
         return fitting[-1] if fitting else CODECS[0]
+
+    def _low_rate_gain(self) -> float | None:
+        """Return the total effect of the mean delta if the inner rate is low on purpose, or None for the usual step.
+
+        Step scaling has then made the mean as long as one machine's steps, and the usual step would lengthen it again.
+        """
+        active = [info for info in self.learners if info.learner in self._active]
+        scale_max = median_of_known(info.scale_max for info in active)
+        if len(self._active) == 1 or scale_max < LOW_RATE_FACTOR:
+            return None
+        shortfall = max(1.0, effective_learners([info.tokens_per_second for info in active]) / scale_max)
+        return min(GAIN_MAX, LOW_RATE_GAIN * shortfall) if shortfall <= GAIN_MAX else None
 
     def _outer_step(self, interval: int, momentum_min: float) -> tuple[str, float, float]:
         """Return the merge rule, the learning rate and the momentum."""
