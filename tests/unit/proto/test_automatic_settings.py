@@ -13,6 +13,7 @@ from isles.proto.automatic import (
     AUTO_INTERVAL,
     AUTO_OUTER_STEP,
     FIXED_BY,
+    SHARED_SCALING,
     STEP_SCALING,
     WIDE_WHITENING,
 )
@@ -90,12 +91,31 @@ def test_a_change_fixes_only_its_part():
     assert differences(old, new) == {"sync.interval_steps": ["automatic", 9], **codecs}
     assert differences(old, changed(old, old.sync, TOKENS, ["codec_up"])) == codecs
     new = changed(old, old.sync, TOKENS, ["merge_rule"])
-    assert set(old.features) - set(new.features) == {AUTO_OUTER_STEP, ADAPTIVE_WHITENING, STEP_SCALING, WIDE_WHITENING}
+    assert set(old.features) - set(new.features) == {
+        AUTO_OUTER_STEP,
+        ADAPTIVE_WHITENING,
+        STEP_SCALING,
+        SHARED_SCALING,
+        WIDE_WHITENING,
+    }
 
 
 def test_a_run_on_a_broker_that_would_drop_the_chosen_codec_has_fixed_codecs():
     record = NewRun("main", SyncSettings(), TOKENS, broker_protocol=(3, 1)).record(MANIFEST)
-    assert set(create().features) - set(record.features) == {AUTO_CODEC}
+    assert set(create().features) - set(record.features) == {AUTO_CODEC, SHARED_SCALING}
+
+
+def test_step_scaling_has_a_switch_that_leaves_the_rest_automatic():
+    on, off = create(), create(step_scaling=False)
+    assert set(on.features) - set(off.features) == {STEP_SCALING, SHARED_SCALING}
+    assert off.model_dump()["sync"] == on.model_dump()["sync"]
+    assert changed(on, on.sync.model_copy(update={"step_scaling": False}), TOKENS, ["step_scaling"]) == off
+    assert changed(off, off.sync, TOKENS) == off
+    assert differences(on, off) == {"sync.step_scaling": [True, False]}
+    assert off.first_difference({"sync.step_scaling": False}) is None
+    assert "True in this run" in on.first_difference({"sync.step_scaling": False})
+    with pytest.raises(ConfigError, match="cannot be turned on"):
+        create(step_scaling=True, merge_rule="mean")
 
 
 def test_a_cap_can_be_lifted():

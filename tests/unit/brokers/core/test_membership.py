@@ -255,3 +255,38 @@ def test_huge_counters_do_not_break_the_status(broker: BrokerHarness, worker: Fa
     newer.ask(Progress(tokens=COUNT_MAX))
     assert info_of(broker, "us-1").tokens == COUNT_MAX
     assert broker.router.state.membership.tokens_produced == COUNT_MAX
+
+
+def training_at(speeds):
+    """Return the membership after ten seconds in which each learner took this many steps per second."""
+    membership = Membership(SqliteIndex(IN_MEMORY), lease_seconds=30, num_shards=1, now=0)
+    for number, speed in enumerate(speeds):
+        membership.join(f"l{number}", "aa" * 8, "us", 0, 0)
+        for now in (0, 10):
+            membership.progress(f"l{number}", Progress(steps=speed * now, tokens=speed * now), now)
+    return membership
+
+
+@pytest.mark.parametrize(
+    ("speeds", "expected"),
+    [([19, 20, 20, 21], 4), ([20, *[1] * 7], 1.8), ([20, 20, 0], 2), ([0, 0, 0], 3)],
+    ids=["about equal", "seven slow", "one idle", "before the first steps"],
+)
+def test_step_scaling_counts_learners_by_their_work(speeds, expected):
+    assert training_at(speeds).scaling.num_learners == expected
+
+
+def test_step_scaling_counts_no_stalled_draining_or_rejected_learner():
+    membership = training_at([20] * 5)
+    membership.mark_stalled(["l0"])
+    membership.progress("l1", Progress(is_draining=True), 10)
+    membership.work.report("l2", Progress())
+    membership.work.reject("l2", 0)
+    assert membership.scaling.num_learners == 2
+
+
+def test_the_peak_rate_never_falls_and_outlives_the_broker(broker, worker):
+    for rate in (1e-4, 3e-3, 3e-4):
+        worker.ask(Progress(peak_rate=rate))
+    broker.restart()
+    assert broker.router.state.membership.scaling.peak_rate == 3e-3
