@@ -3,8 +3,9 @@
     .venv/bin/python -P benchmarks/scale/defaults.py [--shrink N]
 
 A real broker and a real outer serve two learners with synthetic, padded steps, over links with a round trip of 80 ms.
-The second learner joins late, and the outer is killed at the end. The plan gets this machine's rates, and the numbers
-of versions that were really caught up on. The full size needs about 20 GiB of memory.
+The second learner joins late. Then the outer is killed, and its successor is stopped in order. The outer is pinned to
+half of the cores, since the other processes need the rest. The plan gets this machine's rates, and the numbers of
+versions that were really caught up on. It needs Linux, and about 20 GiB of memory at the full size.
 
 Exits with 0 if every prediction is within a factor of 1.5, otherwise 1.
 """
@@ -13,7 +14,10 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
+import signal
 import statistics
+import subprocess
 import sys
 import tempfile
 import time
@@ -25,8 +29,6 @@ from pathlib import Path
 from typing import Any, Final
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is not an installed package
-
-import subprocess
 
 import torch
 
@@ -91,15 +93,16 @@ class Site:
 class Experiment:
     """The processes of one run. `stack` ends them."""
 
-    def __init__(self, stack: ExitStack, plan: PlanSettings, shrink: int) -> None:
+    def __init__(self, stack: ExitStack, plan: PlanSettings, shrink: int, folder: Path | None) -> None:
         self._stack, self._plan, self._shrink = stack, plan, shrink
-        self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="isles-defaults-")))
+        self._folder = folder or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="isles-defaults-")))
+        self._folder.mkdir(exist_ok=folder is None)
         broker = self._start("broker", "broker", "--store", str(self._folder / "store"), "--port", "0")
         self._address = wait_for_address(self._folder, broker)
         self._network = Network(Address.parse(self._address), SITES)
         self._network.start()
         stack.callback(self._network.close)
-        self._outer = self._start("outer", "outer", "--broker", self._address)
+        self._outer = self._start_outer("outer")
         self._sites: list[Site] = []
 
     def join(self) -> tuple[float, float]:
@@ -130,16 +133,18 @@ class Experiment:
             "version, s": (planning.merge_seconds(self._plan), busy),
         }
 
-    def restart(self) -> tuple[float, float]:
-        """Kill the outer. Return the planned and the measured seconds from its successor's lease to its last state."""
-        self._outer.kill()
+    def restart(self, *, is_orderly: bool) -> tuple[float, float]:
+        """End the outer. Return the planned and the measured seconds from its successor's lease to its last state."""
+        name = "after-stop" if is_orderly else "after-kill"
+        os.kill(self._outer.pid, signal.SIGTERM if is_orderly else signal.SIGKILL)
         self._outer.wait(WAIT_SECONDS)
-        self._outer = self._start("successor", "outer", "--broker", self._address)
-        self._train_until(lambda: len(self._events("successor", "state.recovered")) >= self._plan.num_fragments)
-        lines = self._events("successor", "state.recovered")
+        self._outer = self._start_outer(name)
+        self._train_until(lambda: len(self._events(name, "state.recovered")) >= self._plan.num_fragments)
+        lines = self._events(name, "state.recovered")
         num_versions = statistics.mean(line["num_versions"] for line in lines)
         num_parts = statistics.mean(STATE_PARTS if line["checkpoint"] else 1 for line in lines)
         seconds = _unix(lines[-1]) - min(_unix(line) - line["seconds"] for line in lines)
+        print(f"{name}: loaded {num_parts:.1f} vectors and replayed {num_versions:.1f} versions per fragment")
         return planning.restart_seconds(self._plan, num_versions, num_parts), seconds
 
     def _add_site(self, name: str) -> float:
@@ -161,6 +166,14 @@ class Experiment:
             for site in self._sites:
                 site.step()
             time.sleep(max(0.0, step_end - time.monotonic()))
+
+    def _start_outer(self, name: str) -> ChildProcess:
+        cores = sorted(os.sched_getaffinity(0))
+        os.sched_setaffinity(0, cores[-self._plan.cores_per_outer :])  # the child inherits this thread's cores
+        try:
+            return self._start(name, "outer", "--broker", self._address)
+        finally:
+            os.sched_setaffinity(0, cores)
 
     def _start(self, name: str, *arguments: str) -> ChildProcess:
         log = ["--log-file", str(self._folder / f"{name}.jsonl"), "--log-level", "debug", "--exit-with-parent"]
@@ -200,23 +213,27 @@ def make_plan(shrink: int, step_seconds: float) -> PlanSettings:
         up_gbit=LINK_GBIT,
         down_gbit=LINK_GBIT,
         round_trip_seconds=ROUND_TRIP_SECONDS,
-        cores_per_outer=available_cores(),
+        cores_per_outer=max(1, available_cores() // 2),
     )
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--shrink", type=int, choices=(1, 2, 4, 8, 16), default=1, help="divisor of every dimension")
-    shrink = parser.parse_args().shrink
+    parser.add_argument("--keep", type=Path, help="a new folder in which to keep the store and the logs")
+    arguments = parser.parse_args()
+    shrink = arguments.shrink
     announce()
     plan = make_plan(shrink, step_seconds=4 / shrink)
     print(f"{plan.parameters} parameters in {plan.num_fragments} fragments; rates: {plan.rates}", flush=True)
     with ExitStack() as stack:
-        experiment = Experiment(stack, plan, shrink)
-        rows = {"join, s": experiment.join(), **experiment.train(), "restart, s": experiment.restart()}
-        print(f"{'':<12}{'planned':>10}{'measured':>10}{'ratio':>8}")
+        experiment = Experiment(stack, plan, shrink, arguments.keep)
+        rows = {"join, s": experiment.join(), **experiment.train()}
+        rows["restart after a kill, s"] = experiment.restart(is_orderly=False)
+        rows["restart after a stop, s"] = experiment.restart(is_orderly=True)
+        print(f"{'':<24}{'planned':>10}{'measured':>10}{'ratio':>8}")
         for name, (planned, measured) in rows.items():
-            print(f"{name:<12}{planned:>10.1f}{measured:>10.1f}{measured / planned:>8.2f}", flush=True)
+            print(f"{name:<24}{planned:>10.1f}{measured:>10.1f}{measured / planned:>8.2f}", flush=True)
     return int(any(max(pair) > FACTOR_MAX * min(pair) for pair in rows.values()))
 
 

@@ -31,14 +31,14 @@ def forecast(settings: PlanSettings, progress: float) -> Forecast:
     codec = CODECS[0]
     forecasts = []
     for _ in CODECS:  # enough rounds to reach any of them
-        inputs = _round(settings, progress, codec)
+        inputs = planned_round(settings, progress, codec)
         interval, limit = inputs.interval()
         codec = inputs.codec(interval)
         forecasts.append(Forecast(progress, interval, limit, codec, inputs.bounds()))
     return forecasts[-1]
 
 
-def _round(settings: PlanSettings, progress: float, codec: str) -> RoundInputs:
+def planned_round(settings: PlanSettings, progress: float, codec: str) -> RoundInputs:
     """Describe a round of equal sites. One stands for all, and a step counts as one token."""
     num_steps = max(1, round(settings.days * DAY_SECONDS / settings.step_seconds))
     site = LearnerInfo(learner="site", region="site", incarnation="ab" * 8, is_live=True, last_seen_unix=0.0, steps=1)

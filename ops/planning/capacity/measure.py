@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import statistics
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -28,7 +29,7 @@ VALUES_MAX: Final = 1 << 24
 """Bounds of the timed fragment. The larger one uses the compiled kernels and exceeds most caches."""
 NUM_CONTRIBUTIONS: Final = 8
 REPEATS: Final = 5
-"""The fastest counts, since the first one compiles."""
+"""The median counts. The first one compiles, and the fastest is one that got no fresh memory from the kernel."""
 
 
 class _Fragment:
@@ -42,7 +43,7 @@ class _Fragment:
         self._anchor, noise = np.random.default_rng(0).standard_normal((2, manifest.num_values), np.float32)
         self._live = self._anchor - noise / 1000
         self._state = self._backend.join({"parameters": self._anchor.copy()})
-        self.seconds: dict[str, float] = {}
+        self.seconds: dict[str, list[float]] = {}
 
     def run(self) -> None:
         with self._timing("send"):
@@ -97,7 +98,7 @@ class _Fragment:
         begun = time.process_time()
         yield
         seconds = (time.process_time() - begun) * 1e9 / self._anchor.size
-        self.seconds[name] = min(seconds, self.seconds.get(name, seconds))
+        self.seconds.setdefault(name, []).append(seconds)
 
 
 def measure_rates(fragment_values: int, sync: SyncSettings) -> Rates:
@@ -105,7 +106,7 @@ def measure_rates(fragment_values: int, sync: SyncSettings) -> Rates:
     fragment = _Fragment(min(max(fragment_values, VALUES_MIN), VALUES_MAX), sync)
     for _ in range(REPEATS):
         fragment.run()
-    seconds = fragment.seconds
+    seconds = {name: statistics.median(times) for name, times in fragment.seconds.items()}
     contribution = max(0.0, seconds["merge many"] - seconds["merge one"]) / (NUM_CONTRIBUTIONS - 1)
     return Rates(
         contribution=contribution,

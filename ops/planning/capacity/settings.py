@@ -30,15 +30,15 @@ class Rates(BaseModel):
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
-    contribution: float = 1.3
+    contribution: float = 1.0
     """The outer screens and adds one contribution."""
     version: float = 42.0
     """The outer whitens, steps, encodes and hashes a version."""
-    checkpoint: float = 53.0
+    checkpoint: float = 41.0
     """The outer encodes its state."""
-    learner: float = 8.5
+    learner: float = 8.4
     """A learner encodes a contribution and receives a version."""
-    load: float = 7.0
+    load: float = 10.0
     """A learner or an outer checks and decodes one part of a checkpoint."""
     blocking: float = 1.0
     """Training waits for a snapshot and for applying a version. Assumed: two copies between GPU and host at 8 GB/s."""

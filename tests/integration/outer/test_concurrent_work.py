@@ -5,10 +5,12 @@ from unittest.mock import patch
 
 import pytest
 
+from isles.outer.context import SharedResources
 from isles.outer.merge.compute import with_blob_ref
 from isles.outer.merge.numpy_backend import NumpyBackend, TensorMerge
 from isles.outer.service import Outer, make_hello
 from isles.outer.settings import OuterSettings
+from isles.outer.state.checkpointer import Checkpointer
 from isles.proto.client.connection import Connection
 from isles.proto.codec import dispatch
 from isles.proto.messages import Stored, Upload
@@ -102,3 +104,28 @@ def test_fragments_may_upload_equal_parts_at_the_same_time(cluster):
         outer.ask(Upload(blob=part.blob, checkpoint_of=fragment), replies.append, part.payload)
     cluster.until(lambda: len(replies) == 2)
     assert [type(reply) for reply in replies] == [Stored, Stored]
+
+
+def test_checkpoints_after_a_kill_wait_for_the_queued_recoveries(cluster, learners):
+    contribute_to_both(cluster, learners[0])
+    first, logger, _ = cluster.outer("first")
+    cluster.until(lambda: logger.events().count("round.merged") == 2)
+    cluster.outers.remove(first)
+    num_recovered, begin = [], Checkpointer.begin
+
+    def one_recovery_at_a_time(*arguments):
+        resources = SharedResources(*arguments)
+        resources.recoveries.num_max = 1
+        return resources
+
+    def record(checkpointer, epoch):
+        num_recovered.append(logger.events().count("state.recovered"))
+        begin(checkpointer, epoch)
+
+    with (
+        patch("isles.outer.service.SharedResources", one_recovery_at_a_time),
+        patch.object(Checkpointer, "begin", record),
+    ):
+        _, logger, _ = cluster.outer("successor")
+        cluster.until(lambda: logger.events().count("checkpoint.stored") == 2)
+    assert num_recovered == [2, 2]

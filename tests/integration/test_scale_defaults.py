@@ -1,0 +1,59 @@
+"""The benchmarks of a large default run complete and report. Their times are not judged here."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from isles.ops.planning.capacity.forecast import forecast
+
+ROOT = Path(__file__).resolve().parents[2]
+LONG, SOAK = pytest.mark.long, pytest.mark.soak
+
+
+def output_of(program, *arguments):
+    command = [sys.executable, "-P", ROOT / "benchmarks" / program, *arguments]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert "Traceback" not in result.stderr, result.stderr
+    sys.stdout.write(result.stdout + result.stderr)  # pytest shows the figures with -rP
+    return result.stdout
+
+
+@pytest.mark.parametrize("num_layers", [6, pytest.param(40, marks=SOAK)])
+def test_queues_and_a_cold_merge_do_not_lengthen_the_interval(monkeypatch, num_layers):
+    monkeypatch.syspath_prepend(str(ROOT))
+    from benchmarks.scale.intervals import MODELS, VirtualRun
+
+    run = VirtualRun(MODELS["12 B"]._replace(num_layers=num_layers, step_seconds=num_layers / 5), progress=1.0)
+    run.run()
+    planned = forecast(run.plan, 1.0)
+    assert run.longest_interval == run.interval == planned.interval_steps
+    assert run.inputs.bounds() == pytest.approx(planned.limits, rel=0.3)
+
+
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("shrink", [pytest.param("16", marks=LONG), pytest.param("1", marks=SOAK)])
+def test_a_default_run_replays_after_a_kill_but_not_after_a_stop(shrink):
+    output = output_of("scale/defaults.py", "--shrink", shrink)
+    replayed = dict(re.findall(r"after-(\w+): .* replayed ([\d.]+) versions", output))
+    assert float(replayed["kill"]) > 0
+    assert float(replayed["stop"]) == 0
+    assert "restart after a stop, s" in output
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("shape", [pytest.param("512 128", marks=LONG), pytest.param("14336 5120", marks=SOAK)])
+def test_concurrent_merges_give_the_digest_of_a_serial_one(shape):
+    output = output_of("outer_cores.py", "--shape", *shape.split())  # it compares the digests before it reports
+    assert re.findall(r"^(\w+) +[\d.]+ CPU s", output, re.MULTILINE) == ["version", "checkpoint"]
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    "flags", [pytest.param("--mib 24 --round-trip 0.1", marks=LONG), pytest.param("--mib 600", marks=SOAK)]
+)
+def test_a_payload_crosses_a_long_link_in_both_directions(flags):
+    output = output_of("long_link.py", *flags.split())
+    assert len(re.findall(r"MB per round trip", output)) == 2
