@@ -354,7 +354,8 @@ class VersionInfo(Part):
     @property
     def is_retained(self) -> bool:
         """Whether the store still has the blobs of this version."""
-        return self.update is not None or self.parameters is not None
+        is_merged = self.version > 0 and self.restored_from is None
+        return (self.update if is_merged else self.parameters) is not None
 
     @property
     def interval_steps(self) -> int:

@@ -178,7 +178,10 @@ def _locked(place: Place) -> Iterator[Store]:
         elif RunFolder(store_of(place).parent).is_locked():
             raise StoreLockedError(f"The run in {place} is running. Stop it first, with Ctrl-C or `isles stop`.")
         else:
-            store = stack.enter_context(lock_store(store_of(place)))
+            try:
+                store = stack.enter_context(lock_store(store_of(place)))
+            except StoreLockedError as error:
+                raise StoreLockedError(f"The store {place} is in use. Stop its broker first.") from error
         try:
             yield store
         except sqlite3.Error as error:

@@ -69,6 +69,7 @@ SHORT_HELP: Final = {
         "isles change --broker tcp://127.0.0.1:7700 --tokens 10M",
         "--broker --key --store --tokens --rounds --learning-rate --sync.interval-steps --config --set",
     ),
+    "rollback": ShortHelp("isles rollback runs/demo --to 64"),
     "store": ShortHelp("isles store copy runs/demo backups/demo"),
     "store adopt": ShortHelp("isles store adopt postgresql://isles@new-db/runs"),
     "store copy": ShortHelp("isles store copy runs/demo postgresql://isles@db/runs --blobs s3://runs/demo"),

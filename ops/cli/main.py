@@ -135,10 +135,9 @@ def _print_version(context: click.Context, _option: click.Parameter, is_wanted: 
 @click.option(
     "--version", is_flag=True, is_eager=True, expose_value=False, callback=_print_version, help="Show the version."
 )
+@click.help_option("-h", "--help", hidden=True)
 def isles() -> None:
-    """Train one PyTorch model on islands of compute that may vanish at any moment.
-    Try `isles up` for a demo. Every command has `--help` and `--help-all`.
-    """
+    """Train one PyTorch model on machines that may vanish. Try `isles up`, or `isles COMMAND --help`."""
 
 
 def run(arguments: Sequence[str] | None = None) -> int:

@@ -60,7 +60,7 @@ class Trial:
         result = run([command, str(self.folder), *arguments])
         printed = self.capsys.readouterr()
         assert result == code, printed
-        return printed.err if code else printed.out
+        return printed.out + printed.err if code else printed.out
 
     def points(self):
         return {point["round"]: point for point in json.loads(self.isles("rollback", "--json"))["points"]}
@@ -98,7 +98,7 @@ def test_a_finished_run_returns_to_a_pruned_state_with_its_progress_and_schedule
     with trial.stopped():
         assert "rollback to 4" in trial.isles("history")
         assert trial.isles("replay").count("13..22") == 2
-        assert "rolled back to round 8" in trial.isles("status")
+        assert "rolled back to round 8" in trial.isles("status", code=2)
     assert trial.roll_back(40)["progress"] == 1
     assert trial.status().run_state.is_finished
 
@@ -131,12 +131,12 @@ def test_pending_and_late_work_is_discarded_and_the_audit_knows(trial, tmp_path)
     totals = trial.status().totals
     assert (totals.merged, totals.unused, totals.rejected) == (10, 5, 0)
     lines = [
-        {"ts": "2026-01-01T00:00:00Z", "level": level, "process": "broker", "event": event, **fields}
+        {"level": level, "process": "broker", "event": event, **fields}
         for level, event, fields in cluster.broker_logger.records
     ]
     (log := tmp_path / "log").write_text("".join(json.dumps(line) + "\n" for line in lines))
     with trial.stopped():
-        report = " ".join(trial.isles("check", f"--log={log}").split())
+        report = trial.isles("check", f"--log={log}", "--json")
     assert "1 discarded by a rollback" in report
     assert "no work from before a rollback" in report
 

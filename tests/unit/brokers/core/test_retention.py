@@ -7,6 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from isles.brokers.core import ledger
+from isles.brokers.core.rollback_points import put_points
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import (
     AskHistory,
@@ -208,6 +209,9 @@ def test_versions_are_kept_until_an_old_enough_checkpoint_covers_them(
     advance(7, 9)
     assert kept(broker, 9) == [4, 5, 6, 7, 8, 9], "there is no later checkpoint"
     checkpoint(outer, 6)
+    assert kept(broker, 9) == [6, 7, 8, 9]
+    assert blob_of(parameters(4)).digest in broker.blobs.blobs, "it is a rollback point"
+    put_points(broker.index, [])
     assert kept(broker, 9) == [6, 7, 8, 9]
     assert blob_of(parameters(4)).digest not in broker.blobs.blobs
     assert blob_of(parameters(6)).digest in broker.blobs.blobs
