@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -59,7 +60,7 @@ def assess(view: RunView, status: Status, trends: Trends, losses: LossTrend) -> 
     blockers = list(_missing_processes(view, status))
     problems = [
         *validation,
-        *_silent_learners(view, status),
+        *_silent_learners(view),
         *_learner_problems(view),
         *_data_problems(view),
         *(one for one in alerts if one not in outages),
@@ -176,7 +177,7 @@ def _site_problems(view: RunView) -> Iterator[Finding]:
         yield Finding("validation.not_finite", "warning", text, remedy, names)
 
 
-def _silent_learners(view: RunView, status: Status) -> Iterator[Finding]:
+def _silent_learners(view: RunView) -> Iterator[Finding]:
     silent = {learner.learner: learner.last_seen_seconds for learner in view.learners if learner.state == "silent"}
     if not silent:
         return
@@ -184,8 +185,9 @@ def _silent_learners(view: RunView, status: Status) -> Iterator[Finding]:
     text = f"No heartbeat from {_few(names)} for {seconds_text(min(silent.values()))}."
     earlier = [point.value for point in view.history.learners if point.unix <= since]
     later = [point.value for point in view.history.learners if point.unix > since]
-    num_before = max([*earlier[-1:], *later, sum(info.is_live for info in status.learners)])
-    if sum(region.num_working for region in view.regions) > SHRUNK_FRACTION * num_before:
+    num_working = sum(region.num_working for region in view.regions)
+    num_before = math.ceil(max([*earlier[-1:], *later], default=num_working + len(silent)))  # the points are means
+    if num_working > SHRUNK_FRACTION * num_before:
         yield Finding("learner.silent", "info", text, "The other learners go on.", names, since)
     else:
         remedy = "Check the machine and its link, and restart the worker. Any other learners go on without it."

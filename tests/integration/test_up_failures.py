@@ -9,13 +9,14 @@ from support.wait import WAIT_SECONDS
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(600)]
 
 TASK = """
-import os, sys, time, torch
+import os, sys, threading, time, torch
+from isles.workers.training import watchdog
 
 class Task:
     dataset = torch.arange(100.0).unsqueeze(1)
 
     def __init__(self, settings):
-        self.has_validated = False
+        self.has_validated = self.has_skipped = False
 
     def build_model(self, seed):
         torch.manual_seed(seed)
@@ -23,6 +24,14 @@ class Task:
 
     def loss(self, model, batch):
         if "us-1" in sys.argv:
+            if not self.has_skipped:  # a step that is no progress
+                self.has_skipped = True
+                if not os.path.exists("has-hung"):
+                    watchdog.STEP_SECONDS_MIN = watchdog.STEP_FACTOR = 1
+                return model(batch).mean() * torch.nan
+            if not os.path.exists("has-hung"):
+                os.mkdir("has-hung")
+                threading.Event().wait()
             raise RuntimeError(f"bad shape in process {os.getpid()}")
         while not os.path.exists("may-train"):
             time.sleep(0.05)
@@ -39,13 +48,15 @@ FLAGS = ("--task=failing:Task", "--device=cpu", "--tokens=400", "--set=evaluator
 
 def test_a_run_finishes_without_its_evaluator_and_one_worker(small_run, tmp_path):
     (tmp_path / "failing.py").write_text(TASK)
-    process = small_run.start(*FLAGS, "--workers=us=2")
+    process = small_run.start(*FLAGS, "--workers=us=2", "--batch-size=4")
     small_run.wait_for(process, lambda: small_run.count("up", "child.abandoned") > 0, "the end of us-1")
     (tmp_path / "may-train").touch()
     output, error = process.communicate(timeout=WAIT_SECONDS)
     assert process.returncode == 0, error
     summary = json.loads((small_run.run_dir / "summary.json").read_text())
-    assert (summary["status"], summary["restarts_by_process"]) == ("finished", {"us-1": 2})
+    assert (summary["status"], summary["restarts_by_process"]) == ("finished", {"us-1": 3})
+    [hang] = [event for event in small_run.events("us-1") if event["event"] == "step.hung"]
+    assert "failing.py" in hang["stack"]
     assert (summary["val_loss_first"], summary["val_loss_last"]) == (7.0, None)
     assert (small_run.run_dir / "model.safetensors").exists()
     worker, evaluator = summary["warnings"]

@@ -105,6 +105,23 @@ def test_checkpoint_cannot_start_a_run_on_an_emptied_store(cluster: Any, tmp_pat
     assert not any(one.is_live for one in status.learners)
 
 
+def test_a_failing_checkpoint_is_an_alert_until_one_is_written(cluster, tmp_path, monkeypatch):
+    def fill_disk(*_):
+        raise OSError("No space left on device")
+
+    def alerts():
+        return [alert.text for alert in cluster.status().warnings if alert.name == "checkpoint.failing"]
+
+    monkeypatch.setattr("isles.workers.checkpoint.write_checkpoint", fill_disk)
+    monkeypatch.setattr("isles.workers.session.checkpoint_schedule.TIME_FRACTION_MAX", 1.0)
+    with cluster.make(checkpoint_dir=tmp_path / "checkpoint", checkpoint_seconds=0.01) as toy:
+        toy.train_until(alerts)
+        assert "No space left" in alerts()[0]
+        monkeypatch.undo()
+        toy.train_until(lambda: not alerts())
+        toy.learner.drain(timeout_seconds=0.0)
+
+
 def test_learners_sharing_a_folder_do_not_overwrite_each_other(cluster: Any, tmp_path: Path) -> None:
     log = ListLogger()
     owner, other = cluster.make("us-0", checkpoint_dir=tmp_path), cluster.make("us-1", checkpoint_dir=tmp_path, log=log)

@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from isles.proto.client.connection import Connection
+from isles.proto.errors import NonFiniteError
 from isles.proto.messages import Progress, Shards
 from isles.proto.observability.logs import SilentLogger
 from isles.proto.run_record import Budget
@@ -16,6 +17,7 @@ from isles.workers.data.sampling.sampler import ExampleSampler
 from isles.workers.data.shards import ShardPlan, ShardReader
 from isles.workers.optim.lr_schedule import LearningRateSchedule
 from isles.workers.settings import WorkerSettings
+from isles.workers.sync.non_finite import SKIPPED_MAX
 from isles.workers.training.trainer import Trainer, TrainerRuntime, TrainerSettings
 from support.wait import WAIT_SECONDS, time_limit, until
 
@@ -94,6 +96,42 @@ def test_two_workers_train_each_example_once_per_epoch(make_cluster, size, epoch
         worker.on_batch = lambda worker=worker: worker.seen or both_have_data.wait(WAIT_SECONDS)
     assert count(*workers) == dict.fromkeys(range(size), epochs)
     assert cluster.status().totals.tokens_merged == size * epochs
+    assert cluster.status().totals.examples_missed == 0
+
+
+class BrokenWorker(Worker):
+    bad_steps = range(0)
+
+    def loss(self, model, batch):
+        if self.learner.num_steps in self.bad_steps:
+            return model(torch.ones(1, 4)).mean() * torch.nan
+        return super().loss(model, batch)
+
+
+@pytest.mark.parametrize(("size", "batch_size", "num_good"), [(100, 4, 0), (3000, 25, 3)])
+def test_a_worker_that_stays_nan_fails_and_a_waiting_peer_gets_its_data(make_cluster, size, batch_size, num_good):
+    cluster = make_cluster()
+    broken = BrokenWorker(cluster, "a", size, batch_size=batch_size)
+    broken.bad_steps = range(num_good, 1000)
+    peer = Worker(cluster, "b", size, batch_size=100)
+    peer.learner.flush()
+    with ThreadPoolExecutor(1) as pool:
+        failure = pool.submit(broken.finish)
+        until(lambda: broken.trainer.num_skipped > 20, "the skipped steps")
+        peer.finish()
+        with pytest.raises(NonFiniteError, match="lower the learning rate"):
+            failure.result()
+    assert broken.trainer.num_skipped == SKIPPED_MAX
+    assert sorted(broken.seen + peer.seen) == list(range(size))
+    assert cluster.status().totals.examples_missed == 0
+
+
+def test_the_examples_of_a_burst_of_bad_batches_are_counted(make_cluster):
+    cluster = make_cluster()
+    worker = BrokenWorker(cluster, "a", 100)
+    worker.bad_steps = range(2, 14)
+    worker.finish()
+    assert cluster.status().totals.examples_missed == 48
 
 
 def test_more_workers_than_examples(make_cluster):
@@ -127,6 +165,7 @@ def test_the_lost_work_of_a_dead_worker_is_replaced(make_cluster):
     survivor = count(Worker(cluster, "b", 40))
     assert survivor.keys() | set(dead.seen) == set(range(40))
     assert survivor.total() == 40
+    assert cluster.status().totals.examples_missed in (8, 12)  # it may have returned the shards of its last step
 
 
 def test_a_disconnected_worker_goes_on(make_cluster, monkeypatch):

@@ -11,9 +11,9 @@ from torch.utils.data import ChainDataset, DataLoader
 
 from isles import Budget, Learner
 from isles.integrations import LeasedSampler
-from isles.proto.errors import UsageError
+from isles.proto.errors import NonFiniteError, UsageError
 from isles.workers.data.sampling.sampler import ExampleSampler
-from support.wait import WAIT_SECONDS
+from support.wait import WAIT_SECONDS, until
 
 pytestmark = pytest.mark.filterwarnings("ignore:This (DataLoader will create|process .* is multi-threaded)")
 
@@ -43,6 +43,34 @@ def test_the_order_is_that_of_the_built_in_worker(make_cluster):
     with make_cluster().make(seed=1) as toy:
         built_in = ExampleSampler(5000, 12, list, seed=toy.learner.record.seed, shards=dict.fromkeys(range(3), 0))
         assert Reader(toy, 5000, 12).train(1) == built_in.next_batch()
+
+
+def test_a_loop_that_keeps_applying_nan_fails_and_returns_its_data(make_cluster):
+    cluster = make_cluster()
+    with cluster.make("us-0") as broken:
+        reader = Reader(broken, 3000, 2)
+        for parameter in broken.model.parameters():
+            parameter.grad = parameter.detach() * float("nan")
+
+        def step():
+            broken.optimizer.step()
+            reader.train(1)
+
+        with pytest.raises(NonFiniteError, match="keeps computing"):
+            until(lambda: False, "the failure", between=step)
+    with cluster.make("eu-0") as healthy:
+        assert sorted(Reader(healthy, 3000, 500).train(6)) == list(range(3000))
+
+
+def test_the_examples_of_a_skipped_step_are_counted(make_cluster):
+    cluster = make_cluster()
+    with cluster.make(budget=Budget(tokens=42)) as toy:
+        reader = Reader(toy, 42, 4)
+        for number, batch in enumerate(reader.batches):
+            sum(parameter.sum() for parameter in toy.model.parameters()).backward()
+            toy.optimizer.step()
+            reader.sampler.step(tokens=0 if number == 3 else len(batch))
+    assert cluster.status().totals.examples_missed == 4
 
 
 def test_prefetched_examples_pass_to_the_next_learner(make_cluster):

@@ -1,4 +1,4 @@
-"""Learners that send heartbeats but take no steps."""
+"""Learners that send heartbeats but take no steps, or compute only NaN."""
 
 import pytest
 
@@ -55,6 +55,41 @@ def test_a_long_validation_holds_up_no_round_and_raises_no_alert(broker, worker)
     assert "learner.stalled" not in broker.events()
     send_heartbeats(broker, worker, HUNG, 10)
     assert alerts(worker) == [("learner.stalled", "us-1")]
+
+
+def test_a_nan_learner_counts_in_no_round_or_workload_until_it_recovers(broker, worker):
+    send_heartbeats(broker, worker, HUNG.changed(is_not_finite=True), 10)
+    assert (quorum(broker), alerts(worker)) == (set(), [("learner.not_finite", "us-1")])
+    workload = joined(broker).ask(IDLE).workload
+    assert (workload.tokens_peers, workload.num_training) == (0, 0)
+    send_heartbeats(broker, worker, STEPPED, 0)
+    assert (quorum(broker), alerts(worker)) == ({"us-1"}, [])
+    assert "learner.recovered" in broker.events()
+
+
+def read_shard(client, end):
+    """Read the only shard up to `end`, and return where it began."""
+    first = client.ask(Shards(num_wanted=1, num_shards=1)).shards[0]
+    client.ask(Shards(num_wanted=0, returned={0: end}, num_shards=1))
+    return first
+
+
+def test_data_on_which_a_healthy_learner_fails_too_comes_back_only_once(broker, worker, offered):
+    offered(0)
+    for client in (joined(broker), worker):
+        assert read_shard(client, 9) == 0
+        client.ask(Leave(untrained={0: (0, 9)}))
+    third = broker.client("worker", "third")
+    third.join()
+    assert read_shard(third, 18) == 9
+
+
+def test_data_does_not_come_back_once_its_next_pass_was_read(broker, worker):
+    peer = joined(broker)
+    read_shard(worker, 9)
+    read_shard(peer, 18)
+    worker.ask(Leave(untrained={0: (0, 9)}))
+    assert read_shard(peer, 27) == 18
 
 
 def test_a_flushing_learner_may_idle(broker, worker):

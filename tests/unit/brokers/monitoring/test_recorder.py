@@ -1,6 +1,7 @@
 """The broker's history and timeline, read through the run view."""
 
 import pytest
+from rich.console import Console, Group
 
 from isles.brokers.core.ledger import RUN_RECORD
 from isles.brokers.core.replies import log
@@ -8,6 +9,7 @@ from isles.brokers.monitoring import history, timeline
 from isles.brokers.monitoring.recorder import read_telemetry
 from isles.ops.monitor.stored_run import view_of_index
 from isles.ops.monitor.view_builder import ViewBuilder
+from isles.ops.terminal.status import render
 from isles.proto.messages import (
     AskStatus,
     Committed,
@@ -119,6 +121,21 @@ def test_rates_and_time_left_ignore_the_time_without_a_broker(run, broker, merge
     merge(8)
     merge(9)
     assert findings(run.view()) == ["finished"]
+
+
+def test_spot_churn_is_healthy_and_folded_until_half_of_the_learners_are_lost(run, broker):
+    for number in range(12):
+        spot = broker.client("worker", f"a-{number}")
+        spot.join()
+        run.workers[2:], run.losses[spot.id] = [spot], 2.0
+        assert run.go(4).health.verdict == "healthy"
+    console = Console(width=120, record=True)
+    console.print(Group(*render(run.view())))
+    table, _ = console.export_text().split("not shown: 8 silent")
+    states = [word for word in table.split() if word in ("training", "silent")]
+    assert states[-6:] == ["training"] * 3 + ["silent"] * 3
+    del run.workers[1:]
+    assert findings(run.go(20)) == ["warning", "learner.silent"]
 
 
 def test_a_dead_worker_is_silent_after_two_heartbeats_and_later_gone(run, broker):

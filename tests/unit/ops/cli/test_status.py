@@ -207,15 +207,17 @@ def test_the_factor_of_step_scaling_has_a_line_of_its_own(status):
 
 
 @pytest.mark.parametrize(("width", "height"), [(60, 24), (80, 24), (160, 50)])
-def test_the_live_screen_fits_and_shows_problems_first(crowded, width, height):
+def test_the_live_screen_fits_and_shows_live_learners_first(crowded, width, height):
+    stalled = WarningInfo(name="learner.stalled", subject="us-254", text="It hangs.", since_unix=1)
+    crowded = crowded.changed(warnings=(stalled,))
     console = Console(file=io.StringIO(), width=width, height=height)
     for part in render_screen(view_of(crowded), console):
         console.print(part)
     lines = [" ".join(line.split()) for line in console.file.getvalue().splitlines()]
     assert len(lines) < height
     rows = [line for line in lines if line.startswith("us us-")]
-    assert rows[0].startswith("us us-255 silent 1.25")
-    assert f"not shown: {256 - len(rows)} training" in lines
+    assert rows[0].startswith("us us-254 stalled 1.25")
+    assert f"not shown: {255 - len(rows)} training, 1 silent" in lines
 
 
 def test_the_broker_of_a_run_folder_is_asked_only_while_it_runs(tmp_path: Path) -> None:

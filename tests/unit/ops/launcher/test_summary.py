@@ -120,6 +120,15 @@ def test_few_values_are_all_kept() -> None:
     assert chosen_evenly([1, 2, 3], 3) == [1, 2, 3]
 
 
+@pytest.mark.parametrize("num_missed", [0, 40])
+def test_missed_examples_are_shown_if_there_are_any(status, num_missed):
+    status = status.changed(totals=status.totals.changed(examples_missed=num_missed))
+    summary = summarise(status, LossCurve(), ended="finished", text="", wall_seconds=1, restarts={}, **TRAINED)
+    console = Console(width=200, record=True)
+    console.print(render_summary(summary))
+    assert (f"about {num_missed} examples of an epoch" in console.export_text()) == bool(num_missed)
+
+
 @pytest.mark.parametrize(("tokens", "loss"), [(50.0, None), (99.6, 2.5)])
 def test_after_the_evaluator_failed_only_a_loss_of_the_final_parameters_is_the_last(status, tokens, loss):
     curve = LossCurve.of([report(1, 2.5, 1, 1).model_copy(update={"tokens": tokens})])

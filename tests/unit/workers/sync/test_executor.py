@@ -36,6 +36,7 @@ class OnePayload:
         self.mailbox = Mailbox()
         self.costs = CostMeter([1], shares_cpu=True)
         self.payloads = payloads
+        self.shards = {}
 
     def submit(self, instruction: Any, *, is_urgent: bool = True) -> None:
         if isinstance(instruction, Encode):
