@@ -172,3 +172,49 @@ def test_a_script_ends_the_run_without_hosts_that_never_started():
     run = Run("a", "b", has_script=True)
     run.host("a", "connected")
     assert run.handle(ChildExited("a", 0)) == [Finalize()]
+
+
+def wait_with_status(run, seconds, **is_live):
+    run.wait(seconds, Observed(0.5, 1, run.now, is_live))
+
+
+def test_an_hour_without_a_host_is_no_stall_and_the_timer_runs_again_afterwards():
+    run = training("a")
+    run.host("a", "unreachable", "timeout")
+    wait_with_status(run, 3600, a=False)
+    assert run.policy.awaited_learner == "a host to come back"
+    run.host("a", "connected")
+    wait_with_status(run, 899, a=True)
+    assert (run.policy.status, run.policy.awaited_learner) == (None, "")
+    wait_with_status(run, 1, a=True)
+    assert run.policy.status == "failed"
+
+
+def test_an_empty_host_file_is_awaited_until_the_time_limit():
+    run = Run()
+    run.policy.host_file = "hosts.txt"
+    run.wait(3600)
+    wait_with_status(run, 3600)
+    assert run.policy.awaited_learner == "a new host in hosts.txt"
+    assert run.handle(Interrupted("time limit")) == [Finalize()]
+    assert (run.policy.status, run.policy.text) == ("interrupted", "time limit")
+
+
+def test_invited_workers_are_awaited_after_the_only_own_worker_was_given_up():
+    run = training("a")
+    run.policy.takes_invites = True
+    wait_with_status(run, 1, a=True, spot=True)
+    run.handle(ChildExited("a", 10))
+    wait_with_status(run, 800, spot=True)
+    for _ in range(2):
+        wait_with_status(run, 3600, spot=False)
+        assert run.policy.awaited_learner == "an invited worker"
+        wait_with_status(run, 500, spot=True)
+    assert run.policy.text == "no round was committed for 900 s"
+
+
+def test_a_reachable_worker_that_is_not_live_is_a_stall():
+    run = training("a")
+    run.policy.host_file = "hosts.txt"
+    wait_with_status(run, 900, a=False)
+    assert run.policy.status == "failed"
