@@ -64,8 +64,9 @@ class BatchWatch:
                 if tensor.is_cuda and torch.cuda.is_current_stream_capturing():
                     return
                 values = local(tensor.detach()).flatten()
-                sample = values[:: (len(values) // VALUES_MAX + 1) | 1].cpu()  # an odd stride visits all columns
-                checksum = zlib.crc32(sample.contiguous().view(torch.uint8).numpy().tobytes(), checksum)
+                sample = values[:: (len(values) // VALUES_MAX + 1) | 1]  # an odd stride visits all columns
+                sample = sample.to("cpu", copy=True, memory_format=torch.contiguous_format)
+                checksum = zlib.crc32(sample.view(torch.uint8).numpy().tobytes(), checksum)
             self._checksums.append(checksum)
         if len(self._checksums) == WATCHED_STEPS and len(set(self._checksums)) > 1:
             self.checksum = zlib.crc32(str(self._checksums).encode())
