@@ -49,11 +49,13 @@ def _add_cleanup(optimizer: Optimizer, cleanup: Callable[[], None]) -> Callable[
     """Make `optimizer.step` call `cleanup` even after an error, when torch runs no hook. Return what undoes this."""
     attributes, step = vars(optimizer), optimizer.step
     was_patched = "step" in attributes
+    function = getattr(step, "__func__", step)
+    is_bound = getattr(step, "__self__", None) is optimizer
 
-    @wraps(getattr(step, "__func__", step))  # schedulers look for their mark, and GradScaler reads the signature
-    def guarded(_: Optimizer, /, *args: Any, **kwargs: Any) -> Any:
-        try:
-            return step(*args, **kwargs)
+    @wraps(function)  # schedulers look for their mark, and GradScaler reads the signature
+    def guarded(owner: Optimizer, /, *args: Any, **kwargs: Any) -> Any:
+        try:  # `owner` may be a deep copy
+            return function(owner, *args, **kwargs) if is_bound else step(*args, **kwargs)
         finally:
             cleanup()
 

@@ -1,5 +1,7 @@
 """The factor on the inner learning rate, and that only the optimizer's step sees it."""
 
+import copy
+
 import numpy as np
 import pytest
 import torch
@@ -208,3 +210,16 @@ def test_a_scheduler_sees_the_callers_rate_after_an_error(is_scheduler_first, is
     assert movement(stepped) == pytest.approx(2e-4, rel=1e-3)
     scaler.close()
     assert movement(stepped) == pytest.approx(5e-5, rel=1e-3)
+
+
+def test_a_copy_of_a_wrapper_steps_its_own_parameters():
+    class Holder:
+        def __init__(self, inner):
+            self.inner, self.param_groups = inner, inner.param_groups
+
+        def step(self):
+            self.inner.step()
+
+    holder = Holder(adam(1e-4))
+    scaled([holder])
+    assert movement(copy.deepcopy(holder)) == pytest.approx(1e-4, rel=1e-4)
