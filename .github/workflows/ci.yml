@@ -13,6 +13,22 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
+  check: # reports lint errors and failing unit tests long before `ci` ends
+    runs-on: ubuntu-24.04
+    timeout-minutes: 25
+    container:
+      image: python:3.11-bookworm
+      options: --init --shm-size 2g
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # some tests run the released commits
+          persist-credentials: false
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: make check
+        env:
+          TORCH_SOURCE: https://download.pytorch.org/whl/cpu
+
   ci:
     runs-on: ubuntu-24.04
     timeout-minutes: 75
@@ -31,3 +47,30 @@ jobs:
       - run: .ci/run
         env:
           TORCH_SOURCE: https://download.pytorch.org/whl/cpu
+
+  lowest-torch: # tests/repo/test_lowest_versions.py covers the other lower bounds of pyproject.toml
+    runs-on: ubuntu-24.04
+    timeout-minutes: 25
+    container:
+      image: python:3.11-bookworm
+      options: --init --shm-size 2g
+    env:
+      TORCH_SOURCE: https://download.pytorch.org/whl/cpu
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # some tests run the released commits
+          persist-credentials: false
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - name: Install
+        run: |
+          make setup
+          lowest=$(sed -n 's/^ *"torch>=\(.*\)",$/\1/p' pyproject.toml)
+          .venv/bin/pip install --extra-index-url "$TORCH_SOURCE" "torch==$lowest"
+      - name: Test the learner and the trainer
+        shell: bash
+        run: >-
+          OMP_NUM_THREADS=1 .venv/bin/pytest -n 3
+          tests/unit/workers/tensors/test_{flat,inspection,snapshots,step_scaling}.py
+          tests/unit/workers/test_{checkpoint,learner}.py tests/unit/workers/training/test_trainer.py
+          tests/integration/learner/test_{training,restart}.py
