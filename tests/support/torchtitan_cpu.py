@@ -1,0 +1,110 @@
+"""Run torchtitan on a CPU: `python torchtitan_cpu.py MODULE ARGUMENTS...`, in a folder with `data` and `tokenizer`.
+
+Each rank appends its steps to `steps/WORKER-RANK.jsonl`. `SIGNAL_AT=WORKER,STEP,SIGNAL` signals a last rank, once.
+"""
+
+import json
+import os
+import runpy
+import signal
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import MagicMock
+
+import torch
+from torch import distributed
+
+WORKER = os.environ.get("ISLES_WORKER__ID", "alone")
+IS_OLD_TORCH = not hasattr(distributed, "set_timeout")
+
+
+def work_around_missing_gpu():
+    sys.modules["torchtitan.distributed.minimal_async_ep.kernels"] = MagicMock()  # imports Triton
+    from torchtitan.tools import utils
+
+    utils.device_type, utils.get_local_device = "cpu", lambda: torch.device("cpu")
+    utils.device_module = MagicMock(
+        current_device=lambda: 0,
+        get_device_name=lambda _: "CPU",
+        get_device_properties=lambda _: SimpleNamespace(total_memory=1 << 30),
+        memory_stats=lambda _: {},
+    )
+    from torchtitan.models import llama3
+    from torchtitan.models.common.attention import ScaledDotProductAttention
+
+    llama3.get_attention_config = lambda _: ScaledDotProductAttention.Config()  # FlexAttention has no CPU backward
+
+
+def work_around_torch_2_13():
+    """Add the two interfaces of later torch releases that torchtitan 0.3.0 calls."""
+    from torch.distributed.pipelining.schedules import PipelineScheduleMulti
+
+    distributed.set_timeout = distributed.distributed_c10d._set_pg_timeout
+    step = PipelineScheduleMulti.step
+
+    def step_on_microbatches(schedule, arg_mbs, kwarg_mbs, target_mbs, **options):
+        schedule._split_inputs = lambda *_: (arg_mbs, kwarg_mbs)
+        return step(schedule, target=target_mbs and torch.cat(target_mbs), **options)
+
+    PipelineScheduleMulti.step = step_on_microbatches
+
+
+def tiny():
+    """Return the debug Llama's job with four layers of width 32, on streamed files."""
+    from datasets import load_dataset
+    from torchtitan.components.optimizer import default_adamw
+    from torchtitan.hf_datasets.text_datasets import DATASETS, DatasetConfig
+    from torchtitan.models import llama3
+    from torchtitan.models.llama3.config_registry import llama3_debugmodel
+
+    for name, split in (("stream", "train"), ("held_out", "validation")):
+        rows = load_dataset("./data", split=split, streaming=True)
+        DATASETS[name] = DatasetConfig("data", lambda _, rows=rows: rows, lambda row: row["text"])
+    config = llama3_debugmodel()
+    model = config.model_spec.model
+    model.dim = model.tok_embeddings.embedding_dim = model.norm.normalized_shape = model.lm_head.in_features = 32
+    model.vocab_size = model.tok_embeddings.num_embeddings = model.lm_head.out_features = 128
+    config.loss.loss_fn.global_vocab_size, config.loss.num_chunks = 128, 1
+    rope = llama3.ComplexRoPE.Config(dim=16, max_seq_len=64)
+    model.layers = llama3._build_llama3_layers(n_layers=4, dim=32, n_heads=2, hidden_dim=64, rope=rope, attn_backend="")
+    config.hf_assets_path, config.optimizer = "tokenizer", default_adamw(lr=3e-3)
+    config.dataloader.dataset, config.validator.dataloader.dataset = "stream", "held_out"
+    config.training.seq_len, config.training.mixed_precision_param = 32, "float32"
+    config.training.disable_cuda_graphs = config.metrics.disable_color_printing = True
+    config.checkpoint.enable = config.validator.enable = True
+    config.checkpoint.interval, config.validator.freq, config.debug.seed = 50, 100, 1
+    config.activation_checkpoint = None  # for speed
+    if IS_OLD_TORCH:  # its FSDP2 refuses the parameters of the default backend
+        config.parallelism.spmd_backend = "partial_dtensor"
+    return config
+
+
+def record_steps():
+    from torchtitan.trainer import Trainer
+
+    train_step = Trainer.train_step
+
+    def recorded_step(trainer, batches):
+        inputs, rank = [], distributed.get_rank()
+        rate = trainer.optimizers.optimizers[0].param_groups[0]["lr"]
+        train_step(trainer, (inputs.extend(batch[0]["input"].flatten().tolist()) or batch for batch in batches))
+        is_sharded = any(weight.to_local().shape != weight.shape for weight in trainer.model_parts[0].parameters())
+        Path("steps").mkdir(exist_ok=True)
+        with Path("steps", f"{WORKER}-{rank}.jsonl").open("a") as file:
+            step = {"step": trainer.step, "rate": rate, "inputs": inputs, "is_sharded": is_sharded}
+            file.write(json.dumps(step) + "\n")
+        place, _, name = os.environ.get("SIGNAL_AT", "").rpartition(",")
+        if place == f"{WORKER},{trainer.step}" and rank == distributed.get_world_size() - 1 and not Path(name).exists():
+            Path(name).touch()
+            signal.raise_signal(signal.Signals[name])
+
+    Trainer.train_step = recorded_step
+
+
+if __name__ == "__main__":
+    work_around_missing_gpu()
+    if IS_OLD_TORCH:
+        work_around_torch_2_13()
+    record_steps()
+    runpy.run_module(sys.argv.pop(1), run_name="__main__")
