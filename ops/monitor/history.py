@@ -118,11 +118,11 @@ def json_pieces(outline: Mapping[str, Any], versions: Iterable[Iterable[dict[str
         versions: The versions of each of those fragments, in the same order.
     """
     opening = '\n      "versions": ['  # JSON escapes the line breaks in strings, so no text can contain this
-    first, *rests = json.dumps(outline, indent=2).split(opening)
+    first, *rests = json.dumps(outline, indent=2).split(f"{opening}]")  # the versions of a rollback are not empty
     yield first
     for described, rest in zip(versions, rests, strict=True):
         yield opening
         for index, version in enumerate(described):
             yield (",\n" if index else "\n") + indent(json.dumps(version, indent=2), " " * 8)
-        yield f"\n      {rest}"
+        yield f"\n      ]{rest}"
     yield "\n"

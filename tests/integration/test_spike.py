@@ -38,7 +38,7 @@ def measure(run):
 
 def merged_fraction(run):
     rounds = [event for event in run.events("broker") if event["event"] == "round.committed"]
-    return sum(event["tokens"] for event in rounds if event["fragment"] == 0) / NUM_EXAMPLES
+    return max((event["tokens"] for event in rounds), default=0) / NUM_EXAMPLES
 
 
 def num_joins(run):

@@ -6,10 +6,12 @@ import math
 
 import pytest
 import torch
+from click.testing import CliRunner
 from integration.learner.test_epochs import Worker, count, flush_until
 
 from isles import Budget
 from isles.ops.admin.rollback import roll_back_run
+from isles.ops.cli import history
 from isles.proto.observability.logs import ListLogger, SilentLogger
 from isles.proto.runtime.clock import SystemClock
 from isles.workers.settings import EvaluatorSettings
@@ -40,6 +42,9 @@ def test_a_live_learner_follows_a_rollback_of_a_finished_run(make_cluster, sync)
         toy.train_until(lambda: learner.budget_reached)
         assert learner.load_final_weights()
     assert cluster.status().totals.tokens_merged == 200
+    cluster.close()
+    shown = json.loads(CliRunner().invoke(history.build("history"), [str(cluster.folder), "--json"]).output)
+    assert (len(shown["rollbacks"]), len(shown["fragments"])) == (1, 2)
 
 
 def test_a_frozen_and_a_killed_learner_return_without_the_spike(make_cluster, tmp_path):

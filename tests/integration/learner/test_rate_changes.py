@@ -50,8 +50,9 @@ def test_a_script_is_told_to_change_its_own_rate(cluster):
 
 def test_a_released_worker_never_trains_at_the_old_rate(cluster):
     features = tuple(feature for feature in FEATURES if feature != RATE_CHANGES)
-    hello = Hello(role="worker", id="old", incarnation="ab" * 8, protocol=(3, 3), features=features)
+    hello = Hello(role="worker", id="old", incarnation="ab" * 8)
     old = Connection(hello, cluster.transport.connect(), SystemClock())
+    old.client.hello = hello.changed(protocol_max=(3, 3), features=features)
     with cluster.make(**RUN):
         welcome = old.wait_for_welcome(WAIT_SECONDS, address="memory").welcome
         assert "worker old would keep the old rate" in cluster.ask(ChangeRate(learning_rate=0.1)).text

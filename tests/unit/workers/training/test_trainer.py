@@ -46,6 +46,7 @@ class FakeLearner:
     is_connected = True
 
     def __init__(self, num_steps_max: int = 10, num_unmerged: int = 0) -> None:
+        self.record = record()
         self.has_shards = True
         self.num_unmerged = num_unmerged
         self.num_steps_max = num_steps_max
