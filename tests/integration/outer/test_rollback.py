@@ -228,6 +228,16 @@ def test_a_command_that_is_killed_before_its_last_write_changes_nothing(trial):
     assert trial.roll_back(0)["progress"] == 0
 
 
+def test_the_command_works_without_numpy_as_in_the_brokers_image(trial):
+    trial.train(5)
+    program = "import sys; sys.modules['numpy'] = None; from isles.ops.cli.main import run; sys.exit(run(sys.argv[1:]))"
+    with trial.stopped():
+        command = [sys.executable, "-c", program, "rollback", trial.folder, "--to=0"]
+        done = subprocess.run(command, timeout=WAIT_SECONDS, check=True, capture_output=True, text=True)
+    assert "An undo returns to each fragment's last checkpoint" in done.stderr
+    assert done.stdout.endswith("--to 8\n")
+
+
 @pytest.mark.long
 def test_a_run_in_postgres_and_s3_is_rolled_back_and_forth(trial, postgres, s3, tmp_path):
     trial.train(14)

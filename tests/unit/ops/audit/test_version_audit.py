@@ -63,3 +63,16 @@ def test_a_contribution_to_another_fragment_is_found(number: int) -> None:
     audit.read(0, line(1))
     audit.read(1, [VersionEntry(0, 0, 0), VersionEntry(1, 0, 0, ((name(0, number), 0),))])
     assert audit.merge_faults == [f"{name(0, number)} is in a merge record of fragment 1"]
+
+
+def test_work_from_before_a_rollback_is_found():
+    first, second = (ContributionId(learner, 0, "ab" * 8, 1) for learner in "ab")
+    versions = [
+        VersionEntry(0, 0, 0),
+        VersionEntry(1, 0, 0, is_rollback=True),
+        VersionEntry(2, 1, 1, ((first, 1),), (1,)),
+        VersionEntry(3, 1, 2, ((second, 1),), (0,)),
+    ]
+    audit = VersionAudit(())
+    audit.read(0, versions)
+    assert audit.rollback_faults == ["fragment 0: version 3 has work from before version 1"]
