@@ -135,10 +135,11 @@ class PointKeeper:
             self.wanted = self._lagging(record) if self._num_max else {}
         elif version >= self.wanted.get(fragment, math.inf):
             del self.wanted[fragment]
-        else:
-            return
+        elif not (self._num_max and all(head.parameters for head in self._index.heads())):
+            return  # otherwise the run may have stopped, and its point should be the exact model
         if not self.wanted and ((before := stored_points(self._index)) or self._num_max):
-            points = with_point(before, newest_point(self._index, record, self._damaged))
+            new = newest_point(self._index, record, self._damaged)
+            points = with_point([point for point in before if point.checkpoints[0] != new.checkpoints[0]], new)
             bytes_max = SPACE_SHARE * (self._free_bytes(disk_free_bytes) + _num_bytes(before))
             put_points(self._index, thinned(points, record, self._num_max, bytes_max))
 

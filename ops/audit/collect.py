@@ -280,7 +280,7 @@ def _commit(line: Line) -> list[tuple[int, int, int]]:
     return [(int(line["fragment"]), int(line["version"]), int(line["epoch"]))]
 
 
-def _readable(line: Line, read: Callable[[Line], list[_Entry]]) -> list[_Entry]:
+def _readable(line: Line, read: Callable[[Line], Sequence[_Entry]]) -> Sequence[_Entry]:
     """Apply `read` to a line, or skip a malformed one. Skipping is safe: missing lines prove nothing."""
     try:
         return read(line)

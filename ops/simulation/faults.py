@@ -45,7 +45,7 @@ FAULTS_MAX: Final = 28
 GAP_SECONDS: Final = 3.0
 """Mean time between faults when versions are committed slowly."""
 ROLLBACK: Final[ProcessFault] = "rollback"
-WEIGHTS: Final = {"blackout": 0.2, ROLLBACK: 2.0}
+WEIGHTS: Final[dict[Kind, float]] = {"blackout": 0.2, ROLLBACK: 2.0}
 """Sampling weights other than 1. A blackout kills all processes, and it takes several rollbacks to undo one."""
 POISON_CHANCE: Final = 0.004
 """Probability that an outer rejects a given data item."""

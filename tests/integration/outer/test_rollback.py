@@ -150,6 +150,14 @@ def test_fragments_that_checkpoint_at_other_times_join_the_point_and_then_stay_a
     assert sum(event == "version.checkpointed" for _, event, _ in trial.cluster.broker_logger.records) <= 7
 
 
+def test_the_point_of_an_orderly_stop_is_the_exact_model(trial):
+    trial.train(5)
+    for driver in trial.cluster.outers[0]._drivers:
+        driver.stop()
+        trial.cluster.run(1)
+    assert [point["versions"] for point in trial.points().values()] == [[0, 0], [4, 4], [5, 5]]
+
+
 def test_the_alert_names_the_command_and_ends_with_the_rollback(trial):
     evaluator = trial.cluster.client("evaluator", "evaluator", "cd" * 8)
     for version, loss in ((4, 2.0), (8, 9.0)):
