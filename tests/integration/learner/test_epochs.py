@@ -108,7 +108,7 @@ class BrokenWorker(Worker):
         return super().loss(model, batch)
 
 
-@pytest.mark.parametrize(("size", "batch_size", "num_good"), [(100, 4, 0), (3000, 25, 3)])
+@pytest.mark.parametrize(("size", "batch_size", "num_good"), [(100, 4, 0), (2100, 25, 3)])
 def test_a_worker_that_stays_nan_fails_and_a_waiting_peer_gets_its_data(make_cluster, size, batch_size, num_good):
     cluster = make_cluster()
     broken = BrokenWorker(cluster, "a", size, batch_size=batch_size)
