@@ -1203,6 +1203,8 @@ class Checkpoint(Message):
     parameters: BlobRef
     momentum: BlobRef | None = None
     remainder: BlobRef | None = None
+    is_early: bool = False
+    """It was not due yet, as at a stop. The rollback point that it begins displaces no other."""
 
 
 # ------------------------------------------------------------------------------------------- data shards and reporting

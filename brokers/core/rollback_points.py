@@ -17,7 +17,7 @@ from isles.brokers.core.retention import newest_checkpoint, state_blobs
 from isles.brokers.store.index import Index
 from isles.brokers.store.sql.encoding import decode, encode
 from isles.proto.local_tensors import LOCAL_TENSORS
-from isles.proto.messages import BlobRef, Part, VersionInfo
+from isles.proto.messages import BlobRef, Checkpoint, Part, VersionInfo
 from isles.proto.run_record import RunRecord
 
 POINTS: Final = "rollback_points"
@@ -121,27 +121,35 @@ class PointKeeper:
     def __init__(self, index: Index, settings: RoutingSettings, damaged: AbstractSet[str]) -> None:
         self.wanted: dict[int, int] = {}
         """Fragment -> the oldest version whose checkpoint would do, for the fragments that the point lacks."""
+        self._is_early = False
         self._index = index
         self._settings = settings
         self._damaged = damaged
         default = int(index.value(DEFAULT_NUM_POINTS) or 0) if index.head_version(0) is not None else NUM_POINTS
         self._num_max = default if settings.rollback_points is None else settings.rollback_points
 
-    def add_checkpoint(self, record: RunRecord, fragment: int, version: int, disk_free_bytes: int) -> None:
+    def add_checkpoint(self, record: RunRecord, checkpoint: Checkpoint, disk_free_bytes: int) -> None:
         """Follow a new checkpoint, and store the point if that completes it."""
         if LOCAL_TENSORS in record.needed_features:
             return
+        if (fragment := checkpoint.fragment) == 0:
+            self._is_early = checkpoint.is_early
         if fragment == 0 and not self.wanted:
             self.wanted = self._lagging(record) if self._num_max else {}
-        elif version >= self.wanted.get(fragment, math.inf):
+        elif checkpoint.version >= self.wanted.get(fragment, math.inf):
             del self.wanted[fragment]
         elif not (self._num_max and all(head.parameters for head in self._index.heads())):
             return  # otherwise the run may have stopped, and its point should be the exact model
         if not self.wanted and ((before := stored_points(self._index)) or self._num_max):
             new = newest_point(self._index, record, self._damaged)
-            points = with_point([point for point in before if point.checkpoints[0] != new.checkpoints[0]], new)
+            points = [point for point in before if point.checkpoints[0] != new.checkpoints[0]]
             bytes_max = SPACE_SHARE * (self._free_bytes(disk_free_bytes) + _num_bytes(before))
-            put_points(self._index, thinned(points, record, self._num_max, bytes_max))
+            bytes_max += _num_bytes([new])  # the store holds the newest checkpoints anyway
+            if self._is_early and self._num_max:  # stopping the run must not delete the point that the operator chose
+                points = with_point(thinned(points, record, self._num_max, bytes_max), new)
+            else:
+                points = thinned(with_point(points, new), record, self._num_max, bytes_max)
+            put_points(self._index, points)
 
     def make_room(self, record: RunRecord) -> list[Log]:
         """Give up a point for a full store, which would otherwise never reach its next checkpoint."""

@@ -303,7 +303,8 @@ class Router:
             if state.uploads.lacks_space:
                 state.uploads.lacks_space = False
                 self.prune(VERSIONS_KEPT_MIN)
-                if state.record is not None and not any(was_used for _, was_used in state.index.unused_blobs()):
+                has_pruned = any(was_used for _, was_used in state.index.unused_blobs())
+                if state.record is not None and not has_pruned and not state.uploads.is_only_cache_full:
                     instructions += state.points.make_room(state.record)
             instructions += self._sweep()
             instructions += self._poll_alerts(event)

@@ -83,6 +83,8 @@ class Uploads:
     disk_free_bytes: int = 2**53
     lacks_space: bool = False
     """Set when an upload is deferred because the store is full. The router clears it when it prunes."""
+    is_only_cache_full: bool = False
+    """Whether the last such upload lacked space on the disk of an object store's cache, which holds no history."""
     size: ModelSize | None = None
     """The size of the run's model, once it is known."""
     bytes_received: int = 0
@@ -157,7 +159,7 @@ class Uploads:
         is_outer = owner.role == "outer"
         if self.disk_free_bytes - promised - blob.size_bytes < settings.disk_free_bytes_min // (2 if is_outer else 1):
             reason = f"the broker's disk has {self.disk_free_bytes} bytes left (disk_free_bytes_min)"
-            return self._defer_until_space(reason)
+            return self._defer_until_space(reason, is_cache=settings.has_object_store)
         if settings.stored_bytes_max is None:
             return None
         share = 1 if is_outer else 1 - OUTER_RESERVE_FRACTION
@@ -165,8 +167,8 @@ class Uploads:
             return self._defer_until_space(f"the store holds {stored} bytes (stored_bytes_max)")
         return None
 
-    def _defer_until_space(self, reason: str) -> RetryAfter:
-        self.lacks_space = True
+    def _defer_until_space(self, reason: str, *, is_cache: bool = False) -> RetryAfter:
+        self.lacks_space, self.is_only_cache_full = True, is_cache
         return RetryAfter(seconds=DISK_FULL_RETRY_SECONDS, reason=reason)
 
     def _num_of_key(self, key_name: str) -> int:

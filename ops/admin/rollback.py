@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import sqlite3
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from isles.brokers.core import ledger, retention
 from isles.brokers.core.rollback import mean_tokens, roll_back
 from isles.brokers.core.rollback_points import Point, all_points, newest_point
 from isles.brokers.monitoring.recorder import read_telemetry
+from isles.brokers.monitoring.site_reports import SiteReports
 from isles.brokers.monitoring.status import REPORTS_BYTES_MAX, REPORTS_MAX, measure_progress
 from isles.brokers.store.blobs import DiskFullError, MissingBlobError
 from isles.brokers.store.index import Index
@@ -24,8 +26,18 @@ from isles.ops.run_dir import RunFolder
 from isles.proto.errors import PayloadError, RemoteDataError, StoreError, StoreLockedError, UsageError
 from isles.proto.local_tensors import LOCAL_TENSORS
 from isles.proto.messages import LOSS_METRIC
+from isles.proto.observability.site_mean import site_weights, weighted_means
 from isles.proto.observability.validation import LOSS_NAME, NOT_FINITE_NAME
+from isles.proto.quantities import bytes_text
 from isles.proto.run_record import ROLLBACKS_MAX, RunRecord
+
+EVALUATOR: Final = ""
+"""The site name in an evaluator's reports."""
+SLOW_BYTES: Final = 10**9
+"""Size of a point from which the command says why it takes time."""
+
+Validations = dict[str, dict[int, float | None]]
+"""Site -> round -> its validation loss, or None if that was not finite."""
 
 
 @dataclass(frozen=True)
@@ -38,7 +50,10 @@ class PointSummary:
     train_loss: float | None
     validation_loss: float | None
     validation_round: int | None
-    """The validated round closest to this point. With no `validation_loss`, that loss was not finite."""
+    """The validated round closest to this point. With no `validation_loss`, that loss was not finite.
+
+    A mean over sites takes each site's closest round, and this is the furthest of those.
+    """
     is_undone: bool
     versions: list[int]
 
@@ -58,13 +73,14 @@ def list_points(place: Place) -> PointList:
         totals, progress = measure_progress(index, record, index.heads(), 0)
         samples = [sample for sample in read_telemetry(index).samples if LOSS_METRIC in sample.metrics]
         trained = {sample.rounds: sample.metrics[LOSS_METRIC] for sample in reversed(samples)}
-        validated = dict(_validations(index, record))
-        points = [_summarise(record, point, trained, validated) for point in all_points(index, record)]
+        validated = _validations(index, record)
+        weights = {EVALUATOR: 1.0} if EVALUATOR in validated else site_weights(SiteReports(index).stored_table())
+        points = [_summarise(record, point, trained, validated, weights) for point in all_points(index, record)]
     return PointList(record.run, totals.rounds_committed, progress, points)
 
 
 def _summarise(
-    record: RunRecord, point: Point, trained: dict[int, float], validated: dict[int, float | None]
+    record: RunRecord, point: Point, trained: dict[int, float], validated: Validations, weights: dict[str, float]
 ) -> PointSummary:
     def closest(rounds: list[int]) -> int | None:
         """Pick among the rounds that no rollback separates from the point."""
@@ -72,26 +88,33 @@ def _summarise(
             rounds = [number for number in rounds if (number < rollback.at_round) == (point.round < rollback.at_round)]
         return min(rounds, key=lambda number: abs(number - point.round), default=None)
 
-    train_round, validation_round = closest(list(trained)), closest(list(validated))
+    train_round = closest(list(trained))
+    chosen = {site: number for site in weights if (number := closest(list(validated.get(site, ())))) is not None}
+    losses = {site: {LOSS_METRIC: validated[site][number]} for site, number in chosen.items()}
     return PointSummary(
         round=point.round,
         unix=max(info.committed_unix for info in point.checkpoints),
         progress=record.progress(tokens_merged=mean_tokens(record, point.checkpoints), rounds_committed=point.round),
         train_loss=None if train_round is None or not point.round else trained[train_round],
-        validation_loss=None if validation_round is None else validated[validation_round],
-        validation_round=validation_round,
+        validation_loss=weighted_means(losses, weights).get(LOSS_METRIC),
+        validation_round=max(chosen.values(), key=lambda number: abs(number - point.round), default=None),
         is_undone=record.is_undone(point.round),
         versions=[info.version for info in point.checkpoints],
     )
 
 
-def _validations(index: Index, record: RunRecord) -> Iterator[tuple[int, float | None]]:
+def _validations(index: Index, record: RunRecord) -> Validations:
+    found: Validations = defaultdict(dict)
     after = 0
     while reports := index.reports(after, REPORTS_MAX, REPORTS_BYTES_MAX):
         after = reports[-1].seq
         for report in reports:
+            number = record.round_of(report.versions)
             if report.name in (LOSS_NAME, NOT_FINITE_NAME):
-                yield record.round_of(report.versions), report.value if report.name == LOSS_NAME else None
+                found[EVALUATOR][number] = report.value if report.name == LOSS_NAME else None
+            elif report.site and LOSS_METRIC in report.metrics:
+                found[report.site][number] = report.metrics[LOSS_METRIC]
+    return found
 
 
 def roll_back_run(place: Place, to_round: int, notify: Callable[[str], None]) -> int | None:
@@ -106,7 +129,7 @@ def roll_back_run(place: Place, to_round: int, notify: Callable[[str], None]) ->
             return None
         if len(record.rollbacks) == ROLLBACKS_MAX:
             raise UsageError(f"The run {record.run} has reached the limit of {ROLLBACKS_MAX} rollbacks. Start another.")
-        point = _intact_point(store, record, to_round)
+        point = _intact_point(store, record, to_round, notify)
         try:
             _checkpoint_heads(store, place, record, notify)
         except (ImportError, RemoteDataError, DiskFullError) as error:
@@ -129,11 +152,13 @@ def _read_record(index: Index, place: Place) -> RunRecord:
     return record
 
 
-def _intact_point(store: Store, record: RunRecord, to_round: int) -> Point:
+def _intact_point(store: Store, record: RunRecord, to_round: int, notify: Callable[[str], None]) -> Point:
     points = {point.round: point for point in all_points(store.index, record)}
     if to_round not in points:
         choices = ", ".join(map(str, points))
         raise UsageError(f"The run {record.run} has no rollback point at round {to_round}. Choose from {choices}.")
+    if (num_bytes := sum(blob.size_bytes for blob in points[to_round].blobs)) >= SLOW_BYTES:
+        notify(f"Reading {bytes_text(num_bytes)} to verify the point at round {to_round}.")
     try:
         for blob in points[to_round].blobs:
             store.blobs.read(blob, 0, 1)  # verifies the whole blob

@@ -29,6 +29,7 @@ class _Attempt:
         self.release: Release = lambda: None
         """Releases the permit, if one is held."""
         self.version = 0
+        self.is_early = False
         self.slot: Slot | None = None
         self.blobs: dict[str, BlobRef] = {}
         self.began_at = 0.0
@@ -132,6 +133,7 @@ class Checkpointer:
                 self._attempt = None
             return
         attempt.release, attempt.version = release, held.point.version
+        attempt.is_early = not self.is_due
         attempt.slot, attempt.began_at = self._resources.states.share(held.slot), self._context.now()
         attempt.began_at_shared = self._resources.checkpoints.shared_seconds()
         self._store_next(attempt, list(PARTS))
@@ -174,6 +176,7 @@ class Checkpointer:
             parameters=attempt.blobs["parameters"],
             momentum=attempt.blobs.get("momentum"),
             remainder=attempt.blobs.get("remainder"),
+            is_early=attempt.is_early,
         )
         self._context.ask(message, partial(self._handle_done, attempt))
 

@@ -74,7 +74,6 @@ class LossTrend:
                 "Go back with `isles rollback` and lower the learning rate (`isles change --learning-rate`), or check "
                 "the validation data and the precision."
             )
-            remedy += " `isles rollback` returns to earlier weights."
             return Problem("validation.not_finite", "The validation loss is NaN or infinite.", remedy)
         if self.first is None or self.best is None or self.newest is None:
             return None

@@ -24,6 +24,7 @@ from isles.workers.training.saving import save_folder, save_tensors
 SAVE_PREFIX: Final = "tokens-"
 """Intermediate models are named after their merged tokens."""
 BEST_FOLDER: Final = "best"
+UNDONE_PREFIX: Final = "best-undone-"
 BEST_FILE: Final = "validation.json"
 """In that folder: the model's run, loss and tokens. A restarted evaluator replaces the model only with a better one."""
 
@@ -98,18 +99,23 @@ class KeptModels:
         return True
 
     def recall_best(self, record: RunRecord) -> None:
-        """Adopt the best model that was kept of this run, or set it aside if a rollback in `record` has undone it."""
-        folder = self._settings.save_dir / BEST_FOLDER
+        """Adopt the best model that was kept of this run. A rollback sets it aside, and its undo brings it back."""
+        best = self._settings.save_dir / BEST_FOLDER
         self._best_loss, self._best_site_losses = math.inf, {}
-        with suppress(OSError, ValueError, KeyError, TypeError):
-            values = json.loads((folder / BEST_FILE).read_bytes())
-            if values["run"] != record.run:
-                return
-            if record.is_undone(rounds := int(values.get("round", 1))):  # before 0.5.0, only round 0 was a point
-                folder.rename(folder.with_name(f"{BEST_FOLDER}-undone-{rounds}"))
-            else:
-                self._best_loss = float(values["validation_loss"])
-                self._best_site_losses = {site: float(loss) for site, loss in dict(values["site_losses"]).items()}
+        for folder in (best, *sorted(best.parent.glob(f"{UNDONE_PREFIX}*"))):
+            with suppress(OSError, ValueError, KeyError, TypeError):
+                values = json.loads((folder / BEST_FILE).read_bytes())
+                if values["run"] != record.run:
+                    continue
+                if record.is_undone(_round_of(folder)):
+                    _set_aside(folder)
+                elif (loss := float(values["validation_loss"])) < self._best_loss:
+                    if folder != best and best.exists():
+                        _set_aside(best)
+                    if folder != best:
+                        folder.rename(best)
+                    self._best_loss = loss
+                    self._best_site_losses = {site: float(loss) for site, loss in dict(values["site_losses"]).items()}
 
     def _write(self, parameters: GlobalParameters, folder: Path) -> bool:
         try:
@@ -122,3 +128,12 @@ class KeptModels:
             return False
         self._logger.info("model.saved", path=str(folder), tokens=int(parameters.tokens))
         return True
+
+
+def _round_of(folder: Path) -> int:
+    """Return the round of a best model. Before 0.5.0 it was not recorded, and only round 0 was a rollback point."""
+    return int(json.loads((folder / BEST_FILE).read_bytes()).get("round", 1))
+
+
+def _set_aside(folder: Path) -> None:
+    folder.rename(folder.with_name(f"{UNDONE_PREFIX}{_round_of(folder)}"))

@@ -125,7 +125,10 @@ def test_a_live_evaluator_sets_an_undone_best_model_aside(make_cluster, tmp_path
     evaluator.poll()
     undo = roll_back(cluster)
     evaluator.finish()
-    connection.close()
     kept = {path.parent.name: json.loads(path.read_text()) for path in tmp_path.glob("*/validation.json")}
     assert {name: best["validation_loss"] for name, best in kept.items()} == {"best": 3, f"best-undone-{undo}": 1}
     assert "validation.rising" not in log.events()
+    roll_back(cluster, undo)
+    evaluator.poll()
+    connection.close()
+    assert json.loads((tmp_path / "best/validation.json").read_text())["validation_loss"] == 1

@@ -5,6 +5,7 @@ import shutil
 
 import pytest
 import torch
+from integration.learner.test_after_rollback import roll_back
 from torch import nn
 
 from isles import Budget, Learner, SyncSettings
@@ -179,6 +180,17 @@ def test_each_step_is_in_the_ledger_before_it_changes_the_model(site, tmp_path):
     leave(north, 90)
     assert all(step <= count <= 1.05 * step for step, count in enumerate(recorded, 1))
     assert history(tmp_path) == [(NOISE, SAMPLE_RATE, 90)]
+
+
+def test_a_rollback_returns_no_spent_budget(site, cluster, tmp_path):
+    leave(site(epsilon=epsilon_for(13)), 9)
+    roll_back(cluster)
+    with pytest.raises(RefusedError, match="lacks the 9 noisy steps"):
+        site(folder=tmp_path / "without-ledger")
+    assert len(leave(site(epsilon=epsilon_for(13)), 100).batches) == 4
+    assert history(tmp_path) == [(NOISE, SAMPLE_RATE, 13)]
+    roll_back(cluster)
+    assert cluster.status().run_state.is_privacy_spent
 
 
 def test_no_step_is_taken_if_the_ledger_cannot_be_written(site, tmp_path):

@@ -10,13 +10,15 @@ from contextlib import contextmanager
 import pytest
 
 from isles.brokers.core import ledger
-from isles.brokers.core.rollback_points import DEFAULT_NUM_POINTS, stored_points
+from isles.brokers.core.rollback_points import DEFAULT_NUM_POINTS, PointKeeper, stored_points
 from isles.brokers.handlers.join import _hello_fault
+from isles.brokers.monitoring.site_reports import SiteReports
+from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.store import Store
 from isles.ops.cli.main import run
 from isles.ops.monitor.stored_run import view_of_index
 from isles.proto.errors import StoreError, StoreLockedError
-from isles.proto.messages import ROLLBACK_REASON, AskStatus, Done, Hello, Report, Status
+from isles.proto.messages import ROLLBACK_REASON, AskStatus, Done, Hello, Report, ReportInfo, SiteInfo, Status
 from isles.proto.run_record import FEATURES, ROLLBACK, Budget, SyncSettings
 from support.wait import WAIT_SECONDS
 
@@ -156,6 +158,46 @@ def test_the_point_of_an_orderly_stop_is_the_exact_model(trial):
         driver.stop()
         trial.cluster.run(1)
     assert [point["versions"] for point in trial.points().values()] == [[0, 0], [4, 4], [5, 5]]
+
+
+def test_stopping_the_run_deletes_no_listed_point(trial):
+    trial.cluster.broker_settings = {"rollback_points": 2}
+    trial.cluster.restart_broker()
+    trial.train(10)
+    assert list(trial.points()) == [0, 8, 16]
+    for driver in trial.cluster.outers[0]._drivers:
+        driver.stop()
+        trial.cluster.run(1)
+    assert list(trial.points()) == [0, 8, 16, 20]
+
+
+def test_space_for_one_point_keeps_one_besides_the_newest_checkpoints(trial, monkeypatch):
+    trial.train(4)
+    point_bytes = sum(blob.size_bytes for blob in stored_points(trial.index)[0].blobs)
+    monkeypatch.setattr(PointKeeper, "_free_bytes", lambda *_: 4 * point_bytes)
+    trial.train(12)
+    assert len(stored_points(trial.index)) == 2
+
+
+def test_a_full_cache_disk_costs_no_point_in_an_object_store(trial, monkeypatch):
+    trial.train(8)
+    monkeypatch.setattr(BrokerSettings, "has_object_store", True)
+    trial.cluster.broker_settings = {"disk_free_bytes_min": 2**60}
+    trial.cluster.restart_broker()
+    with pytest.raises(AssertionError):
+        trial.train(1)
+    assert list(trial.points()) == [0, 8, 16]
+
+
+def test_the_list_shows_the_weighted_loss_of_private_sites(trial):
+    trial.train(8)
+    shares = {"north": 0.75, "south": 0.25}
+    SiteReports(trial.index).save_table(tuple(SiteInfo(site=site, intended_share=shares[site]) for site in shares))
+    for site, version, loss in (("north", 4, 1.0), ("south", 5, 3.0), ("north", 8, None), ("south", 8, None)):
+        fields = {"site": site, "reporter": site, "versions": {0: version, 1: version}, "metrics": {"loss": loss}}
+        trial.index.put_report(ReportInfo(seq=0, name="site_validation", value=0.0, tokens=0.0, unix=0.0, **fields))
+    assert trial.points()[8]["validation_loss"] == 1.5
+    assert "not finite (round 16)" in trial.isles("rollback")
 
 
 def test_the_alert_names_the_command_and_ends_with_the_rollback(trial):
