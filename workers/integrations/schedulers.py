@@ -40,7 +40,7 @@ class DrivenScheduler:
             if isinstance(scheduler, ChainedScheduler)
             else scheduler.last_epoch
         )
-        self._groups = [
+        self._groups: list[dict[str, Any]] = [
             {key: copy.deepcopy(group[key]) for key in SCHEDULED_KEYS if key in group}
             for group in scheduler.optimizer.param_groups
         ]

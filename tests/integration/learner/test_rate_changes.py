@@ -58,6 +58,7 @@ def test_a_released_worker_never_trains_at_the_old_rate(cluster):
         assert "worker old would keep the old rate" in cluster.ask(ChangeRate(learning_rate=0.1)).text
         old.leave_and_wait(welcome.new_session, WAIT_SECONDS)
         assert isinstance(cluster.ask(ChangeRate(learning_rate=0.1)), Done)
+        old.start()
         with pytest.raises(RefusedError, match="rate-changes"):
             old.wait_for_welcome(WAIT_SECONDS, address="memory")
     old.close()
