@@ -111,5 +111,6 @@ REPLACEMENTS = {
 
 def install():
     vars(torch.cuda).update(REPLACEMENTS)
+    torch.accelerator.current_stream = Stream  # torch's own stream cannot wait for the `Event` above
     for module in (torch.cuda.memory, torch.cuda.random):
         vars(module).update({name: value for name, value in REPLACEMENTS.items() if name in vars(module)})

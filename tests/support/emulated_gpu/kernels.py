@@ -19,10 +19,12 @@ plain_resize = torch.UntypedStorage.resize_
 
 
 def install():
+    torch.serialization.register_package(0, lambda storage: None, _load_storage)
     with _without_stderr():  # torch warns that the collectives are replaced
         for operator in torch._C._dispatch_get_all_op_names():
             _register(operator)
     operators.impl("mm.dtype", _multiply_into, "CUDA")
+    operators.impl("addmm.dtype_out", _add_product_into, "CUDA")
     torch.nn.functional.scaled_dot_product_attention = _attend
     torch.histc = _histc
     torch.distributed.init_process_group = _init_process_group
@@ -81,8 +83,19 @@ def _multiply_into(left, right, dtype):
         return torch.mm(left.to(dtype), right.to(dtype))
 
 
+def _add_product_into(total, left, right, dtype, *, beta=1, alpha=1, out):
+    return torch.addmm(total, left.to(dtype), right.to(dtype), beta=beta, alpha=alpha, out=out)
+
+
 def _init_process_group(backend=None, *arguments, device_id=None, **options):
-    return plain_init_process_group("gloo" if backend in (None, "nccl") else backend, *arguments, **options)
+    return plain_init_process_group("gloo" if backend is None or "nccl" in backend else backend, *arguments, **options)
+
+
+def _load_storage(storage, location):
+    """Let `torch.load` restore a GPU's tensors. The CPU build cannot create such a storage directly."""
+    if not location.startswith("cuda"):
+        return None
+    return torch.empty(0, dtype=torch.uint8).set_(storage).to(location).untyped_storage()
 
 
 def _attention_kernel(query, key, value, mask, is_grouped):
