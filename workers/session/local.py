@@ -203,8 +203,8 @@ class LocalSession(LearnerSession):
             text = (
                 f"Step scaling has begun: optimizer.step() uses {scaler.factor:.3g} times your learning rate, because "
                 "the learners' steps are averaged. The factor follows their work. To turn it off, pass "
-                "`--sync.step-scaling false` to `isles up` or `isles change`, or start a new run with "
-                "ISLES_SYNC__STEP_SCALING=false."
+                "--no-sync.step-scaling to `isles up`, or to `isles change` while the run is stopped. A script that "
+                "starts a new run can set ISLES_SYNC__STEP_SCALING=false."
             )
             self._progress_log.info("scaling.started", learner=self.label, factor=scaler.factor, text=text)
 

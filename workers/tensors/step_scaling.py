@@ -47,7 +47,8 @@ def rate_limit(manifest: Manifest) -> float:
 
 def _add_cleanup(optimizer: Optimizer, cleanup: Callable[[], None]) -> Callable[[], None]:
     """Make `optimizer.step` call `cleanup` even after an error, when torch runs no hook. Return what undoes this."""
-    attributes, step = vars(optimizer), optimizer.step
+    attributes = vars(optimizer)
+    step: Callable[..., Any] = optimizer.step
     was_patched = "step" in attributes
     function = getattr(step, "__func__", step)
     is_bound = getattr(step, "__self__", None) is optimizer

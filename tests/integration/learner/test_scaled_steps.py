@@ -36,7 +36,7 @@ def test_the_factor_follows_a_learner_that_joins_and_leaves(cluster, capfd):
         with cluster.make("us-1", **options) as second:
             until(lambda: factor_of(first) == factor_of(second) == 2 and reported(cluster) == {2.0}, "a factor of 2")
         first.train_until(lambda: factor_of(first) == 1 and reported(cluster) == {1.0})
-    assert capfd.readouterr().err.count("--sync.step-scaling false") == 2  # once for each learner
+    assert capfd.readouterr().err.count("--no-sync.step-scaling") == 2  # once for each learner
 
 
 def test_a_learner_that_joins_with_a_lower_rate_keeps_the_runs_peak(cluster):
