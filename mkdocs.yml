@@ -36,6 +36,7 @@ nav:
       - guides/training-loop.md
       - guides/custom-task.md
       - guides/frameworks.md
+      - guides/torchtitan.md
       - guides/trainer-fsdp.md
       - guides/gpus.md
       - guides/models.md
