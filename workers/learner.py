@@ -372,7 +372,8 @@ class Learner:
                 model was wrapped for several ranks after `start`.
             ConfigError: If a checkpoint is due and the optimizer's state cannot be stored.
             NonFiniteError: If a parameter in `local_tensors` has become NaN or infinite, or if the other parameters or
-                the `loss` of skipped steps keep doing so for 100 steps or more. In that case, the learner has left.
+                the `loss` of skipped steps keep doing so for 100 steps or more, or a `GradScaler` keeps skipping them.
+                Except for `local_tensors`, the learner has then left.
         """
         self._check_not_validating()
         if (privacy := self._options.privacy) is not None:

@@ -147,11 +147,13 @@ class LeasedBatches:
         for lease, cursor in trained:
             if lease is not None:
                 lease.cursor = max(lease.cursor, lease.end if cursor + 1 == lease.undrawn.stop else cursor + 1)
+        tokens_before = self._learner.tokens
         self._learner.step(tokens, self._held.cursors, metrics=metrics)
         self._counter.count(len(trained))
         if epochs := self._counter.epochs:
             end = epochs * self._order.slots_per_pass
-            if tokens and (num_repeated := sum(lease is None or cursor >= end for lease, cursor in trained)):
+            num_repeated = sum(lease is None or cursor >= end for lease, cursor in trained)
+            if num_repeated and self._learner.tokens > tokens_before:
                 self._learner.count_repeats(num_repeated, self._counter.tokens_of(num_repeated))
         self._step_examples = len(trained) or self._step_examples
         record = self._learner.record

@@ -28,6 +28,7 @@ from isles.workers.sync.counters import parse_step
 from isles.workers.sync.events import DrainRequested
 from isles.workers.sync.non_finite import SKIPPED_ALERT
 from isles.workers.telemetry import MetricWindow, Reading
+from isles.workers.tensors.overflow_watch import OverflowWatch
 from isles.workers.tensors.step_scaling import StepScaler
 
 LEAVE_SECONDS: Final = 2.0
@@ -47,6 +48,7 @@ class LocalSession(LearnerSession):
         self._options = options
         self._identity: IdentityLock | None = None
         self._parts: Components | None = None
+        self._overflows = OverflowWatch()
         self._first_tokens = 0
         self._counts_peers = True
         self._is_lingering = False
@@ -143,6 +145,7 @@ class LocalSession(LearnerSession):
             self._parts.own_progress.pacer = Pacer(
                 self._read_pace, access.poll_stop, self._options.clock, startup.progress_log
             )
+        self._overflows.start(self._options.optimizers)
         startup.start(self._parts)
         if self._options.num_shards:
             self.request_shards(self._options.num_shards, {}, 0)
@@ -169,6 +172,9 @@ class LocalSession(LearnerSession):
             self._is_flushing = False
             own_progress.resume()
             parts.machine.resume()
+        if tokens:
+            self._overflows.end_step()
+            tokens = 0 if self._overflows.is_stuck else tokens
         seconds = own_progress.count_step(tokens, readings, begun)
         if cursor:  # the broker divides the data
             own_progress.batch_watch.close()
@@ -186,7 +192,7 @@ class LocalSession(LearnerSession):
         own_progress, watch = parts.own_progress, parts.executor.non_finite
         if watch.num_skipped and watch.num_skipped % SKIPPED_ALERT == 0:
             own_progress.add_readings([self.metrics.finish()], self._options.clock.now())
-            watch.has_bad_metrics = own_progress.has_bad_metrics
+            watch.has_bad_metrics = own_progress.has_bad_metrics or self._overflows.is_stuck
         own_progress.checkpoint_error = parts.checkpoints.error
         if own_progress.is_not_finite != watch.is_failing:
             own_progress.is_not_finite = watch.is_failing
@@ -302,6 +308,7 @@ class LocalSession(LearnerSession):
         executor.check_model()
         executor.snapshots.finish()
         executor.close()  # no more optimizer steps follow
+        self._overflows.close()
         if self._options.privacy is not None and not self.stop_requested:
             self._options.privacy.stop()
         parts.own_progress.add_readings([self.metrics.finish()], self._options.clock.now())
@@ -361,6 +368,7 @@ class LocalSession(LearnerSession):
                 parts.own_progress.batch_watch.close()
                 parts.load_watch.close()
                 parts.executor.close()
+                self._overflows.close()
             finally:  # even after an interrupt, or heartbeats would keep the lease alive
                 was_lingering, self._is_lingering = self._is_lingering, False
                 parts.comm_thread.stop(leave_seconds=LEAVE_SECONDS if was_lingering else 0.0)

@@ -7,6 +7,7 @@ from itertools import islice
 from threading import Event
 
 import pytest
+import torch
 from torch.utils.data import ChainDataset, DataLoader
 
 from isles import Budget, Learner
@@ -60,6 +61,46 @@ def test_a_loop_that_keeps_applying_nan_fails_and_returns_its_data(make_cluster)
             until(lambda: False, "the failure", between=step)
     with cluster.make("eu-0") as healthy:
         assert sorted(Reader(healthy, 3000, 500).train(6)) == list(range(3000))
+
+
+def train_with_scaler(toy, bad_steps, *, is_fused, accumulation=1, init_scale=65536.0):
+    """Take 150 steps of two examples, and count the tokens of all."""
+    toy.optimizer._step_supports_amp_scaling = toy.optimizer.param_groups[0]["fused"] = is_fused
+    reader, scaler = Reader(toy, 3000, 2), torch.amp.GradScaler("cpu", init_scale=init_scale)
+    for step in range(150):
+        loss = sum(parameter.sum() for parameter in toy.model.parameters())
+        scaler.scale(loss * (torch.nan if step in bad_steps else 0.01)).backward()
+        if step % accumulation == 0:
+            scaler.step(toy.optimizer)
+            scaler.update()
+            toy.optimizer.zero_grad()
+        reader.train(1)
+
+
+@pytest.mark.parametrize("is_fused", [False, True])
+@pytest.mark.parametrize(
+    ("bad_steps", "options"),
+    [
+        (range(16), {}),
+        (range(30), {"init_scale": 2.0**32}),
+        (range(0, 150, 5), {}),
+        (range(121), {"accumulation": 8}),  # 16 skips
+    ],
+)
+def test_the_ordinary_skips_of_a_grad_scaler_keep_their_tokens(make_cluster, is_fused, bad_steps, options):
+    with make_cluster().make() as toy:
+        train_with_scaler(toy, bad_steps, is_fused=is_fused, **options)
+    assert toy.learner.tokens == 300
+
+
+@pytest.mark.parametrize("is_fused", [False, True])
+def test_a_loop_whose_grad_scaler_skips_every_step_fails_and_returns_its_data(make_cluster, is_fused):
+    cluster = make_cluster()
+    with cluster.make("us-0") as broken, pytest.raises(NonFiniteError, match="keeps computing"):
+        train_with_scaler(broken, range(10, 150), is_fused=is_fused)
+    assert (broken.learner.num_steps, broken.learner.tokens) == (130, 60)
+    with cluster.make("eu-0") as healthy:
+        assert len(set(Reader(healthy, 3000, 490).train(6))) == 2940
 
 
 def test_the_examples_of_a_skipped_step_are_counted(make_cluster):
