@@ -108,6 +108,9 @@ class Observed:
     """Further sites that must join before the first step. That may take hours, and is no stall."""
     is_validating: bool = False
     """A live site that validates has not reported on the final model yet."""
+    steps: Mapping[str, int] = field(default_factory=dict)
+    not_finite: frozenset[str] = frozenset()
+    """The learners that keep computing NaN."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -525,6 +528,7 @@ class RestartPolicy:
             self.children[name].has_left = not observed.is_live[name]
         for name in observed.work.keys() & self.children.keys():
             child = self.children[name]
+            child.errors.observe_steps(observed.steps.get(name, 0), is_not_finite=name in observed.not_finite)
             child.errors.observe(observed.work[name], has_new_round=self.rounds > max(0, child.rounds_at_start))
         if self.status is not None:
             return

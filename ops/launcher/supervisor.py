@@ -264,6 +264,8 @@ class Supervisor:
             work,
             sites_awaited=status.sites_awaited,
             is_validating=any(site.num_live and site.validation and not site.is_final for site in sites),
+            steps={learner.learner: learner.steps for learner in status.learners},
+            not_finite=frozenset(alert.subject for alert in status.warnings if alert.name == "learner.not_finite"),
         )
         return [observed]
 

@@ -509,3 +509,15 @@ def test_a_failure_of_the_last_validation_is_recorded(harness):
     harness.finish_training()
     assert harness.exits("evaluator", 10) == [Finalize()]
     assert harness.shut_down() == End("finished", "the budget is reached", has_lost_evaluator=True)
+
+
+@pytest.mark.parametrize(("num_good_steps", "is_given_up"), [(20, True), (1000, False)])
+def test_a_few_contributions_after_each_restart_do_not_save_a_nan_worker(num_good_steps, is_given_up):
+    run = Harness()
+    for rounds in range(3):
+        for steps, not_finite in ((1, ()), (num_good_steps, ()), (num_good_steps + 50, ("us-0",))):
+            run.wait(1)
+            fields = {"work": {"us-0": run.now}, "steps": {"us-0": steps}, "not_finite": frozenset(not_finite)}
+            run.handle(Observed(0.5, rounds, run.now, **fields))
+        run.fails("us-0")
+    assert bool(run.policy.children["us-0"].failure) == is_given_up
