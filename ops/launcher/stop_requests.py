@@ -45,6 +45,8 @@ class StopRequests:
             self._take_request()  # left for a launcher that died
 
     def __enter__(self) -> Self:
+        if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:  # after `isles up &` in a script
+            signal.signal(signal.SIGINT, signal.default_int_handler)
         self._thread.start()
         return self
 

@@ -44,7 +44,9 @@ def test_the_time_limit_and_later_requests_count_as_one_interrupt(tmp_path):
     assert (signals.take(), stops.reason) == (0, "stopped for the time limit of 0.1 s")
 
 
-def test_the_time_limit_ends_a_long_preparation_and_the_command_hears_of_it(tmp_path, monkeypatch, capsys):
+@pytest.mark.parametrize("handler", [signal.default_int_handler, signal.SIG_IGN], ids=["foreground", "background"])
+def test_the_time_limit_ends_a_long_preparation_and_the_command_hears_of_it(tmp_path, monkeypatch, capsys, handler):
+    signal.signal(signal.SIGINT, handler)
     monkeypatch.setattr(start, "resolve_run", lambda *_: until(lambda: False, "the interrupt"))
     assert run(["up", str(tmp_path), "--time-limit=0.1s", "--on-event=cat"]) == 130
     assert "time limit of 0.1 s, before training began" in capsys.readouterr().err
