@@ -8,7 +8,6 @@ import secrets
 import signal
 import subprocess
 import sys
-import time
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -17,6 +16,7 @@ import pytest
 
 from benchmarks.scale.processes import folder_bytes, read_cost
 from benchmarks.scale.synthetic import contribution, delta, make_manifest, start_run
+from isles.ops.launcher.supervisor import STATE_SECONDS
 from isles.ops.monitor.logs import LogReader
 from isles.ops.run_dir import RunFolder
 from isles.proto.client.connection import Connection
@@ -143,13 +143,13 @@ def test_a_detached_run_outlasts_its_learners_in_flat_memory(detached, tmp_path,
         launcher_log.read()
 
     until(lambda: any(line["event"] == "run.waiting" for line in launcher_log.read()), "the last learner to vanish")
-    stalled_at = time.time() + STALL_SECONDS
+    stalled_at = folder.read_state().wall_seconds + STATE_SECONDS + STALL_SECONDS
     commands = {
         "check": peak_megabytes(folder, "check", "run"),
         "history": peak_megabytes(folder, "history", "run", "--json"),
     }
     print("peak MB:", commands, "store", folder_bytes(folder.store) // 10**6)
-    until(lambda: (folder.path / "state.json").stat().st_mtime > stalled_at or not folder.is_locked(), "the timeout")
+    until(lambda: folder.read_state().wall_seconds > stalled_at or not folder.is_locked(), "the stall timeout")
     assert "stopped as asked" in isles(folder, "stop", "run").stdout
     assert not folder.is_locked()
 
