@@ -1,6 +1,6 @@
 """Run torchtitan on a CPU: `python torchtitan_cpu.py MODULE ARGUMENTS...`, in a folder with `data` and `tokenizer`.
 
-Each rank appends its steps to `steps/WORKER-RANK.jsonl`. `SIGNAL_AT=WORKER,STEP,SIGNAL` signals a last rank, once.
+Each rank appends its steps to `steps/WORKER-RANK.jsonl`. `SIGNAL_AT=WORKER,STEP,SIGNAL` signals a second rank, once.
 """
 
 import json
@@ -14,13 +14,22 @@ from unittest.mock import MagicMock
 
 import torch
 from torch import distributed
+from torch.distributed.fsdp import FSDPModule
+from wait import until
 
 WORKER = os.environ.get("ISLES_WORKER__ID", "alone")
-IS_OLD_TORCH = not hasattr(distributed, "set_timeout")
+IS_OLD_TORCH = torch.__version__ < "2.14"
 
 
 def work_around_missing_gpu():
     sys.modules["torchtitan.distributed.minimal_async_ep.kernels"] = MagicMock()  # imports Triton
+    set_factor = FSDPModule.set_gradient_divide_factor
+
+    def set_factor_for_gloo(module, factor):
+        set_factor(module, factor)
+        module.set_force_sum_reduction_for_comms(True)  # Gloo has no PREMUL_SUM
+
+    FSDPModule.set_gradient_divide_factor = set_factor_for_gloo
     from torchtitan.tools import utils
 
     utils.device_type, utils.get_local_device = "cpu", lambda: torch.device("cpu")
@@ -80,6 +89,16 @@ def tiny():
     return config
 
 
+def send_signal(step, victim, at, name):
+    """Signal the victim at its step. Other workers wait for its return, so that they cannot finish without it."""
+    if (victim, int(at)) == (WORKER, step) and distributed.get_rank() == 1 and not Path(name).exists():
+        Path(name).touch()
+        signal.raise_signal(signal.Signals[name])
+    if victim != WORKER and step == 2 * int(at):
+        steps = Path("steps", f"{victim}-1.jsonl")
+        until(lambda: steps.exists() and steps.read_text().count("\n") > int(at), "the restart")
+
+
 def record_steps():
     from torchtitan.trainer import Trainer
 
@@ -94,10 +113,8 @@ def record_steps():
         with Path("steps", f"{WORKER}-{rank}.jsonl").open("a") as file:
             step = {"step": trainer.step, "rate": rate, "inputs": inputs, "is_sharded": is_sharded}
             file.write(json.dumps(step) + "\n")
-        place, _, name = os.environ.get("SIGNAL_AT", "").rpartition(",")
-        if place == f"{WORKER},{trainer.step}" and rank == distributed.get_world_size() - 1 and not Path(name).exists():
-            Path(name).touch()
-            signal.raise_signal(signal.Signals[name])
+        if "SIGNAL_AT" in os.environ:
+            send_signal(trainer.step, *os.environ["SIGNAL_AT"].split(","))
 
     Trainer.train_step = recorded_step
 
