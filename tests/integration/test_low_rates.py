@@ -1,0 +1,66 @@
+"""At a rate that is low on purpose, several workers move the weights about as far as one process."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from torch.nn.utils import parameters_to_vector
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("data", "num_steps", "counts", "ratio_max"),
+    [
+        ("table", 192, (2, 32), 1.4),
+        pytest.param("table", 1280, (2, 8, 32), 1.4, marks=pytest.mark.soak),
+        pytest.param("converged", 1280, (2, 8), 1.4, marks=pytest.mark.soak),
+        pytest.param("converged", 1280, (32,), 1.5, marks=pytest.mark.soak),  # the worst case that is known
+    ],
+)
+def test_simulated_learners_move_as_far_as_one(monkeypatch, data, num_steps, counts, ratio_max):
+    monkeypatch.syspath_prepend(str(ROOT))
+    from benchmarks.convergence.cases import EVEN
+    from benchmarks.convergence.simulator import Simulator
+    from benchmarks.quality.cases import ISLES, Trial, Workload
+    from benchmarks.quality.training import SYNC, data_parallel, features_of, make_task
+
+    task = make_task(Trial(Workload(data, 5e-7), ISLES, 5e-7), None)
+    first = parameters_to_vector(task.build_model(2).parameters())
+
+    def distance(model):
+        return (parameters_to_vector(model.parameters()) - first).norm().item()
+
+    alone = distance(data_parallel(task, num_learners=1, num_steps=num_steps, seed=2, shards_each=1)[0])
+    ratios = {}
+    for count in counts:
+        sizes = {"num_learners": count, "num_steps": num_steps // count, "seed": 2, "spread": EVEN}
+        simulator = Simulator(task, SYNC[ISLES], features=features_of(ISLES), **sizes)
+        simulator.run()
+        ratios[count] = round(distance(simulator.fleet.models[0]) / alone, 2)
+    print(data, ratios)  # noqa: T201
+    assert all(0.75 <= ratio <= ratio_max for ratio in ratios.values())
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize(("kind", "share_min"), [("bert", 0.3), ("dpo", 0.75)])  # BERT lags in so short a run
+def test_eight_workers_move_a_pretrained_model_as_far_as_one_process(tmp_path, kind, share_min):
+    script = [sys.executable, "-P", ROOT / "tests/support/low_rate_script.py", kind]
+    up = [Path(sys.executable).with_name("isles"), "up", tmp_path / "run", "--workers=8", "--port=0", "--"]
+
+    def train(mode, *launcher):
+        result = tmp_path / f"{mode}.json"
+        done = subprocess.run([*launcher, *script, mode, result], capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return json.loads(result.read_text())
+
+    alone, several = train("alone"), train("worker", *up)
+    ratio = several["distance"] / alone["distance"]
+    share = (alone["first_loss"] - several["loss"]) / (alone["first_loss"] - alone["loss"])
+    print(f"{kind}: {ratio:.2f} times the distance and {share:.0%} of the gain; {alone=}, {several=}")  # noqa: T201
+    assert 0.75 <= ratio <= 1.4
+    assert share > share_min
