@@ -155,6 +155,9 @@ def test_dynamic_lookups_occur_only_in_listed_files(all_trees: dict[Path, ast.Mo
 
 IMPORT_EVERYTHING = """
 import builtins, importlib, sys
+from unittest.mock import Mock
+for name in ("config", "hf_datasets.text_datasets", "observability.structured_logger", "tools.logging", "trainer"):
+    sys.modules[f"torchtitan.{name}"] = Mock(Trainer=object)  # it cannot be installed beside the hf extra
 unsafe, names = set(sys.argv[1].split(",")), sys.argv[2].split(",")
 import_as_before = builtins.__import__
 def note(name, globals=None, locals=None, fromlist=(), level=0):
