@@ -84,7 +84,7 @@ class LossTrend:
             f"{self.best_tokens:,.0f} tokens."
         )
         remedy = (
-            "If the training loss rose too, go back with `isles rollback` and lower the learning rate "
+            "If the training loss jumped up or down, go back with `isles rollback` and lower the learning rate "
             "(`isles change --learning-rate`). If not, the model overfits: use --save-best."
         )
         return Problem("validation.rising", text, remedy)
