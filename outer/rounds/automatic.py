@@ -55,7 +55,7 @@ MOMENTUM_ROUNDS_MIN: Final = 9
 """Rounds per fragment that a run needs before momentum pays off."""
 GAIN_MAX: Final = 2.0
 """Limit of rate / (1 - momentum), the total effect of one delta. Below four learners the limit is sqrt(M)."""
-LOW_RATE_FACTOR: Final = 12.0
+LOW_RATE_FACTOR: Final = 20.0
 """An inner rate this many times below the limit of step scaling counts as low on purpose. Nearer to the limit, the
 learners correct a long outer step, and need it to keep up with one machine.
 """

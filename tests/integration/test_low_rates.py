@@ -47,8 +47,9 @@ def test_simulated_learners_move_as_far_as_one(monkeypatch, data, num_steps, cou
 
 @pytest.mark.soak
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize(("kind", "share_min"), [("bert", 0.3), ("dpo", 0.75)])  # BERT lags in so short a run
-def test_eight_workers_move_a_pretrained_model_as_far_as_one_process(tmp_path, kind, share_min):
+@pytest.mark.parametrize(("kind", "ratio_max", "share_min"), [("bert", 1.7, 0.6), ("dpo", 1.4, 0.75)])
+def test_eight_workers_move_a_pretrained_model_as_far_as_one_process(tmp_path, kind, ratio_max, share_min):
+    """The BERT's rate is near enough to the limit to get the usual outer step, which moves further."""
     script = [sys.executable, "-P", ROOT / "tests/support/low_rate_script.py", kind]
     up = [Path(sys.executable).with_name("isles"), "up", tmp_path / "run", "--workers=8", "--port=0", "--"]
 
@@ -62,5 +63,5 @@ def test_eight_workers_move_a_pretrained_model_as_far_as_one_process(tmp_path, k
     ratio = several["distance"] / alone["distance"]
     share = (alone["first_loss"] - several["loss"]) / (alone["first_loss"] - alone["loss"])
     print(f"{kind}: {ratio:.2f} times the distance and {share:.0%} of the gain; {alone=}, {several=}")  # noqa: T201
-    assert 0.75 <= ratio <= 1.4
+    assert 0.75 <= ratio <= ratio_max
     assert share > share_min

@@ -230,14 +230,14 @@ def test_a_learner_that_leaves_does_not_wait_for_the_cap(start, rows, learners):
     assert len(harness.merge_all(rows, learners, version=1).contributions) == 3
 
 
-@pytest.mark.parametrize(("count", "scale_max", "gain"), [(1, 100, 1), (2, 100, 1.2), (8, 12, 1.2), (18, 12, 1.8)])
+@pytest.mark.parametrize(("count", "scale_max", "gain"), [(1, 100, 1), (2, 100, 1.2), (8, 20, 1.2), (30, 20, 1.8)])
 def test_deltas_at_a_low_rate_are_not_lengthened_twice(choose, count, scale_max, gain):
     record = choose(count=count, every={"scale_max": scale_max}, features=AUTOMATIC)
     assert (record.merge_rule, record.learning_rate / (1 - record.momentum)) == ("mean", pytest.approx(gain))
 
 
 @pytest.mark.parametrize(
-    ("count", "scale_max", "is_stored"), [(4, 1, False), (4, 6, False), (32, 12, False), (4, 100, True)]
+    ("count", "scale_max", "is_stored"), [(4, 1, False), (8, 13, False), (48, 20, False), (4, 100, True)]
 )
 def test_other_rates_and_stored_runs_keep_the_usual_outer_step(choose, count, scale_max, is_stored):
     features = tuple(feature for feature in AUTOMATIC if not (is_stored and feature == "shared-scaling"))
