@@ -10,6 +10,7 @@ import pytest
 import torch
 from integration.conftest import small_run, small_runs  # noqa: F401 - fixtures
 from safetensors.torch import load_file
+from transformers.modeling_utils import load_state_dict
 
 from isles.ops.cli.main import run as run_command
 from support.ports import free_address, free_ports
@@ -53,7 +54,7 @@ class Workers:
         for saved in (
             load_file(output / "model.safetensors"),
             load_file(checkpoint / "model.safetensors"),
-            torch.load(checkpoint / "pytorch_model_fsdp.bin"),  # noqa: TID251 - the trainer resumes from this file
+            load_state_dict(str(checkpoint / "pytorch_model_fsdp.bin")),  # the trainer resumes from this file
         ):
             torch.testing.assert_close(dict(saved), load_file(path), rtol=0, atol=0)
 

@@ -14,8 +14,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from benchmarks.scale.processes import folder_bytes, read_cost
-from benchmarks.scale.synthetic import contribution, delta, make_manifest, start_run
 from isles.ops.launcher.supervisor import STATE_SECONDS
 from isles.ops.monitor.logs import LogReader
 from isles.ops.run_dir import RunFolder
@@ -26,6 +24,11 @@ from isles.proto.observability.rotation import PART_BYTES, PARTS_KEPT, part_numb
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.dial import dial
 from support.wait import TIME_SCALE, WAIT_SECONDS, until
+
+with pytest.MonkeyPatch.context() as patch:
+    patch.syspath_prepend(Path(__file__).resolve().parents[2])  # a dependency also installs a package `benchmarks`
+    from benchmarks.scale.processes import folder_bytes, read_cost
+    from benchmarks.scale.synthetic import contribution, delta, make_manifest, start_run
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 

@@ -92,7 +92,7 @@ def _init_process_group(backend=None, *arguments, device_id=None, **options):
 
 
 def _load_storage(storage, location):
-    """Let `torch.load` restore a GPU's tensors. The CPU build cannot create such a storage directly."""
+    """Restore a GPU's tensors from a checkpoint. The CPU build cannot create such a storage directly."""
     if not location.startswith("cuda"):
         return None
     return torch.empty(0, dtype=torch.uint8).set_(storage).to(location).untyped_storage()

@@ -137,7 +137,7 @@ def test_an_adapter_cannot_be_saved_in_16_bits(tiny_model, chat_file):
 
 
 def test_a_card_states_no_loss_for_rounded_weights():
-    record = SimpleNamespace(task_settings={"meta_is_chat": True, "lora_rank": 4})
+    record = SimpleNamespace(task_settings={"meta_is_chat": True, "lora_rank": 4}, rate_changes=())
     assert "1.2345" in model_card(record, 10, 1.2345, is_adapter=False)
     assert "1.2345" not in model_card(record, 10, 1.2345, is_adapter=False, is_rounded=True)
 

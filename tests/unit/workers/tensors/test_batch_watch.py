@@ -1,7 +1,6 @@
 """The checksum of a learner's first batches follows the batches alone, and leaves the model as it was."""
 
 import copy
-import pickle  # noqa: TID251 - scripts pickle their models
 
 import pytest
 import torch
@@ -56,7 +55,8 @@ def test_inputs_that_cannot_be_read_do_not_stop_training():
 def test_a_copy_of_a_watched_model_runs_without_isles():
     model, batch = Net(), torch.ones(2)
     BatchWatch(model).end_step()
-    assert b"batch_watch" not in pickle.dumps(model.layer)
+    [hook] = copy.deepcopy(model).layer._forward_pre_hooks.values()  # copying uses the same protocol as pickling
+    assert (type(hook).__module__, hook.func.__module__) == ("functools", "logging")
     assert torch.equal(copy.deepcopy(model)(batch), model(batch))
 
 
