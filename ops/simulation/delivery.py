@@ -12,7 +12,7 @@ from isles.ops.simulation.invariants import CREDIT_MESSAGES, CreditChecker
 from isles.ops.simulation.network import Network
 from isles.ops.simulation.nodes.process import Process
 from isles.proto.client.protocol import Send
-from isles.proto.messages import Channel, Chunk, Hint, Message
+from isles.proto.messages import Accepted, Channel, Chunk, ContributionId, Hint, Message
 
 
 class Machine(Protocol):
@@ -44,6 +44,8 @@ class Delivery:
     network: Network
     machine: Machine
     credit: CreditChecker
+    accepted: set[ContributionId] = field(default_factory=set)
+    """The contributions that the home broker has stored so far. No other may be confirmed with ACCEPTED."""
     processes: dict[bytes, Process[Any]] = field(default_factory=dict)
     """Connection ID -> client process."""
     name: str = "broker"
@@ -87,6 +89,8 @@ class Delivery:
             message, connection = send.message, send.connection
             if type(message) is Chunk:
                 self.credit.on_send(connection, message, len(send.payload or b""), is_from_broker=True)
+            elif type(message) is Accepted:
+                assert message.id in self.accepted, f"{self.name} accepted {message.id} before the home broker had it"
             process = self.processes.get(connection)
             if process is not None:
                 for time in transmit(connection, process.name, process.region, "down", send.channel, timeline.now):

@@ -398,7 +398,7 @@ class Simulator:
         )
         self.invariants = self.machine.invariants
         credit = CreditChecker(self.scenario.routing.chunk_bytes, self.scenario.routing.credit_chunks)
-        self.delivery = Delivery(timeline, self.network, self.machine, credit)
+        self.delivery = Delivery(timeline, self.network, self.machine, credit, self.invariants.accepted)
         self.relays = Relays(self.scenario.relays, self.delivery, rng, self._draw_clock, self._draw_token)
         self._deliveries = [self.delivery, *self.relays.deliveries]
         self.slots = [self._draw_slot(index) for index in range(LEARNERS_MAX)]

@@ -95,7 +95,7 @@ class RelayMachine:
         self._disk_free_at = 0.0
         self._num_starts = 0
         credit = CreditChecker(settings.chunk_bytes, settings.credit_chunks)
-        self.delivery = Delivery(self._timeline, home.network, self, credit, name=name)
+        self.delivery = Delivery(self._timeline, home.network, self, credit, home.accepted, name=name)
         self._start()
 
     # -------------------------------------------------------------------------------------------------------- lifecycle
