@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from isles.brokers.core.events import DeleteBlob
+from isles.brokers.core.rollback_points import put_points
 from isles.proto.messages import (
     Alive,
     AskHeads,
@@ -181,6 +182,7 @@ def test_a_blob_is_kept_during_a_slow_fetch(
     advance(1, 6)
     checkpoint(outer, 6)
     advance(6, 12)
+    put_points(broker.index, [])  # now only the fetch needs the blob
     instructions: list[Any] = []
     while len(data) < len(state):
         instructions += broker.advance(broker.settings.flush_seconds + 0.1)

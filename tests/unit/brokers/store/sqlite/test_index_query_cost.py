@@ -117,10 +117,11 @@ def test_an_old_run_costs_no_more_than_a_young_one(
         }
         return {name: steps_of(broker.index, act) for name, act in acts.items()}
 
-    grow(0, 16)
-    young = costs(16)
-    advance(17, 20)
-    grow(20, 160)
+    # By version 20 the run has all its rollback points, and has reached its budget, after which a status reads more.
+    grow(0, 20)
+    young = costs(20)
+    advance(21, 24)
+    grow(24, 160)
     assert costs(160) == young
 
 
