@@ -47,6 +47,7 @@ def test_resume_with_new_settings_and_workers_rejects_nothing(small_run: Any) ->
     assert changed["settings_epoch"] == 1
     changes = {key.removeprefix("sync."): pair for key, pair in changed["changes"].items()}
     assert changes.pop("outer_learning_rate") == ["automatic", 0.7]  # fixed with the rest of the outer step
+    assert changes.pop("step_scaling") == [True, False]  # it needs the automatic outer step
     assert {key: after for key, (_, after) in changes.items()} == CHANGES
     history = small_run.ask("history", small_run.run_dir)
     epochs = [[one["settings_epoch"] for one in part["versions"][1:]] for part in history["fragments"]]

@@ -39,6 +39,7 @@ model = torch.nn.Linear(64, 64)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.001)
 run = dict(sync=SyncSettings(num_fragments=1, interval_steps=10), budget=Budget(tokens=1_000_000))
 with Learner(model, optimizer, broker=broker, learner=name, region=name[:2], **run) as learner:
+    torch.manual_seed(learner.data_seed)
     while not select.select([sys.stdin], [], [], 0.1)[0]:
         model(torch.randn(8, 64)).square().mean().backward()
         optimizer.step()
@@ -138,7 +139,10 @@ def test_the_page_follows_a_run_through_a_dead_worker_and_restarts(deployment, m
     wait_for(browser, "#metric-charts h2", MARKUP)
     assert browser.find_elements("css selector", "main img, #metric-charts b") == []
 
-    victim.kill()
+    deployment.until(
+        broker, lambda: any(point.value == 2 for point in read_stored_run(deployment.store).history.learners)
+    )
+    victim.kill()  # half of the recorded learners, which is more than churn
     wait_for(browser, "#events", "learner.expired")  # so that the silence is not a late heartbeat
     wait_for(browser, '[data-learner="eu-0"].bad', "silent")
     wait_for(browser, "#findings", "restart the worker")
