@@ -107,7 +107,7 @@ def test_an_image_classifier_survives_kills_and_reports_its_accuracy(small_run, 
     assert model(**inputs, labels=labels).loss.item() == pytest.approx(summary["val_loss_last"], abs=1e-4)
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_private_sites_train_on_their_own_data_without_leases(small_run, tiny_model, chat_file, capsys):
     own = f"--set=worker.us-1.data={chat_file(range(100, 160), 'site.jsonl')}"
     flags = (f"--model={tiny_model()}", f"--data={chat_file()}", "--private-data", own, "--lora-rank=4", "--lr=0.01")

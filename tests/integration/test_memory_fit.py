@@ -89,6 +89,7 @@ def train_unequal_workers(run, base, data, held_out, limit, *flags):
     assert tight["peak_bytes"] <= tight["budget_bytes"] < roomy["peak_bytes"]
 
 
+@pytest.mark.soak
 def test_qlora_workers_with_unequal_memory_survive_a_kill(small_run, tiny_model, chat_file, tmp_path):
     base = tiny_model(dtype=torch.bfloat16, hidden_size=64, intermediate_size=256, num_hidden_layers=6)
     flags = ("--load-in-4bit", "--lora-rank=16", "--optimizer=adamw_8bit", "--lr=0.003", "--epochs=5")

@@ -60,6 +60,7 @@ def test_relay_faults_lose_no_work(small_run: SmallRun) -> None:
     assert small_run.count("us-0", "learner.reset") == small_run.count("eu-0", "learner.reset") == 0
 
 
+@pytest.mark.soak
 def test_chaos_command_targets_a_running_relay(small_run: SmallRun) -> None:
     process = small_run.begin(*FLAGS, "--workers=eu=1", "--log-level=debug")
     small_run.wait_for(process, lambda: small_run.count("broker", "round.committed") >= 4, "round 4")

@@ -394,7 +394,7 @@ def test_a_frozen_outer_is_replaced_and_stands_by_when_it_wakes(up: Up, tmp_path
     assert summary["contributions"]["rejected"] == summary["restarts"] == 0
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_killed_outer_is_replaced_by_one_that_recomputes_its_state(up: Up, tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     process = up("--workers=us=2", "--no-evaluator", "--step-seconds=0.05", "--tokens=1B")

@@ -69,6 +69,7 @@ def finish():
     return job.loss(batch, batch).item()
 
 
+@pytest.mark.soak
 def test_learners_of_three_shapes_survive_the_death_of_ranks(tmp_path, address):
     with ExitStack() as stack:
 

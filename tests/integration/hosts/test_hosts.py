@@ -60,6 +60,7 @@ def assert_nothing_is_left(site, *hosts):
         assert list(host.home.rglob("*.key")) == []
 
 
+@pytest.mark.soak
 def test_a_fine_tune_finishes_through_a_cut_link_a_wiped_host_and_a_killed_launcher(
     site, small_run, tiny_model, chat_file
 ):
