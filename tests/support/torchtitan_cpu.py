@@ -3,9 +3,9 @@
 Each rank appends its steps to `steps/WORKER-RANK.jsonl`. `SIGNAL_AT=WORKER,STEP,SIGNAL` signals a second rank, once.
 """
 
+import importlib
 import json
 import os
-import runpy
 import signal
 import sys
 from pathlib import Path
@@ -124,4 +124,4 @@ if __name__ == "__main__":
     if IS_OLD_TORCH:
         work_around_torch_2_13()
     record_steps()
-    runpy.run_module(sys.argv.pop(1), run_name="__main__")
+    sys.exit(importlib.import_module(sys.argv.pop(1)).main())
