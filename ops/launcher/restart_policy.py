@@ -349,9 +349,9 @@ class RestartPolicy:
 
     @property
     def awaited_learner(self) -> str:
-        """What a run without a live learner waits for while its stall timer is paused; otherwise empty.
+        """A description of the learner that can still join, or "" if the stall timer is not paused.
 
-        A worker that runs within reach should be live, so waiting for that one is a stall.
+        The timer does not pause while a local or connected worker is running, because that worker should be live.
         """
         workers = [child for child in self.children.values() if child.role == "worker" and child.host != "removed"]
         workers = [child for child in workers if not child.failure]

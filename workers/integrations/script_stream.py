@@ -54,7 +54,7 @@ class ScriptStream:
 
     @property
     def layout(self) -> str:
-        """What must be equal in all processes for a cursor to mean the same example."""
+        """The number of shards and the shuffle order. Learners can share cursors only if these match."""
         stages = _stages(private_names.last_stage_of(self.dataset))
         states = [stage.generator.bit_generator.state for stage in stages if hasattr(stage, "generator")]
         order = f"shuffle {digest_of(str(states).encode())[:8]}" if states else "no shuffle"

@@ -359,7 +359,7 @@ class SyncStateMachine:
         return instructions
 
     def _complete_rollback(self) -> list[Instruction]:
-        """Reset all fragments at one boundary, since steps on a half-restored model would spoil the restored part."""
+        """Apply the restored fragments together once all have arrived, so that no step uses a half-restored model."""
         arrivals = [pending.arrived for pending in self._pending if pending.arrived is not None]
         if len(arrivals) < len(self.fragments):
             return []

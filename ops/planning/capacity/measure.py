@@ -29,7 +29,7 @@ VALUES_MAX: Final = 1 << 24
 """Bounds of the timed fragment. The larger one uses the compiled kernels and exceeds most caches."""
 NUM_CONTRIBUTIONS: Final = 8
 REPEATS: Final = 5
-"""The median counts. The first one compiles, and the fastest is one that got no fresh memory from the kernel."""
+"""Timed runs, whose median is used. The first includes compilation, and the fastest can omit page faults."""
 
 
 class _Fragment:
