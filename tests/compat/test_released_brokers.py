@@ -2,7 +2,6 @@
 
 import subprocess
 import sys
-import tarfile
 from contextlib import closing
 
 import pytest
@@ -15,7 +14,7 @@ from isles.ops.audit.lost_blobs import check_bucket
 from support.broker_harness import blob_of
 from support.broker_pair import BrokerPair, probe
 from support.ports import free_ports
-from support.releases import ARCHIVES, check_out
+from support.releases import ARCHIVES, check_out, extract
 from support.replicas import Dump
 from support.wait import WAIT_SECONDS, until
 
@@ -138,8 +137,7 @@ def test_a_dump_that_a_released_broker_has_outdated_is_refused(run, postgres, is
 
 
 def test_brokers_of_both_versions_take_turns_on_a_released_run(run, s3, tmp_path):
-    with tarfile.open(ARCHIVES / "2d94610.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="tar")
+    extract((ARCHIVES / "2d94610.tar.xz").read_bytes(), tmp_path)
     subprocess.run([*ISLES, "store", "copy", "run", run.index, "--blobs", run.blobs], check=True, **run.options)
     port, flags = free_ports(4)[0], ("--failover-seconds", "3600")
 

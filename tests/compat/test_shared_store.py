@@ -2,7 +2,6 @@
 
 import json
 import subprocess
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -10,7 +9,7 @@ from safetensors.numpy import load_file
 
 from isles.ops.cli.main import run
 from support.ports import free_address
-from support.releases import ARCHIVES, ISLES, SHARED_BLOBS, SHARED_SCHEMA, train_on_shared_store, unpack
+from support.releases import ARCHIVES, ISLES, SHARED_BLOBS, SHARED_SCHEMA, extract, train_on_shared_store, unpack
 from support.replicas import Dump
 from support.wait import WAIT_SECONDS
 
@@ -39,8 +38,7 @@ def test_a_released_run_finishes_in_postgres_and_s3(postgres, s3, tmp_path, monk
             processes.append(subprocess.Popen([*ISLES, *arguments], stderr=log))
         return processes[-1]
 
-    with tarfile.open(ARCHIVES / "2d94610.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="tar")
+    extract((ARCHIVES / "2d94610.tar.xz").read_bytes(), tmp_path)
     monkeypatch.chdir(tmp_path)
     index, blobs, before, processes = postgres.url(), s3.url(), files("run"), []
     isles("store", "copy", "run", index, "--blobs", blobs)

@@ -86,11 +86,17 @@ NUM_PRIVATE_STEPS = 10
 SHARED_SCHEMA, SHARED_BLOBS = "released-run", "s3://runs/released"
 
 
+def extract(packed, folder):
+    """Extract the bytes of a tar archive from this repository into `folder`."""
+    with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
+        archive.extraction_filter = getattr(tarfile, "tar_filter", None)  # Python has filters from 3.11.4 on
+        archive.extractall(folder)
+
+
 def check_out(commit, folder):
     """Unpack a commit as the package `isles` below `folder`; return an environment that imports it."""
     packed = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=True).stdout
-    with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
-        archive.extractall(folder / "isles", filter="data")
+    extract(packed, folder / "isles")
     if (api := folder / "isles" / "isles").is_dir():  # the top of the package, as an installation has it
         shutil.copytree(api, api.parent, dirs_exist_ok=True)
     (folder / "isles" / "__init__.py").touch()
@@ -99,8 +105,7 @@ def check_out(commit, folder):
 
 def unpack(commit, folder):
     """Unpack the archive of a release, as if its runs had been started in `folder`."""
-    with tarfile.open(ARCHIVES / f"{commit}.tar.xz") as archive:
-        archive.extractall(folder, filter="tar")
+    extract((ARCHIVES / f"{commit}.tar.xz").read_bytes(), folder)
     replace_in_texts(folder, PLACEHOLDER, bytes(folder))
 
 

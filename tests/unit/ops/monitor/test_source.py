@@ -1,7 +1,6 @@
 """Following run folders and brokers."""
 
 import json
-import tarfile
 import threading
 from contextlib import contextmanager
 
@@ -19,15 +18,14 @@ from isles.proto.messages import Sample
 from isles.proto.observability.logs import SilentLogger
 from isles.proto.run_record import Budget
 from support.ports import free_address
-from support.releases import ARCHIVES
+from support.releases import ARCHIVES, extract
 from support.wait import WAIT_SECONDS, until
 
 
 @pytest.fixture
 def released(tmp_path):
     """A run that a release stopped half-way."""
-    with tarfile.open(ARCHIVES / "2d94610.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="data")
+    extract((ARCHIVES / "2d94610.tar.xz").read_bytes(), tmp_path)
     return tmp_path / "run"
 
 
