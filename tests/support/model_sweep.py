@@ -17,11 +17,12 @@ from support.architectures import PARAMETERS_MAX, byte_tokenizer, tiny_fields
 LABELS = {0: "animal", 1: "colour", 2: "tool"}
 SOUND = {"conv_dim": [16] * 2, "conv_stride": [5, 2], "conv_kernel": [10, 3], "num_conv_pos_embeddings": 8}
 STAGES = {"depths": [1, 1], "num_heads": [2, 2], "window_size": 2, "hidden_size": 128}
+LAST_STAGE = {"out_features": None, "out_indices": None}
 SIZES = {
     "d_kv": 16, "num_decoder_layers": 2, "pooler_hidden_size": 64, "hidden_dim": 96, "dim": 64, "image_size": 32,
     "entity_vocab_size": 8, "default_language": "en_XX", "max_source_positions": 16, "output_hidden_size": 64,
     "begin_suppress_tokens": None, "tdnn_dim": [16] * 5, "num_feat_extract_layers": 2,
-    "out_features": None, "out_indices": None, "architectures": [],
+    "architectures": [],
 }  # fmt: skip
 """Values for the configs that have these fields, beyond those of `tiny_fields`."""
 BUILT_IN = ("CausalLM", "Seq2SeqLM", "SequenceClassification", "ImageClassification")
@@ -85,6 +86,7 @@ def publish(folder, head, kind, is_tied):
         fields |= {name: size for name, size in SIZES.items() if name in fields}
         fields |= SOUND if "conv_stride" in fields else {}
         fields |= STAGES if {"depths", "window_size"} <= fields.keys() else {}
+        fields |= LAST_STAGE if "out_features" in fields else {}
         fields |= {"decoder_start_token_id": 0} if fields.get("is_encoder_decoder") else {}
         fields |= {"tie_word_embeddings": is_tied, "id2label": {0: "no", 1: "yes"}, "label2id": {"no": 0, "yes": 1}}
         config = type(default)(**fields)
