@@ -13,6 +13,9 @@ NAME_LENGTH_MAX: Final = 64
 NAME_PATTERN: Final = r"^[a-z0-9](?:[a-z0-9._-]{0,62}[a-z0-9])?$"
 """Lower-case letters and digits, with inner dots, dashes or underscores. Safe in paths, labels and commands."""
 
+DIGITS_MAX: Final = 7
+"""Digits reserved in an assigned ID: enough for over a million starts that each create a learner."""
+
 DIGEST_PATTERN: Final = r"^[0-9a-f]{64}$"
 TOKEN_PATTERN: Final = r"^[0-9a-f]{8,64}$"
 
@@ -47,6 +50,11 @@ class ContributionId(NamedTuple):
 
     def __str__(self) -> str:
         return f"{self.learner}/{self.fragment}/{self.incarnation[:8]}/{self.number}"
+
+
+def assigned_id_base(key_name: str) -> str:
+    """Return the part before `-<number>` in the learner IDs that the broker assigns to a key."""
+    return key_name[: NAME_LENGTH_MAX - DIGITS_MAX - 1].rstrip("._-")
 
 
 def is_name(text: str) -> bool:

@@ -5,7 +5,8 @@ since a second would fence the first. The default is the first unlocked one of `
 
 A worker with a key and no ID gets one from the broker, and saves it with its rejoin token in the first unlocked slot of
 the checkpoint folder. It saves its incarnation before asking, and confirms the reply only after saving that too. After
-a crash at any point it therefore gets the same ID.
+a crash at any point it therefore gets the same ID. The broker ties an ID to a key name, so a worker skips the slots of
+other keys.
 """
 
 from __future__ import annotations
@@ -22,9 +23,10 @@ from typing import Final, Self, TypeVar
 from pydantic import BaseModel, ConfigDict, TypeAdapter, ValidationError
 
 from isles.proto.errors import UsageError
-from isles.proto.ids import Name, Token, is_name
+from isles.proto.ids import Name, Token, assigned_id_base, is_name
 from isles.proto.runtime.atomic_files import atomic_write
 from isles.proto.runtime.file_locks import NO_LOCKS, try_lock
+from isles.workers.privacy.ledger import LEDGER_NAME
 
 HOST_CHARACTERS_MAX: Final = 48
 """Leaves space for a unique suffix."""
@@ -40,6 +42,9 @@ SLOT_PREFIX: Final = "_given-"
 IDENTITY_NAME: Final = "identity.json"
 IDENTITY_BYTES_MAX: Final = 1024
 """A name and a token take under 200."""
+
+OWNER_NAME: Final = "key-name"
+"""File with the name of the key that requested a slot's ID. Slots from before 0.5.0 have none."""
 
 INCARNATION_BYTES: Final = 8
 """Random bytes per incarnation; enough to rule out collisions."""
@@ -121,8 +126,8 @@ Ask = Callable[[str], AbstractContextManager[Identity]]
 _Kept = TypeVar("_Kept", Identity, Asked)
 
 
-def lock_assigned_id(checkpoint_dir: Path | None, ask: Ask) -> IdentityLock:
-    """Lock the first free slot of the folder and return its broker-assigned ID, requesting one if needed.
+def lock_assigned_id(checkpoint_dir: Path | None, ask: Ask, key_name: str) -> IdentityLock:
+    """Lock the first free slot that this key can use and return its broker-assigned ID, requesting one if needed.
 
     Raises UsageError if the folder or slot is unusable, and any error of `ask`.
     """
@@ -130,12 +135,17 @@ def lock_assigned_id(checkpoint_dir: Path | None, ask: Ask) -> IdentityLock:
         with ask(new_incarnation()) as identity:
             return IdentityLock(identity.id, rejoin=identity.rejoin)
     for number in range(1, SLOTS_MAX):
-        lock = _try_lock("", checkpoint_dir / f"{SLOT_PREFIX}{number}")
+        folder = checkpoint_dir / f"{SLOT_PREFIX}{number}"
+        if _is_for_another_key(folder, key_name):  # even a brief lock could make its owner skip it
+            continue
+        lock = _try_lock("", folder)
         if lock is None:
             continue
         try:
-            assert lock.folder is not None
-            identity = _take_identity(lock.folder, ask)
+            if _is_for_another_key(folder, key_name):  # taken and released since the first check
+                lock.close()
+                continue
+            identity = _take_identity(folder, ask, key_name)
         except BaseException:
             lock.close()
             raise
@@ -144,10 +154,24 @@ def lock_assigned_id(checkpoint_dir: Path | None, ask: Ask) -> IdentityLock:
     raise UsageError(f"{SLOTS_MAX - 1} workers share the checkpoint folder {checkpoint_dir}. Use another folder.")
 
 
-def _take_identity(folder: Path, ask: Ask) -> Identity:
+def _is_for_another_key(folder: Path, key_name: str) -> bool:
+    """Return whether to skip a slot. One that cannot be read is left to the worker that locks it, to report."""
+    try:
+        if (folder / LEDGER_NAME).exists():  # a site with a new key must not silently start a new privacy ledger
+            return False
+        if (folder / OWNER_NAME).exists():
+            return (folder / OWNER_NAME).read_bytes() != key_name.encode()
+        kept = _read(folder)
+    except (OSError, UsageError):
+        return False
+    return isinstance(kept, Identity) and kept.id.rpartition("-")[0] != assigned_id_base(key_name)
+
+
+def _take_identity(folder: Path, ask: Ask, key_name: str) -> Identity:
     kept = _read(folder)
     if isinstance(kept, Identity):
         return kept
+    _write(folder / OWNER_NAME, key_name)
     asked = kept or _keep(Asked(asked=new_incarnation()), folder)
     with ask(asked.asked) as identity:
         return _keep(identity, folder)
@@ -170,13 +194,16 @@ def _read(folder: Path) -> Identity | Asked | None:
 
 
 def _keep(part: _Kept, folder: Path) -> _Kept:
-    """Write `part` atomically and durably, readable only by the owner."""
-    path = folder / IDENTITY_NAME
+    _write(folder / IDENTITY_NAME, part.model_dump_json())
+    return part
+
+
+def _write(path: Path, text: str) -> None:
+    """Write `text` atomically and durably, readable only by the owner."""
     try:
-        atomic_write(path, part.model_dump_json(), mode=0o600)
+        atomic_write(path, text, mode=0o600)
     except OSError as error:
         raise UsageError(f"{path} cannot be written ({error.strerror}). Check the folder and the disk.") from error
-    return part
 
 
 def host_name(host: str) -> str:

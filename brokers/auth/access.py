@@ -22,7 +22,7 @@ from isles.brokers.core.sessions import Session, Sessions
 from isles.proto.auth.keys import AllowedKey, AllowList, KeyRole
 from isles.proto.auth.proofs import hello_words
 from isles.proto.digests import digest_of
-from isles.proto.ids import NAME_LENGTH_MAX
+from isles.proto.ids import assigned_id_base
 from isles.proto.messages import LEARNERS_MAX, Error, Hello, Proof, Role
 
 PERMITTED_ROLES: Final[Mapping[KeyRole, frozenset[Role]]] = {
@@ -36,8 +36,6 @@ DIRECT_ROLES: Final[frozenset[Role]] = frozenset({"outer", "relay"})
 """Roles that must connect directly to the home broker."""
 SHOWN_CHARACTERS: Final = 8
 """Length of the public key prefix in messages, enough to find the key in the allow-list."""
-DIGITS_MAX: Final = 7
-"""Digits reserved in an assigned ID: enough for over a million starts that each create a learner."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -251,7 +249,7 @@ def _capacity_error(key_name: str, learners: Membership, learners_per_key_max: i
 
 def _next_name(key_name: str, learners: Membership) -> str:
     """Find an unused ID by exponential search, since tens of thousands may be taken."""
-    base = key_name[: NAME_LENGTH_MAX - DIGITS_MAX - 1].rstrip("._-")
+    base = assigned_id_base(key_name)
 
     def is_free(number: int) -> bool:
         return learners.holder(f"{base}-{number}") is None

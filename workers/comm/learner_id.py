@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from pathlib import Path
 
+from isles.proto.auth.key_files import read_client_key
 from isles.proto.client.route import Route
 from isles.workers.comm.run_record import requesting_id
 from isles.workers.identity import Identity, IdentityLock, lock_assigned_id, lock_learner_id
@@ -33,6 +34,7 @@ def acquire_identity(
         should_stop: Polled during that wait.
 
     Raises:
+        ConfigError: If the key file is unusable.
         UsageError: If another process holds the ID, or the folder is unusable.
         UnreachableError: On timeout or a stop request.
         RefusedError: If the broker assigns no ID.
@@ -43,4 +45,4 @@ def acquire_identity(
     def ask(incarnation: str) -> AbstractContextManager[Identity]:
         return requesting_id(route, region, timeout_seconds, incarnation=incarnation, should_stop=should_stop)
 
-    return lock_assigned_id(checkpoint_dir, ask)
+    return lock_assigned_id(checkpoint_dir, ask, read_client_key(route.key).name)

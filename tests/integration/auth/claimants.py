@@ -83,7 +83,7 @@ def work(address: str, key: str, folder: str, point: str) -> None:
         )
 
     try:
-        with identity.lock_assigned_id(Path(folder), ask) as claimed:
+        with identity.lock_assigned_id(Path(folder), ask, Path(key).stem) as claimed:
             emit(id=claimed.name, rejoin=claimed.rejoin, folder=str(claimed.folder))
             signal.pause()
     except IslesError as error:

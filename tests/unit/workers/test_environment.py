@@ -18,6 +18,7 @@ from torch import nn
 from isles.brokers.service import Broker
 from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.store import Store
+from isles.ops.admin.key_dir import KeyFolder
 from isles.proto.client.route import Route
 from isles.proto.errors import ConfigError, UnreachableError, UsageError
 from isles.proto.observability.logs import ListLogger, SilentLogger
@@ -171,13 +172,14 @@ def test_a_failed_start_releases_the_id(env: SetEnv, make: Make, tmp_path: Path)
 
 
 def test_with_a_key_the_broker_assigns_the_id_once(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    key = KeyFolder(tmp_path / "keys").add("site", "worker", 0)
     identity = Identity(id="site-1", rejoin="a" * 32)
     ask, connect = Mock(return_value=nullcontext(identity)), Mock(side_effect=UnreachableError("mock"))
     monkeypatch.setattr("isles.workers.comm.learner_id.requesting_id", ask)
     monkeypatch.setattr(Route, "connect", connect)
     for _ in range(2):
         with pytest.raises(UnreachableError, match="mock"):
-            make_learner(key=tmp_path / "site.key", checkpoint_dir=tmp_path).start()
+            make_learner(key=key, checkpoint_dir=tmp_path).start()
         hello = connect.call_args.args[0]
         assert (hello.id, hello.rejoin) == (identity.id, identity.rejoin)
     ask.assert_called_once()
