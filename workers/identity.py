@@ -5,8 +5,8 @@ since a second would fence the first. The default is the first unlocked one of `
 
 A worker with a key and no ID gets one from the broker, and saves it with its rejoin token in the first unlocked slot of
 the checkpoint folder. It saves its incarnation before asking, and confirms the reply only after saving that too. After
-a crash at any point it therefore gets the same ID. The broker ties an ID to a key name, so a worker skips the slots of
-other keys.
+a crash at any point it therefore gets the same ID. The broker ties an ID to a key name, so workers with different keys
+keep to their own slots.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import os
 import re
 import secrets
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import Final, Self, TypeVar
 
@@ -43,8 +43,8 @@ IDENTITY_NAME: Final = "identity.json"
 IDENTITY_BYTES_MAX: Final = 1024
 """A name and a token take under 200."""
 
-OWNER_NAME: Final = "key-name"
-"""File with the name of the key that requested a slot's ID. Slots from before 0.5.0 have none."""
+OWNER_NAME: Final = "owner.json"
+"""Slots from before 0.5.0 lack this file."""
 
 INCARNATION_BYTES: Final = 8
 """Random bytes per incarnation; enough to rule out collisions."""
@@ -121,31 +121,40 @@ class Asked(_Part):
     """The requesting incarnation. Repeating the request with it returns the same ID."""
 
 
+class Owner(_Part):
+    """The key and region with which a slot's ID was requested."""
+
+    key_name: str
+    region: str
+
+
 Ask = Callable[[str], AbstractContextManager[Identity]]
 """Requests an ID for an incarnation. Leaving the context confirms the ID."""
 _Kept = TypeVar("_Kept", Identity, Asked)
 
 
-def lock_assigned_id(checkpoint_dir: Path | None, ask: Ask, key_name: str) -> IdentityLock:
-    """Lock the first free slot that this key can use and return its broker-assigned ID, requesting one if needed.
+def lock_assigned_id(checkpoint_dir: Path | None, ask: Ask, worker: Owner) -> IdentityLock:
+    """Lock the first free slot that this worker can use and return its broker-assigned ID, requesting one if needed.
 
     Raises UsageError if the folder or slot is unusable, and any error of `ask`.
     """
     if checkpoint_dir is None:
         with ask(new_incarnation()) as identity:
             return IdentityLock(identity.id, rejoin=identity.rejoin)
+    owners = (_owner_of(folder, worker) for folder in checkpoint_dir.glob(f"{SLOT_PREFIX}*"))
+    has_own_slot = any(owner.key_name == worker.key_name for owner in owners if owner)
     for number in range(1, SLOTS_MAX):
         folder = checkpoint_dir / f"{SLOT_PREFIX}{number}"
-        if _is_for_another_key(folder, key_name):  # even a brief lock could make its owner skip it
+        if _should_skip(folder, worker, has_own_slot=has_own_slot):  # a brief lock could make its owner skip it
             continue
         lock = _try_lock("", folder)
         if lock is None:
             continue
         try:
-            if _is_for_another_key(folder, key_name):  # taken and released since the first check
+            if _should_skip(folder, worker, has_own_slot=has_own_slot):  # taken and released since the first check
                 lock.close()
                 continue
-            identity = _take_identity(folder, ask, key_name)
+            identity = _take_identity(folder, ask, worker)
         except BaseException:
             lock.close()
             raise
@@ -154,24 +163,39 @@ def lock_assigned_id(checkpoint_dir: Path | None, ask: Ask, key_name: str) -> Id
     raise UsageError(f"{SLOTS_MAX - 1} workers share the checkpoint folder {checkpoint_dir}. Use another folder.")
 
 
-def _is_for_another_key(folder: Path, key_name: str) -> bool:
-    """Return whether to skip a slot. One that cannot be read is left to the worker that locks it, to report."""
-    try:
-        if (folder / LEDGER_NAME).exists():  # a site with a new key must not silently start a new privacy ledger
-            return False
-        if (folder / OWNER_NAME).exists():
-            return (folder / OWNER_NAME).read_bytes() != key_name.encode()
-        kept = _read(folder)
-    except (OSError, UsageError):
+def _should_skip(folder: Path, worker: Owner, *, has_own_slot: bool) -> bool:
+    """Return whether a slot belongs to other workers that share the checkpoint folder.
+
+    A key without a slot may instead replace the slot's key, as a new invite does. Skipping would then silently drop
+    the learner's state or restart its privacy ledger. So the worker takes the slot, and the broker decides.
+    """
+    owner = _owner_of(folder, worker)
+    if owner is None or owner.key_name == worker.key_name:
         return False
-    return isinstance(kept, Identity) and kept.id.rpartition("-")[0] != assigned_id_base(key_name)
+    if has_own_slot:
+        return True
+    return owner.region != worker.region and not (folder / LEDGER_NAME).exists()
 
 
-def _take_identity(folder: Path, ask: Ask, key_name: str) -> Identity:
+def _owner_of(folder: Path, worker: Owner) -> Owner | None:
+    """Return a slot's owner if known. Without a record, infer the key from the ID and assume `worker`'s region."""
+    with suppress(OSError, ValidationError):
+        return Owner.model_validate_json((folder / OWNER_NAME).read_bytes())
+    try:
+        kept = _read(folder)
+    except UsageError:  # the worker that locks the slot reports it
+        return None
+    if not isinstance(kept, Identity):
+        return None
+    base = kept.id.rpartition("-")[0]
+    return worker if base == assigned_id_base(worker.key_name) else Owner(key_name=base, region=worker.region)
+
+
+def _take_identity(folder: Path, ask: Ask, worker: Owner) -> Identity:
     kept = _read(folder)
     if isinstance(kept, Identity):
         return kept
-    _write(folder / OWNER_NAME, key_name)
+    _write(folder / OWNER_NAME, worker.model_dump_json())
     asked = kept or _keep(Asked(asked=new_incarnation()), folder)
     with ask(asked.asked) as identity:
         return _keep(identity, folder)

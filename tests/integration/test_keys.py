@@ -25,10 +25,12 @@ from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.dial import dial
 from isles.workers.comm.learner_id import acquire_identity
 from isles.workers.comm.run_record import requesting_id
-from isles.workers.identity import IDENTITY_NAME, OWNER_NAME, IdentityLock, lock_assigned_id
+from isles.workers.identity import IDENTITY_NAME, OWNER_NAME, IdentityLock, Owner, lock_assigned_id
 from isles.workers.privacy.ledger import LEDGER_NAME
 from support.connections import next_event
 from support.wait import WAIT_SECONDS
+
+SERVICE = Owner(key_name="service", region="local")
 
 
 class StartLogger(ListLogger):
@@ -121,7 +123,7 @@ def closing() -> Iterator[Closing]:
 
 def test_workers_sharing_a_key_and_volume_keep_distinct_ids(broker: BrokerThread, tmp_path: Path) -> None:
     volume = tmp_path / "checkpoints"
-    first, second = (lock_assigned_id(volume, broker.ask_for_id, "service") for _ in range(2))
+    first, second = (lock_assigned_id(volume, broker.ask_for_id, SERVICE) for _ in range(2))
     assert {first.name, second.name} == {"service-1", "service-2"}
     assert first.folder != second.folder
     for identity in (first, second):
@@ -132,11 +134,11 @@ def test_workers_sharing_a_key_and_volume_keep_distinct_ids(broker: BrokerThread
     def never(incarnation: str) -> Any:
         raise AssertionError("the stored ID must be reused")
 
-    again = [lock_assigned_id(volume, never, "service") for _ in range(2)]
+    again = [lock_assigned_id(volume, never, SERVICE) for _ in range(2)]
     assert [(identity.name, identity.rejoin, identity.folder) for identity in again] == [
         (identity.name, identity.rejoin, identity.folder) for identity in (first, second)
     ]
-    third = lock_assigned_id(volume, broker.ask_for_id, "service")
+    third = lock_assigned_id(volume, broker.ask_for_id, SERVICE)
     assert third.name == "service-3"
     for identity in (*again, third):
         identity.close()
@@ -197,14 +199,14 @@ def test_a_broker_without_usable_keys_does_not_start(tmp_path: Path) -> None:
 # ---------------------------------------------------------------------------------------------------- stored identities
 
 
-def start_workers(broker, volume, key_names):
+def start_workers(broker, volume, key_names, region="local"):
     """Acquire an ID with each key in turn, and release them all. Return each ID's key name, token and folder."""
     workers = {}
     with ExitStack() as stack:
         for key_name in key_names:
             route = Route(broker.address, broker.key(key_name))
             identity = acquire_identity(
-                "", volume, route=route, region="local", timeout_seconds=WAIT_SECONDS, should_stop=lambda: False
+                "", volume, route=route, region=region, timeout_seconds=WAIT_SECONDS, should_stop=lambda: False
             )
             stack.enter_context(identity)
             workers[identity.name] = (key_name, identity.rejoin, identity.folder)
@@ -227,9 +229,9 @@ def test_workers_of_two_keys_on_one_volume_keep_their_ids_in_any_order(broker, t
         assert start_workers(broker, volume, order) == first
 
 
-def test_a_new_worker_skips_the_slot_that_another_key_left(broker, tmp_path):
+def test_a_new_worker_skips_the_slot_that_another_region_left(broker, tmp_path):
     assert list(start_workers(broker, tmp_path / "volume", ["service"])) == ["service-1"]
-    assert list(start_workers(broker, tmp_path / "volume", ["us-1"])) == ["us-1-1"]
+    assert list(start_workers(broker, tmp_path / "volume", ["us-1"], "us")) == ["us-1-1"]
 
 
 def test_an_interrupted_request_is_left_to_its_own_key(broker, tmp_path):
@@ -238,14 +240,29 @@ def test_an_interrupted_request_is_left_to_its_own_key(broker, tmp_path):
             raise InterruptedError
 
     with pytest.raises(InterruptedError):
-        lock_assigned_id(tmp_path / "volume", crash_on_reply, "service")
-    assert list(start_workers(broker, tmp_path / "volume", ["us-1", "service"])) == ["us-1-1", "service-1"]
+        lock_assigned_id(tmp_path / "volume", crash_on_reply, SERVICE)
+    assert list(start_workers(broker, tmp_path / "volume", ["us-1", "service"], "us")) == ["us-1-1", "service-1"]
+
+
+@pytest.mark.parametrize("is_released_folder", [False, True])
+def test_a_new_invite_does_not_silently_start_a_new_learner(broker, tmp_path, is_released_folder):
+    [(_, _, folder)] = start_workers(broker, tmp_path / "volume", ["service"]).values()
+    if is_released_folder:
+        (folder / OWNER_NAME).unlink()
+    assert list(start_workers(broker, tmp_path / "volume", ["us-1"])) == ["service-1"]
+
+
+def test_sites_on_one_volume_keep_their_privacy_ledgers(broker, tmp_path):
+    first = start_workers(broker, tmp_path / "volume", ["service", "us-1"])
+    for _, _, folder in first.values():
+        (folder / LEDGER_NAME).touch()
+    assert start_workers(broker, tmp_path / "volume", ["us-1", "service"]) == first
 
 
 def test_a_new_key_does_not_leave_a_privacy_ledger_behind(broker, tmp_path):
     [(_, _, folder)] = start_workers(broker, tmp_path / "volume", ["service"]).values()
     (folder / LEDGER_NAME).touch()
-    [(_, _, later_folder)] = start_workers(broker, tmp_path / "volume", ["us-1"]).values()
+    [(_, _, later_folder)] = start_workers(broker, tmp_path / "volume", ["us-1"], "us").values()
     assert later_folder == folder
 
 
@@ -255,7 +272,7 @@ def test_damaged_identity_is_reported_with_a_remedy(tmp_path: Path) -> None:
     for damage in (b"", b"{", b'{"id": "../../etc", "rejoin": "ab"}', b"\xff" * 5000):
         (slot / IDENTITY_NAME).write_bytes(damage)
         with pytest.raises(UsageError, match="Delete the folder"):
-            lock_assigned_id(tmp_path, lambda _: pytest.fail("no new ID may be requested"), "service")
+            lock_assigned_id(tmp_path, lambda _: pytest.fail("no new ID may be requested"), SERVICE)
 
 
 def test_refused_worker_releases_its_slot(tmp_path: Path) -> None:
@@ -264,12 +281,12 @@ def test_refused_worker_releases_its_slot(tmp_path: Path) -> None:
 
     for _ in range(2):
         with pytest.raises(RefusedError):
-            lock_assigned_id(tmp_path, refuse, "service")
+            lock_assigned_id(tmp_path, refuse, SERVICE)
     assert [path.name for path in tmp_path.iterdir()] == ["_given-1"]
 
 
 def test_identity_file_is_private(broker: BrokerThread, tmp_path: Path) -> None:
-    with lock_assigned_id(tmp_path / "volume", broker.ask_for_id, "service") as identity:
+    with lock_assigned_id(tmp_path / "volume", broker.ask_for_id, SERVICE) as identity:
         assert identity.folder is not None
         path = identity.folder / IDENTITY_NAME
         assert path.stat().st_mode & 0o077 == 0
@@ -277,6 +294,6 @@ def test_identity_file_is_private(broker: BrokerThread, tmp_path: Path) -> None:
 
 
 def test_identity_is_not_stored_without_a_folder(broker: BrokerThread) -> None:
-    identities: list[IdentityLock] = [lock_assigned_id(None, broker.ask_for_id, "service") for _ in range(2)]
+    identities: list[IdentityLock] = [lock_assigned_id(None, broker.ask_for_id, SERVICE) for _ in range(2)]
     assert [identity.folder for identity in identities] == [None, None]
     assert identities[0].name != identities[1].name

@@ -10,7 +10,7 @@ from pathlib import Path
 from isles.proto.auth.key_files import read_client_key
 from isles.proto.client.route import Route
 from isles.workers.comm.run_record import requesting_id
-from isles.workers.identity import Identity, IdentityLock, lock_assigned_id, lock_learner_id
+from isles.workers.identity import Identity, IdentityLock, Owner, lock_assigned_id, lock_learner_id
 
 
 def acquire_identity(
@@ -45,4 +45,4 @@ def acquire_identity(
     def ask(incarnation: str) -> AbstractContextManager[Identity]:
         return requesting_id(route, region, timeout_seconds, incarnation=incarnation, should_stop=should_stop)
 
-    return lock_assigned_id(checkpoint_dir, ask, read_client_key(route.key).name)
+    return lock_assigned_id(checkpoint_dir, ask, Owner(key_name=read_client_key(route.key).name, region=region))
