@@ -71,12 +71,18 @@ def blob_fault(index: Index, blob: BlobRef, damaged: AbstractSet[str] = frozense
 def newest_checkpoint(index: Index, fragment: int, head: int, damaged: AbstractSet[str]) -> VersionInfo | None:
     """Return a new outer's starting point: the newest readable checkpoint, or the newest if none is readable.
 
-    Version 0 is always kept, but is skipped once its successors have been pruned.
+    Version 0 is always kept, but is skipped once its successors have been pruned. So are the checkpoints before a
+    rollback, because no replay leads from them to the head.
     """
     found = index.checkpoints(fragment, head)
     if len(found) > 1 and found[-1].version == 0 and not index.retained(fragment, 1):
         found.pop()
-    return next((info for info in found if is_readable(info, damaged)), found[0] if found else None)
+    for info in found:
+        if is_readable(info, damaged):
+            return info
+        if info.restored_from is not None:
+            break
+    return found[0] if found else None
 
 
 def is_readable(checkpoint: VersionInfo, damaged: AbstractSet[str]) -> bool:

@@ -7,7 +7,10 @@ from collections.abc import Callable
 import pytest
 
 from isles.brokers.core import ledger
-from isles.brokers.core.rollback_points import put_points
+from isles.brokers.core.retention import newest_checkpoint
+from isles.brokers.core.rollback import roll_back
+from isles.brokers.core.rollback_points import all_points, put_points
+from isles.ops.audit.lost_blobs import needed_to_resume
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import (
     AskHistory,
@@ -336,6 +339,17 @@ def test_a_joiner_starts_from_the_newest_checkpoint(
     assert isinstance(reply, VersionReply)
     assert reply.snapshot is not None
     assert (reply.snapshot.version, reply.snapshot.parameters, reply.updates) == (5, blob_of(parameters(5)), ())
+
+
+def test_a_checkpoint_from_before_a_rollback_does_not_replace_a_damaged_one(broker, outer, advance, checkpoint):
+    advance(0, 2)
+    checkpoint(outer, 2)
+    index, record = broker.router.state.index, broker.router.state.record
+    roll_back(index, record, all_points(index, record)[0], unix=0)
+    restored = index.head(0)
+    damaged = {restored.parameters.digest}
+    assert newest_checkpoint(index, 0, restored.version, damaged).version == restored.version == 3
+    assert needed_to_resume(index, damaged) == damaged
 
 
 def test_a_learner_behind_retention_gets_a_checkpoint(
