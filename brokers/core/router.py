@@ -234,8 +234,7 @@ class Router:
             return refuse(arrival, error)
         is_relayed = state.access.is_relayed(arrival.key, session)
         if is_relayed and kind not in PROXIED_MESSAGES:
-            text = f"A relay may not forward {kind.__name__} in the session of {session.role} {session.id}."
-            return refuse(arrival, Error(code="bad-message", text=text))
+            return self._refuse_relayed(arrival, session)
         if session.rejoin:
             state.membership.confirm(session.id)
         state.sessions.touch(
@@ -254,6 +253,16 @@ class Router:
             text = f"{kind.__name__}: this run has no parameters yet; wait for the first worker's INIT"
             return reply(arrival, Error(code="not-initialised", text=text))
         return [*self._renew(session), *handler.act(state, session, arrival, message)]
+
+    def _refuse_relayed(self, arrival: MessageArrived, session: Session) -> list[Instruction]:
+        """Refuse a message that a client may only send directly."""
+        if self.state.access.allowed is None:
+            # Without keys, the last HELLO decides the route, and a stalled relay may deliver one after a failover.
+            text = f"This session was last opened through the relay {session.via}. Send HELLO."
+            return refuse(arrival, Error(code="unknown-session", text=text), level="info")
+        kind = type(arrival.message).__name__
+        text = f"A relay may not forward {kind} in the session of {session.role} {session.id}."
+        return refuse(arrival, Error(code="bad-message", text=text))
 
     def _renew(self, session: Session) -> list[Instruction]:
         """Renew a worker's lease: any message counts as a heartbeat."""

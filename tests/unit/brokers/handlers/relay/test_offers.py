@@ -251,6 +251,18 @@ def test_without_keys_relayed_clients_need_no_proof(
     assert (alive.keys_digest, alive.keys) == ("", None)
 
 
+def test_without_keys_a_late_relayed_hello_only_makes_the_worker_join_again(
+    keyless_broker, contribute, payload, refusal, relayed
+):
+    relay, direct = keyless_broker.client("relay", "relay-us", B), keyless_broker.client("worker", "us-1", A)
+    for client in (relay, direct, relayed(relay, "", name="us-1", inc=A)):
+        assert isinstance(client.join(), Welcome)
+    offer = Offer(contribution=contribute(direct, 0))
+    refusal(direct.ask(offer), "unknown-session")
+    direct.join()
+    assert isinstance(direct.send(offer, payload(direct, 0)), Accepted)
+
+
 def test_without_keys_an_unknown_learner_cannot_offer(
     keyless_broker: BrokerHarness, contribute: Contribute, refusal: Refusal, relayed: MakeRelayed
 ) -> None:
