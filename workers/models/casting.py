@@ -129,7 +129,11 @@ def _restore(layer: nn.Module, _inputs: object, _output: object) -> None:
         table[name] = value
 
 
-def _cast_rows(_layer: nn.Module, _inputs: object, rows: Tensor) -> Tensor:
+def _cast_rows(layer: nn.Module, inputs: object, rows: object) -> object:
+    if isinstance(rows, tuple):  # a subclass may also return the positions, as ProphetNet's does
+        return tuple(_cast_rows(layer, inputs, part) for part in rows)
+    if not isinstance(rows, Tensor):
+        return rows
     is_other_type = rows.dtype in HALF_DTYPES and rows.dtype != compute_dtype(rows.device)
     return rows.float() if is_other_type else rows
 

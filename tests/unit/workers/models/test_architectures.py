@@ -77,6 +77,11 @@ def test_each_kind_of_architecture_trains_with_lora(kind, tmp_path):
     check(kind, "lora-bf16", tmp_path)
 
 
+def test_an_embedding_that_returns_a_tuple_does_not_hide_the_reason_for_a_refusal(tmp_path):
+    with pytest.raises(UsageError, match=REFUSED["prophetnet"]):
+        check("prophetnet", "lora-bf16", tmp_path)
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("kind", TRAINED)
