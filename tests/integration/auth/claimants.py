@@ -84,9 +84,7 @@ def work(address: str, key: str, folder: str, point: str) -> None:
 
     worker = identity.Owner(key_name=Path(key).stem, region="local")
     try:
-        with identity.lock_assigned_id(
-            Path(folder), ask, worker
-        ) as claimed:
+        with identity.lock_assigned_id(Path(folder), ask, worker) as claimed:
             emit(id=claimed.name, rejoin=claimed.rejoin, folder=str(claimed.folder))
             signal.pause()
     except IslesError as error:
