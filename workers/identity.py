@@ -26,7 +26,6 @@ from isles.proto.errors import UsageError
 from isles.proto.ids import Name, Token, assigned_id_base, is_name
 from isles.proto.runtime.atomic_files import atomic_write
 from isles.proto.runtime.file_locks import NO_LOCKS, try_lock
-from isles.workers.privacy.ledger import LEDGER_NAME
 
 HOST_CHARACTERS_MAX: Final = 48
 """Leaves space for a unique suffix."""
@@ -45,6 +44,9 @@ IDENTITY_BYTES_MAX: Final = 1024
 
 OWNER_NAME: Final = "owner.json"
 """Slots from before 0.5.0 lack this file."""
+
+LEDGER_NAME: Final = "privacy.json"
+"""Default file of the privacy ledger, in a learner's checkpoint folder."""
 
 INCARNATION_BYTES: Final = 8
 """Random bytes per incarnation; enough to rule out collisions."""

@@ -25,8 +25,7 @@ from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.dial import dial
 from isles.workers.comm.learner_id import acquire_identity
 from isles.workers.comm.run_record import requesting_id
-from isles.workers.identity import IDENTITY_NAME, OWNER_NAME, IdentityLock, Owner, lock_assigned_id
-from isles.workers.privacy.ledger import LEDGER_NAME
+from isles.workers.identity import IDENTITY_NAME, LEDGER_NAME, OWNER_NAME, IdentityLock, Owner, lock_assigned_id
 from support.connections import next_event
 from support.wait import WAIT_SECONDS
 

@@ -16,10 +16,11 @@ from torch.optim import Optimizer
 from isles.proto.errors import ConfigError, RefusedError, UsageError
 from isles.proto.messages import PrivacyReport, Welcome
 from isles.proto.runtime.clock import Clock
+from isles.workers.identity import LEDGER_NAME
 from isles.workers.privacy.accounting import Account
 from isles.workers.privacy.budget import PrivacyBudget, private_optimizer
 from isles.workers.privacy.entropy import refresh, refresh_defaults
-from isles.workers.privacy.ledger import LEDGER_NAME, Ledger, Mechanism
+from isles.workers.privacy.ledger import Ledger, Mechanism
 from isles.workers.privacy.step_checks import StepChecks
 from isles.workers.privacy.step_permit import StepPermit
 from isles.workers.tensors.inspection import ModelTensors

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import secrets
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
@@ -17,8 +17,6 @@ from isles.proto.errors import ConfigError, UsageError
 from isles.proto.ids import Token
 from isles.proto.runtime.atomic_files import atomic_write
 from isles.proto.runtime.file_locks import NO_LOCKS, try_lock
-
-LEDGER_NAME: Final = "privacy.json"
 
 Positive = Annotated[float, Field(gt=0, allow_inf_nan=False)]
 Mechanism = tuple[float, float]
