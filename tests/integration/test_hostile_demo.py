@@ -32,6 +32,7 @@ PROGRAM = ROOT / "benchmarks" / "hostile_demo.py"
 @pytest.mark.timeout(900)
 def test_hostile_learner_is_rejected_without_harming_others(tmp_path: Path) -> None:
     command = [sys.executable, "-P", str(PROGRAM), "--short", "--only", "finite", "--keep", str(tmp_path)]
+    command += ["--step-seconds", "0.4"]  # or the run may end while the attacker still imports torch
     result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=3 * WAIT_SECONDS, cwd=ROOT)
     assert result.returncode == 0, result.stderr
     rows = [line for line in result.stdout.splitlines() if line.startswith("| ")]
