@@ -126,7 +126,7 @@ def test_a_worker_that_runs_out_of_memory_splits_further(
 @pytest.mark.parametrize("flags", [(), ("--load-in-4bit",)])
 def test_smollm2_trains_with_unequal_memory_through_a_kill(small_run, chat_file, tmp_path, flags):
     """Trains on the JSON list of chats in SOAK_CHATS, or else on generated ones."""
-    data, held_out, limit = chat_file(range(48)), chat_file(range(50, 56), "held.jsonl"), "550MB" if flags else "700MB"
+    data, held_out, limit = chat_file(range(48)), chat_file(range(50, 56), "held.jsonl"), "340MB" if flags else "490MB"
     if source := os.environ.get("SOAK_CHATS"):
         chats, limit = json.loads(Path(source).read_text())[:36], "1.2GB"
         for path, part in ((data, chats[:32]), (held_out, chats[32:])):
