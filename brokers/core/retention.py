@@ -71,8 +71,8 @@ def blob_fault(index: Index, blob: BlobRef, damaged: AbstractSet[str] = frozense
 def newest_checkpoint(index: Index, fragment: int, head: int, damaged: AbstractSet[str]) -> VersionInfo | None:
     """Return a new outer's starting point: the newest readable checkpoint, or the newest if none is readable.
 
-    Version 0 is always kept, but is skipped once its successors have been pruned. So are the checkpoints before a
-    rollback, because no replay leads from them to the head.
+    Version 0 is always kept, but is skipped once its successors have been pruned. Checkpoints from before a
+    rollback are always skipped, because no replay leads from them to the head.
     """
     found = index.checkpoints(fragment, head)
     if len(found) > 1 and found[-1].version == 0 and not index.retained(fragment, 1):
