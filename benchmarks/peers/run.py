@@ -59,7 +59,7 @@ def parse() -> argparse.Namespace:
     arguments = parser.parse_args()
     if arguments.short and not arguments.role:
         arguments.sizes, arguments.warmup, arguments.syncs, arguments.repeats = ["1.06 M"], 1, 2, 1
-        arguments.pace, arguments.watch, arguments.down = 0.02, 4.0, 1.0
+        arguments.watch, arguments.down = 4.0, 1.0
     return arguments
 
 

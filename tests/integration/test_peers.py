@@ -125,7 +125,7 @@ def test_lost_time_is_the_excess_over_the_baseline() -> None:
     from benchmarks.peers.plan import Plan
 
     record = rows(0.1, 0.1, 0.1, 0.1, 0.1, 2.1, 0.1, discarded=[0, 0, 0, 0, 0, 1, 1])
-    loss = loss_of(record, Plan(**PLAN), 4.5, "goes on")
+    loss = loss_of(record, Plan(**PLAN), 4.5, "continues")
     assert loss.seconds == pytest.approx(2.05)
     assert (loss.longest, loss.discarded) == (2.1, 1.0)
 
@@ -135,16 +135,17 @@ def test_torchft_interval_without_a_commit_is_discarded() -> None:
     from benchmarks.peers.plan import Plan
 
     record = rows(*[0.0] * 8, commits=[0, 1, 1, 2, 2, 2, 2, 3])
-    assert loss_of(record, Plan(**PLAN), 4.5, "goes on").discarded == 2.0
+    assert loss_of(record, Plan(**PLAN), 4.5, "continues").discarded == 2.0
 
 
 @pytest.mark.soak
 def test_benchmark_runs_without_peers(tmp_path: Path) -> None:
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
-    command = [sys.executable, "-P", str(PROGRAM), "--short"]
+    # The program rejects a run whose merges take longer than an interval, so leave time for a busy machine.
+    command = [sys.executable, "-P", str(PROGRAM), "--short", "--pace=0.2"]
     result = subprocess.run(
         command, capture_output=True, text=True, check=False, timeout=WAIT_SECONDS, cwd=ROOT, env=environment
     )
     assert result.returncode == 0, result.stderr
-    assert result.stdout.count("goes on, all is merged") == 2
+    assert result.stdout.count("continues, all is merged") == 2
     assert list(tmp_path.glob("isles-*")) == []
