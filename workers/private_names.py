@@ -58,6 +58,7 @@ GLOBALS: Final = {
     "should_convert_module": "transformers.quantizers.quantizers_utils:should_convert_module",
     "ParamWrapper": "peft.tuners.lora.layer:ParamWrapper",
     "TrainableTokensLayer": "peft.tuners.trainable_tokens:TrainableTokensLayer",
+    "convert_adapter": "peft.utils.transformers_weight_conversion:convert_peft_adapter_state_dict_for_transformers",
     "get_delta_factors": "peft.tuners.lora.layer:ParamWrapper.get_delta_factors",
     "bitsandbytes_native": "bitsandbytes.cextension:lib",
     "duplicate_key": "sentence_transformers.base.sampler:_sample_value_str",

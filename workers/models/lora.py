@@ -9,9 +9,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
+import torch
 from torch import Tensor, nn
 
 from isles.proto.errors import ConfigError
+from isles.workers import private_names
 from isles.workers.bitsandbytes_import import import_bitsandbytes
 from isles.workers.models import structure
 from isles.workers.models.expert_adapters import keep_expert_adapters_apart
@@ -110,6 +112,21 @@ def save_adapter(wrapped: Any, folder: Path) -> None:
     path.write_text(json.dumps(entries, indent=2, sort_keys=True) + "\n", encoding="utf-8")
 
 
+def unloadable_layers(wrapped: Any) -> list[str]:
+    """Return the layers whose saved adapters peft and transformers would skip when they load them.
+
+    Both apply the rules that rename a checkpoint's tensors to an adapter too, and some rules spoil a correct name.
+    """
+    tensors = {
+        name.replace(f".{wrapped.active_adapter}", ""): torch.empty(parameter.shape, device="meta")
+        for name, parameter in wrapped.named_parameters()
+        if ".lora_" in name
+    }
+    loaded = private_names.convert_adapter(wrapped, wrapped.active_peft_config, tensors)
+    lost = tensors.keys() - loaded.keys()
+    return sorted({name.removeprefix("base_model.model.").partition(".lora_")[0] for name in lost})
+
+
 def saved_tensors(wrapped: nn.Module) -> dict[str, Tensor]:
     """Return the tensors of the modules that an adapter holds whole."""
     return {name: tensor for name, tensor in wrapped.state_dict(keep_vars=True).items() if ".modules_to_save." in name}
@@ -168,6 +185,8 @@ def _token_tables(model: Any, options: dict[str, Any]) -> list[str]:
     excluded |= {one for table in tables if not can_train_rows(table) for one in table.parameters()}
     modules = dict(model.named_modules())
     chosen = [path for path, one in modules.items() if one in tables and excluded.isdisjoint(one.parameters())]
+    # peft wraps every module whose path ends in the name, and fails on one that is no table.
+    chosen = [path for path in chosen if all(hasattr(one, "weight") for one in named_modules(model, [path]))]
     return short_names(chosen, modules)
 
 
@@ -200,7 +219,11 @@ def describe_lora(wrapped: Any) -> list[str]:
     ]
     count = sum(one.numel() for one in wrapped.parameters() if one.requires_grad)
     sentences = [f"LoRA trains {count:,} values: {'; '.join(parts)}."]
-    return sentences + ([f"These have no adapter: {_listed(frozen)}."] if frozen else [])
+    if frozen:
+        sentences.append(f"These have no adapter: {_listed(frozen)}.")
+    if lost := unloadable_layers(wrapped):
+        sentences.append(f"The result will be a merged model: peft cannot load adapters of layers such as {lost[0]}.")
+    return sentences
 
 
 def _listed(paths: Iterable[str]) -> str:

@@ -23,7 +23,7 @@ from isles.workers.models.casting import cast_on_use
 from isles.workers.models.continued_lora import continue_lora
 from isles.workers.models.expert_adapters import autocast_experts
 from isles.workers.models.loaded_tensors import LoadedTensors
-from isles.workers.models.lora import add_lora, describe_lora, save_adapter, saved_tensors
+from isles.workers.models.lora import add_lora, describe_lora, save_adapter, saved_tensors, unloadable_layers
 from isles.workers.models.pretrained import ModelSource, classifier_heads
 from isles.workers.models.published_configs import (
     config_changes,
@@ -129,6 +129,10 @@ class PretrainedTask(DataTask):
     def _always_merges(self) -> bool:
         """Whether the result of LoRA is a merged model, with the adapter in `ADAPTER_FOLDER`."""
         return bool(self._settings.lora_rank) and self._settings.model_version > 2 and self._needs_merging
+
+    def _must_merge(self, model: Any) -> bool:
+        """Like `_always_merges`, but also true if peft would load only a part of this model's adapter."""
+        return self._always_merges or bool(self._settings.lora_rank and unloadable_layers(model))
 
     @cached_property
     def _model_digest(self) -> str:
@@ -272,7 +276,7 @@ class PretrainedTask(DataTask):
         return self
 
     def export(self, model: Any, folder: Path) -> None:
-        if self._always_merges:  # merging changes the model
+        if self._must_merge(model):  # merging changes the model
             trained = {name: values for name, values in model.named_parameters() if values.requires_grad}
             trained |= dict(model.named_buffers())
             with torch.random.fork_rng(devices=[]):
@@ -296,11 +300,13 @@ class PretrainedTask(DataTask):
 
         `merge` folds a LoRA adapter into `model`, and `dtype` converts it as `saved_dtype` says. Both change `model`.
         """
+        must_merge = self._must_merge(model)
+        merge = merge or must_merge
         source, saved_dtype = self._source, self.saved_dtype(merge=merge, dtype=dtype)
-        if self._settings.lora_rank and not (merge or self._always_merges):
+        if self._settings.lora_rank and not merge:
             self._save_adapter(model, folder)
         else:
-            if self._always_merges:
+            if must_merge:
                 self._save_adapter(model, folder / ADAPTER_FOLDER)
             if self._settings.lora_rank:
                 model = merge_adapters(self._dequantised(model) if self._settings.load_in_4bit else model, saved_dtype)

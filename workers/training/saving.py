@@ -86,7 +86,7 @@ def save_pretrained(
     transformers must do the writing, since it renames and splits some tensors. It gets them as a memory-mapped file.
     The model card gives the validation loss if `reports` has one for exactly these versions, and nothing is rounded.
     """
-    is_rounded = task.saved_dtype(merge=merge, dtype=dtype) != torch.float32
+    task.saved_dtype(merge=merge, dtype=dtype)  # refuses a wrong dtype before the slow work
     with _replacing_folder(parameters, output) as partial, tempfile.TemporaryDirectory(dir=partial) as scratch:
         _check_space(parameters, output, num_copies=1 if file else 2)
         manifest = parameters.manifest
@@ -106,14 +106,19 @@ def save_pretrained(
                 )
         model.load_state_dict(tensors, strict=False, assign=is_whole)
         task.save(model, partial, merge=merge, shard_bytes=shard_bytes, dtype=dtype)
-        _write_card(parameters, partial, reports, is_rounded=is_rounded)
+        saved_dtype = task.saved_dtype(merge=not _holds_adapter(partial), dtype=dtype)
+        _write_card(parameters, partial, reports, is_rounded=saved_dtype != torch.float32)
+
+
+def _holds_adapter(folder: Path) -> bool:
+    return (folder / "adapter_config.json").exists()
 
 
 def _write_card(
     parameters: GlobalParameters, folder: Path, reports: Sequence[ReportInfo], *, is_rounded: bool = False
 ) -> None:
     losses = [one.value for one in reports if one.name == LOSS_NAME and one.versions == parameters.versions]
-    is_adapter = (folder / "adapter_config.json").exists()
+    is_adapter = _holds_adapter(folder)
     loss = losses[-1] if losses else None
     card = model_card(parameters.record, parameters.tokens_trained, loss, is_adapter=is_adapter, is_rounded=is_rounded)
     (folder / CARD_FILE).write_text(card, encoding="utf-8")

@@ -18,6 +18,8 @@ pytestmark = pytest.mark.slow
 KINDS = ["gemma3", "gpt2", "gpt_oss", "llama4_text", "falcon_h1", "granitemoehybrid:dense"]
 """Multimodal and tied; Conv1D layers; stacked experts; experts and a router with their own code; a Mamba hybrid;
 a router's settings without a router."""
+ALWAYS_MERGED = ["inkling2_loop_text", "laguna"]
+"""transformers renames some tensors of their adapters wrongly when it loads them."""
 MODES = {"full": (0, torch.float32), "lora": (4, torch.float32), "lora-bf16": (4, torch.bfloat16)}
 
 
@@ -57,7 +59,12 @@ def check(kind, mode, folder):
     assert abs(loss - before) > 1e-4
     tolerance = 0.1 * abs(loss - before) if dtype == torch.bfloat16 else 5e-5  # merging rounds to 16 bits
     for merge in (False, True) if rank else (False,):
-        task.save(model, output := folder / f"merged-{merge}", merge=merge)
+        output = folder / f"merged-{merge}"
+        if merge:
+            task.save(model, output, merge=True)
+        else:
+            task.export(model, output)
+        assert (output / "adapter_config.json").exists() == bool(rank and not merge and kind not in ALWAYS_MERGED)
         loaded = load(kind, output)
         assert next_token_loss(loaded, batch) == pytest.approx(loss, abs=tolerance)
     assert type(loaded) is type(published)
@@ -77,9 +84,24 @@ def test_each_kind_of_architecture_trains_with_lora(kind, tmp_path):
     check(kind, "lora-bf16", tmp_path)
 
 
-def test_an_embedding_that_returns_a_tuple_does_not_hide_the_reason_for_a_refusal(tmp_path):
-    with pytest.raises(UsageError, match=REFUSED["prophetnet"]):
-        check("prophetnet", "lora-bf16", tmp_path)
+def test_an_adapter_that_would_load_only_in_part_is_merged(tmp_path):
+    task, _, _ = check("laguna", "lora", tmp_path)
+    assert (tmp_path / "merged-False/adapter/adapter_model.safetensors").is_file()
+    assert re.search("will be a merged model.*shared_experts", " ".join(task.inspect(task.build_model(1))))
+
+
+def test_an_adapter_on_other_layers_of_that_model_stays_an_adapter(tmp_path):
+    task = make_task("laguna", tmp_path, torch.float32, lora_rank=4, lora_target_modules="q_proj")
+    model = task.build_model(1)
+    task.export(model, tmp_path / "result")
+    assert (tmp_path / "result/adapter_config.json").is_file()
+    assert "merged" not in " ".join(task.inspect(model))
+
+
+@pytest.mark.parametrize("kind", ["prophetnet", "git"], ids=["embedding returns a tuple", "head shares its name"])
+def test_an_unusual_layer_does_not_hide_the_reason_for_a_refusal(kind, tmp_path):
+    with pytest.raises(UsageError, match=REFUSED[kind]):
+        check(kind, "lora-bf16", tmp_path)
 
 
 @pytest.mark.soak
