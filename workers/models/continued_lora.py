@@ -11,7 +11,7 @@ from torch import Tensor
 from isles.proto.errors import UsageError
 from isles.workers.models.adapter_files import MERGE_FIRST, TAKEN_OVER
 from isles.workers.models.adapter_source import AdaptedSource, Adapter
-from isles.workers.models.lora import wrap_with_lora
+from isles.workers.models.lora import unloadable_layers, wrap_with_lora
 from isles.workers.models.pretrained import classifier_heads
 from isles.workers.models.structure import other_towers
 
@@ -67,6 +67,11 @@ def _load(wrapped: Any, adapter: Adapter, base: str, heads: list[str], *, has_ne
         reason = " ".join(str(error).split())
         raise UsageError(f"{misfit}: {reason:.400} Check --base-model.") from error
     missing = [name for name in result.missing_keys if ".lora_" in name]
+    if missing and (lost := unloadable_layers(wrapped)):
+        raise UsageError(
+            f"--model {adapter.name} cannot train further: peft cannot load adapters of layers such as {lost[0]}. "
+            "Pass the merged model that `isles export` writes."
+        )
     if missing or result.unexpected_keys:
         reason = f"lacks the tensor {missing[0]!r}" if missing else f"has the tensor {result.unexpected_keys[0]!r}"
         raise UsageError(f"{misfit}: it {reason}. Check --base-model.")

@@ -21,6 +21,7 @@ from isles.workers.models.heads import output_embeddings, outside_body
 from isles.workers.models.lora_targets import checked_names, named_modules, short_names, target_options
 from isles.workers.models.pretrained import ModelSource, classifier_heads
 from isles.workers.models.token_rows import can_train_rows, keep_rows_apart
+from isles.workers.tensors.names import named_tensors
 
 
 class LoraSettings(Protocol):
@@ -119,7 +120,7 @@ def unloadable_layers(wrapped: Any) -> list[str]:
     """
     tensors = {
         name.replace(f".{wrapped.active_adapter}", ""): torch.empty(parameter.shape, device="meta")
-        for name, parameter in wrapped.named_parameters()
+        for name, parameter in named_tensors(wrapped).items()
         if ".lora_" in name
     }
     loaded = private_names.convert_adapter(wrapped, wrapped.active_peft_config, tensors)

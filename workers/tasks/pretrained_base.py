@@ -40,6 +40,7 @@ from isles.workers.tasks.base import SHARD_BYTES
 from isles.workers.tasks.configured import DataTask
 from isles.workers.tasks.settings import TaskSettings
 from isles.workers.tasks.sharing import CONTINUES_ADAPTER, GPT_ONLY, SOURCES
+from isles.workers.tensors.names import renamer
 
 SCALAR_LENGTH_MAX: Final = 4096
 """Longest text in the run record."""
@@ -277,11 +278,14 @@ class PretrainedTask(DataTask):
 
     def export(self, model: Any, folder: Path) -> None:
         if self._must_merge(model):  # merging changes the model
-            trained = {name: values for name, values in model.named_parameters() if values.requires_grad}
-            trained |= dict(model.named_buffers())
+            plain = renamer(model)
+            trained = {plain(name): values for name, values in model.named_parameters() if values.requires_grad}
+            buffers = {plain(name): values for name, values in model.named_buffers()}
             with torch.random.fork_rng(devices=[]):
                 model = self.build_for_export(0)
-            model.load_state_dict(trained, strict=False)
+            skipped = model.load_state_dict(trained | buffers, strict=False).unexpected_keys
+            if lost := sorted(trained.keys() & skipped):
+                raise UsageError(f"Cannot export the trained tensor {lost[0]!r}: the task's own model lacks it.")
         self.save(model, folder)
 
     def _save_adapter(self, model: Any, folder: Path) -> None:

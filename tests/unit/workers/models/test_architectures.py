@@ -8,6 +8,7 @@ import torch
 
 from isles.proto.errors import UsageError
 from isles.workers.settings import WorkerSettings
+from isles.workers.tasks.discovery import load_task
 from isles.workers.tensors.inspection import describe
 from isles.workers.training.memory_estimate import MemoryEstimator, StepShape
 from isles.workers.training.step import InnerStep
@@ -18,7 +19,7 @@ pytestmark = pytest.mark.slow
 KINDS = ["gemma3", "gpt2", "gpt_oss", "llama4_text", "falcon_h1", "granitemoehybrid:dense"]
 """Multimodal and tied; Conv1D layers; stacked experts; experts and a router with their own code; a Mamba hybrid;
 a router's settings without a router."""
-ALWAYS_MERGED = ["inkling2_loop_text", "laguna"]
+ALWAYS_MERGED = ["inkling2_loop_text", "inkling2_text", "laguna"]
 """transformers renames some tensors of their adapters wrongly when it loads them."""
 MODES = {"full": (0, torch.float32), "lora": (4, torch.float32), "lora-bf16": (4, torch.bfloat16)}
 
@@ -88,6 +89,30 @@ def test_an_adapter_that_would_load_only_in_part_is_merged(tmp_path):
     task, _, _ = check("laguna", "lora", tmp_path)
     assert (tmp_path / "merged-False/adapter/adapter_model.safetensors").is_file()
     assert re.search("will be a merged model.*shared_experts", " ".join(task.inspect(task.build_model(1))))
+    settings = {"model": str(tmp_path / "merged-False/adapter"), "data": str(tmp_path / "chats.jsonl")}
+    with pytest.raises(UsageError, match="Pass the merged model"):
+        load_task("hf", {**settings, "eval_data": settings["data"], "context": 64}).build_model(1)
+
+
+@pytest.mark.parametrize("kind", ["mixtral", "laguna"])
+def test_a_compiled_model_exports_the_same_weights(kind, tmp_path):
+    task = make_task(kind, tmp_path, torch.float32, lora_rank=4)
+    model = task.build_model(1)
+    for parameter in model.parameters():
+        if parameter.requires_grad:
+            torch.nn.init.normal_(parameter, std=0.1)
+    task.export(model, tmp_path / "plain")
+    task.export(torch.compile(model, backend="eager"), tmp_path / "compiled")
+    (weights,) = (tmp_path / "plain").glob("*.safetensors")
+    assert (tmp_path / "compiled" / weights.name).read_bytes() == weights.read_bytes()
+
+
+def test_a_merged_export_never_drops_a_trained_tensor(tmp_path):
+    task = make_task("laguna", tmp_path, torch.float32, lora_rank=4)
+    model = task.build_model(1)
+    model.temperature = torch.nn.Parameter(torch.ones(()))
+    with pytest.raises(UsageError, match="trained tensor 'temperature'"):
+        task.export(model, tmp_path / "result")
 
 
 def test_an_adapter_on_other_layers_of_that_model_stays_an_adapter(tmp_path):
