@@ -1,4 +1,4 @@
-"""Track learner liveness, throughput and data shard leases. Pure.
+"""Track learner liveness and throughput. Pure.
 
 A learner is live if it sent a message within its lease period, whether or not it takes part in rounds. Counters and
 liveness are stored in the index; after a broker restart, a held lease lasts one more lease period.
@@ -20,6 +20,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
+from isles.brokers.core.data_leases import DataLeases
 from isles.brokers.core.unmerged import UnmergedWork
 from isles.brokers.store.index import Index, StoredLearner
 from isles.proto.automatic import INTERVAL_MIN, effective_learners
@@ -29,7 +30,6 @@ from isles.proto.messages import (
     LearnerInfo,
     Progress,
     Scaling,
-    ShardGroup,
     SyncCosts,
     Workload,
 )
@@ -92,7 +92,6 @@ class _Learner:
     checkpoint_error: str = ""
     is_starting: bool = False
     """Whether this incarnation has a broker-assigned ID and has sent no heartbeat yet."""
-    has_lost_shards: bool = False
     is_changed: bool = True
     info: LearnerInfo | None = None
     """Cached result of `_info`, built from `info_fields`."""
@@ -135,19 +134,14 @@ class Membership:
 
     def __init__(self, index: Index, *, lease_seconds: float, num_shards: int, now: float) -> None:
         self.work = UnmergedWork(index)
+        self.shards = DataLeases(index, self, num_shards)
         self._index = index
         self._lease_seconds = lease_seconds
-        self._num_shards = self._num_shards_created = num_shards
-        self._rewound: dict[int, int] = {}
-        """Shard -> the end of the last data that was taken back from a learner that computed NaN."""
-        index.create_shards(num_shards)
         self._peak_rate = float(index.value(PEAK_RATE) or 0)
         work = index.active_work()
         self._learners = {
             one.learner: _restore(one, work.get(one.learner, (0, 0)), now) for one in index.active_learners()
         }
-
-    # -------------------------------------------------------------------------------------------------------- learners
 
     def join(
         self,
@@ -179,7 +173,7 @@ class Membership:
         known.key_name, known.rejoin_digest = (key_name, rejoin_digest) if key_name else holder
         known.has_rejoin = has_rejoin
         known.region, known.is_live, known.heard_at, known.last_seen_unix = region, True, now, unix
-        known.has_lost_shards = False  # WELCOME lists its shards
+        self.shards.lost.discard(learner)  # WELCOME lists its shards
         known.is_heard = True
         self._put({learner: known})
 
@@ -311,8 +305,10 @@ class Membership:
 
         A stalled learner is not told yet, because its communication thread would lease them again.
         """
-        known = self._wake(learner)
-        return known.has_lost_shards and not known.is_stalled
+        return not self._wake(learner).is_stalled and learner in self.shards.lost
+
+    def is_draining(self, learner: str) -> bool:
+        return self._wake(learner).is_draining
 
     @property
     def live(self) -> frozenset[str]:
@@ -389,6 +385,11 @@ class Membership:
             "",
         )
 
+    def has_contributed(self, learner: str) -> bool:
+        """Return whether the index holds a contribution of the learner's newest incarnation."""
+        incarnation = self._wake(learner).incarnation
+        return any(row.id.incarnation == incarnation for row in self._index.rows_of(learner))
+
     def knows_incarnation(self, incarnation: str) -> bool:
         """Return whether this is the newest incarnation of any learner."""
         return bool(self._index.learners_of(incarnation))
@@ -433,7 +434,7 @@ class Membership:
             known.stepped_at, known.stepless_seconds, known.is_stalled = None, 0.0, False
             self.work.forget(name)
         self._put(ended)
-        self._free_shards(learners)
+        self.shards.free(learners)
 
     def infos(self) -> tuple[LearnerInfo, ...]:
         """Return the active learners for the status report, sorted by name."""
@@ -499,12 +500,12 @@ class Membership:
         self._put(idle, is_archived=True)
         for name in idle:
             del self._learners[name]
+            self.shards.lost.discard(name)
 
     def _find(self, learner: str) -> _Learner | None:
         """Look up an active or archived learner without activating it."""
         if (known := self._learners.get(learner)) is None and (stored := self._index.learner(learner)) is not None:
             known = _restore(stored, self._index.work(learner, stored.incarnation), now=0.0)
-            known.has_lost_shards = True
         return known
 
     def _wake(self, learner: str) -> _Learner:
@@ -513,6 +514,7 @@ class Membership:
             known = self._find(learner)
             assert known is not None
             self._learners[learner] = known
+            self.shards.lost.add(learner)
             self._put({learner: known})
         return known
 
@@ -540,81 +542,6 @@ class Membership:
         self._index.put_work([(name, one.incarnation, one.tokens, one.steps) for name, one in learners.items()])
         for known in learners.values():
             known.is_changed = False
-
-    # ---------------------------------------------------------------------------------------------------------- shards
-
-    def shards_of(self, learner: str) -> dict[int, int]:
-        """Return the data shards that a learner holds, with their cursors."""
-        return self._index.shards_of(learner)
-
-    def lease_shards(
-        self,
-        learner: str,
-        num_wanted: int,
-        returned: dict[int, int],
-        num_shards: int = 0,
-        groups: Collection[ShardGroup] = (),
-    ) -> dict[int, int]:
-        """Take back `returned`, then lease free shards, lowest cursor first, until the learner holds `num_wanted`.
-
-        `num_shards` is the shard count of the learner's data set; 0 means the broker's setting. With `groups`, each
-        states its own number.
-        """
-        num_shards = num_shards or self._num_shards
-        if num_shards > self._num_shards_created:
-            self._index.create_shards(num_shards)
-            self._num_shards_created = num_shards
-        self._wake(learner).has_lost_shards = False
-        held = self._index.shards_of(learner)
-        given_back = {shard: cursor for shard, cursor in returned.items() if shard in held}
-        self._index.advance_shards(learner, given_back)
-        self._index.put_shard_holder(given_back, "")
-        if groups:
-            for group in groups:
-                self._lease_group(learner, group, held.keys() - given_back.keys())
-            return self._index.shards_of(learner)
-        num_missing = num_wanted - (len(held) - len(given_back))
-        if num_missing > 0:
-            # A learner that asks while idle has found only shards whose epochs are all read.
-            if self._wake(learner).is_draining or not (held or self._index.free_shards(1, num_shards)):
-                self._free_shards(self.stalled.keys() - {learner})
-            self._index.put_shard_holder(self._index.free_shards(num_missing, num_shards), learner)
-        return self._index.shards_of(learner)
-
-    def _lease_group(self, learner: str, group: ShardGroup, held: Collection[int]) -> None:
-        num_held = sum(group.first <= shard < group.end for shard in held)
-        if group.num_wanted <= num_held:
-            return
-        cursor_max = COUNT_MAX
-        if length := group.pass_length:
-            cursor_max = (self._index.cursor_min(group.end, group.first) // length + 1) * length - 1
-        if not num_held and not self._index.free_shards(1, group.end, group.first, cursor_max):
-            self._free_shards(self.stalled.keys() - {learner})
-        free = self._index.free_shards(group.num_wanted - num_held, group.end, group.first, cursor_max)
-        self._index.put_shard_holder(free, learner)
-
-    def take_back(self, learner: str, untrained: dict[int, tuple[int, int]]) -> None:
-        """Let others read the data on which a departed learner computed NaN, unless its next pass has begun.
-
-        The data may be the cause, and must not end one learner after another. So it does not come back a second time
-        from a learner that trained well until it got there, or from the only one.
-        """
-        incarnation = self._wake(learner).incarnation
-        if self.num_active == 1 or any(row.id.incarnation == incarnation for row in self._index.rows_of(learner)):
-            untrained = {shard: span for shard, span in untrained.items() if span[0] >= self._rewound.get(shard, 0)}
-        self._rewound |= {shard: end for shard, (_, end) in untrained.items() if shard < self._num_shards_created}
-        idle = sorted(name for name in self.live if self._learners[name].is_draining)  # they hold only spent shards
-        for holder in ("", *idle):
-            self._index.rewind_shards(holder, untrained)
-
-    def _free_shards(self, learners: Collection[str]) -> None:
-        for name in sorted(learners):
-            self._learners[name].has_lost_shards = True
-            self._index.free_shards_of(name)
-
-    def advance_shards(self, learner: str, cursor: dict[int, int]) -> None:
-        """Advance the shard cursors of a contribution. Call in the transaction that accepts it."""
-        self._index.advance_shards(learner, cursor)
 
 
 def _throughput(known: _Learner) -> float:

@@ -227,7 +227,7 @@ def _welcome(state: State, session: Session, hello: Hello) -> Welcome:
         run_record=state.record,
         heads=retention.heads(state.index),
         rows=ledger.rows_of(state.index, session.id) if is_worker else (),
-        shards=state.membership.shards_of(session.id) if is_worker else {},
+        shards=state.membership.shards.held_by(session.id) if is_worker else {},
         store=state.store,
         learner=session.id if is_worker else "",
         rejoin=session.rejoin,
@@ -335,7 +335,7 @@ def handle_leave(state: State, session: Session, arrival: MessageArrived, messag
     if session.role == "worker":
         state.membership.leave(session.id)
         if message.untrained:
-            state.membership.take_back(session.id, message.untrained)
+            state.membership.shards.take_back(session.id, message.untrained)
     if session.role == "outer":
         state.leases.release(session.id, session.incarnation)
     if session.role == "relay":
@@ -351,7 +351,7 @@ def handle_shards(state: State, session: Session, arrival: MessageArrived, messa
     # A returned shard may have been leased straight back. A retransmitted request must not take it away again.
     returned = {} if message == session.last_shards else message.returned
     session.last_shards = message if message.num_shards else None
-    held = state.membership.lease_shards(session.id, message.num_wanted, returned, message.num_shards, message.groups)
+    held = state.membership.shards.lease(session.id, message.num_wanted, returned, message.num_shards, message.groups)
     # Shards of examples may be exchanged at every step.
     logged = log("debug" if message.num_shards else "info", "shards.leased", learner=session.id, num_shards=len(held))
     return [*reply(arrival, ShardsLeased(shards=held)), logged]

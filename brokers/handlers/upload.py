@@ -61,7 +61,7 @@ def handle_offer(state: State, session: Session, arrival: MessageArrived, messag
         state.index, contribution, horizon_versions=horizon, is_late=is_late, rollback_version=rollback_version
     )
     if isinstance(answer, Rejected) and answer.reason == ROLLBACK_REASON:
-        state.membership.advance_shards(name.learner, dict(contribution.cursor))  # these batches may be the bad ones
+        state.membership.shards.advance(name.learner, dict(contribution.cursor))  # these batches may be the bad ones
         return reply(arrival, answer)
     if is_late and isinstance(answer, Rejected):
         return [*reply(arrival, answer), _unused_log(contribution)]
@@ -229,7 +229,7 @@ def upload_durable(state: State, event: UploadDurable) -> list[Instruction]:
         return [*sent, refusal_log(type(answer).__name__.lower(), f"contribution {name}")]
     state.membership.keep(name.learner)
     state.privacy.flush()
-    state.membership.advance_shards(name.learner, dict(contribution.cursor))
+    state.membership.shards.advance(name.learner, dict(contribution.cursor))
     head = state.index.head_version(name.fragment) or 0
     hint = state.hint("contribution", fragment=name.fragment, version=head, learner=name.learner)
     details = {"base_version": contribution.base_version, "tokens": contribution.tokens, "bytes": blob.size_bytes}

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 PURE_MODULES = (
+    "brokers.core.data_leases",
     "brokers.core.membership",
     "brokers.core.ledger",
     "brokers.core.router",

@@ -100,7 +100,7 @@ def test_a_replaced_incarnation_gets_no_lease(broker: BrokerHarness, worker: Fak
     for older, message in ((worker, Shards(num_wanted=8)), (outer, Lease(fragments=(0, 1)))):
         assert isinstance(broker.client(older.role, older.id, "99" * 8).join(), Welcome)
         assert isinstance(older.ask(message), Fenced)
-    assert broker.router.state.membership.shards_of("us-1") == mine
+    assert broker.router.state.membership.shards.held_by("us-1") == mine
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])

@@ -242,10 +242,10 @@ def test_a_cursor_advances_with_the_contribution_that_carries_it(
 def test_a_cursor_never_decreases() -> None:
     membership = Membership(SqliteIndex(IN_MEMORY), lease_seconds=10, num_shards=2, now=0.0)
     membership.join("us-1", "a1" * 8, "us", 0.0, 0.0)
-    membership.lease_shards("us-1", 2, {})
-    membership.advance_shards("us-1", {0: 30})
-    membership.advance_shards("us-1", {0: 20})
-    assert membership.lease_shards("us-1", 2, {0: 10}) == {0: 30, 1: 0}
+    membership.shards.lease("us-1", 2, {})
+    membership.shards.advance("us-1", {0: 30})
+    membership.shards.advance("us-1", {0: 20})
+    assert membership.shards.lease("us-1", 2, {0: 10}) == {0: 30, 1: 0}
 
 
 def test_huge_counters_do_not_break_the_status(broker: BrokerHarness, worker: FakeClient) -> None:
