@@ -16,9 +16,17 @@ class Memory(NamedTuple):
     """Bytes that this process can allocate in addition to what it holds."""
 
     available: int
-    """Estimate for now."""
+    """Estimate for now, without being throttled."""
     possible: int
     """Upper bound, with all other processes gone and all swap space used."""
+
+
+class _Limit(NamedTuple):
+    size: int
+    used: int
+    """Without the page cache."""
+    is_hard: bool = True
+    """Beyond a hard limit the kernel kills a process. Beyond cgroup v2's `memory.high` it only slows it down."""
 
 
 def read_counters(path: Path) -> dict[str, int]:
@@ -36,9 +44,12 @@ def read_counters(path: Path) -> dict[str, int]:
 
 def free_memory(root: Path = Path("/")) -> Memory:
     """Return the memory left under the machine's size and any cgroup limit, such as a container's."""
-    limits = list(_memory_limits(root)) or [(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), 0)]
-    available = min(limit - used for limit, used in limits)
-    total = min(limit for limit, _ in limits) + read_counters(root / "proc/meminfo").get("SwapTotal", 0)
+    limits = list(_memory_limits(root))
+    if not any(limit.is_hard for limit in limits):
+        limits.append(_Limit(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), 0))
+    available = min(limit.size - limit.used for limit in limits)
+    swap = read_counters(root / "proc/meminfo").get("SwapTotal", 0)
+    total = min(limit.size for limit in limits if limit.is_hard) + swap
     return Memory(max(0, available), max(0, total - _held_bytes(root)))
 
 
@@ -48,24 +59,27 @@ def memory_share(root: Path = Path("/")) -> int:
     A worker does so while it writes a checkpoint. The result is 0 on a system that does not report the use.
     """
     held = _held_bytes(root)
-    return max(0, min((limit - 2 * max(0, used - held) for limit, used in _memory_limits(root)), default=0))
+    return max(0, min((one.size - 2 * max(0, one.used - held) for one in _memory_limits(root)), default=0))
 
 
 def _held_bytes(root: Path) -> int:
     return read_counters(root / "proc/self/status").get("RssAnon", 0)
 
 
-def _memory_limits(root: Path) -> Iterator[tuple[int, int]]:
-    """Yield the limit and the use, without the page cache, of the machine and of each enclosing cgroup."""
+def _memory_limits(root: Path) -> Iterator[_Limit]:
+    """Yield the limits of the machine and of each enclosing cgroup."""
     machine = read_counters(root / "proc/meminfo")
     if total := machine.get("MemTotal"):
-        yield total, total - machine.get("MemAvailable", total)
+        yield _Limit(total, total - machine.get("MemAvailable", total))
     for folder, version in cgroup_folders("memory", root):
-        file = folder / ("memory.max" if version == 2 else "memory.limit_in_bytes")
+        counters = read_counters(folder / "memory.stat")
         names = ("anon", "shmem") if version == 2 else ("total_rss", "total_shmem")
-        with suppress(OSError, ValueError):  # no limit at this level
-            limit, counters = int(file.read_bytes()), read_counters(folder / "memory.stat")
-            yield limit, sum(counters.get(name, 0) for name in names)
+        used = sum(counters.get(name, 0) for name in names)
+        for file in ("memory.max", "memory.high") if version == 2 else ("memory.limit_in_bytes",):
+            with suppress(OSError, ValueError):  # no limit at this level
+                yield _Limit(int((folder / file).read_bytes()), used, is_hard=file != "memory.high")
+        if inherited := counters.get("hierarchical_memory_limit"):  # v1: covers ancestors that a container cannot see
+            yield _Limit(inherited, used)
 
 
 def free_disk_bytes(folder: Path) -> int:

@@ -80,3 +80,42 @@ def test_the_share_leaves_room_for_the_other_processes_under_each_limit(tmp_path
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
     assert (free_memory(tmp_path).available, memory_share(tmp_path)) == (available, share)
+
+
+def limited_machine(root, cgroup, files):
+    """Write the files of a machine with 256 GiB, whose process holds 1 GiB."""
+    machine = {
+        "proc/meminfo": f"MemTotal: {256 * GIB}\nMemAvailable: {250 * GIB}",
+        "proc/self/status": f"RssAnon: {GIB}",
+        "proc/self/cgroup": cgroup,
+    }
+    for name, text in (machine | {f"sys/fs/cgroup/{name}": text for name, text in files.items()}).items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(f"{text}\n")
+
+
+@pytest.mark.parametrize("level", ["slice", "slice/service"])
+@pytest.mark.parametrize(("hard", "possible"), [("max", 255), (16 * GIB, 15)])
+def test_memory_high_limits_what_is_available_but_not_what_is_possible(tmp_path, level, hard, possible):
+    files = {"memory.high": 8 * GIB, "memory.max": hard, "memory.stat": f"anon {2 * GIB}"}
+    limited_machine(tmp_path, "0::/slice/service", {f"{level}/{name}": text for name, text in files.items()})
+    assert (free_memory(tmp_path), memory_share(tmp_path)) == (Memory(6 * GIB, possible * GIB), 6 * GIB)
+
+
+def test_the_limit_of_a_hidden_v1_ancestor_is_hard(tmp_path):
+    files = {
+        "memory/memory.limit_in_bytes": 9223372036854771712,
+        "memory/memory.stat": f"hierarchical_memory_limit {8 * GIB}\ntotal_rss {2 * GIB}",
+    }
+    limited_machine(tmp_path, "4:memory:/task/container", files)
+    assert (free_memory(tmp_path), memory_share(tmp_path)) == (Memory(6 * GIB, 7 * GIB), 6 * GIB)
+
+
+def test_memory_high_below_one_merge_empties_the_caches_and_refuses_nothing(tmp_path, monkeypatch):
+    limited_machine(tmp_path, "0::/service", {"service/memory.high": 2 * GIB})
+    monkeypatch.setattr(preflight, "memory_share", lambda: memory_share(tmp_path))
+    monkeypatch.setattr(preflight, "free_memory", lambda: free_memory(tmp_path))
+    record = NewRun("run", SyncSettings(), Budget(tokens=1)).record(MANIFEST)
+    plan = preflight.check_resources(record, OuterSettings(), ListLogger())
+    assert (plan.state_cache_bytes, plan.capacity.payload_cache_bytes) == (0, 0)
+    assert plan.spare_bytes() <= 0
