@@ -32,7 +32,9 @@ from isles.proto.ids import ContributionId, Digest, FragmentId, Name, NameOrNone
 from isles.proto.run_record import (
     FEATURES,
     INTERVAL_STEPS_MAX,
+    LISTED_FEATURES_MAX,
     Budget,
+    FeatureName,
     Features,
     NotNegative,
     Positive,
@@ -44,7 +46,7 @@ from isles.proto.run_record import (
 )
 
 PROTOCOL_MAJOR: Final = 3
-PROTOCOL_MINOR: Final = 4
+PROTOCOL_MINOR: Final = 5
 BUDGET_PROTOCOL: Final = (3, 2)
 """The first protocol version in which the budget can be raised while the broker runs."""
 CODEC_PROTOCOL: Final = (3, 2)
@@ -767,10 +769,14 @@ class Hello(Message):
     """Tokens in one pass over the private data at this worker's site. 0 if unknown."""
     is_size_inferred: bool = False
     """A callback read `num_examples` from the script's loader, whose data may be the same at all sites."""
+    more_features: Annotated[tuple[FeatureName, ...], Field(max_length=ARRAY_VALUES_MAX, fail_fast=True)] = ()
+    """Features for which `features` has no room. Before protocol 3.5, brokers ignore and relays drop them."""
 
     def with_capabilities(self) -> Self:
         """Fill in this release's protocol version and features, unless set. The defaults describe a 3.0 client."""
-        own = {"protocol_max": (PROTOCOL_MAJOR, PROTOCOL_MINOR), "features": FEATURES}
+        own: dict[str, object] = {"protocol_max": (PROTOCOL_MAJOR, PROTOCOL_MINOR)}
+        if "features" not in self.model_fields_set:
+            own |= {"features": FEATURES[:LISTED_FEATURES_MAX], "more_features": FEATURES[LISTED_FEATURES_MAX:]}
         return self.changed(**{name: value for name, value in own.items() if name not in self.model_fields_set})
 
 

@@ -13,6 +13,7 @@ from functools import lru_cache
 from typing import Annotated, Any, Final, Literal, Self
 
 from pydantic import (
+    AfterValidator,
     BaseModel,
     ConfigDict,
     Field,
@@ -147,9 +148,26 @@ FEATURES: Final = (
     RATE_CHANGES,
     *AUTOMATIC,
 )
-"""The features that this release implements. Protocol 3.0 has none."""
+"""The features that this release implements. Add new ones at the end. Protocol 3.0 has none."""
+LISTED_FEATURES_MAX: Final = 32
+"""Longest `features` of a message or record that protocols 3.1 to 3.4 accept. Never raise it."""
 
-Features = Annotated[tuple[Annotated[str, StringConstraints(max_length=32)], ...], Field(max_length=32, fail_fast=True)]
+
+def _listable(features: tuple[str, ...]) -> tuple[str, ...]:
+    """Admit only the first of FEATURES to a list, so that no combination of them outgrows it."""
+    for feature in FEATURES[LISTED_FEATURES_MAX:]:
+        if feature in features:
+            raise ValueError(
+                f"The feature {feature} is not among the first {LISTED_FEATURES_MAX}, so it cannot be listed. "
+                "Derive it in RunRecord.needed_features."
+            )
+    return features
+
+
+FeatureName = Annotated[str, StringConstraints(max_length=32)]
+Features = Annotated[
+    tuple[FeatureName, ...], Field(max_length=LISTED_FEATURES_MAX, fail_fast=True), AfterValidator(_listable)
+]
 Positive = Annotated[float, Field(gt=0, allow_inf_nan=False)]
 NotNegative = Annotated[float, Field(ge=0, allow_inf_nan=False)]
 Share = Annotated[float, Field(ge=0, le=1, allow_inf_nan=False)]

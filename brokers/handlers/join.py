@@ -376,8 +376,9 @@ def _hello_fault(hello: Hello, record: RunRecord | None) -> Error | None:
     if hello.run and hello.run != record.run:
         text = f"this broker serves run {record.run}, {hello.role} {hello.id} wants {hello.run}: check the address"
         return Error(code="run", text=text)
+    implemented = {*hello.features, *hello.more_features}
     for feature in record.needed_features:
-        if feature not in hello.features and hello.role in FEATURE_ROLES.get(feature, (hello.role,)):
+        if feature not in implemented and hello.role in FEATURE_ROLES.get(feature, (hello.role,)):
             return Error(
                 code="protocol",
                 text=f"Run {record.run} uses the feature {feature}, which {hello.role} {hello.id} lacks. Upgrade isles "

@@ -82,6 +82,7 @@ MESSAGES_BY_NAME: dict[str, Message] = {
     "relay_alive": RelayAlive(
         request=2, keys_digest="5e" * 32, keys=(KeyInfo(name="us-1", role="worker", public="0" * 40),)
     ),
+    "hello_more_features": Hello(role="worker", id="us-1", incarnation="aa" * 8, features=("a",), more_features=("b",)),
     "hello_with_proof": Hello(
         role="worker", id="us-1", incarnation="aa" * 8, proof=Proof(public="0" * 40, tags=("5e" * 32,))
     ),
