@@ -39,7 +39,7 @@ from benchmarks.scale.synthetic import make_manifest
 from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.store import BLOBS_NAME
 from isles.ops.admin.key_dir import KeyFolder
-from isles.ops.launcher.child_process import ChildProcess, child_environment
+from isles.ops.processes.child_process import ChildProcess, child_environment
 from isles.proto.auth.keys import KeyRole
 from isles.proto.client.connection import Connection
 from isles.proto.digests import begin_digest, digest_of

@@ -39,7 +39,7 @@ from benchmarks.scale.synthetic import make_manifest, start_run
 from isles.brokers.monitoring.history import SAMPLES_MAX
 from isles.brokers.monitoring.recorder import EVENT, SAMPLE
 from isles.brokers.store.store import Store
-from isles.ops.launcher.child_process import isles_command
+from isles.ops.processes.child_process import isles_command
 from isles.proto.messages import METRICS_MAX, LearnerReport, Progress, Sample, TimelineEntry
 
 WEEK_SECONDS: Final = 7 * 86_400

@@ -37,7 +37,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is 
 
 from benchmarks.measure.host import announce
 from isles.ops.chaos.plan import Fault, Kind, Plan, RandomPlan, draw
-from isles.ops.launcher.child_process import isles_command
+from isles.ops.processes.child_process import isles_command
 from isles.proto.config.loader import toml_value
 
 WORKERS = "us=2,eu=2"

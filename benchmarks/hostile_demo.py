@@ -43,10 +43,10 @@ from unittest.mock import patch
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is not an installed package
 
 from benchmarks.measure.host import announce
-from isles.ops.launcher.child_process import child_environment, isles_command
 from isles.ops.monitor.history import pages
 from isles.ops.monitor.history_reader import StoreHistoryReader
 from isles.ops.monitor.logs import LogReader
+from isles.ops.processes.child_process import child_environment, isles_command
 from isles.ops.run_dir import RunFolder
 from isles.proto.auth.key_files import client_file
 from isles.proto.config.settings import DEFAULT_TOKENS

@@ -28,7 +28,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is 
 
 from benchmarks.measure.host import announce
 from benchmarks.scale.processes import Watch, broker_and_outer, read_cost
-from isles.ops.launcher.child_process import child_environment
+from isles.ops.processes.child_process import child_environment
 
 COPIES: Final = {"rebase": 1, "overwrite": 2, "blend": 2, "hybrid": 2}
 """Apply rule -> model copies that it may use, in addition to NUM_FRAGMENTS_MORE fragments."""

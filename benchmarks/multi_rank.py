@@ -33,7 +33,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is 
 
 from benchmarks.measure.host import announce
 from benchmarks.scale.processes import Watch, broker_and_outer
-from isles.ops.launcher.child_process import child_environment
+from isles.ops.processes.child_process import child_environment
 
 FORMS: Final = ("ddp", "fsdp")
 MEASURES: Final = ("throughput", "memory")

@@ -29,7 +29,7 @@ from benchmarks.measure.ratios import speed_ratio
 from benchmarks.scale.processes import read_cost, wait_for_address
 from isles.brokers.store.store import BLOBS_NAME
 from isles.ops.admin.key_dir import KeyFolder
-from isles.ops.launcher.child_process import ChildProcess, child_environment
+from isles.ops.processes.child_process import ChildProcess, child_environment
 from isles.ops.run_dir import choose_address
 
 RATIO_MIN: Final = 0.7

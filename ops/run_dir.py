@@ -113,6 +113,11 @@ class RunFolder:
         return self.path / "model"
 
     @property
+    def result(self) -> Path:
+        """The model folder, or the parameters of a run that has none."""
+        return self.model_dir if self.model_dir.is_dir() else self.model
+
+    @property
     def intermediate_models(self) -> Path:
         return self.path / "models"
 

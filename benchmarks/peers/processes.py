@@ -17,7 +17,7 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 from benchmarks.peers.plan import Plan
-from isles.ops.launcher.child_process import THREAD_VARIABLES, child_environment
+from isles.ops.processes.child_process import THREAD_VARIABLES, child_environment
 
 DISTRIBUTIONS: Final = ("torchft", "hivemind", "flwr")
 PROGRAM: Final = Path(__file__).with_name("run.py")

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from benchmarks.peers.commands import Commands
 from benchmarks.peers.plan import BATCH_SIZE, Plan
 from benchmarks.peers.processes import STOP_SECONDS
-from isles.ops.launcher.child_process import ChildProcess, child_environment
+from isles.ops.processes.child_process import ChildProcess, child_environment
 from isles.ops.run_dir import choose_address
 
 if TYPE_CHECKING:

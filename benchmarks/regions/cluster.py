@@ -15,7 +15,7 @@ from typing import IO, Any, Final
 
 from benchmarks.wan.links import Shape, Sites, address
 from isles.ops.admin.key_dir import KeyFolder
-from isles.ops.launcher.child_process import child_environment, isles_command
+from isles.ops.processes.child_process import child_environment, isles_command
 
 REGIONS: Final = ("us", "eu")
 """Each region has its own link. The home site is site 0, and its link is unlimited."""

@@ -37,11 +37,11 @@ from benchmarks.scale.processes import wait_for_address
 from isles import Budget, Learner
 from isles.ops.chaos.proxy import PIECE_BYTES, PIECES_MAX, Network
 from isles.ops.chaos.scheduler import LinkShape
-from isles.ops.launcher.child_process import ChildProcess, child_environment, isles_command
 from isles.ops.planning.capacity import model as planning
 from isles.ops.planning.capacity.forecast import forecast
 from isles.ops.planning.capacity.measure import measure_rates
 from isles.ops.planning.capacity.settings import PlanSettings
+from isles.ops.processes.child_process import ChildProcess, child_environment, isles_command
 from isles.proto.manifest import Manifest
 from isles.proto.run_record import SyncSettings
 from isles.proto.runtime.cores import available_cores

@@ -24,7 +24,7 @@ from typing import Any, Final
 import numpy as np
 
 from benchmarks.scale.processes import GIB, Watch, broker_and_outer, folder_bytes, tail
-from isles.ops.launcher.child_process import ChildProcess, child_environment
+from isles.ops.processes.child_process import ChildProcess, child_environment
 
 MEMORY_BYTES_PER_PARAMETER: Final = 17
 """Memory for all processes: the learner's parameters and anchors, and the outer's and system's caches."""

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Self
 
-from isles.ops.launcher.child_process import ChildProcess, child_environment
+from isles.ops.processes.child_process import ChildProcess, child_environment
 
 SAMPLE_SECONDS: Final = 0.2
 """Sampling interval for /proc. Per-process peaks come from the kernel; only their sum is sampled."""

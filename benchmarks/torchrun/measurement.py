@@ -23,7 +23,7 @@ from benchmarks.torchrun.plan import RUN_SECONDS_MAX, Outage, Plan, checkpoint_i
 from benchmarks.torchrun.training import GLOO_SECONDS, Job, checkpoint_cost, loss_curve, task_of
 from benchmarks.wan.links import Shape, Sites
 from benchmarks.wan.run import broker_and_outer, end, read_answer
-from isles.ops.launcher.child_process import child_environment
+from isles.ops.processes.child_process import child_environment
 from isles.proto.automatic import AUTOMATIC
 from isles.proto.run_record import SyncSettings
 

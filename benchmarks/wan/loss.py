@@ -23,7 +23,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is 
 from benchmarks.measure.host import announce
 from benchmarks.wan.links import Shape, Sites, unsupported_reason
 from benchmarks.wan.run import broker_and_outer, read_answer
-from isles.ops.launcher.child_process import child_environment
+from isles.ops.processes.child_process import child_environment
 from isles.ops.terminal.plotting import COLOURS, check_plot, new_figure, save
 
 LABELS: Final = {

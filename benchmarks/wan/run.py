@@ -35,7 +35,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is 
 from benchmarks.measure.host import announce
 from benchmarks.wan.links import Shape, Sites, address, route, unsupported_reason
 from isles.ops.admin.key_dir import KeyFolder
-from isles.ops.launcher.child_process import child_environment, isles_command
+from isles.ops.processes.child_process import child_environment, isles_command
 from isles.proto.auth.keys import KeyRole
 
 RATIO_MIN: Final = 0.95

@@ -19,7 +19,7 @@ from typing import Final
 import click
 
 from isles.ops.cli.main import EXIT_USAGE, run
-from isles.ops.launcher.child_process import threads_per_process
+from isles.ops.processes.child_process import threads_per_process
 from isles.proto.config.loader import variable_name
 from isles.proto.runtime.file_locks import try_lock, wait_for_lock
 from isles.workers.settings import RANK_VARIABLE

@@ -22,7 +22,7 @@ def build(name: str) -> click.Command:
 
 
 def _stop(run: Path) -> int:
-    from isles.ops.launcher.report import RunFailedError, print_saved_summary
+    from isles.ops.follow.report import RunFailedError, print_saved_summary
     from isles.ops.launcher.stop_requests import stop_run
 
     folder = RunFolder(run)

@@ -23,7 +23,7 @@ from isles.ops.cli.options import (
     settings_command,
     shared_options,
 )
-from isles.ops.launcher.event_command import parse_command
+from isles.ops.follow.event_command import parse_command
 from isles.ops.launcher.prepare import absolute
 from isles.ops.launcher.resolve import StartRequest
 from isles.ops.launcher.run_config import (

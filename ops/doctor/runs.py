@@ -13,9 +13,9 @@ from typing import Any, Final
 import torch
 
 from isles.ops.doctor.findings import Finding
-from isles.ops.launcher.child_process import THREAD_VARIABLES, ChildProcess, child_environment
 from isles.ops.launcher.gpus import GPU_VARIABLE, visible_gpus
 from isles.ops.monitor.logs import LogReader
+from isles.ops.processes.child_process import THREAD_VARIABLES, ChildProcess, child_environment
 from isles.ops.run_dir import RunFolder
 from isles.proto.config.loader import flag_name
 from isles.proto.run_record import Scalar

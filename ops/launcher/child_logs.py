@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from isles.ops.follow.live import LoggedWarning
 from isles.ops.format import counted, printable
-from isles.ops.launcher.activities import START_EVENTS
 from isles.ops.monitor.logs import Line, LogReader
+from isles.ops.processes.activities import START_EVENTS
 from isles.proto.run_record import BUDGET_MAX
 
 READ_BYTES_MAX: Final = 1 << 20
@@ -26,16 +26,6 @@ DATA_NOTICES_MAX: Final = 20
 DATA_WARNINGS_KEPT: Final = 4096
 """Texts that are remembered to recognise a repetition."""
 NOTICE_CHARACTERS_MAX: Final = 1000
-
-
-@dataclass(frozen=True)
-class LoggedWarning:
-    """A warning or error that a process logged."""
-
-    child: str
-    level: str
-    text: str
-    """Event and reason, shortened."""
 
 
 class ChildLogs:
@@ -114,12 +104,6 @@ class ChildLogs:
         self._num_notices += 1
         self.notices.append(f"warning of {child}: {printable(text)}")
         return []
-
-
-def first_step_plan(logs: Path) -> Line:
-    """Return a worker's `steps.planned` event, if one is logged. It describes a task that only workers have loaded."""
-    lines = (line for path in sorted(logs.glob("*.jsonl")) for line in LogReader(path).read(READ_BYTES_MAX))
-    return next((line for line in lines if line["event"] == "steps.planned"), {})
 
 
 def _device_text(line: Line) -> str:

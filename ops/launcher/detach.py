@@ -12,9 +12,9 @@ from typing import Final
 
 import click
 
-from isles.ops.launcher.child_process import isles_command
-from isles.ops.launcher.report import typed_command
+from isles.ops.follow.report import typed_command
 from isles.ops.monitor.log_file import LogFile
+from isles.ops.processes.child_process import isles_command
 from isles.ops.run_dir import RunFolder
 
 POLL_SECONDS: Final = 0.1

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import PurePath
 from typing import Final
 
-from isles.ops.launcher.restart_policy import Child
+from isles.ops.processes.child import Child
 from isles.proto.errors import OutOfMemoryError
 
 EVALUATOR_MEMORY_REMEDY: Final = (

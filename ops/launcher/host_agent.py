@@ -9,8 +9,8 @@ from pathlib import Path
 
 from isles.ops.hosts.agent import Worker, attach
 from isles.ops.hosts.messages import Job
-from isles.ops.launcher.child_process import ChildProcess, ScriptProcess, child_environment
 from isles.ops.launcher.rank_group import RankProcesses
+from isles.ops.processes.child_process import ChildProcess, ScriptProcess, child_environment
 from isles.ops.run_dir import RunFolder
 from isles.proto.config.loader import variable_name
 from isles.proto.transport.address import Address

@@ -14,26 +14,29 @@ import click
 from isles import __version__
 from isles.brokers.settings import BrokerSettings
 from isles.ops.admin.reconfigure import Changes, format_changes
+from isles.ops.follow.event_command import EventCommand
+from isles.ops.follow.follower import Follower
+from isles.ops.follow.live import ProgressView, make_display
+from isles.ops.follow.outcome import End
+from isles.ops.follow.report import RunFailedError, print_summary, typed_command
 from isles.ops.format import make_console
 from isles.ops.hosts.logins import Logins
-from isles.ops.launcher.child_process import child_environment
-from isles.ops.launcher.event_command import EventCommand
 from isles.ops.launcher.founders import awaited_sites, has_private_data, waiting_flags
 from isles.ops.launcher.gpus import num_required
 from isles.ops.launcher.host_plans import HostPlanner
 from isles.ops.launcher.keys import make_run_keys, site_key_names
-from isles.ops.launcher.live import ProgressView, make_display
 from isles.ops.launcher.prepare import derived_keys
 from isles.ops.launcher.relays import write_relay_settings
 from isles.ops.launcher.remote_workers import RemoteWorkers
-from isles.ops.launcher.report import RunFailedError, print_summary, typed_command, write_summary
-from isles.ops.launcher.restart_policy import End, RestartPolicy, Role
+from isles.ops.launcher.restart_policy import RestartPolicy
 from isles.ops.launcher.run_config import all_times, saving_flag, worker_flags
 from isles.ops.launcher.script import WorkerScript, unset_keys
 from isles.ops.launcher.stop_requests import StopRequests
-from isles.ops.launcher.supervisor import ProcessSettings, Reporting, Signals, Supervisor
+from isles.ops.launcher.supervisor import ProcessSettings, Signals, Supervisor
 from isles.ops.monitor.client import BrokerEndpoint
 from isles.ops.monitor.status_poller import StatusPoller, poll_broker
+from isles.ops.processes.child import Role
+from isles.ops.processes.child_process import child_environment
 from isles.ops.run_dir import RunFolder, State, atomic_write
 from isles.ops.settings import LogSettings, UpSettings
 from isles.proto.auth.key_files import client_file
@@ -92,10 +95,10 @@ class Launch:
             try:
                 self._announce_address()
                 with self._dashboard() if self.has_dashboard else nullcontext():
-                    end, culprit, chaos = self._supervise(poller, logger, signals)
+                    end, follower, chaos = self._supervise(poller, logger, signals)
             finally:
                 poller.close()
-            text = self._summarize(end, culprit, poller, logger)
+            text = self._summarize(end, follower, logger)
             has_passed = chaos is None or chaos.conclude(is_silent=self.is_json)
         if end.status == "failed":
             raise RunFailedError(text)
@@ -153,8 +156,8 @@ class Launch:
 
     def _supervise(
         self, poller: StatusPoller, logger: Logger, signals: Signals
-    ) -> tuple[End, str, ChaosSession | None]:
-        """Supervise all processes. Return the outcome, the child that caused a failure, and the chaos session."""
+    ) -> tuple[End, Follower, ChaosSession | None]:
+        """Supervise all processes. Return the outcome, the run's follower and the chaos session."""
         settings = self.config.section("up", UpSettings)
         clock = SystemClock()
         children = commands(self.folder, self.config, self.state)
@@ -181,20 +184,30 @@ class Launch:
             lines["broker"] += ["--min-sites", str(len(policy.awaited_sites))]
         chaos = self._chaos_session(lines, policy)
         display = make_display(make_console(), is_silent=self.is_json)
+        follower = Follower(self.folder, poller, view, display, events=self.events, logger=logger, clock=clock)
         supervisor = Supervisor(
             policy,
             self._process_settings(lines),
-            Reporting(view, display, logger, faults=chaos, events=self.events),
+            follower,
             folder=self.folder,
             state=self.state,
-            poller=poller,
+            logger=logger,
             clock=clock,
             signals=signals,
             hosts=RemoteWorkers(planner, self.logins, view, logger),
+            faults=chaos,
         )
         with chaos or nullcontext():
             end = supervisor.run()
-        return end, policy.culprit, chaos
+        return self._with_culprit(end, policy.culprit), follower, chaos
+
+    def _with_culprit(self, end: End, culprit: str) -> End:
+        """Add the last words and the log of the child that failed the run, if any."""
+        if not culprit:
+            return end
+        folder, output = self.folder, self.folder.last_output(culprit)
+        log = folder.log(culprit) if self._task else folder.errors(culprit)  # a script writes no structured log
+        return replace(end, text=end.text + (f": {output}" if output else "") + f" (more in {log})")
 
     def _awaited_sites(self) -> dict[str, list[str]]:
         if self.script or (self.record is not None and PRIVATE_SITES not in self.record.features):
@@ -255,28 +268,18 @@ class Launch:
             is_ending=lambda: policy.status is not None,
         )
 
-    def _summarize(self, end: End, culprit: str, poller: StatusPoller, logger: Logger) -> str:
+    def _summarize(self, end: End, follower: Follower, logger: Logger) -> str:
         """Write and print the summary. Return the reason why the run ended."""
-        record = poller.record  # a script may have chosen its own settings
-        run_state = poller.status.run_state if poller.status else None
+        run_state = follower.poller.status.run_state if follower.poller.status else None
         if end.status == "finished" and run_state and not run_state.is_finished and not self.script:
             late = "The budget was raised after the workers had ended. Start `isles up` again to train on."
             end = replace(end, warnings=(*end.warnings, late))
-        if end.status == "finished" and run_state and run_state.is_privacy_spent:
-            end = replace(end, text="every site has spent its privacy budget")
-        summary = write_summary(
-            self.folder,
+        summary = follower.write_summary(
             end,
-            poller.status,
-            poller.curve,
             wall_seconds=self.state.wall_seconds,
             starts=self.state.num_starts,
             restarts=self.state.restarts,
-            culprit=culprit,
-            task=self._task,
-            num_fragments=(record.sync if record else self.config.section("sync", SyncSettings)).num_fragments,
-            record=record,
-            train_loss=poller.view.train_loss if poller.view else None,
+            num_fragments=self.config.section("sync", SyncSettings).num_fragments,
         )
         logger.info("run.finished", status=summary.status, summary=summary.model_dump(mode="json"))
         self.folder.tidy()

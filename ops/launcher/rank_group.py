@@ -16,10 +16,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from isles.ops.launcher.child_process import ChildProcess
-from isles.ops.launcher.restart_policy import REFUSAL_CODES, WAIT_CODES, describe_exit
+from isles.ops.processes.child import describe_exit
+from isles.ops.processes.child_process import ChildProcess
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import OutOfMemoryError, RestartError, UnreachableError
+from isles.proto.exit_codes import RESTARTS
 from isles.workers.settings import RANK_VARIABLE
 
 CAUSE_SECONDS: Final = 5.0
@@ -120,7 +121,7 @@ class RankProcesses:
 
 def _is_cause(code: int) -> bool:
     """Whether a rank cannot have got this exit code merely by losing another rank."""
-    return code in {OutOfMemoryError.exit_code, RestartError.exit_code, -signal.SIGKILL, *REFUSAL_CODES, *WAIT_CODES}
+    return code in {-signal.SIGKILL, *RESTARTS}
 
 
 def _specificity(code: int) -> tuple[bool, ...]:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from isles.ops.admin.key_dir import KeyFolder
+from isles.ops.follow.live import HostView, ProgressView
 from isles.ops.format import counted, seconds_text
 from isles.ops.hosts.errors import SetupError
 from isles.ops.hosts.host_list import Host
@@ -16,8 +17,8 @@ from isles.ops.hosts.logins import Logins
 from isles.ops.hosts.logs import REMOVED_SUFFIX, LogSink, cursor_file
 from isles.ops.launcher.host_plans import HostPlanner
 from isles.ops.launcher.host_settings import hosts_of
-from isles.ops.launcher.live import HostView, ProgressView
-from isles.ops.launcher.restart_policy import Busy, Child, Event, HostChanged
+from isles.ops.launcher.restart_policy import Busy, Event, HostChanged
+from isles.ops.processes.child import Child
 from isles.proto.errors import UnreachableError, UsageError
 from isles.proto.observability.logs import Logger
 from isles.proto.transport.address import Address

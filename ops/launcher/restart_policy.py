@@ -3,11 +3,10 @@
 Events: ChildExited, Busy, Observed, HostChanged, Interrupted, Misconfigured, Finalized, Tick.
 Instructions: Start, Terminate, Kill, Finalize, End.
 
-A child that dies restarts immediately, then with a backoff of 1, 2, 4 .. 30 s. Ten seconds of uptime reset the backoff.
-A child is given up after running out of memory, repeated refusals or a crash loop; a worker or the evaluator also after
-repeating an error without progress. The run continues without the evaluator, and without a worker while others can
-train. Giving up any other child fails it. Two waits are unbounded: for a script that has left a finished run, and may
-be evaluating or saving its model, and for another machine while no learner is live.
+`Child.plan_restart` decides when a child that died starts again, or that it is given up. The run continues without the
+evaluator, and without a worker while others can train. Giving up any other child fails it. Two waits are unbounded: for
+a script that has left a finished run, and may be evaluating or saving its model, and for another machine while no
+learner is live.
 
 A worker on a host starts only while the host is connected. While it is not, the worker is taken to train on, and no
 shutdown waits for it.
@@ -23,47 +22,22 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
-from isles.ops.launcher.repeated_errors import REPEATS_MAX, RepeatedErrors
-from isles.proto.errors import BrokerLostError, OutOfMemoryError, QuarantinedError, RestartError, StoreFullError
+from isles.ops.follow.outcome import End, Finalized, Status
+from isles.ops.processes.child import DISPENSABLE, Child, HostState, Role, describe_exit
+from isles.ops.processes.pauses import PauseDetector
+from isles.proto.errors import QuarantinedError, RestartError
 
-HEALTHY_SECONDS: Final = 10.0
-"""Uptime after which a child restarts without delay."""
-BACKOFF_SECONDS: Final = (0.0, 1.0, 2.0, 4.0, 8.0, 16.0, 30.0)
-"""Delay before the n-th restart in a row."""
-CRASHES_MAX: Final = 8
-"""Consecutive crashes without ten seconds of uptime after which a child is given up: about a minute of retries."""
-REFUSALS_MAX: Final = 3
-"""Consecutive refusals after which a child is given up. Above 1 because an exiting broker may still hold its lock."""
-REFUSAL_CODES: Final = frozenset({2, 3, 4, 6})
-"""Exit codes that need user action: an unchanged restart cannot succeed."""
 STARTUP_FRACTION: Final = 1 / 3
 """Fraction of the stall timeout that applies until the run has been created."""
 STALL_CYCLES: Final = 3
 """Automatic cycles that the stall timeout covers at least. A bandwidth cap can make one longer than the timeout."""
-WAIT_CODES: Final = frozenset({StoreFullError.exit_code, QuarantinedError.exit_code, BrokerLostError.exit_code})
-"""Exit codes of transient conditions (full disk, quarantined learner, silent broker), which do not fail the run."""
-REFUSAL_MEMORY_SECONDS: Final = 60.0
-"""Uptime after which the count of consecutive refusals resets."""
 FAILED_DRAIN_SECONDS: Final = 10.0
 """Timeout of each shutdown stage in a failed run."""
 BUSY_SECONDS_MAX: Final = 3600.0
 """Longest extension of a shutdown by busy children, since one that ignores the request to stop also looks busy."""
-PAUSE_SECONDS: Final = 5.0
-"""A longer gap between polls means that the launcher was suspended (Ctrl-Z).
-
-`isles up` polls ten times a second, and nothing between two polls takes this long.
-"""
-
 NAMES_SHOWN: Final = 3
 """Maximum number of children named in a "waiting for" message."""
 
-Role = Literal["broker", "relay", "outer", "evaluator", "worker"]
-HostState = Literal["added", "preparing", "connected", "unreachable", "unusable", "removed"]
-"""`unusable` means that the user must change something."""
-Status = Literal["finished", "interrupted", "failed"]
-
-DISPENSABLE: Final = ("worker", "evaluator")
-"""Roles whose members may be given up without failing the run."""
 TERMINATED: Final = -15
 """Exit code of a process that was asked to end before it could handle SIGTERM."""
 
@@ -76,8 +50,6 @@ AWAITED: Final[dict[Role | Literal["finalize"], str]] = {
     "broker": "{names} to close the store",
 }
 """Text of the "waiting for" message, by shutdown stage."""
-
-EXIT_CODES: Final[dict[Status, int]] = {"finished": 0, "interrupted": 130, "failed": 1}
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,13 +109,6 @@ class Misconfigured:
 
 
 @dataclass(frozen=True, slots=True)
-class Finalized:
-    """Event: `Finalize` completed, or failed with `fault`."""
-
-    fault: str = ""
-
-
-@dataclass(frozen=True, slots=True)
 class Tick:
     """Event: time has passed."""
 
@@ -186,77 +151,7 @@ class Finalize:
     """Instruction: write the results while the broker and the outer still run, then report `Finalized`."""
 
 
-@dataclass(frozen=True, slots=True)
-class End:
-    """Instruction: shutdown is complete."""
-
-    status: Status
-    text: str
-    warnings: tuple[str, ...] = ()
-    """One message for each child without which the run went on. The supervisor adds them."""
-    has_lost_evaluator: bool = False
-
-    @property
-    def exit_code(self) -> int:
-        return EXIT_CODES[self.status]
-
-
 Instruction = Start | Terminate | Kill | Finalize | End
-
-
-@dataclass(slots=True)
-class PauseDetector:
-    """Detects time during which this process was suspended, so that timeouts can exclude it."""
-
-    polled_at: float
-
-    def missed(self, now: float) -> float:
-        """Return the seconds since the last call if they indicate a suspension, otherwise 0."""
-        gap, self.polled_at = now - self.polled_at, now
-        return gap if gap > PAUSE_SECONDS else 0.0
-
-
-@dataclass(slots=True)
-class Child:
-    """State and restart history of one child process."""
-
-    name: str
-    role: Role
-    is_running: bool = False
-    is_done: bool = False
-    """The child exited normally and needs no restart."""
-    has_left: bool = False
-    """The child's learner was in the run and no longer is."""
-    started_at: float = 0.0
-    ended_at: float = 0.0
-    restart_at: float | None = None
-    num_restarts: int = 0
-    num_crashes: int = 0
-    """Consecutive crashes since the last healthy period."""
-    num_refusals: int = 0
-    errors: RepeatedErrors = field(default_factory=RepeatedErrors)
-    rounds_at_start: int = -1
-    failure: str = ""
-    """Why the child was given up, as a phrase that starts with its name; empty if it was not."""
-    last_code: int | None = None
-    killed_at: float | None = None
-    """Deadline at which the child is killed if still running."""
-    host: HostState | None = None
-    """The state of a remote worker's host; None for a local process."""
-    host_error: str = ""
-    has_started: bool = False
-    was_cut_off: bool = False
-    """Its host has been out of reach since it last started."""
-
-    @property
-    def is_reachable(self) -> bool:
-        """Whether it can be started and signalled."""
-        return self.host in (None, "connected") or (self.host == "removed" and self.is_running)
-
-    @property
-    def is_absent(self) -> bool:
-        """Whether it is not running, and cannot start until its host is connected."""
-        return not self.is_running and not self.is_reachable
 
 
 @dataclass
@@ -452,23 +347,8 @@ class RestartPolicy:
             self._plan_restart(child, code, message, now)
 
     def _plan_restart(self, child: Child, code: int, message: str, now: float) -> None:
-        self._count_death(child, code, child.ended_at - child.started_at)
-        is_counted = child.role in DISPENSABLE and code not in WAIT_CODES
-        had_link = child.host == "connected" and not child.was_cut_off
-        num_repeats = child.errors.add(code, message, had_link=had_link) if is_counted else 0
-        if code == OutOfMemoryError.exit_code:
-            reason = "ran out of memory"
-        elif child.num_refusals >= REFUSALS_MAX:
-            reason = f"cannot run (exit code {code}, {REFUSALS_MAX} times)"
-        elif num_repeats >= REPEATS_MAX:
-            reason = f"failed {REPEATS_MAX} times with the same error and no progress ({describe_exit(code)})"
-        elif child.num_crashes >= CRASHES_MAX:
-            reason = f"died {CRASHES_MAX} times in a row, each within {HEALTHY_SECONDS:g} s ({describe_exit(code)})"
-        else:
-            child.restart_at = now + BACKOFF_SECONDS[min(child.num_crashes, len(BACKOFF_SECONDS)) - 1]
-            return
-        child.failure = f"{child.name} {reason}"
-        if child.role not in DISPENSABLE:
+        child.plan_restart(code, message, now)
+        if child.failure and child.role not in DISPENSABLE:
             self.culprit = self.culprit or child.name
             self._close("failed", child.failure, now)
 
@@ -493,15 +373,6 @@ class RestartPolicy:
                 self.culprit = workers[0]
                 reason = self.children[self.culprit].failure
                 self._close("failed", f"site {site} cannot join (--min-sites 1 starts without it): {reason}", now)
-
-    def _count_death(self, child: Child, code: int, lifetime: float) -> None:
-        child.num_crashes = 1 if lifetime >= HEALTHY_SECONDS else child.num_crashes + 1
-        if code in WAIT_CODES:
-            child.num_crashes = min(child.num_crashes, CRASHES_MAX - 1)
-        if code not in REFUSAL_CODES:
-            child.num_refusals = 0
-        else:
-            child.num_refusals = 1 if lifetime >= REFUSAL_MEMORY_SECONDS else child.num_refusals + 1
 
     def _restart(self, child: Child, now: float) -> list[Instruction]:
         child.num_restarts += child.has_started
@@ -723,8 +594,3 @@ def _is_saving(child: Child) -> bool:
 
 def _is_quarantined(child: Child) -> bool:
     return not child.is_running and child.last_code == QuarantinedError.exit_code
-
-
-def describe_exit(code: int) -> str:
-    """Format an exit code: `exit code 3`, `signal 9`."""
-    return f"signal {-code}" if code < 0 else f"exit code {code}"

@@ -8,11 +8,11 @@ from dataclasses import replace
 from typing import Any
 
 from isles.ops.admin.reconfigure import format_changes, write_record
+from isles.ops.follow.event_command import EventCommand
+from isles.ops.follow.outcome import EXIT_CODES
 from isles.ops.hosts.logins import Logins
 from isles.ops.launcher.checks import check_before_launch
-from isles.ops.launcher.event_command import EventCommand
 from isles.ops.launcher.resolve import ResolvedRun, StartRequest, resolve_run
-from isles.ops.launcher.restart_policy import EXIT_CODES
 from isles.ops.launcher.run_config import bind_to_folder
 from isles.ops.launcher.script import plan_script
 from isles.ops.launcher.stop_requests import StopRequests
@@ -110,7 +110,7 @@ def _launch(
 
 def _report_finished(run: ResolvedRun, summary: Mapping[str, Any], folder: RunFolder, *, is_json: bool) -> int:
     """Print the summary of a finished run. Raises ConfigError if the command asks for more than that."""
-    from isles.ops.launcher.report import print_saved_summary
+    from isles.ops.follow.report import print_saved_summary
 
     ineffective = [format_changes(run.changes)] if run.changes else []
     if run.faults is not None:

@@ -1,4 +1,4 @@
-"""Driver for `RestartPolicy`: starts and stops processes, polls the broker and updates the display."""
+"""Driver for `RestartPolicy`: starts and stops processes, and tells the run's `Follower` what they do."""
 
 from __future__ import annotations
 
@@ -9,20 +9,17 @@ from pathlib import Path
 from types import FrameType
 from typing import Final, Self
 
+from isles.ops.follow.follower import Follower
+from isles.ops.follow.live import warning_line
+from isles.ops.follow.outcome import End
 from isles.ops.hosts.agent import Worker
-from isles.ops.launcher.activities import FIRST, SCRIPT, activity_after
 from isles.ops.launcher.child_logs import ChildLogs
-from isles.ops.launcher.child_process import ChildProcess, ScriptProcess
-from isles.ops.launcher.event_command import EventCommand
 from isles.ops.launcher.failure_text import failure_text, host_remedy
-from isles.ops.launcher.finalize import Finalizer
-from isles.ops.launcher.live import Display, ProgressView, warning_line
 from isles.ops.launcher.rank_group import RankProcesses
 from isles.ops.launcher.remote_workers import LOST, RemoteWorker, RemoteWorkers
 from isles.ops.launcher.restart_policy import (
     Busy,
     ChildExited,
-    End,
     Event,
     Finalize,
     HostChanged,
@@ -35,24 +32,22 @@ from isles.ops.launcher.restart_policy import (
     Start,
     Terminate,
     Tick,
-    describe_exit,
 )
 from isles.ops.launcher.script import WorkerScript
 from isles.ops.launcher.step_notice import StepNotice
 from isles.ops.monitor.activity import ActivityMonitor
 from isles.ops.monitor.client import BrokerEndpoint, key_in
 from isles.ops.monitor.health import automatic_cycle_seconds
-from isles.ops.monitor.status_poller import StatusPoller
 from isles.ops.monitor.view import Finding
+from isles.ops.processes.activities import FIRST, SCRIPT, activity_after
+from isles.ops.processes.child import describe_exit
+from isles.ops.processes.child_process import ChildProcess, ScriptProcess
 from isles.ops.run_dir import RunFolder, State
 from isles.ops.terminal.faults import FaultSource, NoFaults
 from isles.proto.errors import RestartError, UsageError
-from isles.proto.manifest import Manifest, summarize_roles
-from isles.proto.messages import LearnerInfo, Status
-from isles.proto.observability.logs import Logger, identify
+from isles.proto.messages import Status
+from isles.proto.observability.logs import Logger
 from isles.proto.observability.rotation import rotate_output
-from isles.proto.observability.validation import coverage_text, examples_of
-from isles.proto.run_record import Budget
 from isles.proto.runtime.clock import Clock
 from isles.workers.settings import RANK_VARIABLE
 
@@ -126,18 +121,6 @@ class ProcessSettings:
     """Added to the final `isles export`."""
 
 
-@dataclass(frozen=True)
-class Reporting:
-    """Where the supervisor reports what happens."""
-
-    view: ProgressView
-    display: Display
-    logger: Logger
-    faults: FaultSource | None = None
-    """Supplies the injected faults to show."""
-    events: EventCommand | None = None
-
-
 class Supervisor:
     """Runs the children until the run ends, and stops all of them on every exit path."""
 
@@ -145,49 +128,41 @@ class Supervisor:
         self,
         policy: RestartPolicy,
         processes: ProcessSettings,
-        reporting: Reporting,
+        follower: Follower,
         *,
         folder: RunFolder,
         state: State,
-        poller: StatusPoller,
+        logger: Logger,
         clock: Clock,
         signals: Signals,
         hosts: RemoteWorkers | None = None,
+        faults: FaultSource | None = None,
     ) -> None:
         """Set up the supervisor without starting any process.
 
         `state` is saved to the folder periodically. `hosts` runs the workers of `--hosts`, which are not among
-        `processes`.
+        `processes`. `faults` supplies the injected faults to show.
         """
         self._policy = policy
         self._processes = processes
-        self._view = reporting.view
-        self._display = reporting.display
-        self._logger = reporting.logger
-        self._faults = reporting.faults or NoFaults()
-        self._events = reporting.events or EventCommand((), folder, clock)
+        self._follower = follower
+        self._view = follower.view
+        self._poller = follower.poller
+        self._logger = logger
+        self._faults = faults or NoFaults()
         self._awaited_learner = ""
         self._folder = folder
         self._state = state
-        self._poller = poller
         self._clock = clock
         self._signals = signals
         self._hosts = hosts
         self._running: dict[str, Worker] = {}
         self._activity = ActivityMonitor()
-        self._finalizer: Finalizer | None = None
-        self._has_asked_record = False
-        self._is_described = False
         self._is_script_checked = False
         self._end: End | None = None
-        self._budget: Budget | None = None
         self._failed: set[str] = set()
-        self._live: frozenset[str] = frozenset()
         self._logs = ChildLogs({name: folder.log(name) for name in processes.commands})
         self._num_choices_shown = 0
-        self._is_epoch_open = False
-        """Whether the size of an epoch is unknown, because it depends on sites that were awaited."""
-        self._record_asked_for: Budget | None = None
         self._step_notice = StepNotice(self._view.tokens_per_epoch, self._view.token_unit)
         self._began_at = self._written_at = self._logs_read_at = clock.now()
         self._is_state_refused = False
@@ -203,14 +178,13 @@ class Supervisor:
                 self._step()
             return replace(self._end, warnings=(*self._view.failures, *self._host_warnings()))
         finally:
+            self._follower.close()
             self._stop_rest()
-            self._display.close()
             self._write_state()
 
     def _step(self) -> None:
-        is_new = self._poller.poll(POLL_SECONDS)
         events = [
-            *self._observations(is_new),
+            *self._observations(self._follower.poll(POLL_SECONDS)),
             *self._check_script(),
             *self._host_events(),
             *self._exits(),
@@ -218,11 +192,12 @@ class Supervisor:
             *(Interrupted(self._signals.reason()) for _ in range(self._signals.take())),
             Tick(),
         ]
-        if self._finalizer is not None and (finalized := self._finalizer.poll(self._clock.now())) is not None:
-            self._finalizer = None
+        if (finalized := self._follower.poll_export()) is not None:
             events.append(finalized)
             if not finalized.fault:
-                self._send_last_model()
+                self._logs_read_at -= LOG_SECONDS  # the evaluator's models come first
+                self._note_warnings()
+                self._follower.send_last_model()
         for event in events:
             status = self._policy.status
             self._perform(self._policy.handle(event, self._clock.now()))
@@ -233,22 +208,15 @@ class Supervisor:
             self._note_failures()
         self._note_wait()
         self._show()
-        self._events.send_alerts(self._view.findings)
-        for failure in self._events.poll():
-            self._view.note(self._clock.now(), f"warning: {failure}")
         if self._clock.now() - self._written_at >= STATE_SECONDS:
             self._write_state()
             rotate_output(self._folder.output)
 
     # ----------------------------------------------------------------------------------------------------------- events
 
-    def _observations(self, is_new: bool) -> list[Event]:
-        status = self._poller.status
-        if not is_new or status is None or not status.run:
+    def _observations(self, status: Status | None) -> list[Event]:
+        if status is None:
             return []
-        self._note_changes(status)
-        self._describe_model()
-        self._follow_budget(status)
         is_live = {learner.learner: learner.is_live for learner in status.learners}
         activities = status.telemetry.learners if status.telemetry else ()
         work = {known.learner: known.contributed_unix or 0.0 for known in activities}  # steps may all have been NaN
@@ -269,50 +237,13 @@ class Supervisor:
         )
         return [observed]
 
-    def _describe_model(self) -> None:
-        """Log once how the model's tensors are synchronised, according to the run record."""
-        record = self._poller.record
-        if record is not None and not self._is_described:
-            self._is_described = True
-            identify(self._logger, run=record.run)
-            self._logger.info("model.described", **summarize_roles(Manifest.from_text(record.manifest)))
-        elif not self._has_asked_record:
-            self._has_asked_record = True
-            self._poller.ask_record()
-
-    def _follow_budget(self, status: Status) -> None:
-        """Show the run's own budget, which a script may have set and an operator may raise."""
-        if status.run_state is None:
-            return
-        before, budget = self._budget, status.run_state.budget
-        self._follow_epoch(budget, is_waiting=bool(status.sites_awaited))
-        if self._is_epoch_open:
-            return
-        self._view.budget = budget
-        self._budget = None if status.sites_awaited and self._view.tokens_per_epoch else budget
-        if before is not None and budget.exceeds(before):
-            self._view.note(self._clock.now(), f"budget raised from {before.amount} to {budget.amount} {budget.unit}")
-
-    def _follow_epoch(self, budget: Budget, *, is_waiting: bool) -> None:
-        """Adopt the size of an epoch over all sites, which the record has from the end of the wait for them."""
-        record, view = self._poller.record, self._view
-        if not view.tokens_per_epoch or record is None or not record.tokens_per_epoch:
-            return
-        self._is_epoch_open = is_waiting or record.budget != budget
-        if not is_waiting and self._record_asked_for != budget:
-            self._record_asked_for = budget
-            self._poller.ask_record()
-        if not self._is_epoch_open and view.tokens_per_epoch != record.tokens_per_epoch:
-            view.tokens_per_epoch = self._step_notice.tokens_per_epoch = record.tokens_per_epoch
-            self._folder.write_epoch_size(record.tokens_per_epoch)
-
     def _check_script(self) -> list[Event]:
         """Compare the run that a script created with the settings that it was given, once."""
         script, record = self._processes.script, self._poller.record
         if script is None or record is None or self._is_script_checked:
             return []
         self._is_script_checked = True
-        self._view.budget = self._budget or record.budget
+        self._view.budget = self._follower.budget or record.budget
         conflict = script.conflict(record)
         return [Misconfigured(conflict)] if conflict else []
 
@@ -361,14 +292,11 @@ class Supervisor:
                     self._logger.warning("child.killed", child=child)
                     self._running[child].kill()
                 case Finalize():
-                    self._finalizer = Finalizer(
-                        self._folder,
-                        self._poller,
+                    self._follower.begin_export(
                         BrokerEndpoint(self._state.address, key_in(self._folder.path)),
                         self._processes.environment,
-                        self._clock.now(),
+                        self._processes.export_flags,
                         has_failed=self._policy.status == "failed",
-                        export_flags=self._processes.export_flags,
                     )
                 case End():
                     self._end = instruction
@@ -400,8 +328,6 @@ class Supervisor:
 
     def _stop_rest(self) -> None:
         """Kill and reap remaining children. There are some only after a second interrupt or an internal error."""
-        if self._finalizer is not None:
-            self._finalizer.close()
         for process in self._running.values():
             process.kill()
         for process in self._running.values():
@@ -440,7 +366,7 @@ class Supervisor:
                 text = failure_text(child, message, log, saves_models=self._processes.saves_models)
                 self._logger.error("child.abandoned", child=name, code=child.last_code, text=text)
                 self._view.failures.append(text)
-                self._events.send_alerts([Finding("child.abandoned", "warning", text, subjects=(name,))])
+                self._follower.events.send_alerts([Finding("child.abandoned", "warning", text, subjects=(name,))])
 
     def _note_wait(self) -> None:
         """Say why the run waits, whenever the reason changes."""
@@ -450,13 +376,6 @@ class Supervisor:
             self._logger.info("run.waiting", text=text)
             self._view.note(self._clock.now(), text)
 
-    def _send_last_model(self) -> None:
-        self._logs_read_at -= LOG_SECONDS  # the evaluator's models come first
-        self._note_warnings()
-        folder, status = self._folder, self._poller.status
-        path = folder.model_dir if folder.model_dir.is_dir() else folder.model
-        self._events.send_model(str(path), round(status.totals.tokens_merged) if status else None, is_last=True)
-
     def _host_warnings(self) -> list[str]:
         """Describe the hosts that were not used or not stopped, and what the one that failed the run may lack."""
         if self._hosts is None:
@@ -465,39 +384,6 @@ class Supervisor:
         culprit = policy.children.get(policy.culprit)
         remedy = host_remedy(culprit, self._folder.last_output(culprit.name)) if culprit else ""
         return [*self._hosts.warnings(policy.children, policy.text), *filter(None, [remedy])]
-
-    def _note_changes(self, status: Status) -> None:
-        now = self._clock.now()
-        live = frozenset(learner.learner for learner in status.learners if self._is_live(learner))
-        for learner in sorted(live - self._live):
-            self._view.note(now, f"{learner} joined")
-        for learner in sorted(self._live - live):
-            self._view.note(now, f"{learner} {self._departure_text(learner)}")
-        self._live = live
-        began_unix = self._clock.unix() - (now - self._began_at)
-        for report in self._poller.reports:
-            if report.unix >= began_unix and not report.site:  # older reports belong to earlier starts
-                when = "" if any(report.versions.values()) else " before training"
-                when = coverage_text(examples_of(report)) + when
-                self._view.note(now, f"{report.name.replace('_', ' ')} {report.value:.4f}{when}")
-
-    def _departure_text(self, learner: str) -> str:
-        """Describe a learner that is no longer live, which may simply have finished."""
-        child = self._policy.children.get(learner)
-        is_over = self._poller.status is not None and self._poller.status.progress >= 1
-        if is_over or (child is not None and child.is_done and child.host != "removed"):
-            return "has finished"
-        learners = self._poller.view.learners if self._poller.view else ()
-        state = next((shown.state for shown in learners if shown.learner == learner), "gone")
-        return "has left" if state == "left" else f"is {state}"
-
-    def _is_live(self, learner: LearnerInfo) -> bool:
-        """Return whether a learner is live, ignoring leases left over from an earlier start."""
-        if learner.learner in self._live or not learner.is_live:
-            return learner.is_live
-        child = self._policy.children.get(learner.learner)
-        started_at = self._began_at if child is None else child.started_at
-        return learner.last_seen_unix >= self._clock.unix() - (self._clock.now() - started_at)
 
     def _note_warnings(self) -> None:
         now = self._clock.now()
@@ -510,7 +396,7 @@ class Supervisor:
             self._view.notices += self._logs.notices
             self._logs.notices.clear()
             for line in self._logs.saved_models:
-                self._events.send_model(str(line.get("path")), line.get("tokens"))
+                self._follower.events.send_model(str(line.get("path")), line.get("tokens"))
             self._logs.saved_models.clear()
             if self._logs.counts_examples:
                 self._view.token_unit = self._step_notice.unit = "examples"
@@ -523,9 +409,14 @@ class Supervisor:
                 view.activities[name] = activity_after(children[name].role, event, view.activities.get(name, ""))
         self._logs.start_events.clear()
         for learner in view.run.learners if view.run else ():
-            if learner.learner in self._live and learner.state != "starting" and self._has_spoken(learner.learner):
+            if (
+                learner.learner in self._follower.live
+                and learner.state != "starting"
+                and self._has_spoken(learner.learner)
+            ):
                 view.activities.pop(learner.learner, None)
-        if self._policy.status is None and not self._is_epoch_open:
+        if self._policy.status is None and not self._follower.is_epoch_open:
+            self._step_notice.tokens_per_epoch = view.tokens_per_epoch
             workers = [
                 name
                 for name, child in children.items()
@@ -564,17 +455,13 @@ class Supervisor:
         self._num_choices_shown = len(self._logs.choices)
         view.devices = self._logs.devices
         view.faults = self._faults.shown()
-        view.run = self._poller.view
-        view.status_at = self._poller.status_at
-        view.curve = self._poller.curve
-        view.unix = self._clock.unix()
         self._note_start()
         view.awaited = self._policy.awaited
         if view.awaited or self._policy.status is not None:
             view.phase = PHASES[self._policy.status or "finished"]
         else:
             view.phase = "training" if status is not None and status.run else "starting"
-        self._display.update(view, self._clock.now())
+        self._follower.show()
 
     def _write_state(self) -> None:
         self._written_at = self._clock.now()

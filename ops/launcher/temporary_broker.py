@@ -8,9 +8,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from isles.ops.launcher.child_process import ChildProcess, child_environment
 from isles.ops.launcher.keys import make_run_keys
 from isles.ops.monitor.client import BrokerEndpoint, key_in
+from isles.ops.processes.child_process import ChildProcess, child_environment
 from isles.ops.run_dir import RunFolder, choose_address
 from isles.proto.errors import StoreError, UnreachableError, UsageError
 

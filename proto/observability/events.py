@@ -188,6 +188,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "host.connected": ("child", "ranks", "is_adopted"),
     "host.failed": ("child", "text", "retry_seconds"),
     "host.removed": ("child",),
+    "event.failed": ("text",),
     "run.waiting": ("text",),
     "run.stopping": ("status", "text"),
     "run.finished": ("status", "summary"),

@@ -20,7 +20,7 @@ PURE_MODULES = (
     "ops.audit.invariants",
     "ops.chaos.metrics",
     "ops.chaos.plan",
-    "ops.launcher.summary",
+    "ops.follow.summary",
     "ops.launcher.restart_policy",
     "outer.rounds.grace_window",
     "outer.rounds.merge_record",

@@ -14,7 +14,7 @@ from isles import Budget, SyncSettings
 from isles.brokers.handlers.join import _hello_fault
 from isles.ops.admin.export import write_model, write_parameters
 from isles.ops.admin.sampling import read_parameters
-from isles.ops.launcher.report import next_steps
+from isles.ops.follow.report import next_steps
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import ConfigError, ManifestError, ManifestMismatchError, NonFiniteError, UsageError
 from isles.proto.local_tensors import LOCAL_TENSORS

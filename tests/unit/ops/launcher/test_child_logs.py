@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from isles.ops.launcher.child_logs import CHARACTERS_MAX, DATA_NOTICES_MAX, ChildLogs, LoggedWarning
+from isles.ops.follow.live import LoggedWarning
+from isles.ops.launcher.child_logs import CHARACTERS_MAX, DATA_NOTICES_MAX, ChildLogs
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from isles.ops.launcher.failure_text import failure_text
-from isles.ops.launcher.restart_policy import Child
+from isles.ops.processes.child import Child
 from isles.proto.errors import OutOfMemoryError
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
+from isles.ops.follow.live import HostView, LineDisplay, ProgressView, render
 from isles.ops.hosts.host_list import Host
 from isles.ops.hosts.logins import Logins
 from isles.ops.hosts.uploads import find_uploads, remote_name
@@ -14,12 +15,11 @@ from isles.ops.launcher import host_settings
 from isles.ops.launcher.host_plans import HostPlanner
 from isles.ops.launcher.host_settings import check_hosts, with_hosts
 from isles.ops.launcher.keys import make_run_keys
-from isles.ops.launcher.live import HostView, LineDisplay, ProgressView, render
 from isles.ops.launcher.prepare import derived_keys
 from isles.ops.launcher.remote_workers import RemoteWorkers
-from isles.ops.launcher.restart_policy import Child
 from isles.ops.launcher.run_config import bind_to_folder, merge_with_stored, with_derived
 from isles.ops.launcher.script import WorkerScript
+from isles.ops.processes.child import Child
 from isles.ops.run_dir import RunFolder, State
 from isles.ops.settings import section_models
 from isles.proto.config.loader import from_assignment, resolve

@@ -5,15 +5,15 @@ from contextlib import closing
 
 import pytest
 
-from isles.ops.launcher.child_process import ScriptProcess
 from isles.ops.launcher.rank_group import RankProcesses
+from isles.ops.processes.child_process import ScriptProcess
 from isles.ops.run_dir import RunFolder
 from support.wait import WAIT_SECONDS
 
 
 @pytest.fixture
 def folder(tmp_path, monkeypatch):
-    monkeypatch.setattr("isles.ops.launcher.child_process.count_oom_kills", lambda: 0)
+    monkeypatch.setattr("isles.ops.processes.child_process.count_oom_kills", lambda: 0)
     with RunFolder(tmp_path / "run") as made:
         yield made
 

@@ -6,28 +6,23 @@ from collections.abc import Sequence
 
 import pytest
 
+from isles.ops.follow.outcome import End, Finalized
 from isles.ops.launcher.restart_policy import (
-    BACKOFF_SECONDS,
-    CRASHES_MAX,
     FAILED_DRAIN_SECONDS,
-    HEALTHY_SECONDS,
-    PAUSE_SECONDS,
-    REFUSALS_MAX,
     ChildExited,
-    End,
     Event,
     Finalize,
-    Finalized,
     Instruction,
     Interrupted,
     Kill,
     Observed,
     RestartPolicy,
-    Role,
     Start,
     Terminate,
     Tick,
 )
+from isles.ops.processes.child import BACKOFF_SECONDS, CRASHES_MAX, HEALTHY_SECONDS, REFUSALS_MAX, Role
+from isles.ops.processes.pauses import PAUSE_SECONDS
 from isles.proto.errors import BrokerLostError, QuarantinedError, RestartError, StoreFullError
 
 CHILDREN = (

@@ -6,8 +6,8 @@ from signal import SIGINT, SIGTERM
 
 import pytest
 
-from isles.ops.launcher.child_process import sigterm_blocked
 from isles.ops.launcher.supervisor import Signals
+from isles.ops.processes.child_process import sigterm_blocked
 
 
 @pytest.mark.parametrize("first", [SIGINT, SIGTERM])

@@ -8,10 +8,12 @@ from typing import Any
 
 import pytest
 
-from isles.ops.launcher.finalize import STATUS_SECONDS, Finalizer
-from isles.ops.launcher.live import ProgressView, SilentDisplay
+from isles.ops.follow.event_command import EventCommand
+from isles.ops.follow.finalize import STATUS_SECONDS, Finalizer
+from isles.ops.follow.follower import Follower
+from isles.ops.follow.live import ProgressView, SilentDisplay
 from isles.ops.launcher.restart_policy import RestartPolicy, Tick
-from isles.ops.launcher.supervisor import ProcessSettings, Reporting, Signals, Supervisor
+from isles.ops.launcher.supervisor import ProcessSettings, Signals, Supervisor
 from isles.ops.monitor.client import BrokerEndpoint
 from isles.ops.monitor.loss_curve import LossCurve
 from isles.ops.monitor.view_builder import ViewBuilder
@@ -35,13 +37,18 @@ class Harness:
         poller: Any = SimpleNamespace(
             view=None, status=None, status_at=None, reports=(), curve=LossCurve(), refusal=None
         )
+        events, logger = EventCommand((), RunFolder(folder), self.clock), ListLogger()
+        self.follower = Follower(
+            RunFolder(folder), poller, self.view, SilentDisplay(), events=events, logger=logger, clock=self.clock
+        )
         self.supervisor = Supervisor(
             policy,
             ProcessSettings({"us-0": []}, {}),
-            Reporting(self.view, SilentDisplay(), ListLogger(), faults=self),
+            self.follower,
+            faults=self,
             folder=RunFolder(folder),
             state=State(),
-            poller=poller,
+            logger=logger,
             clock=self.clock,
             signals=Signals(),
         )
@@ -71,7 +78,7 @@ class Harness:
         status = Status(run="r", broker_incarnation="ab" * 8, uptime_seconds=1, progress=0.0, learners=(info,))
         telemetry = Telemetry(learners=(LearnerActivity(learner=learner, presence="active" if is_live else "silent"),))
         self.supervisor._poller.view = ViewBuilder("here").build(status.changed(telemetry=telemetry))
-        self.supervisor._note_changes(status)
+        self.follower._note_changes(status)
         return [text for _, text in self.view.events]
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from isles.ops.launcher.live import ProgressView, progress_line
-from isles.ops.launcher.live import render as render_view
+from isles.ops.follow.live import ProgressView, progress_line
+from isles.ops.follow.live import render as render_view
 from isles.ops.monitor.status_json import as_json
 from isles.ops.monitor.view_builder import ViewBuilder
 from isles.ops.terminal.alerts import alert_lines

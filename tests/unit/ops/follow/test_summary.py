@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from isles.ops.launcher.summary import (
+from isles.ops.follow.summary import (
     LOSSES_MAX,
     chosen_evenly,
     summarise,
 )
-from isles.ops.launcher.summary_text import render_summary
+from isles.ops.follow.summary_text import render_summary
 from isles.ops.monitor.loss_curve import LossCurve
 from isles.ops.monitor.wire_bits import bits_down, bits_up
 from isles.proto.messages import LearnerInfo, ReportInfo, Status, Totals, VersionInfo

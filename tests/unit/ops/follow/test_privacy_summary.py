@@ -2,8 +2,8 @@
 
 import pytest
 
-from isles.ops.launcher.report import print_summary
-from isles.ops.launcher.summary import Summary
+from isles.ops.follow.report import print_summary
+from isles.ops.follow.summary import Summary
 from isles.ops.monitor.view import SiteView
 from isles.ops.run_dir import RunFolder
 from isles.proto.run_record import Budget

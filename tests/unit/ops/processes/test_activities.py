@@ -1,6 +1,6 @@
 """The activity that `isles up` shows for each process while it starts."""
 
-from isles.ops.launcher.activities import START_EVENTS, activities_text, activity_after
+from isles.ops.processes.activities import START_EVENTS, activities_text, activity_after
 from isles.proto.observability.events import EVENTS
 
 

@@ -1,4 +1,4 @@
-"""Progress display of `isles up`.
+"""Progress display of `isles up` and `isles follow`.
 
 A terminal is redrawn in place, other outputs get periodic lines, and `--json` shows nothing.
 """
@@ -20,6 +20,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
+from isles.ops.follow.summary_text import loss_unit
 from isles.ops.format import (
     amount,
     counted,
@@ -30,13 +31,11 @@ from isles.ops.format import (
     sparkline,
 )
 from isles.ops.hosts.link import CONNECTING
-from isles.ops.launcher.activities import AWAITING_SITES, SCRIPT, activities_text
-from isles.ops.launcher.child_logs import LoggedWarning
-from isles.ops.launcher.restart_policy import Child
-from isles.ops.launcher.summary_text import loss_unit
 from isles.ops.monitor.health import awaited_sites_text
 from isles.ops.monitor.loss_curve import LossCurve
 from isles.ops.monitor.view import Finding, LearnerView, RunView
+from isles.ops.processes.activities import AWAITING_SITES, SCRIPT, activities_text
+from isles.ops.processes.child import Child
 from isles.ops.terminal.alerts import SHOWN_MAX, finding_label, finding_lines
 from isles.ops.terminal.faults import ActiveFault, FaultProgress
 from isles.ops.terminal.status import COLUMNS, STYLES
@@ -65,6 +64,16 @@ LEARNER_COLUMNS: Final = ("steps", "tokens/s", "s/step")
 REGION_COLOURS: Final = ("cyan", "magenta", "yellow", "green", "blue", "red")
 
 
+@dataclass(frozen=True)
+class LoggedWarning:
+    """A warning or error that a process logged."""
+
+    child: str
+    level: str
+    text: str
+    """Event and reason, shortened."""
+
+
 @dataclass
 class HostView:
     """The displayed state of a host that is not connected."""
@@ -77,7 +86,7 @@ class HostView:
 
 @dataclass
 class ProgressView:
-    """Data for the display, kept up to date by the supervisor."""
+    """Data for the display, kept up to date by the follower, and by the supervisor if there is one."""
 
     run_dir: Path
     budget: Budget

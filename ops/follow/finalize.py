@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from isles.ops.launcher.child_process import ChildProcess, sigterm_blocked
-from isles.ops.launcher.restart_policy import Finalized, PauseDetector
+from isles.ops.follow.outcome import Finalized
 from isles.ops.monitor.activity import ActivityMonitor
 from isles.ops.monitor.client import BrokerEndpoint
 from isles.ops.monitor.status_poller import StatusPoller
+from isles.ops.processes.child_process import ChildProcess, sigterm_blocked
+from isles.ops.processes.pauses import PauseDetector
 from isles.ops.run_dir import RunFolder
 
 STATUS_SECONDS: Final = 20.0

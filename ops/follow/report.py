@@ -1,4 +1,4 @@
-"""Write and print the summary at the end of a local run."""
+"""Print a run's summary, with the commands that its user may want next."""
 
 from __future__ import annotations
 
@@ -14,19 +14,18 @@ import click
 from rich.text import Text
 
 from isles.ops.admin.export import read_description
+from isles.ops.follow.summary import Summary
+from isles.ops.follow.summary_text import render_summary
 from isles.ops.format import make_console
-from isles.ops.launcher.child_logs import first_step_plan
-from isles.ops.launcher.restart_policy import End
-from isles.ops.launcher.summary import Summary, summarise
-from isles.ops.launcher.summary_text import render_summary
-from isles.ops.monitor.loss_curve import LossCurve
-from isles.ops.run_dir import RunFolder, atomic_write
+from isles.ops.monitor.logs import Line, LogReader
+from isles.ops.run_dir import RunFolder
 from isles.proto.errors import UsageError
 from isles.proto.local_tensors import missing_tensors
-from isles.proto.messages import Status
-from isles.proto.run_record import Budget, RunRecord
+from isles.proto.run_record import Budget
 from isles.workers.tasks.kinds import kind_of
 
+START_BYTES_MAX: Final = 1 << 20
+"""A worker logs less than this before its first step."""
 TOKEN_UNITS: Final = {"B": 10**9, "M": 10**6, "k": 10**3}
 
 
@@ -34,51 +33,6 @@ class RunFailedError(UsageError):
     """The run cannot continue. The message gives the cause and the log to read."""
 
     exit_code = 1
-
-
-def write_summary(
-    folder: RunFolder,
-    end: End,
-    status: Status | None,
-    curve: LossCurve,
-    *,
-    wall_seconds: float,
-    starts: int,
-    restarts: Mapping[str, int],
-    culprit: str,
-    task: str,
-    num_fragments: int,
-    record: RunRecord | None = None,
-    train_loss: float | None = None,
-) -> Summary:
-    """Write `summary.json` from the broker's last status. `culprit` names the child that failed the run, if any."""
-    text = end.text
-    if culprit:
-        output = folder.last_output(culprit)
-        log = folder.log(culprit) if task else folder.errors(culprit)  # a script writes no structured log
-        text += (f": {output}" if output else "") + f" (more in {log})"
-    try:
-        corpus_digest = str(read_description(folder.model).get("corpus_digest", ""))
-    except UsageError:
-        corpus_digest = ""
-    summary = summarise(
-        status,
-        curve,
-        ended=end.status,
-        text=text,
-        wall_seconds=wall_seconds,
-        starts=starts,
-        restarts=restarts,
-        task=task,
-        num_fragments=num_fragments,
-        corpus_digest=corpus_digest,
-        warnings=end.warnings,
-        has_lost_evaluator=end.has_lost_evaluator,
-        record=record,
-        train_loss=train_loss,
-    )
-    atomic_write(folder.summary, summary.model_dump_json(indent=2) + "\n")
-    return summary
 
 
 def print_summary(folder: RunFolder, summary: Summary, budget: Budget | None) -> None:
@@ -93,6 +47,12 @@ def print_summary(folder: RunFolder, summary: Summary, budget: Budget | None) ->
         steps.pop("sample", None)
     for what, command in steps.items():
         console.print(Text.assemble((f"  {what:16} ", "dim"), command), soft_wrap=True)
+
+
+def first_step_plan(logs: Path) -> Line:
+    """Return a worker's `steps.planned` event, if one is logged. It describes a task that only workers have loaded."""
+    lines = (line for path in sorted(logs.glob("*.jsonl")) for line in LogReader(path).read(START_BYTES_MAX))
+    return next((line for line in lines if line["event"] == "steps.planned"), {})
 
 
 def print_saved_summary(folder: RunFolder, found: Mapping[str, Any], budget: Budget | None, *, is_json: bool) -> int:

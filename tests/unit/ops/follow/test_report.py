@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from isles.ops.launcher.report import next_steps, print_summary
-from isles.ops.launcher.summary import summarise
+from isles.ops.follow.report import next_steps, print_summary
+from isles.ops.follow.summary import summarise
 from isles.ops.monitor.loss_curve import LossCurve
 from isles.ops.run_dir import RunFolder
 from isles.proto.run_record import Budget

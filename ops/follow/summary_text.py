@@ -9,8 +9,8 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
+from isles.ops.follow.summary import RelayLink, Summary
 from isles.ops.format import amount, bytes_text, counted, percent, seconds_text, sparkline
-from isles.ops.launcher.summary import RelayLink, Summary
 from isles.ops.terminal.sites import render_sites
 from isles.proto.observability.validation import coverage_text
 from isles.workers.tasks.kinds import kind_of

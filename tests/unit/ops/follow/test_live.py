@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from isles.ops.launcher.child_logs import LoggedWarning
-from isles.ops.launcher.live import (
+from isles.ops.follow.live import (
     LINE_SECONDS,
     LineDisplay,
     LiveDisplay,
+    LoggedWarning,
     ProgressView,
     SilentDisplay,
     child_state,
@@ -23,11 +23,11 @@ from isles.ops.launcher.live import (
     progress_line,
     render,
 )
-from isles.ops.launcher.restart_policy import Child
-from isles.ops.launcher.summary import Contributions, summarise
-from isles.ops.launcher.summary_text import render_summary
+from isles.ops.follow.summary import Contributions, summarise
+from isles.ops.follow.summary_text import render_summary
 from isles.ops.monitor.loss_curve import LossCurve
 from isles.ops.monitor.view_builder import ViewBuilder
+from isles.ops.processes.child import Child
 from isles.ops.terminal.faults import ActiveFault, FaultProgress
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import (

@@ -24,9 +24,9 @@ from typing import Any, Final
 import click
 
 from isles.ops.format import printable, seconds_text
-from isles.ops.launcher.child_process import ScriptProcess
-from isles.ops.launcher.restart_policy import describe_exit
 from isles.ops.monitor.view import Finding
+from isles.ops.processes.child import describe_exit
+from isles.ops.processes.child_process import ScriptProcess
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import ConfigError
 from isles.proto.runtime.clock import Clock

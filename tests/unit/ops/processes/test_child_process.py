@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from isles.ops.launcher.child_process import THREAD_VARIABLES, ChildProcess, child_environment, isles_command
+from isles.ops.processes.child_process import THREAD_VARIABLES, ChildProcess, child_environment, isles_command
 from isles.proto.errors import ConfigError
 from support.wait import WAIT_SECONDS
 
@@ -39,10 +39,10 @@ def test_removed_run_folder_raises_config_error(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("oom_kills", "code"), [(0, -9), (1, 10)])
 def test_a_kill_by_the_kernel_counts_as_out_of_memory(tmp_path, monkeypatch, oom_kills, code):
-    monkeypatch.setattr("isles.ops.launcher.child_process.count_oom_kills", lambda: 0)
-    monkeypatch.setattr("isles.ops.launcher.child_process.isles_command", lambda: ["cat"])
+    monkeypatch.setattr("isles.ops.processes.child_process.count_oom_kills", lambda: 0)
+    monkeypatch.setattr("isles.ops.processes.child_process.isles_command", lambda: ["cat"])
     child = ChildProcess([], output=tmp_path / "output", environment=os.environ)
-    monkeypatch.setattr("isles.ops.launcher.child_process.count_oom_kills", lambda: oom_kills)
+    monkeypatch.setattr("isles.ops.processes.child_process.count_oom_kills", lambda: oom_kills)
     child.kill()
     child.wait(WAIT_SECONDS)
     child.close()

@@ -5,8 +5,8 @@ import math
 
 import pytest
 
+from isles.ops.follow.event_command import REPEAT_SECONDS, TIMEOUT_SECONDS, WAITING_MAX, EventCommand, parse_command
 from isles.ops.launcher.child_logs import ChildLogs
-from isles.ops.launcher.event_command import REPEAT_SECONDS, TIMEOUT_SECONDS, WAITING_MAX, EventCommand, parse_command
 from isles.ops.monitor.logs import LogReader
 from isles.ops.monitor.view import Finding
 from isles.ops.run_dir import RunFolder

@@ -1,0 +1,1 @@
+"""Follow a run through its broker: progress, events, the final model and the summary."""

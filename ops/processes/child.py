@@ -1,0 +1,110 @@
+"""One supervised process, and the rules for restarting it or giving it up. Performs no I/O.
+
+A child that dies restarts immediately, then with a backoff of 1, 2, 4 .. 30 s. Ten seconds of uptime reset the backoff.
+A child is given up after running out of memory, repeated refusals or a crash loop; a worker or the evaluator also after
+repeating an error without progress.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Final, Literal
+
+from isles.ops.processes.repeated_errors import REPEATS_MAX, RepeatedErrors
+from isles.proto.errors import OutOfMemoryError
+from isles.proto.exit_codes import HOPELESS_CODES, WAIT_CODES
+
+HEALTHY_SECONDS: Final = 10.0
+"""Uptime after which a child restarts without delay."""
+BACKOFF_SECONDS: Final = (0.0, 1.0, 2.0, 4.0, 8.0, 16.0, 30.0)
+"""Delay before the n-th restart in a row."""
+CRASHES_MAX: Final = 8
+"""Consecutive crashes without ten seconds of uptime after which a child is given up: about a minute of retries."""
+REFUSALS_MAX: Final = 3
+"""Consecutive refusals after which a child is given up. Above 1 because an exiting broker may still hold its lock."""
+REFUSAL_MEMORY_SECONDS: Final = 60.0
+"""Uptime after which the count of consecutive refusals resets."""
+
+Role = Literal["broker", "relay", "outer", "evaluator", "worker"]
+HostState = Literal["added", "preparing", "connected", "unreachable", "unusable", "removed"]
+"""`unusable` means that the user must change something."""
+
+DISPENSABLE: Final = ("worker", "evaluator")
+"""Roles whose members may be given up without failing the run."""
+
+
+@dataclass(slots=True)
+class Child:
+    """State and restart history of one child process."""
+
+    name: str
+    role: Role
+    is_running: bool = False
+    is_done: bool = False
+    """The child exited normally and needs no restart."""
+    has_left: bool = False
+    """The child's learner was in the run and no longer is."""
+    started_at: float = 0.0
+    ended_at: float = 0.0
+    restart_at: float | None = None
+    num_restarts: int = 0
+    num_crashes: int = 0
+    """Consecutive crashes since the last healthy period."""
+    num_refusals: int = 0
+    errors: RepeatedErrors = field(default_factory=RepeatedErrors)
+    rounds_at_start: int = -1
+    failure: str = ""
+    """Why the child was given up, as a phrase that starts with its name; empty if it was not."""
+    last_code: int | None = None
+    killed_at: float | None = None
+    """Deadline at which the child is killed if still running."""
+    host: HostState | None = None
+    """The state of a remote worker's host; None for a local process."""
+    host_error: str = ""
+    has_started: bool = False
+    was_cut_off: bool = False
+    """Its host has been out of reach since it last started."""
+
+    @property
+    def is_reachable(self) -> bool:
+        """Whether it can be started and signalled."""
+        return self.host in (None, "connected") or (self.host == "removed" and self.is_running)
+
+    @property
+    def is_absent(self) -> bool:
+        """Whether it is not running, and cannot start until its host is connected."""
+        return not self.is_running and not self.is_reachable
+
+    def plan_restart(self, code: int, message: str, now: float, refusals_max: int = REFUSALS_MAX) -> None:
+        """Set `restart_at` after an exit with this code and last message, or `failure` if a restart would not help."""
+        self._count_death(code)
+        is_counted = self.role in DISPENSABLE and code not in WAIT_CODES
+        had_link = self.host == "connected" and not self.was_cut_off
+        num_repeats = self.errors.add(code, message, had_link=had_link) if is_counted else 0
+        if code == OutOfMemoryError.exit_code:
+            reason = "ran out of memory"
+        elif self.num_refusals >= refusals_max:
+            reason = f"cannot run (exit code {code}{f', {refusals_max} times' if refusals_max > 1 else ''})"
+        elif num_repeats >= REPEATS_MAX:
+            reason = f"failed {REPEATS_MAX} times with the same error and no progress ({describe_exit(code)})"
+        elif self.num_crashes >= CRASHES_MAX:
+            reason = f"died {CRASHES_MAX} times in a row, each within {HEALTHY_SECONDS:g} s ({describe_exit(code)})"
+        else:
+            self.restart_at = now + BACKOFF_SECONDS[min(self.num_crashes, len(BACKOFF_SECONDS)) - 1]
+            return
+        self.failure = f"{self.name} {reason}"
+
+    def _count_death(self, code: int) -> None:
+        lifetime = self.ended_at - self.started_at
+        self.num_crashes = 1 if lifetime >= HEALTHY_SECONDS else self.num_crashes + 1
+        if code in WAIT_CODES:
+            self.num_crashes = min(self.num_crashes, CRASHES_MAX - 1)
+        if code not in HOPELESS_CODES:
+            self.num_refusals = 0
+        else:
+            self.num_refusals = 1 if lifetime >= REFUSAL_MEMORY_SECONDS else self.num_refusals + 1
+
+
+def describe_exit(code: int) -> str:
+    """Format an exit code: `exit code 3`, `signal 9`."""
+    return f"signal {-code}" if code < 0 else f"exit code {code}"
