@@ -19,7 +19,7 @@ from isles.proto.client.protocol import (
     Send,
     Welcomed,
 )
-from isles.proto.client.sender import Sender
+from isles.proto.client.sender import HOLD_SECONDS, Sender
 from isles.proto.errors import MessageError, PayloadError, UnreachableError, refusal_error, unanswered
 from isles.proto.messages import AskStatus, BlobRef, Hello, Hint, Message, pack, unpack
 from isles.proto.runtime.clock import Clock
@@ -32,7 +32,7 @@ ClientEvent = Welcomed | Answered | Fetched | FetchFailed | Notified | Refused
 POLL_SECONDS_MAX: Final = 1.0
 """Maximum duration of one poll, which bounds the time to react to a stop request."""
 DIAL_SECONDS: Final = 0.1
-"""Resend interval for a sessionless request. The transport drops sends until it is connected."""
+"""Resend interval for HELLO and ASK_STATUS. They open a connection, whose transport refuses them until it is up."""
 
 
 @dataclass(slots=True)
@@ -75,8 +75,9 @@ class Connection:
         self._last_hint: Hint | None = None
         self._status_request: Send | None = None
         """The last ASK_STATUS, which needs no session."""
-        self._is_sent = True
-        """Whether the transport accepted that request."""
+        self._held: dict[type[Message], Send] = {}
+        """The HELLO and ASK_STATUS that the transport has not accepted yet."""
+        self._held_since = 0.0
         self._refusal: Refused | None = None
 
     @property
@@ -94,8 +95,9 @@ class Connection:
 
     def resend_status_request(self) -> None:
         """Resend an unanswered sessionless request after the peer has changed."""
-        self._is_sent = False
-        self._retry_unsent()
+        if self._status_request is not None:
+            self._hold(self._status_request)
+        self._send_held()
 
     def fetch(self, blob: BlobRef, *, bytes_max: int) -> None:
         """Start downloading a blob of at most `bytes_max` bytes. `poll` later returns Fetched or FetchFailed."""
@@ -115,7 +117,7 @@ class Connection:
             wait = 0.0
         elif deadline is not None:
             wait = max(0.0, min(wait, deadline - self._clock.now()))
-        if not self._is_sent:
+        if self._held:
             wait = min(wait, DIAL_SECONDS)
         for arrival in self._transport.poll(self._sender.wait(wait)):
             try:
@@ -128,7 +130,7 @@ class Connection:
             self._execute(self.client.deny(self._transport.denial))
         self._execute(self.client.tick(self._clock.now()))
         self._dropped.unsent += self._sender.retry(self._transport)
-        self._retry_unsent()
+        self._send_held()
         events, self._events = self._events, []
         if self.client.is_refused and self._refusal is not None and self._refusal not in events:
             events.append(self._refusal)
@@ -210,18 +212,29 @@ class Connection:
                 if isinstance(instruction, Refused):
                     self._refusal = instruction
                 continue
-            is_sent = self._sender.send(self._transport, instruction.channel, instruction.message, instruction.payload)
-            if not is_sent:
+            message = instruction.message
+            if isinstance(message, AskStatus):
+                self._status_request = instruction
+            if self._sender.send(self._transport, instruction.channel, message, instruction.payload):
+                self._held.pop(type(message), None)
+            elif isinstance(message, Hello | AskStatus):
+                self._hold(instruction)
+            else:
                 self._dropped.unsent += 1
-            if isinstance(instruction.message, AskStatus):
-                self._status_request, self._is_sent = instruction, is_sent
 
-    def _retry_unsent(self) -> None:
-        """Resend a status request that the transport dropped, if it is still pending."""
-        request = self._status_request
-        if request is not None and not self._is_sent:
-            is_wanted = self.client.is_asking(AskStatus)
-            self._is_sent = not is_wanted or self._transport.send(request.channel, pack(request.message))
+    def _hold(self, request: Send) -> None:
+        """Keep a request until the connection is up. If that takes long, each replaced copy counts as dropped."""
+        now, kind = self._clock.now(), type(request.message)
+        if not self._held:
+            self._held_since = now
+        elif kind in self._held and now - self._held_since >= HOLD_SECONDS:
+            self._dropped.unsent += 1
+        self._held[kind] = request
+
+    def _send_held(self) -> None:
+        for kind, request in list(self._held.items()):
+            if not self.client.is_asking(kind) or self._transport.send(request.channel, pack(request.message)):
+                del self._held[kind]
 
     def _count_gap(self, event: ClientEvent) -> None:
         if isinstance(event, Notified):

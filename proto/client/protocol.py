@@ -224,6 +224,8 @@ class Client:
 
     def is_asking(self, kind: type[Message]) -> bool:
         """Return whether a request of this type is pending."""
+        if kind is Hello:
+            return self._hello_deadline is not None
         return any(isinstance(asked.message, kind) for asked in self._asked.values())
 
     @property

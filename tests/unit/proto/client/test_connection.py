@@ -131,11 +131,27 @@ class FullBroker(MemoryBroker):
         return client
 
 
+def test_a_hello_waits_for_the_connection_and_is_no_dropped_message() -> None:
+    broker, clock = FullBroker(), ManualClock()
+    connection = Connection(HELLO, broker.connect(), clock)
+    broker.is_full = True
+    connection.start()
+    clock.advance(3.0)
+    connection.poll(0.0)
+    broker.is_full = False
+    connection.poll(0.0)
+    connection.poll(0.0)
+    assert [type(unpack(arrival.header)) for arrival in broker.poll(0.0)] == [Hello]
+    assert connection.take_dropped() == {}
+
+
 def test_dropped_messages_are_counted_once_and_retried() -> None:
     broker, clock = FullBroker(), ManualClock()
     connection = Connection(HELLO, broker.connect(), clock)
     broker.is_full = True
     connection.start()
+    clock.advance(10.0)
+    connection.poll(0.0)
     assert connection.take_dropped() == {"unsent": 1, "unread": 0, "hints": 0}
     broker.is_full = False
     clock.advance(9.0)
