@@ -771,6 +771,8 @@ class Hello(Message):
     """A callback read `num_examples` from the script's loader, whose data may be the same at all sites."""
     more_features: Annotated[tuple[FeatureName, ...], Field(max_length=ARRAY_VALUES_MAX, fail_fast=True)] = ()
     """Features for which `features` has no room. Before protocol 3.5, brokers ignore and relays drop them."""
+    is_id_request: bool = False
+    """The worker only wants an ID. It leaves at once and joins later, so this visit is logged at the debug level."""
 
     def with_capabilities(self) -> Self:
         """Fill in this release's protocol version and features, unless set. The defaults describe a 3.0 client."""

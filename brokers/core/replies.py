@@ -41,13 +41,17 @@ def refusal_log(code: str, text: str, *, level: Level = "warning") -> Log:
 
 def joined_log(session: Session) -> Log:
     return log(
-        "info",
+        "debug" if session.is_id_request else "info",
         "client.joined",
         role=session.role,
         id=session.id,
         incarnation=session.incarnation,
         region=session.region,
     )
+
+
+def left_log(session: Session) -> Log:
+    return log("debug" if session.is_id_request else "info", "client.left", role=session.role, id=session.id)
 
 
 def named(name: ContributionId) -> dict[str, Any]:

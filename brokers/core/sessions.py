@@ -40,6 +40,8 @@ class Session:
     """Rejoin token, held while the WELCOME may have been lost; empty if the ID was not assigned."""
     is_assigned: bool = False
     """Whether the broker assigned the ID."""
+    is_id_request: bool = False
+    """Whether the worker only came for its ID."""
     connections: dict[Channel, bytes] = field(default_factory=dict)
     """Latest connection on each channel. Relayed messages do not update it."""
     has_left: bool = False
@@ -77,7 +79,7 @@ class Sessions:
             session = Session(token, hello.role, hello.id, hello.incarnation, hello.region, now, key_name)
             self._by_token[token] = self._by_identity[identity] = session
         session.heard_at, session.has_left, session.public, session.via = now, False, public, via
-        session.protocol = hello.protocol_max
+        session.protocol, session.is_id_request = hello.protocol_max, hello.is_id_request
         session.connections = {Channel.CONTROL: connection}
         return session, is_new
 
@@ -91,6 +93,7 @@ class Sessions:
             self.end(earlier)
         session = Session(token, hello.role, hello.id, hello.incarnation, hello.region, now, key_name, public)
         session.connections = {Channel.CONTROL: connection}
+        session.is_id_request = hello.is_id_request
         self._by_token[token] = self._by_identity[identity] = session
         return session
 

@@ -13,7 +13,7 @@ from isles.brokers.core.events import (
     Log,
     MessageArrived,
 )
-from isles.brokers.core.replies import joined_log, log, reply, respond
+from isles.brokers.core.replies import joined_log, left_log, log, reply, respond
 from isles.brokers.core.sessions import Session
 from isles.brokers.core.state import State
 from isles.brokers.monitoring.status import count_repeats
@@ -340,8 +340,7 @@ def handle_leave(state: State, session: Session, arrival: MessageArrived, messag
         state.leases.release(session.id, session.incarnation)
     if session.role == "relay":
         state.relays.leave(session.id)
-    logged = log("info", "client.left", role=session.role, id=session.id)
-    return [*reply(arrival, Done()), logged, *state.review_ending()]
+    return [*reply(arrival, Done()), left_log(session), *state.review_ending()]
 
 
 def handle_shards(state: State, session: Session, arrival: MessageArrived, message: Shards) -> list[Instruction]:

@@ -24,7 +24,7 @@ from isles.brokers.core.events import (
     UploadDurable,
     UploadFailed,
 )
-from isles.brokers.core.replies import joined_log, log, refuse, reply
+from isles.brokers.core.replies import joined_log, left_log, log, refuse, reply
 from isles.brokers.relay import fetch_handlers, forwarding, heartbeat, upload_handlers
 from isles.brokers.relay.events import (
     BlobMapped,
@@ -225,7 +225,7 @@ class Relay:
             session = state.sessions.get(asked.session)
             if session is not None and not session.has_left:
                 session.has_left = True
-                instructions = [log("info", "client.left", role=session.role, id=session.id)]
+                instructions = [left_log(session)]
         return [Send(proxied.channel, proxied.connection, answer.addressed(request=proxied.request)), *instructions]
 
     def _adopt_session(self, proxied: ProxiedRequest, hello: Hello, welcome: Welcome) -> list[Instruction]:

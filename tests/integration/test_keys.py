@@ -228,6 +228,17 @@ def test_workers_of_two_keys_on_one_volume_keep_their_ids_in_any_order(broker, t
         assert start_workers(broker, volume, order) == first
 
 
+def test_a_worker_that_first_asks_for_its_id_is_logged_as_joining_once(broker, closing):
+    with broker.ask_for_id("cd" * 8) as identity:
+        hello = Hello(role="worker", id=identity.id, rejoin=identity.rejoin, incarnation="ab" * 8)
+    worker = closing(Route(broker.address, broker.key("service")).connect(hello))
+    worker.wait_for_welcome(WAIT_SECONDS, address=broker.address)
+    broker.stop()
+    visits = [(level, event) for level, event, _ in broker.logger.records if event.startswith("client.")]
+    assert visits == [("debug", "client.joined"), ("debug", "client.left"), ("info", "client.joined")]
+    assert worker.take_dropped() == {}
+
+
 def test_a_new_worker_skips_the_slot_that_another_region_left(broker, tmp_path):
     assert list(start_workers(broker, tmp_path / "volume", ["service"])) == ["service-1"]
     assert list(start_workers(broker, tmp_path / "volume", ["us-1"], "us")) == ["us-1-1"]

@@ -85,7 +85,7 @@ def requesting_id(
     """
     address, connection = route.address, connect(route, "worker", "")
     hello = connection.client.hello
-    connection.client.hello = hello.model_copy(update={"region": region, "incarnation": incarnation})
+    connection.client.hello = hello.changed(region=region, incarnation=incarnation, is_id_request=True)
     try:
         welcome = say_hello(connection, timeout_seconds, address=address, should_stop=should_stop)
         if not welcome.rejoin:
