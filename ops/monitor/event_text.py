@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from typing import Final
 
@@ -46,12 +47,15 @@ TEMPLATES: Final = {
     "store.relieved": "The store has enough space again.",
 }
 """Other events are described by their `text` field, or else by all their fields."""
+ROLE_AND_NAME: Final = re.compile(r"^(\w+) (\1(-\S+)?)(?= )", re.IGNORECASE)
+"""A role before a name that repeats it, as in "Outer outer" or "Relay relay-us"."""
 
 
 def describe_entry(entry: TimelineEntry) -> TimelineEvent:
     fields = entry.fields
     if template := TEMPLATES.get(entry.event):
         text = template.format_map(defaultdict(lambda: "?", fields, role=str(fields.get("role")).capitalize()))
+        text = ROLE_AND_NAME.sub(lambda found: found[2] if found[3] else f"The {found[2]}", text)
     else:
         text = str(fields.get("text") or " ".join([entry.event, *(f"{name}={one}" for name, one in fields.items())]))
     learner = fields.get("id" if fields.get("role") == "worker" else "learner", "")
