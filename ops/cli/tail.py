@@ -6,20 +6,27 @@ import re
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from difflib import get_close_matches
 from fnmatch import fnmatchcase
 from pathlib import Path
+from typing import Final
 
 import click
 
 from isles.ops.cli.run_source import open_source, source_parameters
 from isles.ops.format import UNIT_SECONDS
-from isles.ops.tail.inputs import Item, log_files, read_files, read_pipe
+from isles.ops.tail.backlog import in_time_order
+from isles.ops.tail.ending import Ending
+from isles.ops.tail.inputs import log_files, read_files, read_pipe
 from isles.ops.tail.printer import Printer
-from isles.ops.tail.records import LEVELS, Record, Selection
+from isles.ops.tail.records import LEVELS, Item, Record, Selection
 from isles.ops.tail.timeline import TIMELINE_ONLY, read_timeline
 from isles.proto.errors import UsageError
 from isles.proto.observability.events import EVENTS
+
+ENDING_SECONDS: Final = 3.0
+"""Time for which the ending waits for the run's last lines, such as the summary."""
 
 
 def build(name: str) -> click.Command:
@@ -69,17 +76,32 @@ def _tail(
     since_unix = 0.0 if since is None else time.time() - _parse_age(since)
     selection = Selection(regions, learners, events, level, since_unix)
     printer = Printer(should_fold=not shows_all and not events)
-    try:
-        for item in _read(run, broker, key, follow, since_unix):
+    is_whole = not (regions or learners or events) and level in ("debug", "info")
+    _show(_read(run, broker, key, follow, since_unix), selection, printer, shows_ending=is_whole)
+
+
+def _show(items: Iterator[Item], selection: Selection, printer: Printer, *, shows_ending: bool) -> None:
+    """Print the items. The ending follows when the input is idle or over, and again if it changes."""
+    ending, due_at = Ending(), 0.0
+    pending: list[str] = []
+    shown: list[str] = []
+    with suppress(KeyboardInterrupt):  # the usual way to stop following
+        for item in items:
             if item is None:
                 printer.pass_time(time.time())
+                if (lines := ending.lines(is_last=False)) != pending:
+                    pending, due_at = lines, time.monotonic() + ENDING_SECONDS
+                elif pending != shown and time.monotonic() >= due_at and (shown := pending):
+                    printer.conclude(shown)
             elif not isinstance(item, Record):
                 click.echo(item)
             elif selection.accepts(item):
                 printer.add(item)
-    except KeyboardInterrupt:
-        pass  # the usual way to stop following
+                if shows_ending:
+                    ending.add(item)
     printer.flush()
+    if (lines := ending.lines(is_last=True)) and lines != shown:
+        printer.conclude(lines)
 
 
 def _read(run: Path | None, broker: str | None, key: Path | None, follow: bool, since_unix: float) -> Iterator[Item]:
@@ -88,11 +110,12 @@ def _read(run: Path | None, broker: str | None, key: Path | None, follow: bool, 
     if run is None and sys.stdin.isatty():
         raise UsageError("Nothing to follow. Name a run folder, pass --broker, or pipe logs into this command.")
     if run is None or str(run) == "-":
-        return read_pipe(sys.stdin.fileno())
+        return in_time_order(read_pipe(sys.stdin.fileno()))
     path = run / "logs" if (run / "logs").is_dir() else run
     if path == run and not log_files(path):
         raise UsageError(f"There are no logs in {run}. Name a run folder of `isles up` or a log file.")
-    return read_files(path, should_follow=follow, since_unix=since_unix)
+    items = read_files(path, should_follow=follow, since_unix=since_unix)
+    return in_time_order(items) if path.is_file() else items
 
 
 def _check_events(patterns: list[str], known: list[str]) -> None:

@@ -45,7 +45,8 @@ COUNTED: Final = {
 
 
 def is_routine(record: Record) -> bool:
-    return record.event in ROUTINE and record.level in ("debug", "info")
+    is_repeated = record.process == "relay" and record.event in ("client.joined", "client.left")  # by the broker
+    return (record.event in ROUTINE or is_repeated) and record.level in ("debug", "info")
 
 
 class Fold:

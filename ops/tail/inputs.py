@@ -12,11 +12,8 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from isles.ops.monitor.log_file import READ_BYTES, LineDecoder, LogFile
-from isles.ops.tail.records import Record, parse_record
+from isles.ops.tail.records import Item, Record, parse_record
 from isles.proto.errors import UsageError
-
-Item = Record | str | None
-"""A record, a foreign line, or None when the input is idle."""
 
 POLL_SECONDS: Final = 0.25
 
@@ -25,8 +22,9 @@ def read_pipe(descriptor: int) -> Iterator[Item]:
     """Yield the lines of a file descriptor until it ends."""
     decoder = LineDecoder()
     while True:
-        if not select.select([descriptor], [], [], POLL_SECONDS)[0]:
+        if not select.select([descriptor], [], [], 0)[0]:
             yield None
+            select.select([descriptor], [], [], POLL_SECONDS)
         elif data := os.read(descriptor, READ_BYTES):
             yield from (parse_record(line) or line for line in decoder.feed(data))
         else:

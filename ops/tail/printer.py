@@ -12,13 +12,17 @@ import click
 from isles.ops.format import brief, bytes_text
 from isles.ops.tail.folding import VALUE_MAX, WINDOW_SECONDS, Fold, is_routine
 from isles.ops.tail.records import Record
+from isles.proto.observability.events import EVENTS
 
 HIDDEN: Final = frozenset({"text", "settings", "incarnation", "broker_incarnation", "exception", "traceback"})
 """Fields that are not printed as key=value."""
 VALUE_WIDTH_MAX: Final = 60
 """Characters of a list or a map. Text is never shortened, since it may end with the remedy."""
-NAME_WIDTH: Final = 14
-EVENT_WIDTH: Final = 22
+NAME_WIDTH: Final = 16
+"""A longer name loses its middle."""
+EVENT_WIDTH: Final = max(map(len, EVENTS))
+GENERATED_OUTER: Final = re.compile(r"outer-.+-([0-9a-f]{6})")
+"""The default name of an outer, which is unique without the host in it."""
 LEVEL_STYLES: Final = {
     "debug": ("debug", None),
     "info": ("", None),
@@ -58,39 +62,52 @@ class Printer:
         if fold is not None:
             self._print(fold.summary())
 
+    def conclude(self, lines: list[str]) -> None:
+        """Print how the run has ended."""
+        self.flush()
+        click.echo()
+        for number, line in enumerate(lines):
+            click.secho(_escaped(" ".join(line.splitlines())), bold=number == 0)
+
     def _print(self, record: Record) -> None:
         day, clock = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(record.unix)).split()
         if day != self._day:
             self._day = day
             click.secho(f"-- {day} --", dim=True)
-        name = record.name
+        name = _short(record.name)
         if record.host and self._hosts.setdefault(name, record.host) != record.host:
             name += f"@{record.host}"
+        if len(name := _escaped(name)) > NAME_WIDTH:
+            name = f"{name[: NAME_WIDTH // 2 - 1]}~{name[-NAME_WIDTH // 2 :]}"
         level, colour = LEVEL_STYLES[record.level]
         columns = (
             click.style(clock, dim=True),
             click.style(level.ljust(5), fg=colour),
-            click.style(_escaped(name).ljust(NAME_WIDTH), fg="cyan"),
+            click.style(name.ljust(NAME_WIDTH), fg="cyan"),
             click.style(_escaped(record.event).ljust(EVENT_WIDTH), fg=colour, dim=None if name else True),
-            _escaped(_details(record)),
+            _escaped(_details(record, name)),
         )
         click.echo(" ".join(columns).rstrip())
         for line in str(record.fields.get("exception") or record.fields.get("traceback") or "").splitlines():
             click.echo(f"    {_escaped(line)}")
 
 
-def _details(record: Record) -> str:
+def _short(name: str) -> str:
+    return f"outer-{found[1]}" if (found := GENERATED_OUTER.fullmatch(name)) else name
+
+
+def _details(record: Record, writer: str) -> str:
     pairs = [
         f"{key}={_value_text(key, value)}"
         for key, value in record.fields.items()
-        if key not in HIDDEN and value not in (None, "") and (key, value) != ("learner", record.name)
+        if key not in HIDDEN and value not in (None, "") and (key, value) != ("learner", writer.partition("@")[0])
     ]
     return "  ".join(filter(None, (" ".join(str(record.fields.get("text") or "").split()), " ".join(pairs))))
 
 
 def _value_text(key: str, value: object) -> str:
     if isinstance(value, str):
-        return f'"{value}"' if " " in value else value
+        return f'"{value}"' if " " in value else _short(value) if key in ("id", "outer") else value
     if isinstance(value, int | float) and not isinstance(value, bool) and 0 <= value < VALUE_MAX:
         if key.endswith("bytes"):
             return bytes_text(value).replace(" ", "")

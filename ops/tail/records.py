@@ -15,6 +15,8 @@ from isles.ops.monitor.logs import LINE_BEGIN, unix_of
 LEVELS: Final = ("debug", "info", "warning", "error")
 HEADER_FIELDS: Final = ("timestamp", "level", "process", "event")
 COLOUR: Final = re.compile(r"\x1b\[[0-9;]*[A-Za-z]")
+PREFIX: Final = re.compile(r"([\w.-]+) +\||\[(\S+/\S+)\]")
+"""What Compose or kubectl puts before each line of a container."""
 
 
 @dataclass(frozen=True)
@@ -28,11 +30,25 @@ class Record:
     fields: Mapping[str, Any]
     region: str = ""
     host: str = ""
+    """Empty under Compose, where names are unique and a container's host name changes when it is recreated."""
+    process: str = ""
+    line: str = ""
+    """The text that the record was parsed from."""
 
     @property
     def subject(self) -> str:
         """The learner or other client that the event is about."""
         return str(self.fields.get("learner") or self.fields.get("id") or self.name)
+
+
+Item = Record | str | None
+"""A record, a foreign line, or None when the input is idle."""
+
+
+def container_of(text: str) -> str:
+    """Return the container that a line's prefix names, or an empty string."""
+    found = PREFIX.match(COLOUR.sub("", text))
+    return "" if found is None else found[1] or found[2]
 
 
 def parse_record(text: str) -> Record | None:
@@ -41,11 +57,11 @@ def parse_record(text: str) -> Record | None:
         with suppress(ValueError, RecursionError):
             line, _ = json.JSONDecoder().raw_decode(text, start)
             if all(isinstance(line.get(key), str) for key in HEADER_FIELDS) and line["level"] in LEVELS:
-                return _record_of(line, prefix=text[:start])
+                return _record_of(line, text, prefix=text[:start])
     return None
 
 
-def _record_of(line: dict[str, Any], prefix: str) -> Record:
+def _record_of(line: dict[str, Any], text: str, prefix: str) -> Record:
     source = line["source"] if isinstance(line.get("source"), dict) else {}
     fields = {key: value for key, value in line.items() if key not in (*HEADER_FIELDS, "source")}
     own_id = None if "role" in fields else fields.pop("id", None)  # next to `role`, `id` names a client
@@ -53,8 +69,11 @@ def _record_of(line: dict[str, Any], prefix: str) -> Record:
     service, is_compose, _ = COLOUR.sub("", prefix).partition("|")
     if name == line["process"] and is_compose:
         name = service.strip() or name
+        if source and line["process"] == "worker":  # its replica's number could be mistaken for another learner's ID
+            name = re.sub(r"-\d+$", "", name)
     region, host = (str(source.get(key) or "") for key in ("region", "host"))
-    return Record(unix_of(line), line["level"], line["event"], name, fields, region, host)
+    host = "" if is_compose else host
+    return Record(unix_of(line), line["level"], line["event"], name, fields, region, host, line["process"], text)
 
 
 @dataclass

@@ -10,7 +10,7 @@ from isles.ops.format import counted, percent
 from isles.ops.monitor.source import RunSource
 from isles.ops.monitor.view import RunView
 from isles.ops.tail.folding import WINDOW_SECONDS
-from isles.ops.tail.records import Record
+from isles.ops.tail.records import Item, Record
 
 CONNECT_SECONDS: Final = 10.0
 TIMELINE_ONLY: Final = (
@@ -24,7 +24,7 @@ TIMELINE_ONLY: Final = (
 """Events that no process logs."""
 
 
-def read_timeline(source: RunSource, *, should_follow: bool) -> Iterator[Record]:
+def read_timeline(source: RunSource, *, should_follow: bool) -> Iterator[Item]:
     """Yield the stored events, then new ones. The timeline has no routine events, so progress comes from the totals."""
     with source:
         view = before = source.first(CONNECT_SECONDS)
@@ -48,6 +48,7 @@ def read_timeline(source: RunSource, *, should_follow: bool) -> Iterator[Record]
                 raise source.error
             if not should_follow:
                 return
+            yield None
             before, view = view, source.wait(view.revision, WINDOW_SECONDS)
 
 

@@ -1,6 +1,7 @@
 """`isles tail` on pipes, files and run folders, and the `source` key that it reads."""
 
 import json
+import re
 import time
 from datetime import UTC, datetime
 from itertools import takewhile
@@ -8,10 +9,15 @@ from itertools import takewhile
 import pytest
 
 from isles.ops.cli.main import run
+from isles.ops.cli.tail import _show
+from isles.ops.tail.backlog import in_time_order
 from isles.ops.tail.folding import COUNTED, ROUTINE
 from isles.ops.tail.inputs import read_files
+from isles.ops.tail.printer import Printer
+from isles.ops.tail.records import Selection, parse_record
 from isles.proto.observability.events import EVENTS
 from isles.proto.observability.logs import ListLogger, identify, make_logger
+from isles.proto.runtime.clock import ManualClock
 
 START = time.time() - 100_000
 
@@ -101,13 +107,124 @@ def test_writers_with_the_same_id_are_distinguished(tail):
     ]
 
 
+def of(container, *lines):
+    return "".join(f"{container}  | {one}" for one in lines)
+
+
+def test_the_backlog_of_containers_is_sorted_and_plain_lines_stay_with_their_container(tail, tmp_path):
+    data = of("a-1", line(1, "first"), "after first\n", line(4, "fourth")) + of("b-1", "early\n", line(2, "second"))
+    data += of("a-1", "after fourth\n") + of("b-1", line(3, "third"))
+    shown = ["b-1  | early", "broker first", "a-1  | after first", "broker second", "broker third", "broker fourth"]
+    assert tail(data) == tail(data, str(tmp_path / "input"), "--no-follow") == [*shown, "a-1  | after fourth"]
+
+
+def test_a_followed_backlog_may_arrive_slowly_and_live_lines_do_not_hold_it_back():
+    clock, num_read = ManualClock(), 0
+
+    def pipe():
+        nonlocal num_read
+        clock.advance(60)  # Docker starts
+        yield None
+        backlog = [(100, "a"), (200, "a"), (300, "a"), (50, "b"), (150, "b"), (250, "b")]
+        for seconds, name in [*backlog, *((301 + number, "a") for number in range(100))]:
+            num_read += 1
+            yield parse_record(line(seconds, "event", name, n=seconds))
+            clock.advance(1)
+            yield None
+
+    items = in_time_order(pipe(), clock.now)
+    assert next(items).fields["n"] == 50
+    assert num_read < 10
+    assert [one.fields["n"] for one in items if one] == [100, 150, 200, 250, 300, *range(301, 401)]
+
+
+def test_names_are_short_and_columns_are_aligned(tmp_path, capsys):
+    outer, learner = "outer-7f6aa75ef11a-4c8804", "worker-australia-southeast-12"
+    (tmp_path / "log").write_text(
+        of("outer-1", line(0, "process.started", outer, x=1))
+        + of("broker-1", line(1, "client.joined", "broker", process="broker", x=1, role="outer", id=outer))
+        + of("worker-us-2", line(2, "process.started", "worker", host="b", x=1))
+        + of("worker-us-1", line(3, "learner.joined", "worker-us-2", host="c", x=1, learner="worker-us-2"))
+        + of("worker-us-1", line(4, max(EVENTS, key=len), "worker-us-2", host="recreated", x=1))
+        + of("worker-au-1", line(5, "learner.joined", learner, x=1, learner=learner))
+    )
+    assert run(["tail", str(tmp_path / "log"), "--no-follow", "--all"]) == 0
+    lines = [one for one in capsys.readouterr().out.splitlines() if not one.startswith("-- ")]
+    names = ["outer-4c8804", "broker-1", "worker-us", "worker-us-2", "worker-us-2", "worker-~heast-12"]
+    assert [one.split()[1] for one in lines] == names
+    assert len({re.search(r"\w+=", one).start() for one in lines}) == 1
+    assert "id=outer-4c8804" in lines[1]
+    assert lines[-1].endswith(f"learner={learner}")
+
+
+def test_a_join_through_a_relay_is_shown_once(tail):
+    joins = [line(0, "client.joined", name, process=name, role="worker", id="eu-0") for name in ("broker", "relay")]
+    assert tail("".join(joins)) == ["broker client.joined id=eu-0 role=worker", "1 routine event client.joined"]
+
+
+FINAL = line(30, "model.final", process="broker", versions=[3, 4])
+VALIDATED = line(31, "loss.evaluated", process="evaluator", value=1.76543, versions={"0": 3, "1": 4})
+IN_STORE = "The model is in the broker's store. Write it to a folder with `isles export`."
+FAILED = line(32, "process.failed", "us-0", level="error", text="Bad data.")
+
+
+def finished(outcome, **fields):
+    return line(40, "run.finished", "follower", process="follower", outcome=outcome, **fields)
+
+
+FINISHED = finished("finished", reason="Done.", model="out/model", summary="out/s.json", validation_loss=1.5, rounds=7)
+WRITTEN = ["The run finished after 7 rounds, with validation loss 1.5.", "Done.", "Model:   out/model"]
+
+
+@pytest.mark.parametrize(
+    ("data", "wanted"),
+    [
+        (FINISHED + FINAL + VALIDATED + line(50, "process.started"), [*WRITTEN, "Summary: out/s.json"]),
+        (
+            finished("failed", reason="all workers failed", model=None, summary=None, rounds=0),
+            ["The run failed.", "All workers failed.", "No model was written."],
+        ),
+        (
+            line(40, "run.finished", status="interrupted", summary={"text": "stopped", "rounds_committed": 1}),
+            ["The run was interrupted after 1 round.", "Stopped."],
+        ),
+        (FINAL + VALIDATED, ["The run finished after 7 rounds, with validation loss 1.765.", IN_STORE]),
+        (FINAL + VALIDATED.replace('"1": 4', '"1": 3'), ["The run finished after 7 rounds.", IN_STORE]),
+        (FAILED + line(21, "learner.expired", learner="eu-0"), [
+            "No worker is training. The last one that failed said:", "Bad data."]),
+        (FAILED + line(21, "learner.progressed", learner="eu-0"), []),
+        (FAILED + finished("failed") + line(50, "process.started"), []),
+        (FINAL + FINISHED + line(50, "round.committed"), []),
+    ],
+    ids=["follower", "failed", "up", "broker", "unvalidated", "no worker", "one worker", "restarted", "reopened"],
+)  # fmt: skip
+def test_the_ending_says_how_the_run_went(tail, data, wanted):
+    shown = tail(LOG + data)
+    assert (shown[shown.index("") + 1 :] if "" in shown else []) == wanted
+    assert "" not in tail(LOG + data, "--level", "warning")
+
+
+def test_the_ending_of_a_followed_run_comes_once_and_waits_for_the_follower(monkeypatch, capsys):
+    monkeypatch.setattr("isles.ops.cli.tail.ENDING_SECONDS", 0)
+
+    def items():
+        yield from map(parse_record, (line(0, "process.started", process="follower"), FINAL))
+        yield from [None] * 3
+        assert "The run" not in capsys.readouterr().out
+        yield from [parse_record(FINISHED), "the summary", None, None, None]
+        assert capsys.readouterr().out.splitlines()[1:-1] == ["the summary", "", *WRITTEN]
+
+    _show(items(), Selection(), Printer(should_fold=True), shows_ending=True)
+    assert capsys.readouterr().out == ""
+
+
 def test_a_finished_run_folder_is_merged_by_time_and_ends(tail, tmp_path):
     (logs := tmp_path / "logs").mkdir()
     for text in (LOG + line(30, "run.finished", "up")).splitlines(keepends=True):
         with (logs / f"{json.loads(text)['source']['name']}.jsonl").open("a") as file:
             file.write(text)
     (logs / "us-0.err").write_text("Segmentation fault\n")
-    assert tail("", str(tmp_path)) == [*SHOWN, "up run.finished", "us-0 | Segmentation fault"]
+    assert tail("", str(tmp_path)) == [*SHOWN, "up run.finished", "us-0 | Segmentation fault", "", "The run ended."]
 
 
 def test_following_sees_a_resumed_run_partial_lines_new_files_and_rotation(tmp_path):
