@@ -18,6 +18,7 @@ from typing import Final
 
 import click
 
+from isles.ops.cli import container_log
 from isles.ops.cli.main import EXIT_USAGE, run
 from isles.ops.processes.child_process import threads_per_process
 from isles.proto.config.loader import variable_name
@@ -126,4 +127,5 @@ def _set_default(variable: str, value: int) -> None:
 if __name__ == "__main__":
     # PID 1 ignores a signal without a handler, and the command installs its own only later.
     signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
+    container_log.start(sys.argv[2:], is_entry_point=True)
     sys.exit(main(sys.argv[2:]))  # `isles` stays on the command line, where `ps` and `isles chaos` look for it

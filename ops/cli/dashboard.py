@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from isles.ops.cli import container_log
 from isles.ops.cli.extras import require
 from isles.ops.cli.options import Number
 from isles.ops.cli.run_source import open_source, source_parameters
@@ -72,7 +73,8 @@ def build(name: str) -> click.Command:
             server = stack.enter_context(closing(Dashboard(lambda: source.view, host=host, port=port, token=token)))
             for sink in _sinks(tensorboard, wandb):
                 stack.enter_context(closing(SinkWriter(sink, lambda: source.view, _warn)))
-            click.echo(f"Dashboard: {server.url}")
+            if not container_log.logged("info", "dashboard.started", url=server.url):
+                click.echo(f"Dashboard: {server.url}")
             _follow(source)
         return 0
 

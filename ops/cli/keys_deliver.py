@@ -13,6 +13,7 @@ import click
 
 from isles.ops.admin.key_delivery import Delivery, change_owner, deliver
 from isles.ops.admin.key_dir import KeyFolder
+from isles.ops.cli import container_log
 from isles.ops.cli.options import Number
 from isles.proto.auth.keys import KEY_ROLES, RELAYED_ROLES
 
@@ -65,8 +66,11 @@ def build(folder_option: click.Option) -> click.Command:
 
 
 def _deliver(deliveries: tuple[Delivery, ...], folder: Path, owner: int | None) -> int:
-    for line in deliver(KeyFolder(folder), deliveries, int(time.time())):
-        click.echo(line)
+    done = deliver(KeyFolder(folder), deliveries, int(time.time()))
+    actions = [" ".join(line.split(maxsplit=1)) for line in done]
+    if not container_log.logged("info", "keys.delivered", num_keys=len(deliveries), actions=actions):
+        for line in done:
+            click.echo(line)
     if owner is not None:
         change_owner([folder, *(one.folder for one in deliveries if one.folder is not None)], owner)
     return 0

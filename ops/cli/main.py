@@ -32,6 +32,7 @@ from typing import Final, NamedTuple
 import click
 
 from isles import __version__
+from isles.ops.cli import container_log
 from isles.ops.cli.help import add_help
 from isles.ops.cli.spellings import add_spellings, current_command
 
@@ -171,6 +172,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
 
 def main() -> None:
     """Run the console script."""
+    container_log.start(sys.argv[1:])
     code = run()
     gc.freeze()  # otherwise the interpreter spends about a second on collecting the objects of torch before it exits
     sys.exit(code)
@@ -179,8 +181,10 @@ def main() -> None:
 def _report_error(text: str, code: int) -> int:
     from isles.proto.config.credentials import redact
 
-    with suppress(OSError):  # the exit code still reports the failure
-        click.echo(f"isles: {redact(' '.join(text.split()))}", err=True)
+    text = redact(" ".join(text.split()))
+    if not container_log.logged("error", "process.failed", error=type(sys.exception()).__name__, text=text):
+        with suppress(OSError):  # the exit code still reports the failure
+            click.echo(f"isles: {text}", err=True)
     return code
 
 

@@ -16,6 +16,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "timeouts.doubtful": ("text",),
     "process.stopped": ("reason",),
     "process.failed": ("error", "text"),
+    "output.printed": ("text",),
     "message.refused": ("code", "text"),
     "broker.joined": ("address", "run"),
     "broker.lost": ("address", "silent_seconds"),
@@ -177,6 +178,9 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "validation.recovered": (),
     "validation.retried": ("text",),
     "loss.evaluated": ("value", "versions", "tokens"),
+    # keys, dashboard
+    "keys.delivered": ("num_keys", "actions"),
+    "dashboard.started": ("url",),
     # up, change
     "run.awaited": ("seconds",),
     "run.changed": ("settings_epoch", "changes"),
