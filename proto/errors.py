@@ -28,6 +28,10 @@ and exit with the class's `exit_code`.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Final
+
+KEEP_LEDGER: Final = "Keep any privacy*.json, or move it to the new folder: it is a site's privacy ledger."
+"""Follows any advice to empty or replace a checkpoint folder, which may hold the only copy."""
 
 
 class IslesError(Exception):

@@ -27,7 +27,7 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import load_file, save_file
 
 from isles.proto.digests import begin_digest, digest_of
-from isles.proto.errors import ConfigError, place_of
+from isles.proto.errors import KEEP_LEDGER, ConfigError, place_of
 from isles.proto.ids import ContributionId
 from isles.proto.observability.logs import Logger
 from isles.proto.runtime.atomic_files import atomic_write, replacing, sync_descriptor
@@ -293,7 +293,7 @@ def read_checkpoint(
         if has_local_tensors:
             raise ConfigError(
                 f"The checkpoint {path} has the only copy of this learner's local tensors, but {error}. Restore the "
-                "folder from a backup, or empty it to train new local tensors."
+                f"folder from a backup, or empty it to train new local tensors. {KEEP_LEDGER}"
             ) from error
         log.warning("checkpoint.damaged", learner=learner, path=str(path), text=f"{error}; continuing without it")
         return None
@@ -349,7 +349,7 @@ def _check_owner(path: Path, index: _Index, *, learner: str, run: str, manifest_
         if found[what] != wanted:
             raise ConfigError(
                 f"The checkpoint {path} belongs to {what} {found[what]}, but this worker has {what} {wanted}. Use "
-                "another checkpoint folder, or empty this one if it is no longer needed."
+                f"another checkpoint folder, or empty this one if it is no longer needed. {KEEP_LEDGER}"
             )
 
 

@@ -22,7 +22,7 @@ from typing import Final, Self, TypeVar
 
 from pydantic import BaseModel, ConfigDict, TypeAdapter, ValidationError
 
-from isles.proto.errors import UsageError
+from isles.proto.errors import KEEP_LEDGER, UsageError
 from isles.proto.ids import Name, Token, assigned_id_base, is_name
 from isles.proto.runtime.atomic_files import atomic_write
 from isles.proto.runtime.file_locks import NO_LOCKS, try_lock
@@ -100,7 +100,7 @@ def lock_learner_id(name: str, checkpoint_dir: Path | None, *, host: str) -> Ide
             return lock
     raise UsageError(
         f"Another process on this machine runs learner {base} with the checkpoint folder {checkpoint_dir}. Pass a "
-        "different --id or --checkpoint-dir."
+        f"different --id or --checkpoint-dir. {KEEP_LEDGER}"
     )
 
 
@@ -215,7 +215,8 @@ def _read(folder: Path) -> Identity | Asked | None:
         raise UsageError(f"{path} cannot be read ({error.strerror}). Check its owner and the disk.") from error
     except ValidationError:
         raise UsageError(
-            f"{path} is damaged and holds no valid learner ID. Delete the folder {folder} to start as a new learner."
+            f"{path} is damaged and holds no valid learner ID. Delete the folder {folder} to start as a new learner. "
+            f"{KEEP_LEDGER}"
         ) from None
 
 

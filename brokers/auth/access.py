@@ -22,6 +22,7 @@ from isles.brokers.core.sessions import Session, Sessions
 from isles.proto.auth.keys import AllowedKey, AllowList, KeyRole
 from isles.proto.auth.proofs import hello_words
 from isles.proto.digests import digest_of
+from isles.proto.errors import KEEP_LEDGER
 from isles.proto.ids import assigned_id_base
 from isles.proto.messages import LEARNERS_MAX, Error, Hello, Proof, Role
 
@@ -222,7 +223,7 @@ def _holder_error(hello: Hello, key_name: str, holder: Holder) -> Error | None:
         text = (
             f"The id {hello.id} was assigned to another worker with the key {key_name}. Reusing it requires the "
             "rejoin token in that worker's checkpoint folder. Give this worker another id or, if its id was "
-            "assigned, an empty checkpoint folder."
+            f"assigned, an empty checkpoint folder. {KEEP_LEDGER}"
         )
         return Error(code="denied", text=text)
     return None

@@ -27,6 +27,7 @@ from isles.proto.automatic import (
     STEP_SCALING,
     WIDE_WHITENING,
 )
+from isles.proto.errors import KEEP_LEDGER
 from isles.proto.local_tensors import LOCAL_TENSORS
 from isles.proto.messages import (
     PROTOCOL_MAJOR,
@@ -200,17 +201,18 @@ def _refuse_other_store(state: State, hello: Hello) -> tuple[Error, list[Log]]:
     """Return the error and log events for a client whose state belongs to another store."""
     if state.record is None:
         run = f"the run {hello.run}" if hello.run else "a run"
-        remedy = f"give {hello.id} an empty checkpoint folder" if hello.role == "worker" else f"start {hello.id} again"
+        emptying = f"give {hello.id} an empty checkpoint folder. {KEEP_LEDGER}"
+        remedy = emptying if hello.role == "worker" else f"start {hello.id} again."
         text = (
             f"This broker's store is new, but the state of {hello.role} {hello.id} belongs to {run} in another store "
-            f"({hello.store[:8]}). Give this broker the old store, or {remedy}."
+            f"({hello.store[:8]}). Give this broker the old store, or {remedy}"
         )
         return Error(code="run", text=text), []
     run = state.record.run
     text = (
         f"There are two runs with the name {run}: this broker's in store {state.store[:8]}, and that of {hello.role} "
         f"{hello.id} in store {hello.store[:8]}. Check the address, and give each run its own run.id. If the other "
-        f"run is over, give {hello.id} an empty checkpoint folder."
+        f"run is over, give {hello.id} an empty checkpoint folder. {KEEP_LEDGER}"
     )
     warned = state.alerts.record_other_store(hello.role, hello.id, run, hello.store, text, state.unix)
     return Error(code="run", text=text), warned

@@ -30,6 +30,7 @@ from isles.proto.codec.torch_codec import encode_state
 from isles.proto.config.timeouts import broker_timeouts, check_times, times_of
 from isles.proto.digests import digest_of
 from isles.proto.errors import (
+    KEEP_LEDGER,
     ConfigError,
     FencedError,
     ManifestError,
@@ -276,7 +277,7 @@ class Joiner:
             raise RefusedError(
                 f"The broker at {self._address} has no run, but this learner's checkpoint belongs to run "
                 f"{self._resumes}: its store was emptied, or this is another broker. Restore the old store, or restart "
-                "all workers with empty checkpoint folders."
+                f"all workers with empty checkpoint folders. {KEEP_LEDGER}"
             )
         for _ in range(FIRST_VERSION_TRIES_MAX):
             if welcome.run_record is None and self._new_run is not None:

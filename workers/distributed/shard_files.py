@@ -25,7 +25,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from isles.proto.codec.torch_codec import HOST
-from isles.proto.errors import ConfigError
+from isles.proto.errors import KEEP_LEDGER, ConfigError
 from isles.workers.checkpoint import Checkpoint
 from isles.workers.tensors.dtensors import box_of, box_shape, box_size, cut, is_dtensor, local, whole_box
 from isles.workers.tensors.inspection import ModelTensors, has_memory
@@ -193,5 +193,5 @@ def _from_shards(shards: Sequence[Mapping[str, Any]], parameter: Tensor, key: st
 def _mismatch(reason: str) -> ConfigError:
     return ConfigError(
         f"The checkpoint's optimizer does not match this worker's ({reason}). Use the same optimizer and parameter "
-        "groups, or another checkpoint folder."
+        f"groups, or another checkpoint folder. {KEEP_LEDGER}"
     )

@@ -11,7 +11,15 @@ import torch
 from torch.optim import Optimizer
 
 from isles.proto.client.progress import StallTimer
-from isles.proto.errors import ConfigError, FencedError, ManifestError, RefusedError, UnreachableError, UsageError
+from isles.proto.errors import (
+    KEEP_LEDGER,
+    ConfigError,
+    FencedError,
+    ManifestError,
+    RefusedError,
+    UnreachableError,
+    UsageError,
+)
 from isles.proto.ids import ContributionId
 from isles.proto.observability.logs import Logger
 from isles.proto.runtime.clock import Clock
@@ -419,7 +427,8 @@ class SyncExecutor:
         if checkpoint.optimizer_name != name:
             raise ConfigError(
                 f"The checkpoint of learner {checkpoint.learner} has the state of {checkpoint.optimizer_name}, but "
-                f"this worker trains with {name}. Use the same inner optimizer, or another checkpoint folder."
+                f"this worker trains with {name}. Use the same inner optimizer, or another checkpoint folder. "
+                f"{KEEP_LEDGER}"
             )
         self._restore_model(checkpoint if unshard is None else unshard(checkpoint))
         for state in self._machine.fragments:

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import field
 from typing import Any, Literal
 
+from isles.proto.errors import KEEP_LEDGER
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Expired, Fenced, Head, Merged, Rejected, Row
 from isles.proto.runtime.dataclass import value
@@ -253,6 +254,6 @@ def stop_before_older_store(learner: str, fragment: int, version: int, head: int
     text = (
         f"Learner {learner} has version {version} of fragment {fragment} in its checkpoint, but the broker's newest is "
         f"{head}: its store is older or belongs to another run. Give this worker an empty checkpoint folder, or the "
-        "broker the right store."
+        f"broker the right store. {KEEP_LEDGER}"
     )
     return Stop(is_fenced=False, text=text)

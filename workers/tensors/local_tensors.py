@@ -13,7 +13,7 @@ from typing import Final
 import torch
 from torch import Tensor, nn
 
-from isles.proto.errors import ConfigError, ManifestError, NonFiniteError
+from isles.proto.errors import KEEP_LEDGER, ConfigError, ManifestError, NonFiniteError
 from isles.workers.tensors.dtensors import local
 from isles.workers.tensors.names import named_tensors
 
@@ -77,7 +77,7 @@ def check_saved(parameters: Mapping[str, Tensor], saved: Mapping[str, Tensor]) -
         if found != _form(parameter):
             raise ConfigError(
                 f"The local tensor {name!r} is {_form(parameter)} in the model, but {found} in the checkpoint. Build "
-                "the model as before, or use an empty checkpoint folder to train new local tensors."
+                f"the model as before, or use an empty checkpoint folder to train new local tensors. {KEEP_LEDGER}"
             )
 
 

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from isles.proto.errors import ConfigError
+from isles.proto.errors import KEEP_LEDGER, ConfigError
 from isles.workers.tensors.dtensors import is_dtensor
 from isles.workers.tensors.inspection import has_memory
 
@@ -36,7 +36,7 @@ def load_state(optimizer: Optimizer, packed: dict[str, Any]) -> None:
     except ValueError as error:
         raise ConfigError(
             f"The checkpoint's optimizer does not match this worker's ({error}). Pass the parameters in the same "
-            "groups and order, or use another checkpoint folder."
+            f"groups and order, or use another checkpoint folder. {KEEP_LEDGER}"
         ) from error
     written: set[int] = set()
     for number, (group, before) in enumerate(groups):
@@ -142,7 +142,7 @@ def _compose(kind: str, name: str, parts: tuple[Any, ...]) -> Any:
             return subclass.__tensor_unflatten__(*parts)
     raise ConfigError(
         f"The checkpoint's optimizer state has the unknown type {name}. Use the library version that wrote it, or "
-        "another checkpoint folder."
+        f"another checkpoint folder. {KEEP_LEDGER}"
     )
 
 
