@@ -2,6 +2,8 @@
 
 isles broker --min-sites 2 & isles outer &
 python examples/differential_privacy.py north 1.0 & python examples/differential_privacy.py south 2.0
+
+What a site has spent stays spent, so in a second run it trains only with a higher epsilon.
 """
 
 from __future__ import annotations
@@ -46,8 +48,7 @@ def main(name: str, epsilon: float) -> None:
 
     folder = Path("checkpoints", name)
     with Learner(model, optimizer, learner=name, privacy=privacy, budget=budget, checkpoint_dir=folder) as learner:
-        while not learner.budget_reached:
-            features, labels = next(iter(loader))  # a new Poisson sample
+        for features, labels in privacy.batches():  # Poisson samples, until the budget is spent
             optimizer.zero_grad()
             functional.cross_entropy(model(features), labels).backward()
             optimizer.step()

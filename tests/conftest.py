@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import json
 import os
+import secrets
 import signal
 
 import pytest
@@ -51,6 +52,21 @@ def pytest_collection_finish():
 
 def pytest_runtest_setup(item):
     speed.freeze_before_a_new_file(item)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _shared_state_home(tmp_path_factory):
+    """Keep what shared fixtures write, such as privacy ledgers, out of the user's home folder."""
+    os.environ["XDG_STATE_HOME"] = str(folder := tmp_path_factory.mktemp("state"))
+    return folder
+
+
+@pytest.fixture(autouse=True)
+def state_home(_shared_state_home):
+    """Give each test a state folder of its own, which does not exist yet."""
+    os.environ["XDG_STATE_HOME"] = str(folder := _shared_state_home / secrets.token_hex(8))
+    yield folder
+    os.environ["XDG_STATE_HOME"] = str(_shared_state_home)
 
 
 @pytest.fixture

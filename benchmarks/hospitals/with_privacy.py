@@ -45,12 +45,13 @@ def learn(address: str, noises: list[float], site: Site) -> None:
         noise_multiplier=noises[site.index],
         max_grad_norm=settings.clip,
     )
-    privacy = PrivacyBudget(engine, loader, epsilon=settings.epsilon, delta=settings.delta)
+    ledger = site.run.folder / f"{site.name}.privacy.json"  # the data is public, and each trial counts from zero
+    privacy = PrivacyBudget(engine, loader, epsilon=settings.epsilon, delta=settings.delta, ledger=ledger)
     budget = Budget(tokens=round(BUDGET_MARGIN * settings.total_steps * settings.batch_size))
     with Learner(model, optimizer, budget=budget, privacy=privacy, **site_arguments(site, address)) as learner:
         site.wait_for_all()
-        while not learner.budget_reached:
-            inner_step(model, optimizer, *next(iter(loader)))
+        for batch in privacy.batches():
+            inner_step(model, optimizer, *batch)
             site.pad_step()
             learner.step(tokens=settings.batch_size)
         load_final_weights(learner)

@@ -17,6 +17,7 @@ from typing import Final
 
 from isles.proto.digests import digest_of
 from isles.proto.runtime.atomic_files import atomic_write
+from isles.proto.runtime.state_folder import state_folder
 
 SECRET_MODE: Final = 0o600
 OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
@@ -66,9 +67,8 @@ def keeps_secrets(folder: Path) -> bool:
 
 def _private_folder() -> Path:
     """Create the first private folder that is possible, preferring those that survive a reboot."""
-    state = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
     own = f"isles-keys-{os.geteuid()}"
-    folders = [Path(state, "isles", "keys"), Path(LASTING_TEMPORARY_FOLDER, own), Path(tempfile.gettempdir(), own)]
+    folders = [state_folder() / "keys", Path(LASTING_TEMPORARY_FOLDER, own), Path(tempfile.gettempdir(), own)]
     for folder in filter(Path.is_absolute, folders):
         with suppress(OSError):
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -157,6 +157,9 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "checkpoint.disabled": ("learner", "text"),
     "checkpoint.missing": ("learner", "text"),
     "checkpoint.behind": ("learner", "steps", "text"),
+    "privacy.started": ("learner", "path", "text"),
+    "privacy.resumed": ("learner", "path", "steps", "text"),
+    "privacy.uncopied": ("learner", "path", "text"),
     "learner.drained": ("learner", "steps", "tokens"),
     # worker, evaluator
     "device.selected": ("device", "name", "threads"),

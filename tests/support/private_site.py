@@ -40,7 +40,8 @@ class Site:
         self.plain = model or nn.Linear(4, 2)
         self.device = next(self.plain.parameters()).device
         self.inner = arguments.pop("optimizer", torch.optim.SGD)(self.plain.parameters(), lr=1e-3)
-        rows = TensorDataset(torch.randn(NUM_ROWS, 4), torch.arange(NUM_ROWS))
+        num_rows = arguments.pop("num_rows", NUM_ROWS)
+        rows = TensorDataset(torch.randn(num_rows, 4), torch.arange(num_rows))
         self.plain_loader = DataLoader(rows, batch_size=arguments.pop("rows_per_batch", BATCH_SIZE))
         self.engine = PrivacyEngine(accountant=arguments.pop("accountant", "rdp"))
         self.engine.accountant.DEFAULT_ALPHAS = ORDERS
@@ -52,7 +53,9 @@ class Site:
         )
         self.privacy = PrivacyBudget(self.engine, self.loader, epsilon=epsilon, delta=DELTA, **(privacy or {}))
         defaults = {"sync": SYNC, "budget": Budget(tokens=100_000), "checkpoint_dir": folder and folder / name}
-        self.learner = Learner(self.model, self.optimizer, learner=name, privacy=self.privacy, **defaults | arguments)
+        self.learner = Learner(
+            self.model, self.optimizer, privacy=self.privacy, **defaults | {"learner": name} | arguments
+        )
         self.batches = []
         """The rows of each step."""
 

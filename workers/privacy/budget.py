@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from numbers import Real
 from pathlib import Path
 from typing import Any, Final
@@ -12,9 +12,10 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
-from isles.proto.errors import ConfigError
+from isles.proto.errors import ConfigError, UsageError
 from isles.workers.extras import require_extra
 from isles.workers.privacy.accounting import epsilon_of
+from isles.workers.privacy.batches import BatchStream
 
 SHAREABLE: Final = ("buffers", "metrics", "validation")
 ACCOUNTANTS: Final = ("prv", "rdp")
@@ -28,9 +29,9 @@ class PrivacyBudget:
     UsageError. The run ends once all sites have stopped. Noise, sampling and dropout take fresh entropy from the
     system, whatever the seeds. A site has one worker, with one process and one device.
 
-    Use each batch of the loader once, whole and in order. `optimizer.step()` raises UsageError if the sizes show
-    otherwise, or if Opacus has not clipped every example. It cannot notice that you discard a `next(iter(loader))`,
-    so never choose batches by their size or content.
+    Take the batches from `batches`, and train on each as it is. `optimizer.step()` raises UsageError if the sizes show
+    otherwise, or if Opacus has not clipped every example. It cannot notice that you resample or balance classes
+    within a batch or in the data set, which makes epsilon too low.
 
     Example:
         Train until the budget is spent:
@@ -41,8 +42,7 @@ class PrivacyBudget:
             )
             privacy = PrivacyBudget(engine, loader, epsilon=1.0, delta=1e-5)
             with Learner(model, optimizer, privacy=privacy, checkpoint_dir="checkpoints") as learner:
-                while not learner.budget_reached:
-                    inputs, labels = next(iter(loader))
+                for inputs, labels in privacy.batches():
                     optimizer.zero_grad()
                     loss(model(inputs), labels).backward()
                     optimizer.step()
@@ -55,7 +55,8 @@ class PrivacyBudget:
         loader: The loader that `make_private` returned, with Poisson sampling.
         epsilon: The most that this site spends, over all starts and runs that use `ledger`.
         delta: The delta at which epsilon is computed.
-        ledger: File that records the steps taken. Defaults to `privacy.json` in the learner's checkpoint folder.
+        ledger: File that records the steps taken. Defaults to `privacy.json` in the learner's checkpoint folder, with
+            copies in `~/.local/state/isles/privacy`. A file that does not exist yet continues the default's count.
         share: What may leave the site without noise, and so outside the guarantee: any of `buffers`, `metrics` (with
             the loss) and `validation`.
         tokens_per_example: A step counts for this many tokens times the expected batch size. The `tokens` and `cursor`
@@ -86,11 +87,29 @@ class PrivacyBudget:
         self.share = frozenset([share] if isinstance(share, str) else share)
         if not self.share.issubset(SHAREABLE):
             raise ConfigError(f"share = {share!r:.80} is invalid. Use any of {', '.join(SHAREABLE)}.")
-        if type(tokens_per_example) is not int or tokens_per_example < 1:
-            raise ConfigError(
-                f"tokens_per_example = {tokens_per_example!r:.80} is invalid. Use a positive whole number."
-            )
-        self.tokens_per_example = tokens_per_example
+        self.tokens_per_example = _count("tokens_per_example", tokens_per_example)
+        self.stream: BatchStream | None = None
+        """Internal. Set while a learner with this budget is in a run."""
+
+    def batches(self, max_physical_batch_size: int | None = None) -> Iterator[Any]:
+        """Yield Poisson samples of the loader, over any number of epochs, until `Learner.budget_reached`.
+
+        Call `backward()`, `optimizer.step()` and `Learner.step` for each batch, even an empty one. If you leave the
+        loop before you have trained on a batch, the next call begins with that batch.
+
+        Args:
+            max_physical_batch_size: Yield each sample in parts of at most this many examples, as Opacus's
+                `BatchMemoryManager` does. The optimizer takes one noisy step after the last part.
+
+        Raises:
+            UsageError: If a batch is skipped, or the learner is not in a run.
+            ConfigError: If the argument is invalid.
+        """
+        if max_physical_batch_size is not None:
+            _count("max_physical_batch_size", max_physical_batch_size)
+        if self.stream is None:
+            raise UsageError("privacy.batches() needs a started learner. Iterate inside `with Learner(...)`.")
+        yield from self.stream.iterate(max_physical_batch_size)
 
     @property
     def epsilon_spent(self) -> float:
@@ -102,6 +121,12 @@ def _positive(argument: str, value: object, *, below: float) -> float:
     if not isinstance(value, Real) or not 0 < float(value) < below:
         raise ConfigError(f"{argument} = {value!r:.80} is invalid. Use a number above 0 and below {below:g}.")
     return float(value)
+
+
+def _count(argument: str, value: int) -> int:
+    if type(value) is not int or value < 1:
+        raise ConfigError(f"{argument} = {value!r:.80} is invalid. Use a positive whole number.")
+    return value
 
 
 def _check_engine(engine: Any, loader: DataLoader[Any]) -> None:

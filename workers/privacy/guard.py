@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from pathlib import Path
 from typing import Any, Final, cast
 
 import torch
@@ -16,11 +15,12 @@ from torch.optim import Optimizer
 from isles.proto.errors import ConfigError, RefusedError, UsageError
 from isles.proto.messages import PrivacyReport, Welcome
 from isles.proto.runtime.clock import Clock
-from isles.workers.identity import LEDGER_NAME
 from isles.workers.privacy.accounting import Account
+from isles.workers.privacy.batches import BatchStream
 from isles.workers.privacy.budget import PrivacyBudget, private_optimizer
 from isles.workers.privacy.entropy import refresh, refresh_defaults
 from isles.workers.privacy.ledger import Ledger, Mechanism
+from isles.workers.privacy.ledger_places import LedgerPlaces
 from isles.workers.privacy.step_checks import StepChecks
 from isles.workers.privacy.step_permit import StepPermit
 from isles.workers.tensors.inspection import ModelTensors
@@ -58,28 +58,24 @@ class PrivacyGuard:
 
     # ---------------------------------------------------------------------------------------------- joining and leaving
 
-    def open(self, checkpoint_dir: Path | None) -> None:
+    def open(self, places: LedgerPlaces) -> Ledger:
         """Lock and read the ledger. Raises ConfigError if it is unusable, or the model was trained without it."""
         budget = self._budget
-        if (path := budget.ledger or (checkpoint_dir and checkpoint_dir / LEDGER_NAME)) is None:
-            raise ConfigError(
-                "A privacy budget needs a file that outlives this process. Pass checkpoint_dir to the Learner, or "
-                "ledger to the PrivacyBudget."
-            )
-        accountant = budget.engine.accountant
-        self._account = Account(Ledger(path), accountant, budget.epsilon, budget.delta, self._clock)
+        ledger, accountant = places.open(budget.ledger), budget.engine.accountant
+        self._account = Account(ledger, accountant, budget.epsilon, budget.delta, self._clock)
         self._is_open = True
         history, has_gradients = self._account.history, any(one.grad is not None for one in self._optimizer.params)
         if accountant.history not in ([], history) or (has_gradients and not history):
             raise ConfigError(
-                f"The model or the PrivacyEngine has seen steps that differ from the privacy ledger {path}. "
+                f"The model or the PrivacyEngine has seen steps that differ from the privacy ledger {ledger.path}. "
                 "Take no step before the learner starts, and do not load the accountant from a checkpoint: the ledger "
                 "restores it."
             )
         accountant.history = list(history)
         self._is_spent = not self._allows_step()
+        return ledger
 
-    def start(self, welcome: Welcome, num_steps: int) -> None:
+    def start(self, welcome: Welcome, num_steps: int, is_budget_reached: Callable[[], bool]) -> None:
         """Guard the optimizer. Call it before anything is submitted. `num_steps` are those of a restored checkpoint.
 
         Raises:
@@ -101,7 +97,8 @@ class PrivacyGuard:
             self._refresh()
         refresh_defaults()
         self._permit = StepPermit(optimizer.params)
-        self._checks = StepChecks(optimizer, self._sampler)
+        self._checks = StepChecks(optimizer, self._budget.loader)
+        self._budget.stream = BatchStream(self._budget.loader, optimizer, self._checks, is_budget_reached)
         self._opacus_hook = optimizer.step_hook
         optimizer.attach_step_hook(self._on_noisy_gradient)
 
@@ -117,6 +114,9 @@ class PrivacyGuard:
         if self._checks is not None:
             self._checks.close()
             self._checks = None
+            if self._budget.stream is not None:
+                self._budget.stream.close()
+                self._budget.stream = None
         if self._permit is not None:
             self._permit.close()
             self._permit = None

@@ -9,7 +9,7 @@ import math
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from isles.proto.errors import UsageError
 from isles.workers.privacy.draws import Draw, DrawTracker
@@ -20,17 +20,19 @@ BOUND_TOLERANCE: Final = 1e-6
 
 
 class StepChecks:
-    """Watches an Opacus optimizer and its sampler until `close`.
+    """Watches an Opacus optimizer and its loader until `close`.
 
     A noisy step has one or more parts, each a call of `optimizer.step()`. After a refusal, all later steps are refused
     too, since the optimizer may still hold the refused gradients.
     """
 
-    def __init__(self, optimizer: Any, sampler: Any) -> None:
+    def __init__(self, optimizer: Any, loader: Any) -> None:
         from opacus.optimizers import DPOptimizerFastGradientClipping
 
         self._optimizer = optimizer
-        self._draws = DrawTracker(sampler)
+        self._draws = DrawTracker(loader.batch_sampler, loader.num_workers * (loader.prefetch_factor or 0))
+        self.num_parts = 0
+        """Calls of `optimizer.step()` that have passed the checks of their batches."""
         self._ghost = GhostClippingWatch(optimizer) if isinstance(optimizer, DPOptimizerFastGradientClipping) else None
         self._announced: deque[Draw] = deque()
         """The draw of each part that BatchMemoryManager has announced, and the optimizer has not yet taken."""
@@ -47,6 +49,15 @@ class StepChecks:
         self._draws.close()
         if self._ghost is not None:
             self._ghost.close()
+
+    @property
+    def is_inside_step(self) -> bool:
+        return bool(self._bounds)
+
+    def refuse(self, text: str) -> NoReturn:
+        """Raise UsageError, and refuse all later steps."""
+        self._refusal = self._refusal or text
+        raise UsageError(self._refusal)
 
     def finish_step(self) -> tuple[int, float]:
         """Return the step's number of draws and their sample rate. Raises UsageError if it must not be taken."""
@@ -96,6 +107,7 @@ class StepChecks:
         for size in sizes:
             self._draws.consume(size)
         self._bounds.append(bound)
+        self.num_parts += 1
 
     def _check_noise(self) -> None:
         bound, noise_bound = max(self._bounds), float(self._optimizer.max_grad_norm)
@@ -113,7 +125,7 @@ class StepChecks:
         if self._passes_per_draw not in (None, passes_per_draw):
             raise UsageError(
                 "The number of backward passes for a batch has changed. It scales the step, and would reveal the "
-                "batch's size. Split batches with BatchMemoryManager."
+                "batch's size. Split batches with privacy.batches(max_physical_batch_size)."
             )
         self._passes_per_draw = passes_per_draw
 

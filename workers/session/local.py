@@ -132,8 +132,6 @@ class LocalSession(LearnerSession):
         self._access = access
         self._identity = lock_identity(self._options, access.poll_stop)
         self.label = self._identity.name
-        if self._options.privacy is not None:
-            self._options.privacy.open(self._identity.folder)
         startup = Startup(self._options, access, self._identity, self.loaded, self._first_tokens)
         self._log = startup.log
         self._progress_log = startup.progress_log

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from isles.proto.auth.key_files import read_client_key
 from isles.proto.automatic import AUTO_INTERVAL
 from isles.proto.client.blob_cache import BlobCache
 from isles.proto.client.connection import Connection
@@ -18,6 +19,8 @@ from isles.workers.comm.learner_id import acquire_identity
 from isles.workers.comm.run_progress import RunProgress, warn_if_ignored
 from isles.workers.comm.thread import CommThread
 from isles.workers.identity import IdentityLock
+from isles.workers.privacy.guard import PrivacyGuard
+from isles.workers.privacy.ledger_places import ledger_places
 from isles.workers.seeding import worker_seed
 from isles.workers.session.checkpoint_schedule import CheckpointSchedule
 from isles.workers.session.components import Components
@@ -76,15 +79,23 @@ class Startup:
         self._hello = options.hello
         if not options.hello.id:
             self._hello = options.hello.model_copy(update={"id": identity.name, "rejoin": identity.rejoin})
-        if options.privacy is not None:
-            self._hello = self._hello.changed(privacy=options.privacy.report())
         self.log = options.log or make_logger("worker", self._name, level="warning")
         """The learner's logger."""
         identify(self.log, region=self._hello.region)
         HOP_FAILURES.log_with(self.log.warning)
         self.progress_log = options.log or make_logger("worker", self._name)
+        if options.privacy is not None:
+            self._open_ledger(options.privacy, identity)
         self._connection: Connection
         self._joined: Joined
+
+    def _open_ledger(self, privacy: PrivacyGuard, identity: IdentityLock) -> None:
+        options, key = self._options, self._options.route.key
+        key_name = "" if key is None or options.connect is not None else read_client_key(key).name
+        is_named = bool(options.hello.id)
+        places = ledger_places(identity, key_name, options.hello.region, privacy.num_examples, is_named=is_named)
+        places.announce(privacy.open(places), self._name, self.progress_log)
+        self._hello = self._hello.changed(privacy=privacy.report())
 
     def join(self, wanted_budget: WantedBudget, should_stop: Callable[[], bool]) -> Components:
         """Join or start the run, and build the components. `should_stop` ends their waits during training."""
@@ -127,7 +138,7 @@ class Startup:
         """Start the threads and hooks, and wait for the versions that were newest when this learner joined."""
         options, joined = self._options, self._joined
         if options.privacy is not None:
-            options.privacy.start(joined.welcome, parts.machine.num_steps)
+            options.privacy.start(joined.welcome, parts.machine.num_steps, lambda: parts.run_progress.budget_reached)
             parts.run_progress.is_site_spent = options.privacy.is_spent
         parts.comm_thread.watch.scaling = joined.welcome.scaling
         parts.comm_thread.start()

@@ -182,9 +182,10 @@ def test_each_step_is_in_the_ledger_before_it_changes_the_model(site, tmp_path):
     assert history(tmp_path) == [(NOISE, SAMPLE_RATE, 90)]
 
 
-def test_a_rollback_returns_no_spent_budget(site, cluster, tmp_path):
+def test_a_rollback_returns_no_spent_budget(site, cluster, tmp_path, state_home):
     leave(site(epsilon=epsilon_for(13)), 9)
     roll_back(cluster)
+    shutil.rmtree(state_home)
     with pytest.raises(RefusedError, match="lacks the 9 noisy steps"):
         site(folder=tmp_path / "without-ledger")
     assert len(leave(site(epsilon=epsilon_for(13)), 100).batches) == 4
@@ -211,7 +212,7 @@ def test_other_noise_and_another_sample_rate_add_to_what_was_spent(site, tmp_pat
 
 
 @pytest.mark.parametrize("fault", ["emptied folder", "no ledger", "older folder", "damaged ledger"])
-def test_a_resume_without_the_newest_ledger_is_refused(site, cluster, tmp_path, fault):
+def test_a_resume_without_the_newest_ledger_is_refused(site, cluster, tmp_path, state_home, fault):
     folder, ledger = tmp_path / "north", tmp_path / "north/privacy.json"
     leave(site(), 3)
     shutil.copytree(folder, tmp_path / "older")
@@ -219,6 +220,7 @@ def test_a_resume_without_the_newest_ledger_is_refused(site, cluster, tmp_path, 
     cluster.kill_broker()
     cluster.start_broker()
     newest = ledger.read_bytes()
+    shutil.rmtree(state_home)
     if fault == "no ledger":
         ledger.unlink()
     elif fault == "damaged ledger":
@@ -233,7 +235,7 @@ def test_a_resume_without_the_newest_ledger_is_refused(site, cluster, tmp_path, 
     assert site().engine.accountant.history == [(NOISE, SAMPLE_RATE, 6)]
 
 
-def test_a_checkpoint_that_is_newer_than_the_ledger_is_refused(site, cluster, tmp_path):
+def test_a_checkpoint_that_is_newer_than_the_ledger_is_refused(site, cluster, tmp_path, state_home):
     north, ledger = site(checkpoint_seconds=0.0), tmp_path / "north/privacy.json"
     unused = ledger.read_bytes()
     cluster.kill_broker()  # so it hears of no step
@@ -243,11 +245,12 @@ def test_a_checkpoint_that_is_newer_than_the_ledger_is_refused(site, cluster, tm
     cluster.kill_broker()
     cluster.start_broker()
     ledger.write_bytes(unused)
+    shutil.rmtree(state_home)
     with pytest.raises(ConfigError, match="The checkpoint has 2 steps"):
         site()
 
 
-def test_a_site_has_one_worker_and_keeps_its_budget(site, cluster, tmp_path):
+def test_a_site_has_one_worker_and_keeps_its_budget(site, cluster, tmp_path, monkeypatch):
     def plain_worker():
         model = nn.Linear(4, 2)
         optimizer = torch.optim.SGD(model.parameters())
@@ -256,6 +259,9 @@ def test_a_site_has_one_worker_and_keeps_its_budget(site, cluster, tmp_path):
     north = site(region="clinic")
     with pytest.raises(ConfigError, match="Another process uses the privacy ledger"):
         site("second", region="clinic", privacy={"ledger": tmp_path / "north/privacy.json"})
+    with pytest.raises(ConfigError, match="Another process uses the privacy ledger"):
+        site("second", region="clinic")
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "another machine"))
     for join in (lambda: site("second", region="clinic"), plain_worker):
         with pytest.raises(RefusedError, match="already has the worker north"):
             join()
@@ -375,5 +381,6 @@ def test_a_loop_that_ends_within_the_tolerance_of_opacus_ends_the_run(site):
 def test_the_budget_of_the_run_can_end_it_first(site, cluster):
     north = site(budget=Budget(tokens=6 * BATCH_SIZE))
     north.train()
+    assert list(north.privacy.batches()) == []
     assert north.learner.load_final_weights()
     assert (len(north.batches), cluster.status().run_state.is_privacy_spent) == (6, False)

@@ -1,8 +1,9 @@
 """Each noisy step is what the accountant assumes: right loops train, and others are refused."""
 
 import math
+from contextlib import nullcontext
 from functools import partial
-from itertools import chain, islice, pairwise
+from itertools import chain, count, islice, pairwise, takewhile
 
 import pytest
 import torch
@@ -53,8 +54,8 @@ class Loop:
         )
         self.model = model if isinstance(model, nn.Module) else self.plain
         self.criterion = criterion[0] if criterion else nn.CrossEntropyLoss()
-        privacy = PrivacyBudget(self.engine, self.loader, epsilon=epsilon, delta=DELTA)
-        self.learner = learner(self.model, self.optimizer, name, privacy)
+        self.privacy = PrivacyBudget(self.engine, self.loader, epsilon=epsilon, delta=DELTA)
+        self.learner = learner(self.model, self.optimizer, name, self.privacy)
 
     @property
     def history(self):
@@ -188,7 +189,114 @@ def test_the_checks_do_not_depend_on_gradient_values(make, mode):
     assert loop.history == [(NOISE, RATE, 1)]
 
 
+def test_peeks_evaluations_and_early_breaks_may_recur(make):
+    loop = make(epsilon=500.0)
+    for _ in range(6):
+        loop.draw()
+    for _ in range(8):
+        loop.train(islice(loop.loader, 2))
+        loop.draw()
+    for _ in range(8):
+        loop.train([loop.draw()])
+        list(loop.loader)
+    for _ in range(3):
+        loop.draw()
+        loop.train([loop.draw()])
+    assert loop.history == [(NOISE, RATE, 16 + 8 + 3)]
+
+
+# ------------------------------------------------------------------------------------------------- the budget's batches
+
+
+@pytest.mark.filterwarnings("ignore:.*use of fork")
+@pytest.mark.parametrize(("size", "options"), [(None, {}), (16, {}), (16, GHOST), (16, {"num_workers": 1})])
+def test_the_batches_span_epochs_and_end_at_the_budget(make, size, options):
+    loop, sizes = make(epsilon=epsilon_of((NOISE, RATE, 9)) + 1e-9, **options), []
+    for batch in loop.privacy.batches(size):
+        loop.train([batch])
+        loop.learner.step(tokens=1)
+        sizes.append(len(batch[1]))
+    assert loop.history == [(NOISE, RATE, 9)]
+    assert max(sizes) <= size if size else len(sizes) == 9
+    assert list(loop.privacy.batches(size)) == []
+
+
+@pytest.mark.parametrize("size", [None, 16])
+def test_a_peek_or_a_break_leaves_the_batch_for_the_next_loop(make, size):
+    loop = make()
+    for _ in range(12):
+        peeked = next(loop.privacy.batches(size))
+        for number, batch in enumerate(loop.privacy.batches(size)):
+            if number == 1:
+                break
+            assert batch is peeked
+            loop.train([batch])
+    assert loop.history[0][2] == 12 if size is None else 2 <= loop.history[0][2] < 12
+
+
+@pytest.mark.parametrize("size", [None, 16])
+@pytest.mark.parametrize("num_before", range(5))
+def test_a_skipped_batch_is_refused_anywhere_in_an_epoch(make, size, num_before):
+    loop = make()
+    batches = loop.privacy.batches(size)
+    loop.train(islice(batches, num_before))
+    skipped = next(batches)
+    loop.assert_refused("was not trained on", lambda: next(batches))
+    loop.backward(skipped)
+    loop.assert_refused("An earlier step was refused")
+
+
+def test_new_iterators_give_no_other_batch(make):
+    loop = make()
+    loop.assert_refused("was not trained on", lambda: [next(loop.privacy.batches()) for _ in range(100)])
+
+
+def test_the_batches_need_a_started_learner_and_one_valid_size(make):
+    loop = make()
+    with pytest.raises(ConfigError, match="max_physical_batch_size = 0"):
+        next(loop.privacy.batches(0))
+    next(loop.privacy.batches(8))
+    loop.assert_refused("differs from the earlier 8", lambda: next(loop.privacy.batches()))
+    loop.learner.close()
+    loop.assert_refused("needs a started learner", lambda: next(loop.privacy.batches(8)))
+
+
 # ---------------------------------------------------------------------------------------------------------- wrong loops
+
+
+@pytest.mark.parametrize("by_break", [False, True])
+def test_a_loop_that_keeps_discarding_batches_is_refused(make, by_break):
+    loop = make(epsilon=5000.0)
+
+    def train_on_even_batches():
+        for _ in range(1000):
+            batches = loop.loader if by_break else [loop.draw()]
+            loop.train(takewhile(lambda batch: len(batch[1]) % 2 == 0, batches))
+
+    with pytest.raises(UsageError, match="keeps drawing batches that it does not train on"):
+        train_on_even_batches()
+
+
+@pytest.mark.parametrize(
+    ("every", "num_prefetched", "is_refused"), [(100, 0, False), (20, 0, True), (20, 2, True), (20, 1, False)]
+)
+def test_one_discard_in_a_hundred_steps_is_allowed(every, num_prefetched, is_refused):
+    class Sampler:
+        sample_rate, sizes = RATE, count(1)
+
+        def __len__(self):
+            return 2
+
+        def __iter__(self):
+            return (range(next(self.sizes)) for _ in range(2))
+
+    tracker = DrawTracker(sampler := Sampler(), num_prefetched)
+    with pytest.raises(UsageError, match="keeps drawing") if is_refused else nullcontext():
+        for step in range(1, 1001):
+            if step % every == 0:  # reading a whole epoch is an evaluation, unless the loader does that by itself
+                list(sampler) if num_prefetched else next(iter(sampler))
+            tracker.consume(len(next(iter(sampler))))
+            tracker.finish_step()
 
 
 @in_each_mode
@@ -229,9 +337,9 @@ def test_skipping_an_empty_draw_is_refused():
 def test_a_draw_is_split_into_a_fixed_number_of_backward_passes(make):
     loop = make()
     loop.model.allow_grad_accumulation()
-    for count in (2, 2, 3):
-        loop.backward(*zip(*(column.tensor_split(count) for column in loop.draw()), strict=True))
-        if count == 2:
+    for number in (2, 2, 3):
+        loop.backward(*zip(*(column.tensor_split(number) for column in loop.draw()), strict=True))
+        if number == 2:
             loop.optimizer.step()
     loop.assert_refused("would reveal the batch's size")
     assert loop.history == [(NOISE, RATE, 2)]

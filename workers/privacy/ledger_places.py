@@ -1,0 +1,92 @@
+"""Choose the files of a site's privacy ledger, and tell the user where the count stands.
+
+No single place lasts everywhere. A checkpoint folder is emptied or replaced for a new run, and a container loses its
+home folder. So the default ledger has copies in both.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import socket
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+
+from isles.proto.errors import ConfigError
+from isles.proto.observability.logs import Logger
+from isles.proto.runtime.state_folder import state_folder
+from isles.proto.sites import site_name
+from isles.workers.identity import LEDGER_NAME, IdentityLock, host_name
+from isles.workers.privacy.ledger import Ledger, count_steps
+
+
+@dataclass(frozen=True)
+class LedgerPlaces:
+    """Where a site's default ledger is."""
+
+    in_checkpoints: tuple[Path, ...]
+    in_home: tuple[Path, ...]
+    others: tuple[Path, ...]
+    """Ledgers that the site may have used for the same data. Only the user can know."""
+
+    def open(self, given: Path | None) -> Ledger:
+        """Open the default ledger, or the `given` one, which continues the default if it is new. Raises ConfigError."""
+        defaults = (*self.in_checkpoints, *self.in_home)
+        if given is not None:
+            return Ledger(given, adopted=() if os.path.exists(given) else defaults)
+        if not self.in_checkpoints:  # the home folder alone may be a container's
+            raise ConfigError(
+                "A privacy budget needs a file that outlives this process. Pass checkpoint_dir to the Learner, or "
+                "ledger to the PrivacyBudget."
+            )
+        return Ledger(defaults[0], copies=defaults[1:])
+
+    def announce(self, ledger: Ledger, learner: str, log: Logger) -> None:
+        """Log the count that `ledger` starts with, and the copies that it cannot keep."""
+        path, num_steps = str(ledger.path), count_steps(ledger.content.history)
+        if num_steps:
+            found = ", ".join(map(str, ledger.found))
+            text = f"The privacy ledger {path} continues after {num_steps:,} noisy steps, read from {found}."
+            log.info("privacy.resumed", learner=learner, path=path, steps=num_steps, text=text)
+        else:
+            text = (
+                f"The privacy ledger {path} starts at zero. If this data has been trained on before, the reported "
+                "epsilon will be too low: stop, and pass the earlier file as PrivacyBudget(ledger=...)."
+            )
+            if others := [str(other) for other in self.others if other.resolve() not in ledger.paths]:
+                text += f" This site may have used {', '.join(others)}."
+            log.warning("privacy.started", learner=learner, path=path, text=text)
+        if ledger.unwritable or not self.in_home:
+            text = (
+                f"The privacy ledger {path} can keep no copy in {state_folder()}, so the count is lost with the "
+                "checkpoint folder. Keep the file, or set XDG_STATE_HOME to a lasting, writable folder."
+            )
+            log.warning("privacy.uncopied", learner=learner, path=path, text=text)
+
+
+def ledger_places(
+    identity: IdentityLock, key_name: str, region: str, num_examples: int, *, is_named: bool
+) -> LedgerPlaces:
+    """Return the places for a learner. `is_named` says whether the user chose its ID.
+
+    The home folder has one copy for the checkpoint folder's path, and one for the site, script and number of examples,
+    which a run with another folder finds.
+    """
+    is_named_after_host = not (is_named or identity.rejoin)
+    # The next container or job has another host name, and so another ID and subfolder.
+    learner = identity.name
+    if is_named_after_host:
+        learner = "unnamed" + (learner.removeprefix(host_name(socket.gethostname())) if identity.folder else "")
+    site, home = site_name(learner, key_name, region), state_folder() / "privacy"
+    script = host_name(Path(getattr(sys.modules.get("__main__"), "__file__", None) or "python").stem)
+    in_checkpoints, in_home = [], [home / "sites" / site / f"{script}-{num_examples}.json"]
+    others = sorted(in_home[0].parent.glob("*.json")) if os.path.isdir(in_home[0].parent) else []
+    if (folder := identity.folder) is not None:
+        in_checkpoints.append(folder / LEDGER_NAME)
+        if is_named_after_host:
+            in_checkpoints.append(folder.parent / f"privacy-{site}.json")
+            others += sorted(folder.parent.glob(f"*/{LEDGER_NAME}"))
+        digest = hashlib.sha256(os.fsencode(in_checkpoints[-1].resolve())).hexdigest()[:16]
+        in_home.insert(0, home / "folders" / f"{digest}.json")
+    return LedgerPlaces(tuple(in_checkpoints), tuple(in_home) if home.is_absolute() else (), tuple(others))
