@@ -16,6 +16,7 @@
 #SBATCH --open-mode=append
 set -u
 
+hopeless='2 3 4 6 10' # exit codes after which a restart cannot help; `make docs` copies them from proto/exit_codes.py
 folder=checkpoints/slurm-$SLURM_JOB_ID # a requeued job keeps its ID
 mkdir -p "$folder" || exit
 MASTER_ADDR=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)
@@ -57,9 +58,9 @@ case $reason:$code in
     scontrol show job "$SLURM_JOB_ID" | grep -q '^ *JobState=RUNNING' || exit 143
     rm -f "$folder/failures"
     ;;
-  # Finished, bad input, refused, replaced, out of memory, or too long without a broker
-  *:0 | *:2 | *:3 | *:4 | *:10 | *:12) exit "$code" ;;
+  *:0 | *:12) exit "$code" ;; # finished, or too long without a broker to keep the GPUs
   *)
+    [[ " $hopeless " != *" $code "* ]] || exit "$code"
     echo "$code" >>"$folder/failures"
     (($(wc -l <"$folder/failures") < 5)) || exit "$code"
     ;;

@@ -35,6 +35,7 @@ from isles.ops.cli.spellings import RENAMED
 from isles.ops.settings import SECTIONS, section_models
 from isles.proto import errors, ids, messages, run_record
 from isles.proto.config.loader import RENAMED_SETTINGS, allowed_values, may_be_auto, public_key, variable_name
+from isles.proto.exit_codes import HOPELESS_CODES
 from isles.proto.observability import events
 
 DOCS: Final = Path(__file__).resolve().parent
@@ -558,11 +559,20 @@ PAGES: Final[dict[str, Callable[[], str]]] = {
 }
 
 
+SBATCH: Final = DOCS.parent / "deploy/learner.sbatch"
+
+
+def sbatch_script() -> str:
+    """Return the SLURM script with the table's exit codes, which a shell cannot import."""
+    codes = " ".join(map(str, sorted(HOPELESS_CODES)))
+    return re.sub(r"(?m)^hopeless='.*'", f"hopeless='{codes}'", SBATCH.read_text(encoding="utf-8"))
+
+
 def main(arguments: list[str]) -> int:
     """Write or check all pages and return the exit code."""
     different = []
-    for name, render in PAGES.items():
-        path, text = REFERENCE / name, render()
+    for path, render in [*((REFERENCE / name, render) for name, render in PAGES.items()), (SBATCH, sbatch_script)]:
+        text = render()
         if not path.is_file() or path.read_text(encoding="utf-8") != text:
             different.append(str(path.relative_to(DOCS.parent)))
             if "--check" not in arguments:

@@ -99,6 +99,10 @@ UNUSED_REASON: Final = "unused: the run had already finished. Raise its budget t
 """Reason in REJECTED, and in the contribution status, for work that arrives too late. Stored, so never change it."""
 ROLLBACK_REASON: Final = "unused: the run was rolled back"
 """The same for work from before a rollback."""
+PROCESSES_MAX: Final = 512
+"""Supervised processes that a broker remembers."""
+PROCESS_TEXT_MAX: Final = 1000
+SAVED_MODELS_MAX: Final = 16
 TELEMETRY_PAGE: Final = 256
 """Maximum samples, and maximum timeline entries, in one STATUS."""
 
@@ -711,6 +715,42 @@ class Telemetry(Part):
     events: Annotated[tuple[TimelineEntry, ...], Field(max_length=TELEMETRY_PAGE, fail_fast=True)] = ()
 
 
+class ProcessReport(Part):
+    """What `isles supervise` knows about its worker or evaluator, which need not have joined."""
+
+    role: Literal["worker", "evaluator"]
+    region: Name = "local"
+    learner: NameOrNone = ""
+    """A worker's ID, once it has one."""
+    state: Literal["running", "stopped", "abandoned"] = "running"
+    """`running` includes the wait for a restart. The other two are final."""
+    num_restarts: Count = 0
+    code: Annotated[int, Field(ge=-255, le=255)] = 0
+    """The last exit code of an abandoned process. A negative one is a signal."""
+    text: Annotated[str, Field(max_length=PROCESS_TEXT_MAX)] = ""
+    """Why it was abandoned."""
+
+    @property
+    def name(self) -> str:
+        return self.learner or (f"worker-{self.region}" if self.role == "worker" else self.role)
+
+
+class ProcessInfo(Part):
+    """A supervisor's last report, with the times of its first and of that one."""
+
+    report: ProcessReport
+    started_unix: NotNegative
+    seen_unix: NotNegative
+
+
+class SavedModel(Part):
+    """A model that the evaluator has written on its own machine."""
+
+    path: Text
+    tokens: Count
+    round: Count
+
+
 class Limits(Part):
     """Transfer limits and timeouts that the broker sets for its clients."""
 
@@ -1054,6 +1094,10 @@ class AskHeads(Message):
     """Client -> broker, periodically: poll heads and contribution statuses, since notifications can be lost."""
 
     tag = 32
+    saved: Annotated[tuple[SavedModel, ...], Field(max_length=SAVED_MODELS_MAX, fail_fast=True)] = ()
+    """From an evaluator: the models that it has saved since its last answered request."""
+    finished_round: Count | None = None
+    """From an evaluator of a finished run: the round at which it has nothing left to validate or save."""
 
 
 class Heads(Message):
@@ -1278,6 +1322,10 @@ class AskStatus(Message):
     """Include the run record."""
     telemetry_after: tuple[Count, Count] | None = None
     """Include telemetry, with the samples and the events after these two `seq`, and omit the heads' merge records."""
+    process: ProcessReport | None = None
+    """From `isles supervise`. The reply then describes only this process."""
+    supervisor: Annotated[str, Field(pattern="^[0-9a-f]{0,64}$")] = ""
+    """Random ID of the sender of `process`."""
 
 
 class Status(Message):
@@ -1325,6 +1373,8 @@ class Status(Message):
     """As in WELCOME."""
     rollback: Rollback | None = None
     """The run's last rollback. `totals` include the work that it undid, and `progress` does not."""
+    processes: Annotated[tuple[ProcessInfo, ...], Field(max_length=PROCESSES_MAX, fail_fast=True)] = ()
+    """The workers and evaluators under `isles supervise`. Set if telemetry is requested."""
 
 
 class Pardon(Message):

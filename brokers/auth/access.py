@@ -67,6 +67,11 @@ class AccessControl:
         signer = self._find(hello.proof.public)
         return Principal("" if signer is None else signer.name, hello.proof.public, via=key.name)
 
+    def key_name(self, public: str) -> str:
+        """Return the name of an allowed key; empty on a broker without keys."""
+        key = self._find(public)
+        return "" if key is None else key.name
+
     def key_error(self, public: str) -> Error | None:
         """Return an error if the key is not in the allow-list."""
         if self.allowed is None or self.allowed.find(public) is not None:

@@ -440,6 +440,10 @@ class Membership:
         """Return the active learners for the status report, sorted by name."""
         return self._infos(self._learners)
 
+    def infos_of(self, learners: Collection[str]) -> tuple[LearnerInfo, ...]:
+        """Return those of these learners that are active, sorted by name."""
+        return self._infos(self._learners.keys() & set(learners))
+
     def infos_for_round(self, contributors: Collection[str]) -> tuple[LearnerInfo, ...]:
         """Return the learners relevant to a round with pending work from `contributors`, sorted by name.
 

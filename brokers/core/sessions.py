@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from isles.proto.messages import Channel, Hello, Role, Shards
+from isles.proto.messages import AskHeads, Channel, Hello, Role, Shards
 
 
 class Owner(NamedTuple):
@@ -49,6 +49,8 @@ class Session:
     """The newest protocol version of the client. Set by the home broker only."""
     last_shards: Shards | None = None
     """Its last SHARDS request that stated a shard count."""
+    last_news: AskHeads | None = None
+    """An evaluator's last ASK_HEADS."""
 
     @property
     def owner(self) -> Owner:

@@ -20,6 +20,7 @@ from isles.brokers.core.sessions import Sessions
 from isles.brokers.core.site_epoch import SiteEpoch
 from isles.brokers.core.sites import Sites
 from isles.brokers.monitoring.alerts import Alerts
+from isles.brokers.monitoring.processes import Processes
 from isles.brokers.monitoring.recorder import Recorder
 from isles.brokers.monitoring.site_reports import SiteReports
 from isles.brokers.store.index import DamagedEntryError, Index
@@ -88,6 +89,7 @@ class State:
     """Learner -> end of its quarantine in Unix seconds, possibly in the past."""
     alerts: Alerts = field(init=False)
     recorder: Recorder = field(init=False)
+    processes: Processes = field(init=False)
     store: str = field(init=False)
     """Random name of the store."""
     _record: RunRecord | None = None
@@ -114,6 +116,7 @@ class State:
             self.site_epoch = SiteEpoch(self.membership)
             self.sites = Sites(self.index, self.membership, settings)
             self.privacy = PrivacyBudgets(self.index, self.membership)
+            self.processes = Processes(self.index)
             self.recorder = Recorder(self.index, self.membership, self.relays, settings.heartbeat_seconds, now)
         self.ending = Ending(self.index, self.membership, settings, now)
         self.points = PointKeeper(self.index, settings, self.damaged)

@@ -14,7 +14,7 @@ from isles.brokers.core.replies import log, reply, respond
 from isles.brokers.core.sessions import Session
 from isles.brokers.core.state import State
 from isles.brokers.monitoring.alerts import WARNINGS_MAX
-from isles.brokers.monitoring.status import make_status, make_store_info
+from isles.brokers.monitoring.status import REPORTS_BYTES_MAX, make_status, make_store_info
 from isles.proto.messages import (
     HEADER_BYTES_MAX,
     AskHeads,
@@ -25,8 +25,11 @@ from isles.proto.messages import (
     Error,
     Heads,
     History,
+    ProcessReport,
     Report,
     ReportInfo,
+    Status,
+    Telemetry,
 )
 
 HISTORY_BYTES_MAX: Final = HEADER_BYTES_MAX // 4
@@ -47,14 +50,24 @@ def handle_ask_version(
     return respond(arrival, answer)
 
 
-def handle_ask_heads(state: State, session: Session, arrival: MessageArrived, _: AskHeads) -> list[Instruction]:
+def handle_ask_heads(state: State, session: Session, arrival: MessageArrived, message: AskHeads) -> list[Instruction]:
     """Handle ASK_HEADS: return all heads and the requester's contribution statuses."""
     rows = ledger.rows_of(state.index, session.id) if session.role == "worker" else ()
     heads = retention.heads(state.index)
     answer = Heads(
         broker_incarnation=state.incarnation, seq=state.seq, heads=heads, rows=rows, run_state=state.run_state
     )
-    return reply(arrival, answer)
+    return [*reply(arrival, answer), *(_evaluator_news(session, message) if session.role == "evaluator" else [])]
+
+
+def _evaluator_news(session: Session, message: AskHeads) -> list[Instruction]:
+    """Put what an evaluator has not said before on the timeline, where a follower finds it."""
+    before, session.last_news = session.last_news or AskHeads(), message
+    saved = [one for one in message.saved if one not in before.saved]
+    logs: list[Instruction] = [log("info", "evaluator.saved", **one.model_dump()) for one in saved]
+    if message.finished_round not in (None, before.finished_round):
+        logs.append(log("info", "evaluator.finished", round=message.finished_round))
+    return logs
 
 
 def handle_ask_history(state: State, _: Session, arrival: MessageArrived, message: AskHistory) -> list[Instruction]:
@@ -119,6 +132,8 @@ def _reporter(session: Session) -> str:
 
 def handle_ask_status(state: State, arrival: MessageArrived, message: AskStatus) -> list[Instruction]:
     """Handle ASK_STATUS, which needs no session."""
+    if message.process is not None:
+        return _handle_process_report(state, arrival, message.supervisor, message.process)
     status = make_status(
         state.index,
         state.record,
@@ -149,5 +164,26 @@ def handle_ask_status(state: State, arrival: MessageArrived, message: AskStatus)
         status = status.changed(
             telemetry=state.recorder.page(state.store, *message.telemetry_after),
             fragments=tuple(head.changed(recipe=None) for head in status.fragments),
+            processes=state.processes.infos(),
         )
     return reply(arrival, status.model_copy(update={"run_record": state.record}) if message.wants_record else status)
+
+
+def _handle_process_report(
+    state: State, arrival: MessageArrived, supervisor: str, report: ProcessReport
+) -> list[Instruction]:
+    """Record a supervisor's report. The reply has only what shows that process's progress."""
+    logs = state.processes.record(state.access.key_name(arrival.key), supervisor, report, state.unix)
+    learner = report.learner
+    activity = state.recorder.activity_of(learner)
+    status = Status(
+        run="" if state.record is None else state.record.run,
+        broker_incarnation=state.incarnation,
+        uptime_seconds=max(0.0, state.now - state.started_at),
+        progress=0.0,
+        learners=state.membership.infos_of([learner]),
+        warnings=tuple(one for one in state.alerts.infos() if learner and one.subject == learner),
+        reports=tuple(state.index.reports(0, 1, REPORTS_BYTES_MAX, are_newest=True) if not learner else ()),
+        telemetry=Telemetry(learners=(activity,) if activity else ()),
+    )
+    return [*reply(arrival, status), *logs]

@@ -133,6 +133,9 @@ class Recorder:
             if now - self._saved_at >= SAVE_SECONDS:
                 self._write_learners(now)
 
+    def activity_of(self, learner: str) -> LearnerActivity | None:
+        return self._activity.learners.get(learner)
+
     def page(self, store: str, samples_after: int, events_after: int) -> Telemetry:
         """Return the learners, and the next samples and events."""
         self._started_unix = self._started_unix or start_time(self._index)

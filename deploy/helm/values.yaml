@@ -16,7 +16,7 @@ disruptionBudgets: true # a node drain evicts one broker and one outer at a time
 secrets: # names of existing Secrets
   keys: isles-keys # the files of a key folder; each pod mounts only its own
   store: "" # ISLES_BROKER__INDEX, ISLES_BROKER__BLOBS and AWS_*; adds a standby broker
-  training: "" # variables of workers and the evaluator, such as HF_TOKEN
+  training: "" # variables of workers, the evaluator and the follower, such as HF_TOKEN
   dashboard: "" # ISLES_DASHBOARD__TOKEN; without it, the dashboard logs a random token
   invite: "" # REGION.invite files; installs only workers, which join a run elsewhere
 
@@ -33,6 +33,7 @@ regionDefaults:
 
 broker:
   storage: 100Gi # unused with secrets.store
+  stopped: false # keeps the pods without a broker in them, for `isles rollback`
   serviceType: "" # LoadBalancer or NodePort gives each broker an address outside the cluster
   serviceAnnotations: {} # of those Services; on AWS, a load balancer is internal unless they say otherwise
   loadBalancerSourceRanges: [] # CIDR blocks that may connect; empty allows all
@@ -48,5 +49,9 @@ relay: {}
 evaluator:
   replicas: 1
   gpus: 0
+follower: # writes the model and summary.json to /data/result
+  replicas: 1
+  storage: 100Gi # the result and the downloaded base model
+  onEvent: "" # a command, as for --on-event
 dashboard:
   replicas: 1

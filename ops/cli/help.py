@@ -52,6 +52,12 @@ SHORT_HELP: Final = {
         "isles evaluate --broker broker.example.com:7700 --key keys/operator.key",
         "--broker --key --device --every-cycles --save-every --save-best --save-dir --eval-data --config --set",
     ),
+    "supervise": ShortHelp("isles supervise isles worker --invite eu.invite"),
+    "follow": ShortHelp(
+        "isles follow --broker broker.example.com:7700 --key keys/operator.key --output result",
+        "--broker --key --output --on-event --stay --model",
+    ),
+    "wait": ShortHelp("isles wait --broker broker.example.com:7700 --key keys/operator.key --output result"),
     "invite": ShortHelp("isles invite runs/demo --region eu --host 203.0.113.7"),
     "keys": ShortHelp("isles keys new us-0 --role worker"),
     "keys new": ShortHelp("isles keys new us-0 --role worker"),

@@ -63,6 +63,9 @@ GROUPS: Final[dict[str, dict[str, _Entry]]] = {
         "outer": _Entry("isles.ops.cli.services", "Run the outer optimizer, which merges contributions."),
         "worker": _Entry("isles.ops.cli.services", "Run one training worker."),
         "evaluate": _Entry("isles.ops.cli.services", "Run an evaluator, which reports validation loss."),
+        "supervise": _Entry("isles.ops.cli.supervise", "Restart a worker or evaluator until that is hopeless."),
+        "follow": _Entry("isles.ops.cli.follow", "Follow a run, and write its model and summary at the end."),
+        "wait": _Entry("isles.ops.cli.follow", "Wait for a follower's results, and exit with the run's status."),
         "keys": _Entry("isles.ops.cli.keys", "Create, list, rotate and revoke authentication keys."),
     },
     "Operate": {

@@ -183,7 +183,7 @@ def _run(process: _Process, config: Config) -> int:
     logger = make_logger(role, name, file=log.file, level="error" if is_follower else log.level)
     identify(logger, region=getattr(settings, "region", ""))
     HOP_FAILURES.log_with(logger.warning)
-    should_stop = _stop_on_signals()
+    should_stop = stop_on_signals()
     PATIENCE.set(Patience(should_stop))  # a signal also ends the wait for a data source
     logger.info("process.started", version=__version__, settings=settings.model_dump(mode="json"))
     try:
@@ -217,7 +217,7 @@ def _named(config: Config) -> Config:
     return config
 
 
-def _stop_on_signals() -> threading.Event:
+def stop_on_signals() -> threading.Event:
     """Return an event set by the first termination signal. Only a second Ctrl-C interrupts the shutdown.
 
     SIGTERM often arrives twice, from a scheduler and from the supervisor. SIGHUP counts unless it is ignored, as under

@@ -1,4 +1,4 @@
-"""`isles up --on-event`: run the operator's command for alerts, saved models and the end of the run.
+"""`--on-event`: run the operator's command for alerts, saved models and the end of the run.
 
 The command's words are fixed at the start. An event reaches it only as JSON on standard input.
 """
@@ -13,8 +13,7 @@ import shlex
 import shutil
 import signal
 import time
-from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from datetime import UTC, datetime
@@ -22,6 +21,7 @@ from tempfile import TemporaryFile
 from typing import Any, Final
 
 import click
+from pydantic import BaseModel
 
 from isles.ops.format import printable, seconds_text
 from isles.ops.monitor.view import Finding
@@ -56,20 +56,41 @@ def parse_command(text: str) -> list[str]:
     return words
 
 
+class Backlog(BaseModel):
+    """What an event command has yet to receive, and what it must not receive again."""
+
+    waiting: dict[str, list[str]] = {event: [] for event in TIMEOUT_SECONDS}
+    """Event -> the JSON of those whose command has not started."""
+    alerts: list[tuple[str, str]] = []
+    """The name and subject of each alert that is not new."""
+    timeline_seq: int | None = None
+    """The last entry of the broker's timeline that was read. None skips those from before this start."""
+
+
 class EventCommand:
     """Runs a command for each event, or nothing if it is empty. Only `finish` blocks.
 
     Events of one kind take turns. Different kinds do not, so that an upload delays no alert.
     """
 
-    def __init__(self, words: Sequence[str], folder: RunFolder, clock: Clock) -> None:
+    def __init__(
+        self,
+        words: Sequence[str],
+        folder: RunFolder,
+        clock: Clock,
+        backlog: Backlog | None = None,
+        save: Callable[[], None] = lambda: None,
+    ) -> None:
+        """`save` stores `backlog`. It is called before a command starts, so that no restart runs one again."""
         self.words = words
+        self.backlog = backlog or Backlog()
+        self._save = save
         self._folder = folder
         self._clock = clock
-        self._waiting: dict[str, deque[str]] = {event: deque() for event in TIMEOUT_SECONDS}
+        self._waiting = self.backlog.waiting
         self._running: dict[str, tuple[ScriptProcess, float]] = {}
         """Event -> its command and the time at which that started."""
-        self._alerts_seen_at: dict[tuple[str, str], float] = {}
+        self._alerts_seen_at = dict.fromkeys(self.backlog.alerts, clock.now())
         self._failures: list[str] = []
         self._killed: list[ScriptProcess] = []
         """Reaped without waiting, since a command that runs as root or hangs on a disk may not die."""
@@ -79,7 +100,7 @@ class EventCommand:
         if not self.words:
             return
         if len(waiting := self._waiting[event]) >= WAITING_MAX:
-            waiting.popleft()
+            del waiting[0]
             self._note_failure(event, f"was skipped, because {WAITING_MAX} later events wait")
         timestamp = datetime.fromtimestamp(self._clock.unix(), UTC).isoformat(timespec="seconds")
         common = {"event": event, "timestamp": timestamp, "run_dir": os.path.abspath(self._folder.path)}
@@ -98,15 +119,27 @@ class EventCommand:
             if keys.keys() - self._alerts_seen_at.keys():
                 self.send("alert", **asdict(finding))
             self._alerts_seen_at |= keys
+        self.backlog.alerts = sorted(self._alerts_seen_at)
 
-    def poll(self) -> list[str]:
-        """Start, reap and time out commands. Return the failures since the last call."""
+    @property
+    def is_idle(self) -> bool:
+        return not self.words or not (self._running or any(self._waiting.values()))
+
+    def poll_running(self) -> bool:
+        """Reap and time out commands, and start none. Return whether any still runs."""
         for event, (process, started_at) in list(self._running.items()):
             if process.poll() is not None or self._clock.now() - started_at >= TIMEOUT_SECONDS[event]:
                 self._end(event)
+        return bool(self._running)
+
+    def poll(self) -> list[str]:
+        """Start, reap and time out commands. Return the failures since the last call."""
+        self.poll_running()
         for event, waiting in self._waiting.items():
-            if waiting and event not in self._running:
-                self._start(event, waiting.popleft())
+            if self.words and waiting and event not in self._running:
+                text = waiting.pop(0)
+                self._save()
+                self._start(event, text)
         self._killed = [process for process in self._killed if process.poll() is None]
         failures, self._failures = self._failures, []
         return failures
@@ -128,7 +161,7 @@ class EventCommand:
 
     def _drain(self, deadline: float) -> None:
         try:
-            while (self._running or any(self._waiting.values())) and self._clock.now() < deadline:
+            while not self.is_idle and self._clock.now() < deadline:
                 for failure in self.poll():
                     with suppress(OSError):
                         click.echo(f"warning: {failure}", err=True)

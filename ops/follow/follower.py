@@ -73,6 +73,7 @@ class Follower:
         self._note_changes(status)
         self._describe_model()
         self._follow_budget(status)
+        self._send_saved_models()
         return status
 
     def show(self) -> None:
@@ -149,6 +150,18 @@ class Follower:
         return summary
 
     # --------------------------------------------------------------------------------------------------------- progress
+
+    def _send_saved_models(self) -> None:
+        """Send an event for each model that the evaluator has announced, unless a rollback has undone it."""
+        backlog, run, record = self.events.backlog, self.poller.view, self.poller.record
+        if run is None or record is None or not run.events:
+            return
+        began_unix = self._clock.unix() - (self._clock.now() - self._began_at)
+        for entry in (one for one in run.events if one.event == "evaluator.saved"):
+            is_new = entry.unix >= began_unix if backlog.timeline_seq is None else entry.seq > backlog.timeline_seq
+            if is_new and not record.is_undone(int(entry.fields["round"])):
+                self.events.send_model(str(entry.fields["path"]), int(entry.fields["tokens"]))
+        backlog.timeline_seq = run.events[-1].seq
 
     def _describe_model(self) -> None:
         """Log once how the model's tensors are synchronised, according to the run record."""

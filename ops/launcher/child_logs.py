@@ -48,8 +48,6 @@ class ChildLogs:
         """Each distinct choice of the `model.prepared` and `memory.planned` events -> its text, in order."""
         self.notices: list[str] = []
         """Lines about data problems that were found during training, until the reader removes them."""
-        self.saved_models: list[Line] = []
-        """The evaluator's `model.saved` events, until the reader removes them."""
         self._num_notices = 0
         self._data_warnings: set[str] = set()
 
@@ -64,7 +62,8 @@ class ChildLogs:
         for child, reader in self._readers.items():
             for line in reader.read(READ_BYTES_MAX):
                 has_room = len(self.choices) < CHOICES_MAX
-                self._note_milestone(child, line)
+                if line["event"] in START_EVENTS:
+                    self.start_events.append((child, line["event"]))
                 if line["event"] == "steps.planned":
                     self.counts_examples |= line.get("unit") == "examples"
                     if isinstance(size := line.get("tokens_per_step"), int) and 0 < size <= BUDGET_MAX:
@@ -83,12 +82,6 @@ class ChildLogs:
                 elif (warned := _warned(child, line)) is not None:
                     warnings.append(warned)
         return warnings
-
-    def _note_milestone(self, child: str, line: Line) -> None:
-        if line["event"] in START_EVENTS:
-            self.start_events.append((child, line["event"]))
-        elif line["event"] == "model.saved" and child == "evaluator":  # a host must not name a local path
-            self.saved_models.append(line)
 
     def _note_data_warning(self, child: str, line: Line) -> list[LoggedWarning]:
         """Show each text once for all workers. `isles up` has printed those of a worker's start itself."""

@@ -12,7 +12,7 @@ from typing import Final
 
 import click
 
-from isles.ops.follow.report import typed_command
+from isles.ops.follow.hints import typed_command
 from isles.ops.monitor.log_file import LogFile
 from isles.ops.processes.child_process import isles_command
 from isles.ops.run_dir import RunFolder

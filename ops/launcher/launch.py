@@ -16,9 +16,10 @@ from isles.brokers.settings import BrokerSettings
 from isles.ops.admin.reconfigure import Changes, format_changes
 from isles.ops.follow.event_command import EventCommand
 from isles.ops.follow.follower import Follower
+from isles.ops.follow.hints import typed_command
 from isles.ops.follow.live import ProgressView, make_display
 from isles.ops.follow.outcome import End
-from isles.ops.follow.report import RunFailedError, print_summary, typed_command
+from isles.ops.follow.report import RunFailedError, print_summary
 from isles.ops.format import make_console
 from isles.ops.hosts.logins import Logins
 from isles.ops.launcher.founders import awaited_sites, has_private_data, waiting_flags
@@ -177,8 +178,6 @@ class Launch:
         policy.host_file = settings.hosts[1:] if settings.hosts.startswith("@") else ""
         view = self._view(policy, clock.now())
         lines = {name: line for name, (_, line) in children.items()}
-        if self.events.words and "evaluator" in lines and self.config.section("log", LogSettings).level != "debug":
-            lines["evaluator"] += ["--log-level", "info"]  # its log announces the saved models
         policy.awaited_sites = self._awaited_sites()
         if policy.awaited_sites:
             lines["broker"] += ["--min-sites", str(len(policy.awaited_sites))]

@@ -195,8 +195,6 @@ class Supervisor:
         if (finalized := self._follower.poll_export()) is not None:
             events.append(finalized)
             if not finalized.fault:
-                self._logs_read_at -= LOG_SECONDS  # the evaluator's models come first
-                self._note_warnings()
                 self._follower.send_last_model()
         for event in events:
             status = self._policy.status
@@ -395,9 +393,6 @@ class Supervisor:
                     self._policy.last_warning = f"last {warning_line(warned, 0)}"
             self._view.notices += self._logs.notices
             self._logs.notices.clear()
-            for line in self._logs.saved_models:
-                self._follower.events.send_model(str(line.get("path")), line.get("tokens"))
-            self._logs.saved_models.clear()
             if self._logs.counts_examples:
                 self._view.token_unit = self._step_notice.unit = "examples"
 

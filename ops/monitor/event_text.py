@@ -40,6 +40,8 @@ TEMPLATES: Final = {
     "store.repaired": "No stored blob is known to be damaged any more.",
     "standby.restored": "All standby brokers are running again.",
     "budget.reached": "The budget is reached. The live learners submit their remaining work.",
+    "evaluator.saved": "The evaluator saved {path}.",
+    "evaluator.finished": "The evaluator has validated the final model.",
     "model.final": "The model is final.",
     "privacy.spent": "Site {site} has spent its privacy budget in {steps} steps: epsilon {epsilon} at delta {delta}.",
     "privacy.finished": "Every site has spent its privacy budget.",

@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import Final
 
 from isles.ops.format import counted, percent, seconds_text
+from isles.ops.monitor.processes import abandoned
 from isles.ops.monitor.series import Trends
 from isles.ops.monitor.view import WORKING_STATES, Finding, Health, RunView
 from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL
@@ -217,6 +218,10 @@ def _alerts(view: RunView, status: Status) -> Iterator[Finding]:
             remedy = "Check the relay and its link. Its workers keep training behind it or connect directly."
             names, since = tuple(one.relay for one in region.relays), max(one.last_seen_unix for one in region.relays)
             yield Finding("relay.silent", "warning", text, remedy, names, since)
+    for process in abandoned(status):
+        report, remedy = process.report, "It stays stopped. Fix the cause, and start it again."
+        text = f"{report.text.rstrip('. ')}."
+        yield Finding("child.abandoned", "warning", text, remedy, (report.name,), process.seen_unix)
     for alert in status.warnings:
         text, stop, remedy = alert.text.partition(". ")
         is_expected = alert.name == "learner.alone" and sum(region.num_working for region in view.regions) <= 1

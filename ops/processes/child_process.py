@@ -149,6 +149,34 @@ class ChildProcess:
             self._process.stdin.close()
 
 
+class GroupGuard:
+    """Ends a process group when this process dies, or at the end of a `with` block."""
+
+    def __init__(self, group: int) -> None:
+        self._group = group
+        self._guard = subprocess.Popen(
+            [*GUARD, str(group)],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            start_new_session=True,
+        )
+
+    def __enter__(self) -> None:
+        return
+
+    def __exit__(self, *_exception: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Kill what is left of the process group, and the guard. Idempotent."""
+        if self._guard.returncode is None:
+            with suppress(ProcessLookupError, PermissionError):
+                os.killpg(self._group, signal.SIGKILL)
+            self._guard.kill()
+            self._guard.communicate()
+
+
 class ScriptProcess(ChildProcess):
     """A user's command. It does not watch its parent, so a guard process does. Its own children end with it."""
 
@@ -163,13 +191,7 @@ class ScriptProcess(ChildProcess):
             ) from error
         super().close()  # a prompt for input fails instead of hanging
         try:
-            self._guard = subprocess.Popen(
-                [*GUARD, str(self.pid)],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.DEVNULL,
-                stderr=subprocess.DEVNULL,
-                start_new_session=True,
-            )
+            self._guard = GroupGuard(self.pid)
         except OSError:
             self.wait(0)
             raise
@@ -183,9 +205,4 @@ class ScriptProcess(ChildProcess):
         return code
 
     def close(self) -> None:
-        """Kill what is left of the process group, and the guard. Idempotent."""
-        if self._guard.returncode is None:
-            with suppress(ProcessLookupError, PermissionError):
-                os.killpg(self.pid, signal.SIGKILL)
-            self._guard.kill()
-            self._guard.communicate()
+        self._guard.close()

@@ -23,7 +23,7 @@ from isles.proto.config.timeouts import broker_timeouts, check_times, times_of
 from isles.proto.errors import PayloadError, UnreachableError
 from isles.proto.ids import FRAGMENTS_MAX, FragmentId, Version
 from isles.proto.manifest import Manifest
-from isles.proto.messages import AskHeads, AskStatus, Done, Heads, Leave, Report, ReportInfo, Status
+from isles.proto.messages import SAVED_MODELS_MAX, AskHeads, AskStatus, Done, Heads, Leave, Report, ReportInfo, Status
 from isles.proto.observability.logs import Logger
 from isles.proto.observability.validation import EXAMPLES_METRIC, LOSS_NAME, NOT_FINITE_NAME, LossTrend
 from isles.proto.observability.validation_marks import QUARTER
@@ -157,6 +157,7 @@ class Evaluator:
         self._heads: dict[FragmentId, Version] = {}
         self._wholly_validated: dict[FragmentId, Version] = {}
         self._trend = LossTrend()
+        self._finished_round: int | None = None
         self._alert = ""
         self._lost_at: float | None = None
         self._retry_at = -math.inf
@@ -225,6 +226,7 @@ class Evaluator:
             self._load(fetcher.update(self._parameters))
         elif progress >= 1.0 and not self._schedule.is_behind and self._schedule.is_quiet(self._clock.now()):
             self._evaluate_whole(self._settings.fetch_timeout_seconds, self._should_stop)
+            self._finished_round = self._record.round_of(self._heads)
 
     def _follow_sites(self, jury: SiteJury, progress: float) -> bool:
         """Hold the model of each mark until the sites have validated it. Return whether it must stay loaded."""
@@ -264,7 +266,9 @@ class Evaluator:
 
     def _see_heads(self, timeout_seconds: float) -> float:
         """Record the newest versions and return the run's merged progress."""
-        reply = ask(self._connection, AskHeads(), Heads, timeout_seconds, address=self._settings.address)
+        request = AskHeads(saved=tuple(self._kept.unannounced[:SAVED_MODELS_MAX]), finished_round=self._finished_round)
+        reply = ask(self._connection, request, Heads, timeout_seconds, address=self._settings.address)
+        del self._kept.unannounced[: len(request.saved)]
         self._follow_rollbacks()
         self._heads = {head.fragment: head.version for head in reply.heads}
         self._schedule.see(self._heads, self._clock.now())
@@ -304,6 +308,8 @@ class Evaluator:
                 self._hear_sites(self._jury, is_last_chance=True)
         if progress >= 1.0:
             self._evaluate_whole(self._settings.final_timeout_seconds, lambda: False)
+        if self._kept.unannounced:
+            self._see_heads(self._settings.final_timeout_seconds)
         ask(self._connection, Leave(), Done, LEAVE_SECONDS, address=self._settings.address)
 
     # ------------------------------------------------------------------------------------------------- one evaluation

@@ -12,6 +12,7 @@ from typing import Final
 from torch import nn
 
 from isles.proto.errors import UsageError
+from isles.proto.messages import SavedModel
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import RunRecord
 from isles.proto.runtime.atomic_files import atomic_write
@@ -42,6 +43,8 @@ class KeptModels:
         self._logger = logger
         self.tokens_saved = 0
         """The merged tokens of the last intermediate model."""
+        self.unannounced: list[SavedModel] = []
+        """Saved models of which the broker has not been told."""
         self._best_loss = math.inf
         self._best_site_losses: dict[str, float] = {}
 
@@ -127,6 +130,10 @@ class KeptModels:
             self._logger.warning("model.unsaved", text=str(error))
             return False
         self._logger.info("model.saved", path=str(folder), tokens=int(parameters.tokens))
+        saved_round = self._record.round_of(parameters.versions)
+        self.unannounced.append(
+            SavedModel(path=str(folder.absolute()), tokens=int(parameters.tokens), round=saved_round)
+        )
         return True
 
 

@@ -56,7 +56,7 @@ spec:
       containers:
         - name: isles
           image: {{ get $values.images $role.image | required (printf "Set images.%s to that target of the Dockerfile in your registry." $role.image) | quote }}
-          command: {{ splitList " " $role.command | toJson }}
+          command: {{ concat (splitList " " $role.command) ($role.arguments | default list) | toJson }}
           workingDir: {{ if $input }}/input{{ else }}/data{{ end }}
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}

@@ -1,10 +1,11 @@
 {{- if not .Values.secrets.invite }}
 {{- $brokers := include "isles.brokers" . }}
 {{- $isShared := not (empty .Values.secrets.store) }}
+{{- $serve := print "isles broker --store /data/store --bind 0.0.0.0 --health-port 7703" (empty .Values.ingress.host | ternary "" " --websocket-port 7704") }}
 
 {{- include "isles.workload" (list . (dict
-  "name" "broker" "image" "broker" "replicas" (ternary 2 1 $isShared) "probe" 7703 "hasBudget" true
-  "command" (print "isles broker --store /data/store --bind 0.0.0.0 --health-port 7703" (empty .Values.ingress.host | ternary "" " --websocket-port 7704"))
+  "name" "broker" "image" "broker" "replicas" (ternary 2 1 $isShared) "probe" (ternary 0 7703 .Values.broker.stopped) "hasBudget" true
+  "command" (ternary "sleep infinity" $serve .Values.broker.stopped)
   "env" (dict "ISLES_BROKER__KEYS" "/keys")
   "keys" (list "broker.key" "allowed.toml" "revoked.txt") "secret" .Values.secrets.store
 ) (ternary (omit .Values.broker "storage") .Values.broker $isShared)) }}
@@ -17,10 +18,18 @@
 
 {{- include "isles.workload" (list . (dict
   "name" "evaluator" "image" "train" "replicas" .Values.evaluator.replicas "trains" true
-  "command" (print "isles evaluate --id $(POD) --save-dir /data/models --key /keys/operator.key --broker " $brokers)
+  "command" (print "isles supervise --hold isles evaluate --id $(POD) --save-dir /data/models --key /keys/operator.key --broker " $brokers)
   "env" (dict "HF_HOME" "/data/cache" "ISLES_OPERATOR__KEY" "/keys/operator.key")
   "keys" (list "operator.key") "secret" .Values.secrets.training
 ) .Values.evaluator) }}
+
+{{- include "isles.workload" (list . (dict
+  "name" "follower" "image" "train" "replicas" .Values.follower.replicas "trains" true
+  "command" (print "isles follow --stay --output /data/result --broker " $brokers)
+  "arguments" (empty .Values.follower.onEvent | ternary list (list (print "--on-event=" (replace "$" "$$" .Values.follower.onEvent))))
+  "env" (dict "HF_HOME" "/data/cache" "ISLES_OPERATOR__KEY" "/keys/operator.key")
+  "keys" (list "operator.key") "secret" .Values.secrets.training
+) .Values.follower) }}
 
 {{- include "isles.workload" (list . (dict
   "name" "dashboard" "image" "broker" "replicas" .Values.dashboard.replicas "probe" 7780

@@ -39,7 +39,7 @@ data:
 {{- $command = printf "torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node %d --no-python %s --parallel %s" $gpus $command $region.parallel }}
 {{- end }}
 {{- include "isles.workload" (list $ (dict
-  "name" (print "worker-" $name) "image" "train" "replicas" $region.workers "trains" true "command" $command
+  "name" (print "worker-" $name) "image" "train" "replicas" $region.workers "trains" true "command" (print "isles supervise --hold " $command)
   "isWorker" true "hasRanks" (gt $gpus 1)
   "env" (dict "HF_HOME" "/data/cache" "ISLES_WORKER__DEVICE" (ternary "cuda" "cpu" (gt $gpus 0)))
   "keys" (list $key) "secret" $.Values.secrets.training

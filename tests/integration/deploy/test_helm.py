@@ -73,7 +73,7 @@ def pods(objects):
             yield name, {**template["metadata"]["labels"], "statefulset.kubernetes.io/pod-name": name}, template["spec"]
 
 
-@pytest.mark.parametrize(("values", "num_pods"), [(FULL, 9), (EMBEDDED, 7), (MANAGED, 8), (INVITED, 1)])
+@pytest.mark.parametrize(("values", "num_pods"), [(FULL, 10), (EMBEDDED, 8), (MANAGED, 9), (INVITED, 1)])
 def test_the_objects_match_the_strict_schemas_and_services_find_pods(helm, values, num_pods):
     from kubernetes_validate import utils
 
@@ -242,3 +242,31 @@ def test_the_rendered_pods_train_through_a_failover(postgres, s3, helm, start, t
     for pod in running.values():
         assert pod.process.poll() is None, pod.process.output
         pod.pass_probes()
+
+
+@pytest.mark.timeout(900)
+def test_the_result_lands_on_a_volume_and_the_guide_rolls_the_run_back(helm, start, tmp_path):
+    start("isles", "keys", "deliver", "outer=outer", "operator=operator", "worker-us=worker").finish()
+    settings = {key: FULL["settings"][key] for key in ("task", "sync")} | {"run": {"rounds": 4}}
+    values = {"regions": {"us": {"gpus": 0}}, "settings": settings, "outer": {"replicas": 1}}
+    values |= {"evaluator": {"replicas": 0}, "dashboard": {"replicas": 0}, "follower": {"onEvent": "sh -c 'cat; true'"}}
+    objects = helm(values)
+    assert of_kind(objects, "StatefulSet")["run-follower"]["spec"]["volumeClaimTemplates"]
+    variables = {name: one["data"] for name, one in of_kind(objects, "ConfigMap").items()}
+    specs = {name: spec for name, _, spec in pods(objects)}
+    hosts = dict.fromkeys(specs, f"127.{1 + secrets.randbelow(250)}.{secrets.randbelow(250)}.1")
+    running = {name: Pod(name, spec, hosts, variables, start, tmp_path) for name, spec in specs.items()}
+    follower, broker = running["run-follower-0"], running["run-broker-0"]
+    output = follower.exec("isles", "wait", "--output", "/data/result", "--broker", "run-broker-0.run:7700").finish()
+    assert "Finished after" in output
+    result = follower.root / "data/result"
+    assert (result / "model.safetensors").is_file()
+    follower.process.until(lambda: "run.finished" in (result / "logs/on-event.err").read_text())
+
+    (stopped,) = templates(helm(values | {"broker": {"stopped": True}}))["run-broker"]["spec"]["containers"]
+    assert stopped["command"][0] != "isles"
+    assert "livenessProbe" not in stopped
+    broker.process.close()
+    broker.exec("isles", "rollback", "/data/store", "--to", "0").finish()
+    broker.exec(*broker.container["command"])
+    follower.process.until(lambda: not (result / "summary.json").exists())

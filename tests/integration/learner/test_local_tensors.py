@@ -14,7 +14,7 @@ from isles import Budget, SyncSettings
 from isles.brokers.handlers.join import _hello_fault
 from isles.ops.admin.export import write_model, write_parameters
 from isles.ops.admin.sampling import read_parameters
-from isles.ops.follow.report import next_steps
+from isles.ops.follow.hints import Hints
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import ConfigError, ManifestError, ManifestMismatchError, NonFiniteError, UsageError
 from isles.proto.local_tensors import LOCAL_TENSORS
@@ -194,7 +194,7 @@ def test_every_reader_says_what_the_global_parameters_lack(cluster, tmp_path):
     lack = "the tensors that stay at each site (local_tensors = ['*.norm', 'head'])"
     assert lack in write_parameters(parameters, folder.model)
     assert load_file(folder.model).keys() == SHARED
-    assert lack in dict(next_steps(folder, "finished", "", record.budget))["parameters"]
+    assert lack in dict(Hints().next_steps(folder, "finished", "", record.budget))["parameters"]
     for read in (
         lambda: read_parameters(folder.model),
         lambda: write_model(parameters, tmp_path / "model", {}, None, 1, merge=False),

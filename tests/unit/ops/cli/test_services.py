@@ -70,14 +70,14 @@ def test_a_relay_without_a_name_has_that_of_its_key_or_its_region(tmp_path: Path
 
 TWO_SIGNALS_AT_ONCE = """
 import signal, threading
-from isles.ops.cli.services import _stop_on_signals
+from isles.ops.cli.services import stop_on_signals
 
 def interrupt(condition):
     threading.Condition.notify_all = notify_all
     signal.raise_signal(signal.SIGHUP)
     notify_all(condition)
 
-should_stop = _stop_on_signals()
+should_stop = stop_on_signals()
 notify_all, threading.Condition.notify_all = threading.Condition.notify_all, interrupt
 signal.raise_signal(signal.SIGTERM)
 print(should_stop.is_set())
@@ -92,13 +92,13 @@ def test_second_signal_during_the_handler_does_not_deadlock() -> None:
 
 CHILD_OF_A_LIBRARY = """
 import multiprocessing, signal
-from isles.ops.cli.services import _stop_on_signals
+from isles.ops.cli.services import stop_on_signals
 
 def work():
     has_begun.set()
     signal.pause()
 
-_stop_on_signals()
+stop_on_signals()
 context = multiprocessing.get_context("fork")
 has_begun = context.Event()
 child = context.Process(target=work, daemon=True)
@@ -146,13 +146,13 @@ def test_process_exits_with_its_parent_even_at_the_thread_limit() -> None:
 REPEATED_SIGNALS = """
 import os
 from signal import SIGCHLD, SIGHUP, SIGINT, SIGTERM, raise_signal, signal
-from isles.ops.cli.services import _stop_on_signals
+from isles.ops.cli.services import stop_on_signals
 
 class SignalDuringExit:
     def __del__(self, kill=os.kill, arguments=(os.getpid(), int(SIGTERM))):
         kill(*arguments)
 
-should_stop, last = _stop_on_signals(), SignalDuringExit()
+should_stop, last = stop_on_signals(), SignalDuringExit()
 signal(SIGCHLD, lambda *_: print("DataLoader worker is killed by signal"))
 for number in (SIGTERM, SIGCHLD, SIGTERM, SIGHUP, SIGHUP, SIGINT, SIGTERM):
     raise_signal(number)

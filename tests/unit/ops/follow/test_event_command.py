@@ -1,12 +1,17 @@
 """The command of `--on-event`."""
 
-import json
 import math
 
 import pytest
 
-from isles.ops.follow.event_command import REPEAT_SECONDS, TIMEOUT_SECONDS, WAITING_MAX, EventCommand, parse_command
-from isles.ops.launcher.child_logs import ChildLogs
+from isles.ops.follow.event_command import (
+    REPEAT_SECONDS,
+    TIMEOUT_SECONDS,
+    WAITING_MAX,
+    Backlog,
+    EventCommand,
+    parse_command,
+)
 from isles.ops.monitor.logs import LogReader
 from isles.ops.monitor.view import Finding
 from isles.ops.run_dir import RunFolder
@@ -62,6 +67,20 @@ def test_an_alert_is_sent_again_only_for_a_new_subject_or_after_a_quiet_time(fol
     assert [event["text"] for event in received(folder)] == ["a", "ab", "a", "end"]
 
 
+def test_a_restart_from_the_saved_backlog_repeats_no_event_and_loses_none_that_waited(folder):
+    saved, alert = [], Finding("learner.silent", "warning", "silent", subjects=("a",))
+    first = EventCommand(["cat"], folder, ManualClock(), save=lambda: saved.append(first.backlog.model_dump_json()))
+    first.send_alerts([alert])
+    first.send_model("/a", 1)
+    first.send_model("/b", 2)
+    first.poll()
+    until(lambda: not first.poll_running(), "the first commands")
+    second = EventCommand(["cat"], folder, ManualClock(), Backlog.model_validate_json(saved[-1]))
+    second.send_alerts([alert])
+    second.finish(math.inf, text="end")
+    assert sorted(event["text"] for event in received(folder)) == ["end", "saved /a", "saved /b", "silent"]
+
+
 def test_a_hung_command_delays_neither_alerts_nor_the_end_of_a_time_limit(folder):
     events = EventCommand(HANGS_ON_MODELS, folder, clock := ManualClock())
     for tokens in range(WAITING_MAX + 1):
@@ -80,12 +99,3 @@ def test_a_failure_is_only_reported(folder, program, text):
     events = EventCommand([program], folder, ManualClock())
     events.send("alert")
     assert text in until(events.poll, "the failure")[0]
-
-
-def test_only_the_evaluator_announces_models(tmp_path):
-    paths = {name: tmp_path / name for name in ("evaluator", "us-gpu1")}
-    logs = ChildLogs(paths)
-    for name, path in paths.items():
-        path.write_text(json.dumps({"event": "model.saved", "path": name}) + "\n")
-    logs.poll()
-    assert [line["path"] for line in logs.saved_models] == ["evaluator"]

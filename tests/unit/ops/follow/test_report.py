@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from isles.ops.follow.report import next_steps, print_summary
+from isles.ops.follow.hints import Hints
+from isles.ops.follow.report import print_summary
 from isles.ops.follow.summary import summarise
 from isles.ops.monitor.loss_curve import LossCurve
 from isles.ops.run_dir import RunFolder
@@ -24,7 +25,7 @@ from isles.proto.run_record import Budget
 )
 def test_sample_command_names_the_task(task: str, arguments: list[str], tmp_path: Path) -> None:
     folder = RunFolder(tmp_path / "a run")
-    steps = dict(next_steps(folder, "finished", task, Budget(tokens=100)))
+    steps = dict(Hints().next_steps(folder, "finished", task, Budget(tokens=100)))
     command = shlex.split(steps["sample"])
     assert command[-len(arguments) :] == arguments
     assert command[command.index("--run-dir") + 1] == str(folder.path)
@@ -32,7 +33,7 @@ def test_sample_command_names_the_task(task: str, arguments: list[str], tmp_path
 
 
 def test_unfinished_run_suggests_resuming(tmp_path: Path) -> None:
-    steps = dict(next_steps(RunFolder(tmp_path), "interrupted", "gpt", Budget(rounds=3)))
+    steps = dict(Hints().next_steps(RunFolder(tmp_path), "interrupted", "gpt", Budget(rounds=3)))
     assert "sample" not in steps
     assert steps["resume"].endswith(f"up --run-dir {tmp_path}")
 
@@ -51,15 +52,15 @@ def test_a_longer_run_is_suggested_in_the_unit_of_the_budget(budget, tokens_per_
     folder = RunFolder(tmp_path)
     folder.write_epoch_size(1000)  # of an earlier start
     folder.write_epoch_size(tokens_per_epoch)
-    assert dict(next_steps(folder, "finished", "hf", budget))["train longer"].endswith(flag)
+    assert dict(Hints().next_steps(folder, "finished", "hf", budget))["train longer"].endswith(flag)
 
 
 def test_only_an_adapter_gets_the_merge_command(tmp_path):
     folder = RunFolder(tmp_path / "a run")
-    assert "merge into base" not in dict(next_steps(folder, "finished", "hf", Budget(tokens=9)))
+    assert "merge into base" not in dict(Hints().next_steps(folder, "finished", "hf", Budget(tokens=9)))
     folder.model_dir.mkdir(parents=True)
     (folder.model_dir / "adapter_config.json").write_text("{}")
-    command = shlex.split(dict(next_steps(folder, "finished", "hf", Budget(tokens=9)))["merge into base"])
+    command = shlex.split(dict(Hints().next_steps(folder, "finished", "hf", Budget(tokens=9)))["merge into base"])
     assert command[1:] == ["export", "--run-dir", str(folder.path), "--merge", "--output", str(folder.path / "merged")]
 
 

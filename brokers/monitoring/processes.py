@@ -1,0 +1,54 @@
+"""Keep what supervisors report about their workers and evaluators, which may fail before they ever join. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Final
+
+from pydantic import TypeAdapter, ValidationError
+
+from isles.brokers.core.events import Log
+from isles.brokers.store.index import Index
+from isles.proto.messages import PROCESSES_MAX, ProcessInfo, ProcessReport
+
+PROCESSES: Final = "processes"
+"""Key of the index value that holds the table."""
+_TABLE: Final = TypeAdapter(dict[str, ProcessInfo])
+
+
+class Processes:
+    """The last report of each supervisor. Changes are stored, and mere heartbeats are not."""
+
+    def __init__(self, index: Index) -> None:
+        self._index = index
+        try:
+            self._table = _TABLE.validate_json(index.value(PROCESSES) or b"{}")
+        except ValidationError:  # training does not need it
+            self._table = {}
+
+    def infos(self) -> tuple[ProcessInfo, ...]:
+        return tuple(self._table.values())
+
+    def record(self, key_name: str, supervisor: str, report: ProcessReport, unix: float) -> list[Log]:
+        """Record a report. Call inside an index transaction."""
+        name, unix = f"{key_name}/{supervisor}", max(0.0, unix)
+        before = self._table.get(name)
+        if before is not None and before.report.state != "running":  # its last report is final
+            return []
+        self._table[name] = ProcessInfo(
+            report=report, started_unix=before.started_unix if before else unix, seen_unix=unix
+        )
+        if before is not None and before.report == report:
+            return []
+        if len(self._table) > PROCESSES_MAX:
+            self._evict()
+        self._index.put_value(PROCESSES, _TABLE.dump_json(self._table, exclude_defaults=True))
+        if report.state != "abandoned":
+            return []
+        return [Log("warning", "child.abandoned", {"child": report.name, "code": report.code, "text": report.text})]
+
+    def _evict(self) -> None:
+        """Forget the oldest entry of the key with the most, so that one key cannot crowd out the others."""
+        [(key_name, _)] = Counter(name.rpartition("/")[0] for name in self._table).most_common(1)
+        own = {name: info for name, info in self._table.items() if name.rpartition("/")[0] == key_name}
+        del self._table[min(own, key=lambda name: (own[name].report.state == "abandoned", own[name].seen_unix))]

@@ -1,0 +1,63 @@
+"""`isles supervise`: restart one worker or evaluator until that is hopeless, and keep the broker informed."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from dataclasses import replace
+from itertools import pairwise
+from typing import Final, Literal
+
+import click
+
+from isles.ops.processes.supervise import ProcessSupervisor, Supervised
+from isles.proto.config.loader import variable_name
+from isles.proto.observability.logs import identify, make_logger
+from isles.workers.settings import EvaluatorSettings, WorkerSettings
+
+ROLES: Final[dict[str, Literal["worker", "evaluator"]]] = {"worker": "worker", "evaluate": "evaluator"}
+ROUTE_SETTINGS: Final = ("broker", "relay", "key", "invite", "region")
+
+
+def build(name: str) -> click.Command:
+
+    @click.command(name, context_settings={"allow_interspersed_args": False})
+    @click.option("--hold", is_flag=True, help="After giving up, wait instead of exiting, as a Kubernetes pod must.")
+    @click.argument("command", nargs=-1, required=True)
+    def supervise(*, hold: bool, command: Sequence[str]) -> int:
+        """Run `isles worker ...` or `isles evaluate ...`, also under torchrun, and restart it when it fails.
+
+        It is given up after invalid input, a refusal, a lack of memory, or one error three times without progress.
+        The broker is told, so that `isles follow` names it. Give the broker and the key as flags or variables.
+        """
+        return supervisor_of(command).run(holds=hold)
+
+    return supervise
+
+
+def supervisor_of(command: Sequence[str]) -> ProcessSupervisor:
+    """Create the supervisor of a command line. Raises click.UsageError unless it runs a worker or an evaluator."""
+    names = [word for program, word in pairwise(command) if os.path.basename(program) == "isles" and word in ROLES]
+    if not names:
+        raise click.UsageError("COMMAND must contain `isles worker` or `isles evaluate`")
+    role = ROLES[names[0]]
+    process = _with_route(Supervised(command, role))
+    return ProcessSupervisor(process, identify(make_logger("supervisor", role), region=process.region))
+
+
+def _with_route(process: Supervised) -> Supervised:
+    """Read only the settings that lead to the broker, so that a mistake in any other one can be reported."""
+    words = [part for word in process.command for part in (word.split("=", 1) if word.startswith("--") else [word])]
+    flags, model = dict(pairwise(words)), WorkerSettings if process.role == "worker" else EvaluatorSettings
+    given = {
+        name: value
+        for name in ROUTE_SETTINGS
+        if (value := flags.get(f"--{name}") or os.environ.get(variable_name(f"{process.role}.{name}")))
+    }
+    if "broker" in given:  # its relay may still be starting
+        given.pop("relay", None)
+    try:
+        settings = model.model_validate(given)
+    except ValueError:
+        return process
+    return replace(process, route=settings.route, region=getattr(settings, "region", process.region))

@@ -1,0 +1,98 @@
+"""Decide from a broker's status alone whether a run has ended. Performs no I/O."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from isles.ops.follow.outcome import End
+from isles.ops.monitor.processes import abandoned, running
+from isles.ops.monitor.view import RunView, TimelineEvent
+from isles.proto.messages import Status
+
+SETTLE_SECONDS: Final = 15.0
+"""All workers must stay failed for this long. Workers that were started together report within it."""
+LEAVE_SECONDS: Final = 60.0
+"""Longest wait for the learners of a final model to leave."""
+VALIDATION_SECONDS: Final = 900.0
+"""Longest wait for the last validation, as in `isles up`. The result does not depend on an evaluator that hangs."""
+
+
+@dataclass(frozen=True)
+class Ending:
+    """One end of a run. A run that is reopened ends again, with another `key`."""
+
+    key: str
+    end: End
+    awaited: str = ""
+    """What the results should still wait for; empty once they can be written."""
+
+
+class EndingWatch:
+    def __init__(self) -> None:
+        self._key = ""
+        self._since = math.inf
+
+    def judge(self, view: RunView, now: float) -> Ending | None:
+        """Return the run's ending, or None while it trains, or may still do so."""
+        status = view.status
+        key = "" if status is None else _finished_key(status) or _failed_key(status)
+        if key != self._key:
+            self._key, self._since = key, now
+        if status is None or not key:
+            return None
+        failures = abandoned(status)
+        warnings = [f"{one.report.text.rstrip('. ')}." for one in failures]
+        if _finished_key(status):
+            end = End("finished", "the budget is reached", tuple(warnings), not _is_validated(view.events, status))
+            return Ending(f"{view.store} {key}", end, _awaited(view, status, now - self._since))
+        last = [one for one in failures if one.report.role == "worker"][-1]
+        del warnings[failures.index(last)]
+        end = End("failed", f"no worker is left: {last.report.text.rstrip('. ')}", tuple(warnings))
+        return Ending(f"{view.store} {key}", end, "other workers" if now - self._since < SETTLE_SECONDS else "")
+
+
+def _final_round(status: Status) -> int:
+    return status.totals.rounds_committed
+
+
+def _finished_key(status: Status) -> str:
+    """Name the final model. A broker before 0.3.0 does not say when a model is final."""
+    is_final = status.progress >= 1 if status.run_state is None else bool(status.run_state.final_versions)
+    return f"finished in round {_final_round(status)}" if is_final else ""
+
+
+def _failed_key(status: Status) -> str:
+    """Name the failure of the last worker. If that one was stopped instead, as in scaling to zero, more may come."""
+    failures = [one for one in abandoned(status) if one.report.role == "worker"]
+    is_working = any(one.report.role == "worker" for one in running(status))
+    is_finished = status.run_state is not None and status.run_state.is_finished
+    if not failures or is_working or is_finished:
+        return ""
+    failed_unix, names = failures[-1].seen_unix, {one.report.learner for one in failures}
+    others = [one for one in status.learners if one.learner not in names]
+    seen = [one.seen_unix for one in status.processes if one.report.role == "worker"]
+    if any(one.is_live for one in others) or max(*seen, 0.0, *(one.last_seen_unix for one in others)) > failed_unix:
+        return ""
+    return f"failed at {failed_unix}"
+
+
+def _awaited(view: RunView, status: Status, seconds: float) -> str:
+    if seconds < LEAVE_SECONDS and any(one.is_live for one in status.learners):
+        return "the workers to leave"
+    is_validating = any(site.num_live and site.validation and not site.is_final for site in view.sites)
+    is_validating |= _has_evaluator(view.events, status) and not _is_validated(view.events, status)
+    return "the last validation" if is_validating and seconds < VALIDATION_SECONDS else ""
+
+
+def _has_evaluator(events: Sequence[TimelineEvent], status: Status) -> bool:
+    if any(one.report.role == "evaluator" for one in status.processes):
+        return any(one.report.role == "evaluator" for one in running(status))
+    visits = [one.event for one in events if one.fields.get("role") == "evaluator"]
+    return visits[-1:] == ["client.joined"]
+
+
+def _is_validated(events: Sequence[TimelineEvent], status: Status) -> bool:
+    return any(one.event == "evaluator.finished" and one.fields.get("round") == _final_round(status) for one in events)

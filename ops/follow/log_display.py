@@ -1,0 +1,35 @@
+"""The progress of a run as log events, for a follower without a terminal."""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+from isles.ops.follow.live import ProgressView, progress_line
+from isles.proto.observability.logs import Logger
+
+PROGRESS_SECONDS: Final = 30.0
+
+
+class LogDisplay:
+    """Logs each alert when it begins, and the progress whenever it has changed. Joins are in the broker's log."""
+
+    def __init__(self, logger: Logger) -> None:
+        self._logger = logger
+        self._alerts: set[tuple[str, tuple[str, ...]]] = set()
+        self._line = ""
+        self._logged_at = -math.inf
+
+    def update(self, view: ProgressView, now: float) -> None:
+        findings = {(finding.name, finding.subjects): finding for finding in view.findings}
+        for key, finding in findings.items():
+            if key not in self._alerts:
+                self._logger.warning("run.alerted", name=finding.name, text=finding.text, remedy=finding.remedy)
+        self._alerts = set(findings)
+        is_due = now - self._logged_at >= PROGRESS_SECONDS and view.phase != "finished"
+        if is_due and (line := progress_line(view, now)) != self._line:
+            self._line, self._logged_at = line, now
+            self._logger.info("run.progressed", progress=view.status.progress if view.status else 0.0, text=line)
+
+    def close(self) -> None:
+        return

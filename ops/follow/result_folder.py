@@ -1,0 +1,84 @@
+"""The folder of `isles follow`: a run's model and summary, and what the follower must remember across a restart."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Final
+
+from pydantic import BaseModel, ValidationError
+
+from isles.ops.follow.event_command import Backlog
+from isles.ops.follow.summary import Summary
+from isles.ops.run_dir import RunFolder, atomic_write
+from isles.proto.errors import UsageError
+from isles.proto.runtime.file_locks import try_lock
+
+MEMORY_FILE: Final = ".follower.json"
+LOCK_FILE: Final = ".follower.lock"
+
+
+class Memory(BaseModel):
+    """The follower's durable state."""
+
+    store: str = ""
+    """The store of the run that the folder's results belong to."""
+    ending: str = ""
+    """The key of the ending that `summary.json` describes."""
+    end_event: dict[str, Any] | None = None
+    """The fields of a `run.finished` that waits for the other events."""
+    backlog: Backlog = Backlog()
+
+
+class ResultFolder(RunFolder):
+    """Has the layout of a run folder, with only the results and the logs of the export and the event command."""
+
+    @contextmanager
+    def following(self) -> Iterator[None]:
+        """Create and lock the folder. Raises UsageError if it cannot be written, or is in use."""
+        if self.config.exists():
+            raise UsageError(f"{self.path} is a run folder, whose results `isles up` writes. Choose another --output.")
+        try:
+            self.logs.mkdir(parents=True, exist_ok=True)
+            lock = (self.path / LOCK_FILE).open("a", encoding="utf-8")
+        except OSError as error:
+            raise UsageError(f"The folder {self.path} cannot be written: {error.strerror or error}.") from error
+        with lock:
+            if not try_lock(lock):
+                raise UsageError(f"Another `isles follow` writes into {self.path}. Choose another --output.")
+            yield
+
+    @property
+    def is_deleted(self) -> bool:
+        return not (self.path / LOCK_FILE).exists()
+
+    def summary_model(self) -> Summary | None:
+        """Read the summary. Return None if it is missing or damaged."""
+        try:
+            return Summary.model_validate(self.read_summary())
+        except ValidationError:
+            return None
+
+    def read_memory(self) -> Memory:
+        try:
+            return Memory.model_validate_json((self.path / MEMORY_FILE).read_bytes())
+        except (OSError, ValidationError):
+            return Memory()
+
+    def write_memory(self, memory: Memory) -> None:
+        atomic_write(self.path / MEMORY_FILE, memory.model_dump_json())
+
+    def set_results_aside(self) -> Path | None:
+        """Move another run's results into a new subfolder, and return it. Raises UsageError."""
+        if not (results := [path for path in (self.model_dir, self.model, self.summary) if path.exists()]):
+            return None
+        folder = next(path for number in itertools.count(1) if not (path := self.path / f"earlier-{number}").exists())
+        try:
+            folder.mkdir()
+            for path in results:
+                path.rename(folder / path.name)
+        except OSError as error:
+            raise UsageError(f"Cannot move another run's results to {folder}: {error.strerror or error}.") from error
+        return folder

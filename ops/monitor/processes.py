@@ -1,0 +1,35 @@
+"""Read the state of supervised workers and evaluators from a run's status. Performs no I/O."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from isles.proto.exit_codes import HOPELESS_CODES
+from isles.proto.messages import ProcessInfo, Status
+
+SILENT_SECONDS: Final = 30.0
+"""A supervisor reports every second. After this long without a report, it was killed or cut off."""
+
+
+def running(status: Status) -> list[ProcessInfo]:
+    """Return the processes that run, or will be restarted. A broker that has just started gives all time to report."""
+    return [
+        one
+        for one in status.processes
+        if one.report.state == "running" and min(status.unix - one.seen_unix, status.uptime_seconds) < SILENT_SECONDS
+    ]
+
+
+def abandoned(status: Status) -> list[ProcessInfo]:
+    """Return the processes that were given up and have not been started again, oldest first."""
+    found = (one for one in status.processes if one.report.state == "abandoned" and not _is_replaced(one, status))
+    return sorted(found, key=lambda one: one.seen_unix)
+
+
+def _is_replaced(failed: ProcessInfo, status: Status) -> bool:
+    """Return whether a later process has its learner ID, or its role and region if the fault was in its settings."""
+    own = failed.report
+    later = [one.report for one in status.processes if one.started_unix > failed.seen_unix]
+    if own.learner and own.code not in HOPELESS_CODES:
+        return any(one.learner == own.learner for one in later)
+    return any((one.role, one.region) == (own.role, own.region) for one in later)

@@ -1,0 +1,72 @@
+"""Pass a supervised process's output on as JSON lines, and pick out its learner ID and its error."""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import suppress
+from typing import Final
+
+from isles.ops.monitor.logs import Line, parse
+from isles.proto import errors
+from isles.proto.ids import is_name
+from isles.proto.observability.logs import Logger
+
+READ_BYTES: Final = 1 << 16
+LINE_BYTES_MAX: Final = 1 << 20
+"""Output without a newline, such as a progress bar, is passed on once it is this long."""
+FAILURE_EVENTS: Final = frozenset({"process.failed", "step.hung"})
+
+
+class OutputRelay:
+    """Reads one process's standard output and error from a pipe, without blocking."""
+
+    def __init__(self, descriptor: int, logger: Logger) -> None:
+        os.set_blocking(descriptor, False)
+        self._descriptor = descriptor
+        self._logger = logger
+        self._pending = b""
+        self._failure: Line = {}
+        self._last_text = ""
+        self.learner = ""
+        """The worker's ID, once it has logged under it."""
+
+    @property
+    def message(self) -> str:
+        """The first error that the process logged, or else the last thing that it printed."""
+        return str(self._failure.get("text") or self._last_text)
+
+    def exit_code(self, code: int) -> int:
+        """Return the code of the logged error in place of `code`, since torchrun turns all of them into 1."""
+        kind = getattr(errors, str(self._failure.get("error")), None)
+        return int(getattr(kind, "exit_code", code)) if code == 1 else code
+
+    def poll(self, *, is_last: bool = False) -> None:
+        """Pass on all complete lines, and with `is_last` also the rest."""
+        with suppress(BlockingIOError):
+            while data := os.read(self._descriptor, READ_BYTES):
+                *lines, self._pending = (self._pending + data).split(b"\n")
+                for line in lines:
+                    self._relay(line)
+                if len(self._pending) > LINE_BYTES_MAX:
+                    break
+        if is_last or len(self._pending) > LINE_BYTES_MAX:
+            pending, self._pending = self._pending, b""
+            self._relay(pending)
+
+    def _relay(self, raw: bytes) -> None:
+        if (line := parse(raw)) is None:
+            if text := raw.decode(errors="replace").strip().rpartition("\r")[2]:
+                self._last_text = text.removeprefix("isles: ")
+                if self._last_text != self._failure.get("text"):
+                    self._logger.info("output.printed", text=text)
+            return
+        with suppress(OSError):
+            sys.stderr.buffer.write(raw + b"\n")
+            sys.stderr.buffer.flush()
+        if line["event"] in FAILURE_EVENTS and not self._failure:
+            self._failure = line
+        source = line.get("source")
+        name = str(source.get("name")).partition(".rank")[0] if isinstance(source, dict) else ""
+        if line.get("process") == "worker" and name != "worker" and is_name(name):
+            self.learner = name

@@ -1,0 +1,119 @@
+"""When a follower without a launcher takes a run to have ended."""
+
+from dataclasses import replace
+
+import pytest
+
+from isles.ops.follow.ending import SETTLE_SECONDS, VALIDATION_SECONDS, EndingWatch
+from isles.ops.monitor.processes import SILENT_SECONDS, abandoned
+from isles.ops.monitor.view_builder import ViewBuilder
+from isles.proto.messages import (
+    LearnerInfo,
+    ProcessInfo,
+    ProcessReport,
+    RunState,
+    Status,
+    Telemetry,
+    TimelineEntry,
+    Totals,
+)
+from isles.proto.run_record import Budget
+
+NOW = 1000.0
+FINAL = RunState(budget=Budget(rounds=7), is_finished=True, final_versions=(7,))
+
+
+def process(state, seen, *, started=0.0, role="worker", code=1, **fields):
+    report = ProcessReport(role=role, state=state, code=code, text="it broke" * (state == "abandoned"), **fields)
+    return ProcessInfo(report=report, started_unix=started, seen_unix=seen)
+
+
+def learner(name, seen, *, is_live=False):
+    return LearnerInfo(learner=name, region="us", incarnation="cd" * 8, is_live=is_live, last_seen_unix=seen)
+
+
+def view_of(*processes, events=(), uptime=NOW, **fields):
+    entries = [TimelineEntry(seq=n, unix=0, level="info", event=e, fields=f) for n, (e, f) in enumerate(events, 1)]
+    status = Status(
+        run="",
+        broker_incarnation="ab" * 8,
+        uptime_seconds=uptime,
+        progress=0.0,
+        unix=NOW,
+        processes=processes,
+        totals=Totals(rounds_committed=7),
+        telemetry=Telemetry(store="s", events=tuple(entries)),
+        **fields,
+    )
+    builder = ViewBuilder("here")
+    builder.take(status)
+    return builder.build(status)
+
+
+def test_the_last_workers_failure_fails_the_run_once_no_other_has_appeared():
+    watch, view = EndingWatch(), view_of(process("stopped", 10), process("abandoned", 20))
+    assert watch.judge(view, 0.0).awaited == "other workers"
+    ending = watch.judge(view, SETTLE_SECONDS)
+    assert (ending.end.status, ending.end.text, ending.awaited) == ("failed", "no worker is left: it broke", "")
+
+
+@pytest.mark.parametrize(
+    "view",
+    [
+        pytest.param(view_of(), id="no worker yet"),
+        pytest.param(view_of(process("stopped", 20)), id="scaled to zero"),
+        pytest.param(view_of(process("abandoned", 10), process("stopped", 20)), id="scaled to zero after a failure"),
+        pytest.param(view_of(process("abandoned", NOW), process("running", NOW - 1)), id="another is loading"),
+        pytest.param(view_of(process("abandoned", 20), process("running", 10), uptime=1), id="broker restarted"),
+        pytest.param(view_of(process("abandoned", 20), learners=(learner("a", 10, is_live=True),)), id="invited"),
+        pytest.param(view_of(process("abandoned", 20), learners=(learner("a", 30),)), id="invited, and left later"),
+        pytest.param(view_of(process("abandoned", 20, role="evaluator")), id="only the evaluator failed"),
+        pytest.param(view_of(run_state=FINAL.changed(final_versions=())), id="the model is not final"),
+    ],
+)
+def test_a_run_that_may_still_train_has_no_ending(view):
+    assert EndingWatch().judge(view, 0.0) is None
+
+
+def test_a_supervisor_that_was_killed_long_ago_does_not_keep_a_run_alive():
+    view = view_of(process("running", NOW - SILENT_SECONDS), process("abandoned", NOW))
+    assert EndingWatch().judge(view, 0.0).end.status == "failed"
+
+
+@pytest.mark.parametrize(
+    ("code", "later", "is_named"),
+    [
+        (1, {"learner": "a"}, False),
+        (1, {"learner": "b"}, True),
+        (2, {"learner": "b"}, False),
+        (2, {"region": "eu"}, True),
+    ],
+)
+def test_a_failure_is_named_until_its_worker_is_started_again(code, later, is_named):
+    view = view_of(process("abandoned", 10, code=code, learner="a"), process("running", NOW, started=20, **later))
+    assert bool(abandoned(view.status)) == is_named
+    assert ("child.abandoned" in [finding.name for finding in view.health.findings]) == is_named
+
+
+@pytest.mark.parametrize(
+    ("processes", "events", "waits"),
+    [
+        ([], [], False),
+        ([process("running", NOW, role="evaluator")], [], True),
+        ([process("abandoned", NOW, role="evaluator")], [("client.joined", {"role": "evaluator"})], False),
+        ([process("running", NOW, role="evaluator")], [("evaluator.finished", {"round": 6})], True),
+        ([process("running", NOW, role="evaluator")], [("evaluator.finished", {"round": 7})], False),
+        ([], [("client.joined", {"role": "evaluator"})], True),
+        ([], [("client.joined", {"role": "evaluator"}), ("client.left", {"role": "evaluator"})], False),
+    ],
+)
+def test_the_results_wait_for_a_working_evaluator_but_not_for_ever(processes, events, waits):
+    watch, view = EndingWatch(), view_of(*processes, events=events, run_state=FINAL)
+    assert bool(watch.judge(view, 0.0).awaited) == waits
+    ending = watch.judge(view, VALIDATION_SECONDS)
+    assert (ending.end.status, ending.awaited) == ("finished", "")
+
+
+def test_another_run_with_as_many_rounds_has_another_ending():
+    view = view_of(run_state=FINAL)
+    assert EndingWatch().judge(view, 0.0).key != EndingWatch().judge(replace(view, store="t"), 0.0).key
