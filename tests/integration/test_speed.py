@@ -21,6 +21,7 @@ ROOT = Path(__file__).resolve().parents[2]
         ("outer_step.py", "together, rda"),
         ("whitening.py", "| 512 x 128 |"),
         ("broker.py", "64 MiB and 8 MiB for each open upload"),
+        ("full_windows.py", "limit: 2048 MiB; kept"),
         ("failover.py", "embedded MB/s"),
         ("learner_memory.py", "hybrid"),
         ("device_copies.py", "reached"),
