@@ -12,25 +12,33 @@ FROM ${PYTHON_IMAGE} AS python
 ENV PATH=/srv/isles/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1
 STOPSIGNAL SIGTERM
 
-# Requirements come first: they are installed again only when pyproject.toml or constraints.txt change.
+# The libraries and isles are separate layers. The former are built again only when the requirements change.
+FROM python AS requirements
+WORKDIR /build
+COPY pyproject.toml .
+RUN python3 -c "import tomllib; p = tomllib.load(open('pyproject.toml', 'rb'))['project']; \
+extras = [one for name in ('cluster', 'dashboard', 'relay', 'websocket') for one in p['optional-dependencies'][name]]; \
+print(*p['dependencies'], *extras, sep='\n', file=open('base.txt', 'w')); \
+train = [one for name in ('train', 'hf', 'bitsandbytes') for one in p['optional-dependencies'][name]]; \
+print(*(one for one in train if not one.startswith('isles')), sep='\n', file=open('train.txt', 'w'))"
+
 FROM python AS build
 WORKDIR /build
 RUN python3 -m venv --without-pip /srv/isles
 ENV INSTALL="pip --python /srv/isles/bin/python install --no-cache-dir -c constraints.txt"
-COPY pyproject.toml constraints.txt wheels*/ ./wheels/
-RUN mv wheels/pyproject.toml wheels/constraints.txt . \
- && python3 -c "import tomllib; p = tomllib.load(open('pyproject.toml', 'rb'))['project']; \
-extras = [one for name in ('cluster', 'dashboard', 'relay', 'websocket') for one in p['optional-dependencies'][name]]; \
-print(*p['dependencies'], *extras, sep='\n', file=open('base.txt', 'w')); \
-train = [one for name in ('train', 'hf', 'bitsandbytes') for one in p['optional-dependencies'][name]]; \
-print(*(one for one in train if not one.startswith('isles')), sep='\n', file=open('train.txt', 'w'))" \
- && $INSTALL -r base.txt
+COPY constraints.txt wheels*/ ./wheels/
+RUN mv wheels/constraints.txt .
 
-FROM build AS build-broker
+FROM build AS package
 COPY . .
 RUN $INSTALL --no-deps .
 
-FROM build AS build-train
+FROM build AS build-broker
+COPY --from=requirements /build/base.txt .
+RUN $INSTALL -r base.txt
+
+FROM build-broker AS build-train
+COPY --from=requirements /build/train.txt .
 ARG TORCH_SOURCE=
 RUN case "$TORCH_SOURCE" in \
       "") set -- ;; \
@@ -38,18 +46,17 @@ RUN case "$TORCH_SOURCE" in \
       *) set -- --find-links "$TORCH_SOURCE" ;; \
     esac \
  && $INSTALL "$@" -r train.txt
-COPY . .
-RUN $INSTALL --no-deps .
 
 FROM python AS process
 RUN useradd --system --uid 10001 --create-home --shell /usr/sbin/nologin isles \
- && mkdir /data /cache && chown isles:isles /data /cache
+ && mkdir /data /cache /checkpoints && chown isles:isles /data /cache /checkpoints
 USER isles
 WORKDIR /data
 ENTRYPOINT ["isles"]
 
 FROM process AS broker
 COPY --from=build-broker /srv/isles /srv/isles
+COPY --from=package /srv/isles /srv/isles
 # Port 7700 takes control messages, 7701 chunks, 7702 events.
 EXPOSE 7700 7701 7702
 HEALTHCHECK --interval=10s --timeout=30s --start-period=60s --retries=3 \
@@ -63,6 +70,7 @@ RUN apt-get update && apt-get install --yes --no-install-recommends gcc libc6-de
 USER isles
 ENV HF_HOME=/cache
 COPY --from=build-train /srv/isles /srv/isles
+COPY --from=package /srv/isles /srv/isles
 # A process that ended has ended its container, so what is left to notice is one that is stopped or a zombie.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=30s --retries=3 \
   CMD ["grep", "-q", "^State:.[RSD]", "/proc/1/status"]

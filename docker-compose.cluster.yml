@@ -3,7 +3,8 @@
 #   docker compose -f docker-compose.yml -f docker-compose.cluster.yml up --build
 #
 # The brokers' ports are published on BIND, by default loopback; do not add docker-compose.public.yml. Only the brokers
-# share a network with the two engines. On a machine with other users, set STORE_PASSWORD before the first start.
+# and `prepare` share a network with the two engines. On a machine with other users, set STORE_PASSWORD before the
+# first start.
 name: isles-cluster # its own volumes: checkpoints belong to one store
 
 x-brokers: &brokers tcp://broker:7700,tcp://broker-2:7700
@@ -12,20 +13,23 @@ x-credentials: &credentials
   AWS_ACCESS_KEY_ID: isles
   AWS_SECRET_ACCESS_KEY: *password
 
+x-store: &store
+  <<: *credentials
+  PGPASSWORD: *password
+  ISLES_BROKER__INDEX: postgresql://isles@postgres:5432/isles
+x-engines: &engines
+  postgres: {condition: service_healthy}
+  s3: {condition: service_healthy}
+
 x-broker: &broker
   environment:
-    <<: *credentials
-    PGPASSWORD: *password
-    ISLES_BROKER__INDEX: postgresql://isles@postgres:5432/isles
+    <<: *store
     ISLES_BROKER__BLOBS: s3://isles/run?endpoint=http://s3:8333
     ISLES_BROKER__STORE: /cache # disposable
     ISLES_BROKER__HEALTH_PORT: "7703"
     ISLES_WORKER__BROKER: ${BIND:-127.0.0.1}:7700,${BIND:-127.0.0.1}:7710 # the addresses in invites
   networks: [isles, store]
-  mem_limit: 2g
-  depends_on:
-    postgres: {condition: service_healthy}
-    s3: {condition: service_healthy}
+  depends_on: *engines
   healthcheck: # a standby is healthy too
     test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:7703/healthz')"]
 
@@ -62,6 +66,11 @@ services:
       interval: 10s
       start_period: 120s
 
+  prepare:
+    environment: *store
+    networks: [isles, store]
+    depends_on: *engines
+
   broker:
     <<: *broker
     ports: ["${BIND:-127.0.0.1}:7700-7702:7700-7702"]
@@ -79,10 +88,14 @@ services:
   relay-us: &relay
     environment: {ISLES_BROKER__UPSTREAM: *brokers}
   relay-eu: *relay
+  relay-asia: *relay
+  relay-au: *relay
 
   worker-us: &worker
     environment: {ISLES_WORKER__BROKER: *brokers}
   worker-eu: *worker
+  worker-asia: *worker
+  worker-au: *worker
 
   evaluator:
     environment: {ISLES_EVALUATOR__BROKER: *brokers}

@@ -11,11 +11,15 @@ x-gpus: &gpus
 
 x-gpu-worker: &gpu-worker
   deploy: *gpus
-  environment:
+  environment: &device
     ISLES_WORKER__DEVICE: cuda # fail instead of falling back to the CPU
 
 services:
+  keys:
+    environment: *device # so that --device in FLAGS replaces it
   worker-us: *gpu-worker
   worker-eu: *gpu-worker
+  worker-asia: *gpu-worker
+  worker-au: *gpu-worker
   evaluator:
     deploy: *gpus

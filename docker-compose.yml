@@ -1,23 +1,33 @@
-# One broker, one outer, two regions of workers behind their relays, an evaluator and the dashboard:
+# One broker, one outer, up to four regions of workers behind their relays, an evaluator and the dashboard:
 #
 #   docker compose up --build                                     the demo
 #   MODEL=distilbert/distilgpt2 DATA=./my-data docker compose up  fine-tune a model; see docs/guides/compose.md
-#   US=2 EU=1 docker compose up                                   workers per region
+#   FLAGS="--seed 3 --save-best" docker compose up                any training flag of `isles up`
+#   US=2 EU=1 ASIA=1 docker compose up                            workers per region; ASIA and AU have none by default
 #   docker compose up --scale worker-us=3 --scale worker-eu=2     at the start or while it runs
 #   docker compose logs dashboard                                 the dashboard's address, with its token
 #   docker compose down [--volumes]                               with --volumes the run is gone for good
 #
-# The service `keys` creates all keys on the first start: each process sees its own key and no other.
-# No variable must be set. TORCH_SOURCE and PYTHON_IMAGE are the Dockerfile's build arguments. Every setting of a
-# process can be added under its `environment` as ISLES_<SECTION>__<KEY>; `isles COMMAND --help` explains them.
+# Two services run once at each start. `keys` checks FLAGS, and gives each service its own key and its share of FLAGS.
+# `prepare` applies changed settings to a stored run. No variable must be set. TORCH_SOURCE and PYTHON_IMAGE are the
+# Dockerfile's build arguments.
 name: isles
 
 x-build-args: &build-args
   PYTHON_IMAGE: ${PYTHON_IMAGE:-python:3.12-slim}
   TORCH_SOURCE: ${TORCH_SOURCE:-}
 
+x-entrypoint: &entrypoint [python, -P, -m, isles.ops.cli.container, isles]
+
+# Compose replaces a container whose labels change. Unlike a variable, a label cannot be read from inside.
+x-labels: &labels
+  isles.flags: ${FLAGS:-}
+  isles.run: ${TOKENS:-},${EPOCHS:-},${LEARNING_RATE:-},${INTERVAL_STEPS:-},${BANDWIDTH_MBIT:-}
+
 x-process: &process
   image: isles-train # built once, by the service outer
+  entrypoint: *entrypoint
+  labels: *labels
   networks: [isles]
   stop_grace_period: 60s # time to hand in what a worker has and to commit it
   cap_drop: [ALL]
@@ -35,7 +45,7 @@ x-relay: &relay
   <<: *process
   image: isles-broker
   command: [broker, --store, /data, --bind, "tcp://0.0.0.0"]
-  mem_limit: 512m
+  mem_limit: 2g # enough for full transfer windows
   restart: unless-stopped
   healthcheck: # the process alone: without its link a relay goes on serving its region
     test: [CMD, grep, -q, "^State:.[RSD]", /proc/1/status]
@@ -44,7 +54,7 @@ x-relay: &relay
 # An empty variable leaves its setting at the default. Local paths are relative to INPUT_DIR.
 x-task-environment: &task-environment
   HF_TOKEN: ${HF_TOKEN:-}
-  REPLICAS: ${US:-1} ${EU:-1}
+  REPLICAS: ${US:-1} ${EU:-1} ${ASIA:-0} ${AU:-0}
   ISLES_RUN__TASK: ${TASK:-}
   ISLES_TASK__MODEL: ${MODEL:-}
   ISLES_TASK__REVISION: ${REVISION:-}
@@ -89,9 +99,12 @@ x-input: &input
   target: /input
   read_only: true
 
+# These two hide a .env in INPUT_DIR, to which `keys` points the link /masks/env.
+x-masks: &masks masks:/masks
+x-mask: &mask /dev/null:/masks/env:ro
+
 x-compute: &compute
   <<: *process
-  entrypoint: [python, -P, -m, isles.ops.cli.container, isles]
   shm_size: 2g # data loader processes pass batches through shared memory
 
 x-worker: &worker
@@ -103,28 +116,48 @@ x-worker: &worker
 services:
   keys:
     image: isles-broker
+    entrypoint: *entrypoint
     command:
       - keys
       - deliver
       - --keys=/keys/broker
       - --owner=10001 # the user of the images
-      - operator=operator@relay-us@relay-eu:/keys/outer # for those who look: here, and in the broker's folder
+      - operator=operator@relay-us@relay-eu@relay-asia@relay-au:/keys/outer # also in the broker's folder
       - outer=outer:/keys/outer
       - relay-us=relay:/keys/relay-us
       - relay-eu=relay:/keys/relay-eu
+      - relay-asia=relay:/keys/relay-asia
+      - relay-au=relay:/keys/relay-au
       - worker-us=worker@relay-us:/keys/worker-us
       - worker-eu=worker@relay-eu:/keys/worker-eu
+      - worker-asia=worker@relay-asia:/keys/worker-asia
+      - worker-au=worker@relay-au:/keys/worker-au
       - evaluator=operator:/keys/evaluator
       - dashboard=operator:/keys/dashboard
+    environment:
+      <<: *worker-environment
+      HF_TOKEN: ""
+      FLAGS: ${FLAGS:-}
+      REGIONS: us=${US:-1} eu=${EU:-1} asia=${ASIA:-0} au=${AU:-0}
+      ISLES_EVALUATOR__DEVICE: ${EVAL_DEVICE:-}
+      ISLES_EVALUATOR__SAVE_EVERY: ${SAVE_EVERY:-}
     volumes:
       - keys-broker:/keys/broker
       - keys-outer:/keys/outer
       - keys-relay-us:/keys/relay-us
       - keys-relay-eu:/keys/relay-eu
+      - keys-relay-asia:/keys/relay-asia
+      - keys-relay-au:/keys/relay-au
       - keys-worker-us:/keys/worker-us
       - keys-worker-eu:/keys/worker-eu
+      - keys-worker-asia:/keys/worker-asia
+      - keys-worker-au:/keys/worker-au
       - keys-evaluator:/keys/evaluator
       - keys-dashboard:/keys/dashboard
+      - keys-prepare:/keys/prepare
+      - .:/project:ro # to name the variables in .env that have no effect
+      - *input
+      - *masks
     user: root # volumes begin as root's; this gives them away
     network_mode: none
     mem_limit: 256m
@@ -134,8 +167,21 @@ services:
     logging: *logging
     restart: "no"
 
+  prepare:
+    <<: *process
+    command: [prepare]
+    environment: *worker-environment # a budget in epochs needs the data
+    volumes: ["store:/data", "checkpoints:/checkpoints", "keys-prepare:/keys:ro", "cache:/cache", *input, *masks, *mask]
+    depends_on:
+      keys:
+        condition: service_completed_successfully
+    mem_limit: ${WORKER_MEMORY:-0}
+    restart: "no"
+
   broker:
     image: isles-broker
+    entrypoint: *entrypoint
+    labels: *labels
     build:
       context: .
       target: broker
@@ -150,9 +196,9 @@ services:
     volumes: ["store:/data", "keys-broker:/keys"]
     networks: [isles]
     depends_on:
-      keys:
+      prepare:
         condition: service_completed_successfully
-    mem_limit: 512m
+    mem_limit: 2g # enough for full transfer windows
     restart: unless-stopped
     stop_grace_period: 30s
     cap_drop: [ALL]
@@ -200,6 +246,26 @@ services:
       ISLES_BROKER__REGION: eu
     volumes: ["relay-eu:/data", "keys-relay-eu:/keys:ro"]
 
+  relay-asia:
+    <<: *relay
+    deploy:
+      replicas: 0${ASIA:+1} # one, if the variable is set
+    environment:
+      ISLES_BROKER__UPSTREAM: tcp://broker:7700
+      ISLES_BROKER__UPSTREAM_KEY: /keys/relay-asia.key
+      ISLES_BROKER__REGION: asia
+    volumes: ["relay-asia:/data", "keys-relay-asia:/keys:ro"]
+
+  relay-au:
+    <<: *relay
+    deploy:
+      replicas: 0${AU:+1} # one, if the variable is set
+    environment:
+      ISLES_BROKER__UPSTREAM: tcp://broker:7700
+      ISLES_BROKER__UPSTREAM_KEY: /keys/relay-au.key
+      ISLES_BROKER__REGION: au
+    volumes: ["relay-au:/data", "keys-relay-au:/keys:ro"]
+
   worker-us:
     <<: *worker
     depends_on: [relay-us] # which waits for all the others
@@ -212,7 +278,7 @@ services:
       ISLES_WORKER__CHECKPOINT_DIR: /data
       ISLES_WORKER__KEY: /keys/worker-us.key
       ISLES_WORKER__REGION: us
-    volumes: ["checkpoints:/data", "keys-worker-us:/keys:ro", "cache:/cache", *input]
+    volumes: ["checkpoints:/data", "keys-worker-us:/keys:ro", "cache:/cache", *input, *masks, *mask]
 
   worker-eu:
     <<: *worker
@@ -226,7 +292,35 @@ services:
       ISLES_WORKER__CHECKPOINT_DIR: /data
       ISLES_WORKER__KEY: /keys/worker-eu.key
       ISLES_WORKER__REGION: eu
-    volumes: ["checkpoints:/data", "keys-worker-eu:/keys:ro", "cache:/cache", *input]
+    volumes: ["checkpoints:/data", "keys-worker-eu:/keys:ro", "cache:/cache", *input, *masks, *mask]
+
+  worker-asia:
+    <<: *worker
+    depends_on: [relay-asia] # which waits for all the others
+    deploy:
+      replicas: ${ASIA:-0}
+    environment:
+      <<: *worker-environment
+      ISLES_WORKER__RELAY: tcp://relay-asia:7700
+      ISLES_WORKER__BROKER: tcp://broker:7700 # while the relay is silent
+      ISLES_WORKER__CHECKPOINT_DIR: /data
+      ISLES_WORKER__KEY: /keys/worker-asia.key
+      ISLES_WORKER__REGION: asia
+    volumes: ["checkpoints:/data", "keys-worker-asia:/keys:ro", "cache:/cache", *input, *masks, *mask]
+
+  worker-au:
+    <<: *worker
+    depends_on: [relay-au] # which waits for all the others
+    deploy:
+      replicas: ${AU:-0}
+    environment:
+      <<: *worker-environment
+      ISLES_WORKER__RELAY: tcp://relay-au:7700
+      ISLES_WORKER__BROKER: tcp://broker:7700 # while the relay is silent
+      ISLES_WORKER__CHECKPOINT_DIR: /data
+      ISLES_WORKER__KEY: /keys/worker-au.key
+      ISLES_WORKER__REGION: au
+    volumes: ["checkpoints:/data", "keys-worker-au:/keys:ro", "cache:/cache", *input, *masks, *mask]
 
   evaluator:
     <<: *compute
@@ -239,7 +333,7 @@ services:
       ISLES_EVALUATOR__SAVE_EVERY: ${SAVE_EVERY:-}
       ISLES_EVALUATOR__SAVE_DIR: /data/models
       ISLES_OPERATOR__KEY: /keys/evaluator.key # for `docker compose run evaluator export`
-    volumes: ["results:/data", "keys-evaluator:/keys:ro", "cache:/cache", *input]
+    volumes: ["results:/data", "keys-evaluator:/keys:ro", "cache:/cache", *input, *masks, *mask]
     mem_limit: ${WORKER_MEMORY:-0}
     restart: on-failure
 
@@ -268,11 +362,19 @@ volumes:
   results:
   relay-us:
   relay-eu:
+  relay-asia:
+  relay-au:
   keys-broker:
   keys-outer:
   keys-relay-us:
   keys-relay-eu:
+  keys-relay-asia:
+  keys-relay-au:
   keys-worker-us:
   keys-worker-eu:
+  keys-worker-asia:
+  keys-worker-au:
   keys-evaluator:
   keys-dashboard:
+  keys-prepare:
+  masks:

@@ -48,7 +48,7 @@ def change_stopped(store: Place, requested: Config) -> ChangeResult:
         raise StoreLockedError(f"{str(error).rstrip('.')}. {remedy}") from error
     if record is None:
         raise UsageError(f"No run found in {store}. Pass the broker's store folder or index URL as --store.")
-    new = _changed_record(record, requested)
+    new = changed_record(record, requested)
     if changes := differences(record, new):
         write_record(store, new)
     return ChangeResult(new, changes)
@@ -58,7 +58,7 @@ def change_running(endpoint: BrokerEndpoint, requested: Config, timeout_seconds:
     """Change the budget and learning rate through a running broker. Raises UsageError for any other change."""
     with closing(endpoint.connect("change")) as connection:
         broker = RunningBroker(connection, endpoint.address, timeout_seconds)
-        new = _changed_record(broker.record, requested)
+        new = changed_record(broker.record, requested)
         changes = differences(broker.record, new)
         if others := {key: pair for key, pair in changes.items() if key not in (*BUDGETS, LEARNING_RATE)}:
             raise UsageError(
@@ -81,7 +81,8 @@ def check_changeable(assignments: Sequence[str]) -> None:
             )
 
 
-def _changed_record(record: RunRecord, requested: Config) -> RunRecord:
+def changed_record(record: RunRecord, requested: Config) -> RunRecord:
+    """Return the record with the requested budget, rate and sync settings. Raises ConfigError if not allowed."""
     check_budget(record, requested)
     models: dict[str, type[BaseModel]] = {"run": RunSettings, "sync": SyncSettings}
     own = [one for key, one in requested.stated.items() if _is_changeable(key)]

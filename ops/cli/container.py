@@ -1,7 +1,8 @@
-"""Entry point of the worker and evaluator containers: `python -m isles.ops.cli.container isles COMMAND ...`.
+"""Entry point of the Compose services: `python -m isles.ops.cli.container isles COMMAND ...`.
 
-It does what a compose file cannot express: number the replicas, divide the cores between them, and prevent restarts
-that cannot succeed. The command runs in this process, so it stays PID 1 and receives signals directly.
+It does what a compose file cannot express: hand FLAGS to the services, number the replicas, divide the cores between
+them, and prevent restarts that cannot succeed. The command runs in this process, so it stays PID 1 and receives signals
+directly.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import itertools
 import os
 import signal
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -19,19 +20,38 @@ from typing import Final
 import click
 
 from isles.ops.cli import container_log
+from isles.ops.cli.compose_share import Share
 from isles.ops.cli.main import EXIT_USAGE, run
 from isles.ops.processes.child_process import threads_per_process
+from isles.proto.config.credentials import redact
 from isles.proto.config.loader import variable_name
+from isles.proto.errors import IslesError
+from isles.proto.observability.logs import Logger, make_logger
 from isles.proto.runtime.file_locks import try_lock, wait_for_lock
 from isles.workers.settings import RANK_VARIABLE
 from isles.workers.tasks.sharing import INPUT_PATHS
 
-INPUT_DIR: Final = Path("/input")
+ROOT: Final = Path(os.environ.get("CONTAINER_ROOT", "/"))
+"""The folder with the mount points. Tests set it to run the services as local processes."""
+KEYS_DIR: Final = ROOT / "keys"
+"""A service's private volume. The service `keys` has all of them below it, each under its service's name."""
+PROJECT_DIR: Final = ROOT / "project"
+"""In the service `keys`: the host folder with the compose files and `.env`."""
+ENV_MASK: Final = ROOT / "masks/env"
+"""The link on which the compose file mounts /dev/null."""
+STORE_DIR: Final = ROOT / "data"
+LAST_SETTINGS: Final = ROOT / "checkpoints/_settings.json"
+"""In the service `prepare`. The store's own volume may hold no other file."""
+INPUT_DIR: Final = ROOT / "input"
 """Mount point of the host folder with local models, data and tasks."""
-SLOTS_DIR: Final = Path("/data/_slots")
+SLOTS_DIR: Final = ROOT / "data/_slots"
 """In the checkpoint volume, which all workers share. No learner ID starts with an underscore."""
 PERMANENT_FAILURES: Final = frozenset({2, 3, 10})
 """Exit codes for bad input, refusal by the broker and lack of memory. Docker restarts after any other error."""
+
+SERVICES: Final = frozenset({"broker", "dashboard", "evaluate", "outer", "worker"})
+"""Commands that succeed if they are stopped. Any other has then not done its work."""
+EXIT_TERMINATED: Final = 128 + signal.SIGTERM
 
 
 class Slots:
@@ -68,6 +88,16 @@ def main(arguments: Sequence[str]) -> int:
     with suppress(OSError):  # the demo and Hub names need no readable input folder
         os.chdir(INPUT_DIR)
     command = arguments[0] if arguments else ""
+    if command == "keys" and "REGIONS" in os.environ:
+        return _logging_errors("keys", _deliver_flags) or run(arguments)
+    if command == "prepare":
+        return _logging_errors("prepare", _prepare)
+    share = Share.read(KEYS_DIR)
+    if kept := share.apply(os.environ):
+        text = "This service's own variables take precedence over FLAGS."
+        make_logger("container", command).warning("settings.ignored", keys=kept, text=text)
+    if command == "follow":
+        arguments = [command, *share.words, *arguments[1:]]
     if command not in ("worker", "evaluate"):
         return run(arguments)
     if (path := _unmounted_input()) is not None:
@@ -91,6 +121,41 @@ def main(arguments: Sequence[str]) -> int:
         err=True,
     )
     return 0
+
+
+def _logging_errors(service: str, work: Callable[[Logger], None]) -> int:
+    """Do the work of a service that runs once, and return its exit code."""
+    logger = make_logger(service, service)
+    try:
+        work(logger)
+    except (IslesError, click.ClickException) as error:
+        text = f"FLAGS: {error.format_message()}" if isinstance(error, click.ClickException) else str(error)
+        logger.error("process.failed", error=type(error).__name__, text=redact(text))
+        return error.exit_code
+    return 0
+
+
+def _deliver_flags(logger: Logger) -> None:
+    """Check `.env` and FLAGS before any other service starts, and write each service's share."""
+    from isles.ops.cli.compose_env import hide_env_file, unused_variables
+    from isles.ops.cli.compose_flags import parse_flags
+
+    hide_env_file(INPUT_DIR, ENV_MASK)
+    for name, remedy in unused_variables(PROJECT_DIR).items():
+        logger.warning("settings.ignored", keys=[name], text=f"{name} in .env has no effect. {remedy}.")
+    counts = (entry.partition("=") for entry in os.environ["REGIONS"].split())
+    flags = parse_flags(os.environ.get("FLAGS", ""), {region: int(count) for region, _, count in counts})
+    shares = {folder: flags.share_of(folder.name) for folder in KEYS_DIR.iterdir()}
+    for folder, share in shares.items():
+        share.write(folder)
+
+
+def _prepare(logger: Logger) -> None:
+    from isles.brokers.store.places import parse_place
+    from isles.ops.cli.compose_prepare import prepare_run
+
+    store = parse_place(os.environ.get(variable_name("broker.index")) or str(STORE_DIR))
+    prepare_run(Share.read(KEYS_DIR), store, LAST_SETTINGS, logger)
 
 
 def _run_worker(arguments: Sequence[str]) -> int:
@@ -126,6 +191,6 @@ def _set_default(variable: str, value: int) -> None:
 
 if __name__ == "__main__":
     # PID 1 ignores a signal without a handler, and the command installs its own only later.
-    signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
+    signal.signal(signal.SIGTERM, lambda *_: os._exit(0 if SERVICES.intersection(sys.argv[2:3]) else EXIT_TERMINATED))
     container_log.start(sys.argv[2:], is_entry_point=True)
     sys.exit(main(sys.argv[2:]))  # `isles` stays on the command line, where `ps` and `isles chaos` look for it

@@ -50,6 +50,7 @@ default folder is named after the model.
 """
 VERSIONS_KEPT_MAX: Final = 100_000
 """Upper limit of `broker.versions_kept`, more than a single-machine run produces."""
+KEEPS_HISTORY: Final = Override("broker.versions_kept", str(VERSIONS_KEPT_MAX), "the flag --keep-history")
 CHAOS_DEFAULTS: Final = (
     Override("log.level", "debug", "the flag --chaos"),
     Override("worker.log_every_seconds", "1", "the flag --chaos"),
@@ -148,7 +149,7 @@ def _up(
     **chaos_options: Any,
 ) -> int:
     if keeps_history:
-        stated = [*stated, Override("broker.versions_kept", str(VERSIONS_KEPT_MAX), "the flag --keep-history")]
+        stated = [*stated, KEEPS_HISTORY]
     requested = _load_requested([*stated, HAS_KEYS], config_file, assignments, chaos, script)
     check_local(requested)
     if has_dashboard:

@@ -17,6 +17,8 @@ from isles.outer.settings import OuterSettings
 from isles.proto.config.loader import resolve
 from isles.workers.settings import EvaluatorSettings, WorkerSettings
 
+REGIONS = ("us", "eu", "asia", "au")
+
 
 @pytest.fixture
 def dockerfile(root: Path) -> str:
@@ -54,7 +56,7 @@ def test_no_process_runs_as_root_or_behind_a_shell(dockerfile: str) -> None:
 
 
 def test_every_compose_variable_has_a_default(compose: str) -> None:
-    assert all(":-" in name for name in re.findall(r"\$\{([^}]*)\}", compose))
+    assert all(re.search(":[-+]", name) for name in re.findall(r"\$\{([^}]*)\}", compose))
     assert re.search(r"\$[A-Za-z]", compose) is None
 
 
@@ -75,12 +77,17 @@ def test_stop_grace_period_exceeds_shutdown_timeouts(compose: str) -> None:
 
 
 def test_every_service_states_its_memory_limit_and_restart_policy(compose: str) -> None:
-    assert compose.count("mem_limit:") == compose.count("restart:") == 7  # the two regions share theirs
+    assert compose.count("mem_limit:") == compose.count("restart:") == 8  # the regions share theirs
 
 
 def test_each_service_mounts_only_its_own_key_read_only(compose: str) -> None:
     services = re.split(r"^  (?=[a-z-]+:\n)", compose[compose.index("\nservices:") :], flags=re.MULTILINE)
-    for name in ("outer", "relay-us", "relay-eu", "worker-us", "worker-eu", "evaluator", "dashboard"):
+    for name in (
+        "outer",
+        "evaluator",
+        "dashboard",
+        *(f"{kind}-{one}" for kind in ("relay", "worker") for one in REGIONS),
+    ):
         service = next(text for text in services if text.startswith(f"{name}:"))
         assert re.findall(r'"(keys-[^"]*)"', service) == [f"keys-{name}:/keys:ro"]
         assert f"/keys/{name}.key" in service
@@ -89,7 +96,7 @@ def test_each_service_mounts_only_its_own_key_read_only(compose: str) -> None:
 
 def test_workers_use_their_regional_relay_with_the_broker_as_fallback(compose: str) -> None:
     services = re.split(r"^  (?=[a-z-]+:\n)", compose[compose.index("\nservices:") :], flags=re.MULTILINE)
-    for region in ("us", "eu"):
+    for region in REGIONS:
         worker = next(text for text in services if text.startswith(f"worker-{region}:"))
         relay = next(text for text in services if text.startswith(f"relay-{region}:"))
         assert f"ISLES_WORKER__RELAY: tcp://relay-{region}:7700\n" in worker

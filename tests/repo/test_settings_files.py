@@ -37,17 +37,10 @@ def test_every_settings_file_is_valid(text_files: list[Path]) -> None:
 
 def test_every_variable_of_the_compose_file_is_a_valid_setting(root: Path) -> None:
     services = compose_variables(root)
-    assert services.pop("keys") == {}
-    assert set(services) == {
-        "broker",
-        "outer",
-        "relay-us",
-        "relay-eu",
-        "worker-us",
-        "worker-eu",
-        "evaluator",
-        "dashboard",
-    }
+    assert not any(services.pop("keys").values())
+    assert services.pop("prepare") == {}
+    regional = {f"{kind}-{region}" for kind in ("relay", "worker") for region in ("us", "eu", "asia", "au")}
+    assert set(services) == {"broker", "outer", "evaluator", "dashboard", *regional}
     for name, variables in services.items():
         assert variables, name
         assert resolve(section_models(), environment=variables).stated, name

@@ -36,6 +36,6 @@ def test_cluster_clients_know_both_brokers_and_cannot_reach_storage(merged):
     assert services["broker"]["environment"] == services["broker-2"]["environment"]
     assert services["outer"]["deploy"]["replicas"] == 2
     assert {port["host_ip"] for one in services.values() for port in one.get("ports", ())} == {"127.0.0.1"}
-    for name in services.keys() - {"broker", "broker-2", "keys", "postgres", "s3"}:
+    for name in services.keys() - {"broker", "broker-2", "keys", "postgres", "prepare", "s3"}:
         assert "tcp://broker:7700,tcp://broker-2:7700" in json.dumps(services[name]), name
         assert list(services[name]["networks"]) == ["isles"]

@@ -1,0 +1,71 @@
+"""Name the variables of Compose's `.env` that have no effect, and hide that file from the containers."""
+
+from __future__ import annotations
+
+import re
+from difflib import get_close_matches
+from pathlib import Path
+from typing import Final
+
+from isles.ops.cli.compose_flags import options
+from isles.proto.config.loader import VARIABLE_PREFIX
+
+ENV_FILE: Final = ".env"
+TYPO_SIMILARITY: Final = 0.8
+"""Similarity from which a name counts as a misspelt variable: MODLE and EPOCH do, but MODE does too."""
+
+_COMMENT: Final = re.compile(r"^\s*#.*", re.MULTILINE)
+_ASSIGNMENT: Final = re.compile(
+    r"""^[ \t]*(?:export[ \t]+)?([\w.-]+)[ \t]*[=:][ \t]*("(?:\\.|[^"\\])*"|'[^']*'|[^\n]*)""", re.MULTILINE | re.DOTALL
+)
+_REFERENCE: Final = re.compile(r"\$\{?(\w+)")
+_PASSED_ON: Final = re.compile(r"^[ \t]*(?:- +)?([A-Z_]+):?[ \t]*$", re.MULTILINE)
+"""An entry of `environment` without a value, which Compose takes from `.env`."""
+
+
+def unused_variables(project: Path) -> dict[str, str]:
+    """Return the variables in `.env` that look like settings but that no compose file reads, each with a remedy."""
+    text = _read(project / ENV_FILE)
+    files = "\n".join(_read(path) for path in project.glob("*.y*ml"))
+    offered = set(_REFERENCE.findall(files))
+    used = offered.union(_REFERENCE.findall(text), _PASSED_ON.findall(files))
+    spellings = [(flag, option.opts[0]) for option in options() for flag in option.opts if flag.startswith("--")]
+    flags = {_variable(name): first for flag, first in spellings for name in (flag, flag.rpartition(".")[2])}
+    remedies = {}
+    for name in (name for name, _ in _ASSIGNMENT.findall(text) if name not in used):
+        plain = _variable(name)
+        short = plain.removeprefix(VARIABLE_PREFIX).rpartition("__")[2]
+        if short in offered:
+            remedies[name] = f"Name it {short}"
+        elif short in flags:
+            remedies[name] = f"Give {flags[short]} in FLAGS"
+        elif plain.startswith(VARIABLE_PREFIX):
+            remedies[name] = "Give --set SECTION.KEY=VALUE in FLAGS"
+        elif close := get_close_matches(plain, [*offered, *flags], n=1, cutoff=TYPO_SIMILARITY):
+            remedies[name] = f"Name it {close[0]}" if close[0] in offered else f"Give {flags[close[0]]} in FLAGS"
+    return remedies
+
+
+def hide_env_file(input_dir: Path, link: Path) -> None:
+    """Point `link` at the `.env` in the input folder, or remove it if there is no such file.
+
+    The compose file mounts /dev/null on the link, and so on its target. It cannot name the target itself, because a
+    container fails to start if a mount point is missing in a read-only folder.
+    """
+    target = input_dir / ENV_FILE
+    if target.is_file() != link.is_symlink():
+        link.unlink(missing_ok=True)
+        if target.is_file():
+            link.symlink_to(target)
+
+
+def _variable(name: str) -> str:
+    return re.sub(r"[.-]", "_", name.lstrip("-")).upper()
+
+
+def _read(path: Path) -> str:
+    """Return a file's text without comment lines, or nothing if it cannot be read."""
+    try:
+        return _COMMENT.sub("", path.read_text(encoding="utf-8-sig", errors="replace"))
+    except OSError:
+        return ""

@@ -1,0 +1,260 @@
+"""Parse the variable FLAGS with the options of `isles up`, and divide it among the Compose services."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cache
+from typing import Any, Final
+
+import click
+
+from isles.ops.cli import up
+from isles.ops.cli.compose_share import Setting, Share
+from isles.ops.cli.main import COMMANDS, isles
+from isles.ops.cli.options import SettingOption, flag_overrides, load_config
+from isles.ops.cli.services import PROCESSES
+from isles.ops.cli.spellings import ALIAS, add_spellings
+from isles.ops.launcher.founders import awaited_sites, defining_data, has_private_data, waiting_flags
+from isles.ops.launcher.run_config import (
+    PER_WORKER_TASK_SETTINGS,
+    WORKER_KEY,
+    all_times,
+    check_worker_overrides,
+    parse_worker_overrides,
+    with_shared_batch_size,
+)
+from isles.ops.settings import HOST_SETTINGS, UpSettings, section_models
+from isles.proto.automatic import AUTO
+from isles.proto.config.loader import Config, Override, property_schema, toml_value, variable_name
+from isles.proto.config.timeouts import check_times
+from isles.proto.errors import ConfigError
+from isles.proto.sites import parse_site_weights
+from isles.workers.training.step_count import counts_in_epochs
+
+SECTIONS: Final[Mapping[str, Sequence[str]]] = {
+    **{one.role: (one.section, *(section for section, _ in one.others)) for one in PROCESSES.values()},
+    "relay": ("broker",),
+    "prepare": ("run", "sync", "task"),
+    "follower": ("run", "task"),
+}
+"""A service's name, up to the first dash -> its sections besides `log`."""
+HOME_BROKER_ONLY: Final = ("broker.health_port", "broker.websocket")
+"""Starts of the keys that a relay does not get."""
+OWN_OPTIONS: Final = ("config_file", "assignments", "keeps_history")
+"""The options of `isles up` that set settings without being one."""
+
+COMPOSE_WAYS: Final[Mapping[tuple[str, ...], str]] = {
+    ("up.workers",): "Set US, EU, ASIA or AU to a number of workers",
+    ("up.outers",): "Use `docker compose up --scale outer=N`",
+    ("up.has_evaluator",): "The evaluator runs unless you use `docker compose up --scale evaluator=0`",
+    ("up.relays",): "Every region has a relay",
+    ("up.ranks", "up.parallel", "worker.parallel"): "Each worker has one GPU; see docker-compose.gpu.yml",
+    ("up.drain_seconds",): "Set stop_grace_period in docker-compose.override.yml",
+    ("up.stall_seconds", "limit_seconds"): "End the run with `docker compose stop`",
+    ("up.run_dir", ALIAS): "Volumes hold the run; `docker compose --project-name NAME` starts another",
+    ("up.hosts", *(f"up.{name}" for name in HOST_SETTINGS), "broker.bind", "broker.port"): (
+        "For other machines, set BIND, add docker-compose.public.yml and use `isles invite`"
+    ),
+    ("broker.index", "broker.blobs"): "Add docker-compose.cluster.yml",
+    ("log.file",): "Use `docker compose logs`",
+    ("is_detached",): "Use `docker compose up --detach`",
+    ("is_json",): "Use `docker compose exec broker isles status --json`",
+    ("has_dashboard",): "The service dashboard always runs, at DASHBOARD_ADDRESS",
+    ("chaos",): "Use `isles chaos --compose PROJECT` on the host",
+    ("script",): "Give a worker service your own image and command, or use --task MODULE:FUNCTION",
+}
+"""Settings and options that only concern the processes of `isles up` -> what to do under Compose."""
+WIRING: Final = frozenset(
+    {"broker", "checkpoint_dir", "id", "invite", "key", "keys", "region", "relay", "save_dir", "store", "upstream"}
+)
+"""Names of the settings by which the compose file identifies and connects its services."""
+
+
+@dataclass(frozen=True)
+class Flags:
+    """FLAGS, checked together with the other variables."""
+
+    config: Config
+    """Has one worker, REGION-0, for each region that has any."""
+    regions: Sequence[str]
+    regional: Mapping[str, str]
+    """Settings of single regions, such as `eu-0.data`."""
+    follower_words: Sequence[str]
+
+    def share_of(self, service: str) -> Share:
+        """Return what one service gets, which is only what its process reads."""
+        kind, _, region = service.partition("-")
+        sections = (*SECTIONS.get(kind, ()), "log")
+        given = {key: one for key, one in self._shared().items() if key.partition(".")[0] in sections}
+        share = Share(words=list(self.follower_words) if kind == "follower" else [])
+        if kind == "relay":
+            given = {key: one for key, one in given.items() if not key.startswith(HOME_BROKER_ONLY)}
+        if kind == "worker":
+            given |= self._own(f"{region}-0")
+            share.defining_data = self._defining_data(f"{region}-0")
+        share.settings = [one._replace(replaces=os.environ.get(variable_name(key), "")) for key, one in given.items()]
+        return share
+
+    def _shared(self) -> dict[str, Setting]:
+        """Return the settings from FLAGS, and those that `isles up` derives."""
+        config = self.config
+        found = {key: Setting(key, AUTO, "FLAGS") for key in config.automatic}
+        for key, one in config.stated.items():
+            if one != up.HAS_KEYS and not one.source.startswith("the variable"):  # which the services have already
+                found[key] = Setting(key, _as_text(one, config), one.source)
+        if "worker.device" in found and "evaluator.device" not in config.stated:
+            found["evaluator.device"] = found["worker.device"]._replace(key="evaluator.device")
+        site_of = config.section("up", UpSettings).worker_ids
+        if sites := awaited_sites(config, self.regional, site_of, has_epochs=counts_in_epochs(config)):
+            found["broker.min_sites"] = Setting("broker.min_sites", str(len(sites)), "the number of regions")
+        if (weights := found.get("broker.site_weights")) and (given := parse_site_weights(weights.value)):
+            # A site has the name of its key, which here is that of its service.
+            aliases = {f"worker-{region}": given[region] for region in self.regions if region in given}
+            text = ",".join(f"{site}={weight}" for site, weight in (aliases | given).items())
+            found[weights.key] = weights._replace(value=text)
+        return found
+
+    def _own(self, worker: str) -> dict[str, Setting]:
+        found = {}
+        for assigned, value in self.regional.items():
+            owner, _, name = assigned.rpartition(".")
+            key = f"{'task' if name in PER_WORKER_TASK_SETTINGS else 'worker'}.{name}"
+            if owner == worker:
+                found[key] = Setting(key, value, "--set")
+        if waiting_flags(self.config, self.regional, worker):
+            found["worker.await_run"] = Setting("worker.await_run", "true", "--private-data")
+        return found
+
+    def _defining_data(self, worker: str) -> str | None:
+        """Cover data that an override file gives to a region. The first never waits, since all may have their own."""
+        first = next(iter(self.config.section("up", UpSettings).worker_ids))
+        if worker == first or not has_private_data(self.config):
+            return None
+        return defining_data(self.config, self.regional) or str(self.config.stated_in("task").get("data", ""))
+
+
+def options() -> list[click.Parameter]:
+    """Return the options of FLAGS: those of `isles up`, and the others of `isles follow`."""
+    own = _up_options()
+    taken = {flag for option in own for flag in option.opts}
+    return [*own, *(option for option in _follow_options() if taken.isdisjoint(option.opts))]
+
+
+def parse_flags(text: str, regions: Mapping[str, int]) -> Flags:
+    """Check FLAGS as `isles up` checks its command line, without reading the model or the data.
+
+    Args:
+        text: The value of FLAGS.
+        regions: Region -> its number of workers.
+
+    Raises:
+        ConfigError: For an invalid setting, or a flag that has no meaning under Compose.
+        click.UsageError: For an unknown flag, or one that lacks its value.
+    """
+    try:
+        words = shlex.split(text.replace("\\\n", " "))
+    except ValueError as error:
+        raise ConfigError(f"FLAGS cannot be split into words ({error}). Check its quotes.") from error
+    if "--" in words:
+        raise _refusal("script", "-- COMMAND")
+    command = click.Command("isles up", params=options(), add_help_option=False)
+    context = command.make_context(command.name, list(words))
+    raw, _, given = command.make_parser(context).parse_args(words)
+    values = context.params
+    if values[ALIAS] is not None:
+        raise _refusal(ALIAS, f"the run folder {values[ALIAS]}")
+    others = [one for one in dict.fromkeys(given) if isinstance(one, click.Option) and "__" not in str(one.name)]
+    follower_words = [word for one in others if one.name not in OWN_OPTIONS for word in _for_follower(one, raw)]
+
+    stated = [*flag_overrides(command.params, values), *([up.KEEPS_HISTORY] if values["keeps_history"] else [])]
+    assignments = [one for one in values["assignments"] if not WORKER_KEY.match(one)]
+
+    def load(workers: Iterable[str]) -> Config:
+        derived = [up.HAS_KEYS, Override("up.workers", ",".join(f"{region}=1" for region in workers), "REGIONS")]
+        config = load_config(
+            section_models(), file=values["config_file"], stated=[*derived, *stated], assignments=assignments
+        )
+        _check_settings(one for one in config.stated.values() if one not in derived)
+        return config
+
+    regional = check_worker_overrides(load(regions), _by_region(values["assignments"], regions))
+    config = load([region for region, count in regions.items() if count] or regions)
+    check_times(all_times(config))
+    return Flags(with_shared_batch_size(config, regional), list(regions), regional, follower_words)
+
+
+@cache
+def _up_options() -> list[click.Parameter]:
+    return add_spellings(up.build("up")).params
+
+
+@cache
+def _follow_options() -> list[click.Parameter]:
+    command = isles.get_command(click.Context(isles), "follow") if "follow" in COMMANDS else None
+    return [
+        option
+        for option in (command.params if command else ())
+        if isinstance(option, click.Option)
+        and not isinstance(option, SettingOption)
+        and option.expose_value
+        and not option.required
+        and option.name not in WIRING
+    ]
+
+
+def _for_follower(option: click.Option, raw: Mapping[str, Any]) -> list[str]:
+    """Return an option as words of `isles follow`. Raises ConfigError if that command does not have it."""
+    flag, value = option.opts[0], raw[str(option.name)]
+    if flag != "--on-event" and not any(flag in one.opts for one in _follow_options()):
+        raise _refusal("chaos" if flag.startswith("--chaos") else str(option.name), f"the flag {flag}")
+    if option.is_flag:
+        return [option.secondary_opts[0] if value is False and option.secondary_opts else flag]
+    return [f"{flag}={one}" for one in (value if option.multiple else [value])]
+
+
+def _check_settings(stated: Iterable[Override]) -> None:
+    for one in stated:
+        section, _, name = one.key.partition(".")
+        is_wiring = section not in ("run", "sync", "task") and name in WIRING
+        if is_wiring or section == "up" or any(one.key in names for names in COMPOSE_WAYS):
+            raise _refusal(one.key, one.source)
+        if one.key != one.key.lower():
+            raise ConfigError(f"{one.source}: under Compose, a custom task's settings need lower-case names.")
+
+
+def _refusal(name: str, source: str) -> ConfigError:
+    way = next((way for names, way in COMPOSE_WAYS.items() if name in names), "Use docker-compose.override.yml")
+    return ConfigError(f"{source} is for the processes of `isles up`, and Compose starts its own. {way}.")
+
+
+def _by_region(assignments: Sequence[str], regions: Mapping[str, int]) -> dict[str, str]:
+    """Return `--set worker.eu.KEY=VALUE` as the settings of the worker eu-0, which stands for all replicas."""
+    names = {name: region for region in regions for name in (region, f"worker-{region}")}
+    names |= {f"{region}-0": region for region, count in regions.items() if count <= 1}
+    found = {}
+    for key, value in parse_worker_overrides(assignments).items():
+        worker, _, name = key.rpartition(".")
+        if worker not in names:
+            raise ConfigError(
+                f"--set worker.{key}: under Compose, the workers of a region share their settings. Write "
+                f"worker.REGION.{name}, with one of {', '.join(regions)}."
+            )
+        _check_settings([Override(f"worker.{name}", value, f"--set worker.{key}")])
+        found[f"{names[worker]}-0.{name}"] = value
+    return found
+
+
+def _as_text(one: Override, config: Config) -> str:
+    """Write a value from a settings file as a variable has it."""
+    section, _, name = one.key.partition(".")
+    model = type(config.sections[section])
+    if one.is_text or (isinstance(one.value, str) and name in model.model_fields):
+        return str(one.value)
+    if separator := isinstance(one.value, list) and property_schema(model, name).get("separator"):
+        return str(separator).join(map(str, one.value))
+    if isinstance(one.value, str | int | float):
+        return toml_value(one.value)
+    raise ConfigError(f"{one.source}: under Compose, {one.key} must be a text, a number or a boolean.")

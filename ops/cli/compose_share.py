@@ -1,0 +1,56 @@
+"""The part of FLAGS that one Compose service gets. The service `keys` writes it into that service's private volume."""
+
+from __future__ import annotations
+
+from collections.abc import MutableMapping
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from pydantic import BaseModel
+
+from isles.proto.config.loader import variable_name
+from isles.proto.runtime.atomic_files import atomic_write
+
+FILE_NAME: Final = "flags.json"
+
+
+class Setting(NamedTuple):
+    """One setting, as the text of a variable."""
+
+    key: str
+    value: str
+    source: str
+    replaces: str = ""
+    """The value that the compose file gives to all services, such as that of DATA."""
+
+
+class Share(BaseModel):
+    """What a service adds to its variables and to its command."""
+
+    settings: list[Setting] = []
+    words: list[str] = []
+    """Flags of the service's command that are not settings."""
+    defining_data: str | None = None
+    """With private data, if this service must not start the run with any other: the data that defines the labels."""
+
+    @classmethod
+    def read(cls, folder: Path) -> Share:
+        """Read the share in a folder. It is empty if there is none, as in a container started without Compose."""
+        path = folder / FILE_NAME
+        return cls.model_validate_json(path.read_bytes()) if path.is_file() else cls()
+
+    def write(self, folder: Path) -> None:
+        atomic_write(folder / FILE_NAME, self.model_dump_json(), mode=0o644)
+
+    def apply(self, environment: MutableMapping[str, str]) -> list[str]:
+        """Set the variables. Return the keys for which the service has its own value, which it keeps."""
+        kept = []
+        for one in self.settings:
+            variable = variable_name(one.key)
+            if environment.get(variable, "") in ("", one.replaces, one.value):
+                environment[variable] = one.value
+            else:
+                kept.append(one.key)
+        if self.defining_data not in (None, environment.get(variable_name("task.data"), "")):
+            environment.setdefault(variable_name("worker.await_run"), "true")
+        return kept

@@ -1,0 +1,95 @@
+"""The Compose services as local processes, with their real commands and variables. No container is started."""
+
+import json
+
+import pytest
+
+from isles.ops.admin.reconfigure import read_record
+from support.compose import LocalProject
+from support.releases import check_out
+
+pytestmark = pytest.mark.long
+
+RELEASE = "c59699b6"
+TINY = "--task.corpus corpus --task.layers 1 --task.width 8 --task.heads 1 --context 8 --batch-size 16"
+
+
+@pytest.fixture
+def project(start, deploy, tmp_path):
+    project = LocalProject(start, tmp_path, deploy.parent)
+    (project.folder / "corpus").mkdir()
+    (project.folder / "corpus" / "lines.txt").write_text("".join(f"line {number}\n" for number in range(1200)))
+    yield project
+    project.down()
+
+
+def started_with(project, container):
+    project.running[container].expect("process.started")
+    return project.events(container, "process.started")[0]["settings"]
+
+
+def test_flags_reach_every_service_a_region_joins_live_and_the_run_is_extended(project):
+    flags = (
+        f"{TINY} --seed 3 --lr-scheduler-type linear --sync.interval-steps 16 --step-seconds 0.03 --keep-history "
+        "--require-learners 2 --save-best --set worker.asia.threads=1"
+    )
+    (project.folder / ".env").write_text(f'FLAGS="{flags}"\nEU=0\nEPOCHS=1\nWEIGHT_DECAY=0.5\n')
+    assert project.up() is None
+    [ignored] = project.events("keys", "settings.ignored")
+    assert ignored["text"] == "WEIGHT_DECAY in .env has no effect. Give --weight-decay in FLAGS."
+    assert started_with(project, "broker")["versions_kept"] == 100_000
+    assert started_with(project, "outer")["require_learners"] == 2  # so the run waits for the third region
+    assert started_with(project, "evaluator")["save_best"]
+    project.running["worker-us"].expect("learner.joined")
+
+    assert project.up(ASIA="1") is None
+    for worker in ("worker-us", "worker-asia"):
+        project.running[worker].finish()
+    assert project.events("relay-asia", "contribution.forwarded")
+    project.running["evaluator"].until((project.volume("results") / "models" / "best").exists)
+    project.down()
+    first = read_record(project.volume("store"))
+    assert (first.seed, first.task_settings["lr_scheduler_type"], first.sync.interval_steps) == (3, "linear", 16)
+    assert first.task_settings["weight_decay"] == 0.1
+
+    refused = project.up(EPOCHS="2", FLAGS=f"{flags} --seed 4")
+    assert "seed is 3 in this run and 4 here" in refused.output
+    assert (list(project.running), read_record(project.volume("store"))) == (["keys", "prepare"], first)
+
+    assert project.up("worker-us", EPOCHS="2", FLAGS=f"{flags} --lr 0.001 --require-learners 0") is None
+    project.running["worker-us"].finish()
+    assert project.events("broker", "round.committed")
+    project.down()
+    second = read_record(project.volume("store"))
+    assert (second.budget.tokens, second.learning_rate) == (2 * first.budget.tokens, 0.001)
+
+
+def test_a_bad_flag_stops_the_start_before_any_service(project):
+    failed = project.up(FLAGS="--sed 3")
+    assert (failed.returncode, list(project.running)) == (2, ["keys"])
+    assert "--seed" in json.loads(failed.output)["text"]
+
+
+def test_the_volumes_of_a_release_resume(project, deploy, tmp_path):
+    environment = check_out(RELEASE, tmp_path / "release")
+    project.use(tmp_path / "release" / "isles", environment["PYTHONPATH"])
+    (project.folder / ".env").write_text("DATA=./corpus\nCONTEXT=8\nTOKENS=1500\nINTERVAL_STEPS=8\nSEED=3\n")
+    override = project.folder / "docker-compose.override.yml"
+    text = "services: {worker-us: {environment: {ISLES_TASK__WIDTH: '8', ISLES_WORKER__STEP_SECONDS: '%s'}}}"
+    override.write_text(text % 0.3)
+    assert project.up("worker-us") is None
+    assert project.events("broker", "process.started")[0]["version"] == "0.5.0"
+    project.running["broker"].expect("round.committed")
+    [joined] = project.events("worker-us", "learner.joined")
+    project.down()
+    stored = read_record(project.volume("store"))
+
+    project.use(deploy.parent)
+    override.write_text(text % 0)
+    assert project.up("worker-us") is None
+    project.running["worker-us"].finish()
+    assert project.events("worker-us", "learner.joined")[0]["learner"] == joined["learner"]
+    assert project.events("keys", "settings.ignored")[0]["keys"] == ["SEED"]
+    project.running["broker"].expect("model.final")
+    project.down()
+    assert read_record(project.volume("store")) == stored
