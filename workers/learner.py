@@ -424,6 +424,7 @@ class Learner:
 
         The block gets an empty dict for up to 34 numbers or one-element tensors. In a run with private data, they
         are sent to the broker under this site's name, unless `privacy` withholds them. Sites are ranked by `loss`.
+        `num_examples` is shown as the number of rows that the metrics cover.
 
         Example:
             Call `model.eval()` and `torch.no_grad()` as usual:

@@ -20,6 +20,7 @@ from isles.ops.hosts.uploads import FileUpload, find_uploads, remote_name, share
 from isles.ops.hosts.wheel import build_wheel, installed_versions
 from isles.ops.launcher.founders import waiting_flags
 from isles.ops.launcher.host_settings import forwarded_variables, listed
+from isles.ops.launcher.prepare import WORKER_SOURCES, own_sources
 from isles.ops.launcher.run_config import worker_flags
 from isles.ops.launcher.script import WorkerScript
 from isles.ops.run_dir import RunFolder, State
@@ -128,7 +129,9 @@ class HostPlanner:
     def _command(self, host: Host, root: str, num_ranks: int) -> list[str]:
         if self.script:
             return [self._script_word(word, root) for word in self.script.command]
-        own = {key: value for key, value in self.state.worker_settings.items() if not key.endswith(".data")}
+        # The settings file names the copies of its sources. An empty one stays a flag, to override the run's.
+        copied = {f"{host.worker}.{name}" for name in WORKER_SOURCES}
+        own = {key: value for key, value in self.state.worker_settings.items() if not (value and key in copied)}
         parallel = ["--parallel", self.up.parallel] if num_ranks > 1 else []
         flags = [*waiting_flags(self.config, self.state.worker_settings, host.worker), *worker_flags(own, host.worker)]
         return ["worker", "--id", host.worker, "--region", host.region, *parallel, *flags]
@@ -169,7 +172,7 @@ class HostPlanner:
         if self.script:
             return {}
         task = self.config.sections["task"].model_dump(include=set(PATH_SETTINGS))
-        task["data"] = self.state.worker_settings.get(f"{host.worker}.data", task.get("data"))
+        task |= own_sources(self.state.worker_settings, host.worker)
         task |= task_kind(self.config).default_sources(task)
         return {name: value for name, value in task.items() if value and isinstance(value, str)}
 

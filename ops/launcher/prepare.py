@@ -6,6 +6,7 @@ import glob
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from typing import Final
 
 import click
 
@@ -32,6 +33,9 @@ from isles.workers.training.run_task import (
     task_name,
 )
 from isles.workers.training.step_count import token_unit
+
+WORKER_SOURCES: Final = ("data", "eval_data")
+"""Settings with which `--set worker.NAME.KEY=PATH` gives one worker files of its own."""
 
 
 @dataclass(frozen=True)
@@ -72,23 +76,29 @@ def prepare(config: Config, record: RunRecord | None, worker_settings: Mapping[s
             check_memory(task, config, worker_settings)
 
     defining = defining_data(config, worker_settings) if record is None else None
-    task = make_task(record, name, {**own, "data": defining} if defining else own, before_weights)
+    workers = dict.fromkeys(key.rpartition(".")[0] for key in worker_settings)
+    sites = [own | sources for worker in workers if (sources := own_sources(worker_settings, worker))]
+    founder = next(site for site in sites if site.get("data") == defining) if defining else own
+    task = make_task(record, name, founder, before_weights)
     for key in SOURCES.values() if kind.is_built_in else ():
         if own.get(key) and (pinned := task.settings.get(key)) != own[key]:
             click.echo(f"warning: task.{key} = {own[key]} is not looked up again; the run pins {pinned}", err=True)
     _report_data(task)
-    paths = {path for key, path in worker_settings.items() if key.endswith(".data")}
     if defining and own.get("data"):  # which the evaluator reads
-        paths.add(str(own["data"]))
+        sites.append(own)
     is_joining = record is None and task.private_data
-    for path in sorted(paths - {defining}):
-        settings = {**own, "data": path}
+    for settings in (site for number, site in enumerate(sites) if site not in (founder, *sites[:number])):
         try:
             _report_data(joining_task(task, name, settings) if is_joining else make_task(record, name, settings))
         except ConfigError as error:
-            raise ConfigError(f"{without_secrets(path)}: {error}") from error
+            raise ConfigError(f"{without_secrets(str(settings.get('data', '')))}: {error}") from error
     shared_task_settings(task)  # downloads the weights, after the data turned out to be usable
     return Preparation(plan_budget(config, task, record), task.default_epochs, token_unit(task))
+
+
+def own_sources(worker_settings: Mapping[str, str], worker: str) -> dict[str, str]:
+    """Return the data and the validation data that one worker has in place of the run's."""
+    return {name: worker_settings[key] for name in WORKER_SOURCES if (key := f"{worker}.{name}") in worker_settings}
 
 
 def _report_data(task: BaseTask) -> None:

@@ -35,6 +35,7 @@ from isles.ops.launcher.run_config import (
     with_token_budget,
 )
 from isles.ops.launcher.script import check_resume
+from isles.ops.launcher.site_validation import with_site_validation
 from isles.ops.run_dir import RunFolder, State
 from isles.ops.settings import UpSettings
 from isles.proto.config.loader import Config
@@ -153,7 +154,8 @@ def _merge_settings(
     if faults is not None and up.hosts:
         raise ConfigError("--chaos injects faults only into local processes. Leave out --chaos or --hosts.")
     overrides = check_worker_overrides(config, parse_worker_overrides(request.assignments))
-    state = replace(state, worker_settings={**state.worker_settings, **overrides}, has_script=bool(request.script))
+    worker_settings = with_site_validation(config, state.worker_settings, overrides, None if record is None else folder)
+    state = replace(state, worker_settings=worker_settings, has_script=bool(request.script))
     if record is None:
         config = with_shared_batch_size(config, state.worker_settings)
     check_saving(config)

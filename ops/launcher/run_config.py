@@ -16,7 +16,7 @@ from isles.ops.admin.reconfigure import (
 from isles.ops.hosts.host_list import read_hosts
 from isles.ops.launcher.gpus import default_workers
 from isles.ops.launcher.listen import broker_address
-from isles.ops.launcher.prepare import absolute, with_absolute_paths
+from isles.ops.launcher.prepare import WORKER_SOURCES, absolute, with_absolute_paths
 from isles.ops.launcher.relays import choose_relay_addresses
 from isles.ops.monitor.client import OPERATOR_NAME
 from isles.ops.run_dir import RunFolder, State
@@ -202,15 +202,18 @@ def check_worker_overrides(config: Config, per_worker: Mapping[str, str]) -> dic
     for key, value in per_worker.items():
         worker, _, name = key.rpartition(".")
         source = f"--set worker.{key}={redact_sources(value)}"
-        if name == "data" and redact_sources(value) != value:
-            raise ConfigError(f"{source}: the run folder would store this signed URL. Pass it as --data instead.")
+        if name in WORKER_SOURCES and redact_sources(value) != value:
+            flag = flag_name(f"task.{name}", "worker")
+            raise ConfigError(f"{source}: the run folder would store this signed URL. Pass it as {flag} instead.")
         if worker not in workers:
             raise ConfigError(
                 f"{source}: there is no worker {worker}; this run has {', '.join(workers)}. See --workers."
             )
         is_task = name in PER_WORKER_TASK_SETTINGS
         resolve(models, flags=[Override(f"{'task' if is_task else 'worker'}.{name}", value, source)])
-    return {key: absolute(value) if key.endswith(".data") else value for key, value in per_worker.items()}
+    return {
+        key: absolute(value) if key.rpartition(".")[2] in WORKER_SOURCES else value for key, value in per_worker.items()
+    }
 
 
 def worker_flags(per_worker: Mapping[str, str], worker: str) -> list[str]:

@@ -10,6 +10,7 @@ from isles.ops.monitor.series import ThinnedSeries
 from isles.ops.monitor.view import History, Point, SiteMean, SiteView
 from isles.proto.messages import LOSS_METRIC, METRICS_MAX, ReportInfo, SiteInfo, Status
 from isles.proto.observability.site_mean import counted_sites, site_weights, weighted_means, worst_site
+from isles.proto.observability.validation import EXAMPLES_METRIC
 from isles.proto.quantities import amount
 
 LOSS_CURVES_MAX: Final = 256
@@ -107,6 +108,8 @@ class SiteCurves:
         self._newest[report.site] = report
         self._fresh.add(report.site)
         for name, value in report.metrics.items():
+            if name == EXAMPLES_METRIC:
+                continue
             limit = LOSS_CURVES_MAX if name == LOSS_METRIC else OTHER_CURVES_MAX
             _extend(self._by_site, f"{report.site}/{name}", report, value, limit)
         if all(site.site in self._fresh for site in sites if site.validation is not None and not site.retired):

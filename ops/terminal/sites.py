@@ -12,6 +12,7 @@ from rich.text import Text
 from isles.ops.format import amount, make_table, percent, printable
 from isles.ops.monitor.view import SiteMean, SiteView
 from isles.proto.messages import LOSS_METRIC
+from isles.proto.observability.validation import EXAMPLES_METRIC
 from isles.proto.sites import REVOKED
 
 METRICS_SHOWN: Final = 2
@@ -23,7 +24,7 @@ def render_sites(sites: Sequence[SiteView], mean: SiteMean | None, *, is_live: b
     """Draw the table and what must be said about its mean; nothing for a run without sites."""
     if not sites:
         return []
-    counts = Counter(name for site in sites for name in site.validation)
+    counts = Counter(name for site in sites for name in site.validation if name != EXAMPLES_METRIC)
     names = sorted(counts, key=lambda name: (name != LOSS_METRIC, -counts[name]))[:METRICS_SHOWN]
     table = make_table(("site",), ("examples", "workers", "intended", "actual", "passes"))
     for name in names:
@@ -32,8 +33,12 @@ def render_sites(sites: Sequence[SiteView], mean: SiteMean | None, *, is_live: b
         table.add_column(Text(heading), justify="right", no_wrap=True)
     if names:
         table.add_column("validated at", justify="right", no_wrap=True)
+    if has_rows := bool(names) and any(site.validation.get(EXAMPLES_METRIC) for site in sites):
+        table.add_column("on rows", justify="right", no_wrap=True)
     for site in sites:
         validated = [*(_value(site.validation, name) for name in names), _validated_at(site)] if names else []
+        if has_rows:
+            validated.append(amount(rows) if (rows := site.validation.get(EXAMPLES_METRIC)) else "")
         table.add_row(*(Text(printable(cell)) for cell in (*_description(site, is_live=is_live), *validated)))
     states = [Text(printable(line)) for line in _states(sites, is_live=is_live)]
     if mean is None:

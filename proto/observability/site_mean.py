@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterable, Mapping
 
 from isles.proto.messages import LOSS_METRIC, SiteInfo
+from isles.proto.observability.validation import EXAMPLES_METRIC
 
 SiteMetrics = Mapping[str, Mapping[str, float | None]]
 """Site -> metric -> value. None stands for NaN or infinity."""
@@ -29,7 +30,9 @@ def weighted_means(metrics: SiteMetrics, weights: Mapping[str, float]) -> dict[s
     if not sites:
         return {}
     means: dict[str, float | None] = {}
-    for name in (name for name in metrics[sites[0]] if all(name in metrics[site] for site in sites)):
+    for name in metrics[sites[0]]:
+        if name == EXAMPLES_METRIC or not all(name in metrics[site] for site in sites):
+            continue
         finite = {site: value for site in sites if (value := metrics[site][name]) is not None}
         total = math.fsum(weights[site] for site in finite)
         means[name] = math.fsum(value * weights[site] for site, value in finite.items()) / total if finite else None

@@ -16,7 +16,7 @@ NOT_FINITE_NAME: Final = "validation_not_finite"
 SITE_REPORT_NAME: Final = "site_validation"
 """Name of a site's report, which holds all metrics of one validation."""
 EXAMPLES_METRIC: Final = "num_examples"
-"""In the `metrics` of an evaluator's report: the number of examples that its value covers."""
+"""In the `metrics` of an evaluator's or a site's report: the number of examples that its values cover."""
 RISE_FRACTION: Final = 0.25
 """A loss is far above the best one if it exceeds it by this fraction."""
 GAIN_FRACTION: Final = 0.05

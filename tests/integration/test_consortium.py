@@ -81,12 +81,15 @@ def test_two_sites_wait_for_each_other_survive_a_kill_and_validate_the_final_mod
 @pytest.mark.long
 def test_an_epoch_covers_both_sites_and_the_labels_are_the_operators(small_run, tmp_path):
     run, small = small_run, write_table(tmp_path / "eu.csv", {"tool": "saw"})
+    checks = write_table(tmp_path / "checks.csv", {"animal": "owl", "colour": "teal"})
     task = (f"--model={save_classifier(tmp_path / 'base')}", f"--data={write_table(tmp_path / 'us.csv')}", "--epochs=2")
-    sites = ("--private-data", "--workers=us=1,eu=1", f"--set=worker.eu-0.data={small}")
+    sites = ("--private-data", "--workers=us=1,eu=1", f"--set=worker.eu-0.data={small}", f"--eval-data={checks}")
     summary = run.finish(run.start(*task, *sites, "--no-evaluator", "--step-seconds=0.3"))
     record = read_record(run.run_dir / "store")
     sizes = [site["num_examples"] for site in summary["sites"]]
     assert len(sizes) == 2
+    rows = [site["validation"]["num_examples"] for site in summary["sites"]]
+    assert rows == [40 - sizes[0], 80]  # the site with its own data holds rows out, and the other uses --eval-data
     assert summary["tokens_merged"] >= record.budget.tokens == 2 * sum(sizes)
     assert float((run.run_dir / "tokens_per_epoch").read_text()) == sum(sizes)
     exported = json.loads((run.run_dir / "model" / "config.json").read_text())

@@ -78,7 +78,11 @@ class DataSettings(BaseModel):
         default=False, description="read --data while training, also from s3://, gs:// or https://; needs --tokens"
     )
     eval_data: Annotated[
-        Text, Trait.PATH, HubSource(HUB_DATA_PREFIX, "eval_data_revision"), Trait.CUSTOM_PER_WORKER
+        Text,
+        Trait.PATH,
+        HubSource(HUB_DATA_PREFIX, "eval_data_revision"),
+        Trait.CUSTOM_PER_WORKER,
+        Trait.BY_WORKER_NAME,
     ] = Field(
         default="", description="validation data; without it the data's validation split is used, or one is held out"
     )

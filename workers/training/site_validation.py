@@ -9,6 +9,7 @@ import torch
 from torch import nn
 
 from isles.proto.observability.logs import Logger
+from isles.proto.observability.validation import EXAMPLES_METRIC
 from isles.workers.learner import Learner
 from isles.workers.settings import Precision
 from isles.workers.tasks.adapter import as_task
@@ -33,6 +34,7 @@ class SiteValidator:
 
     def __init__(self, learner: Learner, task: Task, model: LocalModel, precision: Precision, logger: Logger) -> None:
         self._learner = learner
+        self._task = as_task(task)
         self._model = model
         self._measure = partial(measure, task, model.module, precision)
         self._logger = logger
@@ -56,6 +58,8 @@ class SiteValidator:
             module.eval()
             try:
                 metrics.update(self._try_measure())
+                if metrics and self._task.num_validated:
+                    metrics.setdefault(EXAMPLES_METRIC, self._task.num_validated)
             finally:
                 module.zero_grad(set_to_none=True)
                 for submodule, is_training in modes.items():

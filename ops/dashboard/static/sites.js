@@ -54,6 +54,7 @@ function* states(sites, isActive) {
 function metricColumns(sites) {
   const counts = new Map();
   for (const name of sites.flatMap((site) => Object.keys(site.validation))) counts.set(name, (counts.get(name) ?? 0) + 1);
+  counts.delete("num_examples");
   const names = [...counts.keys()].sort((a, b) => (b === "loss") - (a === "loss") || counts.get(b) - counts.get(a));
   return names.slice(0, METRICS_SHOWN).map((name, index) => ({ name, classes: index ? "number wide" : "number" }));
 }
@@ -61,7 +62,8 @@ function metricColumns(sites) {
 const finite = (figure) => (figure === null ? "not finite" : number(figure));
 const value = (validation, name) => (Object.hasOwn(validation, name) ? finite(validation[name]) : "–");
 
-function validatedAt({ is_final, validated_tokens }) {
+function validatedAt({ is_final, validated_tokens, validation }) {
   if (validated_tokens === null) return "never";
-  return is_final ? "final model" : `${amount(validated_tokens)} tokens`;
+  const model = is_final ? "final model" : `${amount(validated_tokens)} tokens`;
+  return validation.num_examples ? `${model}, on ${amount(validation.num_examples)} rows` : model;
 }

@@ -100,6 +100,6 @@ def test_the_built_in_trainer_validates_during_the_run_and_at_its_end(cluster):
         ).train()
         cluster.parameters(learner.record).load_into(exported := task.build_model(1))
     status = cluster.status()
-    assert status.sites[0].validation.metrics == {"loss": task.validation_loss(exported.eval())}
+    assert status.sites[0].validation.metrics == {"loss": task.validation_loss(exported.eval()), "num_examples": 2}
     assert status.reports[0].tokens == 0
     assert model.training

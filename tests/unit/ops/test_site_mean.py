@@ -28,6 +28,18 @@ def test_a_loss_that_is_not_finite_is_left_out_and_named():
     assert site_mean(status(site("c", 1.0, None))).metrics == {"loss": None}
 
 
+def test_the_table_gives_each_sites_validation_rows_and_no_mean_of_them():
+    def counted(name, rows):
+        metrics = {"loss": 1.0, "num_examples": rows, "accuracy": 0.5}
+        return SiteInfo(site=name, intended_share=0.5, validation=report(1.0).changed(metrics=metrics))
+
+    found = status(counted("a", 8.0), counted("b", 1000.0))
+    assert site_mean(found).metrics == {"loss": 1.0, "accuracy": 0.5}
+    table = render_sites(site_views(found), site_mean(found), is_live=False)[0]
+    assert [str(column.header) for column in table.columns[6:]] == ["loss", "accuracy", "validated at", "on rows"]
+    assert list(map(str, table.columns[-1].cells)) == ["8", "1,000", ""]
+
+
 def test_a_retired_site_is_left_out_and_the_table_explains_it_and_the_pace():
     found = status(site("a", None, 1.0, paced_by="b"), site("b", None, 2.0), site("c", None, 9.0, retired="revoked"))
     mean = site_mean(found)

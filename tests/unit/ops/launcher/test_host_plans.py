@@ -290,3 +290,17 @@ def test_an_adapter_is_copied_with_the_base_model_that_it_names(folder):
     planner = make_planner(folder, "task.model=adapter", "task.data=chats.jsonl")
     assert copied(planner.plan(HOST)) == [*files, "chats.jsonl"]
     assert tomllib.loads(planner.config.to_toml(planner.unset))["task"]["base_model"] == str(Path("base").absolute())
+
+
+@pytest.mark.parametrize("own", ["own.jsonl", ""])
+def test_a_host_gets_its_own_validation_data_instead_of_the_operators(folder, own):
+    touch("us.jsonl", "checks.jsonl", "site.jsonl", "own.jsonl")
+    task = ("task.private_data=true", "task.data=us.jsonl", "task.eval_data=checks.jsonl")
+    planner = make_planner(
+        folder, *task, data=str(Path("site.jsonl").absolute()), eval_data=own and str(Path(own).absolute())
+    )
+    assert copied(planner.plan(HOST)) == sorted(filter(None, ["site.jsonl", own]))
+    settings = tomllib.loads(planner._settings(HOST, "/root", ["task", "worker"]))["task"]
+    command = planner._command(HOST, "/root", 1)
+    used = command[command.index("--eval-data") + 1] if "--eval-data" in command else settings["eval_data"]
+    assert used == (own and f"/root/{remote_name(str(Path(own).absolute()))}")
