@@ -39,3 +39,27 @@ def test_cluster_clients_know_both_brokers_and_cannot_reach_storage(merged):
     for name in services.keys() - {"broker", "broker-2", "keys", "postgres", "prepare", "s3"}:
         assert "tcp://broker:7700,tcp://broker-2:7700" in json.dumps(services[name]), name
         assert list(services[name]["networks"]) == ["isles"]
+
+
+def test_every_region_gets_gpus_and_further_ones_start_on_request(merged):
+    services = merged("gpu", ASIA="2")
+    replicas = {name: one.get("deploy", {}).get("replicas", 1) for name, one in services.items()}
+    assert [replicas[name] for name in ("worker-asia", "relay-asia", "worker-au", "relay-au")] == [2, 1, 0, 0]
+    for worker in (one for name, one in services.items() if name.startswith("worker")):
+        assert worker["deploy"]["resources"]["reservations"]["devices"][0]["capabilities"] == ["gpu"]
+        assert worker["environment"]["ISLES_WORKER__DEVICE"] == "cuda"
+
+
+def test_secrets_reach_only_the_services_that_need_them(merged):
+    services = merged("public", FLAGS="--on-event secret-hook", HF_TOKEN="secret-token", OTHER="secret-other")
+
+    def holders(secret):
+        seen = {name: json.dumps([one.get("environment"), one.get("command")]) for name, one in services.items()}
+        return {name for name, text in seen.items() if secret in text}
+
+    mounts = {name: {mount["target"] for mount in one["volumes"]} for name, one in services.items()}
+    readers = {name for name, targets in mounts.items() if "/input" in targets} - {"keys"}
+    assert (holders("secret-hook"), holders("secret-other")) == ({"keys"}, set())
+    assert {"worker-us", "evaluator"} <= holders("secret-token") <= readers
+    assert all({"/masks", "/masks/env"} <= mounts[name] for name in readers)
+    assert services["broker"]["labels"]["isles.flags"] == "--on-event secret-hook"  # so Compose replaces it

@@ -1,0 +1,96 @@
+"""How the Compose service `prepare` changes a stored run."""
+
+import os
+from contextlib import closing
+from unittest.mock import Mock
+
+import pytest
+
+from isles.brokers.store.places import parse_place
+from isles.brokers.store.store import Store
+from isles.ops.admin.reconfigure import read_record, write_record
+from isles.ops.cli.compose_flags import parse_flags
+from isles.ops.cli.compose_prepare import prepare_run
+from isles.ops.cli.main import run
+from isles.proto.errors import ConfigError, StoreLockedError
+from isles.proto.run_record import Budget
+from support.releases import unpack
+
+CORPUS = "--task.corpus corpus"
+
+
+@pytest.fixture
+def store(tmp_path, monkeypatch):
+    """The store of a GPT run with a budget of 6,000 tokens, of which Compose has kept no settings."""
+    unpack("a192928", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    return tmp_path / "run" / "store"
+
+
+@pytest.fixture
+def prepare(tmp_path):
+    def start(store, text):
+        share = parse_flags(text, {"us": 1}).share_of("prepare")
+        prepare_run(share, store, tmp_path / "last.json", Mock())
+
+    return start
+
+
+def test_budget_rate_and_sync_settings_change(store, prepare):
+    prepare(store, f"{CORPUS} --tokens 9000 --lr 0.001 --sync.codec-up int8")
+    record = read_record(store)
+    assert (record.budget.tokens, record.learning_rate, record.sync.codec_up) == (9000, 0.001, "int8")
+    prepare(store, f"{CORPUS} --tokens 9000 --lr 0.002")  # the rate with which the run began
+    assert read_record(store).learning_rate == 0.002
+
+
+@pytest.mark.parametrize("has_started_before", [True, False])
+def test_repeated_values_do_not_undo_isles_change(store, prepare, has_started_before):
+    flags = f"{CORPUS} --tokens 6000 --lr 0.002"
+    if has_started_before:
+        prepare(store, flags)
+    changed = read_record(store).with_budget(Budget(tokens=9000)).with_learning_rate(0.001, 1.0)
+    write_record(store, changed)
+    prepare(store, f"{flags} --seed 1")
+    assert read_record(store) == changed
+
+
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        (f"{CORPUS} --tokens 5000", "the flag --tokens: .* not lowered"),
+        (f"{CORPUS} --tokens 9000 --seed 2", "seed is 1 in this run and 2 here"),
+        (f"{CORPUS} --tokens 9000 --lr-scheduler-type linear", "lr_scheduler_type is 'cosine' in this run"),
+        ("--task.corpus other --tokens 9000", "corpus"),
+    ],
+)
+def test_a_refused_start_changes_nothing_and_is_refused_again(store, prepare, tmp_path, text, error):
+    (tmp_path / "other").mkdir()
+    (tmp_path / "other" / "lines.txt").write_text("another text\n" * 2000)
+    before = read_record(store)
+    for _ in range(2):
+        with pytest.raises(ConfigError, match=error):
+            prepare(store, text)
+    assert read_record(store) == before
+
+
+def test_a_running_broker_blocks_only_changes(store, prepare):
+    with closing(Store.open(store)):
+        prepare(store, f"{CORPUS} --tokens 6000")
+        with pytest.raises(StoreLockedError, match="docker compose stop"):
+            prepare(store, f"{CORPUS} --tokens 9000")
+
+
+@pytest.mark.parametrize(("text", "error"), [("--lora-rank 8", "needs --model"), ("--streaming --data a", "--tokens")])
+def test_a_new_run_is_checked(tmp_path, prepare, text, error):
+    with pytest.raises(ConfigError, match=error):
+        prepare(tmp_path / "store", text)
+
+
+@pytest.mark.long
+def test_a_shared_store_may_be_empty_and_can_change(store, prepare, postgres, s3):
+    index = postgres.url("compose")
+    prepare(parse_place(index), f"{CORPUS} --tokens 6000")
+    assert run(["store", "copy", os.fspath(store), index, "--blobs=s3://runs/compose"]) == 0
+    prepare(parse_place(index), f"{CORPUS} --tokens 9000")
+    assert read_record(parse_place(index)).budget.tokens == 9000
