@@ -280,7 +280,8 @@ class Launch:
             restarts=self.state.restarts,
             num_fragments=self.config.section("sync", SyncSettings).num_fragments,
         )
-        logger.info("run.finished", status=summary.status, summary=summary.model_dump(mode="json"))
+        model = str(self.folder.result) if self.folder.result.exists() else None
+        logger.info("run.finished", status=summary.status, summary=summary.model_dump(mode="json"), model=model)
         self.folder.tidy()
         if self.is_json:
             click.echo(summary.model_dump_json(indent=2))

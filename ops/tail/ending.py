@@ -80,7 +80,7 @@ def _outcome(fields: Mapping[str, Any]) -> str:
 
 def _finished_lines(fields: Mapping[str, Any]) -> list[str]:
     summary = fields.get("summary")
-    if isinstance(summary, dict):  # `isles up` logs the summary itself, and not its path
+    if isinstance(summary, dict):  # the summary itself, and not its path
         keys = {"reason": "text", "rounds": "rounds_committed", "validation_loss": "val_loss_last"}
         fields = {key: summary.get(name) for key, name in keys.items()} | dict(fields, summary=None)
     lines = [_heading(_outcome(fields), fields.get("rounds"), fields.get("validation_loss"))]

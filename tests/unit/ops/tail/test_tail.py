@@ -185,8 +185,8 @@ WRITTEN = ["The run finished after 7 rounds, with validation loss 1.5.", "Done."
             ["The run failed.", "All workers failed.", "No model was written."],
         ),
         (
-            line(40, "run.finished", status="interrupted", summary={"text": "stopped", "rounds_committed": 1}),
-            ["The run was interrupted after 1 round.", "Stopped."],
+            line(40, "run.finished", status="interrupted", summary={"text": "ok", "rounds_committed": 1}, model="m"),
+            ["The run was interrupted after 1 round.", "Ok.", "Model:   m"],
         ),
         (FINAL + VALIDATED, ["The run finished after 7 rounds, with validation loss 1.765.", IN_STORE]),
         (FINAL + VALIDATED.replace('"1": 4', '"1": 3'), ["The run finished after 7 rounds.", IN_STORE]),
