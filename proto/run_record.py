@@ -109,7 +109,7 @@ SIMULTANEOUS_FRAGMENTS: Final = "simultaneous-fragments"
 BOUNDED_INFLUENCE: Final = "bounded-influence"
 """Feature: the run has or had `sync.bounded_influence`. Without it, a process cannot read those settings."""
 DATA_SOURCES: Final = "data-sources"
-"""Feature: the built-in trainer streams its data or has several sources, and may lease shards in groups."""
+"""Feature: the built-in trainer streams or has several sources, or a script interleaves streams. Leases use groups."""
 LR_SCHEDULER: Final = "lr-scheduler"
 """Feature: the task has an `lr_scheduler_type` other than cosine, which an older worker could ignore."""
 DATA_VERSION_3: Final = "data-version-3"
@@ -130,6 +130,8 @@ RATE_CHANGES: Final = "rate-changes"
 """Feature: the operator has changed the built-in trainer's learning rate, which an older worker would ignore."""
 MODEL_KIND: Final = "meta_model_kind"
 """The task setting that names this kind of model."""
+STREAM_SOURCES: Final = "script_stream_sources"
+"""The task setting that counts the streams that a script interleaves, if there are several."""
 FEATURES: Final = (
     FIXED_ORDER_SUMS,
     ABSOLUTE_BUFFERS,

@@ -76,6 +76,7 @@ MEMBERS: Final = {
     "encode_plus_of": "transformers:_encode_plus",
     "last_stage_of": "datasets:_ex_iterable",
     "node_split_of": "datasets:_distributed",
+    "saved_position_of": "datasets:_starting_state_dict",
     "forward_counter_of": "opacus:_forward_counter",
     "hooked_module_of": "opacus:_module",
     "documents_of": "torchtitan:_data",

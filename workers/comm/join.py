@@ -72,6 +72,7 @@ from isles.proto.run_record import (
     PRIVATE_SITES,
     SEQ2SEQ,
     SIMULTANEOUS_FRAGMENTS,
+    STREAM_SOURCES,
     TEXT_CLASSIFICATION,
     Budget,
     RunRecord,
@@ -141,12 +142,12 @@ class NewRun:
         is_mixed = any(map(self.task_settings.get, ("streaming", "data_weights"))) or "\n" in str(
             self.task_settings.get("data")
         )
-        has_sources = self.task in BUILT_IN_TASKS and bool(is_mixed)
+        has_sources = (self.task in BUILT_IN_TASKS and bool(is_mixed)) or STREAM_SOURCES in self.task_settings
         if has_sources and self.broker_protocol < GROUPS_PROTOCOL:
             major, minor = self.broker_protocol
             raise ConfigError(
-                f"The broker speaks protocol {major}.{minor}, which lacks --streaming and repeated --data. Upgrade "
-                "isles there."
+                f"The broker speaks protocol {major}.{minor}, which lacks --streaming and repeated --data, and "
+                "cannot divide interleaved streams. Upgrade isles there."
             )
         has_averages = any(spec.is_merged_buffer and spec.role == "buffer_average" for spec in manifest.tensors)
         count = manifest.num_parameter_fragments

@@ -1,81 +1,100 @@
-"""Divide a stream of examples among learners, by leasing its files from the broker one at a time.
+"""Divide a stream of examples among learners, by leasing its files from the broker.
 
-A shard is a file, or every k-th example of one if there are few. Its cursor holds the epoch and the number of examples
-that were trained on in it. All ranks read the same examples, so they reach the end of a shard in the same call.
+All ranks read the same examples, so they reach the end of a file in the same call.
 """
 
 from __future__ import annotations
 
-import math
 import time
 import warnings
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from itertools import islice
-from typing import Any, Final
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, NamedTuple
 
 from isles.proto.errors import UsageError
+from isles.proto.messages import ShardGroup
 from isles.workers.integrations.leased_batches import POLL_SECONDS
+from isles.workers.integrations.stream_shards import Example, SourceShards, StreamSource
 from isles.workers.learner import Learner
+from isles.workers.leases import ASK_SHARDS_SECONDS, ShardLeases
 
-SHARDS_MIN: Final = 8
-"""Learners that any stream can supply. A learner reads up to this many examples for each one that it trains on."""
-EPOCH_LENGTH: Final = 1 << 32
-"""Distance between a shard's cursors at the start of two epochs. No file has so many examples."""
+HANDOVER_SECONDS: Final = 60.0
+"""Time that a new learner waits for shards. A peer that holds them all needs a heartbeat and a step to return some."""
 
-ReadFile = Callable[[int, int], Iterable[Any]]
-"""Takes the number of a file and an epoch, and returns the file's examples in the same order in every process."""
+
+class StreamFiles(NamedTuple):
+    """A stream as files that can be read on their own. Together they have at most `SHARDS_MAX` shards."""
+
+    sources: Sequence[StreamSource]
+    has_common_epochs: bool = False
+    """Whether a source that has ended waits for the others, instead of starting again."""
+    is_legacy: bool = False
+    """Whether the cursors mean what they did in release 0.5."""
+
+
+class _HeldSources:
+    """The `Reader` of a stream."""
+
+    def __init__(self, files: StreamFiles) -> None:
+        self.sources: list[SourceShards] = []
+        self.num_shards, self.num_learners = 0, 1
+        for source in files.sources:
+            self.sources.append(SourceShards(source, self.num_shards, is_legacy=files.is_legacy))
+            self.num_shards = self.sources[-1].shards.stop
+
+    @property
+    def cursors(self) -> dict[int, int]:
+        return {shard: lease.cursor for source in self.sources for shard, lease in source.leases.items()}
+
+    def replace(self, leased: Mapping[int, int]) -> None:
+        for source in self.sources:
+            source.replace(leased)
+
+    def finished_shards(self) -> dict[int, int]:
+        return {shard: end for source in self.sources for shard, end in source.to_return(self.num_learners).items()}
 
 
 class LeasedStream:
     """The endless examples of a started learner. The constructor, `read_ahead` and `step` are collective.
 
-    Args:
-        learner: A started learner.
-        num_files: Number of parts that can be read on their own, at most `SHARDS_MAX`.
-        read: Opens one of them.
+    `ShardLeases` exchanges the shards. Only reading shows where a file ends, so no request can be made in advance, and
+    this class waits for each answer.
     """
 
-    def __init__(self, learner: Learner, num_files: int, read: ReadFile) -> None:
+    def __init__(self, learner: Learner, files: StreamFiles) -> None:
         self._learner = learner
-        self._num_files = num_files
-        self._read = read
-        self._stride = math.ceil(SHARDS_MIN / num_files)
-        self._num_shards = num_files * self._stride
-        self._examples: Iterator[Any] | None = None
-        self._shard: int | None = None
-        """The leased shard that `_examples` reads. None while it reads one without a lease."""
-        self._first_cursor = self._cursor = 0
-        """The cursors at which that shard was opened, and after the examples that were read from it."""
-        self._spare_shard: int = learner.broadcast(learner.data_seed)
+        self._files = files
+        self._held = _HeldSources(files)
+        self._leases = ShardLeases(learner, self._held, total=self._held.num_shards)
+        self._sources = list(self._held.sources)
+        """Those that are not known to be empty."""
+        self._spare_number: int = learner.broadcast(learner.data_seed)
         self._has_warned = False
-        self._untrained: list[Any] = []
+        self._untrained: list[Example] = []
         self._num_drawn = self._num_delivered = 0
 
     def read_ahead(self, count: int) -> None:
-        """Read until `count` examples await training. It may wait for the broker's answer, but never for a peer."""
-        self._check_lease()
-        num_empty = 0
-        while (num_missing := count - len(self._untrained)) > 0:
-            if num_empty > 2 * self._num_shards + 1:
-                raise UsageError("The training stream has no examples. Check its files and filters.")
-            if self._examples is None:  # other learners may hold all shards that are not empty
-                self._examples = self._open_leased() if num_empty <= self._num_shards else self._open_spare()
-            examples = list(islice(self._examples, num_missing))
-            self._untrained += examples
-            self._cursor += len(examples)
-            num_empty = 0 if examples else num_empty + 1
-            if len(examples) < num_missing:
-                next_epoch = (self._cursor // EPOCH_LENGTH + 1) * EPOCH_LENGTH
-                if self._shard is not None:
-                    self._learner.request_shards(1, {self._shard: next_epoch}, total=self._num_shards)
-                self._examples = self._shard = None
+        """Read until `count` examples await training."""
+        self._exchange()
+        while len(self._untrained) < count:
+            for source in self._sources:
+                if not source.unfinished:
+                    self._refill(source)
+            source = self._next_source()
+            if (example := source.read()) is not None:
+                self._untrained.append(example)
+            elif source.num_empty > 2 * len(source.shards) + 1:
+                self._drop_empty(source)
+            else:
+                self._exchange_now()
+                if source.num_empty > len(source.shards):  # other learners may hold all shards that are not empty
+                    self._use_spare(source)
 
     def draw(self, count: int) -> list[Any]:
         """Return the next `count` of the examples that were read ahead. They are the same on all ranks."""
         first, self._num_drawn = self._num_drawn, self._num_drawn + count
         if self._num_drawn > len(self._untrained):
             raise UsageError("The training loader was read beyond the next step. Let only the trainer iterate over it.")
-        return self._untrained[first : self._num_drawn]
+        return [example.value for example in self._untrained[first : self._num_drawn]]
 
     def rewind(self) -> None:
         """Draw the undelivered examples again, because the loader discarded them."""
@@ -86,50 +105,85 @@ class LeasedStream:
         self._num_delivered += count
 
     def step(self, tokens: int, *, metrics: Mapping[str, Any] | None = None) -> None:
-        """Call `Learner.step` with the cursor after the delivered examples."""
+        """Call `Learner.step` with the cursors after the delivered examples."""
+        held = {lease for source in self._held.sources for lease in source.leases.values()}
+        cursors = {one.lease.shard: one.cursor for one in self._untrained[: self._num_delivered] if one.lease in held}
         del self._untrained[: self._num_delivered]
         self._num_drawn, self._num_delivered = max(0, self._num_drawn - self._num_delivered), 0
-        cursor = max(self._first_cursor, self._cursor - len(self._untrained))
-        self._learner.step(tokens, {} if self._shard is None else {self._shard: cursor}, metrics=metrics)
+        self._learner.step(tokens, cursors, metrics=metrics)
 
-    def _check_lease(self) -> None:
-        """Close a shard whose lease has expired, or a spare one once there is a lease. Ask for one if there is none."""
-        learner = self._learner
-        if learner.is_awaiting_shards:
-            return
-        leased = learner.shards
-        is_lost = self._shard is not None and leased.get(self._shard, math.inf) > self._cursor
-        if is_lost or (self._shard is None and leased):
-            self._examples = self._shard = None
-        if not leased:
-            learner.request_shards(1, total=self._num_shards)
+    def _next_source(self) -> SourceShards:
+        """Return the source that is furthest behind its share of the mixture."""
+        if not self._files.has_common_epochs:
+            return min(self._sources, key=lambda source: source.cost)
+        chosen = min(self._sources, key=lambda source: (source.epoch, source.cost))
+        for source in self._sources:
+            source.cost = max(source.cost, chosen.cost)  # one that waits has nothing to make up for
+        return chosen
 
-    def _open_leased(self) -> Iterator[Any]:
+    def _exchange(self) -> None:
+        """Adopt the broker's answer, return what is finished or not this learner's share, and ask for what it lacks."""
+        held = self._held
+        if (workload := self._learner.workload) is not None:
+            held.num_learners = workload.num_peers + 1
+        if self._leases.adopt():
+            groups = [
+                ShardGroup(first=one.shards.start, end=one.shards.stop, num_wanted=one.num_wanted(held.num_learners))
+                for one in held.sources
+            ]
+            self._leases.request(sum(group.num_wanted for group in groups), groups=groups if len(groups) > 1 else ())
+
+    def _exchange_now(self) -> None:
+        """Exchange shards and wait for the answer, so that its timing does not decide the order of the examples."""
+        self._await_answer()
+        self._exchange()
+        self._await_answer()
+        self._leases.adopt()
+
+    def _await_answer(self) -> None:
         learner = self._learner
         while learner.is_awaiting_shards and learner.is_connected and not learner.stop_requested:
             time.sleep(POLL_SECONDS)
             learner.poll()
-        if learner.is_awaiting_shards:
-            return self._open_spare()
-        if leased := learner.shards:
-            self._shard = min(leased)
-            return self._open(self._shard, leased[self._shard])
+
+    def _refill(self, source: SourceShards) -> None:
+        """Give a source something to read. Training goes on when the broker is unreachable or has no shard."""
+        learner, deadline = self._learner, time.monotonic() + HANDOVER_SECONDS
+        self._exchange_now()
+        while not source.unfinished:
+            if learner.is_awaiting_shards or learner.stop_requested or learner.budget_reached:
+                self._use_spare(source)
+            elif self._may_get_shards(source) and learner.broadcast(time.monotonic() < deadline):
+                time.sleep(ASK_SHARDS_SECONDS)
+                learner.poll()
+                self._exchange_now()
+            else:
+                self._warn_of_repeats(source)
+                self._use_spare(source)
+
+    def _may_get_shards(self, source: SourceShards) -> bool:
+        return not (self._has_warned or self._files.is_legacy) and self._held.num_learners <= len(source.shards)
+
+    def _warn_of_repeats(self, source: SourceShards) -> None:
         if not self._has_warned:
             self._has_warned = True
             warnings.warn(
-                f"Other learners hold all {self._num_shards} shards of the training stream, so {learner.name} repeats "
-                "their examples. Split the data into more files than there are learners.",
+                f"Other learners hold all {len(source.shards)} shards of {self._name_of(source)}, so "
+                f"{self._learner.name} repeats their examples until one is free. Split the data into more files than "
+                "there are learners.",
                 stacklevel=2,
             )
-        return self._open_spare()
 
-    def _open_spare(self) -> Iterator[Any]:
-        """Open a shard without a lease, because training goes on when the broker is unreachable or has none."""
-        self._spare_shard = (self._spare_shard + 1) % self._num_shards
-        return self._open(self._spare_shard, 0)
+    def _use_spare(self, source: SourceShards) -> None:
+        self._spare_number += 1
+        source.use_spare(self._spare_number)
 
-    def _open(self, shard: int, cursor: int) -> Iterator[Any]:
-        self._first_cursor = self._cursor = cursor
-        offset, file = divmod(shard, self._num_files)
-        epoch, num_trained = divmod(cursor, EPOCH_LENGTH)
-        return islice(self._read(file, epoch), offset + num_trained * self._stride, None, self._stride)
+    def _drop_empty(self, source: SourceShards) -> None:
+        if len(self._sources) == 1:
+            raise UsageError("The training stream has no examples. Check its files and filters.")
+        warnings.warn(f"No examples come from {self._name_of(source)}. Check its files and filters.", stacklevel=2)
+        self._sources.remove(source)
+
+    def _name_of(self, source: SourceShards) -> str:
+        sources = self._held.sources
+        return f"source {sources.index(source) + 1} of the training stream" if sources[1:] else "the training stream"

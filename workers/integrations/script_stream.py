@@ -4,40 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import islice
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from isles.proto.digests import digest_of
-from isles.proto.messages import SHARDS_MAX
-from isles.workers import private_names
-from isles.workers.integrations.leased_stream import LeasedStream, ReadFile
+from isles.workers.integrations.leased_stream import LeasedStream
 from isles.workers.integrations.loaders import SAMPLE_EXAMPLES, TokenCounter
-
-
-def split_files(dataset: Any) -> tuple[int, ReadFile]:
-    """Return the number of files of a `datasets.IterableDataset`, and a function that reads one.
-
-    After `skip` or `take`, it counts as one file. `shard` would spread their counts over the files, and so put examples
-    into the training set that the script has held out.
-    """
-    is_cut = any(hasattr(stage, "split_when_sharding") for stage in _stages(private_names.last_stage_of(dataset)))
-    num_files = 1 if is_cut else min(max(1, dataset.num_shards), SHARDS_MAX)
-
-    def read(file: int, epoch: int) -> Any:
-        part = dataset.shard(num_files, file)
-        part.set_epoch(0 if is_cut else epoch)  # another epoch's shuffle would hold out other examples
-        return part
-
-    return num_files, read
-
-
-def _stages(stage: Any) -> Iterator[Any]:
-    """Yield a stage of a data set's pipeline, and all that it reads from."""
-    yield stage
-    for source in [stage.ex_iterable] if hasattr(stage, "ex_iterable") else getattr(stage, "ex_iterables", ()):
-        yield from _stages(source)
+from isles.workers.integrations.stream_files import DividedStream
 
 
 @dataclass(frozen=True)
@@ -52,13 +27,9 @@ class ScriptStream:
     is_dispatched: bool
     """Whether the first rank loads the batches of all ranks."""
 
-    @property
-    def layout(self) -> str:
-        """The number of shards and the shuffle order. Learners can share cursors only if these match."""
-        stages = _stages(private_names.last_stage_of(self.dataset))
-        states = [stage.generator.bit_generator.state for stage in stages if hasattr(stage, "generator")]
-        order = f"shuffle {digest_of(str(states).encode())[:8]}" if states else "no shuffle"
-        return f"num_shards={self.dataset.num_shards} and {order}"
+    @cached_property
+    def divided(self) -> DividedStream:
+        return DividedStream(self.dataset)
 
     @property
     def examples_ahead(self) -> int:

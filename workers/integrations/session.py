@@ -14,7 +14,7 @@ from torch import distributed
 from torch.utils.data import DataLoader
 
 from isles.proto.errors import UsageError
-from isles.proto.run_record import PRIVATE_SITES, Budget, RunRecord, Scalar
+from isles.proto.run_record import PRIVATE_SITES, STREAM_SOURCES, Budget, RunRecord, Scalar
 from isles.workers.comm.run_end import PEER_STEP_SECONDS_MAX
 from isles.workers.data.sampling.loader_signals import shield_spawned_workers
 from isles.workers.environment import default_budget, worker_settings
@@ -30,8 +30,9 @@ from isles.workers.integrations.loaders import (
     with_batches,
 )
 from isles.workers.integrations.script import Script, ScriptData
-from isles.workers.integrations.script_stream import ScriptStream, split_files
+from isles.workers.integrations.script_stream import ScriptStream
 from isles.workers.integrations.site_validation import CallbackValidation
+from isles.workers.integrations.stream_files import RULES
 from isles.workers.learner import Learner
 from isles.workers.seeding import generator_digest, script_seed
 
@@ -240,7 +241,7 @@ class FrameworkSession:
                 f"{learner.data_world_size} data-parallel ranks. Use DDP or FSDP2 with the framework's default sampler."
             )
         if isinstance(data, ScriptStream):
-            self._stream = LeasedStream(learner, *split_files(data.dataset))
+            self._stream = LeasedStream(learner, data.divided.files(is_legacy=_is_legacy(learner.record)))
             self.loader = data.leased_loader(self._stream, learner.data_rank)
             self._read_ahead()
             return
@@ -292,10 +293,19 @@ class FrameworkSession:
             scheduler.advance_to(max(step, step_min))
 
 
+def _is_legacy(record: RunRecord) -> bool:
+    """Return whether a stream's cursors mean what they did in release 0.5."""
+    return RULES not in str(record.task_settings.get(STREAM_LAYOUT))
+
+
 def _check_same_data(data: ScriptData | ScriptStream, record: RunRecord) -> None:
     """Raise UsageError if the run's cursors count the examples of another data set."""
     settings = record.task_settings
-    own = data.layout if isinstance(data, ScriptStream) else dataset_size(data.loader)
+    own = (
+        data.divided.layout(is_legacy=_is_legacy(record))
+        if isinstance(data, ScriptStream)
+        else dataset_size(data.loader)
+    )
     if (expected := settings.get(STREAM_LAYOUT, settings.get(NUM_EXAMPLES, own))) != own:
         found, seed = (own, " and shuffle seed") if isinstance(own, str) else (f"{own} examples", "")
         raise UsageError(
@@ -309,7 +319,9 @@ def _with_new_run(script: Script, options: Mapping[str, Any], count_tokens: Toke
     data, done, total = script.data, script.work_in(script.first_step), script.work_in(script.num_steps)
     settings: dict[str, Scalar] = dict(options.get("task_settings") or {})
     if isinstance(data, ScriptStream):
-        settings[STREAM_LAYOUT] = data.layout
+        settings[STREAM_LAYOUT] = data.divided.layout()
+        if data.divided.num_sources > 1:
+            settings[STREAM_SOURCES] = data.divided.num_sources
     elif data is not None:
         settings[NUM_EXAMPLES] = dataset_size(data.loader)
     if done and total:

@@ -17,13 +17,12 @@ from transformers import EarlyStoppingCallback, Trainer, TrainerCallback
 from isles.proto.errors import BrokerLostError, UsageError
 from isles.workers import private_names
 from isles.workers.integrations.batch_rules import BatchRule
-from isles.workers.integrations.leased_stream import SHARDS_MIN
 from isles.workers.integrations.loaders import batch_rule, check_replaceable, indivisible, warn_if_sequential
 from isles.workers.integrations.loss_parameters import with_loss_parameters
 from isles.workers.integrations.own_samplers import is_from, is_plain
 from isles.workers.integrations.schedulers import DrivenScheduler
 from isles.workers.integrations.script import Groups, Script, ScriptData
-from isles.workers.integrations.script_stream import ScriptStream, split_files
+from isles.workers.integrations.script_stream import ScriptStream
 from isles.workers.integrations.session import FrameworkSession, check_options, own_folder
 from isles.workers.integrations.sigterm import SIGTERM_EXIT_CODE, DeferredSigterm
 from isles.workers.integrations.site_size import describe_site
@@ -343,13 +342,6 @@ def _describe_stream(args: Any, loader: Any) -> ScriptStream:
         raise indivisible(f"an IterableDataset in the custom loader of {type(trainer).__name__}")
     if private_names.node_split_of(trainer.train_dataset) is not None:
         raise indivisible("split_dataset_by_node")
-    if (num_files := split_files(trainer.train_dataset)[0]) < SHARDS_MIN:
-        warnings.warn(
-            f"The training stream has too few files to divide ({num_files}), so each learner reads "
-            f"{math.ceil(SHARDS_MIN / num_files)} examples for every one that it trains on. If that is slow, split the "
-            f"data into {SHARDS_MIN} or more files, and avoid skip() and take(), after which they count as one.",
-            stacklevel=2,
-        )
     batch_size = args.train_batch_size // (args.world_size if trainer.accelerator.split_batches else 1)
     return ScriptStream(
         trainer.train_dataset,

@@ -6,10 +6,16 @@ import pytest
 from integration.distributed.forms import Job
 from integration.distributed.test_ranks import run
 
-from isles.workers.integrations.leased_stream import LeasedStream
+from isles.workers.integrations.leased_stream import LeasedStream, StreamFiles
 from isles.workers.integrations.packed_stream import DEALT_DOCUMENTS, RankDocuments
+from isles.workers.integrations.stream_shards import StreamSource
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+
+
+def read_file(file, _):
+    yield from ((document, 0.0) for document in range(100 * file, 100 * file + 100))
+    return 0.0
 
 
 def read(folder, form):
@@ -17,7 +23,7 @@ def read(folder, form):
     job, seen = Job(form), []
     with run(folder) as arguments, job.join(**arguments) as learner:
         documents = RankDocuments(learner.data_rank, learner.data_world_size)
-        documents.stream = LeasedStream(learner, 8, lambda file, _: range(100 * file, 100 * file + 100))
+        documents.stream = LeasedStream(learner, StreamFiles([StreamSource(8, read_file)]))
         batches = iter(documents)
         for _ in range(4):
             seen += documents.take_step(batches, DEALT_DOCUMENTS // 2 * (5 if learner.data_rank else 1))
