@@ -14,6 +14,8 @@ import os
 import re
 import stat
 import sys
+import threading
+import traceback
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -56,6 +58,8 @@ def start(arguments: Sequence[str], *, is_entry_point: bool = False) -> None:
     warnings = logging.getLogger("py.warnings")
     warnings.addHandler(logging.lastResort)
     warnings.propagate = False
+    sys.excepthook = lambda _kind, error, _traceback: _log_uncaught(error)
+    threading.excepthook = lambda hook: _log_uncaught(hook.exc_value)
 
 
 def logged(level: str, event: str, **fields: Any) -> bool:
@@ -63,6 +67,11 @@ def logged(level: str, event: str, **fields: Any) -> bool:
     if _Log.current is not None:
         _Log.current.add(level, event, **fields)
     return _Log.current is not None
+
+
+def _log_uncaught(error: BaseException | None) -> None:
+    if not isinstance(error, SystemExit):  # the normal way for a thread to end early
+        logged("error", "output.printed", text=repr(error), exception="".join(traceback.format_exception(error)))
 
 
 def _shares_first_stderr() -> bool:

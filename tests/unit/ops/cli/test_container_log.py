@@ -69,6 +69,16 @@ def test_prints_warnings_library_logs_and_progress_bars_become_events():
     ]
 
 
+def test_an_uncaught_exception_is_one_error_with_its_traceback():
+    thread = "thread = threading.Thread(target=lambda: 1 / 0); thread.start(); thread.join()"
+    lines = events(run(f"container_log.start(['outer']); {thread}; int('x')").stdout)
+    assert [(line["level"], line["text"].partition("(")[0]) for line in lines] == [
+        ("error", "ZeroDivisionError"),
+        ("error", "ValueError"),
+    ]
+    assert all(line["exception"].startswith("Traceback") for line in lines)
+
+
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [("worker --tokkens=3", "--tokens"), ("broker --bind=0.0.0.0", "keys"), ("keys deliver a=boss", "role")],
