@@ -77,7 +77,7 @@ def prepare(config: Config, record: RunRecord | None, worker_settings: Mapping[s
 
     defining = defining_data(config, worker_settings) if record is None else None
     workers = dict.fromkeys(key.rpartition(".")[0] for key in worker_settings)
-    sites = [own | sources for worker in workers if (sources := own_sources(worker_settings, worker))]
+    sites = [{**own, **sources} for worker in workers if (sources := own_sources(worker_settings, worker))]
     founder = next(site for site in sites if site.get("data") == defining) if defining else own
     task = make_task(record, name, founder, before_weights)
     for key in SOURCES.values() if kind.is_built_in else ():
