@@ -12,9 +12,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from isles.ops.audit.invariants import Finding, guarantee_of
-from isles.ops.chaos.plan import NETWORK_ROLES
+from isles.ops.chaos.plan import NETWORK_ROLES, Role
 from isles.ops.chaos.scheduler import Process
-from isles.ops.chaos.targets import birth_of, check_machine, role_of
+from isles.ops.chaos.targets import birth_of, check_machine, children_of, command_line, role_of
 from isles.ops.monitor.logs import Line, parse, unix_of
 from isles.proto.errors import UsageError
 
@@ -143,7 +143,13 @@ def container_process(container: dict[str, Any], *, is_ended: bool = False) -> P
     name, number = str(labels.get(SERVICE) or container.get("Name") or "").lstrip("/"), str(labels.get(NUMBER) or "1")
     region = variables.get("ISLES_BROKER__REGION" if role == "relay" else "ISLES_WORKER__REGION", "")
     region = region or ("local" if role in NETWORK_ROLES else "")
+    pid = _supervised(pid, role) if pid else 0
     return Process(name if number == "1" else f"{name}-{number}", role, region, pid, birth_of(pid) or 0 if pid else 0)
+
+
+def _supervised(pid: int, role: Role) -> int:
+    """Return the worker or evaluator that the container's first process supervises, or else that process."""
+    return next((child for child in children_of(pid) if role_of(command_line(child)) == role), pid)
 
 
 def normalize_logs(logs: Mapping[str, Sequence[Line]]) -> dict[str, list[Line]]:

@@ -9,6 +9,7 @@ import os
 import signal
 import subprocess
 from collections.abc import Mapping
+from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 from typing import Final, Protocol
@@ -130,6 +131,16 @@ def birth_of(pid: int) -> int | None:
         return None
     fields = text.rpartition(")")[2].split()
     return None if len(fields) <= BIRTH_FIELD or fields[0] in "ZX" else int(fields[BIRTH_FIELD])
+
+
+def children_of(pid: int) -> list[int]:
+    """Return the IDs of a process's children."""
+    children = []
+    for path in PROCESSES.glob("[0-9]*/stat"):
+        with suppress(OSError, IndexError):
+            if path.read_text(encoding="utf-8", errors="replace").rpartition(")")[2].split()[1] == str(pid):
+                children.append(int(path.parent.name))
+    return children
 
 
 def command_line(pid: int) -> list[str]:

@@ -26,7 +26,7 @@ class LogDisplay:
             if key not in self._alerts:
                 self._logger.warning("run.alerted", name=finding.name, text=finding.text, remedy=finding.remedy)
         self._alerts = set(findings)
-        is_due = now - self._logged_at >= PROGRESS_SECONDS and view.phase != "finished"
+        is_due = now - self._logged_at >= PROGRESS_SECONDS and view.run is not None and view.phase != "finished"
         if is_due and (line := progress_line(view, now)) != self._line:
             self._line, self._logged_at = line, now
             self._logger.info("run.progressed", progress=view.status.progress if view.status else 0.0, text=line)

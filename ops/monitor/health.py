@@ -72,8 +72,9 @@ def assess(view: RunView, status: Status, trends: Trends, losses: LossTrend) -> 
         problems.append(Finding("rounds.overdue", "warning", text, remedy))
     age = min(status.uptime_seconds, view.unix - (view.started_unix or 0.0))
     has_merged = view.last_round_seconds is not None and view.last_round_seconds <= age
-    if blockers and not problems and not outages and not has_merged and age < START_SECONDS:
-        return Health("waiting", f"The run is starting. {blockers[0].text}")
+    is_troubled = any(one.name != "child.abandoned" for one in problems)  # which outlasts a restart
+    if blockers and not is_troubled and not outages and not has_merged and age < START_SECONDS:
+        return Health("waiting", f"The run is starting. {blockers[0].text}", tuple(problems))
     blockers = [*outages, *blockers, *_full_store(status)] or list(_overdue_rounds(status, trends))
     findings = tuple(sorted([*blockers, *problems], key=lambda one: LEVELS.index(one.level)))
     if findings and findings[0].level != "info":

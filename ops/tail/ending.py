@@ -45,7 +45,7 @@ class Ending:
                 self._training.discard(record.subject)
             case "process.started" if is_worker:
                 self._worker_error = ""
-                if self._finished is not None and _outcome(self._finished) != "finished":
+                if self._finished is not None and self._finished.get("status") != "finished":
                     self._finished = None
             case "process.failed" | "process.stopped" if is_worker:
                 self._training.discard(record.name)
@@ -74,24 +74,15 @@ def _rounds(fields: Mapping[str, Any]) -> int | None:
     return sum(versions) if isinstance(versions, list) and all(isinstance(one, int) for one in versions) else None
 
 
-def _outcome(fields: Mapping[str, Any]) -> str:
-    return str(fields.get("outcome") or fields.get("status"))
-
-
 def _finished_lines(fields: Mapping[str, Any]) -> list[str]:
-    summary = fields.get("summary")
-    if isinstance(summary, dict):  # the summary itself, and not its path
-        keys = {"reason": "text", "rounds": "rounds_committed", "validation_loss": "val_loss_last"}
-        fields = {key: summary.get(name) for key, name in keys.items()} | dict(fields, summary=None)
-    lines = [_heading(_outcome(fields), fields.get("rounds"), fields.get("validation_loss"))]
-    if reason := str(fields.get("reason") or ""):
+    summary = found if isinstance(found := fields.get("summary"), dict) else {}
+    lines = [_heading(str(fields.get("status")), summary.get("rounds_committed"), summary.get("val_loss_last"))]
+    if reason := str(summary.get("text") or ""):
         lines.append(reason[0].upper() + reason[1:] + ("" if reason.endswith(".") else "."))
     if model := fields.get("model"):
-        lines.append(f"Model:   {model}")
+        lines.append(f"Model: {model}")
     elif "model" in fields:
         lines.append("No model was written.")
-    if path := fields.get("summary"):
-        lines.append(f"Summary: {path}")
     return lines
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -231,3 +232,8 @@ def test_relay_container_is_not_taken_for_the_broker(is_in_command: bool) -> Non
     process = container_process(found)
     assert process is not None
     assert (process.name, process.role, process.region) == ("relay-us", "relay", "us")
+
+
+def test_a_fault_hits_the_worker_and_not_its_supervisor():
+    with subprocess.Popen(["sh", "-c", "read -r _", "isles", "worker"], stdin=subprocess.PIPE) as worker:
+        assert container_process(container()).pid == worker.pid

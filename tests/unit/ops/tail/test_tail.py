@@ -169,19 +169,21 @@ FAILED = line(32, "process.failed", "us-0", level="error", text="Bad data.")
 
 
 def finished(outcome, **fields):
-    return line(40, "run.finished", "follower", process="follower", outcome=outcome, **fields)
+    return line(40, "run.finished", "follower", process="follower", status=outcome, **fields)
 
 
-FINISHED = finished("finished", reason="Done.", model="out/model", summary="out/s.json", validation_loss=1.5, rounds=7)
-WRITTEN = ["The run finished after 7 rounds, with validation loss 1.5.", "Done.", "Model:   out/model"]
+FINISHED = finished(
+    "finished", model="out/model", summary={"text": "Done.", "val_loss_last": 1.5, "rounds_committed": 7}
+)
+WRITTEN = ["The run finished after 7 rounds, with validation loss 1.5.", "Done.", "Model: out/model"]
 
 
 @pytest.mark.parametrize(
     ("data", "wanted"),
     [
-        (FINISHED + FINAL + VALIDATED + line(50, "process.started"), [*WRITTEN, "Summary: out/s.json"]),
+        (FINISHED + FINAL + VALIDATED + line(50, "process.started"), WRITTEN),
         (
-            finished("failed", reason="all workers failed", model=None, summary=None, rounds=0),
+            finished("failed", model=None, summary={"text": "all workers failed", "rounds_committed": 0}),
             ["The run failed.", "All workers failed.", "No model was written."],
         ),
         (
