@@ -367,20 +367,36 @@ These still work, with their `--no-` forms, but are hidden from help. So are the
 """
 
 
-def command_lines(name: str, command: click.Command, parent: click.Context) -> list[str]:
-    """Render a command and its subcommands."""
+def option_lines(rows: list[tuple[str, str]], path: str, described: dict[tuple[str, str], str]) -> list[str]:
+    """Render the options that no earlier command has with the same meaning, and link to the others."""
+    by_command: dict[str, list[tuple[str, str]]] = {}
+    for row in rows:
+        by_command.setdefault(described.setdefault(row, path), []).append(row)
+    own = by_command.pop(path, [])
+    lines = table(("option", "meaning"), ((code(flag), text) for flag, text in own)) if own else []
+    for other, shared in by_command.items():
+        flags = ", ".join(code(flag.split()[0].rstrip(",")) for flag, _ in shared)
+        lines += [f"As for [`{other}`](#{other.replace(' ', '-')}): {flags}.", ""]
+    return lines
+
+
+def command_lines(
+    name: str, command: click.Command, parent: click.Context, described: dict[tuple[str, str], str]
+) -> list[str]:
+    """Render a command and its subcommands. `described` maps each option so far to the command that describes it."""
     context = click.Context(command, info_name=name, parent=parent)
     usage = " ".join([context.command_path, *command.collect_usage_pieces(context)])
     heading, text = f"## {context.command_path}", inspect.cleandoc(command.help or "")
     lines = [heading, "", "```text", usage, "```", "", *paragraphs(text)]
     lines += ["```sh", SHORT_HELP[context.command_path.removeprefix("isles ")].example, "```", ""]
     for group, rows in option_groups(context).items():
-        lines += [f"**{group}**", "", *table(("option", "meaning"), ((code(flag), text) for flag, text in rows))]
+        if rows := [row for row in rows if not row[0].startswith(("-h,", "--help-all"))]:
+            lines += [f"**{group}**", "", *option_lines(rows, context.command_path, described)]
     if isinstance(command, click.Group):
         for child in command.list_commands(context):
             found = command.get_command(context, child)
             assert found is not None
-            lines += command_lines(child, found, context)
+            lines += command_lines(child, found, context, described)
     return lines
 
 
@@ -392,10 +408,11 @@ def commands_page() -> str:
         for name, entry in group.items()
     ]
     lines = table(("group", "command", "purpose"), rows)
+    described: dict[tuple[str, str], str] = {}
     for name in COMMANDS:
         command = isles.get_command(top, name)
         assert command is not None
-        lines += command_lines(name, command, top)
+        lines += command_lines(name, command, top, described)
     lines += ["## Old spellings", "", OLD_COMMANDS_TEXT]
     lines += table(("command or flag", "old spelling"), (map(code, pair) for pair in RENAMED.items()))
     return page("Commands", COMMANDS_TEXT, lines)

@@ -74,7 +74,7 @@ GROUPS: Final[dict[str, dict[str, _Entry]]] = {
         "dashboard": _Entry("isles.ops.cli.dashboard", "Serve a web page and Prometheus metrics for a run."),
         "doctor": _Entry("isles.ops.cli.doctor", "Diagnose the connection to a broker, or a GPU."),
         "history": _Entry("isles.ops.cli.history", "List the versions of a run and their inputs."),
-        "change": _Entry("isles.ops.cli.change", "Raise a run's budget, or change its sync settings."),
+        "change": _Entry("isles.ops.cli.change", "Change a run's budget, learning rate or sync settings."),
         "stop": _Entry("isles.ops.cli.stop", "Drain and stop a run of `isles up` from any shell."),
         "rollback": _Entry(
             "isles.ops.cli.rollback", "Take a run back to earlier weights, such as before a loss spike."

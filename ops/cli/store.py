@@ -57,7 +57,9 @@ def build(name: str) -> click.Command:
     @store.command()
     @click.argument("index", metavar="URL")
     @click.option(
-        "--roll-back", is_flag=True, help="Accept an index that is older than the bucket, and lose later work."
+        "--roll-back",
+        is_flag=True,
+        help="Accept an index that is older than the bucket, and lose later work. Unrelated to `isles rollback`.",
     )
     @click.option("--blobs", metavar="URL", help="s3://BUCKET/PREFIX, if its endpoint has changed.")
     def adopt(index: str, roll_back: bool, blobs: str | None) -> int:

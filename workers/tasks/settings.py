@@ -126,7 +126,8 @@ class TaskSettings(DataSettings, _TrainingSettings):
         default=False, description="each worker trains on its own data, without digest check or shard leases"
     )
     model: Annotated[Text, Trait.PATH, HubSource(HUB_PREFIX, "revision")] = Field(
-        default="", description="causal language model, classifier or LoRA adapter: a Hub name or a folder"
+        default="",
+        description="causal or encoder-decoder language model, classifier or LoRA adapter: a Hub name or a folder",
     )
     revision: Annotated[Text, Trait.LOCAL, Trait.NEEDS_MODEL] = Field(
         default="", description="branch, tag or commit of a Hub model; the run pins the commit"
