@@ -100,6 +100,12 @@ services:
   evaluator:
     environment: {ISLES_EVALUATOR__BROKER: *brokers}
 
+  follower:
+    command: [follow, --stay, --output, /results, --broker, *brokers]
+
+  wait:
+    command: [wait, --output, /results, --broker, *brokers]
+
   dashboard:
     command: [dashboard, --host, 0.0.0.0, --port, "7780", --broker, *brokers]
 

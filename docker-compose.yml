@@ -1,10 +1,11 @@
-# One broker, one outer, up to four regions of workers behind their relays, an evaluator and the dashboard:
+# One broker, one outer, up to four regions of workers behind their relays, an evaluator, a follower and the dashboard:
 #
 #   docker compose up --build                                     the demo
 #   MODEL=distilbert/distilgpt2 DATA=./my-data docker compose up  fine-tune a model; see docs/guides/compose.md
 #   FLAGS="--seed 3 --save-best" docker compose up                any training flag of `isles up`
 #   US=2 EU=1 ASIA=1 docker compose up                            workers per region; ASIA and AU have none by default
 #   docker compose up --scale worker-us=3 --scale worker-eu=2     at the start or while it runs
+#   docker compose run --rm wait                                  wait until the model and summary are in ./results
 #   docker compose logs dashboard                                 the dashboard's address, with its token
 #   docker compose down [--volumes]                               with --volumes the run is gone for good
 #
@@ -103,6 +104,17 @@ x-input: &input
 x-masks: &masks masks:/masks
 x-mask: &mask /dev/null:/masks/env:ro
 
+x-results: &results
+  type: bind
+  source: ${RESULT_DIR:-./results}
+  target: /results
+  bind: {create_host_path: true}
+
+x-result-environment: &result-environment
+  COMPOSE_PROJECT_NAME: ${COMPOSE_PROJECT_NAME:-}
+  COMPOSE_RESULT_DIR: ${RESULT_DIR:-./results}
+  ISLES_OPERATOR__KEY: /keys/follower.key
+
 x-compute: &compute
   <<: *process
   shm_size: 2g # data loader processes pass batches through shared memory
@@ -111,7 +123,7 @@ x-worker: &worker
   <<: *compute
   command: [worker] # replicas share their service's key; the broker gives each an id, kept with its checkpoint
   mem_limit: ${WORKER_MEMORY:-0} # 0 = no limit: the need depends on the model
-  restart: on-failure # exits with 0 when the run is complete or a restart cannot help
+  restart: on-failure # exits with 0 when the run is complete or the worker is given up
 
 services:
   keys:
@@ -133,11 +145,13 @@ services:
       - worker-asia=worker@relay-asia:/keys/worker-asia
       - worker-au=worker@relay-au:/keys/worker-au
       - evaluator=operator:/keys/evaluator
+      - follower=operator:/keys/follower
       - dashboard=operator:/keys/dashboard
     environment:
       <<: *worker-environment
       HF_TOKEN: ""
       FLAGS: ${FLAGS:-}
+      RESULT_DIR: ${RESULT_DIR:-./results}
       REGIONS: us=${US:-1} eu=${EU:-1} asia=${ASIA:-0} au=${AU:-0}
       ISLES_EVALUATOR__DEVICE: ${EVAL_DEVICE:-}
       ISLES_EVALUATOR__SAVE_EVERY: ${SAVE_EVERY:-}
@@ -153,11 +167,13 @@ services:
       - keys-worker-asia:/keys/worker-asia
       - keys-worker-au:/keys/worker-au
       - keys-evaluator:/keys/evaluator
+      - keys-follower:/keys/follower
       - keys-dashboard:/keys/dashboard
       - keys-prepare:/keys/prepare
       - .:/project:ro # to name the variables in .env that have no effect
       - *input
       - *masks
+      - *results
     user: root # volumes begin as root's; this gives them away
     network_mode: none
     mem_limit: 256m
@@ -337,6 +353,27 @@ services:
     mem_limit: ${WORKER_MEMORY:-0}
     restart: on-failure
 
+  follower:
+    <<: *process
+    command: [follow, --stay, --output, /results, --broker, "tcp://broker:7700"]
+    environment:
+      <<: [*task-environment, *result-environment]
+    volumes: ["results:/data:ro", "keys-follower:/keys:ro", "cache:/cache", *results, *input, *masks, *mask]
+    mem_limit: ${WORKER_MEMORY:-0} # the export loads the model
+    restart: unless-stopped # it stays after the end, since a larger budget or a rollback reopens the run
+
+  wait:
+    <<: *process
+    image: isles-broker
+    profiles: [wait] # only for `docker compose run --rm wait`
+    command: [wait, --output, /results, --broker, "tcp://broker:7700"]
+    environment: *result-environment
+    volumes: ["results:/data:ro", "keys-follower:/keys:ro", *results]
+    depends_on: [] # so that it replaces no running container
+    healthcheck: {disable: true}
+    mem_limit: 512m
+    restart: "no"
+
   dashboard:
     <<: *process
     image: isles-broker
@@ -375,6 +412,7 @@ volumes:
   keys-worker-asia:
   keys-worker-au:
   keys-evaluator:
+  keys-follower:
   keys-dashboard:
   keys-prepare:
   masks:

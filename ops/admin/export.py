@@ -16,7 +16,7 @@ from isles.ops.format import amount
 from isles.ops.monitor.client import BrokerEndpoint
 from isles.ops.run_dir import RunFolder
 from isles.ops.settings import section_models
-from isles.proto.config.loader import resolve
+from isles.proto.config.loader import resolve, variable_name
 from isles.proto.errors import IslesError, UsageError
 from isles.proto.local_tensors import missing_tensors
 from isles.proto.messages import AskStatus, ReportInfo, Status
@@ -201,7 +201,10 @@ def write_model(
 def local_settings(
     run_dir: Path | IndexUrl | None, model: str = "", chat_template: str = "", base_model: str = ""
 ) -> dict[str, Scalar]:
-    """Return the given paths of the model's files, or else those with which `isles up` was started in a folder."""
+    """Return the given paths of the model's files, or else those with which `isles up` was started in a folder.
+
+    Without such a folder, the settings' variables apply.
+    """
     if isinstance(run_dir, Path) and (run_dir / "config.toml").is_file():
         config = resolve(section_models(has_own_task=True), known=["task"], file=run_dir / "config.toml")
         model = model or str(getattr(config.sections["task"], "model", ""))
@@ -209,4 +212,5 @@ def local_settings(
         if not chat_template and (original := getattr(config.sections["task"], "chat_template", "")):
             saved = RunFolder(run_dir).model_dir / "chat_template.jinja"  # the original may have been edited since
             chat_template = str(saved if saved.is_file() else original)
-    return {"model": model, "base_model": base_model, "chat_template": chat_template}
+    given = {"model": model, "base_model": base_model, "chat_template": chat_template}
+    return {name: path or os.environ.get(variable_name(f"task.{name}"), "") for name, path in given.items()}

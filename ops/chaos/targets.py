@@ -136,7 +136,7 @@ def birth_of(pid: int) -> int | None:
 def children_of(pid: int) -> list[int]:
     """Return the IDs of a process's children."""
     children = []
-    for path in PROCESSES.glob("[0-9]*/stat"):
+    for path in PROCESSES.parent.glob("[0-9]*/stat"):
         with suppress(OSError, IndexError):
             if path.read_text(encoding="utf-8", errors="replace").rpartition(")")[2].split()[1] == str(pid):
                 children.append(int(path.parent.name))

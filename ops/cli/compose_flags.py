@@ -13,10 +13,11 @@ import click
 
 from isles.ops.cli import up
 from isles.ops.cli.compose_share import Setting, Share
-from isles.ops.cli.main import COMMANDS, isles
+from isles.ops.cli.main import isles
 from isles.ops.cli.options import SettingOption, flag_overrides, load_config
 from isles.ops.cli.services import PROCESSES
 from isles.ops.cli.spellings import ALIAS, add_spellings
+from isles.ops.follow.event_command import split_command
 from isles.ops.launcher.founders import awaited_sites, defining_data, has_private_data, waiting_flags
 from isles.ops.launcher.run_config import (
     PER_WORKER_TASK_SETTINGS,
@@ -43,6 +44,7 @@ SECTIONS: Final[Mapping[str, Sequence[str]]] = {
 """A service's name, up to the first dash -> its sections besides `log`."""
 HOME_BROKER_ONLY: Final = ("broker.health_port", "broker.websocket")
 """Starts of the keys that a relay does not get."""
+ON_EVENT: Final = "--on-event="
 OWN_OPTIONS: Final = ("config_file", "assignments", "keeps_history")
 """The options of `isles up` that set settings without being one."""
 
@@ -61,7 +63,7 @@ COMPOSE_WAYS: Final[Mapping[tuple[str, ...], str]] = {
     ("broker.index", "broker.blobs"): "Add docker-compose.cluster.yml",
     ("log.file",): "Use `docker compose logs`",
     ("is_detached",): "Use `docker compose up --detach`",
-    ("is_json",): "Use `docker compose exec broker isles status --json`",
+    ("is_json",): "Read results/summary.json",
     ("has_dashboard",): "The service dashboard always runs, at DASHBOARD_ADDRESS",
     ("chaos",): "Use `isles chaos --compose PROJECT` on the host",
     ("script",): "Give a worker service your own image and command, or use --task MODULE:FUNCTION",
@@ -90,6 +92,9 @@ class Flags:
         sections = (*SECTIONS.get(kind, ()), "log")
         given = {key: one for key, one in self._shared().items() if key.partition(".")[0] in sections}
         share = Share(words=list(self.follower_words) if kind == "follower" else [])
+        if kind == "prepare":  # which looks for the program, and must not see its arguments
+            commands = (word.removeprefix(ON_EVENT) for word in self.follower_words if word.startswith(ON_EVENT))
+            share.words = [shlex.join(split_command(command)[:1]) for command in commands]
         if kind == "relay":
             given = {key: one for key, one in given.items() if not key.startswith(HOME_BROKER_ONLY)}
         if kind == "worker":
@@ -193,22 +198,23 @@ def _up_options() -> list[click.Parameter]:
 
 @cache
 def _follow_options() -> list[click.Parameter]:
-    command = isles.get_command(click.Context(isles), "follow") if "follow" in COMMANDS else None
+    command = isles.get_command(click.Context(isles), "follow")
+    assert command is not None
     return [
         option
-        for option in (command.params if command else ())
+        for option in command.params
         if isinstance(option, click.Option)
         and not isinstance(option, SettingOption)
         and option.expose_value
         and not option.required
-        and option.name not in WIRING
+        and option.name not in (*WIRING, "stay")
     ]
 
 
 def _for_follower(option: click.Option, raw: Mapping[str, Any]) -> list[str]:
     """Return an option as words of `isles follow`. Raises ConfigError if that command does not have it."""
     flag, value = option.opts[0], raw[str(option.name)]
-    if flag != "--on-event" and not any(flag in one.opts for one in _follow_options()):
+    if not any(flag in one.opts for one in _follow_options()):
         raise _refusal("chaos" if flag.startswith("--chaos") else str(option.name), f"the flag {flag}")
     if option.is_flag:
         return [option.secondary_opts[0] if value is False and option.secondary_opts else flag]

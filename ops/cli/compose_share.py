@@ -29,7 +29,7 @@ class Share(BaseModel):
 
     settings: list[Setting] = []
     words: list[str] = []
-    """Flags of the service's command that are not settings."""
+    """Flags of the service's command that are not settings. For `prepare`, the program of `--on-event`."""
     defining_data: str | None = None
     """With private data, if this service must not start the run with any other: the data that defines the labels."""
 

@@ -1,8 +1,8 @@
 """Entry point of the Compose services: `python -m isles.ops.cli.container isles COMMAND ...`.
 
 It does what a compose file cannot express: hand FLAGS to the services, number the replicas, divide the cores between
-them, and prevent restarts that cannot succeed. The command runs in this process, so it stays PID 1 and receives signals
-directly.
+them, and prevent restarts that cannot succeed. A worker or the evaluator runs as a supervised child, and any other
+command in this process.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import signal
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -21,7 +22,7 @@ import click
 
 from isles.ops.cli import container_log
 from isles.ops.cli.compose_share import Share
-from isles.ops.cli.main import EXIT_USAGE, run
+from isles.ops.cli.main import EXIT_USAGE, RESULT_VARIABLE, run
 from isles.ops.processes.child_process import threads_per_process
 from isles.proto.config.credentials import redact
 from isles.proto.config.loader import variable_name
@@ -46,10 +47,16 @@ INPUT_DIR: Final = ROOT / "input"
 """Mount point of the host folder with local models, data and tasks."""
 SLOTS_DIR: Final = ROOT / "data/_slots"
 """In the checkpoint volume, which all workers share. No learner ID starts with an underscore."""
-PERMANENT_FAILURES: Final = frozenset({2, 3, 10})
-"""Exit codes for bad input, refusal by the broker and lack of memory. Docker restarts after any other error."""
+RESULT_DIR: Final = ROOT / "results"
+"""Mount point of the host folder for the model and the summary."""
+MODELS_DIR: Final = ROOT / "data/models"
+"""The evaluator's models, which the follower mounts at the same path."""
+USER: Final = 10001
+"""The user of the images."""
+SUPERVISED_VARIABLE: Final = "SUPERVISED"
+"""Set for the child in which a worker or the evaluator runs."""
 
-SERVICES: Final = frozenset({"broker", "dashboard", "evaluate", "outer", "worker"})
+SERVICES: Final = frozenset({"broker", "dashboard", "evaluate", "follow", "outer", "worker"})
 """Commands that succeed if they are stopped. Any other has then not done its work."""
 EXIT_TERMINATED: Final = 128 + signal.SIGTERM
 
@@ -92,13 +99,16 @@ def main(arguments: Sequence[str]) -> int:
         return _logging_errors("keys", _deliver_flags) or run(arguments)
     if command == "prepare":
         return _logging_errors("prepare", _prepare)
+    computes = command in ("worker", "evaluate") and {"-h", "--help", "--help-all"}.isdisjoint(arguments)
+    if computes and SUPERVISED_VARIABLE not in os.environ:
+        return _supervise(arguments)
     share = Share.read(KEYS_DIR)
     if kept := share.apply(os.environ):
         text = "This service's own variables take precedence over FLAGS."
         make_logger("container", command).warning("settings.ignored", keys=kept, text=text)
-    if command == "follow":
-        arguments = [command, *share.words, *arguments[1:]]
-    if command not in ("worker", "evaluate"):
+    if RESULT_VARIABLE in os.environ:
+        return _run_with_results([command, *share.words, *arguments[1:]] if command == "follow" else arguments)
+    if not computes:
         return run(arguments)
     if (path := _unmounted_input()) is not None:
         click.echo(
@@ -106,21 +116,31 @@ def main(arguments: Sequence[str]) -> int:
             f"of docker-compose.yml), inside that folder and readable by user {os.getuid()}.",
             err=True,
         )
-        code = EXIT_USAGE
-    elif command == "worker":
-        code = _run_worker(arguments)
-    else:
-        _set_default(RANK_VARIABLE, _declared_workers())  # the first GPU without a worker, if there is one
-        code = run(arguments)
-    if code not in PERMANENT_FAILURES:
-        return code
-    click.echo(
-        f"isles: failed with exit code {code}; exiting with 0 so that Docker does not restart this container. Fix the "
-        "error above and run `docker compose up` again. To train another model or data set, first remove the stored "
-        "run: see docs/guides/compose.md.",
-        err=True,
-    )
-    return 0
+        return EXIT_USAGE
+    if command == "worker":
+        return _run_worker(arguments)
+    _set_default(RANK_VARIABLE, _declared_workers())  # the first GPU without a worker, if there is one
+    return run(arguments)
+
+
+def _supervise(arguments: Sequence[str]) -> int:
+    """Run this entry point again as a child. Once that is given up, exit with 0, or Docker would restart it."""
+    from isles.ops.cli.supervise import supervisor_of
+
+    os.environ[SUPERVISED_VARIABLE] = "1"
+    supervisor = supervisor_of([sys.executable, "-P", "-m", "isles.ops.cli.container", "isles", *arguments])
+    code = supervisor.run()
+    return 0 if supervisor.is_abandoned else code
+
+
+def _run_with_results(arguments: Sequence[str]) -> int:
+    """Run a command in a container that has the host's result folder."""
+    from isles.ops.cli.compose_results import SHARED_UMASK, ComposeHints
+
+    os.umask(SHARED_UMASK)
+    host_folder, project = Path(os.environ[RESULT_VARIABLE]), os.environ.get("COMPOSE_PROJECT_NAME") or "isles"
+    hints = partial(ComposeHints, mount=RESULT_DIR, host_folder=host_folder, models=MODELS_DIR, project=project)
+    return run(arguments, hints)
 
 
 def _logging_errors(service: str, work: Callable[[Logger], None]) -> int:
@@ -139,6 +159,7 @@ def _deliver_flags(logger: Logger) -> None:
     """Check `.env` and FLAGS before any other service starts, and write each service's share."""
     from isles.ops.cli.compose_env import hide_env_file, unused_variables
     from isles.ops.cli.compose_flags import parse_flags
+    from isles.ops.cli.compose_results import share_folder
 
     hide_env_file(INPUT_DIR, ENV_MASK)
     for name, remedy in unused_variables(PROJECT_DIR).items():
@@ -148,12 +169,17 @@ def _deliver_flags(logger: Logger) -> None:
     shares = {folder: flags.share_of(folder.name) for folder in KEYS_DIR.iterdir()}
     for folder, share in shares.items():
         share.write(folder)
+    if os.geteuid() == 0 and RESULT_DIR.is_dir():
+        share_folder(RESULT_DIR, PROJECT_DIR, USER, os.environ.get("RESULT_DIR", "RESULT_DIR"))
 
 
 def _prepare(logger: Logger) -> None:
     from isles.brokers.store.places import parse_place
     from isles.ops.cli.compose_prepare import prepare_run
+    from isles.ops.follow.event_command import parse_command
 
+    for program in Share.read(KEYS_DIR).words:  # here, because a follower that refused it would only restart
+        parse_command(program)
     store = parse_place(os.environ.get(variable_name("broker.index")) or str(STORE_DIR))
     prepare_run(Share.read(KEYS_DIR), store, LAST_SETTINGS, logger)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from typing import Any, Final
@@ -110,4 +111,5 @@ def _wait(*, broker: str, key: Path | None, output: Path, timeout: float) -> int
 
 
 def _hints(endpoint: BrokerEndpoint) -> Hints:
-    return BrokerHints(endpoint)
+    make: Callable[[BrokerEndpoint], Hints] = click.get_current_context().obj or BrokerHints
+    return make(endpoint)

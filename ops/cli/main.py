@@ -24,6 +24,7 @@ from __future__ import annotations
 import errno
 import gc
 import importlib
+import os
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -41,6 +42,8 @@ EXIT_USAGE: Final = 2
 EXIT_INTERNAL_ERROR: Final = 70
 """EX_SOFTWARE of sysexits.h."""
 EXIT_INTERRUPTED: Final = 130
+RESULT_VARIABLE: Final = "COMPOSE_RESULT_DIR"
+"""Set in the Compose services that mount the result folder, to its path on the host."""
 
 
 class _Entry(NamedTuple):
@@ -76,9 +79,7 @@ GROUPS: Final[dict[str, dict[str, _Entry]]] = {
         "history": _Entry("isles.ops.cli.history", "List the versions of a run and their inputs."),
         "change": _Entry("isles.ops.cli.change", "Change a run's budget, learning rate or sync settings."),
         "stop": _Entry("isles.ops.cli.stop", "Drain and stop a run of `isles up` from any shell."),
-        "rollback": _Entry(
-            "isles.ops.cli.rollback", "Take a run back to earlier weights, such as before a loss spike."
-        ),
+        "rollback": _Entry("isles.ops.cli.rollback", "Take a run back to its weights from before a loss spike."),
         "store": _Entry("isles.ops.cli.store", "Back up, restore or move a run."),
         "unquarantine": _Entry("isles.ops.cli.quarantine", "End the quarantine of a learner."),
     },
@@ -134,22 +135,28 @@ def _print_version(context: click.Context, _option: click.Parameter, is_wanted: 
         context.exit()
 
 
-@click.group(cls=Commands, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110})
-@click.help_option("--help-all", hidden=True)
-@click.option(
-    "--version", is_flag=True, is_eager=True, expose_value=False, callback=_print_version, help="Show the version."
+@click.group(
+    cls=Commands,
+    options_metavar="[--version]",
+    subcommand_metavar="COMMAND [--help] [ARGS]...",
+    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
 )
+@click.help_option("--help-all", hidden=True)
+@click.option("--version", is_flag=True, is_eager=True, expose_value=False, callback=_print_version, hidden=True)
 @click.help_option("-h", "--help", hidden=True)
 def isles() -> None:
-    """Train one PyTorch model on machines that may vanish. Try `isles up`, or `isles COMMAND --help`."""
+    """Train one PyTorch model on machines that may vanish. Try `isles up`."""
 
 
-def run(arguments: Sequence[str] | None = None) -> int:
-    """Run a command and return its exit code. Errors are printed as one line on standard error."""
+def run(arguments: Sequence[str] | None = None, hints: object = None) -> int:
+    """Run a command and return its exit code. Errors are printed as one line on standard error.
+
+    `hints` makes a summary's hints from a broker's endpoint, in place of the usual ones.
+    """
     from isles.proto.errors import IslesError
 
     try:
-        code = isles.main(args=arguments, prog_name="isles", standalone_mode=False)
+        code = isles.main(args=arguments, prog_name="isles", standalone_mode=False, obj=hints)
     except click.exceptions.NoArgsIsHelpError as error:
         click.echo(error.format_message(), err=True)
         return EXIT_USAGE
@@ -176,6 +183,10 @@ def run(arguments: Sequence[str] | None = None) -> int:
 def main() -> None:
     """Run the console script."""
     container_log.start(sys.argv[1:])
+    if RESULT_VARIABLE in os.environ:  # `docker compose exec` skips the entry point, which applies FLAGS
+        from isles.ops.cli import container
+
+        sys.exit(container.main(sys.argv[1:]))
     code = run()
     gc.freeze()  # otherwise the interpreter spends about a second on collecting the objects of torch before it exits
     sys.exit(code)

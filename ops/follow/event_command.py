@@ -42,14 +42,20 @@ OUTPUT_NAME: Final = "on-event"
 QUOTED: Final = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^"\\])*["]""", re.DOTALL)
 
 
-def parse_command(text: str) -> list[str]:
-    """Split a command into words as a shell would. Raises ConfigError if it cannot be run without one."""
+def split_command(text: str) -> list[str]:
+    """Split a command into words as a shell would. Raises ConfigError if it needs a shell."""
     try:
         words = [os.path.expanduser(word) for word in shlex.split(text)]
     except ValueError as error:
         raise ConfigError(f"--on-event cannot be split into words ({error}). Check its quotes.") from error
     if operator := re.search(r"[|&;<>$`]", QUOTED.sub("", text)):
         raise ConfigError(f"--on-event runs no shell, so {operator[0]!r} would not work. Use a script, or sh -c '...'.")
+    return words
+
+
+def parse_command(text: str) -> list[str]:
+    """Split a command into words. Raises ConfigError if it cannot be run here."""
+    words = split_command(text)
     program = words[0] if words else ""
     if shutil.which(program) is None:
         raise ConfigError(f"--on-event: cannot run {program!r}. Check its path, and that it is executable.")

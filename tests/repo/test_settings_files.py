@@ -38,7 +38,7 @@ def test_every_settings_file_is_valid(text_files: list[Path]) -> None:
 def test_every_variable_of_the_compose_file_is_a_valid_setting(root: Path) -> None:
     services = compose_variables(root)
     assert not any(services.pop("keys").values())
-    assert services.pop("prepare") == {}
+    assert services.pop("prepare") == services.pop("follower") == services.pop("wait") == {}
     regional = {f"{kind}-{region}" for kind in ("relay", "worker") for region in ("us", "eu", "asia", "au")}
     assert set(services) == {"broker", "outer", "evaluator", "dashboard", *regional}
     for name, variables in services.items():

@@ -68,6 +68,10 @@ class LocalProject:
                     return process
         return None
 
+    def wait(self, **variables):
+        """Start `docker compose run --rm wait`."""
+        return self.run("wait", self.services(COMPOSE_PROFILES="wait", **variables)["wait"])
+
     def down(self):
         for process in reversed(self.running.values()):
             process.close()
@@ -87,6 +91,8 @@ class LocalProject:
         for mount in service.get("volumes", ()):
             link = root / mount["target"].lstrip("/")
             source = self.volume(mount["source"]) if mount["type"] == "volume" else mount["source"]
+            if mount.get("target") == "/results":
+                os.makedirs(source, exist_ok=True)
             if os.path.isdir(source) and not link.exists():
                 link.parent.mkdir(parents=True, exist_ok=True)
                 link.symlink_to(source)

@@ -1,6 +1,8 @@
 """The Compose services as local processes, with their real commands and variables. No container is started."""
 
 import json
+import re
+import shlex
 
 import pytest
 
@@ -46,7 +48,19 @@ def test_flags_reach_every_service_a_region_joins_live_and_the_run_is_extended(p
     for worker in ("worker-us", "worker-asia"):
         project.running[worker].finish()
     assert project.events("relay-asia", "contribution.forwarded")
-    project.running["evaluator"].until((project.volume("results") / "models" / "best").exists)
+    output = project.wait(ASIA="1").finish()
+    summary = json.loads((project.folder / "results/summary.json").read_text())
+    assert (summary["status"], summary["warnings"]) == ("finished", [])
+    assert summary["val_loss_last"] < summary["val_loss_first"]
+    assert "/results/model.safetensors\n" in output
+    assert "docker compose cp follower:" in output  # the best model
+    hint = shlex.split(re.search(r"docker compose exec follower isles (sample .*)", output)[1])
+    assert (
+        project.run("follower", project.services()["follower"], [*hint, "--num-tokens=3"]).finish().startswith("def ")
+    )
+    for name, process in project.running.items():
+        lines = process.output.partition("\nFinished after")[0].splitlines()
+        assert not [line for line in map(json.loads, lines) if line["event"] == "messages.dropped"], name
     project.down()
     first = read_record(project.volume("store"))
     assert (first.seed, first.task_settings["lr_scheduler_type"], first.sync.interval_steps) == (3, "linear", 16)
@@ -68,6 +82,13 @@ def test_a_bad_flag_stops_the_start_before_any_service(project):
     failed = project.up(FLAGS="--sed 3")
     assert (failed.returncode, list(project.running)) == (2, ["keys"])
     assert "--seed" in json.loads(failed.output)["text"]
+
+
+def test_bad_data_fails_the_waiting_command_with_its_cause(project):
+    (project.folder / "bad.jsonl").write_text('{"text": "cut off')
+    assert project.up("worker-us", "follower", DATA="./bad.jsonl") is None
+    assert "bad.jsonl" in project.wait().finish(1).rpartition("isles: no worker is left")[2]
+    project.running["worker-us"].finish()  # so that Docker does not restart it
 
 
 def test_the_volumes_of_a_release_resume(project, deploy, tmp_path):

@@ -18,6 +18,7 @@ from isles.ops.chaos.scheduler import Process
 from isles.ops.chaos.targets import birth_of
 from isles.ops.cli.main import run
 from isles.proto.errors import UsageError
+from support.wait import until
 
 DOCKER = """#!/bin/sh
 echo "$@" >> "$FAKE/calls"
@@ -236,4 +237,4 @@ def test_relay_container_is_not_taken_for_the_broker(is_in_command: bool) -> Non
 
 def test_a_fault_hits_the_worker_and_not_its_supervisor():
     with subprocess.Popen(["sh", "-c", "read -r _", "isles", "worker"], stdin=subprocess.PIPE) as worker:
-        assert container_process(container()).pid == worker.pid
+        until(lambda: container_process(container()).pid == worker.pid, "the child to be found", [worker])

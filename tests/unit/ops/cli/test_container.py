@@ -1,6 +1,8 @@
 """The entry point of worker and evaluator containers."""
 
 import os
+import subprocess
+import sys
 
 import pytest
 
@@ -11,7 +13,7 @@ from isles.ops.cli.container import Slots, main
 @pytest.fixture(autouse=True)
 def twelve_core_container(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(os, "environ", {"REPLICAS": "1 1", "ISLES_WORKER__THREADS": ""})
+    monkeypatch.setattr(os, "environ", {"REPLICAS": "1 1", "ISLES_WORKER__THREADS": "", "SUPERVISED": "1"})
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(12)), raising=False)
     monkeypatch.setattr(container, "INPUT_DIR", tmp_path)
     monkeypatch.setattr(container, "SLOTS_DIR", tmp_path)
@@ -52,19 +54,19 @@ def test_the_evaluator_is_ranked_after_the_workers():
     assert os.environ["LOCAL_RANK"] == "2"
 
 
-@pytest.mark.parametrize(
-    ("command", "code", "result"),
-    [
-        *(("worker", code, 0) for code in (2, 3, 10)),
-        *(("worker", code, code) for code in (5, 11)),
-        ("evaluate", 10, 0),
-        ("export", 2, 2),
-    ],
-)
-def test_only_permanent_failures_of_services_prevent_a_restart(command, code, result, monkeypatch, capsys):
-    monkeypatch.setattr(container, "run", lambda _: code)
-    assert main([command]) == result
-    assert (f"failed with exit code {code}" in capsys.readouterr().err) == (result == 0)
+@pytest.mark.parametrize(("command", "code"), [("worker", 0), ("evaluate", 0), ("export", 2)])
+def test_only_a_service_that_is_given_up_prevents_its_restart(command, code, tmp_path):
+    entry = [sys.executable, "-P", "-m", "isles.ops.cli.container", "isles", command, "--no-such-flag"]
+    no_broker = dict.fromkeys(("ISLES_WORKER__KEY", "ISLES_EVALUATOR__KEY"), "missing.key")
+    done = subprocess.run(
+        entry,
+        env={"CONTAINER_ROOT": str(tmp_path), "ISLES_TASK__DATA": "./absent", **no_broker},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == code
+    assert ("child.abandoned" in done.stderr) == (code == 0)
 
 
 @pytest.mark.parametrize(

@@ -214,7 +214,7 @@ def test_the_ending_of_a_followed_run_comes_once_and_waits_for_the_follower(monk
         yield from [None] * 3
         assert "The run" not in capsys.readouterr().out
         yield from [parse_record(FINISHED), "the summary", None, None, None]
-        assert capsys.readouterr().out.splitlines()[1:-1] == ["the summary", "", *WRITTEN]
+        assert capsys.readouterr().out.splitlines()[1:] == ["the summary", "", *WRITTEN]
 
     _show(items(), Selection(), Printer(should_fold=True), shows_ending=True)
     assert capsys.readouterr().out == ""

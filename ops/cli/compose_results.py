@@ -1,0 +1,80 @@
+"""The host folder in which Compose's follower leaves the results, and the commands that its summary suggests."""
+
+from __future__ import annotations
+
+import os
+import stat
+from dataclasses import dataclass
+from pathlib import Path
+from shlex import quote
+from typing import Final
+
+from isles.ops.follow.hints import BrokerHints, Step
+from isles.ops.follow.result_folder import LOCK_FILE
+from isles.ops.run_dir import RunFolder
+from isles.proto.errors import UsageError
+
+DEFAULT_PROJECT: Final = "isles"
+SHARED_MODE: Final = stat.S_ISGID | 0o775
+"""What the follower creates in such a folder has the folder's group, whose members can read and delete it."""
+SHARED_UMASK: Final = 0o002
+
+
+def share_folder(folder: Path, project: Path, user: int, shown: str) -> None:
+    """Give `folder` to the containers' `user`, and to the host user's group. Needs root, and raises UsageError.
+
+    Docker creates a missing folder as root. The group is then that of `project`, the folder with the compose files.
+    """
+    found = folder.stat()
+    if found.st_uid == user or (folder / LOCK_FILE).exists():
+        return
+    if any(folder.iterdir()):
+        raise UsageError(f"{shown} has files that are no results of isles. Set RESULT_DIR to an empty or new folder.")
+    try:
+        os.chown(folder, 0, 0)  # Linux drops the setgid bit unless the caller is in the folder's group
+        folder.chmod(SHARED_MODE)
+        os.chown(folder, user, found.st_gid if found.st_uid else project.stat().st_gid)
+    except OSError as error:
+        raise UsageError(
+            f"{shown} cannot be given to user {user}: {error.strerror}. Set RESULT_DIR to a folder on a local disk."
+        ) from error
+
+
+@dataclass
+class ComposeHints(BrokerHints):
+    """Commands for the host's shell. They use the running containers, and so need no variable."""
+
+    mount: Path
+    host_folder: Path
+    models: Path
+    """The evaluator's models, in the follower's container."""
+    project: str = DEFAULT_PROJECT
+
+    def shown(self, path: Path) -> Path:
+        return self.host_folder / path.relative_to(self.mount) if path.is_relative_to(self.mount) else path
+
+    @property
+    def _compose(self) -> str:
+        return "docker compose" + ("" if self.project == DEFAULT_PROJECT else f" -p {quote(self.project)}")
+
+    @property
+    def _isles(self) -> str:
+        return f"{self._compose} exec follower isles"
+
+    def _source(self, folder: RunFolder) -> str:
+        return f"--broker {quote(self.endpoint.address)}"
+
+    def _unfinished(self, folder: RunFolder, task: str) -> list[Step]:
+        logs = f"{self._compose} logs | {self._compose} exec -T broker isles tail --level warning"
+        return [("logs", logs), ("resume", f"{self._compose} up --detach  # once the cause is fixed")]
+
+    def _longer(self, folder: RunFolder, task: str, flag: str) -> str:
+        return f"{self._isles} change {self._source(folder)} {flag} && {self._compose} start"
+
+    def _best(self, folder: RunFolder) -> list[Step]:
+        best = self.models / "best"
+        copy = f"{self._compose} cp follower:{best} {quote(str(self.host_folder))}"
+        return [("best model", copy)] if best.exists() else []
+
+    def _start_over(self, folder: RunFolder, task: str) -> list[Step]:
+        return [("start over", f"{self._compose} down --volumes  # deletes the run, but not {self.host_folder}")]
