@@ -459,6 +459,29 @@ class ReportInfo(Part):
     """That site's validation. `value` repeats its loss, or is 0, for readers older than protocol 3.3.
     An evaluator gives `num_examples` here.
     """
+    is_undone: bool = False
+    """A rollback has abandoned these versions. Set when the report is read, and never stored."""
+
+
+class BestValidation(Part):
+    """The lowest validation loss of the weights that no rollback has undone."""
+
+    loss: float
+    """The evaluator's loss or, if sites validate, their weighted mean."""
+    round: Count
+    tokens: NotNegative
+    versions: dict[FragmentId, Version]
+    point_round: Count = 0
+    """The last rollback point that is no newer than `versions`."""
+
+
+class EarlyStop(Part):
+    """Why and where early stopping ended a run."""
+
+    patience: Count
+    """The number of validations in a row that brought no improvement."""
+    progress: Share
+    """Completed fraction of the budget."""
 
 
 class PrivacyReport(Part):
@@ -646,6 +669,15 @@ class RunState(Part):
     """
     rate_change: RateChange | None = None
     """The last change of the learning rate, if there was any."""
+    is_stopped_early: bool = False
+    """The run has finished short of its budget, because its validation loss stopped improving. A rollback or a larger
+    patience reopens it.
+    """
+
+    @property
+    def is_cut_short(self) -> bool:
+        """Whether the run has finished although its budget is not spent."""
+        return self.is_privacy_spent or self.is_stopped_early
 
 
 class LearnerReport(Part):
@@ -692,6 +724,8 @@ class Sample(Part):
     """Means of `learners`, `tokens_per_second` and `blocked_fraction`."""
     metrics: Annotated[dict[MetricName, float], Field(max_length=METRICS_MAX)] = {}
     """Means of the learners' metrics."""
+    is_undone: bool = False
+    """As in a report."""
 
 
 class TimelineEntry(Part):
@@ -1337,7 +1371,9 @@ class Status(Message):
     broker_incarnation: Token
     uptime_seconds: NotNegative
     progress: Share
-    """Completed fraction of the budget, or 1 once every site has spent its privacy budget."""
+    """Completed fraction of the budget, or 1 once the run was stopped early or every site has spent its privacy
+    budget.
+    """
     num_parameters: Count = 0
     settings_epoch: Count = 0
     """Number of changes to the sync settings since the run began."""
@@ -1375,6 +1411,15 @@ class Status(Message):
     """The run's last rollback. `totals` include the work that it undid, and `progress` does not."""
     processes: Annotated[tuple[ProcessInfo, ...], Field(max_length=PROCESSES_MAX, fail_fast=True)] = ()
     """The workers and evaluators under `isles supervise`. Set if telemetry is requested."""
+    best: BestValidation | None = None
+    """Set once a finite validation loss has been reported."""
+    early_stop: EarlyStop | None = None
+    """Set while early stopping has ended the run."""
+
+    @property
+    def shown_progress(self) -> float:
+        """`progress`, or the fraction at which the run was stopped early."""
+        return self.progress if self.early_stop is None else self.early_stop.progress
 
 
 class Pardon(Message):

@@ -128,6 +128,8 @@ ROLLBACK: Final = "rollback"
 """Feature: the run was rolled back. An older process would keep its unmerged work and misjudge the progress."""
 RATE_CHANGES: Final = "rate-changes"
 """Feature: the operator has changed the built-in trainer's learning rate, which an older worker would ignore."""
+EARLY_STOPPING: Final = "early-stopping"
+"""Feature: the broker may end the run short of its budget, after which an older worker would train on for ever."""
 MODEL_KIND: Final = "meta_model_kind"
 """The task setting that names this kind of model."""
 STREAM_SOURCES: Final = "script_stream_sources"
@@ -149,6 +151,7 @@ FEATURES: Final = (
     ROLLBACK,
     RATE_CHANGES,
     *AUTOMATIC,
+    EARLY_STOPPING,
 )
 """The features that this release implements. Add new ones at the end. Protocol 3.0 has none."""
 LISTED_FEATURES_MAX: Final = 32

@@ -551,14 +551,17 @@ class Learner:
         """Whether the budget is spent once all learners' work is merged, so that more steps would overshoot it.
 
         It becomes false again if some of that work is lost, or the budget is raised. A deterministic run counts no
-        unmerged work of others. It is also true once this site has spent its `privacy` budget.
+        unmerged work of others. It is also true once this site has spent its `privacy` budget, and after an early stop.
         """
         return self._session.view.budget_reached
 
     @property
     def is_finished(self) -> bool:
-        """Whether the run's budget is spent by merged work alone, or every site has spent its privacy budget."""
-        return self.merged_progress >= 1.0 or self._session.view.is_privacy_spent
+        """Whether the run's budget is spent by merged work alone, or the run has ended before that.
+
+        Early stopping ends it, and so does every site having spent its privacy budget.
+        """
+        return self.merged_progress >= 1.0 or self._session.view.is_cut_short
 
     @property
     def is_validation_due(self) -> bool:

@@ -7,6 +7,7 @@ moment may contribute. The model is final once none of them is awaited and nothi
 together with the budget, so that it survives a restart and lapses when the budget is raised.
 
 A run is also finished while every site has spent its privacy budget. That lapses when a site joins that can train.
+Early stopping finishes it in the same way, until the broker starts with a larger patience or after a rollback.
 """
 
 from __future__ import annotations
@@ -42,6 +43,7 @@ class StoredEnd(BaseModel):
     """Learner -> the incarnation that may still contribute."""
     is_final: bool = False
     is_privacy_spent: bool = False
+    is_stopped_early: bool = False
 
 
 class Ending:
@@ -84,6 +86,7 @@ class Ending:
             num_awaited=self._num_awaited,
             final_versions=versions,
             is_privacy_spent=self._end.is_privacy_spent,
+            is_stopped_early=self._end.is_stopped_early,
         )
 
     def commit(self, head: VersionInfo) -> None:
@@ -97,14 +100,24 @@ class Ending:
         self._end, self._num_awaited = None, 0
 
     def review(
-        self, record: RunRecord, uploading: Collection[str], now: float, *, is_privacy_spent: bool = False
+        self,
+        record: RunRecord,
+        uploading: Collection[str],
+        now: float,
+        *,
+        is_privacy_spent: bool = False,
+        is_patience_spent: bool = False,
     ) -> list[Log]:
         """Advance as far as possible. `uploading` are the learners with a contribution on its way."""
         if not self.is_loaded:
             self._load(record)
         if self._end is not None and self._end.is_privacy_spent and not is_privacy_spent:
             self.reopen()
-        logs = self._finish(record, now) if self._end is None and (is_privacy_spent or self._is_spent(record)) else []
+        if self._end is not None and self._end.is_stopped_early and not is_patience_spent:
+            self.reopen()
+        logs = []
+        if self._end is None and (is_privacy_spent or is_patience_spent or self._is_spent(record)):
+            logs.append(self._finish(record, now, is_privacy_spent=is_privacy_spent))
         if self._end is None or self._end.is_final:
             return logs
         present = self._membership.presence(self._end.learners)
@@ -135,16 +148,20 @@ class Ending:
         tokens = sum(head.tokens_total for head in trained) / record.sync.num_fragments
         return record.progress(tokens_merged=tokens, rounds_committed=sum(one.version for one in trained)) >= 1
 
-    def _finish(self, record: RunRecord, now: float) -> list[Log]:
+    def _finish(self, record: RunRecord, now: float, *, is_privacy_spent: bool) -> Log:
         self._find_absence()
         self._membership.flush()
         learners = self._membership.incarnations(self._membership.live | self._reconnecting(now))
-        is_privacy_spent = not self._is_spent(record)
-        self._put(StoredEnd(budget=record.budget, learners=learners, is_privacy_spent=is_privacy_spent))
+        end, fields = StoredEnd(budget=record.budget, learners=learners), {"num_learners": len(learners)}
         self._finished_at = now
+        if self._is_spent(record):
+            self._put(end)
+            return Log("info", "budget.reached", fields)
         if is_privacy_spent:
-            return [Log("info", "privacy.finished", {"num_learners": len(learners)})]
-        return [Log("info", "budget.reached", {"num_learners": len(learners)})]
+            self._put(end.model_copy(update={"is_privacy_spent": True}))
+            return Log("info", "privacy.finished", fields)
+        self._put(end.model_copy(update={"is_stopped_early": True}))
+        return Log("info", "run.stopped_early", fields)
 
     def _find_absence(self) -> None:
         missed = self._heads[0].version - ABSENT_VERSIONS + 1

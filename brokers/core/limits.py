@@ -61,7 +61,12 @@ class RoutingSettings(BaseModel):
     rollback_points: Annotated[int, Field(ge=0, le=100)] | None = Field(
         default=None,
         description="Number of earlier states kept for `isles rollback`, within a quarter of the free space. If "
-        "unset, 5, or 0 in a run from before 0.5.0.",
+        "unset, 10, or 5 in a run created by 0.5.0 and 0 in an older one.",
+    )
+    early_stopping_patience: Annotated[Annotated[int, Field(ge=0, le=1_000_000)] | None, Flag()] = Field(
+        default=None,
+        description="End the run after this many validations in a row without a lower loss. 0 turns that off. If "
+        "unset, the run keeps its last value, which is 0 at first.",
     )
     num_shards: Annotated[int, Field(ge=1, le=SHARDS_MAX)] = Field(
         default=1024, description="Number of data shards for learners that do not state their data set's shard count."

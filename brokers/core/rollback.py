@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from isles.brokers.core import ledger, retention
 from isles.brokers.core.ending import RUN_END
 from isles.brokers.core.rollback_points import Point, newest_point, put_points, stored_points, with_point
+from isles.brokers.monitoring.recorder import forget_learner_reports
 from isles.brokers.store.index import CommitStats, Index
 from isles.proto.messages import LEARNERS_MAX, ROLLBACK_REASON, VersionInfo
 from isles.proto.run_record import ROLLBACK, Rollback, RunRecord
@@ -43,6 +44,7 @@ def roll_back(index: Index, record: RunRecord, point: Point, *, unix: float) -> 
         )
         ledger.put_run_record(index, record.model_copy(update={"rollbacks": (*record.rollbacks, rollback)}))
         index.require_features((ROLLBACK,))
+        forget_learner_reports(index)
         index.delete_value(RUN_END)
     return undo
 

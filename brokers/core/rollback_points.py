@@ -17,14 +17,18 @@ from isles.brokers.core.retention import newest_checkpoint, state_blobs
 from isles.brokers.store.index import Index
 from isles.brokers.store.sql.encoding import decode, encode
 from isles.proto.local_tensors import LOCAL_TENSORS
-from isles.proto.messages import BlobRef, Checkpoint, Part, VersionInfo
+from isles.proto.messages import BestValidation, BlobRef, Checkpoint, Part, VersionInfo
+from isles.proto.quantities import bytes_text
 from isles.proto.run_record import RunRecord
 
 POINTS: Final = "rollback_points"
 """Key of the index value that holds the points."""
 DEFAULT_NUM_POINTS: Final = "default_rollback_points"
 """Key of the index value that holds the run's default number of points. Runs from before 0.5.0 lack it."""
-NUM_POINTS: Final = 5
+NUM_POINTS: Final = 10
+"""With these, going back in a run of two weeks typically loses less good training than the spike went unnoticed."""
+SHORTAGE: Final = "rollback_points_shortage"
+"""Key of the index value that holds `PointKeeper.shortage`, for `isles rollback`."""
 SPACE_SHARE: Final = 0.25
 """Share that points may take of the space that is free without them. The rest absorbs the store's peaks."""
 
@@ -84,11 +88,34 @@ def put_points(index: Index, points: Sequence[Point]) -> None:
     index.put_value(POINTS, encode(_StoredPoints(points=tuple(points))))
 
 
-def thinned(points: Sequence[Point], record: RunRecord, num_max: int, bytes_max: float) -> list[Point]:
+def best_round(points: Sequence[Point], record: RunRecord, best: BestValidation | None) -> int:
+    """Return the round of the last current point in which no fragment is newer than in the best validation."""
+    if best is None:
+        return 0
+    earlier = [
+        point.round
+        for point in points
+        if all(info.version <= best.versions.get(info.fragment, math.inf) for info in point.checkpoints)
+    ]
+    return max((number for number in earlier if not record.is_undone(number)), default=0)
+
+
+def with_point_round(index: Index, record: RunRecord | None, best: BestValidation | None) -> BestValidation | None:
+    """Add the round of the stored point before the best validation."""
+    if record is None or best is None:
+        return None
+    return best.changed(point_round=best_round(stored_points(index), record, best))
+
+
+def thinned(
+    points: Sequence[Point], record: RunRecord, num_max: int, bytes_max: float, best: BestValidation | None = None
+) -> list[Point]:
     """Drop points until both limits hold.
 
     Abandoned points go first. The newest of them undoes the last rollback, and does not count toward `num_max`.
+    The last point before `best` goes only if nothing but the newest point fits in `bytes_max`.
     """
+    kept_round = best_round(points, record, best) if num_max else 0
     abandoned = [point for point in points if record.is_undone(point.round)]
     current = [point for point in points if not record.is_undone(point.round)]
     while True:
@@ -97,18 +124,20 @@ def thinned(points: Sequence[Point], record: RunRecord, num_max: int, bytes_max:
             return sorted([*abandoned, *current], key=lambda point: point.round)
         if abandoned and (is_too_large or len(abandoned) > 1):
             del abandoned[0]
-        else:
+        elif spare := [position for position, point in enumerate(current[:-1]) if point.round != kept_round]:
             rounds = [record.net_totals(tokens_merged=0, rounds_committed=point.round)[1] for point in current]
-            del current[_most_redundant(rounds)]
+            del current[_most_redundant(rounds, spare)]
+        elif is_too_large or not num_max:
+            del current[0]
+        else:
+            num_max += 1  # a limit of one point leaves no place for the best
 
 
-def _most_redundant(rounds: Sequence[int]) -> int:
-    """Return the position of the point whose neighbours are closest in relative age. The newest goes last."""
-    if len(rounds) == 1:
-        return 0
+def _most_redundant(rounds: Sequence[int], positions: Sequence[int]) -> int:
+    """Return the one of `positions` whose point has the neighbours that are closest in relative age."""
     next_round = rounds[-1] + max(1, rounds[-1] - rounds[-2])
     ages = [next_round - number for number in (0, *rounds)]
-    return min(range(len(rounds) - 1), key=lambda position: ages[position] / ages[position + 2])
+    return min(positions, key=lambda position: ages[position] / ages[position + 2])
 
 
 def _num_bytes(points: Sequence[Point]) -> int:
@@ -121,6 +150,10 @@ class PointKeeper:
     def __init__(self, index: Index, settings: RoutingSettings, damaged: AbstractSet[str]) -> None:
         self.wanted: dict[int, int] = {}
         """Fragment -> the oldest version whose checkpoint would do, for the fragments that the point lacks."""
+        self.shortage = (index.value(SHORTAGE) or b"").decode()
+        """Says that the space allows fewer points than the setting asks for; empty if all fit."""
+        self._shown: tuple[BestValidation | None, BestValidation | None] | None = None
+        """The last argument and result of `with_round`, which spares each status the decoding of all points."""
         self._is_early = False
         self._index = index
         self._settings = settings
@@ -128,7 +161,15 @@ class PointKeeper:
         default = int(index.value(DEFAULT_NUM_POINTS) or 0) if index.head_version(0) is not None else NUM_POINTS
         self._num_max = default if settings.rollback_points is None else settings.rollback_points
 
-    def add_checkpoint(self, record: RunRecord, checkpoint: Checkpoint, disk_free_bytes: int) -> None:
+    def with_round(self, record: RunRecord | None, best: BestValidation | None) -> BestValidation | None:
+        """Return `with_point_round` for the status."""
+        if self._shown is None or self._shown[0] is not best:
+            self._shown = best, with_point_round(self._index, record, best)
+        return self._shown[1]
+
+    def add_checkpoint(
+        self, record: RunRecord, checkpoint: Checkpoint, disk_free_bytes: int, best: BestValidation | None
+    ) -> None:
         """Follow a new checkpoint, and store the point if that completes it."""
         if LOCAL_TENSORS in record.needed_features:
             return
@@ -144,22 +185,41 @@ class PointKeeper:
             new = newest_point(self._index, record, self._damaged)
             points = [point for point in before if point.checkpoints[0] != new.checkpoints[0]]
             bytes_max = SPACE_SHARE * (self._free_bytes(disk_free_bytes) + _num_bytes(before))
+            self._check_space(bytes_max, _num_bytes([new]))
             bytes_max += _num_bytes([new])  # the store holds the newest checkpoints anyway
             if self._is_early and self._num_max:  # stopping the run must not delete the point that the operator chose
-                points = with_point(thinned(points, record, self._num_max, bytes_max), new)
+                points = with_point(thinned(points, record, self._num_max, bytes_max, best), new)
             else:
-                points = thinned(with_point(points, new), record, self._num_max, bytes_max)
-            put_points(self._index, points)
+                points = thinned(with_point(points, new), record, self._num_max, bytes_max, best)
+            self._put(points)
 
-    def make_room(self, record: RunRecord) -> list[Log]:
+    def make_room(self, record: RunRecord, best: BestValidation | None) -> list[Log]:
         """Give up a point for a full store, which would otherwise never reach its next checkpoint."""
         if not (before := stored_points(self._index)):
             return []
-        kept = thinned(before, record, len(before), _num_bytes(before) - 1)
-        put_points(self._index, kept)
+        kept = thinned(before, record, len(before), _num_bytes(before) - 1, best)
+        self._put(kept)
         return [
             Log("warning", "rollback.point_dropped", {"round": point.round}) for point in before if point not in kept
         ]
+
+    def _put(self, points: Sequence[Point]) -> None:
+        put_points(self._index, points)
+        self._shown = None
+
+    def _check_space(self, share_bytes: float, point_bytes: int) -> None:
+        """Update `shortage`. The newest point takes no space of its own."""
+        missing_bytes = (self._num_max - 1) * point_bytes - share_bytes
+        shortage = ""
+        if missing_bytes > 0:
+            num_kept, needed = 1 + int(share_bytes // point_bytes), bytes_text(missing_bytes / SPACE_SHARE)
+            shortage = (
+                f"The store has space for only {num_kept} of {self._num_max} rollback points, so going back after a "
+                f"loss spike may lose more training. Give it {needed} more, or set broker.rollback_points = {num_kept}."
+            )
+        if shortage != self.shortage:
+            self._index.put_value(SHORTAGE, shortage.encode())
+            self.shortage = shortage
 
     def _lagging(self, record: RunRecord) -> dict[int, int]:
         """Find the checkpoints that are further behind their heads than that of fragment 0."""

@@ -192,7 +192,7 @@ class Router:
         if self.state.ending.is_loaded:
             return []
         try:
-            return [*self._review_sites(), *self.state.review_ending()]
+            return [*self.state.review_validations(), *self._review_sites()]
         except DamagedEntryError:  # clients are told when they need the entry
             return []
 
@@ -314,7 +314,7 @@ class Router:
                 self.prune(VERSIONS_KEPT_MIN)
                 has_pruned = any(was_used for _, was_used in state.index.unused_blobs())
                 if state.record is not None and not has_pruned and not state.uploads.is_only_cache_full:
-                    instructions += state.points.make_room(state.record)
+                    instructions += state.points.make_room(state.record, state.validations.best)
             instructions += self._sweep()
             instructions += self._poll_alerts(event)
             state.membership.archive_idle(state.unix)  # last, because a rollback would not undo it in memory

@@ -19,6 +19,7 @@ from isles.brokers.core.rollback_points import PointKeeper
 from isles.brokers.core.sessions import Sessions
 from isles.brokers.core.site_epoch import SiteEpoch
 from isles.brokers.core.sites import Sites
+from isles.brokers.core.validations import Validations
 from isles.brokers.monitoring.alerts import Alerts
 from isles.brokers.monitoring.processes import Processes
 from isles.brokers.monitoring.recorder import Recorder
@@ -82,6 +83,7 @@ class State:
     privacy: PrivacyBudgets = field(init=False)
     ending: Ending = field(init=False)
     points: PointKeeper = field(init=False)
+    validations: Validations = field(init=False)
     leases: Leases = field(init=False)
     offers: OfferRates = field(init=False)
     relays: RelayRegistry = field(init=False)
@@ -120,6 +122,7 @@ class State:
             self.recorder = Recorder(self.index, self.membership, self.relays, settings.heartbeat_seconds, now)
         self.ending = Ending(self.index, self.membership, settings, now)
         self.points = PointKeeper(self.index, settings, self.damaged)
+        self.validations = Validations(self.index, settings.early_stopping_patience)
         self.recorder.start(self.incarnation, self.unix)
 
     def share_memory(self, allowed: AllowList | None) -> None:
@@ -170,6 +173,13 @@ class State:
         self.ending.reopen()
         self._record = record
 
+    def review_validations(self) -> list[Log]:
+        """Take in new reports, which may end the run."""
+        if self.record is not None:
+            self.validations.read(self.record, self.sites.infos(self.record) if self.has_sites else ())
+        self.validations.save()
+        return self.review_ending()
+
     def review_ending(self) -> list[Log]:
         """Finish the run or make its model final, if that is due."""
         if self.record is None:
@@ -177,7 +187,13 @@ class State:
         recently = self.now - self.settings.learner_lease_seconds
         uploading = self.uploads.contributors(recently)
         is_spent = bool(self.privacy.stopped) and self.privacy.are_all_spent(self.sites.retired)
-        return self.ending.review(self.record, uploading, self.now, is_privacy_spent=is_spent)
+        return self.ending.review(
+            self.record,
+            uploading,
+            self.now,
+            is_privacy_spent=is_spent,
+            is_patience_spent=self.validations.is_patience_spent,
+        )
 
     @property
     def run_state(self) -> RunState | None:

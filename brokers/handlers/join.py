@@ -52,6 +52,7 @@ from isles.proto.run_record import (
     DATA_SOURCES,
     DATA_VERSION_3,
     DATA_VERSION_4,
+    EARLY_STOPPING,
     FIXED_ORDER_SUMS,
     LR_SCHEDULER,
     PACED_SITES,
@@ -86,6 +87,7 @@ FEATURE_ROLES: Final = {
     PRIVATE_SITES: ("outer", "worker", "relay"),  # an older relay would drop the sizes in HELLO
     RATE_CHANGES: ("worker", "relay"),  # an older relay would drop the rate in WELCOME and ALIVE
     PACED_SITES: ("outer", "worker", "relay"),  # an older relay would drop the pace in ALIVE
+    EARLY_STOPPING: ("worker", "relay"),  # an older relay would drop the end in ALIVE
 }
 """Run feature -> the roles that must implement it. All roles need a feature that is not listed."""
 STARTS_COUNTER: Final = "starts"
@@ -245,6 +247,8 @@ def _check_hello(state: State, arrival: MessageArrived, hello: Hello) -> Resolve
     holder = state.sessions.find(hello.role, hello.id, hello.incarnation)
     if error := state.access.hello_error(arrival.key, hello, holder) or _hello_fault(hello, state.record):
         return error
+    if state.validations.patience and (error := _feature_fault(hello, (EARLY_STOPPING,), "This run")):
+        return error
     if hello.role != "worker":
         text = f"A process with the role {hello.role} needs an id. Only workers may join without an id."
         return ResolvedHello(hello) if hello.id else Error(code="bad-message", text=text)
@@ -377,14 +381,8 @@ def _hello_fault(hello: Hello, record: RunRecord | None) -> Error | None:
     if hello.run and hello.run != record.run:
         text = f"this broker serves run {record.run}, {hello.role} {hello.id} wants {hello.run}: check the address"
         return Error(code="run", text=text)
-    implemented = {*hello.features, *hello.more_features}
-    for feature in record.needed_features:
-        if feature not in implemented and hello.role in FEATURE_ROLES.get(feature, (hello.role,)):
-            return Error(
-                code="protocol",
-                text=f"Run {record.run} uses the feature {feature}, which {hello.role} {hello.id} lacks. Upgrade isles "
-                "there, and on its relay if it uses one.",
-            )
+    if error := _feature_fault(hello, record.needed_features, f"Run {record.run}"):
+        return error
     if hello.manifest_digest and hello.manifest_digest != record.manifest_digest:
         return Error(
             code="manifest",
@@ -393,6 +391,18 @@ def _hello_fault(hello: Hello, record: RunRecord | None) -> Error | None:
         )
     if difference := record.first_difference(dict(hello.stated)):
         return Error(code="settings", text=difference[: ledger.TEXT_MAX])
+    return None
+
+
+def _feature_fault(hello: Hello, needed: tuple[str, ...], subject: str) -> Error | None:
+    implemented = {*hello.features, *hello.more_features}
+    for feature in needed:
+        if feature not in implemented and hello.role in FEATURE_ROLES.get(feature, (hello.role,)):
+            return Error(
+                code="protocol",
+                text=f"{subject} uses the feature {feature}, which {hello.role} {hello.id} lacks. Upgrade isles "
+                "there, and on its relay if it uses one.",
+            )
     return None
 
 

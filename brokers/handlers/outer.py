@@ -147,10 +147,11 @@ def handle_checkpoint(
     if not isinstance(answer, Done) or state.index.version(message.fragment, message.version) == before:
         return respond(arrival, answer)
     assert state.record is not None
-    state.points.add_checkpoint(state.record, message, state.uploads.disk_free_bytes)
+    state.points.add_checkpoint(state.record, message, state.uploads.disk_free_bytes, state.validations.best)
+    warned = state.alerts.record_points(state.points.shortage, state.unix)
     num_bytes = sum(blob.size_bytes for blob in retention.state_blobs(message))
     logged = log("info", "version.checkpointed", fragment=message.fragment, version=message.version, bytes=num_bytes)
-    return [*reply(arrival, answer), logged, *state.alerts.record_checkpoint(message.fragment, "", state.unix)]
+    return [*reply(arrival, answer), logged, *warned, *state.alerts.record_checkpoint(message.fragment, "", state.unix)]
 
 
 def _fence(session: Session, arrival: MessageArrived, fragment: int, epoch: int) -> list[Instruction]:

@@ -14,7 +14,7 @@ from isles.brokers.core.replies import log, reply, respond
 from isles.brokers.core.sessions import Session
 from isles.brokers.core.state import State
 from isles.brokers.monitoring.alerts import WARNINGS_MAX
-from isles.brokers.monitoring.status import REPORTS_BYTES_MAX, make_status, make_store_info
+from isles.brokers.monitoring.status import REPORTS_BYTES_MAX, make_status, make_store_info, stopped_early
 from isles.proto.messages import (
     HEADER_BYTES_MAX,
     AskHeads,
@@ -100,7 +100,7 @@ def handle_report(state: State, session: Session, arrival: MessageArrived, messa
     )
     state.index.add_to_counter(counter, state.index.put_report(info))
     logged = log("info", "figure.reported", reporter=session.id, name=message.name, value=message.value)
-    return [*reply(arrival, Done()), state.hint("report"), logged]
+    return [*reply(arrival, Done()), state.hint("report"), logged, *state.review_validations()]
 
 
 def _handle_site_report(state: State, session: Session, arrival: MessageArrived, message: Report) -> list[Instruction]:
@@ -123,7 +123,7 @@ def _handle_site_report(state: State, session: Session, arrival: MessageArrived,
     if not (state.site_reports.put(info, state.now, is_final=is_final) and has_room):
         return reply(arrival, Done())
     state.index.add_to_counter(counter, state.index.put_report(info))
-    return [*reply(arrival, Done()), state.hint("report")]
+    return [*reply(arrival, Done()), state.hint("report"), *state.review_validations()]
 
 
 def _reporter(session: Session) -> str:
@@ -152,17 +152,21 @@ def handle_ask_status(state: State, arrival: MessageArrived, message: AskStatus)
         num_required=state.num_required,
         relays=state.relays.infos(state.now),
     )
-    status = status.changed(run_state=state.run_state)
+    status = status.changed(
+        run_state=state.run_state, best=state.points.with_round(state.record, state.validations.best)
+    )
+    if status.run_state is not None and status.run_state.is_stopped_early:
+        status = stopped_early(status, state.validations.patience)
     if state.record is not None and state.has_sites:
         status = status.changed(
             learners=state.sites.with_weights(status.learners, state.record),
-            sites=state.site_reports.added_to(state.sites.infos(state.record, state.paces)),
+            sites=state.site_reports.added_to(state.sites.infos(state.record, state.paces), state.record),
             sites_awaited=state.sites.num_awaited,
         )
     status = state.privacy.shown_in(status)
     if message.telemetry_after is not None:
         status = status.changed(
-            telemetry=state.recorder.page(state.store, *message.telemetry_after),
+            telemetry=state.recorder.page(state.store, state.record, *message.telemetry_after),
             fragments=tuple(head.changed(recipe=None) for head in status.fragments),
             processes=state.processes.infos(),
         )

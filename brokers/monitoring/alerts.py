@@ -329,6 +329,11 @@ class Alerts:
         )
         return self._begin(name, "", text, unix, fragment=fragment)
 
+    def record_points(self, shortage: str, unix: float) -> list[Log]:
+        """Record why the store keeps fewer rollback points than it should or, if `shortage` is empty, that all fit."""
+        name = "rollback.points_limited"
+        return self._show(name, shortage, unix) if shortage else self._end(name, "", "rollback.points_fit")
+
     def record_other_store(self, role: str, name: str, run: str, store: str, text: str, unix: float) -> list[Log]:
         """Record a join attempt from a run with the same name in another store."""
         key = "run.duplicated", name

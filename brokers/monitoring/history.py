@@ -6,11 +6,13 @@ length about evenly.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from isles.proto.messages import LEARNING_RATE_METRIC, LOSS_METRIC, METRICS_MAX, Sample
+from isles.proto.run_record import Rollback
 
 SAMPLES_MAX: Final = 1000
 """About one per pixel of a wide chart."""
@@ -18,13 +20,18 @@ RECENT_SAMPLES: Final = 300
 """Samples that are never averaged: ten minutes by default."""
 
 
-def add_sample(samples: list[Sample], sample: Sample) -> dict[int, Sample | None]:
-    """Append a sample and downsample in place. Return the changes by `seq`, with None for a removal."""
+def add_sample(samples: list[Sample], sample: Sample, rollbacks: Sequence[Rollback] = ()) -> dict[int, Sample | None]:
+    """Append a sample and downsample in place. Return the changes by `seq`, with None for a removal.
+
+    The last sample before a rollback is not averaged into the next, which would carry an undone loss into the present.
+    """
     samples.append(sample)
     changes: dict[int, Sample | None] = {sample.seq: sample}
     while len(samples) > SAMPLES_MAX:
         weights = [one.weight for one in samples[:-RECENT_SAMPLES]]
-        at = min(range(1, len(weights) - 1), key=lambda at: weights[at] + weights[at + 1])  # the first one stays
+        last = {bisect_left(samples, one.at_round, key=lambda sample: sample.rounds) - 1 for one in rollbacks}
+        places = [at for at in range(1, len(weights) - 1) if at not in last]  # the first one stays
+        at = min(places, key=lambda at: weights[at] + weights[at + 1])
         older, newer = pair = samples[at : at + 2]
         merged = newer.changed(
             weight=older.weight + newer.weight,

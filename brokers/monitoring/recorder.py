@@ -23,7 +23,9 @@ from isles.brokers.monitoring.activity import Activity
 from isles.brokers.monitoring.history import add_sample, mean_metrics
 from isles.brokers.monitoring.status import measure_progress
 from isles.brokers.monitoring.timeline import add_entries, is_notable, make_entry
+from isles.brokers.monitoring.undone import marked
 from isles.brokers.store.index import DamagedEntryError, Index
+from isles.brokers.store.sql.encoding import encode
 from isles.proto.messages import TELEMETRY_PAGE, LearnerActivity, Part, Progress, Sample, Telemetry, TimelineEntry
 from isles.proto.run_record import RunRecord
 
@@ -60,6 +62,12 @@ def read_telemetry(index: Index) -> StoredTelemetry:
             elif kind == LEARNERS:
                 stored.learners = Telemetry.model_validate(fields).learners
     return stored
+
+
+def forget_learner_reports(index: Index) -> None:
+    """Drop the learners' last losses and other metrics, which describe the weights that a rollback abandons."""
+    learners = tuple(one.changed(report=None) for one in read_telemetry(index).learners)
+    index.put_telemetry([(LEARNERS, 0, encode(Telemetry(learners=learners)))])
 
 
 def start_time(index: Index) -> float | None:
@@ -129,21 +137,21 @@ class Recorder:
         except (DamagedEntryError, ValueError):
             return  # the requests that need the damaged entry report it
         if sample is not None:
-            self._write(SAMPLE, add_sample(self._samples, sample))
+            self._write(SAMPLE, add_sample(self._samples, sample, self._record.rollbacks if self._record else ()))
             if now - self._saved_at >= SAVE_SECONDS:
                 self._write_learners(now)
 
     def activity_of(self, learner: str) -> LearnerActivity | None:
         return self._activity.learners.get(learner)
 
-    def page(self, store: str, samples_after: int, events_after: int) -> Telemetry:
+    def page(self, store: str, record: RunRecord | None, samples_after: int, events_after: int) -> Telemetry:
         """Return the learners, and the next samples and events."""
         self._started_unix = self._started_unix or start_time(self._index)
         return Telemetry(
             store=store,
             started_unix=self._started_unix,
             learners=self._activity.listing(),
-            samples=_page(self._samples, samples_after),
+            samples=marked(_page(self._samples, samples_after), record),
             events=_page(self._events, events_after),
         )
 
@@ -212,9 +220,7 @@ class Recorder:
         self._write(LEARNERS, {0: Telemetry(learners=self._activity.listing())})
 
     def _write(self, kind: str, changes: Mapping[int, Part | None]) -> None:
-        self._index.put_telemetry(
-            [(kind, seq, msgpack.packb(one.model_dump(exclude_defaults=True))) for seq, one in changes.items() if one]
-        )
+        self._index.put_telemetry([(kind, seq, encode(one)) for seq, one in changes.items() if one])
         if removed := [(kind, seq) for seq, one in changes.items() if one is None]:
             self._index.delete_telemetry(removed)
 

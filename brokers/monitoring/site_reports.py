@@ -7,9 +7,11 @@ from typing import Final
 
 from pydantic import TypeAdapter, ValidationError
 
+from isles.brokers.monitoring.undone import is_undone
 from isles.brokers.store.index import Index
 from isles.proto.messages import HEADER_BYTES_MAX, LOSS_METRIC, Error, Report, ReportInfo, SiteInfo
 from isles.proto.observability.validation import SITE_REPORT_NAME
+from isles.proto.run_record import RunRecord
 
 NEWEST_KEY: Final = "site_validation"
 """Prefix of the index values that hold each site's newest report."""
@@ -83,13 +85,14 @@ class SiteReports:
         self._added_at[report.site] = now
         return True
 
-    def added_to(self, sites: Sequence[SiteInfo]) -> tuple[SiteInfo, ...]:
-        """Return the sites with their newest validations."""
+    def added_to(self, sites: Sequence[SiteInfo], record: RunRecord | None) -> tuple[SiteInfo, ...]:
+        """Return the sites with their newest validations, unless a rollback has undone those."""
         completed, num_bytes = [], 0
         for site in sites:
             report, size = self._load(site.site)
             num_bytes += size
-            completed.append(site.changed(validation=report if num_bytes <= STATUS_BYTES_MAX else None))
+            is_shown = report is not None and num_bytes <= STATUS_BYTES_MAX and not is_undone(report, record)
+            completed.append(site.changed(validation=report if is_shown else None))
         return tuple(completed)
 
     def save_table(self, sites: tuple[SiteInfo, ...]) -> None:
@@ -98,10 +101,10 @@ class SiteReports:
             self._index.put_value(TABLE_KEY, _TABLE.dump_json(sites))
             self._table = sites
 
-    def stored_table(self) -> tuple[SiteInfo, ...]:
+    def stored_table(self, record: RunRecord | None) -> tuple[SiteInfo, ...]:
         """Return the sites of a run that has no broker, with their validations."""
         sites = _TABLE.validate_json(self._index.value(TABLE_KEY) or b"[]")
-        return self.added_to([site.changed(num_live=0) for site in sites])
+        return self.added_to([site.changed(num_live=0) for site in sites], record)
 
     def _load(self, site: str) -> tuple[ReportInfo | None, int]:
         if site not in self._newest:

@@ -2,22 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from isles.brokers.core import ledger
 from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.monitoring.undone import marked
 from isles.brokers.store.condition import SharedCondition
 from isles.brokers.store.index import Index
 from isles.proto.automatic import FIXED_BY, RECENT_CHOICES
 from isles.proto.messages import (
     COUNT_MAX,
     HEADER_BYTES_MAX,
+    EarlyStop,
     LearnerInfo,
     LeaseInfo,
     Limits,
     Progress,
     RelayInfo,
+    ReportInfo,
     Status,
     StoreInfo,
     SyncInfo,
@@ -71,7 +74,7 @@ def make_status(
         fragments=tuple(heads),
         num_pending=index.num_pending(),
         leases=leases,
-        reports=tuple(index.reports(reports_after, REPORTS_MAX, REPORTS_BYTES_MAX, are_newest=wants_newest)),
+        reports=marked(index.reports(reports_after, REPORTS_MAX, REPORTS_BYTES_MAX, are_newest=wants_newest), record),
         totals=totals,
         warnings=warnings,
         unix=max(0.0, unix),
@@ -83,6 +86,18 @@ def make_status(
         sync=None if record is None else make_sync_info(record, heads),
         rollback=None if record is None else record.last_rollback,
     )
+
+
+def stopped_early(status: Status, patience: int) -> Status:
+    """Show a run that early stopping has ended as complete, so that whatever waits for its end goes on."""
+    return status.changed(progress=1.0, early_stop=EarlyStop(patience=patience, progress=status.progress))
+
+
+def all_reports(index: Index, record: RunRecord | None, after: int = 0) -> Iterator[ReportInfo]:
+    """Yield the reports after a sequence number, oldest first."""
+    while reports := index.reports(after, REPORTS_MAX, REPORTS_BYTES_MAX):
+        yield from marked(reports, record)
+        after = reports[-1].seq
 
 
 def count_repeats(index: Index, incarnation: str, progress: Progress) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -22,17 +21,14 @@ from isles.proto.local_tensors import missing_tensors
 from isles.proto.messages import AskStatus, ReportInfo, Status
 from isles.proto.run_record import Scalar
 from isles.workers.models.adapter_files import ADAPTER_CONFIG
-from isles.workers.tasks.base import METADATA_KEY
 from isles.workers.tasks.discovery import load_task
 from isles.workers.tasks.kinds import kind_of
 from isles.workers.tasks.sharing import adopt, adopt_custom
+from isles.workers.training.saved_models import read_metadata
 
 if TYPE_CHECKING:
     from isles.brokers.store.places import Place
     from isles.workers.comm.global_parameters import FragmentValues, GlobalParameters
-
-HEADER_BYTES_MAX: Final = 100 << 20
-"""Header limit of the safetensors library."""
 
 PROGRESS_SECONDS: Final = 30.0
 """Interval between progress lines."""
@@ -76,11 +72,7 @@ def _stored_reports(place: Place) -> Sequence[ReportInfo]:
 def read_description(path: Path) -> dict[str, Any]:
     """Read the isles metadata of a safetensors file without a tensor library. Raises UsageError for other files."""
     try:
-        with path.open("rb") as file:
-            length = int.from_bytes(file.read(8), "little")
-            if length > HEADER_BYTES_MAX:
-                raise ValueError(f"its header claims {length} bytes")
-            description = json.loads(json.loads(file.read(length))["__metadata__"][METADATA_KEY])
+        description = read_metadata(path)
     except FileNotFoundError:
         raise UsageError(
             f"there is no file {path}: a run writes it when it ends, `isles export` writes one while it runs"

@@ -8,14 +8,23 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final, NamedTuple
 
 from isles.brokers.core import ledger, retention
 from isles.brokers.core.rollback import mean_tokens, roll_back
-from isles.brokers.core.rollback_points import Point, all_points, newest_point
+from isles.brokers.core.rollback_points import (
+    DEFAULT_NUM_POINTS,
+    SHORTAGE,
+    Point,
+    all_points,
+    newest_point,
+    with_point_round,
+)
+from isles.brokers.core.validations import stored_validations
 from isles.brokers.monitoring.recorder import read_telemetry
 from isles.brokers.monitoring.site_reports import SiteReports
-from isles.brokers.monitoring.status import REPORTS_BYTES_MAX, REPORTS_MAX, measure_progress
+from isles.brokers.monitoring.status import all_reports, measure_progress
 from isles.brokers.store.blobs import DiskFullError, MissingBlobError
 from isles.brokers.store.index import Index
 from isles.brokers.store.places import Place, lock_store, read_store, store_of
@@ -23,16 +32,17 @@ from isles.brokers.store.store import Store
 from isles.brokers.store.urls import IndexUrl
 from isles.ops.monitor.history_reader import NO_RUN, index_snapshot
 from isles.ops.run_dir import RunFolder
-from isles.proto.errors import PayloadError, RemoteDataError, StoreError, StoreLockedError, UsageError
+from isles.proto.errors import IslesError, PayloadError, RemoteDataError, StoreError, StoreLockedError, UsageError
 from isles.proto.local_tensors import LOCAL_TENSORS
-from isles.proto.messages import LOSS_METRIC
-from isles.proto.observability.site_mean import site_weights, weighted_means
-from isles.proto.observability.validation import LOSS_NAME, NOT_FINITE_NAME
+from isles.proto.messages import LOSS_METRIC, BestValidation
+from isles.proto.observability.site_mean import mean_loss, site_weights
+from isles.proto.observability.validation import EVALUATOR, losses_in
 from isles.proto.quantities import bytes_text
 from isles.proto.run_record import ROLLBACKS_MAX, RunRecord
+from isles.workers.training.saved_models import saved_round, sort_results
 
-EVALUATOR: Final = ""
-"""The site name in an evaluator's reports."""
+BEST: Final = "best"
+"""Stands for the round of the last point before the best validation loss."""
 SLOW_BYTES: Final = 10**9
 """Size of a point from which the command says why it takes time."""
 
@@ -56,6 +66,8 @@ class PointSummary:
     """
     is_undone: bool
     versions: list[int]
+    is_best: bool
+    """Whether this is the last point before the best validation loss."""
 
 
 class PointList(NamedTuple):
@@ -63,6 +75,11 @@ class PointList(NamedTuple):
     round: int
     progress: float
     points: list[PointSummary]
+    to_round: int | None
+    """The point of the last rollback."""
+    best: BestValidation | None
+    notes: list[str]
+    """Why there are fewer points than usual."""
 
 
 def list_points(place: Place) -> PointList:
@@ -74,67 +91,118 @@ def list_points(place: Place) -> PointList:
         samples = [sample for sample in read_telemetry(index).samples if LOSS_METRIC in sample.metrics]
         trained = {sample.rounds: sample.metrics[LOSS_METRIC] for sample in reversed(samples)}
         validated = _validations(index, record)
-        weights = {EVALUATOR: 1.0} if EVALUATOR in validated else site_weights(SiteReports(index).stored_table())
-        points = [_summarise(record, point, trained, validated, weights) for point in all_points(index, record)]
-    return PointList(record.run, totals.rounds_committed, progress, points)
+        has_sites = bool(validated.keys() - {EVALUATOR})
+        weights = site_weights(SiteReports(index).stored_table(record)) if has_sites else {EVALUATOR: 1.0}
+        best = _best(index, record)
+        points = [_summarise(record, point, trained, validated, weights, best) for point in all_points(index, record)]
+        notes = [shortage.decode()] if (shortage := index.value(SHORTAGE)) else []
+        if len(points) == 1 and index.value(DEFAULT_NUM_POINTS) is None:
+            notes.append("A run from before 0.5.0 keeps further points only if you set broker.rollback_points.")
+    to_round = record.last_rollback.to_round if record.last_rollback else None
+    return PointList(record.run, totals.rounds_committed, progress, points, to_round, best, notes)
+
+
+def _best(index: Index, record: RunRecord) -> BestValidation | None:
+    return with_point_round(index, record, stored_validations(index, record).best)
 
 
 def _summarise(
-    record: RunRecord, point: Point, trained: dict[int, float], validated: Validations, weights: dict[str, float]
+    record: RunRecord,
+    point: Point,
+    trained: dict[int, float],
+    validated: Validations,
+    weights: dict[str, float],
+    best: BestValidation | None,
 ) -> PointSummary:
     def closest(rounds: list[int]) -> int | None:
-        """Pick among the rounds that no rollback separates from the point."""
+        """Pick among the rounds that no rollback separates from the point, or has undone without it."""
+        rounds = [number for number in rounds if record.is_undone(point.round) or not record.is_undone(number)]
         for rollback in record.rollbacks:
             rounds = [number for number in rounds if (number < rollback.at_round) == (point.round < rollback.at_round)]
         return min(rounds, key=lambda number: abs(number - point.round), default=None)
 
     train_round = closest(list(trained))
     chosen = {site: number for site in weights if (number := closest(list(validated.get(site, ())))) is not None}
-    losses = {site: {LOSS_METRIC: validated[site][number]} for site, number in chosen.items()}
+    losses = {site: validated[site][number] for site, number in chosen.items()}
     return PointSummary(
         round=point.round,
         unix=max(info.committed_unix for info in point.checkpoints),
         progress=record.progress(tokens_merged=mean_tokens(record, point.checkpoints), rounds_committed=point.round),
         train_loss=None if train_round is None or not point.round else trained[train_round],
-        validation_loss=weighted_means(losses, weights).get(LOSS_METRIC),
+        validation_loss=mean_loss(losses, weights),
         validation_round=max(chosen.values(), key=lambda number: abs(number - point.round), default=None),
         is_undone=record.is_undone(point.round),
         versions=[info.version for info in point.checkpoints],
+        is_best=best is not None and best.point_round == point.round,
     )
 
 
 def _validations(index: Index, record: RunRecord) -> Validations:
     found: Validations = defaultdict(dict)
-    after = 0
-    while reports := index.reports(after, REPORTS_MAX, REPORTS_BYTES_MAX):
-        after = reports[-1].seq
-        for report in reports:
-            number = record.round_of(report.versions)
-            if report.name in (LOSS_NAME, NOT_FINITE_NAME):
-                found[EVALUATOR][number] = report.value if report.name == LOSS_NAME else None
-            elif report.site and LOSS_METRIC in report.metrics:
-                found[report.site][number] = report.metrics[LOSS_METRIC]
+    for report in all_reports(index, record):
+        for site, loss in losses_in(report).items():
+            found[site][record.round_of(report.versions)] = loss
     return found
 
 
-def roll_back_run(place: Place, to_round: int, notify: Callable[[str], None]) -> int | None:
-    """Roll a stopped run back. Return the round that undoes this, or None if the run is at that point already.
+def roll_back_run(place: Place, to: int | str, notify: Callable[[str], None]) -> int | None:
+    """Roll a stopped run back to a round or `BEST`, and set aside the undone models in its run folder.
+
+    Return the round that undoes this, or None if the run is at that point already.
 
     Raises UsageError if there is no such point, StoreLockedError if the run is live, and StoreError.
     """
     with _locked(place) as store:
         record = _read_record(store.index, place)
-        versions = tuple(head.version for head in store.index.heads())
-        if (last := record.last_rollback) and (last.to_round, last.versions) == (to_round, versions):
-            return None
-        if len(record.rollbacks) == ROLLBACKS_MAX:
-            raise UsageError(f"The run {record.run} has reached the limit of {ROLLBACKS_MAX} rollbacks. Start another.")
-        point = _intact_point(store, record, to_round, notify)
-        try:
-            _checkpoint_heads(store, place, record, notify)
-        except (ImportError, RemoteDataError, DiskFullError) as error:
-            notify(f"warning: that failed ({error}). An undo returns to each fragment's last checkpoint instead.")
-        return roll_back(store.index, record, point, unix=time.time())
+        undo = None
+        if to != BEST or not _is_at_best(store.index, record):
+            to_round = to if isinstance(to, int) else _best_round(store.index, record)
+            undo = _roll_back_store(store, place, record, to_round, notify)
+        if isinstance(place, Path) and (folder := RunFolder(store_of(place).parent)).config.exists():
+            for text in sort_results(folder.path, _read_record(store.index, place)):
+                notify(text)
+        return undo
+
+
+def _best_round(index: Index, record: RunRecord) -> int:
+    if (best := _best(index, record)) is None:
+        raise UsageError(f"The run {record.run} has no validation loss, so no point is the best. Give --to a round.")
+    return best.point_round
+
+
+def _is_at_best(index: Index, record: RunRecord) -> bool:
+    """Tell whether the last rollback went to the best point. That undid the best loss, so a repeat would go further."""
+    if (last := record.last_rollback) is None or last.versions != tuple(head.version for head in index.heads()):
+        return False
+    best = _best(index, record.model_copy(update={"rollbacks": record.rollbacks[:-1]}))
+    return best is not None and best.point_round == last.to_round
+
+
+def _roll_back_store(
+    store: Store, place: Place, record: RunRecord, to_round: int, notify: Callable[[str], None]
+) -> int | None:
+    versions = tuple(head.version for head in store.index.heads())
+    if (last := record.last_rollback) and (last.to_round, last.versions) == (to_round, versions):
+        return None
+    if len(record.rollbacks) == ROLLBACKS_MAX:
+        raise UsageError(f"The run {record.run} has reached the limit of {ROLLBACKS_MAX} rollbacks. Start another.")
+    point = _intact_point(store, record, to_round, notify)
+    try:
+        _checkpoint_heads(store, place, record, notify)
+    except (ImportError, RemoteDataError, DiskFullError) as error:
+        notify(f"warning: that failed ({error}). An undo returns to each fragment's last checkpoint instead.")
+    return roll_back(store.index, record, point, unix=time.time())
+
+
+def is_model_outdated(folder: RunFolder) -> bool:
+    """Return whether a run was rolled back, and has saved no model since that is still valid."""
+    try:
+        with read_store(folder.store) as store:
+            record = _read_record(store.index, folder.store)
+    except IslesError:  # the model was copied without the store
+        return False
+    number = saved_round(folder.model, record)
+    return bool(record.rollbacks) and (number is None or record.is_undone(number))
 
 
 def _read_record(index: Index, place: Place) -> RunRecord:

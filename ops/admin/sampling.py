@@ -27,19 +27,24 @@ def continuation(
     task: str,
     trust_remote_code: bool = False,
     chat_template: str = "",
+    run_dir: Path | None = None,
 ) -> Iterator[str]:
-    """Stream the prompt and its continuation. Raises UsageError for an invalid file or the wrong task."""
+    """Stream the prompt and its continuation. Raises UsageError for an invalid file or the wrong task.
+
+    `run_dir` is the run folder that knows the model's local files, if that is not the file's own folder.
+    """
+    run_dir = run_dir or path.parent
     description, tensors = read_parameters(path)
     trained_on = str(description["task"])
     settings = description["task_settings"]
     if kind_of(task).is_built_in and kind_of(trained_on).needs_model:
-        own = local_settings(path.parent, chat_template=chat_template) | {"trust_remote_code": trust_remote_code}
+        own = local_settings(run_dir, chat_template=chat_template) | {"trust_remote_code": trust_remote_code}
         task, settings = trained_on, adopt(settings, own)
         if not settings["model"]:
             raise UsageError(f"{path} was trained from a local model. Use `isles sample RUN`, which knows its path.")
     elif not kind_of(task).is_built_in:
         own = {"trust_remote_code": True} if trust_remote_code else {}
-        if "model" not in settings and (model_name := local_settings(path.parent)["model"]):
+        if "model" not in settings and (model_name := local_settings(run_dir)["model"]):
             own["model"] = model_name
         settings = adopt_custom(settings, own)
     if trained_on != task:

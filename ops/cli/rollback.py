@@ -7,7 +7,7 @@ import shlex
 import time
 from dataclasses import asdict
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -28,27 +28,39 @@ The present state becomes a point too, so a rollback can be undone.
 """
 
 
+class _RoundOrBest(Number):
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        return "best" if str(value).lower() == "best" else super().convert(value, param, ctx)
+
+
 def build(name: str) -> click.Command:
 
     @click.command(name, help=TEXT)
     @click.argument("run", type=PLACE)
-    @click.option("--to", type=Number(0), default=None, metavar="ROUND", help="Return to the point at this round.")
+    @click.option(
+        "--to",
+        type=_RoundOrBest(0),
+        default=None,
+        metavar="ROUND|best",
+        help="Return to the point at this round, or to the last one before the best validation loss.",
+    )
     @click.option("--json", "is_json", is_flag=True, help="Print one JSON object instead of text.")
-    def rollback(run: Place, to: int | None, is_json: bool) -> int:
+    def rollback(run: Place, to: int | str | None, is_json: bool) -> int:
         from isles.ops.admin.rollback import list_points, roll_back_run
 
         undo = None if to is None else roll_back_run(run, to, partial(click.echo, err=True))
         found = list_points(run)
         command = f"isles rollback {shlex.quote(str(run))} --to"
         if is_json:
-            click.echo(json.dumps({**found._asdict(), "undo_round": undo}, indent=2, default=asdict))
+            best = None if found.best is None else found.best.model_dump(mode="json")
+            click.echo(json.dumps({**found._asdict(), "best": best, "undo_round": undo}, indent=2, default=asdict))
         elif to is None:
             _show(found)
             click.echo(f"To return to a point, stop the run and use: {command} ROUND")
         elif undo is None:
-            click.echo(f"run {found.run}: nothing to change, it is rolled back to round {to} already")
+            click.echo(f"run {found.run}: nothing to change, it is rolled back to round {found.to_round} already")
         else:
-            click.echo(f"run {found.run}: rolled back to round {to}, {percent(found.progress)} done")
+            click.echo(f"run {found.run}: rolled back to round {found.to_round}, {percent(found.progress)} done")
             click.echo(f"Start the run again to continue. To undo this: {command} {undo}")
         return 0
 
@@ -63,11 +75,19 @@ def _show(found: PointList) -> None:
         if point.validation_round is not None:
             loss = "not finite" if point.validation_loss is None else f"{point.validation_loss:#.4g}"
             validation = f"{loss} (round {point.validation_round})"
+        mark = " (undone)" if point.is_undone else " (best)" if point.is_best else ""
         table.add_row(
-            f"{point.round} (undone)" if point.is_undone else str(point.round),
+            f"{point.round}{mark}",
             time.strftime("%b %d %H:%M:%S", time.localtime(point.unix)),
             percent(point.progress),
             "" if point.train_loss is None else f"{point.train_loss:#.4g}",
             validation,
         )
     show([table])
+    if (best := found.best) is not None:
+        click.echo(
+            f"The best validation loss is {best.loss:#.4g}, at round {best.round}. "
+            f"--to best returns to round {best.point_round}."
+        )
+    for note in found.notes:
+        click.echo(note)

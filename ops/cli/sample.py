@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any, Final
 
 import click
 
+from isles.ops.admin.export import stream_parameters, write_parameters
+from isles.ops.admin.rollback import is_model_outdated
 from isles.ops.admin.sampling import continuation
 from isles.ops.cli.options import Number
+from isles.ops.launcher.temporary_broker import broker_of
+from isles.ops.run_dir import RunFolder
+from isles.workers.training.saved_models import MODEL_FILE
 
 DEFAULT_RUN_DIR: Final = Path("runs/demo")
-MODEL_FILE: Final = "model.safetensors"
+FETCH_SECONDS: Final = 120.0
+"""Time without progress after which fetching the weights fails, as in `isles export`."""
 
 
 def build(name: str) -> click.Command:
@@ -79,12 +88,14 @@ def build(name: str) -> click.Command:
             options["prompt"].encode()
         except UnicodeEncodeError:
             raise click.UsageError("--prompt must be text in UTF-8") from None
-        path = options["model"] or (options["run_dir"] or DEFAULT_RUN_DIR) / MODEL_FILE
+        run_dir = None if options["model"] else options["run_dir"] or DEFAULT_RUN_DIR
+        path = options["model"] if run_dir is None else run_dir / MODEL_FILE
         if path.is_dir():
             raise click.UsageError(f"--model {path} is a folder: use `isles sample RUN`, or load it with transformers")
         try:
-            for piece in continuation(path, **{key: options[key] for key in SAMPLING}):
-                click.echo(piece, nl=False)
+            with nullcontext(path) if run_dir is None else _current_model(RunFolder(run_dir)) as file:
+                for piece in continuation(file, run_dir=run_dir, **{key: options[key] for key in SAMPLING}):
+                    click.echo(piece, nl=False)
         except KeyboardInterrupt:
             click.echo()
             raise
@@ -92,6 +103,19 @@ def build(name: str) -> click.Command:
         return 0
 
     return sample
+
+
+@contextmanager
+def _current_model(folder: RunFolder) -> Iterator[Path]:
+    """Yield the run's saved model or, if a rollback has undone that, a temporary export of its present weights."""
+    if not is_model_outdated(folder):
+        yield folder.model
+        return
+    click.echo("The run was rolled back since its model was saved. Using its present weights.", err=True)
+    with TemporaryDirectory(prefix="isles-") as temporary:
+        with broker_of(folder.path, FETCH_SECONDS) as broker, stream_parameters(broker, FETCH_SECONDS) as parameters:
+            write_parameters(parameters, file := Path(temporary, MODEL_FILE))
+        yield file
 
 
 SAMPLING: Final = (

@@ -86,6 +86,7 @@ def build(name: str) -> click.Command:
         ),
         *setting_options("task", "Model and data", own="up"),
         *setting_options("evaluator", "Run", own="up", only=common_settings("evaluator")),
+        *setting_options("broker", "Run", own="broker", only=("early_stopping_patience",)),
         *setting_options("run", "Run", own="up", only=(*common_settings("run"), "id")),
         *setting_options("worker", "Workers", own="worker", only=("device", *common_settings("worker"))),
         *setting_options("outer", "Outer optimizer", own="up", only=common_settings("outer")),

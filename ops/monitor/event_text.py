@@ -42,6 +42,8 @@ TEMPLATES: Final = {
     "budget.reached": "The budget is reached. The live learners submit their remaining work.",
     "evaluator.saved": "The evaluator saved {path}.",
     "evaluator.finished": "The evaluator has validated the final model.",
+    "run.stopped_early": "The validation loss has stopped improving, so the run ends early.",
+    "rollback.points_fit": "The store has space for all rollback points again.",
     "model.final": "The model is final.",
     "privacy.spent": "Site {site} has spent its privacy budget in {steps} steps: epsilon {epsilon} at delta {delta}.",
     "privacy.finished": "Every site has spent its privacy budget.",

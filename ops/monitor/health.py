@@ -15,7 +15,7 @@ from isles.ops.monitor.view import WORKING_STATES, Finding, Health, RunView
 from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL
 from isles.proto.messages import LOSS_METRIC, Status
 from isles.proto.observability.data_metrics import WAIT_METRIC
-from isles.proto.observability.validation import LossTrend
+from isles.proto.observability.validation import LossTrend, early_stop_text
 
 START_SECONDS: Final = 60.0
 """Time that the other processes get to join after a broker or run has started."""
@@ -43,11 +43,9 @@ def assess(view: RunView, status: Status, trends: Trends, losses: LossTrend) -> 
     validation = [Finding(one.name, "warning", one.text, one.remedy) for one in [losses.problem] if one]
     validation += _site_problems(view)
     alerts = list(_alerts(view, status)) if view.is_live else []
-    if view.progress >= 1:
+    if status.progress >= 1:
         about_store = [one for one in alerts if one.name.startswith("store.")]
-        is_privacy_spent = status.run_state is not None and status.run_state.is_privacy_spent
-        text = "Every site has spent its privacy budget." if is_privacy_spent else "The run has reached its budget."
-        return Health("finished", text, (*about_store, *validation))
+        return Health("finished", _end_text(status), (*about_store, *validation))
     if not view.is_live:
         text = f"The run is stopped at {percent(view.progress)}."
         remedy = "Start it again with the same folder to resume. `isles tail` shows how it ended."
@@ -82,6 +80,13 @@ def assess(view: RunView, status: Status, trends: Trends, losses: LossTrend) -> 
     working = [region.num_working for region in view.regions if region.num_working]
     where = f"{counted(sum(working), 'learner')} in {counted(len(working), 'region')}"
     return Health("healthy", f"Training on {where}.", findings)
+
+
+def _end_text(status: Status) -> str:
+    if status.early_stop is not None:
+        return f"The run has ended at {percent(status.shown_progress)}: {early_stop_text(status.early_stop)}."
+    is_privacy_spent = status.run_state is not None and status.run_state.is_privacy_spent
+    return "Every site has spent its privacy budget." if is_privacy_spent else "The run has reached its budget."
 
 
 def awaited_sites_text(status: Status) -> str:

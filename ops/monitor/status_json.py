@@ -59,10 +59,12 @@ def as_json(status: Status, unix: float) -> dict[str, Any]:
     ]
     return {
         "run": status.run,
-        "progress": status.progress,
+        "progress": status.shown_progress,
         "num_parameters": status.num_parameters,
         "settings_epoch": status.settings_epoch,
         "rollback": None if status.rollback is None else status.rollback.model_dump(mode="json"),
+        "best": None if status.best is None else status.best.model_dump(mode="json"),
+        "early_stop": None if status.early_stop is None else status.early_stop.model_dump(mode="json"),
         "broker_incarnation": status.broker_incarnation,
         "uptime_seconds": status.uptime_seconds,
         "regions": regions,

@@ -7,9 +7,18 @@ from pathlib import Path
 from typing import Final
 
 from isles.brokers.core import ledger
+from isles.brokers.core.rollback_points import with_point_round
+from isles.brokers.core.validations import stored_validations
 from isles.brokers.monitoring.recorder import read_telemetry, start_time
 from isles.brokers.monitoring.site_reports import SiteReports
-from isles.brokers.monitoring.status import REPORTS_BYTES_MAX, REPORTS_MAX, make_sync_info, measure_progress
+from isles.brokers.monitoring.status import (
+    REPORTS_BYTES_MAX,
+    REPORTS_MAX,
+    make_sync_info,
+    measure_progress,
+    stopped_early,
+)
+from isles.brokers.monitoring.undone import marked
 from isles.brokers.store.index import DamagedEntryError, Index
 from isles.brokers.store.places import read_store
 from isles.ops.monitor.view import RunView
@@ -35,13 +44,14 @@ def read_stored_run(folder: Path) -> RunView:
 
 def view_of_index(index: Index, place: str) -> RunView:
     builder, stored = ViewBuilder(place), read_telemetry(index)
-    builder.add_telemetry(stored.samples, stored.events)
-    times = [0.0, *(one.unix for one in stored.samples[-1:]), *(one.unix for one in stored.events[-1:])]
-    sites = SiteReports(index).stored_table()
-    while reports := index.reports(builder.request().reports_after, REPORTS_MAX, REPORTS_BYTES_MAX):
-        builder.add_reports(reports, sites)
-        times.append(reports[-1].unix)
     record, heads, learners = ledger.run_record(index), index.heads(), _learners(index)
+    builder.add_telemetry(marked(stored.samples, record), stored.events)
+    times = [0.0, *(one.unix for one in stored.samples[-1:]), *(one.unix for one in stored.events[-1:])]
+    sites = SiteReports(index).stored_table(record)
+    while reports := index.reports(builder.request().reports_after, REPORTS_MAX, REPORTS_BYTES_MAX):
+        builder.add_reports(marked(reports, record), sites)
+        times.append(reports[-1].unix)
+    validations = stored_validations(index, record)
     accepted = index.tokens_accepted([one.learner for one in learners])
     produced = index.dormant_tokens() + sum(max(one.tokens, accepted.get(one.learner, 0)) for one in learners)
     totals, progress = measure_progress(index, record, heads, min(COUNT_MAX, produced))
@@ -59,6 +69,7 @@ def view_of_index(index: Index, place: str) -> RunView:
         sites=sites,
         sync=None if record is None else make_sync_info(record, heads),
         rollback=None if record is None else record.last_rollback,
+        best=with_point_round(index, record, validations.best),
         unix=max([*times, *(one.committed_unix for one in heads), *(one.last_seen_unix for one in learners)]),
         telemetry=Telemetry(
             store=(index.value(ledger.STORE_NAME) or b"").decode(),
@@ -66,6 +77,8 @@ def view_of_index(index: Index, place: str) -> RunView:
             learners=stored.learners,
         ),
     )
+    if validations.is_patience_spent and progress < 1:
+        status = stopped_early(status, validations.patience)
     return builder.build(status, is_live=False)
 
 

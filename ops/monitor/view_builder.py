@@ -59,7 +59,8 @@ class ViewBuilder:
         self._entries: list[TimelineEntry] = []
         self._events: tuple[TimelineEvent, ...] = ()
         self.reports: tuple[ReportInfo, ...] = ()
-        """The newest reports, oldest first."""
+        """The newest reports that no rollback has undone, oldest first."""
+        self._last_seq = 0
         self._evaluations = {LOSS_NAME: ThinnedSeries()}
         self.losses = LossCurve()
         self._trend = LossTrend()
@@ -69,7 +70,7 @@ class ViewBuilder:
     def request(self) -> AskStatus:
         """Ask for what is new."""
         return AskStatus(
-            reports_after=_last_seq(self.reports), telemetry_after=(_last_seq(self._samples), _last_seq(self._entries))
+            reports_after=self._last_seq, telemetry_after=(_last_seq(self._samples), _last_seq(self._entries))
         )
 
     def take(self, status: Status) -> bool:
@@ -81,7 +82,7 @@ class ViewBuilder:
 
     def add_telemetry(self, samples: Iterable[Sample], entries: Sequence[TimelineEntry]) -> None:
         for sample in samples:
-            add_sample(self._samples, sample)
+            add_sample(self._samples, sample.changed(metrics={}) if sample.is_undone else sample)
             self._history = None
         if entries:
             add_entries(self._entries, entries)
@@ -90,8 +91,9 @@ class ViewBuilder:
 
     def add_reports(self, reports: Sequence[ReportInfo], sites: Sequence[SiteInfo] = ()) -> None:
         """Add the reports that are newer than all earlier ones. `sites` have the weights for the sites' reports."""
-        last = _last_seq(self.reports)
-        reports = sorted((one for one in reports if one.seq > last), key=lambda one: one.seq)
+        new = sorted((one for one in reports if one.seq > self._last_seq), key=lambda one: one.seq)
+        self._last_seq = _last_seq(new) or self._last_seq
+        reports = [report for report in new if not report.is_undone]
         self.reports = (*self.reports, *reports)[-REPORTS_MAX:]
         self.losses.take(reports)
         self._trend.take(reports)
@@ -122,7 +124,7 @@ class ViewBuilder:
             store=page.store if page else "",
             unix=status.unix,
             started_unix=page.started_unix if page else None,
-            progress=status.progress,
+            progress=status.shown_progress,
             num_parameters=status.num_parameters,
             totals=totals,
             tokens_per_second=sum(region.tokens_per_second for region in regions),
@@ -143,20 +145,16 @@ class ViewBuilder:
             site_mean=site_mean(status),
             sites_awaited=status.sites_awaited,
         )
-        losses, advance = self._trend, trends
-        if status.rollback is not None:
-            losses, advance = self._trends_since(status.rollback)
-            view = replace(view, validation_loss=losses.newest)
-        health = assess(view, status, trends, losses)
+        self._trend.best_point = status.best.point_round if status.best else None
+        health = assess(view, status, trends, self._trend)
+        advance = trends if status.rollback is None else self._trends_since(status.rollback)
         is_advancing = health.verdict in ("healthy", "warning")
         budget = status.run_state.budget if status.run_state else None
         left = advance.seconds_left(view.progress, budget) if is_advancing else None
         return replace(view, health=health, eta_seconds=left)
 
-    def _trends_since(self, rollback: Rollback) -> tuple[LossTrend, Trends]:
-        """Follow the loss and the progress from a rollback on. What it undid says nothing about either."""
-        losses = LossTrend(first=self._trend.first)
-        losses.take(report for report in self.reports if report.versions.get(0, 0) >= rollback.versions[0])
+    def _trends_since(self, rollback: Rollback) -> Trends:
+        """Follow the progress from a rollback on. What it undid says nothing about the time left."""
         samples = [
             sample.changed(
                 tokens_merged=sample.tokens_merged - rollback.tokens_undone,
@@ -165,7 +163,7 @@ class ViewBuilder:
             for sample in self._samples
             if sample.rounds >= rollback.at_round
         ]
-        return losses, Trends(samples, len(rollback.versions))
+        return Trends(samples, len(rollback.versions))
 
 
 def _regions(status: Status, *, is_live: bool) -> tuple[RegionView, ...]:

@@ -77,7 +77,7 @@ def render(view: RunView) -> list[RenderableType]:
         return [_plain(view.health.summary)]
     parts: list[RenderableType] = [*_headline(view), _totals(status, is_live=view.is_live), *_metric_lines(view)]
     parts += [_finding(one, view) for one in view.health.findings]
-    parts += render_sites(view.sites, view.site_mean, is_live=view.is_live and view.progress < 1)
+    parts += render_sites(view.sites, view.site_mean, is_live=view.is_live and status.progress < 1)
     counters = ("steps", "tokens", "tokens/s", "s/step", "shards", "last seen")
     learners, folded = _fold(view.learners)
     parts.append(_learner_table(learners, NAME_COLUMNS, counters if view.is_live else ("steps", "tokens", "s/step")))
@@ -133,7 +133,7 @@ def _not_shown(learners: Iterable[LearnerView]) -> Text:
 
 def _sites_on_screen(view: RunView, console: Console, lines_left: int) -> list[RenderableType]:
     """Return the table of sites if it leaves room for some learners, or else one line."""
-    parts = render_sites(view.sites, view.site_mean, is_live=view.is_live and view.progress < 1)
+    parts = render_sites(view.sites, view.site_mean, is_live=view.is_live and view.health.verdict != "finished")
     if _height(parts, console) + 2 * TABLE_HEAD_LINES <= lines_left:
         return parts
     text = mean_text(view.site_mean)

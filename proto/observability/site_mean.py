@@ -39,6 +39,11 @@ def weighted_means(metrics: SiteMetrics, weights: Mapping[str, float]) -> dict[s
     return means
 
 
+def mean_loss(losses: Mapping[str, float | None], weights: Mapping[str, float]) -> float | None:
+    """Return the weighted mean of the sites' finite losses, or None if there is none."""
+    return weighted_means({site: {LOSS_METRIC: loss} for site, loss in losses.items()}, weights).get(LOSS_METRIC)
+
+
 def worst_site(metrics: SiteMetrics) -> str | None:
     """Return the site with the highest loss, where one that is not finite counts as highest."""
     losses = {site: values[LOSS_METRIC] for site, values in metrics.items() if LOSS_METRIC in values}

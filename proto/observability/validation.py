@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from isles.proto.messages import ReportInfo
+from isles.proto.messages import LOSS_METRIC, EarlyStop, ReportInfo
 from isles.proto.quantities import counted
 
 LOSS_NAME: Final = "validation_loss"
@@ -15,12 +15,21 @@ NOT_FINITE_NAME: Final = "validation_not_finite"
 """Reported with the value 1 instead of a loss that is NaN or infinite, which a message cannot carry."""
 SITE_REPORT_NAME: Final = "site_validation"
 """Name of a site's report, which holds all metrics of one validation."""
+EVALUATOR: Final = ""
+"""The site name in an evaluator's reports."""
 EXAMPLES_METRIC: Final = "num_examples"
 """In the `metrics` of an evaluator's or a site's report: the number of examples that its values cover."""
 RISE_FRACTION: Final = 0.25
 """A loss is far above the best one if it exceeds it by this fraction."""
 GAIN_FRACTION: Final = 0.05
 """It must also give back this fraction of the gain since the first loss, because a loss near 0 varies widely."""
+
+
+def losses_in(report: ReportInfo) -> dict[str, float | None]:
+    """Return the site or `EVALUATOR` with its validation loss, if the report has one. None stands for NaN."""
+    if report.name in (LOSS_NAME, NOT_FINITE_NAME):
+        return {EVALUATOR: report.value if report.name == LOSS_NAME else None}
+    return {report.site: report.metrics[LOSS_METRIC]} if report.site and LOSS_METRIC in report.metrics else {}
 
 
 def examples_of(report: ReportInfo) -> int | None:
@@ -31,6 +40,11 @@ def examples_of(report: ReportInfo) -> int | None:
 def coverage_text(num_examples: int | None) -> str:
     """Return the words that follow a metric, such as " on 256 examples"."""
     return f" on {counted(num_examples, 'example')}" if num_examples else ""
+
+
+def early_stop_text(stop: EarlyStop) -> str:
+    """Say why a run has ended early, as a clause."""
+    return f"the validation loss did not improve in {counted(stop.patience, 'validation')} (early stopping)"
 
 
 class Problem(NamedTuple):
@@ -51,11 +65,13 @@ class LossTrend:
     newest: float | None = None
     """None if there is none yet, or if it is not finite."""
     is_not_finite: bool = False
+    best_point: int | None = None
+    """The round of the last rollback point before the best loss, if the broker has named it."""
 
     def take(self, reports: Iterable[ReportInfo]) -> None:
-        """Add reports in their order, ignoring other metrics."""
+        """Add reports in their order, ignoring other metrics and undone results."""
         for report in reports:
-            if report.name in (LOSS_NAME, NOT_FINITE_NAME):
+            if report.name in (LOSS_NAME, NOT_FINITE_NAME) and not report.is_undone:
                 self.add(report.value if report.name == LOSS_NAME else None, report.tokens)
 
     def add(self, loss: float | None, tokens: float) -> None:
@@ -69,11 +85,11 @@ class LossTrend:
     @property
     def problem(self) -> Problem | None:
         """The alert that the newest loss raises, if any."""
+        where = "" if self.best_point is None else f" to round {self.best_point}"
+        command = "isles rollback" if self.best_point is None else "isles rollback RUN --to best"
+        go_back = f"back{where} with `{command}` and lower the learning rate (`isles change --learning-rate`)"
         if self.is_not_finite:
-            remedy = (
-                "Go back with `isles rollback` and lower the learning rate (`isles change --learning-rate`), or check "
-                "the validation data and the precision."
-            )
+            remedy = f"Go {go_back}, or check the validation data and the precision."
             return Problem("validation.not_finite", "The validation loss is NaN or infinite.", remedy)
         if self.first is None or self.best is None or self.newest is None:
             return None
@@ -83,8 +99,5 @@ class LossTrend:
             f"The validation loss is {self.newest:.4g}, far above its best of {self.best:.4g} at "
             f"{self.best_tokens:,.0f} tokens."
         )
-        remedy = (
-            "If the training loss jumped up or down, go back with `isles rollback` and lower the learning rate "
-            "(`isles change --learning-rate`). If not, the model overfits: use --save-best."
-        )
+        remedy = f"If the training loss jumped up or down, go {go_back}. If not, the model overfits: use --save-best."
         return Problem("validation.rising", text, remedy)

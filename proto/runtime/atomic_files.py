@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
-import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -35,30 +34,31 @@ def change_mode(file: int | Path, mode: int) -> None:
 
 
 @contextmanager
-def replacing(path: Path, *, is_concurrent: bool = False, is_durable: bool = True) -> Iterator[Path]:
+def replacing(path: Path, *, is_durable: bool = True) -> Iterator[Path]:
     """Yield an unused temporary path next to `path`, and rename it to `path` on success.
 
-    An exception leaves `path` unchanged. By default the temporary name is fixed, so the next write removes leftovers of
-    a crash. Set `is_concurrent` if other programs may write `path` or own files next to it: the name is then random,
-    and a device or pipe is never replaced. Raises OSError.
+    An exception leaves `path` unchanged. The temporary name is fixed, so the next write removes leftovers of a crash.
+    If other programs may write `path` or own files next to it, use `staged_file`. Raises OSError.
     """
-    if is_concurrent and path.exists() and not path.is_file():
-        raise OSError(errno.EINVAL, "the destination is not a regular file")
-    partial = path.with_name(f"{path.name}.{secrets.token_hex(4)}.tmp" if is_concurrent else f"{path.name}.tmp")
+    partial = path.with_name(f"{path.name}.tmp")
     partial.unlink(missing_ok=True)
     try:
         yield partial
         if is_durable:
-            _sync(partial)
+            sync_path(partial)
         partial.replace(path)
     except BaseException:
         with suppress(OSError):
             partial.unlink()
         raise
-    if not is_durable:
-        return
+    if is_durable:
+        sync_folder(path.parent)
+
+
+def sync_folder(path: Path) -> None:
+    """Flush a folder's entries to disk, if its file system can. Raises OSError."""
     try:
-        _sync(path.parent)
+        sync_path(path)
     except OSError as error:
         if error.errno != errno.EINVAL:  # some shared file systems cannot fsync a directory
             raise
@@ -81,7 +81,7 @@ def sync_descriptor(descriptor: int) -> None:
     os.fsync(descriptor)
 
 
-def _sync(path: Path) -> None:
+def sync_path(path: Path) -> None:
     """Flush a file or directory to disk. Raises OSError."""
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:

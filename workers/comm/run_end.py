@@ -109,7 +109,7 @@ class RunEnd:
         These are an unfinished run without other learners, and a finished one at an old broker.
         """
         watch, workload, versions = self._comm_thread.watch, self._workload, self._session.versions
-        if self._progress.merged_progress < 1.0:
+        if not self._progress.is_training_over:
             is_idle = not workload.num_peers
         else:
             is_idle = watch.state is None and not workload.num_training and not workload.tokens_peers
@@ -124,7 +124,7 @@ class RunEnd:
             cause = "the broker does not answer"
         elif not self._session.is_drained:
             cause = "its own work was not merged in time. Check that the outer is running"
-        elif progress.merged_progress < 1.0 and not (is_timeout and progress.budget_reached):
+        elif not progress.is_training_over and not (is_timeout and progress.budget_reached):
             cause = (
                 f"only {progress.merged_progress:.1%} of the budget of {budget.amount} {budget.unit} is merged. Other "
                 "learners, or another start of this one, can finish the run"

@@ -68,7 +68,17 @@ class RunProgress:
         # Bounded influence may count fewer tokens than were trained, so unmerged work says too little.
         is_reached = (self.merged_progress if self._record.sync.bounded_influence else self._estimate()) >= 1.0
         self.has_reached_budget |= is_reached
-        return is_reached or self.is_site_spent()
+        return is_reached or self.is_site_spent() or self.is_stopped_early
+
+    @property
+    def is_stopped_early(self) -> bool:
+        state = self._comm_thread.watch.state
+        return state is not None and state.is_stopped_early
+
+    @property
+    def is_training_over(self) -> bool:
+        """Whether the budget is merged, or early stopping has ended the run."""
+        return self.merged_progress >= 1.0 or self.is_stopped_early
 
     @property
     def tokens_between_reports(self) -> float:

@@ -63,7 +63,7 @@ class RunWatch:
         self._see_rate_change(state.rate_change)
         known = self.state
         is_final = known is not None and known.budget == state.budget and bool(known.final_versions)
-        may_reopen = known is not None and known.is_privacy_spent
+        may_reopen = known is not None and known.is_cut_short
         if state.budget == self.budget and (may_reopen or not is_final):
             self.state = state
 

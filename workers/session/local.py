@@ -242,9 +242,9 @@ class LocalSession(LearnerSession):
         return parts.machine.is_drained
 
     def _is_training_over(self) -> bool:
-        """Return whether the run's budget is merged, or this site's privacy budget is spent."""
+        """Return whether the run needs no more steps, or this site's privacy budget is spent."""
         run_progress = self.parts.run_progress
-        return run_progress.merged_progress >= 1.0 or run_progress.is_site_spent()
+        return run_progress.is_training_over or run_progress.is_site_spent()
 
     def poll(self) -> None:
         self.raise_failure()

@@ -78,10 +78,10 @@ class View:
         return self._parts.validation.is_due(self._parts.run_progress.merged_progress)
 
     @property
-    def is_privacy_spent(self) -> bool:
-        """Whether the run has ended because every site has spent its privacy budget. For `Learner.is_finished`."""
+    def is_cut_short(self) -> bool:
+        """Whether the run has ended although its budget is not spent. For `Learner.is_finished`."""
         state = self._parts.comm_thread.watch.state
-        return state is not None and state.is_privacy_spent
+        return state is not None and state.is_cut_short
 
     @property
     def stays_not_finite(self) -> bool:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from isles.proto.messages import LOSS_METRIC, AskStatus, ReportInfo, SiteInfo, Status
-from isles.proto.observability.site_mean import site_weights, weighted_means
+from isles.proto.observability.site_mean import mean_loss, site_weights
 from isles.proto.observability.validation_marks import NUM_MARKS, QUARTER, ValidationSchedule
 from isles.proto.run_record import RunRecord
 
@@ -61,8 +61,7 @@ class Verdict:
         return math.fsum(self.weights.get(site, 0.0) for site in sites)
 
     def _mean(self, losses: Mapping[str, float | None]) -> float | None:
-        metrics = {site: {LOSS_METRIC: loss} for site, loss in losses.items()}
-        return weighted_means(metrics, self.weights).get(LOSS_METRIC)
+        return mean_loss(losses, self.weights)
 
 
 class SiteJury:

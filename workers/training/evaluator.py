@@ -23,7 +23,18 @@ from isles.proto.config.timeouts import broker_timeouts, check_times, times_of
 from isles.proto.errors import PayloadError, UnreachableError
 from isles.proto.ids import FRAGMENTS_MAX, FragmentId, Version
 from isles.proto.manifest import Manifest
-from isles.proto.messages import SAVED_MODELS_MAX, AskHeads, AskStatus, Done, Heads, Leave, Report, ReportInfo, Status
+from isles.proto.messages import (
+    COUNT_MAX,
+    SAVED_MODELS_MAX,
+    AskHeads,
+    AskStatus,
+    Done,
+    Heads,
+    Leave,
+    Report,
+    ReportInfo,
+    Status,
+)
 from isles.proto.observability.logs import Logger
 from isles.proto.observability.validation import EXAMPLES_METRIC, LOSS_NAME, NOT_FINITE_NAME, LossTrend
 from isles.proto.observability.validation_marks import QUARTER
@@ -252,15 +263,20 @@ class Evaluator:
         status = ask(self._connection, AskStatus(), Status, ASK_SECONDS, address=self._settings.address)
         earlier = [report for report in status.reports if report.name == LOSS_NAME and report.versions]
         record = self._record
+        self._trend = LossTrend()
         self._trend.take(report for report in earlier if not record.is_undone(record.round_of(report.versions)))
+        if status.best is not None and PRIVATE_SITES not in record.features:  # a long run has further pages
+            self._trend.add(status.best.loss, status.best.tokens)
+        self._kept.sort(record)
         if earlier:
-            self._kept.recall_best(record)
+            self._kept.recall_best()
         if not any(_is_first(report) for report in earlier):
             self._evaluate(self._fetcher(timeout_seconds, should_stop).first(self._parameters), self._clock.now())
             if self._jury is not None:
                 self._jury.hold(self._parameters.versions, 0.0, QUARTER)
         elif earlier:
-            self._kept.tokens_saved = int(earlier[-1].tokens)  # a model is saved before it is validated
+            # A model is saved before it is validated.
+            self._kept.tokens_saved = max(self._kept.tokens_saved, int(earlier[-1].tokens))
             self._schedule.note_evaluated(earlier[-1].versions, -math.inf)
         self._has_first = True
 
@@ -269,7 +285,7 @@ class Evaluator:
         request = AskHeads(saved=tuple(self._kept.unannounced[:SAVED_MODELS_MAX]), finished_round=self._finished_round)
         reply = ask(self._connection, request, Heads, timeout_seconds, address=self._settings.address)
         del self._kept.unannounced[: len(request.saved)]
-        self._follow_rollbacks()
+        self._follow_rollbacks(timeout_seconds)
         self._heads = {head.fragment: head.version for head in reply.heads}
         self._schedule.see(self._heads, self._clock.now())
         if reply.run_state is not None:
@@ -277,22 +293,22 @@ class Evaluator:
             self._record = self._parameters.record = record
         trained = [head for head in reply.heads if head.fragment < self._record.sync.num_fragments]
         self._tokens_merged = sum(head.tokens_total for head in trained) / max(1, len(trained))
-        if reply.run_state is not None and reply.run_state.is_privacy_spent:
+        if reply.run_state is not None and reply.run_state.is_cut_short:
             return 1.0
         return self._record.progress(
             tokens_merged=self._tokens_merged,
             rounds_committed=sum(head.version for head in trained),
         )
 
-    def _follow_rollbacks(self) -> None:
+    def _follow_rollbacks(self, timeout_seconds: float) -> None:
         """Stop comparing with the models and losses that a new rollback has abandoned."""
         if len(rollbacks := self._connection.client.rollbacks) <= len(self._record.rollbacks):
             return
         self._record = self._parameters.record = self._record.model_copy(update={"rollbacks": rollbacks})
-        self._trend = LossTrend(first=self._trend.first)
-        self._kept.recall_best(self._record)
         if self._jury is not None:
             self._jury = SiteJury(self._record)
+        self._has_first = False  # so that the next poll repeats this, should it fail
+        self._begin(timeout_seconds, self._should_stop)
 
     def _finish(self) -> None:
         if not self._has_first:  # a short run can end while this process is still loading its model
@@ -357,7 +373,7 @@ class Evaluator:
             **({"metrics": metrics} if metrics else {}),
             **coverage,
         )
-        self._watch_trend(loss, parameters.tokens)
+        self._trend.add(loss if math.isfinite(loss) else None, parameters.tokens)
         values = {f"validation_{name}": value for name, value in metrics.items()} | {LOSS_NAME: loss}
         self._unreported = [
             Report(name=name, value=value, versions=parameters.versions, tokens=parameters.tokens, metrics=coverage)
@@ -365,6 +381,7 @@ class Evaluator:
             if math.isfinite(value)
         ]
         self._report()
+        self._watch_trend()
 
     def _validate(self) -> dict[str, float]:
         with torch.no_grad():  # only for creating the context, since a custom task may validate with gradients
@@ -386,9 +403,12 @@ class Evaluator:
         parameters.load_into(self._model)
         self._kept.keep_if_due(parameters)
 
-    def _watch_trend(self, loss: float, tokens: float) -> None:
+    def _watch_trend(self) -> None:
         """Log when an alert about the validation loss begins or ends."""
-        self._trend.add(loss if math.isfinite(loss) else None, tokens)
+        if self._trend.problem is not None and self._trend.problem.name != self._alert:
+            request = AskStatus(reports_after=COUNT_MAX)
+            best = ask(self._connection, request, Status, ASK_SECONDS, address=self._settings.address).best
+            self._trend.best_point = None if best is None else best.point_round
         problem, before = self._trend.problem, self._alert
         self._alert = problem.name if problem else ""
         if problem and problem.name != before:

@@ -7,7 +7,6 @@ import math
 import shutil
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
 
 from torch import nn
 
@@ -15,19 +14,12 @@ from isles.proto.errors import UsageError
 from isles.proto.messages import SavedModel
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import RunRecord
-from isles.proto.runtime.atomic_files import atomic_write
 from isles.workers.comm.global_parameters import GlobalParameters
 from isles.workers.settings import EvaluatorSettings
 from isles.workers.tasks.base import BaseTask
 from isles.workers.training.best_at_sites import Verdict
-from isles.workers.training.saving import save_folder, save_tensors
-
-SAVE_PREFIX: Final = "tokens-"
-"""Intermediate models are named after their merged tokens."""
-BEST_FOLDER: Final = "best"
-UNDONE_PREFIX: Final = "best-undone-"
-BEST_FILE: Final = "validation.json"
-"""In that folder: the model's run, loss and tokens. A restarted evaluator replaces the model only with a better one."""
+from isles.workers.training.saved_models import BEST_FILE, BEST_FOLDER, SAVE_PREFIX, sort_folder
+from isles.workers.training.saving import save_folder
 
 
 class KeptModels:
@@ -61,7 +53,7 @@ class KeptModels:
                 self._delete_oldest()
 
     def _delete_oldest(self) -> None:
-        """Apply `save_total_limit`. The empty folder that a failed save leaves does not count as a model."""
+        """Apply `save_total_limit`. An empty folder does not count as a model."""
         if not (limit := self._settings.save_total_limit):
             return
         try:
@@ -90,42 +82,28 @@ class KeptModels:
             self._best_site_losses = losses
 
     def _write_best(self, parameters: GlobalParameters, fields: dict[str, object]) -> bool:
-        folder = self._settings.save_dir / BEST_FOLDER
-        if not self._write(parameters, folder):
-            return False
         values = {"run": self._record.run, **fields, "tokens": int(parameters.tokens)}
         values["round"] = self._record.round_of(parameters.versions)
-        try:
-            atomic_write(folder / BEST_FILE, json.dumps(values, indent=2) + "\n")
-        except OSError as error:
-            self._logger.warning("model.unsaved", text=f"{folder / BEST_FILE} cannot be written: {error.strerror}")
-        return True
+        texts = {BEST_FILE: json.dumps(values, indent=2) + "\n"}
+        return self._write(parameters, self._settings.save_dir / BEST_FOLDER, texts)
 
-    def recall_best(self, record: RunRecord) -> None:
-        """Adopt the best model that was kept of this run. A rollback sets it aside, and its undo brings it back."""
-        best = self._settings.save_dir / BEST_FOLDER
+    def sort(self, record: RunRecord) -> None:
+        """Set aside the models that a rollback has undone, and bring back those that it has restored."""
+        for text in sort_folder(self._settings.save_dir, record):
+            self._logger.info("model.renamed", text=text)
+
+    def recall_best(self) -> None:
+        """Adopt the best model that was kept of this run."""
         self._best_loss, self._best_site_losses = math.inf, {}
-        for folder in (best, *sorted(best.parent.glob(f"{UNDONE_PREFIX}*"))):
-            with suppress(OSError, ValueError, KeyError, TypeError):
-                values = json.loads((folder / BEST_FILE).read_bytes())
-                if values["run"] != record.run:
-                    continue
-                if record.is_undone(_round_of(folder)):
-                    _set_aside(folder)
-                elif (loss := float(values["validation_loss"])) < self._best_loss:
-                    if folder != best and best.exists():
-                        _set_aside(best)
-                    if folder != best:
-                        folder.rename(best)
-                    self._best_loss = loss
-                    self._best_site_losses = {site: float(loss) for site, loss in dict(values["site_losses"]).items()}
+        with suppress(OSError, ValueError, KeyError, TypeError):
+            values = json.loads((self._settings.save_dir / BEST_FOLDER / BEST_FILE).read_bytes())
+            if values["run"] == self._record.run:
+                self._best_loss = float(values["validation_loss"])
+                self._best_site_losses = {site: float(loss) for site, loss in dict(values["site_losses"]).items()}
 
-    def _write(self, parameters: GlobalParameters, folder: Path) -> bool:
+    def _write(self, parameters: GlobalParameters, folder: Path, texts: dict[str, str] | None = None) -> bool:
         try:
-            if self._task.exports_folder:
-                save_folder(self._task, self._model, parameters, folder)
-            else:
-                save_tensors(parameters, folder / "model.safetensors")
+            save_folder(self._task, self._model, parameters, folder, texts)
         except UsageError as error:
             self._logger.warning("model.unsaved", text=str(error))
             return False
@@ -135,12 +113,3 @@ class KeptModels:
             SavedModel(path=str(folder.absolute()), tokens=int(parameters.tokens), round=saved_round)
         )
         return True
-
-
-def _round_of(folder: Path) -> int:
-    """Return the round of a best model. Before 0.5.0 it was not recorded, and only round 0 was a rollback point."""
-    return int(json.loads((folder / BEST_FILE).read_bytes()).get("round", 1))
-
-
-def _set_aside(folder: Path) -> None:
-    folder.rename(folder.with_name(f"{UNDONE_PREFIX}{_round_of(folder)}"))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
+import re
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -19,19 +19,20 @@ from torch import nn
 from isles.proto.errors import ManifestMismatchError, UsageError
 from isles.proto.messages import ReportInfo
 from isles.proto.observability.validation import LOSS_NAME
-from isles.proto.runtime.atomic_files import change_mode, replacing
+from isles.proto.runtime.atomic_files import change_mode
 from isles.proto.runtime.resources import free_disk_bytes
+from isles.proto.runtime.staging import clean_staging, staged_file, staged_folder
 from isles.proto.sizing import bytes_text
 from isles.workers.comm.global_parameters import GlobalParameters
 from isles.workers.tasks.base import METADATA_KEY, SHARD_BYTES, BaseTask
 from isles.workers.tasks.model_card import CARD_FILE, model_card
+from isles.workers.training.saved_models import BEST_FILE, FOLDER_DESCRIPTION, MODEL_FILE
 from isles.workers.training.tensor_files import Specs, TensorFile, exported_specs, num_bytes, split_into_shards
 
 LAYOUT: Final = {"format": "pt"}
 """Marks the tensors as PyTorch's; some libraries refuse a file without it."""
-FOLDER_DESCRIPTION: Final = "isles.json"
-"""In a model folder: the run, task and versions that it holds, and the files that isles wrote."""
 SHARD_INDEX: Final = "model.safetensors.index.json"
+FORMER_DEBRIS: Final = re.compile(r"\.partial-\w{8}|model\.safetensors\.[0-9a-f]{8}\.tmp")
 NUMBER_CHARACTERS_MAX: Final = 24
 """Room in a header for each version and for the token count, which are known only after the last tensor."""
 
@@ -41,7 +42,7 @@ def save_tensors(parameters: GlobalParameters, output: Path) -> None:
     try:
         output.parent.mkdir(parents=True, exist_ok=True)
         _check_space(parameters, output)
-        with replacing(output, is_concurrent=True) as partial:
+        with staged_file(output) as partial:
             _write_files(parameters, {partial: exported_specs(parameters.manifest)})
     except OSError as error:
         raise _unwritable(output, error) from error
@@ -62,12 +63,23 @@ def save_shards(parameters: GlobalParameters, output: Path, shard_bytes: int = S
             (partial / SHARD_INDEX).write_text(json.dumps(index, indent=2) + "\n", encoding="utf-8")
 
 
-def save_folder(task: BaseTask, model: nn.Module, parameters: GlobalParameters, output: Path) -> None:
-    """Write `model`, which holds `parameters`, with the task's `export`. Raises UsageError."""
+def save_folder(
+    task: BaseTask, model: nn.Module, parameters: GlobalParameters, output: Path, texts: Mapping[str, str] | None = None
+) -> None:
+    """Write `model`, which holds `parameters`, with the task's `export` or else as one file. Raises UsageError.
+
+    `texts` are further files by name, which appear together with the model.
+    """
     with _replacing_folder(parameters, output) as partial:
-        task.export(model, partial)
+        if task.exports_folder:
+            task.export(model, partial)
+        else:
+            _check_space(parameters, partial)
+            _write_files(parameters, {partial / MODEL_FILE: exported_specs(parameters.manifest)})
         if task.pretrained is not None:
             _write_card(parameters, partial, ())
+        for name, text in (texts or {}).items():
+            (partial / name).write_text(text, encoding="utf-8")
 
 
 def save_pretrained(
@@ -150,39 +162,39 @@ def _check_space(parameters: GlobalParameters, output: Path, num_copies: int = 1
 def _replacing_folder(parameters: GlobalParameters, output: Path) -> Iterator[Path]:
     """Yield a temporary folder, and move its files to `output` together with a description of `parameters`.
 
-    The files of an earlier export are replaced once the new ones are complete; other files stay.
+    The files of an earlier export are replaced in one step, once the new ones are complete; other files stay.
 
     Raises:
         UsageError: If the folder cannot be written, or holds a model that isles did not write.
     """
     try:
+        clean_staging(output.parent)  # which may put the earlier export back
         earlier = _earlier_files(output)
-        output.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=output, prefix=".partial-") as temporary:
-            partial = Path(temporary)
+        with staged_folder(output, earlier) as partial:
             yield partial
-            if (output / CARD_FILE).exists() and output / CARD_FILE not in earlier:  # the user's own
+            if (output / CARD_FILE).exists() and CARD_FILE not in earlier:  # the user's own
                 (partial / CARD_FILE).unlink(missing_ok=True)
             names = sorted(path.name for path in partial.iterdir())
             description = json.dumps(describe(parameters) | {"files": names}, indent=2, sort_keys=True)
             (partial / FOLDER_DESCRIPTION).write_text(description + "\n", encoding="utf-8")
             for path in partial.glob("*.safetensors"):
                 change_mode(path, 0o666 & ~_umask())
-            for path in earlier:
-                shutil.rmtree(path) if path.is_dir() else path.unlink()
-            for name in (FOLDER_DESCRIPTION, *names):
-                (partial / name).replace(output / name)
     except (OSError, SafetensorError) as error:
         raise _unwritable(output, error) from error
 
 
-def _earlier_files(output: Path) -> list[Path]:
-    present = [path for path in output.iterdir() if not path.name.startswith(".")] if output.exists() else []
+def _earlier_files(output: Path) -> list[str]:
+    """Return what an earlier export has left in a folder, including the debris of a release before 0.6.0."""
+    entries = [path.name for path in output.iterdir()] if output.exists() else []
+    debris = [name for name in entries if FORMER_DEBRIS.fullmatch(name)]
+    present = [name for name in entries if not name.startswith(".") and name not in debris]
+    if FOLDER_DESCRIPTION not in present and BEST_FILE in present:  # their best model may have no description
+        return [MODEL_FILE, BEST_FILE, *debris]
     try:
         names = json.loads((output / FOLDER_DESCRIPTION).read_bytes())["files"] if present else []
     except (FileNotFoundError, ValueError, KeyError, TypeError) as error:
         raise UsageError(f"{output} is not empty and is not an earlier export. Choose another folder.") from error
-    return [path for path in present if path.name in names]
+    return [*(name for name in present if name in names), *debris]
 
 
 def _unwritable(output: Path, error: Exception) -> UsageError:

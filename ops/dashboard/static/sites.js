@@ -15,9 +15,9 @@ const COLUMNS = [
   ["Passes", "number medium", (site) => site.passes?.toFixed(1) ?? "–"],
 ];
 
-export function showSites({ sites, site_mean: mean, is_live, progress }) {
+export function showSites({ sites, site_mean: mean, is_live, health }) {
   byId("sites-card").hidden = !sites.length;
-  const isActive = is_live && progress < 1;
+  const isActive = is_live && health.verdict !== "finished";
   const metrics = metricColumns(sites);
   const cell = (classes, ...content) => h("td", { class: classes }, content);
   const values = (validation) => metrics.map(({ name, classes }) => cell(classes, value(validation, name)));

@@ -20,8 +20,10 @@ import math
 from dataclasses import dataclass
 
 from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.core.rollback_points import NUM_POINTS, SPACE_SHARE
 from isles.ops.planning.capacity.settings import PUBLISHED_BITS, Direction, PlanSettings
 from isles.outer.rounds.load import CORES_PER_MERGE, unhindered_merges
+from isles.proto.quantities import bytes_text
 from isles.proto.sizing import CHECKPOINT_VERSIONS_MIN, REPLAY_SECONDS_MIN, STATE_PARTS, VALUE_BYTES, bits_of
 
 GIGA = 1e9
@@ -288,10 +290,16 @@ def processes(settings: PlanSettings) -> list[Process]:
     period, kept = versions_per_checkpoint(settings), RoutingSettings().versions_kept
     payloads = (period + kept) * version_bytes(settings)
     store = size.store_bytes(sync, settings.sites, num_versions=0) + payloads + merge_record_bytes(settings)
-    store += (math.ceil(kept / period) - 1) * (size.store_bytes_min(sync) - size.snapshot_bytes)  # further checkpoints
+    checkpoint = size.store_bytes_min(sync) - size.snapshot_bytes
+    store += (math.ceil(kept / period) - 1) * checkpoint  # further checkpoints
+    points = (NUM_POINTS - 1) * checkpoint  # the newest point is one of those checkpoints
     residuals = VALUE_BYTES * settings.parameters if settings.dtype == "bf16" else 0
     return [
-        Process("broker", 1, BROKER_BYTES, store, "version 0, checkpoints, later payloads, all merge records"),
+        Process(
+            "broker", 1, BROKER_BYTES, store + points / SPACE_SHARE,
+            f"{bytes_text(store)} for version 0, checkpoints, later payloads and all merge records; {NUM_POINTS} "
+            f"rollback points take {bytes_text(points)}, and may use a quarter of the rest",
+        ),
         Process(
             "outer", num_outers, size.outer_memory_bytes(cache, settings.payload_cache_bytes, num_outers),
             size.outer_scratch_bytes(cache), "caches and one merge; on disk: all states, as the last outer left",

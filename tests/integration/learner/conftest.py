@@ -114,12 +114,13 @@ class Cluster:
         self.transport = MemoryBroker()
         self._threads: dict[str, tuple[threading.Thread, threading.Event]] = {}
 
-    def start_broker(self) -> None:
+    def start_broker(self, **more) -> None:
         settings = BrokerSettings(
             store=self.folder,
             heartbeat_seconds=0.05,
             tick_seconds=0.05,
             learner_lease_seconds=self.lease_seconds,
+            **more,
         )
         broker = Broker(settings, self.transport, Store.open(self.folder), SystemClock(), SilentLogger())
         self._start("broker", broker.run)

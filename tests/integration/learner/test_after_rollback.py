@@ -12,10 +12,13 @@ from integration.learner.test_epochs import Worker, count, flush_until
 from isles import Budget
 from isles.ops.admin.rollback import roll_back_run
 from isles.ops.cli import history
+from isles.proto.messages import Done, Report
 from isles.proto.observability.logs import ListLogger, SilentLogger
 from isles.proto.runtime.clock import SystemClock
+from isles.workers.comm.global_parameters import ask
 from isles.workers.settings import EvaluatorSettings
 from isles.workers.training.evaluator import Evaluator
+from support.wait import WAIT_SECONDS
 
 
 def roll_back(cluster, to=0):
@@ -45,6 +48,29 @@ def test_a_live_learner_follows_a_rollback_of_a_finished_run(make_cluster, sync)
     cluster.close()
     shown = json.loads(CliRunner().invoke(history.build("history"), [str(cluster.folder), "--json"]).output)
     assert (len(shown["rollbacks"]), len(shown["fragments"])) == (1, 2)
+
+
+def test_learners_end_with_the_same_weights_when_the_broker_stops_early(make_cluster):
+    cluster = make_cluster()
+    cluster.close()
+    cluster.start_broker(early_stopping_patience=1)
+    cluster.start_outer()
+    with cluster.make("a") as first, cluster.make("b") as second:
+        evaluator = cluster.connect("evaluator", "evaluator")
+        for version, loss in ((1, 1.0), (2, 2.0)):
+            first.train_to(version)
+            assert not first.learner.budget_reached
+            report = Report(name="validation_loss", value=loss, versions=first.learner.versions)
+            ask(evaluator, report, Done, WAIT_SECONDS, address="")
+        evaluator.close()
+        for toy in (first, second):
+            toy.train_until(lambda toy=toy: toy.learner.is_finished)
+            assert toy.learner.budget_reached
+            flush_until(toy.learner, lambda toy=toy: toy.learner.flush(0))
+        assert first.learner.load_final_weights()
+        assert second.learner.load_final_weights()
+        assert torch.equal(first.values, second.values)
+        assert first.learner.progress < 1
 
 
 def test_a_frozen_and_a_killed_learner_return_without_the_spike(make_cluster, tmp_path):

@@ -6,20 +6,37 @@ import signal
 import subprocess
 import sys
 from contextlib import contextmanager
+from types import SimpleNamespace
 
 import pytest
 
 from isles.brokers.core import ledger
 from isles.brokers.core.rollback_points import DEFAULT_NUM_POINTS, PointKeeper, stored_points
-from isles.brokers.handlers.join import _hello_fault
+from isles.brokers.handlers.join import _check_hello, _hello_fault
 from isles.brokers.monitoring.site_reports import SiteReports
 from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.store import Store
 from isles.ops.cli.main import run
 from isles.ops.monitor.stored_run import view_of_index
+from isles.ops.monitor.view_builder import ViewBuilder
 from isles.proto.errors import StoreError, StoreLockedError
-from isles.proto.messages import ROLLBACK_REASON, AskStatus, Done, Hello, Report, ReportInfo, SiteInfo, Status
-from isles.proto.run_record import FEATURES, ROLLBACK, Budget, SyncSettings
+from isles.proto.messages import (
+    ROLLBACK_REASON,
+    Alive,
+    AskStatus,
+    Done,
+    EarlyStop,
+    Error,
+    Hello,
+    LearnerReport,
+    Leave,
+    Progress,
+    Report,
+    ReportInfo,
+    SiteInfo,
+    Status,
+)
+from isles.proto.run_record import EARLY_STOPPING, FEATURES, ROLLBACK, Budget, SyncSettings
 from support.wait import WAIT_SECONDS
 
 
@@ -73,6 +90,19 @@ class Trial:
 
     def state(self):
         return [(head.parameters_digest, head.optimizer_digest) for head in self.index.heads()]
+
+    def validate(self, *losses, num_versions=1):
+        """Train and report each loss in turn, as an evaluator does."""
+        evaluator = self.cluster.client("evaluator", "evaluator", "cd" * 8)
+        for loss in losses:
+            self.train(num_versions)
+            versions = {head.fragment: head.version for head in self.index.heads()}
+            name = "validation_not_finite" if loss is None else "validation_loss"
+            evaluator.ask(Report(name=name, value=loss or 1.0, versions=versions), Done)
+
+    def restart(self, **settings):
+        self.cluster.broker_settings = settings
+        self.cluster.restart_broker()
 
     def status(self):
         return self.learner.ask(AskStatus(), Status)
@@ -177,6 +207,12 @@ def test_space_for_one_point_keeps_one_besides_the_newest_checkpoints(trial, mon
     monkeypatch.setattr(PointKeeper, "_free_bytes", lambda *_: 4 * point_bytes)
     trial.train(12)
     assert len(stored_points(trial.index)) == 2
+    [alert] = [alert for alert in trial.status().warnings if alert.name == "rollback.points_limited"]
+    assert "only 2 of 10 rollback points" in alert.text
+    assert alert.text in trial.isles("rollback")
+    monkeypatch.undo()
+    trial.train(4)
+    assert "rollback.points_limited" not in [alert.name for alert in trial.status().warnings]
 
 
 def test_a_full_cache_disk_costs_no_point_in_an_object_store(trial, monkeypatch):
@@ -212,6 +248,85 @@ def test_the_alert_names_the_command_and_ends_with_the_rollback(trial):
     assert [finding.name for finding in view_of_index(trial.index, "").health.findings] == ["run.stopped"]
 
 
+def test_the_point_before_the_best_loss_stays_and_is_named(trial):
+    trial.restart(rollback_points=2)
+    with trial.stopped():
+        assert "no point is the best" in trial.isles("rollback", "--to=best", code=2)
+    trial.validate(3.0, 2.0, 1.0, 8.0, 9.0, 9.0, num_versions=3)
+    assert {number: point["is_best"] for number, point in trial.points().items()} == {0: False, 16: True, 32: False}
+    assert "16 (best)" in trial.isles("rollback")
+    assert trial.status().best.point_round == 16
+    remedy = view_of_index(trial.index, "").health.findings[-1].remedy
+    assert "to round 16 with `isles rollback RUN --to best`" in remedy
+    assert trial.roll_back("best")["to_round"] == 16
+    assert trial.roll_back("best")["undo_round"] is None
+
+
+def test_undone_losses_are_shown_nowhere_until_the_rollback_is_undone(trial):
+    def shown():
+        builder, status = ViewBuilder(""), trial.learner.ask(AskStatus(telemetry_after=(0, 0)), Status)
+        builder.take(status)
+        live, stored = builder.build(status), view_of_index(trial.index, "")
+        assert (live.validation_loss, live.status.best) == (stored.validation_loss, stored.status.best)
+        assert [report.value for report in live.status.reports] == [one.value for one in live.history.validation_loss]
+        curve = [point.value for point in stored.history.validation_loss]
+        return curve, live.status.best.loss, stored.train_loss, [learner.loss for learner in stored.learners]
+
+    for steps, loss in enumerate((3.0, 2.0, 1.0), 1):
+        trial.validate(loss, num_versions=4)
+        trial.learner.ask(Progress(steps=steps, telemetry=LearnerReport(metrics={"loss": 10 * loss})), Alive)
+        trial.cluster.run(2.5)
+    trial.learner.ask(Leave(), Done)
+    trial.cluster.run(2.5)
+    assert shown() == ([3, 2, 1], 1, 10, [10])
+    undo = trial.roll_back(8)["undo_round"]
+    assert shown() == ([3], 3, 30, [None])
+    assert trial.points()[8]["train_loss"] == 30
+    trial.roll_back(undo)
+    assert shown() == ([3, 2, 1], 1, 10, [None])
+
+
+def test_early_stopping_ends_the_run_until_the_patience_is_raised_or_it_is_rolled_back(trial):
+    def is_stopped():
+        status, stored = trial.status(), view_of_index(trial.index, "")
+        assert status.early_stop == stored.status.early_stop
+        assert status.run_state.is_finished == status.run_state.is_stopped_early == (status.progress == 1)
+        assert (stored.health.verdict == "finished") == ("did not improve" in stored.health.summary)
+        return status.early_stop is not None
+
+    trial.restart(early_stopping_patience=2)
+    trial.validate(3.0, 4.0, 2.5, 2.4, 2.0, 2.0)
+    trial.validate(2.0, num_versions=0)  # the same weights again
+    assert not is_stopped()
+    trial.restart()
+    trial.validate(None)
+    assert is_stopped()
+    assert trial.status().early_stop == EarlyStop(patience=2, progress=0.35)
+    trial.validate(9.0)  # of the work that live learners still submit
+    trial.restart()
+    assert is_stopped()
+    trial.restart(early_stopping_patience=3)
+    assert not is_stopped()
+    trial.validate(9.0)
+    assert is_stopped()
+    assert trial.roll_back("best")["to_round"] == 8
+    trial.validate(2.4, num_versions=0)
+    trial.validate(9.0, 9.0)
+    assert not is_stopped()
+    trial.validate(1.0, 2.0, 2.0, 2.0)
+    assert is_stopped()
+    trial.restart(early_stopping_patience=0)
+    assert not is_stopped()
+
+
+def test_a_released_worker_is_refused_only_under_early_stopping(trial):
+    hello = Hello(role="worker", id="old", incarnation="ab" * 8, features=tuple(set(FEATURES) - {EARLY_STOPPING}))
+    arrival = SimpleNamespace(key=None, connection=b"old")
+    assert not isinstance(_check_hello(trial.cluster.broker.router.state, arrival, hello), Error)
+    trial.restart(early_stopping_patience=2)
+    assert "feature early-stopping" in _check_hello(trial.cluster.broker.router.state, arrival, hello).text
+
+
 def test_released_processes_are_refused_only_after_a_rollback(trial):
     features = tuple(set(FEATURES) - {ROLLBACK})
     hellos = [
@@ -230,6 +345,7 @@ def test_an_older_run_keeps_points_only_on_request(trial):
     trial.cluster.restart_broker()
     trial.train(4)
     assert list(trial.points()) == [0]
+    assert "broker.rollback_points" in trial.isles("rollback")
     trial.cluster.broker_settings = {"rollback_points": 1}
     trial.cluster.restart_broker()
     trial.train(8)

@@ -1,12 +1,13 @@
 """Which rollback points are kept."""
 
 import math
+import statistics
 from itertools import pairwise
 
 import pytest
 
 from isles.brokers.core.rollback_points import NUM_POINTS, Point, thinned
-from isles.proto.messages import VersionInfo
+from isles.proto.messages import BestValidation, VersionInfo
 from isles.proto.run_record import Rollback, RunRecord
 from support.broker_harness import blob_of
 
@@ -27,7 +28,7 @@ def record(*jumps):
     return RunRecord.model_construct(rollbacks=tuple(rollbacks))
 
 
-@pytest.mark.parametrize("num_points", [3, NUM_POINTS, 10])
+@pytest.mark.parametrize("num_points", [3, 5, NUM_POINTS])
 @pytest.mark.parametrize("period", [1, 1600])
 def test_points_cover_all_ages_of_a_long_run(num_points, period):
     points, run = [], record()
@@ -45,6 +46,32 @@ def test_points_cover_all_ages_of_a_long_run(num_points, period):
 def test_abandoned_points_go_first_and_only_space_displaces_the_undo_point(num_max, num_fitting, kept):
     points = [point(number) for number in (10, 20, 30, 40, 50)]
     assert [found.round for found in thinned(points, record((41, 20)), num_max, num_fitting * POINT_BYTES)] == kept
+
+
+def best_at(number):
+    return BestValidation(loss=1, round=number, tokens=0, versions={0: number})
+
+
+@pytest.mark.parametrize("best", [None, best_at(100)])
+def test_going_back_typically_loses_less_than_the_spike_went_unnoticed(best):
+    hour, points, lost = 3, [], {1: [], 8: [], 60: []}
+    for now in range(1, 336 * hour):
+        points = thinned([*points, point(now)], record(), NUM_POINTS, math.inf, best)
+        for delay in lost if now > 228 * hour else ():
+            spike = now - delay * hour
+            lost[delay].append(spike - max((kept.round for kept in points if kept.round < spike), default=0))
+    assert all(statistics.median(losses) <= delay * hour for delay, losses in lost.items())
+
+
+@pytest.mark.parametrize(
+    ("num_max", "num_fitting", "kept"), [(1, 9, [30, 990]), (5, 2, [30, 990]), (5, 1, [990]), (0, 9, [])]
+)
+def test_the_point_before_the_best_loss_goes_only_if_no_older_point_fits(num_max, num_fitting, kept):
+    points = []
+    for number in range(10, 1000, 10):
+        best = best_at(min(number - 5, 35))
+        points = thinned([*points, point(number)], record(), num_max, num_fitting * POINT_BYTES, best)
+    assert [found.round for found in points] == kept
 
 
 def test_an_undo_revives_the_rounds_that_were_abandoned():

@@ -63,27 +63,6 @@ def test_a_write_succeeds_without_folder_fsync(tmp_path: Path, monkeypatch: pyte
     assert durable == [(tmp_path / "model").stat().st_ino]
 
 
-def test_a_special_file_is_not_replaced(tmp_path: Path) -> None:
-    pipe = tmp_path / "pipe"
-    os.mkfifo(pipe)
-    with pytest.raises(OSError, match="not a regular file"), replacing(pipe, is_concurrent=True):
-        pass
-    assert pipe.is_fifo()
-
-
-def test_concurrent_writers_use_separate_temporaries(tmp_path: Path) -> None:
-    path, other = tmp_path / "model", tmp_path / "model.tmp"
-    other.write_text("of somebody")
-    with replacing(path, is_concurrent=True) as first:
-        first.write_text("one")
-        with replacing(path, is_concurrent=True) as second:
-            second.write_text("two")
-        assert path.read_text() == "two"
-    assert path.read_text() == "one"
-    assert other.read_text() == "of somebody"
-    assert sorted(tmp_path.iterdir()) == [path, other]
-
-
 def _interrupt(partial: Path) -> None:
     partial.write_text("half of")
     raise KeyboardInterrupt

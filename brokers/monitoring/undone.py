@@ -1,0 +1,26 @@
+"""Mark the results that a rollback has abandoned. Everything that shows a loss reads it through here. Pure.
+
+The marks are derived from the run record and never stored, so undoing a rollback brings the results back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TypeVar
+
+from isles.proto.messages import ReportInfo, Sample
+from isles.proto.run_record import RunRecord
+
+_Result = TypeVar("_Result", ReportInfo, Sample)
+
+
+def is_undone(result: ReportInfo | Sample, record: RunRecord | None) -> bool:
+    """Return whether the present weights do not descend from those that a report or sample describes."""
+    if record is None or not record.rollbacks:
+        return False
+    return record.is_undone(result.rounds if isinstance(result, Sample) else record.round_of(result.versions))
+
+
+def marked(results: Iterable[_Result], record: RunRecord | None) -> tuple[_Result, ...]:
+    """Return the results with `is_undone` set."""
+    return tuple(result.changed(is_undone=True) if is_undone(result, record) else result for result in results)

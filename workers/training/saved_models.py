@@ -1,0 +1,112 @@
+"""Keep the names of a run's saved results for those that no rollback has undone. Needs no tensor library.
+
+An undone result is renamed, and gets its name back if the rollback is undone. `isles rollback` does that in a run
+folder. The processes that write results repeat it when they join, since their folders may be on other machines.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from isles.proto.run_record import RunRecord
+from isles.proto.runtime.file_locks import open_folder, wait_for_lock
+from isles.proto.runtime.staging import clean_staging
+from isles.workers.tasks.base import METADATA_KEY
+
+MODEL_FILE: Final = "model.safetensors"
+FOLDER_DESCRIPTION: Final = "isles.json"
+"""In a model folder: the run, task and versions that it holds, and the files that isles wrote."""
+SAVE_PREFIX: Final = "tokens-"
+"""Intermediate models are named after their merged tokens."""
+BEST_FOLDER: Final = "best"
+BEST_FILE: Final = "validation.json"
+"""In that folder: the model's run, loss and tokens. A restarted evaluator replaces the model only with a better one."""
+HEADER_BYTES_MAX: Final = 100 << 20
+"""Header limit of the safetensors library."""
+
+_RESULT: Final = re.compile(
+    r"(?:undone-\d+-)?(?P<name>model|model\.safetensors|merged|summary\.json|tokens-\d+)|best(?:-undone-\d+)?"
+)
+"""The names under which isles saves results or suggests to, and those that they have while undone."""
+
+
+def read_metadata(path: Path) -> Any:
+    """Read the isles metadata of a safetensors file. Raises OSError, ValueError, KeyError or TypeError."""
+    with path.open("rb") as file:
+        length = int.from_bytes(file.read(8), "little")
+        if length > HEADER_BYTES_MAX:
+            raise ValueError(f"its header claims {length} bytes")
+        return json.loads(json.loads(file.read(length))["__metadata__"][METADATA_KEY])
+
+
+def saved_round(path: Path, record: RunRecord) -> int | None:
+    """Return the round of a saved model or summary, or None if `path` is no result of this run."""
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        if (path / BEST_FILE).exists():
+            values = json.loads((path / BEST_FILE).read_bytes())
+            number = values.get("round", 1)  # before 0.5.0 it was not recorded, and only round 0 was a rollback point
+        elif path.suffix == ".json":
+            values = json.loads(path.read_bytes())
+            number = values["rounds_committed"]
+        else:
+            has_description = (path / FOLDER_DESCRIPTION).exists()
+            file = path / MODEL_FILE if path.is_dir() else path
+            values = json.loads((path / FOLDER_DESCRIPTION).read_bytes()) if has_description else read_metadata(file)
+            number = record.round_of(dict(enumerate(values["versions"])))
+        return int(number) if values["run"] == record.run else None
+    return None
+
+
+def sort_results(folder: Path, record: RunRecord) -> list[str]:
+    """Sort the results in a run's folder and its `models` folder, as `sort_folder` does."""
+    return [*sort_folder(folder, record), *sort_folder(folder / "models", record)]
+
+
+def sort_folder(folder: Path, record: RunRecord) -> list[str]:
+    """Set undone results aside, bring back the others, and remove what killed saves have left.
+
+    Returns:
+        A sentence for each result that was renamed, or could not be.
+    """
+    clean_staging(folder)
+    if not record.rollbacks or not folder.is_dir():
+        return []
+    texts: list[str] = []
+    try:
+        with open_folder(folder) as descriptor:
+            with suppress(OSError):  # not all file systems lock folders
+                wait_for_lock(descriptor)
+            for name, rounds in _find_results(folder, record).items():
+                for old, new in _moves(folder / name, rounds, record):
+                    old.rename(new)
+                    texts.append(f"Renamed {old} to {new.name}.")
+    except OSError as error:
+        texts.append(f"warning: {folder} may still hold models that the rollback has undone: {error}")
+    return texts
+
+
+def _find_results(folder: Path, record: RunRecord) -> dict[str, dict[Path, int]]:
+    """Return each usual name with the results that have or had it, and their rounds."""
+    found: dict[str, dict[Path, int]] = defaultdict(dict)
+    for path in sorted(folder.iterdir()):
+        if (match := _RESULT.fullmatch(path.name)) and (number := saved_round(path, record)) is not None:
+            found[match["name"] or BEST_FOLDER][path] = number
+    return found
+
+
+def _moves(usual: Path, rounds: dict[Path, int], record: RunRecord) -> Iterator[tuple[Path, Path]]:
+    """Give the usual name to the newest result that is not undone."""
+    current = [path for path, number in rounds.items() if not record.is_undone(number)]
+    newest = max(current, key=lambda path: (rounds[path], path == usual), default=None)
+    if usual in rounds and newest != usual:
+        is_best = usual.name == BEST_FOLDER
+        name = f"{BEST_FOLDER}-undone-{rounds[usual]}" if is_best else f"undone-{rounds[usual]}-{usual.name}"
+        yield usual, usual.with_name(name)
+    if newest is not None and not usual.exists():
+        yield newest, usual
