@@ -27,6 +27,7 @@ from isles.ops.launcher.run_config import (
     parse_worker_overrides,
     with_shared_batch_size,
 )
+from isles.ops.launcher.site_validation import with_site_validation
 from isles.ops.settings import HOST_SETTINGS, UpSettings, section_models
 from isles.proto.automatic import AUTO
 from isles.proto.config.loader import Config, Override, property_schema, toml_value, variable_name
@@ -187,6 +188,7 @@ def parse_flags(text: str, regions: Mapping[str, int]) -> Flags:
 
     regional = check_worker_overrides(load(regions), _by_region(values["assignments"], regions))
     config = load([region for region, count in regions.items() if count] or regions)
+    regional = with_site_validation(config, {}, regional, None)
     check_times(all_times(config))
     return Flags(with_shared_batch_size(config, regional), list(regions), regional, follower_words)
 

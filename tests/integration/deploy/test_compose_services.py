@@ -47,7 +47,7 @@ def test_flags_reach_every_service_a_region_joins_live_and_the_run_is_extended(p
     assert project.up(ASIA="1") is None
     for worker in ("worker-us", "worker-asia"):
         project.running[worker].finish()
-    assert project.events("relay-asia", "contribution.forwarded")
+    assert [line["region"] for line in project.events("relay-asia", "client.joined")][:1] == ["asia"]
     output = project.wait(ASIA="1").finish()
     summary = json.loads((project.folder / "results/summary.json").read_text())
     assert (summary["status"], summary["warnings"]) == ("finished", [])

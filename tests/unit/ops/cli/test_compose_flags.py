@@ -153,6 +153,12 @@ def test_the_operators_data_defines_a_private_run(text, own, waiting):
     assert set(filter(waits, REGIONS)) == waiting
 
 
+def test_a_region_with_its_own_private_data_does_not_validate_on_the_operators():
+    os.environ["ISLES_TASK__EVAL_DATA"] = "held-out"
+    text = "--private-data --data main --set worker.eu.data=south"
+    assert [variables(text, f"worker-{region}")["ISLES_TASK__EVAL_DATA"] for region in ("us", "eu")] == ["held-out", ""]
+
+
 def test_the_broker_awaits_regions_with_their_own_data_and_knows_their_weights():
     found = variables("--private-data --data main --set worker.eu.data=south --site-weights us=2,eu=1", "broker")
     assert found["ISLES_BROKER__MIN_SITES"] == "2"

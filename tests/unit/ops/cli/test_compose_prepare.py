@@ -44,6 +44,16 @@ def test_budget_rate_and_sync_settings_change(store, prepare):
     assert read_record(store).learning_rate == 0.002
 
 
+def test_a_budget_in_epochs_is_converted_with_the_data(store, prepare):
+    budgets = []
+    for epochs in (1, 3):
+        prepare(store, f"{CORPUS} --epochs {epochs}")
+        budgets.append(read_record(store).budget.tokens)
+    assert 18_000 < 3 * budgets[0] == budgets[1]
+    with pytest.raises(ConfigError, match="not lowered"):
+        prepare(store, f"{CORPUS} --epochs 2")
+
+
 @pytest.mark.parametrize("has_started_before", [True, False])
 def test_repeated_values_do_not_undo_isles_change(store, prepare, has_started_before):
     flags = f"{CORPUS} --tokens 6000 --lr 0.002"
