@@ -1,43 +1,32 @@
 """The inner loops of the codecs and the outer step, compiled by numba when this module is imported.
 
-Each kernel performs the operations of its numpy reference in the same order. Without `fastmath`, LLVM neither reorders
-sums nor fuses multiplications with additions, so every processor gives the same bits.
+Each kernel performs the operations of its numpy reference in the same order.
 
 numba does not check bounds. Indices derive from array shapes, which the callers validate. Only `read_runs` derives one
 from the bytes of a payload, and checks it. Loops count from 0 over slices, since other indices might be negative and
 would not be vectorised.
 
-All kernels share this file, because numba does not invalidate its cache when a callee in another file changes. The
-imported constants belong to the stored format and never change.
+The imported constants belong to the stored format and never change, so they cannot outdate numba's cache.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
-from functools import partial
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final
 
-import numba
 import numpy as np
 import numpy.typing as npt
-from llvmlite import ir
 from numba import types
-from numba.extending import intrinsic
 from numpy import float32, float64, int32, uint32
 
 from isles.proto.codec.chunks import Bytes, Vector
+from isles.proto.codec.compilation import inner, kernel, prefetch_line
 from isles.proto.codec.numpy_quantise import SQUARES_SAFE_MAX, SQUARES_SAFE_MIN
 from isles.proto.codec.registry import STEP_BLOCK_VALUES as BLOCK
 from isles.proto.codec.registry import STEP_SCALE_BITS
 from isles.proto.codec.rle import LEVELS, STRIDES
 from isles.proto.codec.scales import STEP_FLAT_LEVEL
 from isles.proto.codec.sums import CHUNK_ROWS, LANES
-
-if cast("Any", numba.config).DISABLE_JIT:
-    raise ImportError("NUMBA_DISABLE_JIT is set")
-
-_Function = TypeVar("_Function", bound=Callable[..., Any])
 
 TERMS: Final = 8
 """Payloads that `accumulate` adds in one pass. Their levels together take at most the memory of one float32 vector."""
@@ -51,7 +40,6 @@ SUM_VALUES: Final = CHUNK_ROWS * LANES
 _INFINITY: Final = float32(np.inf)
 _ROUNDER: Final = float32(3 << 22)
 """Float32 has no fraction bits at this magnitude, so adding it rounds to an integer."""
-_jit: Final = partial(cast("Any", numba.njit), nogil=True, error_model="numpy", no_cfunc_wrapper=True)
 _TUPLE: Final[Any] = types.UniTuple
 _IN: Final = types.Array(types.float32, 1, "C", readonly=True)
 _OUT: Final = types.Array(types.float32, 1, "C")
@@ -60,48 +48,17 @@ _BYTES_IN: Final = types.Array(types.uint8, 2, "C", readonly=True)
 _BYTES_OUT: Final = types.Array(types.uint8, 2, "C")
 
 
-def _kernel(*arguments: object) -> Callable[[_Function], _Function]:
-    """Compile a function now, for these argument types only."""
-
-    def build(function: _Function) -> _Function:
-        try:
-            return cast("_Function", _jit([arguments], cache=True)(function))
-        except Exception:  # noqa: BLE001 # no cache folder is writable, the disk is full or the cache is damaged
-            return cast("_Function", _jit([arguments])(function))
-
-    return build
-
-
-def _inner(function: _Function) -> _Function:
-    """Compile a function as part of the kernels that call it."""
-    return cast("_Function", _jit(no_cpython_wrapper=True, forceinline=True)(function))
-
-
-def _define_prefetch(_typing: Any, _address: Any) -> Any:
-    def emit(_context: Any, builder: Any, _signature: Any, arguments: Any) -> None:
-        word, pointer = ir.IntType(32), ir.IntType(8).as_pointer()
-        kind = ir.FunctionType(ir.VoidType(), [pointer, word, word, word])
-        function = builder.module.declare_intrinsic("llvm.prefetch.p0", fnty=kind)
-        for_reading, into_l2, as_data = word(0), word(2), word(1)
-        builder.call(function, [builder.inttoptr(arguments[0], pointer), for_reading, into_l2, as_data])
-
-    return types.void(types.int64), emit
-
-
-_prefetch_line: Final[Any] = intrinsic(_define_prefetch)
-
-
-@_inner
+@inner
 def _prefetch(vector: Vector, first: int) -> None:
     """Start loading a block. The processor's prefetcher does not follow writes that alternate between its thirds."""
     for index in range(first, min(first + BLOCK, vector.size), 16):  # 64-byte cache lines
-        _prefetch_line(np.int64(vector.ctypes.data) + 4 * index)
+        prefetch_line(np.int64(vector.ctypes.data) + 4 * index)
 
 
 # ------------------------------------------------------------------------------------------------------------- encoding
 
 
-@_inner
+@inner
 def _energy(block: Vector, sums: npt.NDArray[Any]) -> float:
     """Compute `row_sums` of a block's squares in the type of the scratch array `sums` [BLOCK]."""
     kind = sums.dtype.type
@@ -120,7 +77,7 @@ def _energy(block: Vector, sums: npt.NDArray[Any]) -> float:
     return total
 
 
-@_inner
+@inner
 def _scale(wanted: float, peak: float32, level_max: int) -> float32:
     """Limit and round a scale like `choose_step_scales`."""
     least = peak / float32(2 * level_max)
@@ -130,13 +87,13 @@ def _scale(wanted: float, peak: float32, level_max: int) -> float32:
     return scale if scale >= 2.0**-126 else float32(0)
 
 
-@_inner
+@inner
 def _level(ratio: float32, lift: float32, top: float32) -> int32:
     lifted = abs(ratio) + lift
     return int32(math.copysign(min(top, lifted), ratio))
 
 
-@_kernel(_IN, _IN, _IN, types.int64, types.float64, types.float32, _OUT, _OUT, _BYTES_OUT)
+@kernel(_IN, _IN, _IN, types.int64, types.float64, types.float32, _OUT, _OUT, _BYTES_OUT)
 def quantise(
     values: Vector,
     anchor: Vector,
@@ -188,7 +145,7 @@ def quantise(
 # ------------------------------------------------------------------------------------------------------------- decoding
 
 
-@_inner
+@inner
 def _split(number: float32, unit: int) -> tuple[float32, float32]:
     """Return the nearest quotient of a small integer by an odd `unit`, and the remainder. Both are exact.
 
@@ -198,14 +155,14 @@ def _split(number: float32, unit: int) -> tuple[float32, float32]:
     return quotient, number - quotient * float32(unit)
 
 
-@_inner
+@inner
 def _three_levels(byte: int) -> tuple[float32, float32, float32]:
     high, rest = _split(float32(byte) - float32(5**3 // 2), 25)
     middle, low = _split(rest, 5)
     return low, middle, high
 
 
-@_inner
+@inner
 def _unpack_block(row: Bytes, scale: float32, out: Vector) -> None:
     if row.size == THIRD:
         for i in range(THIRD):
@@ -217,7 +174,7 @@ def _unpack_block(row: Bytes, scale: float32, out: Vector) -> None:
             out[i], out[HALF + i] = low * scale, high * scale
 
 
-@_kernel(_BYTES_IN, _IN, types.int64, _OUT)
+@kernel(_BYTES_IN, _IN, types.int64, _OUT)
 def unpack(packed: Bytes, scales: Vector, first: int, out: Vector) -> None:
     """Decode the values from index `first` on into `out`."""
     block, done = np.empty(BLOCK, float32), 0
@@ -232,7 +189,7 @@ def unpack(packed: Bytes, scales: Vector, first: int, out: Vector) -> None:
         done += part.size
 
 
-@_kernel(_TUPLE(_BYTES_IN, TERMS), _TUPLE(_IN, TERMS), _IN, types.int64, types.boolean, _OUT)
+@kernel(_TUPLE(_BYTES_IN, TERMS), _TUPLE(_IN, TERMS), _IN, types.int64, types.boolean, _OUT)
 def accumulate(
     packed: tuple[Bytes, ...], scales: tuple[Vector, ...], factors: Vector, first: int, is_first: bool, out: Vector
 ) -> None:
@@ -260,7 +217,7 @@ def accumulate(
         done += part.size
 
 
-@_kernel(types.Array(types.uint8, 1, "C", readonly=True), _IN, _OUT)
+@kernel(types.Array(types.uint8, 1, "C", readonly=True), _IN, _OUT)
 def read_runs(runs: Bytes, scales: Vector, out: Vector) -> bool:
     """Write the levels of run-length coded `runs` into the zeros in `out`. Return False if one is out of range."""
     place = -1
@@ -272,7 +229,7 @@ def read_runs(runs: Bytes, scales: Vector, out: Vector) -> bool:
     return True
 
 
-@_kernel(_BYTES_IN, types.int64, _OUT)
+@kernel(_BYTES_IN, types.int64, _OUT)
 def join_planes(planes: Bytes, first: int, out: Vector) -> bool:
     """Assemble the values from index `first` on from 2 or 4 byte planes. Return whether all are finite."""
     lowest, low, high, highest = planes[0, first:], planes[1, first:], planes[-2, first:], planes[-1, first:]
@@ -287,7 +244,7 @@ def join_planes(planes: Bytes, first: int, out: Vector) -> bool:
 # ---------------------------------------------------------------------------------------------------------------- norms
 
 
-@_inner
+@inner
 def _add_squares(values: Vector, lanes: Vector) -> None:
     for start in range(0, values.size, LANES):
         row = values[start : start + LANES]
@@ -295,14 +252,14 @@ def _add_squares(values: Vector, lanes: Vector) -> None:
             lanes[i] += row[i] * row[i]
 
 
-@_kernel(_OUT, _ROWS_OUT)
+@kernel(_OUT, _ROWS_OUT)
 def add_squares(values: Vector, sums: Vector) -> None:
     """Add the partial sums of `sum_of_squares` to `sums` [chunks, LANES]."""
     for chunk in range(len(sums)):
         _add_squares(values[chunk * SUM_VALUES : (chunk + 1) * SUM_VALUES], sums[chunk])
 
 
-@_kernel(_BYTES_IN, _IN, types.int64, types.int64, _ROWS_OUT)
+@kernel(_BYTES_IN, _IN, types.int64, types.int64, _ROWS_OUT)
 def add_level_squares(packed: Bytes, scales: Vector, first: int, last: int, sums: Vector) -> None:
     """Apply `add_squares` to the decoded values first..last-1, one chunk at a time."""
     scratch = np.empty(SUM_VALUES, float32)
@@ -316,7 +273,7 @@ def add_level_squares(packed: Bytes, scales: Vector, first: int, last: int, sums
 # ----------------------------------------------------------------------------------------------------------- outer step
 
 
-@_kernel(_IN, _IN, _IN, _TUPLE(types.float32, 5), _OUT, _OUT)
+@kernel(_IN, _IN, _IN, _TUPLE(types.float32, 5), _OUT, _OUT)
 def take_step(
     total: Vector, momentum: Vector, remainder: Vector, factors: tuple[float32, ...], moved: Vector, wanted: Vector
 ) -> bool:
@@ -334,7 +291,7 @@ def take_step(
     return is_finite
 
 
-@_kernel(_IN, _OUT, _OUT)
+@kernel(_IN, _OUT, _OUT)
 def advance(before: Vector, wanted: Vector, decoded: Vector) -> bool:
     """Turn `decoded` into the new parameters and `wanted` into the residual. Return whether all are finite."""
     is_finite = True
