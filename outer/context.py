@@ -94,10 +94,16 @@ class StateStore(Protocol):
     """Storage for fragment states, implemented by `isles.outer.state.cache`."""
 
     def put(self, state: State) -> Slot:
-        """Store a state and return a slot that the caller owns."""
+        """Take over a state and return a slot that the caller owns."""
 
     def read(self, slot: Slot) -> State:
-        """Return the state stored in `slot`."""
+        """Return the state stored in `slot`. It is valid while the caller owns the slot."""
+
+    def copy(self, slot: Slot) -> State:
+        """Return a copy of the state, which the caller owns."""
+
+    def recycle(self, state: State, read_from: Slot | None = None) -> None:
+        """Reuse the memory of a state that the caller is done with, except what the slot `read_from` still holds."""
 
     def read_part(self, slot: Slot, name: str) -> Part | None:
         """Return one part of a state. None represents zeros."""

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from statistics import median_high
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from isles.outer.context import Capacity, SharedResources, StateStore, Unavailable
 from isles.outer.fragment_driver import FragmentDriver
@@ -37,6 +37,9 @@ from isles.proto.run_record import RunRecord
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.proto.runtime.cores import available_cores
 from isles.proto.sizing import concurrent_merges
+
+if TYPE_CHECKING:
+    from isles.outer.merge.vector_pool import VectorPool
 
 _Result = TypeVar("_Result")
 
@@ -92,6 +95,7 @@ class Outer:
         self._drivers: list[FragmentDriver] = []
         self._asked: dict[int, tuple[Message, Callable[[Message], None]]] = {}
         self._resources: SharedResources | None = None
+        self._pool: VectorPool | None = None
         self._fetching: dict[str, list[Callable[[Payload | Unavailable], None]]] = {}
         self._fetch_queue: deque[tuple[BlobRef, int]] = deque()
         num_threads = concurrent_merges(available_cores())
@@ -266,14 +270,16 @@ class Outer:
         from isles.outer.state.cache import StateCache  # defer loading NumPy until a run exists
 
         plan = check_resources(record, self._settings, self._logger)
-        return StateCache(plan.state_cache_bytes, self._settings.scratch_dir, plan.spare_bytes), plan.capacity
+        states = StateCache(plan.state_cache_bytes, self._settings.scratch_dir, plan.spare_bytes, plan.idle_bytes)
+        self._pool = states.pool
+        return states, plan.capacity
 
     def open_backend(self, fragment: int, record: RunRecord, manifest: Manifest) -> MergeBackend:
         """Create a fragment's numeric backend. The simulator overrides this."""
         from isles.outer.merge.backends import open_backend
 
-        has_sketches = self._settings.opposition_max < 1
-        return open_backend(manifest.slices(fragment), record.sync, record.past_sync, has_sketches=has_sketches)
+        slices, has_sketches = manifest.slices(fragment), self._settings.opposition_max < 1
+        return open_backend(slices, record.sync, record.past_sync, has_sketches=has_sketches, pool=self._pool)
 
     def _send_hello(self) -> None:
         self._hello_at = self._clock.now()

@@ -129,6 +129,13 @@ class CountedStates:
         self._check(slot)
         return Values(**slot.parts)
 
+    def copy(self, slot: Slot) -> Values:
+        return self.read(slot)
+
+    def recycle(self, state: Values, read_from: Slot | None = None) -> None:
+        if read_from is not None:
+            self._check(read_from)
+
     def read_part(self, slot: Slot, name: str) -> Any:
         self._check(slot)
         part = slot.parts.get(name, ZERO)

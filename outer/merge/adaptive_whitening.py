@@ -41,17 +41,21 @@ SINE_SQUARED_MIN: Final = 1e-6
 """Two tiles at a smaller angle count as parallel."""
 
 
-class _Part(NamedTuple):
+class GradientView(NamedTuple):
     """A view of the gradient, the same view of the momentum, and the agreement of their tensor."""
 
     values: Vector
     momentum: Vector | None
     agreement: float
 
-    def split(self, views_of: Callable[[Vector], Iterable[Vector]]) -> list[_Part]:
+    def split(self, views_of: Callable[[Vector], Iterable[Vector]]) -> list[GradientView]:
         views = list(views_of(self.values))
         pasts = [None] * len(views) if self.momentum is None else list(views_of(self.momentum))
-        return [_Part(view, past, self.agreement) for view, past in zip(views, pasts, strict=True)]
+        return [GradientView(view, past, self.agreement) for view, past in zip(views, pasts, strict=True)]
+
+
+AdaptBands = Callable[[Sequence[GradientView], int], None]
+"""Whitens the bands of a fragment with this many values, in place."""
 
 
 def whiten_adaptively(
@@ -61,26 +65,27 @@ def whiten_adaptively(
     agreements: Mapping[int, float],
     *,
     has_wide_rule: bool = False,
+    adapt_bands: AdaptBands | None = None,
 ) -> None:
     """Apply the rule `whitened` in place to the [n] float32 result of `rda`. `agreements` are by tensor offset.
 
-    `has_wide_rule` is the feature `wide-whitening`.
+    `has_wide_rule` is the feature `wide-whitening`. `adapt_bands` is a faster way to compute that rule.
     """
-    tiles: list[_Part] = []
-    bands: list[_Part] = []
+    tiles: list[GradientView] = []
+    bands: list[GradientView] = []
     for tensor in slices:
         matrices, agreement = list(tall_matrices(gradient, tensor)), agreements[tensor.start]
         pasts = [None] * len(matrices) if momentum is None else list(tall_matrices(momentum, tensor))
         for matrix, past in zip(matrices, pasts, strict=True):
             if has_wide_rule and is_wide(matrix):
-                bands += _Part(matrix, past, agreement).split(bands_of)
+                bands += GradientView(matrix, past, agreement).split(bands_of)
             else:
-                tiles += _Part(matrix, past, agreement).split(tiles_of)
+                tiles += GradientView(matrix, past, agreement).split(tiles_of)
         if not matrices:
             gradient[tensor.start : tensor.stop] *= np.float32(agreement)
     run_tiles([partial(_adapt_tile, *tile) for tile in tiles], gradient.size)
     if bands:
-        _adapt_bands(bands, gradient.size)
+        (adapt_bands or _adapt_bands)(bands, gradient.size)
 
 
 def limit_lengthening(
@@ -100,10 +105,10 @@ def limit_lengthening(
 def _adapt_tile(tile: Vector, momentum: Vector | None, agreement: float) -> None:
     plain = tile.copy(order="K")
     whiten_tile(tile, plain)  # a weight that no learner moved gets no share
-    _weaken(tile, _Part(plain, momentum, agreement), SAMPLE_ROWS)
+    _weaken(tile, GradientView(plain, momentum, agreement), math.ceil(len(tile) / SAMPLE_ROWS))
 
 
-def _adapt_bands(bands: Sequence[_Part], num_values: int) -> None:
+def _adapt_bands(bands: Sequence[GradientView], num_values: int) -> None:
     with SINGLE_THREADED_BLAS:
         levellings = run_tiles([partial(find_levelling, band.values) for band in bands], num_values)
         tasks = [
@@ -115,35 +120,43 @@ def _adapt_bands(bands: Sequence[_Part], num_values: int) -> None:
         run_tiles(tasks, num_values)
 
 
-def _adapt_wide_tile(band: _Part, levelling: Levelling, columns: slice) -> None:
+def _adapt_wide_tile(band: GradientView, levelling: Levelling, columns: slice) -> None:
     [tile] = band.split(lambda matrix: [matrix[:, columns]])
     white = whiten_levelled(tile.values, levelling, columns)
-    _weaken(white, tile, max(1, SAMPLE_ROWS * TILE_COLUMNS // white.shape[1]))
+    _weaken(white, tile, wide_sample_stride(white))
     tile.values[:] = white
 
 
-def _weaken(white: Vector, plain: _Part, num_sampled_rows: int) -> None:
+def wide_sample_stride(tile: Vector) -> int:
+    """Return the distance between the rows from which a wide tile's correlation is measured."""
+    return math.ceil(len(tile) / max(1, SAMPLE_ROWS * TILE_COLUMNS // int(tile.shape[1])))
+
+
+def _weaken(white: Vector, plain: GradientView, stride: int) -> None:
     """Move a whitened tile toward the plain mean, in place, as far as the momentum opposes the whitening."""
     if plain.momentum is None:
         return
     with np.errstate(over="ignore", invalid="ignore"):  # the outer step reports non-finite values
-        correlation = _partial_correlation(white, plain.momentum, plain.values, num_sampled_rows)
-        strength = min(1.0, max(0.0, (correlation - CORRELATION_OFF) / (CORRELATION_FULL - CORRELATION_OFF)))
+        x, y, z = (np.array(one[::stride], np.float64, order="C") for one in (white, plain.momentum, plain.values))
+        strength = strength_of(_dot(x, x), _dot(y, y), _dot(z, z), _dot(x, y), _dot(x, z), _dot(y, z))
         if strength < 1:
             white[:] = white * np.float32(strength) + plain.values * np.float32((1 - strength) * plain.agreement)
 
 
-def _partial_correlation(first: Vector, second: Vector, given: Vector, num_sampled_rows: int) -> float:
-    """Return the cosine between the parts of two tiles that are orthogonal to a third, or 0 if there is none."""
-    stride = math.ceil(len(given) / num_sampled_rows)
-    x, y, z = (np.array(one[::stride], np.float64, order="C") for one in (first, second, given))
-    xx, yy, zz, xz, yz = _dot(x, x), _dot(y, y), _dot(z, z), _dot(x, z), _dot(y, z)
+def strength_of(*products: float) -> float:
+    """Return the strength, given the inner products of x, the whitened tile, y, the momentum, and z, the plain tile."""
+    correlation = _partial_correlation(*products)
+    return min(1.0, max(0.0, (correlation - CORRELATION_OFF) / (CORRELATION_FULL - CORRELATION_OFF)))
+
+
+def _partial_correlation(xx: float, yy: float, zz: float, xy: float, xz: float, yz: float) -> float:
+    """Return the cosine between the parts of x and y that are orthogonal to z, or 0 if there is none."""
     if not all(0 < one < math.inf for one in (xx, yy, zz)):
         return 0.0
     x_rest, y_rest = xx - xz * xz / zz, yy - yz * yz / zz
     if x_rest < SINE_SQUARED_MIN * xx or y_rest < SINE_SQUARED_MIN * yy:
         return 0.0
-    return (_dot(x, y) - xz * yz / zz) / math.sqrt(x_rest * y_rest)
+    return (xy - xz * yz / zz) / math.sqrt(x_rest * y_rest)
 
 
 def _dot(first: Matrix, second: Matrix) -> float:

@@ -11,24 +11,40 @@ from contextlib import suppress
 from functools import partial
 
 from isles.outer.merge.compiled_rules import CompiledAccumulator, PackedDelta, rescaled
+from isles.outer.merge.compiled_whitening import adapt_bands
 from isles.outer.merge.interface import Merge, Screening, Unreadable
 from isles.outer.merge.numpy_backend import DeltaDecoder, NumpyBackend
+from isles.outer.merge.vector_pool import VectorPool
 from isles.outer.optim.compiled_nesterov import finish_version
-from isles.outer.optim.nesterov import FragmentState, NewVersion, outer_gradient
+from isles.outer.optim.nesterov import FragmentState, NewVersion, Vector, outer_gradient
 from isles.outer.screening.metadata import codec_error
 from isles.outer.screening.payload_cache import Payload
 from isles.proto.automatic import ADAPTIVE_WHITENING, WHITENED
-from isles.proto.codec import kernels
+from isles.proto.codec import decode, kernels
 from isles.proto.codec.compiled_codec import Levels, read_levels
+from isles.proto.codec.dispatch import encode_state_view
 from isles.proto.codec.parallel import run_all
 from isles.proto.errors import NonFiniteError, PayloadError, RangeError
 from isles.proto.manifest import TensorSlice
 from isles.proto.messages import Contribution, MergeRecord
 from isles.proto.run_record import FIXED_ORDER_SUMS, SyncSettings
+from isles.proto.sizing import VALUE_BYTES
 
 
 class CompiledBackend(NumpyBackend):
     """Stateless `MergeBackend` that runs the compiled kernels on all cores."""
+
+    def __init__(
+        self,
+        slices: Sequence[TensorSlice],
+        sync: SyncSettings,
+        past: Sequence[SyncSettings],
+        *,
+        has_sketches: bool,
+        pool: VectorPool,
+    ) -> None:
+        super().__init__(slices, sync, past, has_sketches=has_sketches)
+        self._pool = pool
 
     def screen(self, contribution: Contribution, payload: Payload) -> Screening:
         levels = None if self._has_sketches else _valid_levels(payload, self._num_values)
@@ -40,17 +56,26 @@ class CompiledBackend(NumpyBackend):
 
     def start_merge(self, recipe: MergeRecord, sync: SyncSettings) -> Merge:
         if FIXED_ORDER_SUMS in recipe.features:
-            return CompiledMerge(recipe, sync, self._slices)
+            return CompiledMerge(recipe, sync, self._slices, self._pool)
         return super().start_merge(recipe, sync)  # only numpy reproduces the order of its own sums
+
+    def decode_part(self, payload: Payload) -> Vector:
+        return decode(payload, num_values=self._num_values, out=self._pool.take(self._num_values))
+
+    def encode_part(self, part: Vector) -> bytes | memoryview:
+        """Encode into an idle vector, so that the pool does not add to the memory of a checkpoint."""
+        return encode_state_view(part, self._pool.take(math.ceil(self.part_bytes_max / VALUE_BYTES)))
 
 
 class CompiledMerge:
     """A `Merge` that collects packed deltas and adds several in one pass."""
 
-    def __init__(self, recipe: MergeRecord, sync: SyncSettings, slices: Sequence[TensorSlice]) -> None:
-        self._recipe, self._sync, self._slices = recipe, sync, slices
-        self._sum = CompiledAccumulator(recipe, slices, sync)
-        self._decoder = DeltaDecoder(self._sum, slices[-1].stop)
+    def __init__(
+        self, recipe: MergeRecord, sync: SyncSettings, slices: Sequence[TensorSlice], pool: VectorPool
+    ) -> None:
+        self._recipe, self._sync, self._slices, self._pool = recipe, sync, slices, pool
+        self._sum = CompiledAccumulator(recipe, slices, sync, pool.take(slices[-1].stop))
+        self._decoder = DeltaDecoder(self._sum, slices[-1].stop, pool)
         self._waiting: list[PackedDelta] = []
 
     def add(self, *payloads: Payload | PackedDelta) -> Unreadable | None:
@@ -65,13 +90,16 @@ class CompiledMerge:
 
     def finish(self, start: FragmentState, update: bytes | None = None) -> NewVersion | str:
         self._flush()
-        self._decoder.take_memory()
+        self._pool.give_back(*self._decoder.take_memory())
         total, rescales = self._sum.unscaled_result()
         if self._recipe.merge_rule == WHITENED or ADAPTIVE_WHITENING in self._recipe.features:
-            total = outer_gradient(rescaled(total, rescales), self._sum.agreements, start, self._recipe, self._slices)
+            total, adapt = rescaled(total, rescales), partial(adapt_bands, pool=self._pool)
+            total = outer_gradient(total, self._sum.agreements, start, self._recipe, self._slices, adapt)
             rescales = dict.fromkeys(rescales, 1.0)
         try:
-            return finish_version(start, total, rescales, self._recipe, self._sync, self._slices, update=update)
+            return finish_version(
+                start, total, rescales, self._recipe, self._sync, self._slices, self._pool, update=update
+            )
         except (NonFiniteError, PayloadError, RangeError) as error:
             return str(error)
 

@@ -46,7 +46,9 @@ def compute_version(merge: Merge, start: CachedState, states: StateStore) -> Unc
 
     Raises StoreError if the scratch file is unreadable or corrupt, and UsageError if it cannot be written.
     """
-    made = merge.finish(states.read(start.slot))
+    state = states.read(start.slot)
+    made = merge.finish(state)
+    states.recycle(state, start.slot)
     if isinstance(made, str):
         return made
     point = StatePoint(start.point.version + 1, made.parameters_digest, made.optimizer_digest)

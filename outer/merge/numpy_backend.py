@@ -11,6 +11,7 @@ import numpy as np
 
 from isles.outer.merge.interface import Input, Merge, Screening, Unreadable
 from isles.outer.merge.rules import DeltaSink, Peaks, Vector, fixed_order_norm, start_merge
+from isles.outer.merge.vector_pool import VectorPool
 from isles.outer.optim.nesterov import (
     FragmentState,
     NewVersion,
@@ -95,14 +96,14 @@ class DeltaDecoder:
     Buffers are reused because allocating a fragment of fresh memory takes longer than decoding.
     """
 
-    def __init__(self, sink: DeltaSink, num_values: int) -> None:
-        self._sink, self._num_values = sink, num_values
+    def __init__(self, sink: DeltaSink, num_values: int, pool: VectorPool | None = None) -> None:
+        self._sink, self._num_values, self._pool = sink, num_values, pool or VectorPool()
         self._memory: list[Vector] = []
 
     def add(self, *payloads: Input) -> Unreadable | None:
         """Decode and add the next payloads, using one buffer each, or report the first invalid one."""
         while len(self._memory) < len(payloads):
-            self._memory.append(np.empty(self._num_values, np.float32))
+            self._memory.append(self._pool.take(self._num_values))
         deltas = self._memory[: len(payloads)]
         for index, (payload, delta) in enumerate(zip(payloads, deltas, strict=True)):
             try:

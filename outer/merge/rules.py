@@ -142,7 +142,9 @@ class NumpyAccumulator:
     sum. `rda` rounds once more when it rescales u.
     """
 
-    def __init__(self, recipe: MergeRecord, slices: Sequence[TensorSlice], sync: SyncSettings) -> None:
+    def __init__(
+        self, recipe: MergeRecord, slices: Sequence[TensorSlice], sync: SyncSettings, out: Vector | None = None
+    ) -> None:
         self._parts = parts = normalise_weights([merge_input.weight for merge_input in recipe.ingredients])
         self._clips = clips = [merge_input.factor for merge_input in recipe.ingredients]
         self._regions = regions = _regions_of(recipe, slices, sync)
@@ -151,7 +153,7 @@ class NumpyAccumulator:
         self._totals = list(accumulate(part * clip for part, clip in zip(parts, clips, strict=True)))
         self._num_added = 0
         self._is_scaled = False
-        self._vector: Vector = np.empty(regions[-1].stop, np.float32)
+        self._vector: Vector = np.empty(regions[-1].stop, np.float32) if out is None else out
         self._radii = [0.0] * len(regions)
         """Running sum of s_m c_m |d_m| per region."""
         self._norms: list[list[float]] = [[] for _ in regions]

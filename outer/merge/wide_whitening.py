@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import chain, pairwise
 from typing import Final, NamedTuple
@@ -46,6 +46,8 @@ SINGULAR_MIN: Final = 0.05
 ITERATIONS: Final = 4
 """Brings the singular values from SINGULAR_MIN of their bound to within 8 % of it. Smaller ones grow by at most 29."""
 
+RoundBlocks = Callable[[Vector, slice, Sequence[slice]], list[tuple[LeftFactor, float]]]
+
 
 class Levelling(NamedTuple):
     """Levels the leading directions of a band X, which becomes X / norm + left @ right."""
@@ -62,19 +64,30 @@ def is_wide(matrix: Vector) -> bool:
 
 def bands_of(matrix: Vector) -> list[Vector]:
     """Cut a tall matrix into views of about equal height."""
-    return [matrix[rows] for rows in _even_spans(len(matrix), BAND_ROWS)]
+    return [matrix[rows] for rows in even_spans(len(matrix), BAND_ROWS)]
 
 
 def tile_columns(band: Vector) -> list[slice]:
     """Return the columns of each tile."""
     width = band.shape[1]
-    return _even_spans(width, max(TILE_COLUMNS, math.ceil(width / TILES_MAX)))
+    return even_spans(width, max(TILE_COLUMNS, math.ceil(width / TILES_MAX)))
 
 
-def find_levelling(band: Vector) -> Levelling | None:
+def _round_blocks(band: Vector, rows: slice, columns: Sequence[slice]) -> list[tuple[LeftFactor, float]]:
+    """Return each block of these rows in int8, with its sum of squares. Only that sum is valid if it is extreme."""
+    found = []
+    for span in columns:
+        block = band[rows, span].copy(order="K")
+        with np.errstate(over="ignore", invalid="ignore"):
+            integers, unit = left_factor(block, BLOCK_LEVEL_MAX)
+            found.append((LeftFactor(integers.astype(np.int8), unit), squares_of(block)))
+    return found
+
+
+def find_levelling(band: Vector, round_blocks: RoundBlocks = _round_blocks) -> Levelling | None:
     """Find the leading directions by subspace iteration. Return None if the band is zero, extreme or not finite."""
-    rows, columns = _even_spans(len(band), BLOCK_ROWS), tile_columns(band)
-    measured = run_tiles([partial(_round_blocks, band[span], columns) for span in rows], band.size)
+    rows, columns = even_spans(len(band), BLOCK_ROWS), tile_columns(band)
+    measured = run_tiles([partial(round_blocks, band, span, columns) for span in rows], band.size)
     squares = 0.0
     for _, block_squares in chain.from_iterable(measured):
         squares += block_squares  # the built-in sum rounds differently from Python 3.12 on
@@ -95,37 +108,26 @@ def find_levelling(band: Vector) -> Levelling | None:
     return Levelling([left_factor(change[span], CORRECTION_LEVEL_MAX) for span in rows], right.T, norm)
 
 
-def _round_blocks(rows: Vector, columns: Sequence[slice]) -> list[tuple[LeftFactor, float]]:
-    """Return each block of these rows in int8, with its sum of squares. Only that sum is valid if it is extreme."""
-    found = []
-    for span in columns:
-        block = rows[:, span].copy(order="K")
-        with np.errstate(over="ignore", invalid="ignore"):
-            integers, unit = left_factor(block, BLOCK_LEVEL_MAX)
-            found.append((LeftFactor(integers.astype(np.int8), unit), _squares(block)))
-    return found
-
-
 def whiten_levelled(tile: Vector, levelling: Levelling, columns: slice) -> Vector:
     """Return a band's tile levelled and whitened, with the same norm and zeros."""
-    rows = _even_spans(len(tile), BLOCK_ROWS)
+    rows = even_spans(len(tile), BLOCK_ROWS)
     right = right_factor(levelling.right[:, columns], CORRECTION_LEVEL_MAX)
     white, blocks, squares = np.empty_like(tile), [], 0.0
     total = np.zeros((tile.shape[1], tile.shape[1]))
     for span, left in zip(rows, levelling.left, strict=True):
         plain = tile[span] * np.float32(1 / levelling.norm)
-        squares += _squares(plain)
+        squares += squares_of(plain)
         block = np.add(plain, product(left, right, np.empty_like(plain)), out=white[span])
         blocks.append(left_factor(block, BLOCK_LEVEL_MAX))
         total += gram(blocks[-1])
 
-    correction = right_factor(_whitening_matrix(total) - np.eye(len(total)), BLOCK_LEVEL_MAX)
+    correction = right_factor(whitening_matrix(total) - np.eye(len(total)), BLOCK_LEVEL_MAX)
     white_squares = 0.0
     for span, rounded_block in zip(rows, blocks, strict=True):
         block = product(rounded_block, correction, np.empty_like(rounded_block.integers))
         block += white[span]
         block *= tile[span] != 0  # a weight that no learner moved gets no share
-        white_squares += _squares(block)
+        white_squares += squares_of(block)
         np.add(block, 0, out=white[span])  # the sign of a zero depends on the order of a sum
     if not squares or not white_squares:
         return tile.copy(order="K")
@@ -133,7 +135,7 @@ def whiten_levelled(tile: Vector, levelling: Levelling, columns: slice) -> Vecto
     return white
 
 
-def _whitening_matrix(total: Matrix) -> Matrix:
+def whitening_matrix(total: Matrix) -> Matrix:
     """Return the W for which X W has singular values near their root mean square, given the Gram matrix X'X.
 
     Each Newton-Schulz step is scaled for the interval [low, 1], which contains the singular values that matter. As in
@@ -177,7 +179,7 @@ def _signs(num_rows: int) -> Matrix:
     return np.where(stream < 128, -1.0, 1.0).reshape(num_rows, LEADING)
 
 
-def _squares(block: Vector) -> float:
+def squares_of(block: Vector) -> float:
     """Return the sum of squares of a contiguous block."""
     values = block.ravel(order="K")
     with np.errstate(over="ignore"):
@@ -185,6 +187,6 @@ def _squares(block: Vector) -> float:
     return total if NORM_MIN <= total <= NORM_MAX else sum_of_squares(values, np.float64)
 
 
-def _even_spans(size: int, longest: int) -> list[slice]:
+def even_spans(size: int, longest: int) -> list[slice]:
     count = math.ceil(size / longest)
     return [slice(*ends) for ends in pairwise(size * number // count for number in range(count + 1))]

@@ -10,6 +10,7 @@ import numpy as np
 
 from isles.outer.merge.compiled_rules import Range, pieces, rescaled
 from isles.outer.merge.rules import spans
+from isles.outer.merge.vector_pool import VectorPool
 from isles.outer.optim import nesterov
 from isles.outer.optim.nesterov import FragmentState, NewVersion, Vector
 from isles.proto.codec import decode, encode, kernels
@@ -28,6 +29,7 @@ def finish_version(
     recipe: MergeRecord,
     sync: SyncSettings,
     slices: Sequence[TensorSlice],
+    pool: VectorPool,
     *,
     update: bytes | None,
 ) -> NewVersion:
@@ -36,7 +38,7 @@ def finish_version(
         if part is not None and part.shape != total.shape:
             raise ValueError(f"a state of {total.size} values was expected, not of shape {part.shape}")
     mu = nesterov.momentum_of(recipe, sync)
-    momentum, wanted = np.empty_like(total) if mu else None, np.empty_like(total)
+    momentum, wanted = pool.take(total.size) if mu else None, pool.take(total.size)
     if not _take_step(state, total, rescales, nesterov.step_factors(mu, recipe, sync), momentum, wanted):
         total = rescaled(total, rescales)
         return nesterov.finish_version(state, total, recipe, sync, slices, [wanted], update=update)  # names the value

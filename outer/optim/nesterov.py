@@ -14,7 +14,7 @@ from decimal import Context, Decimal
 import numpy as np
 import numpy.typing as npt
 
-from isles.outer.merge.adaptive_whitening import limit_lengthening, whiten_adaptively
+from isles.outer.merge.adaptive_whitening import AdaptBands, limit_lengthening, whiten_adaptively
 from isles.outer.merge.buffers import is_absolute, step_share, update_toward
 from isles.outer.merge.rules import CHUNK_VALUES, spans, start_merge
 from isles.outer.merge.whitening import whiten
@@ -75,13 +75,15 @@ def outer_gradient(
     state: FragmentState,
     recipe: MergeRecord,
     slices: Sequence[TensorSlice],
+    adapt_bands: AdaptBands | None = None,
 ) -> Vector:
     """Return the merged delta, whitened or shortened in place if the merge record says so."""
     if ADAPTIVE_WHITENING not in recipe.features:
         if recipe.merge_rule == WHITENED:
             whiten(merged, slices, state.momentum)
     elif recipe.merge_rule == WHITENED:
-        whiten_adaptively(merged, slices, state.momentum, agreements, has_wide_rule=WIDE_WHITENING in recipe.features)
+        is_wide = WIDE_WHITENING in recipe.features
+        whiten_adaptively(merged, slices, state.momentum, agreements, has_wide_rule=is_wide, adapt_bands=adapt_bands)
     elif recipe.merge_rule == "rda" and recipe.learning_rate and recipe.momentum:  # buffers have no momentum
         limit_lengthening(merged, slices, agreements, recipe.learning_rate, recipe.momentum)
     return merged

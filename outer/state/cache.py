@@ -20,6 +20,7 @@ import numpy as np
 
 from isles.outer.context import Slot
 from isles.outer.merge.interface import PARTS
+from isles.outer.merge.vector_pool import VectorPool
 from isles.outer.optim.nesterov import FragmentState, Vector
 from isles.proto.errors import StoreError, UsageError
 
@@ -45,6 +46,10 @@ class StateCache:
     """Directory of the scratch file. Empty selects the system's temporary directory."""
     spare_bytes: Callable[[], int] = lambda: 0
     """Returns the size to which the cache may grow beyond `bytes_max` now. Each new version asks again."""
+    idle_bytes: Callable[[int], int] = lambda _: 0
+    """Returns the size to which `pool` may grow now, given the bytes of the states in memory."""
+    pool: VectorPool = field(init=False)
+    """Receives the vectors of the states that leave the memory. The merges take theirs from it."""
     bytes_in_memory: int = 0
     bytes_on_disk: int = 0
     """Size of the states currently on disk. The file may remain at its peak size."""
@@ -56,8 +61,11 @@ class StateCache:
     _free: dict[int, list[int]] = field(default_factory=dict)
     """Free extent offsets by length. Exact matching suffices because a fragment's states all have the same size."""
 
+    def __post_init__(self) -> None:
+        self.pool = VectorPool(lambda: self.idle_bytes(self.bytes_in_memory))
+
     def put(self, state: FragmentState) -> Slot:
-        """Store a state in memory if it fits, otherwise on disk, and return a slot that the caller owns.
+        """Take over a state, store it in memory if it fits, otherwise on disk, and return a slot that the caller owns.
 
         Raises UsageError if the disk write fails.
         """
@@ -77,6 +85,7 @@ class StateCache:
         except OSError as error:
             self.drop(slot)
             raise self._full(num_bytes, error) from error
+        self.recycle(state)
         return slot
 
     def read(self, slot: Slot) -> FragmentState:
@@ -90,6 +99,22 @@ class StateCache:
         part: Vector | _Extent | None = slot.parts.get(name)
         return self._read(part) if isinstance(part, _Extent) else part
 
+    def copy(self, slot: Slot) -> FragmentState:
+        """Return a state that outlives the slot. Raises like `read`."""
+        vectors = {}
+        for name, part in slot.parts.items():
+            if isinstance(part, _Extent):
+                vectors[name] = self._read(part)
+            else:
+                vectors[name] = self.pool.take(part.size)
+                vectors[name][:] = part
+        return FragmentState(**vectors)
+
+    def recycle(self, state: FragmentState, read_from: Slot | None = None) -> None:
+        """Give a state's vectors to the pool, except those that the slot `read_from` holds."""
+        held = {} if read_from is None else read_from.parts
+        self.pool.give_back(*(vector for name in PARTS if (vector := getattr(state, name)) is not held.get(name)))
+
     def share(self, slot: Slot) -> Slot:
         """Add a reference to `slot` and return it. The new owner must call `drop`."""
         with self._lock:
@@ -102,13 +127,16 @@ class StateCache:
             slot.num_owners -= 1
             if slot.num_owners > 0:
                 return
-            for part in slot.parts.values():
+            parts, slot.parts = slot.parts.values(), {}
+            for part in parts:
                 if isinstance(part, _Extent):
                     self._free.setdefault(part.num_bytes, []).append(part.offset)
                     self.bytes_on_disk -= part.num_bytes
                 else:
                     self.bytes_in_memory -= part.nbytes
-            slot.parts = {}
+        self.pool.give_back(*(part for part in parts if not isinstance(part, _Extent)))
+        if not self.bytes_in_memory and not self.bytes_on_disk:  # this outer merges no fragment any more
+            self.pool.clear()
 
     def close(self) -> None:
         """Free the scratch file and invalidate all slots."""
@@ -144,7 +172,7 @@ class StateCache:
     def _read(self, extent: _Extent) -> Vector:
         with self._lock:
             handle = self._open()
-        vector: Vector = np.empty(extent.num_bytes // 4, np.float32)
+        vector = self.pool.take(extent.num_bytes // 4)
         data = vector.data.cast("B")
         done, got = 0, 1
         try:

@@ -37,6 +37,15 @@ class MemoryPlan:
         """Return the size to which the state cache may grow, given what other processes use now."""
         return int(USABLE_FRACTION * memory_share()) - self.working_bytes if self.may_grow else 0
 
+    def idle_bytes(self, cached_bytes: int) -> int:
+        """Return the memory that may wait for the next merges, beside cached states of this size.
+
+        It is part of `working_bytes`: a merge takes one state's vectors for its result, and one more if it reads the
+        old state from disk. Whatever the outer lacks under its limit now is given up here first.
+        """
+        lacking = self.working_bytes + cached_bytes - int(USABLE_FRACTION * memory_share())
+        return max(0, 2 * (self.capacity.state_bytes or 0) - max(0, lacking))
+
 
 def check_resources(record: RunRecord, settings: OuterSettings, log: Logger) -> MemoryPlan:
     """Return caches and a concurrency that fit the memory. Raise ConfigError if one merge cannot fit.

@@ -69,7 +69,7 @@ class RecoveryDriver:
     def start(self, slot: Slot | None) -> None:
         """Start recovery, from the state in `slot` if it is usable. The caller keeps its reference."""
         if slot is not None and self.recovery.is_from_held:
-            call = partial(self._resources.states.read, self._resources.states.share(slot))
+            call = partial(self._resources.states.copy, self._resources.states.share(slot))
             self._context.work(call, partial(self._handle_held, slot))
         else:
             self._execute(self.recovery.start())
@@ -210,6 +210,7 @@ class RecoveryDriver:
                 f"fragment {self._fragment}, version {instruction.info.version} was committed but cannot be "
                 f"recomputed: {made}. Start the outer with the build that created this version"
             )
+        self._resources.states.recycle(self._state)
         self._state = made.state
         self._execute(self.recovery.handle(StateComputed(made.parameters_digest, made.optimizer_digest)))
 

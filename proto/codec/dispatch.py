@@ -96,11 +96,15 @@ def encode_state(values: Vector) -> bytes:
     return payload.getvalue()
 
 
-def encode_state_view(values: Vector) -> bytes | memoryview:
-    """Encode like `encode_state`, into huge pages. Providing small ones takes the kernel as long as zstd needs."""
+def encode_state_view(values: Vector, out: Vector | None = None) -> bytes | memoryview:
+    """Encode like `encode_state`, into huge pages. Providing small ones takes the kernel as long as zstd needs.
+
+    If given, `out` provides the memory, at least `bound_bytes` of it.
+    """
     if values.size < LARGE_VALUES:
         return encode_state(values)
-    payload, size = np.empty(bound_bytes("fp32", values.size), np.uint8).data, 0
+    memory = np.empty(bound_bytes("fp32", values.size), np.uint8) if out is None else out.view(np.uint8)
+    payload, size = memory.data, 0
     for piece in numpy_codec.stream_fp32(values):
         payload[size : size + len(piece)] = piece
         size += len(piece)

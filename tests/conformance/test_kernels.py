@@ -9,7 +9,11 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-COMPARISONS = ["tests/unit/proto/codec/test_compiled.py", "tests/unit/outer/merge/test_compiled_backend.py"]
+COMPARISONS = [
+    "tests/unit/proto/codec/test_compiled.py",
+    "tests/unit/outer/merge/test_compiled_backend.py",
+    "tests/unit/outer/merge/test_compiled_whitening.py",
+]
 PRELUDE = """
 import os, sys, numpy as np
 from isles.proto.codec import decode, dispatch, encode, encode_state, numpy_codec, parallel

@@ -1,5 +1,6 @@
 """Inputs for comparing the compiled kernels with numpy."""
 
+import math
 from itertools import accumulate, pairwise
 from unittest.mock import patch
 
@@ -52,6 +53,11 @@ def slices_of(*sizes):
         TensorSlice(f"t{number}", start, stop, (stop - start,), "embedding" if number == 1 else "parameter")
         for number, (start, stop) in enumerate(pairwise([0, *accumulate(sizes)]))
     ]
+
+
+def matrix_slices(*shapes):
+    ends = pairwise([0, *accumulate(map(math.prod, shapes))])
+    return [TensorSlice(f"t{number}", *span, shapes[number]) for number, span in enumerate(ends)]
 
 
 def merge_record_of(count, sync, features=FEATURES):

@@ -7,11 +7,13 @@ import pytest
 
 from isles.outer.merge.backends import open_backend
 from isles.outer.merge.numpy_backend import NumpyBackend
+from isles.outer.merge.vector_pool import VectorPool
 from isles.outer.optim.nesterov import FragmentState
+from isles.proto.automatic import WHITENED
 from isles.proto.codec import encode, parallel
 from isles.proto.ids import ContributionId
 from isles.proto.run_record import FEATURES, SyncSettings
-from tests.support.kernels import KINDS, compiled, draw, merged, slices_of
+from tests.support.kernels import KINDS, compiled, draw, matrix_slices, merge_record_of, merged, slices_of
 
 SLICES = slices_of(7, 2000, 1, 66_000, 960)
 SIZE = SLICES[-1].stop
@@ -77,6 +79,24 @@ def test_tensors_that_span_several_tasks(cores, monkeypatch):
     slices = slices_of(3, 5000, 2 * parallel.TASK_VALUES + 11)
     size = slices[-1].stop
     merged_alike(payloads_of(2, size=size), state=FragmentState(*draw("ties", 3 * size).reshape(3, -1)), slices=slices)
+
+
+def test_whitened_versions_in_reused_memory_have_the_same_bits():
+    slices = matrix_slices((300, 70), (9,), (66, 200), (100, 8))
+    size, results = slices[-1].stop, []
+    record = merge_record_of(2, SYNC).changed(merge_rule=WHITENED, learning_rate=0.6, momentum=0.7)
+    pool = VectorPool(lambda: 1 << 30)
+    with compiled():
+        for backend in (NumpyBackend(slices, SYNC), open_backend(slices, SYNC, pool=pool)):
+            state = FragmentState(draw("gaussian", size))
+            for kind in ("gaussian", "sparse", "outliers", "zeros"):
+                merge = backend.start_merge(record, SYNC)
+                merge.add(*payloads_of(2, kind, size=size))
+                made = merge.finish(state)
+                pool.give_back(state.parameters, state.momentum, state.remainder)
+                state = made.state
+                results.append((made.update, made.parameters_digest, made.optimizer_digest))
+    assert results[:4] == results[4:]
 
 
 def test_failures_have_the_same_reasons():

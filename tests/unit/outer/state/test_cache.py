@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -13,9 +14,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from isles.outer.context import Slot
+from isles.outer.merge.vector_pool import HUGE_PAGE_BYTES
 from isles.outer.optim.nesterov import FragmentState
 from isles.outer.state.cache import StateCache
 from isles.proto.errors import StoreError, UsageError
+from tests.support.kernels import compiled
 
 
 def state_of(seed: int, num_values: int = 10, *, has_optimizer: bool = True) -> FragmentState:
@@ -154,3 +157,25 @@ def test_the_cache_grows_into_spare_memory_and_gives_it_back() -> None:
     second = cache.put(state_of(2))
     cache.drop(first)
     assert (cache.bytes_in_memory, cache.bytes_on_disk) == (0, second.num_bytes)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux resizes a mapping")
+@pytest.mark.parametrize("bytes_max", [0, 1000], ids=["on disk", "in memory"])
+def test_the_pool_gets_only_vectors_that_no_slot_holds(bytes_max: int) -> None:
+    cache, state_bytes = StateCache(bytes_max, idle_bytes=lambda _: 1 << 30), 3 * HUGE_PAGE_BYTES
+    with compiled():
+        first = cache.put(state_of(1))
+        second = cache.put(cache.copy(first))
+        assert cache.pool.idle_bytes == (0 if bytes_max else state_bytes)
+        cache.recycle(cache.read(second), second)
+        assert cache.pool.idle_bytes == (0 if bytes_max else state_bytes)
+        copied = cache.copy(second)
+        cache.drop(second)
+        assert cache.pool.idle_bytes == (state_bytes if bytes_max else 0)
+        for _ in range(3):
+            cache.pool.take(10).fill(0)
+        assert_same(copied, state_of(1))
+        cache.recycle(copied)
+        cache.drop(first)
+        assert cache.pool.idle_bytes == 0, "without states, nothing is merged"
+    cache.close()

@@ -62,6 +62,15 @@ def test_an_unset_cache_holds_the_whole_state_until_others_need_the_memory(fit, 
     assert plan.spare_bytes() < plan.state_cache_bytes
 
 
+def test_idle_vectors_are_part_of_the_working_memory_and_yield_to_a_limit(fit, monkeypatch):
+    plan = fit(24 * GIB)
+    most = plan.idle_bytes(plan.spare_bytes())
+    assert 12 * max(SIZES) < most == plan.idle_bytes(0) < plan.working_bytes
+    assert plan.idle_bytes(plan.spare_bytes() + GIB) == most - GIB
+    monkeypatch.setattr(preflight, "memory_share", lambda: 4 * GIB)
+    assert plan.idle_bytes(plan.state_cache_bytes) == 0
+
+
 @pytest.mark.parametrize(
     ("cgroup", "available", "share"), [("", 700, 600), ("0::/job", 350, 400), ("4:memory:/job", 280, 360)]
 )
