@@ -12,9 +12,10 @@ from typing import Final
 import numpy as np
 
 from isles.ops.planning.capacity.settings import Rates
-from isles.outer.merge.adaptive_whitening import whiten_adaptively
 from isles.outer.merge.backends import open_backend
 from isles.outer.merge.interface import PARTS
+from isles.outer.merge.vector_pool import VectorPool
+from isles.proto.automatic import AUTOMATIC, WHITENED
 from isles.proto.codec import add_decoded, decode
 from isles.proto.codec.dispatch import encode_contribution
 from isles.proto.codec.parallel import vector_digest
@@ -39,23 +40,20 @@ class _Fragment:
         width = math.isqrt(num_values // 4)  # of a transformer, whose largest matrices have this shape
         manifest = Manifest.build([TensorSpec("weight", (4 * width, width), "float32", "parameter")], {}, 1)
         self._sync, self._backend = sync, open_backend(manifest.slices(0), sync)
-        self._slices = manifest.slices(0)
+        self._pool = VectorPool(lambda: 2 * self._backend.state_bytes)
+        self._merger = open_backend(manifest.slices(0), sync, pool=self._pool)
+        """Reuses its vectors, as an outer does. A checkpoint or a restart needs fresh ones."""
         self._anchor, noise = np.random.default_rng(0).standard_normal((2, manifest.num_values), np.float32)
         self._live = self._anchor - noise / 1000
-        self._state = self._backend.join({"parameters": self._anchor.copy()})
+        parts = {name: np.multiply(self._anchor, 0.02, out=self._pool.take(noise.size)) for name in PARTS}
+        self._state = self._backend.join(parts)
         self.seconds: dict[str, list[float]] = {}
 
     def run(self) -> None:
         with self._timing("send"):
             payload = encode_contribution(self._sync.codec_up, self._live.copy(), self._anchor, None).payload
             blob = BlobRef(digest=digest_of(payload), size_bytes=len(payload))
-        with self._timing("merge one"):
-            self._merge(payload, blob, 1)
-        with self._timing("merge many"):
-            update = self._merge(payload, blob, NUM_CONTRIBUTIONS)
-        gradient = self._anchor - self._live
-        with self._timing("whiten"):
-            whiten_adaptively(gradient, self._slices, self._live, {0: 1.0}, has_wide_rule=True)
+        update = self._merge(payload, blob)
         with self._timing("checkpoint"):
             for name in PARTS:
                 if (part := getattr(self._state, name)) is not None:
@@ -70,26 +68,29 @@ class _Fragment:
             vector_digest(values)
             add_decoded(payload, np.subtract(self._anchor, values, out=values), sign=-1)
 
-    def _merge(self, payload: bytes, blob: BlobRef, count: int) -> bytes:
-        sync, ids = self._sync, [ContributionId(f"site-{number}", 0, "ab" * 8, 1) for number in range(count)]
+    def _merge(self, payload: bytes, blob: BlobRef) -> bytes:
+        sync, ids = self._sync, [ContributionId(f"site-{n}", 0, "ab" * 8, 1) for n in range(NUM_CONTRIBUTIONS)]
         inputs = tuple(
             MergeInput(id=one, digest=digest_of(payload), base_version=0, tokens=1, steps=1, weight=1.0) for one in ids
         )
         record = MergeRecord(
             ingredients=inputs,
             fraction=1.0,
-            merge_rule=sync.merge_rule,
+            merge_rule=WHITENED,
             settings_digest=sync.digest,
-            features=(FIXED_ORDER_SUMS,),
+            features=(FIXED_ORDER_SUMS, *AUTOMATIC),
         )
-        merge = self._backend.start_merge(record, sync)
-        for one in ids:
-            offer = Contribution(id=one, base_version=0, blob=blob, codec=sync.codec_up, tokens=1, steps=1, seconds=1.0)
-            screening = self._backend.screen(offer, payload)
-            assert not screening.reason, screening.reason
-            merge.add(screening.decoded or payload)
-        result = merge.finish(self._state)
+        offer = Contribution(id=ids[0], base_version=0, blob=blob, codec=sync.codec_up, tokens=1, steps=1, seconds=1.0)
+        with self._timing("contributions"):  # the merge sums as many as these at once, without waiting for `finish`
+            merge = self._merger.start_merge(record, sync)
+            for _ in ids:
+                screening = self._merger.screen(offer, payload)
+                assert not screening.reason, screening.reason
+                merge.add(screening.decoded or payload)
+        with self._timing("version"):
+            result = merge.finish(self._state)
         assert not isinstance(result, str), result
+        self._pool.give_back(*(getattr(self._state, name) for name in PARTS))
         self._state = result.state
         return result.update
 
@@ -107,10 +108,9 @@ def measure_rates(fragment_values: int, sync: SyncSettings) -> Rates:
     for _ in range(REPEATS):
         fragment.run()
     seconds = {name: statistics.median(times) for name, times in fragment.seconds.items()}
-    contribution = max(0.0, seconds["merge many"] - seconds["merge one"]) / (NUM_CONTRIBUTIONS - 1)
     return Rates(
-        contribution=contribution,
-        version=max(0.0, seconds["merge one"] - contribution) + seconds["whiten"],
+        contribution=seconds["contributions"] / NUM_CONTRIBUTIONS,
+        version=seconds["version"],
         checkpoint=seconds["checkpoint"],
         learner=seconds["send"] + seconds["receive"],
         load=seconds["load"],
