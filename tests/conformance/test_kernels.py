@@ -13,6 +13,7 @@ COMPARISONS = [
     "tests/unit/proto/codec/test_compiled.py",
     "tests/unit/outer/merge/test_compiled_backend.py",
     "tests/unit/outer/merge/test_compiled_whitening.py",
+    "tests/unit/outer/merge/test_int16_products.py",
 ]
 PRELUDE = """
 import os, sys, numpy as np
