@@ -106,6 +106,12 @@ services:
   wait:
     command: [wait, --output, /results, --broker, *brokers]
 
+  rollback:
+    entrypoint: [isles, rollback, "postgresql://isles@postgres:5432/isles", --output, /results, --output, /data]
+    environment: *store
+    networks: [isles, store]
+    depends_on: *engines
+
   dashboard:
     command: [dashboard, --host, 0.0.0.0, --port, "7780", --broker, *brokers]
 

@@ -374,6 +374,17 @@ services:
     mem_limit: 512m
     restart: "no"
 
+  rollback:
+    <<: *process
+    profiles: [rollback] # only for `docker compose run --rm rollback [--to ROUND|best]`
+    entrypoint: [isles, rollback, /store, --output, /results, --output, /data]
+    command: []
+    volumes: ["store:/store", "results:/data", *results]
+    depends_on: []
+    healthcheck: {disable: true}
+    mem_limit: ${OUTER_MEMORY:-0} # it recomputes the versions of an outer that was killed
+    restart: "no"
+
   dashboard:
     <<: *process
     image: isles-broker

@@ -16,9 +16,10 @@ import json
 import math
 import os
 import secrets
+import shlex
 import shutil
 import socket
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -38,8 +39,12 @@ FIRST_PORTS: Final = range(18_000, 29_000, 3)
 ERROR_TAIL_BYTES: Final = 8192
 EPOCH_FILE: Final = "tokens_per_epoch"
 """Lets a resumed run speak of epochs. It is no key of `state.json`, in which released versions refuse new keys."""
+FLAGS_FILE: Final = "start-flags"
+"""The flags of the last start that are no settings. An event command may hold a secret, so only its owner reads it."""
 STOP_FILE: Final = "stop-requested"
-FIRST_NAMES: Final = frozenset({"lock", "logs", "workers", "store", "keys", "state.json.tmp", EPOCH_FILE, STOP_FILE})
+FIRST_NAMES: Final = frozenset(
+    {"lock", "logs", "workers", "store", "keys", "state.json.tmp", EPOCH_FILE, FLAGS_FILE, STOP_FILE}
+)
 """Entries that a run folder may contain before its state is first written."""
 
 
@@ -245,6 +250,19 @@ class RunFolder:
             atomic_write(self.path / EPOCH_FILE, f"{tokens_per_epoch}\n")
         else:
             (self.path / EPOCH_FILE).unlink(missing_ok=True)
+
+    def read_start_flags(self) -> str:
+        """Return the flags of the last start that are not stored as settings, quoted for a shell."""
+        try:
+            return (self.path / FLAGS_FILE).read_text(encoding="utf-8")
+        except (OSError, ValueError):
+            return ""
+
+    def write_start_flags(self, flags: Sequence[str]) -> None:
+        with contextlib.suppress(OSError, ValueError):  # they serve only a hint
+            (self.path / FLAGS_FILE).unlink(missing_ok=True)
+            if flags:
+                atomic_files.atomic_write(self.path / FLAGS_FILE, shlex.join(flags), mode=0o600, is_durable=False)
 
     def read_summary(self) -> dict[str, Any] | None:
         """Read the summary of the last completed start. Return None if it is missing or unreadable."""

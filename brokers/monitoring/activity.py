@@ -60,7 +60,7 @@ class Activity:
                 self._update(learner, presence="joined", region=event.fields["region"])
             case "client.left" | "client.revoked" | "learner.quarantined":
                 self._update(learner, presence="left")
-            case "learner.expired" if self._get(learner).presence != "left":
+            case "learner.expired" if self._get(learner).presence != "left" and not self._is_loading(learner):
                 self._update(learner, presence="silent")
             case _:
                 return
@@ -91,6 +91,10 @@ class Activity:
         """Return the learners for STATUS and for the store, active ones first."""
         listed = sorted(self.learners.values(), key=lambda one: one.presence != "active")[:LEARNERS_MAX]
         return (*listed[:DETAILED_MAX], *map(_with_loss_only, listed[DETAILED_MAX:]))
+
+    def _is_loading(self, learner: str) -> bool:
+        """Whether a learner has joined and has yet to begin its heartbeats, which follow the loading of its weights."""
+        return self._get(learner).presence == "joined" and learner not in self._beat_at
 
     def _get(self, learner: str) -> LearnerActivity:
         return self.learners.get(learner) or LearnerActivity(learner=learner)

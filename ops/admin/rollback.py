@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -145,10 +145,13 @@ def _validations(index: Index, record: RunRecord) -> Validations:
     return found
 
 
-def roll_back_run(place: Place, to: int | str, notify: Callable[[str], None]) -> int | None:
+def roll_back_run(
+    place: Place, to: int | str, notify: Callable[[str], None], results: Sequence[Path] = ()
+) -> int | None:
     """Roll a stopped run back to a round or `BEST`, and set aside the undone models in its run folder.
 
-    Return the round that undoes this, or None if the run is at that point already.
+    `results` are other folders with the run's models. Return the round that undoes this, or None if the run is at that
+    point already.
 
     Raises UsageError if there is no such point, StoreLockedError if the run is live, and StoreError.
     """
@@ -158,8 +161,11 @@ def roll_back_run(place: Place, to: int | str, notify: Callable[[str], None]) ->
         if to != BEST or not _is_at_best(store.index, record):
             to_round = to if isinstance(to, int) else _best_round(store.index, record)
             undo = _roll_back_store(store, place, record, to_round, notify)
-        if isinstance(place, Path) and (folder := RunFolder(store_of(place).parent)).config.exists():
-            for text in sort_results(folder.path, _read_record(store.index, place)):
+        folders = list(results)
+        if isinstance(place, Path) and RunFolder(run_dir := store_of(place).parent).config.exists():
+            folders.append(run_dir)
+        for folder in folders:
+            for text in sort_results(folder, _read_record(store.index, place)):
                 notify(text)
         return undo
 

@@ -71,6 +71,12 @@ class ComposeHints(BrokerHints):
     def _longer(self, folder: RunFolder, task: str, flag: str) -> str:
         return f"{self._isles} change {self._source(folder)} {flag} && {self._compose} start"
 
+    def _roll_back(self, folder: RunFolder, task: str) -> str:
+        return f"{self._compose} stop && {self._compose} run --rm rollback --to best"
+
+    def _more_patience(self, folder: RunFolder, task: str, flag: str) -> str:
+        return f"{self._compose} up --detach  # with {flag} in FLAGS"
+
     def _best(self, folder: RunFolder) -> list[Step]:
         best = self.models / "best"
         copy = f"{self._compose} cp follower:{best} {quote(str(self.host_folder))}"

@@ -7,6 +7,7 @@ import shlex
 import time
 from dataclasses import asdict
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -44,13 +45,20 @@ def build(name: str) -> click.Command:
         metavar="ROUND|best",
         help="Return to the point at this round, or to the last one before the best validation loss.",
     )
+    @click.option(
+        "--output",
+        type=click.Path(exists=True, file_okay=False, path_type=Path),
+        multiple=True,
+        metavar="DIR",
+        help="Also set aside the undone results in this folder of `isles follow` and in its models/. May be repeated.",
+    )
     @click.option("--json", "is_json", is_flag=True, help="Print one JSON object instead of text.")
-    def rollback(run: Place, to: int | str | None, is_json: bool) -> int:
+    def rollback(run: Place, to: int | str | None, output: tuple[Path, ...], is_json: bool) -> int:
         from isles.ops.admin.rollback import list_points, roll_back_run
 
-        undo = None if to is None else roll_back_run(run, to, partial(click.echo, err=True))
+        undo = None if to is None else roll_back_run(run, to, partial(click.echo, err=True), output)
         found = list_points(run)
-        command = f"isles rollback {shlex.quote(str(run))} --to"
+        command = shlex.join(["isles", "rollback", str(run), *(f"--output={folder}" for folder in output), "--to"])
         if is_json:
             best = None if found.best is None else found.best.model_dump(mode="json")
             click.echo(json.dumps({**found._asdict(), "best": best, "undo_round": undo}, indent=2, default=asdict))

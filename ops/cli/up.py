@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -14,6 +15,7 @@ from isles.ops.chaos.target_list import TargetList
 from isles.ops.cli.chaos_options import chaos_option, random_options, read_plan
 from isles.ops.cli.extras import require
 from isles.ops.cli.options import (
+    UNIT_SECONDS,
     Duration,
     HeadedOption,
     common_settings,
@@ -32,6 +34,7 @@ from isles.ops.launcher.run_config import (
 )
 from isles.ops.launcher.script import check_script, default_run_dir
 from isles.ops.launcher.start import start_run
+from isles.ops.launcher.terminal import DETACHED_VARIABLE, outliving_terminal
 from isles.ops.run_dir import RunFolder
 from isles.ops.settings import HOST_SETTINGS, UpSettings, section_models
 from isles.proto.config.loader import Config, Override
@@ -167,8 +170,19 @@ def _up(
     def read_faults(targets: TargetList) -> Plan | None:
         return None if chaos is None else read_plan(chaos, chaos_options, targets, RANDOM_KINDS_WITH_LINKS)
 
-    request = StartRequest(requested, assignments, script, read_faults, is_json=is_json, has_dashboard=has_dashboard)
-    return start_run(request, limit_seconds or math.inf, event_command)
+    flags = _start_flags(limit_seconds, on_event)
+    request = StartRequest(requested, assignments, script, read_faults, is_json, has_dashboard, flags)
+    with outliving_terminal():
+        return start_run(request, limit_seconds or math.inf, event_command)
+
+
+def _start_flags(limit_seconds: float | None, on_event: str | None) -> list[str]:
+    """Return the flags of `_unattended_options` with which this launcher was started."""
+    flags = ["--detach"] if os.environ.pop(DETACHED_VARIABLE, "") else []
+    if limit_seconds:
+        unit = next((unit for unit in "dhm" if limit_seconds % UNIT_SECONDS[unit] == 0), "s")
+        flags += ["--time-limit", f"{limit_seconds / UNIT_SECONDS[unit]:.12g}{unit}"]
+    return flags if on_event is None else [*flags, "--on-event", on_event]
 
 
 def _load_requested(

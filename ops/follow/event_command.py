@@ -23,6 +23,7 @@ from typing import Any, Final
 import click
 from pydantic import BaseModel
 
+from isles.ops.follow.end_lock import end_lock
 from isles.ops.format import printable, seconds_text
 from isles.ops.monitor.view import Finding
 from isles.ops.processes.child import describe_exit
@@ -37,6 +38,8 @@ WAITING_MAX: Final = 100
 """Events of one kind that wait for a slow command. Beyond that, the oldest is dropped."""
 REPEAT_SECONDS: Final = 600.0
 """An alert is new again after this long without it, so that one that comes and goes does not flood a chat."""
+HANGUP_SIGNALS: Final = (signal.SIGHUP, signal.SIGUSR1)
+"""Sent by a terminal that closes, and by a scheduler before a job's end. Like SIGTERM, they let a launcher finish."""
 POLL_SECONDS: Final = 0.05
 OUTPUT_NAME: Final = "on-event"
 QUOTED: Final = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^"\\])*["]""", re.DOTALL)
@@ -98,6 +101,7 @@ class EventCommand:
         """Event -> its command and the time at which that started."""
         self._alerts_seen_at = dict.fromkeys(self.backlog.alerts, clock.now())
         self._failures: list[str] = []
+        self._variables: dict[str, str] = {}
         self._killed: list[ScriptProcess] = []
         """Reaped without waiting, since a command that runs as root or hangs on a disk may not die."""
 
@@ -150,8 +154,8 @@ class EventCommand:
         failures, self._failures = self._failures, []
         return failures
 
-    def finish(self, deadline: float, **fields: Any) -> None:
-        """Send `run.finished` and wait for its command.
+    def finish(self, deadline: float, is_resumed: Callable[[], bool] = lambda: False, /, **fields: Any) -> None:
+        """Send `run.finished` and wait for its command, unless the run `is_resumed` by then.
 
         That may switch this machine off, so the other events go first, for one timeout or until `deadline`.
         """
@@ -159,11 +163,18 @@ class EventCommand:
             for number in (signal.SIGINT, signal.SIGTERM):
                 if signal.getsignal(number) == signal.SIG_IGN:  # since the request to stop; a command would inherit it
                     signal.signal(number, signal.default_int_handler if number == signal.SIGINT else lambda *_: None)
+            for number in HANGUP_SIGNALS:
+                if signal.getsignal(number) == signal.SIG_DFL:
+                    signal.signal(number, lambda *_: None)
             with suppress(OSError):
                 click.echo("Waiting for the command of --on-event.", err=True)
             self._drain(min(deadline, self._clock.now() + max(TIMEOUT_SECONDS.values())))
-            self.send("run.finished", **fields)
-            self._drain(math.inf)
+            with end_lock(self._folder) as self._variables:
+                if is_resumed():
+                    self._note_failure("run.finished", "was skipped, because the run has been started again")
+                else:
+                    self.send("run.finished", **fields)
+                    self._drain(math.inf)
 
     def _drain(self, deadline: float) -> None:
         try:
@@ -187,7 +198,8 @@ class EventCommand:
                 stdin.write(f"{text}\n".encode())
                 stdin.seek(0)
                 output = self._folder.errors(OUTPUT_NAME)
-                process = ScriptProcess(self.words, output=output, environment=os.environ, stdin=stdin.fileno())
+                environment = os.environ | self._variables
+                process = ScriptProcess(self.words, output=output, environment=environment, stdin=stdin.fileno())
             self._running[event] = process, self._clock.now()
         except (OSError, ConfigError) as error:
             self._note_failure(event, f"could not start ({printable(str(error.__cause__ or error))})")

@@ -22,7 +22,7 @@ from isles.proto.errors import UsageError
 from isles.proto.manifest import Manifest, summarize_roles
 from isles.proto.messages import LearnerInfo, Status
 from isles.proto.observability.logs import Logger, identify
-from isles.proto.observability.validation import coverage_text, examples_of
+from isles.proto.observability.validation import coverage_text, early_stop_text, examples_of
 from isles.proto.run_record import Budget
 from isles.proto.runtime.clock import Clock
 
@@ -70,6 +70,8 @@ class Follower:
         status = poller.status
         if not is_new or status is None or not status.run:
             return None
+        if poller.record is not None and poller.record.last_rollback != status.rollback:
+            poller.record, self._has_asked_record = None, False  # it would take undone models for current ones
         self._note_changes(status)
         self._describe_model()
         self._follow_budget(status)
@@ -126,6 +128,8 @@ class Follower:
         run_state = poller.status.run_state if poller.status else None
         if end.status == "finished" and run_state and run_state.is_privacy_spent:
             end = replace(end, text="every site has spent its privacy budget")
+        if end.status == "finished" and poller.status and (stop := poller.status.early_stop):
+            end = replace(end, text=early_stop_text(stop))
         try:
             corpus_digest = str(read_description(self._folder.model).get("corpus_digest", ""))
         except UsageError:

@@ -54,6 +54,11 @@ class Hints:
             *self._start_over(folder, task),
         ]
 
+    def after_early_stop(self, folder: RunFolder, task: str, patience: int) -> list[Step]:
+        """Return the ways to go on, which take the place of a larger budget."""
+        more = self._more_patience(folder, task, f"--early-stopping-patience {2 * patience}")
+        return [("back to best", self._roll_back(folder, task)), ("train on", more)]
+
     @property
     def _isles(self) -> str:
         return typed_command()
@@ -66,7 +71,14 @@ class Hints:
         return [("resume", self._longer(folder, task, "")), ("logs", str(folder.logs))]
 
     def _longer(self, folder: RunFolder, task: str, flag: str) -> str:
-        return " ".join(filter(None, (f"{self._isles} up", self._source(folder), flag, "" if task else "-- COMMAND")))
+        words = (self._source(folder), flag, folder.read_start_flags(), "" if task else "-- COMMAND")
+        return " ".join(filter(None, (f"{self._isles} up", *words)))
+
+    def _roll_back(self, folder: RunFolder, task: str) -> str:
+        return f"{self._isles} rollback {quote(str(folder.path))} --to best"
+
+    def _more_patience(self, folder: RunFolder, task: str, flag: str) -> str:
+        return self._longer(folder, task, flag)
 
     def _best(self, folder: RunFolder) -> list[Step]:
         best = folder.intermediate_models / "best"
@@ -94,6 +106,13 @@ class BrokerHints(Hints):
 
     def _longer(self, folder: RunFolder, task: str, flag: str) -> str:
         return f"{self._isles} change {self._source(folder)} {flag}, and start the workers again"
+
+    def _roll_back(self, folder: RunFolder, task: str) -> str:
+        output = quote(str(folder.path))
+        return f"stop the broker, run `{self._isles} rollback STORE --to best --output {output}`, and start again"
+
+    def _more_patience(self, folder: RunFolder, task: str, flag: str) -> str:
+        return f"restart the broker with {flag}, and start the workers again"
 
     def _start_over(self, folder: RunFolder, task: str) -> list[Step]:
         return []

@@ -330,7 +330,7 @@ def progress_line(view: ProgressView, now: float) -> str:
         return phase
     if view.shown_phase != "training":
         return ", ".join([phase, *_problems(view, status)])
-    parts = [percent(status.progress), _done_text(view, status)]
+    parts = [percent(status.shown_progress), _done_text(view, status)]
     if view.train_loss is not None:
         parts.append(f"training loss {view.train_loss:.3f}")
     if len(points := view.curve.points) > 1:
@@ -500,8 +500,8 @@ def _metrics(view: ProgressView, status: Status) -> RenderableType:
     grid.add_column(no_wrap=True)
     bar = Table.grid(padding=(0, 2))
     bar.add_row(
-        ProgressBar(total=1.0, completed=status.progress, width=BAR_WIDTH),
-        Text(percent(status.progress), style="bold"),
+        ProgressBar(total=1.0, completed=status.shown_progress, width=BAR_WIDTH),
+        Text(percent(status.shown_progress), style="bold"),
         Text(_done_text(view, status)),
     )
     grid.add_row("progress", bar)

@@ -34,7 +34,10 @@ def print_summary(folder: RunFolder, summary: Summary, budget: Budget | None, hi
     console = make_console()
     plan = first_step_plan(folder.logs)
     console.print(render_summary(summary, counts_examples=plan.get("unit") == "examples"))
-    steps = dict((hints or Hints()).next_steps(folder, summary.status, summary.task, budget))
+    hints = hints or Hints()
+    steps = dict(hints.next_steps(folder, summary.status, summary.task, budget))
+    if summary.early_stop is not None and steps.pop("train longer", None):
+        steps |= hints.after_early_stop(folder, summary.task, summary.early_stop.patience)
     if summary.sites and all(site.is_privacy_spent for site in summary.sites):  # more tokens would not help
         steps.pop("train longer", None)
     if plan.get("can_sample") is False:

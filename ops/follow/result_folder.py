@@ -72,7 +72,8 @@ class ResultFolder(RunFolder):
 
     def set_results_aside(self) -> Path | None:
         """Move another run's results into a new subfolder, and return it. Raises UsageError."""
-        if not (results := [path for path in (self.model_dir, self.model, self.summary) if path.exists()]):
+        paths = (self.model_dir, self.model, self.summary, *self.path.glob("undone-*"))
+        if not (results := [path for path in paths if path.exists()]):
             return None
         folder = next(path for number in itertools.count(1) if not (path := self.path / f"earlier-{number}").exists())
         try:

@@ -27,8 +27,9 @@ from isles.ops.processes.child import Child
 from isles.proto.errors import UsageError
 from isles.proto.messages import Status
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import Budget
+from isles.proto.run_record import Budget, Rollback
 from isles.proto.runtime.clock import Clock
+from isles.workers.training.saved_models import sort_results
 
 POLL_SECONDS: Final = 0.1
 UNREACHABLE_SECONDS: Final = 120.0
@@ -71,6 +72,7 @@ class StandaloneFollower:
         self._summary: Summary | None = None
         """That of the present ending, once this process has shown it."""
         self._retry_at = 0.0
+        self._sorted_for: Rollback | None = None
 
     def run(self, should_stop: Callable[[], bool]) -> int:
         """Follow the run until it has ended or `should_stop`, and return its exit code.
@@ -108,7 +110,8 @@ class StandaloneFollower:
         if (run := poller.view) is not None and run.status is not None and run.store == self._memory.store:
             ending = self._watch.judge(run, now)
             self._describe(run, run.status, ending)
-            self._advance(ending)
+            if self._sort_results(run.status):
+                self._advance(ending)
         if now - poller.answered_at >= UNREACHABLE_SECONDS and self._summary is None:
             text = f"The broker at {self._request.endpoint.address} does not answer."
             health = unreachable(text, "Check that it runs. Workers train on meanwhile, and submit their work later.")
@@ -130,7 +133,7 @@ class StandaloneFollower:
             self._follower = self._new_follower()
         self._memory.store, self._memory.ending, self._memory.end_event = store, "", None
         self._memory.backlog.timeline_seq = 0
-        self._exporting = self._summary = None
+        self._exporting = self._summary = self._sorted_for = None
 
     def _describe(self, run: RunView, status: Status, ending: Ending | None) -> None:
         """Fill in what a launcher would know about the processes."""
@@ -157,6 +160,16 @@ class StandaloneFollower:
             view.phase = "finishing" if ending is None or ending.end.status == "finished" else "stopping"
         else:
             view.phase = "training" if status.run else "starting"
+
+    def _sort_results(self, status: Status) -> bool:
+        """Set aside what a new rollback has undone. Return False while the record that says so is awaited."""
+        record = self._poller.record
+        if status.rollback != self._sorted_for and record is not None and record.last_rollback == status.rollback:
+            self._follower.cancel_export()
+            self._exporting, self._sorted_for = None, status.rollback
+            for text in sort_results(self._folder.path, record):
+                self._logger.info("model.renamed", text=text)
+        return status.rollback == self._sorted_for
 
     def _advance(self, ending: Ending | None) -> None:
         memory = self._memory

@@ -12,7 +12,7 @@ from isles.ops.monitor.sites import site_mean, site_views
 from isles.ops.monitor.view import SiteMean, SiteView
 from isles.ops.monitor.wire_bits import bits_down, bits_up
 from isles.proto.manifest import Manifest
-from isles.proto.messages import RelayInfo, Status
+from isles.proto.messages import BestValidation, EarlyStop, RelayInfo, Status
 from isles.proto.run_record import RunRecord
 
 LOSSES_MAX: Final = 200
@@ -85,6 +85,10 @@ class Summary(BaseModel):
     """Accuracy of the same parameters, for classification tasks."""
     val_examples_last: int | None = None
     """Examples that these two figures cover. None if the task does not say."""
+    best: BestValidation | None = None
+    """The lowest validation loss, and the last rollback point before it."""
+    early_stop: EarlyStop | None = None
+    """Set if early stopping ended the run."""
     train_loss_last: float | None = None
     """Mean loss of the workers' last steps."""
     participation_mean: float = 0.0
@@ -193,7 +197,9 @@ def _broker_fields(status: Status, num_fragments: int) -> dict[str, Any]:
     totals = status.totals
     return {
         "run": status.run,
-        "progress": status.progress,
+        "progress": status.shown_progress,
+        "best": status.best,
+        "early_stop": status.early_stop,
         "tokens_produced": totals.tokens_produced,
         "tokens_merged": round(totals.tokens_merged),
         "examples_missed": totals.examples_missed,

@@ -59,6 +59,9 @@ def _summary_grid(summary: Summary, counts_examples: bool) -> Table:
         last = summary.losses[-1]
         text = f"unknown for the final model; it was {last.value:.3f} at {amount(last.tokens)} tokens"
         grid.add_row("  validation loss", Text(text, style="yellow"))
+    if (best := summary.best) is not None and summary.early_stop is not None:
+        point = f"the last rollback point before it is round {best.point_round}"
+        grid.add_row("  best loss", f"{best.loss:.3f} at round {best.round}; {point}")
     if summary.train_loss_last is not None:
         grid.add_row("  training loss", f"{summary.train_loss_last:.3f}")
     fraction = summary.tokens_merged / summary.tokens_produced if summary.tokens_produced else 0.0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import subprocess
 import time
@@ -13,6 +14,7 @@ from typing import Final
 import click
 
 from isles.ops.follow.hints import typed_command
+from isles.ops.launcher.terminal import DETACHED_VARIABLE
 from isles.ops.monitor.log_file import LogFile
 from isles.ops.processes.child_process import isles_command
 from isles.ops.run_dir import RunFolder
@@ -35,6 +37,7 @@ def detach(folder: RunFolder, arguments: Sequence[str]) -> int:
             stdin=subprocess.DEVNULL,
             stdout=file,
             stderr=file,
+            env=os.environ | {DETACHED_VARIABLE: "1"},
             start_new_session=True,
         )
     code, is_cancelled = None, False

@@ -14,6 +14,7 @@ import click
 from isles import __version__
 from isles.brokers.settings import BrokerSettings
 from isles.ops.admin.reconfigure import Changes, format_changes
+from isles.ops.follow.end_lock import await_end_command
 from isles.ops.follow.event_command import EventCommand
 from isles.ops.follow.follower import Follower
 from isles.ops.follow.hints import typed_command
@@ -51,6 +52,7 @@ from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address, is_loopback
 from isles.workers.settings import EVALUATOR_DEVICE_VARIABLE, WORKER_DEVICES_VARIABLE, EvaluatorSettings, WorkerSettings
 from isles.workers.tasks.kinds import kind_of
+from isles.workers.training.saved_models import sort_results
 
 if TYPE_CHECKING:
     from isles.ops.chaos.launcher_hook import ChaosSession
@@ -86,6 +88,7 @@ class Launch:
     def run(self) -> int:
         """Run to completion and return the exit code. Raises RunFailedError if the run fails."""
         logger = self._begin()
+        await_end_command(self.folder)  # only now is this start counted
         settings = self.config.section("up", UpSettings)
         names = settings.relay_names
         keys = key_names(self.folder, self.config, self.state)
@@ -126,6 +129,8 @@ class Launch:
         folder.write_state(self.state)
         atomic_write(folder.config, config.to_toml(self._unset))
         write_relay_settings(folder, self.state, config)
+        for text in sort_results(folder.path, self.record) if self.record else ():
+            click.echo(text, err=True)
         folder.summary.unlink(missing_ok=True)
         level = config.section("log", LogSettings).level
         logger = make_logger("up", folder.path.name, file=folder.log("up"), level=level)

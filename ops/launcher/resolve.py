@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
+from isles.brokers.settings import BrokerSettings
 from isles.ops.admin.reconfigure import (
     LEARNING_RATE,
     Changes,
@@ -64,6 +65,8 @@ class StartRequest:
     is_json: bool
     """Print only the summary, as JSON."""
     has_dashboard: bool
+    start_flags: Sequence[str] = ()
+    """The flags that hold for this start only, which a hint to resume repeats."""
 
     def states_any(self, keys: frozenset[str]) -> bool:
         return not keys.isdisjoint(self.config.stated)
@@ -105,6 +108,7 @@ def resolve_run(request: StartRequest, folder: RunFolder, logins: Logins) -> Res
 
     summary = folder.read_summary()
     is_finished = _is_finished(summary, record, has_script=bool(request.script))
+    is_finished |= _stays_stopped(summary, record, config.section("broker", BrokerSettings).early_stopping_patience)
     may_train = not is_finished or request.states_any(BUDGET_KEYS | SOURCE_KEYS)  # otherwise its data may be gone
     if may_train:
         config = with_hosts(config, request.config, has_started=record is not None)
@@ -183,9 +187,23 @@ def _is_finished(summary: Mapping[str, Any] | None, record: RunRecord | None, *,
     tokens, rounds = summary.get("tokens_merged"), summary.get("rounds_committed")
     is_spent = True
     if record is not None and isinstance(tokens, int) and isinstance(rounds, int):  # the budget may have been raised
-        is_outdated = bool(record.rollbacks) and rounds < record.rollbacks[-1].at_round
-        is_spent = not is_outdated and record.progress(tokens_merged=tokens, rounds_committed=rounds) >= 1
+        is_spent = (
+            not _predates_rollback(rounds, record)
+            and record.progress(tokens_merged=tokens, rounds_committed=rounds) >= 1
+        )
     return is_spent and (not has_script or summary.get("progress", 0) >= 1)
+
+
+def _stays_stopped(summary: Mapping[str, Any] | None, record: RunRecord | None, patience: int | None) -> bool:
+    """Whether early stopping ended the last start, and neither a rollback nor the patience lets the run go on."""
+    if summary is None or record is None or summary.get("status") != "finished" or not summary.get("early_stop"):
+        return False
+    is_spent = patience is None or 0 < patience <= summary["early_stop"]["patience"]
+    return is_spent and not _predates_rollback(summary["rounds_committed"], record)
+
+
+def _predates_rollback(rounds: int, record: RunRecord) -> bool:
+    return bool(record.rollbacks) and rounds < record.rollbacks[-1].at_round
 
 
 def _tokens_per_epoch(config: Config, prepared: Preparation) -> float:

@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 from isles.ops.admin.reconfigure import format_changes, write_record
+from isles.ops.follow.end_lock import await_end_command
 from isles.ops.follow.event_command import EventCommand
 from isles.ops.follow.outcome import EXIT_CODES
 from isles.ops.hosts.logins import Logins
@@ -20,7 +21,7 @@ from isles.ops.run_dir import RunFolder
 from isles.ops.settings import UpSettings
 from isles.proto.config.credentials import redact
 from isles.proto.config.settings import RunSettings
-from isles.proto.errors import ConfigError, IslesError
+from isles.proto.errors import ConfigError, IslesError, UsageError
 from isles.proto.runtime.clock import SystemClock
 
 
@@ -43,6 +44,8 @@ def start_run(request: StartRequest, limit_seconds: float, on_event: Sequence[st
     stops = StopRequests(folder, limit_seconds, up.drain_seconds)
     events = EventCommand(on_event, folder, SystemClock())
     end: dict[str, Any] = {}
+    num_starts = 0
+    await_end_command(folder)  # before locking the folder, which that command may use
     try:
         with folder, stops, closing(Logins()) as logins:
             earlier = folder.read_summary()
@@ -55,11 +58,19 @@ def start_run(request: StartRequest, limit_seconds: float, on_event: Sequence[st
                 end = {"status": "failed", "text": redact(str(error)), "summary": None}
                 raise
             finally:
+                num_starts = _count_starts(folder)
                 if (summary := folder.read_summary()) and summary != earlier:
                     end = {"status": summary["status"], "text": summary["text"], "summary": summary}
     finally:
         if end:  # the folder is unlocked by now, so that the command can use it
-            events.finish(stops.deadline, **end)
+            events.finish(stops.deadline, lambda: _count_starts(folder) > num_starts, **end)
+
+
+def _count_starts(folder: RunFolder) -> int:
+    try:
+        return folder.read_state().num_starts
+    except UsageError:
+        return 0
 
 
 def _start(request: StartRequest, folder: RunFolder, logins: Logins, stops: StopRequests, events: EventCommand) -> int:
@@ -88,6 +99,7 @@ def _launch(
     if run.record is not None and run.changes:
         write_record(folder.store, run.record)
     folder.write_epoch_size(run.tokens_per_epoch)
+    folder.write_start_flags(request.start_flags)
     script = plan_script(request.script, folder, state, config, run.record) if request.script else None
     launch = Launch(
         folder=folder,
@@ -115,6 +127,11 @@ def _report_finished(run: ResolvedRun, summary: Mapping[str, Any], folder: RunFo
     ineffective = [format_changes(run.changes)] if run.changes else []
     if run.faults is not None:
         ineffective.append("the faults of --chaos")
+    if ineffective and summary.get("early_stop"):
+        raise ConfigError(
+            f"The run in {folder.path} was stopped early, so {' and '.join(ineffective)} would have no effect. First "
+            "go back with `isles rollback`, or also raise --early-stopping-patience."
+        )
     if ineffective:
         raise ConfigError(
             f"The run in {folder.path} has reached its budget, so {' and '.join(ineffective)} would have no "

@@ -9,6 +9,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Final, Self
 
+from isles.ops.follow.event_command import HANGUP_SIGNALS
 from isles.ops.follow.follower import Follower
 from isles.ops.follow.live import warning_line
 from isles.ops.follow.outcome import End
@@ -74,6 +75,7 @@ class Signals:
     """Context manager that counts requests to stop. Signals that are never consumed have no effect.
 
     Every SIGINT counts. SIGTERM counts only as the first signal, because schedulers and wrapper scripts repeat it.
+    SIGHUP and SIGUSR1 count like SIGTERM, unless they are ignored, as under nohup.
     `reason` returns the summary's text for a request that has come.
     """
 
@@ -84,14 +86,18 @@ class Signals:
         self._before: dict[signal.Signals, Callable[[int, FrameType | None], object] | int | None] = {}
 
     def __enter__(self) -> Self:
-        for number in (signal.SIGINT, signal.SIGTERM):
+        heeded = [number for number in HANGUP_SIGNALS if signal.getsignal(number) != signal.SIG_IGN]
+        for number in (signal.SIGINT, signal.SIGTERM, *heeded):
             self._before[number] = signal.signal(number, self._handle_signal)
         return self
 
     def __exit__(self, *_exception: object) -> None:
         for number, handler in self._before.items():
             # The user may interrupt again while this process exits, which must not look like a crash.
-            signal.signal(number, signal.SIG_IGN if self._has_come else handler)
+            if not self._has_come:
+                signal.signal(number, handler)
+            elif number not in HANGUP_SIGNALS:  # these keep the handler, since an event command would inherit SIG_IGN
+                signal.signal(number, signal.SIG_IGN)
 
     def _handle_signal(self, number: int, _frame: FrameType | None) -> None:
         is_first, self._has_come = not self._has_come, True

@@ -46,6 +46,8 @@ from isles.proto.run_record import Rollback
 
 GONE_SECONDS: Final = 900.0
 """Silence after which a learner counts as gone for good, like a reclaimed spot instance, and stops being a fault."""
+RESUME_SECONDS: Final = 600.0
+"""For this long after a broker's start, a learner of the earlier start is not missed. It joins once it has loaded."""
 REPORTS_PAGE_MIN: Final = 32
 """A reply with this many reports may have been cut short by its size limit."""
 
@@ -190,6 +192,9 @@ def _state(info: LearnerInfo, presence: str, alerts: Collection[tuple[str, str]]
         if presence == "left" or (info.is_draining and status.progress >= 1):  # its LEAVE may have been lost
             return "left"
         if status.unix - info.last_seen_unix > GONE_SECONDS or presence not in ("silent", "joined"):
+            return "gone"
+        is_from_last_start = info.last_seen_unix < status.unix - status.uptime_seconds
+        if is_from_last_start and status.uptime_seconds < RESUME_SECONDS:
             return "gone"
         return "silent" if presence == "silent" else "starting"  # heartbeats begin once the model is loaded
     if ("learner.stalled", info.learner) in alerts or ("learner.not_finite", info.learner) in alerts:

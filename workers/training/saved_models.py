@@ -96,7 +96,10 @@ def _find_results(folder: Path, record: RunRecord) -> dict[str, dict[Path, int]]
     found: dict[str, dict[Path, int]] = defaultdict(dict)
     for path in sorted(folder.iterdir()):
         if (match := _RESULT.fullmatch(path.name)) and (number := saved_round(path, record)) is not None:
-            found[match["name"] or BEST_FOLDER][path] = number
+            name = match["name"] or BEST_FOLDER
+            # An earlier run of the same name may have set it aside.
+            if path.name == name or any(one.to_round < number < one.at_round for one in record.rollbacks):
+                found[name][path] = number
     return found
 
 

@@ -78,6 +78,40 @@ def test_flags_reach_every_service_a_region_joins_live_and_the_run_is_extended(p
     assert (second.budget.tokens, second.learning_rate) == (2 * first.budget.tokens, 0.001)
 
 
+def test_a_run_stops_early_and_its_results_follow_a_rollback_and_its_undo(project):
+    def roll_back(to):
+        project.down()
+        service = project.services(COMPOSE_PROFILES="rollback")["rollback"]
+        return project.run("rollback", service, ["--to", to]).finish()
+
+    flags = (
+        f"{TINY} --lr 0.01 --sync.interval-steps 8 --step-seconds 0.03 --save-best --early-stopping-patience 3 "
+        "--set evaluator.every_seconds_min=0.5 --set evaluator.time_fraction_max=1 --set evaluator.quiet_seconds=1"
+    )
+    (project.folder / ".env").write_text(f'FLAGS="{flags}"\nEU=0\nTOKENS=2M\n')
+    results, models = project.folder / "results", project.volume("results") / "models"
+    assert project.up() is None
+    project.running["evaluator"].until(lambda: len(project.events("evaluator", "loss.evaluated")) >= 3)
+    change = ["change", "--broker=tcp://broker:7700", "--learning-rate=10"]
+    project.run("follower", project.services()["follower"], change).finish()
+    project.running["worker-us"].finish()
+    output = project.wait().finish()
+    assert "did not improve in 3 validations" in " ".join(output.split())
+    assert "docker compose run --rm rollback --to best" in output
+    summary, model = (results / "summary.json").read_text(), (results / "model.safetensors").read_bytes()
+    best = (models / "best/validation.json").read_text()
+
+    undo = re.search(r"--to (\d+)", roll_back("0"))[1]
+    assert not [path for path in (*results.glob("model*"), results / "summary.json", models / "best") if path.exists()]
+    roll_back(undo)
+    assert ((results / "summary.json").read_text(), (models / "best/validation.json").read_text()) == (summary, best)
+
+    project.run("broker", project.services()["broker"], ["rollback", "/data", "--to=best"]).finish()
+    assert project.up("follower") is None  # which finds out by itself
+    project.running["follower"].until(lambda: not (results / "model.safetensors").exists())
+    assert [path.read_bytes() for path in results.glob("undone-*-model.safetensors")] == [model]
+
+
 def test_a_bad_flag_stops_the_start_before_any_service(project):
     failed = project.up(FLAGS="--sed 3")
     assert (failed.returncode, list(project.running)) == (2, ["keys"])

@@ -163,6 +163,19 @@ def test_slow_steps_loading_leaving_and_a_paused_broker_are_not_silence(run, bro
     assert "learner.silent" not in events(view)
 
 
+def test_a_killed_worker_that_loads_after_a_resume_is_not_silent(run, broker):
+    run.go(3)
+    run.workers.pop()
+    broker.now += 1
+    broker.restart()
+    for client in (run.peer, run.outer):
+        client.join()
+    assert "learner.silent" not in findings(run.go(20))
+    broker.client("worker", "us-1", "b2" * 8).join()  # and then it loads its checkpoint
+    assert "learner.silent" not in findings(run.go(20))
+    assert {one.learner: one.state for one in run.view().learners}["us-1"] == "starting"
+
+
 def test_a_congested_link_raises_one_alarm(run, worker):
     for _ in range(4):
         run.go(1)

@@ -50,6 +50,14 @@ def test_quoted_operators_are_arguments():
     assert parse_command("""sh -c 'cat | wc' "a&b" --url='a&b'""") == ["sh", "-c", "cat | wc", "a&b", "--url=a&b"]
 
 
+def test_the_end_is_not_sent_if_the_run_was_resumed_during_an_upload(folder):
+    events = EventCommand(["cat"], folder, ManualClock())
+    events.send_model("/a", 1)
+    events.finish(math.inf, lambda: "saved /a" in folder.errors("on-event").read_text(), text="the end")
+    assert "the end" not in (output := folder.errors("on-event").read_text())
+    assert "run.finished was skipped" in output
+
+
 def test_events_arrive_unchanged_on_standard_input_and_the_end_comes_last(folder):
     events, text = EventCommand(["cat"], folder, ManualClock()), "$(echo a); 'b' \n" * 10_000
     events.send_model("/a", 1)

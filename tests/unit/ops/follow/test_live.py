@@ -68,7 +68,7 @@ def run_view(status):
 
 def learner_view(presence="active", *, is_live=True):
     status = Status(
-        run="demo", broker_incarnation="ab" * 8, uptime_seconds=1, progress=0.25, unix=1002.0,
+        run="demo", broker_incarnation="ab" * 8, uptime_seconds=3, progress=0.25, unix=1002.0,
         learners=(LEARNER.changed(is_live=is_live),),
         telemetry=Telemetry(learners=(LearnerActivity(learner="us-0", presence=presence),)),
     )  # fmt: skip
@@ -85,7 +85,7 @@ def view() -> ProgressView:
     status = Status(
         run="demo",
         broker_incarnation="ab" * 8,
-        uptime_seconds=1,
+        uptime_seconds=3,
         progress=0.25,
         unix=1001.0,
         leases=(LeaseInfo(fragment=0, holder="outer", epoch=1, expires_seconds=5.0),),
