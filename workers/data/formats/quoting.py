@@ -6,10 +6,17 @@ import csv
 import math
 import re
 from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
 from typing import Final, NamedTuple
+
+from isles.workers.data.notes import Notes
 
 _ESCAPED_CELL: Final = re.compile(r'"[^"]*+(""[^"]*+)++"')
 """A cell with quotation marks in its text, as a CSV writer stores it."""
+CONVINCING_LINES: Final = 4
+"""Fewer lines can have a row's number of delimiters by chance."""
+USUAL_SHARE: Final = 0.25
+"""A trait of this share of a file's rows is how the file was written, and no accident."""
 
 
 class Quoting(NamedTuple):
@@ -61,12 +68,52 @@ def _try_quoted(lines: Iterable[str], width: int) -> tuple[float, int]:
     return math.inf, joined_line
 
 
-def looks_joined(cells: Sequence[str], delimiter: str, *, is_spaced: bool) -> bool:
-    """Return whether a row has several lines that look like rows themselves, as between two stray quotation marks."""
-    if not any("\n" in cell and '"' not in cell for cell in cells) or (len(cells) == 1 and delimiter != "\t"):
-        return False
-    # In prose, a space or a line break follows a comma.
-    separator = re.escape(delimiter) + ("" if is_spaced or delimiter == "\t" else r"(?=\S)")
-    lines = filter(None, delimiter.join(cells).split("\n"))
-    are_rows = [len(re.findall(separator, line)) == len(cells) - 1 for line in lines]
-    return sum(are_rows) > max(1, len(are_rows) / 2) and are_rows[0]
+class JoinedRows:
+    """Finds the rows of a table whose lines look like rows themselves, as between two stray quotation marks.
+
+    In prose, a space or a line break follows a comma. Such lines count only where the file's other rows are alike.
+    """
+
+    def __init__(self, delimiter: str, width: int, *, is_spaced: bool) -> None:
+        self._delimiter, self._width = delimiter, width
+        self._is_spaced = is_spaced or delimiter == "\t"
+        self._tight_separator = re.compile(re.escape(delimiter) + r"(?=\S)")
+        self._num_rows = self._num_like_prose = 0
+        self._joined: list[int] = []
+        self._doubtful: list[int] = []
+
+    def add(self, number: int, lines: Sequence[str], cells: Sequence[str]) -> None:
+        """Take the row that starts in line `number`, with its lines as they stand in the file."""
+        if len(lines) == 1 and not any(cells):
+            return
+        self._num_rows += 1
+        if len(lines) == 1:
+            self._num_like_prose += not cells[-1] or any(cell.startswith(" ") for cell in cells[1:])
+            return
+        if self._width == 1:
+            self._doubtful.append(number)
+            return
+        lines = [line for line in lines if line.strip()]
+        are_rows = [fits(line.split(self._delimiter), self._width) for line in lines]
+        are_tight_rows = [fits(self._tight_separator.split(line), self._width) for line in lines]
+        if _are_mostly_rows(are_tight_rows) or (all(are_rows) and len(lines) >= CONVINCING_LINES):
+            self._joined.append(number)
+        elif _are_mostly_rows(are_rows):
+            self._doubtful.append(number)
+
+    def note(self, path: Path, notes: Notes, remedy: str) -> None:
+        """Say where the joined rows start, once all rows were added."""
+        if self._width == 1:  # any line is a whole row, so only a file that is full of such cells is beyond doubt
+            are_real = len(self._doubtful) >= max(CONVINCING_LINES, USUAL_SHARE * self._num_rows)
+        else:
+            are_real = not self._is_spaced and self._num_like_prose < USUAL_SHARE * self._num_rows
+        reason = "quotation marks enclose lines that look like rows"
+        remedy = f"Check for a stray quotation mark. {remedy}"
+        for number in sorted(self._joined + ([] if are_real else self._doubtful)):
+            notes.add("Joined several lines in", "row", reason, f"{path}, line {number}", remedy)
+
+
+def _are_mostly_rows(are_rows: Sequence[bool]) -> bool:
+    """One end of a real cell often looks like a row too, so both must, or many lines."""
+    count = sum(are_rows)
+    return count > max(1, len(are_rows) / 2) and ((are_rows[0] and are_rows[-1]) or count >= CONVINCING_LINES)

@@ -32,7 +32,7 @@ from isles.workers.data.formats.detection import (
     suffix_of,
     windows_1252_word,
 )
-from isles.workers.data.formats.quoting import fits, looks_joined, tsv_quoting
+from isles.workers.data.formats.quoting import JoinedRows, fits, tsv_quoting
 from isles.workers.data.formats.tokens import token_blocks
 from isles.workers.data.formats.workbooks import workbook_records
 from isles.workers.data.notes import Notes
@@ -389,11 +389,11 @@ def _csv_records(path: Path, text: TextIO, layouts: Layouts, notes: Notes) -> Re
             notes.skip("title row", "above the header", f"{path}, line {number}")
     header = header_names(header, f"{path}, line {start + 1}")
     is_spaced = f"{delimiter} " in head[start]
-    checks_quotes = layouts.settings.data_version >= 4
-    may_be_plain = checks_quotes and delimiter == "\t" and '"' not in head[start]
+    may_be_plain = layouts.settings.data_version >= 4 and delimiter == "\t" and '"' not in head[start]
     is_quoted = not may_be_plain or _is_quoted_tsv(path, text.encoding, start + 1, len(header), notes)
+    joined, row_lines = JoinedRows(delimiter, len(header), is_spaced=is_spaced), list[str]()
     rows = csv.reader(
-        chain(head[start + 1 :], lines),
+        _recorded(chain(head[start + 1 :], lines), row_lines),
         delimiter=delimiter,
         quoting=csv.QUOTE_MINIMAL if is_quoted else csv.QUOTE_NONE,
         strict=True,
@@ -403,21 +403,28 @@ def _csv_records(path: Path, text: TextIO, layouts: Layouts, notes: Notes) -> Re
     if not is_quoted:
         remedy = "This file has no quoting, so remove the tabs and line breaks inside its cells."
     while True:
-        place = f"{path}, line {start + rows.line_num + 2}"
+        number = start + rows.line_num + 2
+        place = f"{path}, line {number}"
+        row_lines.clear()
         try:
             row = next(rows, None)
         except csv.Error as error:
             raise UsageError(f"{place}: invalid CSV ({error}). {remedy}") from error
         if row is None:
-            return
+            break
+        joined.add(number, row_lines, row)
         if not "".join(row).strip():
             continue
         if not fits(row, len(header)):
             raise UsageError(f"{place}: expected {len(header)} cells but found {len(row)}. {remedy}")
-        if checks_quotes and looks_joined(row, delimiter, is_spaced=is_spaced):
-            reason = "quotation marks enclose lines that look like rows"
-            notes.add("Joined several lines in", "row", reason, place, f"Check for a stray quotation mark. {remedy}")
         if row == header:
             notes.skip("row", "repeats the header", place)
         else:
             yield place, dict(zip(header, row, strict=False))
+    joined.note(path, notes, remedy)
+
+
+def _recorded(lines: Iterable[str], seen: list[str]) -> Iterator[str]:
+    for line in lines:
+        seen.append(line)
+        yield line

@@ -65,6 +65,37 @@ def test_joined_rows_are_reported(write):
     assert "Joined several lines in 1 row" in texts_of(write("a.csv", plain(STRAY, ",")))[1]
 
 
+@pytest.mark.parametrize("delimiter", ",;|\t")
+@pytest.mark.parametrize(("first", "last"), [(10, 40), (10, 11), (0, 59)])
+@pytest.mark.parametrize("marks", [('"Never closed', 'It measures 15"'), ('"', '"')])
+@pytest.mark.parametrize(
+    ("header", "row"),
+    [
+        ("text", "{}"),
+        ("text,label", "{},1"),
+        ("label,text", "1,{}"),
+        ("text,label", "{}, 1"),
+        ("label, text", "1, {}"),
+        ("text,label,note", "{},1,"),
+        ("text,label,,", "{},1,,"),
+        ("id,text,label,note,more", "7,{},, a,b"),
+    ],
+)
+def test_stray_marks_never_join_rows_silently(write, header, row, marks, first, last, delimiter):
+    special = {20: 'She wrote ""yes"" there', first: marks[0], last: marks[1]}
+    lines = [row.format(special.get(number, f"Sentence {number}")) for number in range(60)]
+    texts, warnings = texts_of(write("a.csv", "\n".join([header, *lines, ""]).replace(",", delimiter)))
+    assert len(texts) == 60 or f"a.csv, line {first + 2}" in warnings
+
+
+@pytest.mark.parametrize("columns", [("text",), ("text", "label"), ("label", "text"), ("id", "text", "label")])
+@pytest.mark.parametrize("text", ["Dear Ann,\nthanks", "One, two\n\nthree, four", "a\n1,000\nb", 'Say "hi"\nand go'])
+def test_real_cells_of_several_lines_read_without_a_warning(write, columns, text):
+    texts = [text, "Short, and plain"] * 10
+    rows = [[cell if name == "text" else 1 for name in columns] for cell in texts]
+    assert texts_of(write("a.csv", quoted([columns, *rows]))) == (texts, "")
+
+
 def test_a_broken_line_of_plain_tsv_is_named(write):
     with pytest.raises(UsageError, match="line 4: expected 2 cells but found 3"):
         texts_of(write("a.tsv", plain(['"Yes," she said.', "a", "b\tc"])))
