@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 import sys
+import warnings
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from fnmatch import fnmatch
 from functools import cached_property
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
@@ -26,7 +28,7 @@ from isles.workers.data.settings import HUB_PREFIX
 from isles.workers.models.adapter_files import ADAPTER_CONFIG
 from isles.workers.models.heads import beside_largest_child, outside_body, trained_heads
 from isles.workers.models.hub_kernels import without_hub_kernels
-from isles.workers.models.published_configs import TOKENIZER_FILES, write_tokenizer
+from isles.workers.models.published_configs import TOKENIZER_FILES, VOCABULARY_FILES, write_tokenizer
 from isles.workers.models.quantisation import is_4bit, loading_options, stored_format, unquantised
 from isles.workers.models.structure import is_multimodal
 from isles.workers.models.token_rows import untrained_tokens
@@ -64,6 +66,7 @@ class ModelHead:
 
 
 CAUSAL_HEAD: Final = ModelHead("AutoModelForCausalLM", "CAUSAL_LM")
+SEQ2SEQ_CLASS: Final = "AutoModelForSeq2SeqLM"
 
 
 class ModelSource:
@@ -92,6 +95,7 @@ class ModelSource:
         self._revision = revision
         self._options = {"trust_remote_code": trust_remote_code}
         transformers.logging.set_verbosity_error()
+        warnings.filterwarnings("ignore", "Recommended: pip install sacremoses")  # Marian's tokens do not depend on it
         transformers.logging.disable_progress_bar()
 
     @cached_property
@@ -101,7 +105,7 @@ class ModelSource:
             return Path(self.name).expanduser().resolve()
         code = ("*.py",) if self._options["trust_remote_code"] else ()
         companions = COMPANION_FILES if self.is_whole else ()
-        return self._download((*CONFIG_FILES, ADAPTER_CONFIG, *code, *companions), self._revision)
+        return self._download((*CONFIG_FILES, *VOCABULARY_FILES, ADAPTER_CONFIG, *code, *companions), self._revision)
 
     @cached_property
     def folder(self) -> Path:
@@ -286,9 +290,10 @@ class ModelSource:
         if not self.is_local:
             self._download((*WEIGHT_FILES, "config.json"), self.revision, show_progress=sys.stderr.isatty())
         if not (files := self._files(WEIGHT_FILES)):
+            proposed = "" if self.is_local else " If a pull request on the Hub adds them, pass --revision refs/pr/N."
             raise UsageError(
                 f"--model {self.name} has no safetensors weights. Convert them with save_pretrained(), or use "
-                "--from-scratch."
+                f"--from-scratch.{proposed}"
             )
         return files
 
@@ -340,7 +345,10 @@ class ModelSource:
                     f"--model {self.name} needs to run its own Python code. If you trust it, pass "
                     "--trust-remote-code on every machine."
                 ) from error
-            raise UsageError(f"Cannot load the {part} of --model {self.name}: {_first_line(error)}") from error
+            text = f"Cannot load the {part} of --model {self.name}: {_first_line(error)}"
+            if "tokenizer" in part and find_spec("sentencepiece") is None:
+                text += " It may need sentencepiece, which is not installed. Run pip install '.[hf]' in the checkout."
+            raise UsageError(text) from error
 
 
 def classifier_heads(model: Any, source: ModelSource) -> dict[str, torch.nn.Module]:

@@ -32,6 +32,18 @@ TOKENIZER_FILES: Final = (
     "*.tiktoken",
 )
 """Part of a model's digest, so stored runs depend on this list."""
+VOCABULARY_FILES: Final = (
+    "*.spm",
+    "*_vocab.json",
+    "vocab-*.json",
+    "*.tokenizer",
+    "bpe.codes",
+    "byte_maps.json",
+    "dict.txt",
+    "emoji.json",
+    "word_*.json",
+)
+"""The further files that some tokenizers need, such as Marian's. They are downloaded, but no part of the digest."""
 TOKENIZER_CONFIG: Final = "tokenizer_config.json"
 TEMPLATE_FILE: Final = "chat_template.jinja"
 NAMED_TEMPLATES: Final = "additional_chat_templates"
@@ -70,15 +82,16 @@ def write_config(
 
 
 def write_generation_config(generation_config: Any, base: Path, folder: Path) -> None:
-    """Write the generation settings of `base`, with the stop tokens of `generation_config`."""
+    """Write the generation settings of `base`, with the start and stop tokens of `generation_config`."""
     path = base / "generation_config.json"
     if not path.is_file():
         generation_config.to_json_file(folder / path.name, use_diff=True)
         return
     entries = _read(path)
-    if entries.get("eos_token_id") != generation_config.eos_token_id:
-        entries["eos_token_id"] = generation_config.eos_token_id
-        entries.pop("_from_model_config", None)  # with it, transformers 4 may derive the settings again
+    for key in ("eos_token_id", "decoder_start_token_id", "forced_bos_token_id"):
+        if entries.get(key) != (value := getattr(generation_config, key, None)):
+            entries[key] = value
+            entries.pop("_from_model_config", None)  # with it, transformers 4 may derive the settings again
     _write(entries, path, folder)
 
 
