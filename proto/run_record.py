@@ -130,6 +130,8 @@ RATE_CHANGES: Final = "rate-changes"
 """Feature: the operator has changed the built-in trainer's learning rate, which an older worker would ignore."""
 EARLY_STOPPING: Final = "early-stopping"
 """Feature: the broker may end the run short of its budget, after which an older worker would train on for ever."""
+DATA_VERSION_5: Final = "data-version-5"
+"""Feature: the task reads its data by the rules of `data_version` 5."""
 MODEL_KIND: Final = "meta_model_kind"
 """The task setting that names this kind of model."""
 STREAM_SOURCES: Final = "script_stream_sources"
@@ -152,6 +154,7 @@ FEATURES: Final = (
     RATE_CHANGES,
     *AUTOMATIC,
     EARLY_STOPPING,
+    DATA_VERSION_5,
 )
 """The features that this release implements. Add new ones at the end. Protocol 3.0 has none."""
 LISTED_FEATURES_MAX: Final = 32

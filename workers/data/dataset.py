@@ -8,6 +8,7 @@ Example:
 from __future__ import annotations
 
 import json
+import sys
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
@@ -15,10 +16,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+import numpy as np
+
 from isles.proto.digests import digest_of
 from isles.proto.errors import UsageError, shown
 from isles.workers.data import labelled_text, seq2seq, tables, text
 from isles.workers.data.chats.template import read_chat_template
+from isles.workers.data.classes import Classes, hold_out_by_class, missing_classes, stored_classes
 from isles.workers.data.encoder import tokenizer_fingerprint
 from isles.workers.data.formats.readers import image_columns, reading, table_batches
 from isles.workers.data.formats.table import format_of
@@ -116,7 +120,7 @@ def load_images(settings: DataSettings) -> PreparedData:
     Raises:
         UsageError: If the data is missing or malformed, or has fewer than two classes.
     """
-    from isles.workers.data.images import ImageBuilder, decode_example
+    from isles.workers.data.images import ImageBuilder, decode_example, label_of
 
     if settings.streaming or settings.data_weights:
         raise UsageError("--streaming and --data-weights apply only to text. Leave them out for images.")
@@ -129,18 +133,22 @@ def load_images(settings: DataSettings) -> PreparedData:
         return partial(decode_example, {label: index for index, label in enumerate(labels)})
 
     sources = find_sources(settings, notes := Notes(), images=True)
-    return _load(settings, sources, notes, "images", partial(ImageBuilder, settings), decoder, counts_examples=True)
+    builder = partial(ImageBuilder, settings)
+    return _load(settings, sources, notes, "images", builder, decoder, counts_examples=True, label_of=label_of)
 
 
-def load_labelled_text(settings: DataSettings, tokenizer: Any, context: int) -> PreparedData:
+def load_labelled_text(
+    settings: DataSettings, tokenizer: Any, context: int, *, vocab_size: int = sys.maxsize
+) -> PreparedData:
     """Load `(inputs, label)` examples for a text classifier. Raises UsageError if the data is missing or ambiguous."""
     settings = _as_one_source(settings, "labelled text")
     if settings.layout not in ("auto", CLASSIFICATION) or settings.prompt_column or settings.completion_column:
         raise UsageError(f"This model is a text classifier, which has no other layout. {labelled_text.CHOOSE}")
     sources = find_sources(settings, notes := Notes(), images=False)
-    key = [CLASSIFICATION, tokenizer_fingerprint(tokenizer), context]
-    builder = partial(labelled_text.LabelledTextBuilder, settings, tokenizer, context)
-    return _load(settings, sources, notes, key, builder, lambda _: labelled_text.decode_example, counts_examples=True)
+    key = [CLASSIFICATION, tokenizer_fingerprint(tokenizer), context, vocab_size]
+    builder = partial(labelled_text.LabelledTextBuilder, settings, tokenizer, context, vocab_size)
+    decode, label_of = labelled_text.decode_example, labelled_text.label_of
+    return _load(settings, sources, notes, key, builder, lambda _: decode, counts_examples=True, label_of=label_of)
 
 
 def load_records(settings: DataSettings) -> PreparedData:
@@ -186,6 +194,7 @@ def _load(
     make_decoder: Callable[[list[str]], Callable[[bytes], Any]],
     *,
     counts_examples: bool,
+    label_of: Callable[[bytes], str] | None = None,
 ) -> PreparedData:
     # `settings` may be a subclass with training options, and the files and `key` stand for names and revisions.
     names = set(DataSettings.model_fields) - {
@@ -203,17 +212,26 @@ def _load(
     )
     decode = make_decoder(metadata["labels"])
     warnings = [*notes.sentences(), *metadata["warnings"]]
+    labels, classes = metadata["labels"], dict[str, Classes]()
+    if label_of:
+        splits = ["train", "validation"] if sources.validation else ["train"]
+        classes = {name: stored_classes(folder / name, metadata["digest"], labels, label_of) for name in splits}
     train = Examples(folder / "train", decode)
     if sources.validation:
         validation = Examples(folder / "validation", decode)
         origin = "from --eval-data" if settings.eval_data else "supplied"
-    elif not (rows := validation_rows(folder / "train")):
-        validation, origin = train, "reused"
+    elif not (rows := _held_out(folder / "train", classes.get("train"), settings)):
+        validation, origin, classes = train, "reused", {}
         warnings.append("The only example is used for both training and validation. Add data or pass --eval-data.")
     else:
         origin = "held out"
         train = Examples(folder / "train", decode, without=rows)
         validation = Examples(folder / "train", decode, only=rows)
+        classes = classes and {"train": np.delete(classes["train"], rows), "validation": classes["train"][rows]}
+    used = labels
+    if classes:
+        warnings += missing_classes(labels, classes["train"], classes["validation"], is_held_out=not sources.validation)
+        used = [labels[index] for index in np.union1d(classes["train"], classes["validation"])]
     num_tokens = len(train) if counts_examples else train.num_bytes // text.TOKEN_TYPE.itemsize
     size = "" if counts_examples else f" with {counted(num_tokens, 'token')}"
     size += f" with {len(metadata['labels']):,} classes" if metadata["labels"] else ""
@@ -242,7 +260,13 @@ def _load(
         special_token_ids=tuple(metadata.get("special_token_ids", ())),
         longest=metadata.get("longest", 0),
         chat_template=metadata.get("chat_template", ""),
+        validation_classes=classes.get("validation"),
+        used_labels=tuple(used),
     )
+
+
+def _held_out(path: Path, classes: Classes | None, settings: DataSettings) -> list[int]:
+    return validation_rows(path) if classes is None or settings.data_version < 5 else hold_out_by_class(classes)
 
 
 def _build(

@@ -22,6 +22,7 @@ from isles.workers.data.formats.table import format_of
 from isles.workers.data.notes import Notes
 from isles.workers.data.records.fields import Report
 from isles.workers.data.records.labels import image_label, note_doubtful_labels
+from isles.workers.data.records.nested import NestedColumns, declared_names
 from isles.workers.data.records.values import column_key
 from isles.workers.data.settings import DataSettings
 from isles.workers.data.storage.progress import ReadProgress
@@ -37,6 +38,10 @@ def decode_example(classes: dict[str, int], stored: bytes) -> tuple[Image.Image,
     """Return the image and class index of a stored example."""
     label, _, data = stored.partition(b"\0")
     return _decode(data), classes[label.decode()]
+
+
+def label_of(stored: bytes) -> str:
+    return stored[: stored.index(b"\0")].decode()
 
 
 def _decode(data: bytes) -> Image.Image:
@@ -77,6 +82,7 @@ class ImageBuilder:
     def __init__(self, settings: DataSettings, notes: Notes) -> None:
         self._settings = settings
         self._notes = notes
+        self._nested = NestedColumns(settings)
         self._declared: dict[str, None] = {}
         self._found: list[set[str]] = []
         self._count = 0
@@ -143,13 +149,13 @@ class ImageBuilder:
         return True
 
     def _table(self, path: Path, file: BinaryIO) -> Iterator[tuple[str, str, bytes]]:
-        number, columns = 0, None
+        number, columns, version = 0, None, self._settings.data_version
         for batch in table_batches(path, file):
             image_column, label_column, names = columns = columns or self._columns(path, batch.schema)
-            for image, value in zip(batch[image_column].to_pylist(), batch[label_column].to_pylist(), strict=True):
+            for image, value in zip(batch[image_column].to_pylist(), self._labels(batch, label_column), strict=True):
                 number += 1
                 is_score = isinstance(value, float) and not value.is_integer()
-                label = value if names or is_score or self._settings.data_version < 4 else image_label(value)
+                label = value if names or is_score or version < 4 else image_label(value, version)
                 place = f"{path}, row {number}"
                 data = image.get("bytes") if isinstance(image, dict) else image
                 if not data:  # a path in a downloaded table must not select a local file
@@ -161,18 +167,22 @@ class ImageBuilder:
                 else:
                     yield place, names[int(label)] if names else str(label), data
 
+    def _labels(self, batch: Any, column: str) -> Iterator[Any]:
+        for record in batch.select([column]).to_pylist():
+            row = {column_key(name): value for name, value in self._nested.flatten(record).items()}
+            yield row.get(column_key(self._settings.label_column or column))
+
     def _columns(self, path: Path, schema: Any) -> tuple[str, str, list[str]]:
         """Return the image column, the label column and the class names that the table declares."""
-        from datasets import Features
-
         images = image_columns(schema)
         labels = [name for name in schema.names if column_key(name) in label_names(self._settings)]
+        labels = labels or [name for name in schema.names if self._nested.within([name])]
         if len(images) != 1 or len(labels) != 1:
             raise UsageError(
                 f"{path} needs one column of embedded images and one of labels, but has the columns {schema.names}. "
                 "Choose the labels with --label-column."
             )
-        names = getattr(Features.from_arrow_schema(schema)[labels[0]], "names", [])
+        names = declared_names(schema, column_key(self._settings.label_column or labels[0]))
         unused = dict.fromkeys((name for name in schema.names if name not in (images[0], labels[0])), True)
         Report(self._notes, str(path)).ignored("column", unused, OTHER_LABELS)
         self._declared.update(dict.fromkeys(names))

@@ -12,8 +12,10 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import msgpack
+import numpy as np
 
 from isles.proto.errors import UsageError, shown
+from isles.workers.data.encoder import special_tokens
 from isles.workers.data.formats.label_tables import label_names
 from isles.workers.data.formats.readers import reading, table_batches
 from isles.workers.data.formats.table import format_of
@@ -28,12 +30,14 @@ from isles.workers.data.records.labels import (
     placeholder_meaning,
 )
 from isles.workers.data.records.layouts import QUESTIONS
+from isles.workers.data.records.nested import NestedColumns, declared_names
 from isles.workers.data.records.text_column import NUMBER
 from isles.workers.data.records.values import as_text, column_key, is_empty
 from isles.workers.data.settings import DataSettings
 from isles.workers.data.storage.progress import ReadProgress
 from isles.workers.data.tables import table_rows
 from isles.workers.data.text import PREVIEW_RECORDS
+from isles.workers.data.token_checks import TokenChecks
 
 PROBED_ROWS: Final = 100_000
 """The rows of a file that decide its columns. A file that is sorted by label shows one label for a long time."""
@@ -120,17 +124,24 @@ def decode_example(stored: bytes) -> tuple[dict[str, list[int]], str]:
     return inputs, label
 
 
+def label_of(stored: bytes) -> str:
+    return decode_example(stored)[1]
+
+
 class LabelledTextBuilder:
     """Converts files to stored examples. Without a tokenizer, the tokens are UTF-8 bytes."""
 
-    def __init__(self, settings: DataSettings, tokenizer: Any, context: int, notes: Notes) -> None:
+    def __init__(self, settings: DataSettings, tokenizer: Any, context: int, vocab_size: int, notes: Notes) -> None:
         self._settings = settings
         self._tokenizer = tokenizer
         self._context = context
         self._notes = notes
+        self._checks = TokenChecks(tokenizer, vocab_size, notes)
+        self._tokens: set[int] = set()
         self._columns: Columns | None = None
         self._declared: dict[str, None] = {}
-        self._found: list[set[str]] = []
+        self._found: set[str] = set()
+        self._nested = NestedColumns(settings)
         self._training_files: list[Path] = []
         self._count = 0
         self._longest = 1
@@ -138,7 +149,6 @@ class LabelledTextBuilder:
 
     def examples(self, files: list[Path], progress: ReadProgress) -> Iterator[bytes]:
         """Yield the examples of one split. The training split must come first."""
-        self._found.append(set())
         self._training_files = self._training_files or files
         for path in files:
             rows = self._rows(path, progress)
@@ -151,7 +161,7 @@ class LabelledTextBuilder:
     def describe(self) -> dict[str, Any]:
         """Return the metadata of all splits, once they have been read."""
         assert self._columns is not None
-        names = sorted(set().union(*self._found).difference(self._declared))
+        names = sorted(self._found.difference(self._declared))
         column = shown(self._columns.label)
         if all(map(NUMBER.fullmatch, names)) and any(map(FRACTION.fullmatch, names)):
             what = "scores or lists of labels" if any("," in name for name in names) else "scores"
@@ -163,20 +173,14 @@ class LabelledTextBuilder:
             raise UsageError(f"The column {column} has {len(names):,} labels in {self._count:,} rows. {CHOOSE}")
         if all(re.fullmatch(r"-?\d+", name) for name in names):
             names.sort(key=int)
-        for name in sorted(self._found[-1] - self._found[0]):
-            self._notes.add("Found", "label", "only in the validation data", shown(name), "It cannot be learnt.")
         note_doubtful_labels(names, self._notes)
-        spellings: dict[str, str] = {}
-        for name in names:
-            if (first := spellings.setdefault(name.casefold(), name)) != name:
-                place = f"{shown(first)} and {shown(name)}"
-                self._notes.add("Kept", "label", "differs from another only in case", place, "Spell one class alike.")
         return {
             "layout": "labelled text" if len(self._columns.texts) == 1 else "labelled pairs",
             "columns": [*self._columns.texts, self._columns.label],
             "labels": [*self._declared, *names],
             "num_records": self._count,
             "longest": self._longest,
+            "special_token_ids": sorted(self._tokens.intersection(special_tokens(self._tokenizer).values())),
             "previews": self._previews,
         }
 
@@ -184,7 +188,8 @@ class LabelledTextBuilder:
         """Keep the columns of the earlier files if this one has them."""
 
         def probe() -> Iterator[dict[str, Any]]:
-            return (row for _, row in islice(table_rows(path, self._settings, Notes()), PROBED_ROWS))
+            rows = islice(table_rows(path, self._settings, Notes()), PROBED_ROWS)
+            return (self._nested.flatten(record) for _, record in rows)
 
         earlier = self._columns
         if earlier and any({*earlier.texts, earlier.label} <= set(map(column_key, row)) for row in probe()):
@@ -203,11 +208,13 @@ class LabelledTextBuilder:
             if columns := self._choose_columns(path):
                 names = _declared_classes(path, columns.label)
                 for _, record in table_rows(path, self._settings, Notes()):
-                    row = {column_key(name): value for name, value in record.items()}
                     with suppress(RecordError):
-                        label = label_text(row.get(columns.label))
+                        label = label_text(self._row(record).get(columns.label), self._settings.data_version)
                         labels.add(names.get(label, "") if names else label)
         return labels
+
+    def _row(self, record: dict[str, Any]) -> dict[str, Any]:
+        return {column_key(name): value for name, value in self._nested.flatten(record).items()}
 
     def _means_no_label(self, label: str) -> bool:
         if self._settings.data_version < 4 or label in self._declared or not PLACEHOLDER.fullmatch(label):
@@ -220,7 +227,7 @@ class LabelledTextBuilder:
         self._declared.update(dict.fromkeys(names.values()))
         for place, record in table_rows(path, self._settings, self._notes, progress):
             assert columns is not None
-            row = {column_key(name): value for name, value in record.items()}
+            row = self._row(record)
             value = row.pop(columns.label, None)
             if isinstance(value, list) or (self._settings.data_version >= 4 and is_written_list(value)):
                 raise UsageError(
@@ -228,7 +235,8 @@ class LabelledTextBuilder:
                 )
             try:
                 texts = [as_text(row.pop(name, None)).strip() for name in columns.texts]
-                label = names.get(label_text(value), "") if names else label_text(value)
+                label = label_text(value, self._settings.data_version)
+                label = names.get(label, "") if names else label
                 if not label or not all(texts):
                     raise RecordError("no text" if label else "no label")
                 "".join([*texts, label]).encode()
@@ -240,7 +248,7 @@ class LabelledTextBuilder:
                 continue
             Report(self._notes, place).ignored("column", row, CHOOSE)
             self._count += 1
-            self._found[-1].add(label)
+            self._found.add(label)
             if len(self._previews) < PREVIEW_RECORDS:
                 parts = [{"text": "\n".join([*texts, ""]), "trained": False}, {"text": label, "trained": True}]
                 self._previews.append({"text": "\n".join([*texts, label]), "parts": parts})
@@ -254,11 +262,14 @@ class LabelledTextBuilder:
         encoded = self._tokenizer(*sides, return_attention_mask=False, verbose=False)
         for index, place in enumerate(places):
             inputs = {name: values[index] for name, values in encoded.items()}
+            self._checks.note_lost_text(" ".join(side[index] for side in sides), inputs["input_ids"], place)
             if len(inputs["input_ids"]) > self._context:
                 reason = f"longer than {self._context} tokens"
                 self._notes.add("Truncated", "row", reason, place, "Raise --context if the model allows it.")
                 options = {"truncation": True, "max_length": self._context, "return_attention_mask": False}
                 inputs = dict(self._tokenizer(*(side[index] for side in sides), **options))
+            self._checks.check_range(np.array(inputs["input_ids"], np.int64), place)
+            self._tokens.update(inputs["input_ids"])
             yield inputs
 
 
@@ -266,10 +277,7 @@ def _declared_classes(path: Path, column: str) -> dict[str, str]:
     """Return number -> name if the column is a `ClassLabel` of the datasets library."""
     if not format_of(path).is_image_table:  # only parquet and Arrow files have a schema
         return {}
-    from datasets import Features
-
     with reading(path), path.open("rb") as file:
         for batch in table_batches(path, file):
-            features = {column_key(name): kind for name, kind in Features.from_arrow_schema(batch.schema).items()}
-            return {str(number): name for number, name in enumerate(getattr(features[column], "names", []))}
+            return {str(number): name for number, name in enumerate(declared_names(batch.schema, column))}
     return {}

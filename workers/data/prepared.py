@@ -55,6 +55,8 @@ class PreparedData:
         mixture: Draws the training batches if the data is streamed or has several sources of text. If it is streamed,
             `train`, `num_tokens` and the counts describe only a sample.
         longest: The tokens of the longest labelled text.
+        validation_classes: For a classifier, the index in `labels` of each validation example.
+        used_labels: The labels that have examples, in either split. A table may declare others.
     """
 
     train: ExampleSet
@@ -73,3 +75,5 @@ class PreparedData:
     chat_template: str = ""
     mixture: Mixture | None = None
     longest: int = 0
+    validation_classes: Any = None
+    used_labels: tuple[str, ...] = ()

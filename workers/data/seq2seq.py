@@ -28,6 +28,27 @@ def target_language(tokenizer: Any) -> str:
     return str(language)
 
 
+def language_warnings(tokenizer: Any) -> list[str]:
+    """Say if a multilingual tokenizer guesses the language of the prompts. Raises UsageError if it lacks a language."""
+    if not (source := getattr(tokenizer, "src_lang", None)):
+        return []
+    target_language(tokenizer)
+    remedy = "in the tokenizer_config.json of a local copy, and pass that as --model."
+    for name, argument in (("src_lang", "text"), ("tgt_lang", "text_target")):
+        try:
+            is_known = tokenizer.unk_token_id not in tokenizer(**{argument: ""})["input_ids"]
+        except KeyError:
+            is_known = False
+        if not is_known:
+            raise UsageError(
+                f"The model's {type(tokenizer).__name__} has no language {getattr(tokenizer, name)!r}. Set {name} to "
+                f"one of its codes {remedy}"
+            )
+    if tokenizer.init_kwargs.get("src_lang"):
+        return []
+    return [f"The tokenizer has no src_lang, so prompts are marked as {source}. For another language, set it {remedy}"]
+
+
 class Seq2SeqBuilder(TextBuilder):
     """Tokenises prompts and completions apart, as the model's tokenizer does. The context limits each of them."""
 
@@ -51,32 +72,34 @@ class Seq2SeqBuilder(TextBuilder):
             raise RecordError("empty prompt")
         if not content.completion.strip():
             raise RecordError("empty completion")
-        prompt, is_prompt_cut = self._tokens("text", content.prompt)
-        completion, is_completion_cut = self._tokens("text_target", content.completion)
-        end, unknown = self._tokenizer.eos_token_id, self._tokenizer.unk_token_id
+        prompt, is_prompt_cut = self._tokens("text", content.prompt, place)
+        completion, is_completion_cut = self._tokens("text_target", content.completion, place)
+        end = self._tokenizer.eos_token_id
         if end is not None and end not in completion and len(completion) < self._limit:
             completion.append(end)
         if not prompt or not completion:
             raise RecordError("no tokens")
 
         ids = np.array([*prompt, *completion], np.int64)
-        self._check_ids(ids, place)
+        self._checks.check_range(ids, place)
         if is_prompt_cut or is_completion_cut:
             reason = f"prompt or completion longer than {self._context:,} tokens; raise --context"
             self._notes.add("Truncated", "row", reason, place)
-        if unknown != end and unknown in completion:
+        if self._checks.has_unknown(completion):
             remedy = "The model cannot write those. Replace them, or use another model."
             self._notes.add("Kept", "row", "the tokenizer lacks characters of the completion", place, remedy)
         is_trained = np.arange(len(ids)) >= len(prompt)
         self._preview(ids, is_trained)
         return [np.where(is_trained, ids, ~ids)]
 
-    def _tokens(self, argument: str, text: str) -> tuple[list[int], bool]:
+    def _tokens(self, argument: str, text: str, place: str) -> tuple[list[int], bool]:
         """Pass a text to the tokenizer as this argument. Return its tokens, and whether they were truncated."""
         start = text[: PIECE_CHARS + self._limit * TOKEN_CHARS_MAX]
         start.encode()  # raises UnicodeEncodeError for a lone surrogate, where tokenizers raises a vague TypeError
         encode = partial(self._own_tokenizer, **{argument: start}, verbose=False)
         ids = encode()["input_ids"]
+        if argument == "text":  # any unknown token in a completion is reported
+            self._checks.note_lost_text(start, ids, place)
         if len(ids) > self._limit:
             return encode(truncation=True, max_length=self._limit)["input_ids"], True
         return ids, len(start) < len(text)

@@ -29,6 +29,7 @@ from isles.workers.data.records.layouts import IGNORED_LABEL, Chat, Completion, 
 from isles.workers.data.settings import DataSettings
 from isles.workers.data.storage.progress import ReadProgress
 from isles.workers.data.storage.store import Continuation
+from isles.workers.data.token_checks import TokenChecks
 
 TOKEN_TYPE: Final = np.dtype("<i4")
 PREVIEW_RECORDS: Final = 20
@@ -82,7 +83,8 @@ class TextBuilder:
             tokenizer = copy.copy(tokenizer)
             tokenizer.chat_template = template
         self._tokenizer, self._encoder = tokenizer, Encoder(tokenizer)
-        self._context, self._vocab_size, self._notes = context, vocab_size, notes
+        self._context, self._notes = context, notes
+        self._checks = TokenChecks(tokenizer, vocab_size, notes)
         self._limit = context if truncate else sys.maxsize
         self._pending: list[Ids] = []
         self._num_pending = 0
@@ -264,7 +266,7 @@ class TextBuilder:
             self._early_notes.add("Trained no stop token in", "row", "the tokenizer has no EOS", place)
 
         def make(known: Encoded | None) -> list[Ids]:
-            return self._truncate([self._tokenise(example, known, is_chat=False)], place)
+            return self._truncate([self._tokenise(example, known, place, is_chat=False)], place)
 
         return Step(partial(self._store, make, layout, place), self._start(example), with_offsets=True, size=len(text))
 
@@ -280,8 +282,8 @@ class TextBuilder:
         first = next(rendered)
 
         def make(known: Encoded | None) -> list[Ids]:
-            others = (self._tokenise(example, None, is_chat=True) for example in rendered)
-            examples = self._truncate(chain([self._tokenise(first, known, is_chat=True)], others), place)
+            others = (self._tokenise(example, None, place, is_chat=True) for example in rendered)
+            examples = self._truncate(chain([self._tokenise(first, known, place, is_chat=True)], others), place)
             if not self._is_version_1:
                 self._stops.add(self._chats.end_of_turn)
             for verb, reason in warnings:
@@ -339,20 +341,21 @@ class TextBuilder:
         self._source_layouts.setdefault(self._source_name, layout)
         self._first_places.setdefault(layout, place)
 
-    def _tokenise(self, example: Example, known: Encoded | None, *, is_chat: bool) -> _Tokenised:
+    def _tokenise(self, example: Example, known: Encoded | None, place: str, *, is_chat: bool) -> _Tokenised:
         text = self._start(example)
         self._stops.update(example.stops)
         if self._is_version_1:
             ids, mask = self._encoder.masked(text, example.spans, add_bos=not is_chat, known=known)
         else:
             ids, mask = self._encoder.generated(text, example.spans, example.stops, is_chat=is_chat, known=known)
+        self._checks.note_lost_text(text.removesuffix(self._encoder.eos), ids, place)
         return ids, mask, len(text) < len(example.text)
 
     def _truncate(self, tokenised: Iterable[_Tokenised], place: str) -> list[Ids]:
         """Cut the examples of one record to the context. Stop at the first that has nothing left to train on."""
         kept, is_cut = [], False
         for ids, mask, is_partial in tokenised:
-            self._check_ids(ids, place)
+            self._checks.check_range(ids, place)
             is_cut = is_cut or is_partial or len(ids) > self._limit
             if not mask[1 : self._limit].any():  # the first token is never a target
                 break
@@ -367,13 +370,15 @@ class TextBuilder:
         return [np.where(mask, ids, ~ids) for ids, mask in kept]
 
     def _pack_text(self, text: str, is_first: bool, place: str, known: Encoded | None) -> list[bytes]:
-        return self._pack_tokens(self._encoder.piece(text, is_first=is_first, known=known), place, None)
+        ids = self._encoder.piece(text, is_first=is_first, known=known)
+        self._checks.note_lost_text(text.removesuffix(self._encoder.eos), ids, place)
+        return self._pack_tokens(ids, place, None)
 
     def _pack_tokens(self, ids: Ids, place: str, _: object) -> list[bytes]:
         """Return full windows, keeping at least two tokens back so that the last window has a target."""
         if not len(ids):
             return []
-        self._check_ids(ids, place)
+        self._checks.check_range(ids, place)
         if not self._has_tokens:
             shown = ids[:PREVIEW_DOCUMENT_TOKENS]
             self._preview(shown, np.ones(len(shown), bool))
@@ -394,20 +399,6 @@ class TextBuilder:
         if len(tokens) == 1:
             self._notes.skip("token", "an example needs at least two", tokens[0])
         return [tokens] if len(tokens) > 1 else []
-
-    def _check_ids(self, ids: Ids, place: str) -> None:
-        if len(outside := ids[(ids < 0) | (ids >= self._vocab_size)]):
-            for text, token in self._encoder.special_ids.items():
-                if token == outside[0]:
-                    raise UsageError(
-                        f"{place}: the tokenizer has the added token {text!r} (ID {token}), but the model has "
-                        f"embeddings for only {self._vocab_size:,} tokens. Save the model again after "
-                        "model.resize_token_embeddings(len(tokenizer)) or, from scratch, raise its vocab_size."
-                    )
-            raise UsageError(
-                f"{place}: token ID {outside[0]} is outside the model's vocabulary of {self._vocab_size:,}. "
-                "Use the --model that the data was tokenised for and, for a token file, check --token-dtype."
-            )
 
     def _preview(self, ids: Ids, mask: Mask) -> None:
         if len(self._previews) < PREVIEW_RECORDS:

@@ -9,7 +9,9 @@ from typing import Any
 from torch import Tensor, nn
 from torch.nn import functional
 
+from isles.proto.errors import shown
 from isles.proto.run_record import Scalar
+from isles.workers.data.notes import Notes
 from isles.workers.tasks.configured import Batch
 from isles.workers.tasks.head_fit import fitted_classes, head_warnings
 from isles.workers.tasks.pretrained_base import PretrainedTask, in_pieces
@@ -54,7 +56,12 @@ class ClassificationTask(PretrainedTask):
     def data_warnings(self) -> Sequence[str]:
         warnings, name = super().data_warnings, (self._adapter or self._source).name
         own = self._source.trained_classes if self.is_fine_tuning else []
-        return [*warnings, *head_warnings(name, own, self._classes, is_kept=not self._has_new_classes)]
+        notes, present = Notes(), set(self.data.labels)
+        for label in self._classes:
+            if label not in present:
+                notes.add("Cannot train or validate", "label", "this data has no rows", shown(label))
+        about_head = head_warnings(name, own, self._classes, is_kept=not self._has_new_classes)
+        return [*warnings, *notes.sentences(), *about_head]
 
     @property
     def _needs_merging(self) -> bool:

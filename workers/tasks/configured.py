@@ -18,6 +18,7 @@ from isles.proto.config.credentials import without_secrets
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import Scalar
 from isles.workers.bitsandbytes_import import import_bitsandbytes
+from isles.workers.data.classes import Classes, covering
 from isles.workers.data.sampling.sampler import ExampleSampler, sampled_row
 from isles.workers.data.settings import split_sources
 from isles.workers.extras import require_extra
@@ -280,7 +281,9 @@ class DataTask(MicroBatchTask):
         if self._validates_all:
             settings = settings.model_copy(update={"validation_windows": len(examples)})
         self.num_validated = min(len(examples), settings.validation_windows)
-        for indices in validation_indices(len(examples), settings, size, is_random=settings.data_version >= 4):
+        is_random = settings.data_version >= 4
+        classes = self.data.validation_classes if settings.data_version >= 5 else None
+        for indices in validation_indices(len(examples), settings, size, is_random=is_random, classes=classes):
             yield self._collate([examples[index] for index in indices])
 
 
@@ -363,14 +366,16 @@ def select_rows(batch: Batch, rows: list[int]) -> Batch:
 
 
 def validation_indices(
-    num_examples: int, settings: TaskSettings, size: int = 0, *, is_random: bool = False
+    num_examples: int, settings: TaskSettings, size: int = 0, *, is_random: bool = False, classes: Classes | None = None
 ) -> Iterator[list[int]]:
     """Yield batches of at most `validation_windows` indices in all, which `sampled_row` chooses.
 
-    A batch has `size` indices, or by default the task's batch size.
+    A batch has `size` indices, or by default the task's batch size. With `classes`, they cover every class that fits.
     """
     count, size = min(num_examples, settings.validation_windows), size or settings.batch_size
     indices = sorted(sampled_row(number, count, num_examples, is_random=is_random) for number in range(count))
+    if classes is not None:
+        indices = covering(indices, classes)
     for first in range(0, count, size):
         yield indices[first : first + size]
 

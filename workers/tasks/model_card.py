@@ -25,11 +25,18 @@ SHOWN_IF_SET: Final = names_with(TaskSettings, Trait.ON_CARD_IF_SET)
 
 
 def model_card(
-    record: RunRecord, tokens: float, loss: float | None, *, is_adapter: bool, is_rounded: bool = False
+    record: RunRecord,
+    tokens: float,
+    loss: float | None,
+    *,
+    is_adapter: bool,
+    is_rounded: bool = False,
+    num_validated: int | None = None,
 ) -> str:
     """Return the card for weights that were trained on `tokens` and have the validation loss `loss`, if known.
 
-    `is_rounded` says that the weights were then rounded to 16 bits, so that `loss` is not theirs.
+    `is_rounded` says that the weights were then rounded to 16 bits, so that `loss` is not theirs. `num_validated`
+    is the number of examples behind `loss`, if known.
     """
     settings = record.task_settings
     is_continued = bool(settings.get(CONTINUES_ADAPTER))
@@ -64,6 +71,7 @@ def model_card(
     elif loss is not None:
         condition = ", on the base model in 4 bits" if is_adapter and settings.get("load_in_4bit") else ""
         rows["Validation loss"] = f"{loss:.4f} nats per {unit}{condition}"
+        rows |= {"Validated examples": f"{num_validated:,}"} if num_validated else {}
     names = [name for name in SHOWN if is_text or name != "context"]
     names += [name for name in SHOWN_IF_SET if settings.get(name)]
     if EXPORTS_FOLDER in settings:  # a custom task records only the settings that were given

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import sys
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
@@ -42,7 +43,8 @@ class TextClassificationTask(ClassificationTask):
 
     @classmethod
     def read_data(cls, settings: Any, source: ModelSource, context: int | None) -> PreparedData:
-        return load_labelled_text(settings, source.tokenizer, _context(source, context))
+        size = getattr(source.config.get_text_config(), "vocab_size", None) or sys.maxsize  # CANINE hashes its tokens
+        return load_labelled_text(settings, source.tokenizer, _context(source, context), vocab_size=size)
 
     def _load_data(self) -> PreparedData:
         data = self.read_data(self._settings, self._source, self._settings.context)
@@ -144,18 +146,24 @@ class TextClassificationTask(ClassificationTask):
 
     @torch.no_grad()
     def validation_metrics(self, model: nn.Module) -> dict[str, float]:
-        """Return the loss in nats per example, the accuracy, and the mean F1 of the true and the predicted labels."""
+        """Return the loss in nats per example, the accuracy, and the mean F1 of the classes.
+
+        That mean covers the predicted classes and all that the data has, also those without a validated row. If the
+        data has only one, as a site's may, it covers all classes of the run.
+        """
         limit = MicroBatchLimit(examples=self.validation_size)
         batches = [part.batch for batch in self._validation_batches() for part in self.split(model, batch, limit)]
         logits = torch.cat([self._logits(model, batch).cpu() for batch in batches])
         labels = torch.cat([batch["labels"] for batch in batches])
         predicted = logits.argmax(dim=1)
-        occurrences = torch.cat([labels, predicted]).bincount()
-        hits = labels[predicted == labels].bincount(minlength=len(occurrences))
+        occurrences = torch.cat([labels, predicted]).bincount(minlength=len(self._classes))
+        hits = labels[predicted == labels].bincount(minlength=len(self._classes))
+        own = set(self.data.used_labels)
+        is_counted = (occurrences > 0) | torch.tensor([name in own or len(own) == 1 for name in self._classes])
         return {
             "loss": float(functional.cross_entropy(logits, labels)),
             "accuracy": float(hits.sum() / len(labels)),
-            "macro_f1": float((2 * hits / occurrences)[occurrences > 0].mean()),
+            "macro_f1": float((2 * hits / occurrences.clamp(min=1))[is_counted].mean()),
         }
 
     @torch.no_grad()

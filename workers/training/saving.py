@@ -18,7 +18,7 @@ from torch import nn
 
 from isles.proto.errors import ManifestMismatchError, UsageError
 from isles.proto.messages import ReportInfo
-from isles.proto.observability.validation import LOSS_NAME
+from isles.proto.observability.validation import LOSS_NAME, examples_of
 from isles.proto.runtime.atomic_files import change_mode
 from isles.proto.runtime.resources import free_disk_bytes
 from isles.proto.runtime.staging import clean_staging, staged_file, staged_folder
@@ -129,10 +129,15 @@ def _holds_adapter(folder: Path) -> bool:
 def _write_card(
     parameters: GlobalParameters, folder: Path, reports: Sequence[ReportInfo], *, is_rounded: bool = False
 ) -> None:
-    losses = [one.value for one in reports if one.name == LOSS_NAME and one.versions == parameters.versions]
-    is_adapter = _holds_adapter(folder)
-    loss = losses[-1] if losses else None
-    card = model_card(parameters.record, parameters.tokens_trained, loss, is_adapter=is_adapter, is_rounded=is_rounded)
+    own = [one for one in reports if one.name == LOSS_NAME and one.versions == parameters.versions]
+    card = model_card(
+        parameters.record,
+        parameters.tokens_trained,
+        own[-1].value if own else None,
+        is_adapter=_holds_adapter(folder),
+        is_rounded=is_rounded,
+        num_validated=examples_of(own[-1]) if own else None,
+    )
     (folder / CARD_FILE).write_text(card, encoding="utf-8")
 
 

@@ -19,6 +19,7 @@ from isles.workers.data.notes import Notes
 from isles.workers.data.records.fields import Report
 from isles.workers.data.records.labels import image_label
 from isles.workers.data.records.layouts import Layouts
+from isles.workers.data.records.nested import NestedColumns
 from isles.workers.data.records.values import column_key, is_empty
 from isles.workers.data.settings import DataSettings
 
@@ -86,14 +87,14 @@ class LabelTables:
 
     def _read(self, path: Path) -> None:
         columns: dict[str, None] = {}
-        is_usable = False
+        is_usable, nested = False, NestedColumns(self._settings)
         version = max(3, self._settings.data_version)  # earlier versions read these tables alike
         layouts = Layouts(DataSettings(text_column=FILE_COLUMNS[0], data_version=version))  # finds a CSV file's header
         with reading(path), path.open("rb") as file:
             for place, record in read_records(path, file, layouts, self._notes):
                 if not isinstance(record, dict):
                     raise UsageError(f"{place}: expected a JSON object but found {shown(record)}. Fix the record.")
-                row = {column_key(name): value for name, value in record.items()}
+                row = {column_key(name): value for name, value in nested.flatten(record).items()}
                 columns.update(dict.fromkeys(row))
                 name, label = (
                     next(filter(row.__contains__, names), None) for names in (FILE_COLUMNS, label_names(self._settings))
@@ -109,7 +110,7 @@ class LabelTables:
         if not os.path.isfile(image):
             self._notes.skip("row", "its image does not exist; file_name is relative to the table's folder", place)
         if self._settings.data_version >= 4:
-            value = image_label(value)
+            value = image_label(value, self._settings.data_version)
         for label in value if isinstance(value, list) else [value]:
             text = f"{label:.15g}" if isinstance(label, float) else str(label).strip()
             if isinstance(label, str | int | float) and not is_empty(label) and text != "-1" and "\0" not in text:

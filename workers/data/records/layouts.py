@@ -22,8 +22,9 @@ from isles.workers.data.records.dialects import (
     standard_messages,
     standard_tools,
 )
-from isles.workers.data.records.fields import MEDIA, Report, check_no_media
+from isles.workers.data.records.fields import HARMLESS, MEDIA, Report, check_no_media
 from isles.workers.data.records.messages import MESSAGES_MAX, Message, is_trained, to_content, to_message, to_tools
+from isles.workers.data.records.nested import NestedColumns, field_names
 from isles.workers.data.records.preferences import (
     CHOSEN,
     LABELS,
@@ -95,6 +96,7 @@ class Layouts:
     def __init__(self, settings: DataSettings, notes: Notes | None = None) -> None:
         self.settings = settings
         self._notes = notes or Notes()
+        self._nested = NestedColumns(settings)
         self._labels = AnswerLabels(settings.label_column)
         pair = [settings.prompt_column, settings.completion_column]
         layout: str = settings.layout
@@ -128,6 +130,7 @@ class Layouts:
     def matching(self, columns: Iterable[str]) -> list[str]:
         """Return the layouts whose required columns are all present."""
         present = set(map(column_key, columns))
+        present |= self._nested.within(present)
         is_pair = self._reads_pairs and present.intersection(CHOSEN) and present.intersection(REJECTED)
         return _matching(self._columns, present) or _matching(self._fallback, present) or ["messages"] * bool(is_pair)
 
@@ -137,7 +140,8 @@ class Layouts:
         given = (settings.text_column, settings.prompt_column, settings.completion_column, settings.label_column)
         required = (name for layout in COLUMNS.values() for names in layout for name in names)
         known = {*required, *CHATS, *QUESTIONS, *ANSWERS, *REJECTED, *LABELS, *TOKEN_MASKS, *OPTIONAL, *MEDIA}
-        return column_key(column) in known.union(map(column_key, filter(None, given)), *UNSUPPORTED)
+        known = known.union(map(column_key, filter(None, given)), *UNSUPPORTED)
+        return column_key(column) in known or bool(self._nested.within([column]))
 
     def is_message(self, record: Any) -> bool:
         """Return whether an item of a JSON array is a message of a chat, rather than a record."""
@@ -166,7 +170,7 @@ class Layouts:
 
         A block may have records of several files, so each of them shows its own text column.
         """
-        self._labels.start_file(records)
+        self._labels.start_file(lambda: map(self._nested.flatten, records()))
         self._file_text_column = None
         if not is_block:
             self._file_text_column = cache(lambda: self.text_column(_first_records(records())))
@@ -188,7 +192,7 @@ class Layouts:
             record = {self._columns.get(self._layout, COLUMNS["messages"])[0][0]: record}
         if not isinstance(record, dict):
             raise UsageError(f"{place}: expected a JSON object but found {shown(record)}. Fix or remove the record.")
-        report = Report(self._notes, place)
+        record, report = self._nested.complete(record), Report(self._notes, place)
         row = {column_key(name): value for name, value in record.items() if value not in (None, "")}
         replaced = {name: value for name, value in record.items() if row.get(column_key(name)) is not value}
         report.ignored("column", replaced, "Another column has the same name, apart from case. Rename one of them.")
@@ -242,7 +246,8 @@ class Layouts:
         expected = " or ".join(" + ".join(names[0] for names in required) for required in self._columns.values())
         causes = [f"{cause}." for names, cause in UNSUPPORTED.items() if row.keys() >= set(names)]
         cause = f"cannot tell what to train on. The columns are {_listed(record)}; expected {expected}."
-        if not causes and row.keys() & set(QUESTIONS) and not row.keys() & set(ANSWERS):
+        texts = {name for name in row.keys() - HARMLESS if isinstance(row[name], str)}
+        if not causes and row.keys() & set(QUESTIONS) and not row.keys() & set(ANSWERS) and texts <= set(QUESTIONS):
             cause += " There is a prompt but no answer: prompts alone are for online methods such as TRL's GRPOTrainer."
         remedy = "Choose with --text-column, or with --prompt-column and --completion-column."
         if self.settings.reading() != DataSettings().reading():
@@ -399,7 +404,7 @@ def _matching(columns: Columns, names: Iterable[str]) -> list[str]:
 
 
 def _listed(record: Row) -> str:
-    return ", ".join(map(shown, list(record)[:50]))
+    return ", ".join(map(shown, field_names(record)[:50]))
 
 
 def _nested(value: Any) -> Any:

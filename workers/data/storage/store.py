@@ -87,12 +87,16 @@ class ExampleWriter:
             self._digest.update(end + self._data.read(int.from_bytes(end, "little") - self._data.tell()))
 
 
-def hold_out(count: int) -> list[int]:
-    """Choose the validation rows, identically on every machine.
+def held_out_size(count: int) -> int:
+    return min(HELD_OUT_MAX, max(1, round(count * HELD_OUT_SHARE)))
+
+
+def hold_out(count: int, size: int = 0) -> list[int]:
+    """Choose `size` validation rows, or the usual share, identically on every machine.
 
     One row is drawn from each of equally long ranges, so data sorted by class or source is sampled evenly.
     """
-    size = min(HELD_OUT_MAX, max(1, round(count * HELD_OUT_SHARE)))
+    size = size or held_out_size(count)
     ranges = [range(count * part // size, count * (part + 1) // size) for part in range(size)]
     return [rows[int(digest_of(b"%d" % rows.start), 16) % len(rows)] for rows in ranges]
 

@@ -126,8 +126,14 @@ def test_gaps_in_a_label_table_are_reported(write):
         load("d")
     data = load("d", label_column="kind")
     assert labelled(data) == {0: "a", 1: "b"}
-    expected = ["d/metadata.csv, line 7", "d/2.png; d/3.png; d/4.png", "column 'note'"]
-    assert [text in warning for text, warning in zip(expected, data.warnings, strict=True)] == [True] * 3
+    expected = [
+        "d/metadata.csv, line 7",
+        "d/2.png; d/3.png; d/4.png",
+        "column 'note'",
+        "Cannot learn",
+        "Cannot validate",
+    ]
+    assert [text in warning for text, warning in zip(expected, data.warnings, strict=True)] == [True] * 5
     write("d/metadata.csv", table.replace("1.png,b", "1.png,cc"))
     assert load("d", label_column="kind").labels == ("a", "cc")
 

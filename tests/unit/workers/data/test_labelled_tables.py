@@ -39,7 +39,7 @@ def quoted(rows, **options):
 
 
 def labelled(labels):
-    return [{"text": REVIEW.format(number), "label": label} for number, label in enumerate(labels * 3)]
+    return [{"text": REVIEW.format(number), "label": label} for number, label in enumerate(labels * 5)]
 
 
 @pytest.mark.parametrize(
@@ -111,15 +111,17 @@ def test_a_list_of_labels_is_refused(write, cell):
 @pytest.mark.parametrize(
     ("labels", "classes", "warning"),
     [
-        ([-1, 0, 1, 2], ("0", "1", "2"), "Skipped 3 rows ('-1' means"),
-        (["-", "a", "b"], ("a", "b"), "Skipped 3 rows ('-' means"),
-        (["NA", "0", "1"], ("0", "1"), "Skipped 3 rows ('NA' means"),
+        ([-1, 0, 1, 2], ("0", "1", "2"), "Skipped 5 rows ('-1' means"),
+        (["-", "a", "b"], ("a", "b"), "Skipped 5 rows ('-' means"),
+        (["NA", "0", "1"], ("0", "1"), "Skipped 5 rows ('NA' means"),
         ([-1, 0, 1], ("-1", "0", "1"), "Kept 1 label (may mean"),
         (["+", "-"], ("+", "-"), "Kept 1 label (may mean"),
         (["EU", "NA"], ("EU", "NA"), "Kept 1 label (may mean"),
         (["a", "a|b", "b"], ("a", "a|b", "b"), "Kept 1 label (looks like a list"),
         (["0", "1", "todo"], ("0", "1", "todo"), "Kept 1 label (may mean"),
         (["#REF!", "a"], ("#REF!", "a"), "Kept 1 label (may mean"),
+        (["A", "\uff21"], ("A", "\uff21"), "Kept 1 label (differs from another only in case or width"),
+        (["0", "1", "\uff11", "\u0660", "\uff11\uff0e\uff10"], ("0", "1"), ""),
         ([-1, 1], ("-1", "1"), ""),
         ([-2, -1, 0, 1, 2], ("-2", "-1", "0", "1", "2"), ""),
         (["(0, 5]", "[18-25]", "[POS]"], ("(0, 5]", "[18-25]", "[POS]"), ""),
@@ -141,7 +143,7 @@ def test_a_test_split_with_hidden_labels_is_refused(write):
 
 
 def test_an_image_has_the_same_label_in_any_format():
-    assert set(map(image_label, [2, 2.0, "2.0", [2], "[2]"])) == {"2"}
+    assert set(map(image_label, [2, 2.0, "2.0", "\uff12", [2], "[2]"])) == {"2"}
     assert set(map(image_label, [None, -1, "-1.0", "nan", [1, 2], "[1, 2]", "[1 2]"])) == {""}
 
 
@@ -179,3 +181,4 @@ def test_a_stored_run_keeps_its_examples(write):
     assert len(texts_of(write("a.tsv", plain(STRAY)), data_version=3)[0]) == 3
     assert read(write("a.jsonl", labelled(["-1", "[1, 2]", "a"])), data_version=3).labels == ("-1", "[1, 2]", "a")
     assert read(two_columns(write, "Ann Lee{}", REVIEW), data_version=3).layout == "labelled pairs"
+    assert len(read(write("a.jsonl", labelled(["1", "\uff11"])), data_version=4).labels) == 2

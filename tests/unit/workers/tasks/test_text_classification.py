@@ -1,6 +1,7 @@
 """Text classification with `--model`."""
 
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -81,6 +82,28 @@ def test_a_head_is_kept_only_if_it_has_the_labels_of_the_data(tmp_path, own, is_
     assert tuple(new.config.id2label.values()) == (own if is_kept else tuple(WORDS))
     assert torch.equal(new.classifier.weight, old.classifier.weight) == is_kept
     assert torch.equal(new.bert.pooler.dense.weight, old.bert.pooler.dense.weight)
+
+
+@pytest.mark.parametrize(
+    ("trained", "validated", "settings", "expected"),
+    [
+        ("0" * 392 + "1" * 8, "", {}, 19 / 39),
+        ("0" * 392 + "1" * 8, "", {"validation_windows": 5}, 4 / 9),
+        ("0" * 399 + "1", "", {"data_version": 4}, 0.5),
+        ("01" * 5, "000", {}, 0.5),
+        ("0" * 10, "", {}, 1 / 3),
+    ],
+    ids=["held out", "sampled", "stored run", "supplied", "one class"],
+)
+def test_a_constant_answer_never_has_a_high_macro_f1(tmp_path, trained, validated, settings, expected):
+    for name, labels in {"data": trained, "eval_data": validated}.items():
+        (path := tmp_path / f"{name}.csv").write_text("text,label\n" + "".join(f"{name},{one}\n" for one in labels))
+        settings = settings | ({name: str(path)} if labels else {})
+    task = load_task("hf", {"model": save_classifier(tmp_path / "base", labels="012"), **settings})
+    model = task.build_model(1).eval()
+    model.classifier.bias.data[0] = 100
+    assert task.validation_metrics(model)["macro_f1"] == pytest.approx(expected)
+    assert re.search(r"Cannot train or validate .*'2'", " ".join(task.data_warnings))
 
 
 def test_only_heads_that_the_model_has_are_said_to_train(encoder, tmp_path):

@@ -105,14 +105,20 @@ def test_the_model_card_has_the_loss_of_its_versions_and_no_path(tiny_model, cha
         parameters = streamed(model)
         parameters.record = parameters.record.model_copy(update={"task_settings": settings})
         fragments = range(len(parameters.manifest.fragments))
-        common = {"seq": 1, "name": "validation_loss", "reporter": "evaluator", "unix": 0}
+        common = {
+            "seq": 1,
+            "name": "validation_loss",
+            "reporter": "evaluator",
+            "unix": 0,
+            "metrics": {"num_examples": 1200},
+        }
         reports = [ReportInfo(value=loss, versions=dict.fromkeys(fragments, one), **common) for one, loss in reported]
         saving.save_pretrained(task, parameters, out, file=None, merge=False, shard_bytes=10**9, reports=reports)
         return ModelCard.load(out / "README.md")
 
     assert "loss" not in card_with((7, 2.5)).content
     card = card_with((2**53 - 1, 1.25), (7, 2.5))
-    assert "| Validation loss | 1.2500 nats per token |" in card.text
+    assert "| Validation loss | 1.2500 nats per token |\n| Validated examples | 1,200 |" in card.text
     assert "| `lora_rank` | 2 |" in card.text
     assert (card.data.base_model, card.data.datasets) == (
         ("owner/base", ["owner/chats"]) if is_from_hub else (None, None)

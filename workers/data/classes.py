@@ -1,0 +1,75 @@
+"""Choose a classifier's validation rows by class, and name the classes that a split lacks.
+
+The rows decide what a stored run validates on, so changing the rules needs a new `data_version`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from isles.proto.errors import shown
+from isles.workers.data.notes import Notes
+from isles.workers.data.storage.cache import cached
+from isles.workers.data.storage.store import Examples, held_out_size, hold_out
+
+CLASS_ROWS_MIN: Final = 5
+"""A smaller class is kept whole for training, which would otherwise lose more than a fifth of it."""
+
+Classes = NDArray[np.int32]
+"""The index of each row's class."""
+
+
+def stored_classes(path: Path, digest: str, labels: Sequence[str], label_of: Callable[[bytes], str]) -> Classes:
+    """Return the classes of the examples at `path`. They are cached, since finding them reads every example."""
+
+    def build(folder: Path) -> dict[str, Any]:
+        indices = {label: index for index, label in enumerate(labels)}
+        np.save(folder / "classes.npy", np.fromiter(map(indices.__getitem__, Examples(path, label_of)), np.int32))
+        return {"split": path.name}
+
+    classes: Classes = np.load(cached(["classes", digest, path.name], build)[0] / "classes.npy")
+    return classes
+
+
+def hold_out_by_class(classes: Classes) -> list[int]:
+    """Choose validation rows in proportion to the classes, and at least one of each class that has enough."""
+    counts = np.bincount(classes)
+    if counts.max() < CLASS_ROWS_MIN:  # there must be some row to validate on
+        return np.flatnonzero(classes == counts.argmax())[-1:].tolist() if len(classes) > 1 else []
+    sizes = np.where(counts < CLASS_ROWS_MIN, 0, counts)
+    total = held_out_size(int(sizes.sum()))
+    quotas = np.maximum(sizes * total // sizes.sum(), sizes > 0)
+    shortfalls = sizes * total - quotas * sizes.sum()
+    quotas[np.argsort(-shortfalls, kind="stable")[: max(0, total - quotas.sum())]] += 1
+    members = np.split(np.argsort(classes, kind="stable"), np.cumsum(counts)[:-1])
+    chosen = (rows[hold_out(len(rows), int(quota))] for rows, quota in zip(members, quotas, strict=True) if quota)
+    return sorted(np.concatenate(list(chosen)).tolist())
+
+
+def covering(sample: Sequence[int], classes: Classes) -> list[int]:
+    """Give a sample of rows one of each class that it lacks, in place of rows of its largest classes."""
+    rows = np.array(sample)
+    counts = np.bincount(classes[rows], minlength=classes.max() + 1)
+    for index, first_row in zip(*np.unique(classes, return_index=True), strict=True):
+        if not counts[index] and counts[largest := counts.argmax()] > 1:
+            rows[np.flatnonzero(classes[rows] == largest)[-1]] = first_row
+            counts[[largest, index]] += -1, 1
+    return sorted(rows.tolist())
+
+
+def missing_classes(labels: Sequence[str], train: Classes, validation: Classes, *, is_held_out: bool) -> list[str]:
+    """Return warnings that name the classes without training rows, and those without validation rows."""
+    notes, trained, validated = Notes(), set(np.unique(train).tolist()), set(np.unique(validation).tolist())
+    remedy = f"Give each at least {CLASS_ROWS_MIN} rows, or pass --eval-data." if is_held_out else "Add rows of each."
+    remedy = f"Accuracy leaves such a class out, and macro F1 counts it as 0. {remedy}"
+    for index, label in enumerate(labels):
+        if index not in trained:
+            notes.add("Cannot learn", "label", "no training rows", shown(label))
+        elif index not in validated:
+            notes.add("Cannot validate", "label", "no validation rows", shown(label), remedy)
+    return list(notes.sentences())
