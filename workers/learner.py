@@ -393,7 +393,8 @@ class Learner:
             raise NonFiniteError(
                 f"Learner {self._session.label} keeps computing a loss or gradient that is not finite. These steps "
                 "were not sent. If other learners train well, check this device. Otherwise lower the learning rate "
-                "(for the built-in trainer, with `isles change --learning-rate`), or check the data and the model."
+                "(for the built-in trainer, with `isles change --learning-rate`), or check the data and the model. In "
+                "fp16, the model may overflow: use bf16 or fp32 (`--precision`)."
             )
 
     def flush(self, timeout_seconds: float = 0.0) -> bool:

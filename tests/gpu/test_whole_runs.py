@@ -7,9 +7,10 @@ import signal
 import pytest
 import torch
 from integration.conftest import small_run, small_runs  # noqa: F401 - fixtures
-from transformers import AutoModelForCausalLM, AutoTokenizer
+from transformers import AutoModelForCausalLM, AutoModelForSeq2SeqLM, AutoTokenizer
 
 from isles.ops.cli.main import run as run_command
+from support.model_sweep import publish
 
 pytestmark = pytest.mark.timeout(900)
 TOLERANCE = 2**-8
@@ -81,6 +82,18 @@ def test_a_fine_tune_survives_a_kill_resumes_and_gives_the_loss_of_the_cpu(small
     assert run_command(["sample", str(small_run.run_dir), "--prompt=Where is crate 7?", "--temperature=0"]) == 0
     assert capsys.readouterr().out.startswith("Where is crate 7?\nAhoy!")
     assert torch.cuda.max_memory_allocated() > torch.cuda.memory_allocated()
+
+
+def test_a_model_that_overflows_in_fp16_trains_in_fp32_on_a_gpu_without_bf16(emulator, small_run, tmp_path, chat_file):  # noqa: F811
+    emulator.configure(capability="7.5")
+    base = publish(tmp_path / "t5", "Seq2SeqLM", "t5", True).folder
+    model = AutoModelForSeq2SeqLM.from_pretrained(base, use_kernels=False)
+    model.encoder.block[0].layer[1].DenseReluDense.wo.weight.data *= 1e5
+    model.save_pretrained(base)
+    flags = f"--model={base}", f"--data={chat_file()}", "--workers=us=1", "--epochs=1", "--no-evaluator"
+    assert small_run.finish(small_run.start(*flags))["tokens_merged"] > 0
+    assert selected(small_run, "us-0") == [("cuda:0", "fp16"), ("cuda:0", "fp32")]
+    assert small_run.count("us-0", "step.skipped") == 0
 
 
 def test_the_doctor_finds_nothing_wrong(is_emulated, monkeypatch, capsys):

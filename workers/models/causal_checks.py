@@ -11,6 +11,7 @@ from torch import Tensor
 from isles.proto.errors import ConfigError
 from isles.workers.models.casting import HALF_DTYPES, compute_dtype
 from isles.workers.models.causal_loss import IGNORE_INDEX, probe_tokens, probing
+from isles.workers.models.overflow import refusing_overflow
 from isles.workers.tensors.memory import is_out_of_memory
 
 LENGTH: Final = 12
@@ -21,14 +22,14 @@ MODEL_CODE: Final = ("transformers.models.", "transformers.loss.", "transformers
 
 
 @torch.no_grad()
-def find_fault(model: Any, *, reports_errors: bool = False) -> str:
+def find_fault(model: Any, *, reports_errors: bool = False, has_encoder: bool = False) -> str:
     """Return why training `model`, which may have adapters, would give a wrong result; empty if it would not.
 
     An error counts only if the model's own code rejects its input. Others, as of a driver or a library, are raised,
     unless `reports_errors` asks for their description.
 
     Raises:
-        ConfigError: If the model overflows in the fp16 of the current autocast context.
+        Fp16OverflowError: If the model overflows in the fp16 of the current autocast context.
     """
     model = model.get_base_model() if hasattr(model, "get_base_model") else model
     ids = probe_tokens(model.config, 2 * LENGTH).view(2, LENGTH).to(model.device)
@@ -36,43 +37,61 @@ def find_fault(model: Any, *, reports_errors: bool = False) -> str:
     try:
         with probing(model):
             model.eval()
-            if (
-                compute_dtype(model.device) == torch.float16
-                and not model(input_ids=ids, use_cache=False).logits.isfinite().all()
-            ):
-                raise ConfigError(
-                    "The model's activations overflow in fp16. Pass --precision fp32 on this device, or use a GPU "
-                    "with bf16."
-                )
-            if any(_sees_future(model, ids, padding) for padding in (0, 1)):
+            predict = _common_decoder_logits if has_encoder else _common_logits
+            with refusing_overflow(model, model.device) as results:
+                logits = [predict(model, ids, padding) for padding in (0, 1)]
+                results.extend(logits)
+            if any(map(_differ, logits)):
                 return "its prediction at a position depends on later tokens, so it would learn to copy them"
-            if not _shifts_labels(model, ids[:1]):
+            if not has_encoder and not _shifts_labels(model, ids[:1]):
                 return "its own loss does not compare each position with the next token"
     except Exception as error:
         if isinstance(error, ConfigError) or is_out_of_memory(error):
             raise
-        cause = f"{type(error).__name__}: {' '.join(str(error).split()):.200}"
-        if _is_rejected_input(error):
-            return f"it does not run on text alone ({cause})"
+        if is_rejected_input(error):
+            return f"it does not run on text alone ({described(error)})"
         if reports_errors:
-            return f"a trial with a few tokens failed ({cause})"
+            return f"a trial with a few tokens failed ({described(error)})"
         raise
     return ""
 
 
-def _is_rejected_input(error: Exception) -> bool:
+def described(error: Exception) -> str:
+    return f"{type(error).__name__}: {' '.join(str(error).split()):.200}"
+
+
+def is_rejected_input(error: Exception) -> bool:
     """Return whether the model's code raised the error about an argument, itself or through a function of torch."""
     modules = [str(frame.f_globals.get("__name__")) for frame, _ in walk_tb(error.__traceback__)]
     innermost = next(name for name in reversed(modules) if not name.startswith("torch."))
     return isinstance(error, ValueError | TypeError) and innermost.startswith(MODEL_CODE)
 
 
-def _sees_future(model: Any, ids: Tensor, padding: int) -> bool:
+def _common_logits(model: Any, ids: Tensor, padding: int) -> Tensor:
     """Both rows are in one batch, so that their common tokens take the same kernels and experts."""
+    logits: Tensor = model(input_ids=ids, attention_mask=_mask(ids, padding), use_cache=False).logits
+    return logits[:, :PREFIX]
+
+
+def _common_decoder_logits(model: Any, ids: Tensor, padding: int) -> Tensor:
+    """The model shifts the labels, so the position of the first label that differs must not depend on it either."""
+    labels = ids.clone()
+    labels[1, -1] = labels[0, -1]  # mBART starts with the last label
+    inputs = {"input_ids": ids[[0, 0]], "attention_mask": _mask(ids, padding), "labels": labels}
+    if hasattr(model, "prepare_decoder_input_ids_from_labels"):
+        inputs["decoder_input_ids"] = model.prepare_decoder_input_ids_from_labels(labels.clone())
+    logits: Tensor = model(**inputs, use_cache=False).logits
+    return logits[:, : PREFIX + 1]
+
+
+def _mask(ids: Tensor, padding: int) -> Tensor:
     mask = torch.ones_like(ids)
     mask[:, LENGTH - padding :] = 0
-    logits = model(input_ids=ids, attention_mask=mask, use_cache=False).logits
-    first, second = logits[:, :PREFIX].float()
+    return mask
+
+
+def _differ(logits: Tensor) -> bool:
+    first, second = logits.float()
     is_half = compute_dtype(logits.device) in HALF_DTYPES or logits.dtype in HALF_DTYPES
     return bool((first - second).norm() > (5e-2 if is_half else 1e-4) * first.norm())
 

@@ -20,7 +20,6 @@ from isles.workers.data.chats.template import read_chat_template
 from isles.workers.data.dataset import PreparedData, load_text
 from isles.workers.data.notes import Notes
 from isles.workers.models.casting import cast_on_use
-from isles.workers.models.causal_checks import find_fault
 from isles.workers.models.causal_loss import CausalLoss, MicroBatch, router_weight, stated_router_weight
 from isles.workers.models.packing import LENGTHS_ARGUMENT
 from isles.workers.models.pretrained import ModelSource
@@ -33,7 +32,6 @@ from isles.workers.tasks.settings import TaskSettings
 TEMPLATE_DIGEST: Final = "meta_chat_template_digest"
 STOP_TOKENS: Final = "meta_stop_tokens"
 TRAINED_TOKENS: Final = "meta_trained_tokens"
-TOKENS_SHOWN: Final = 8
 UNSAMPLED_TOKENS_MAX: Final = 1024
 """How many of the last added tokens are checked although a streamed sample lacks them."""
 
@@ -187,12 +185,7 @@ class CausalLanguageTask(PretrainedTask, TextTask):
         return [*self.data.warnings, warning]
 
     def inspect(self, model: Any) -> list[str]:
-        """Describe the training. Raises UsageError for a model that would silently learn something else."""
-        if fault := find_fault(model, reports_errors=self._settings.model_version == 1):
-            fault = f"--model {self._source.name} cannot be trained to predict the next token: {fault}."
-            if self._settings.model_version > 1:
-                raise UsageError(f"{fault} Use another model, or a custom task (--task module:function).")
-        sentences = [*([fault] if fault else []), *super().inspect(model)]
+        sentences = super().inspect(model)
         found = self.step.abilities(model)
         loss = "computed in chunks, on trained positions" if found.chunked_loss else "the model's own, on all logits"
         layout = "packed into rows" if found.packing else "grouped by length"
@@ -234,10 +227,6 @@ class CausalLanguageTask(PretrainedTask, TextTask):
             return []
         trained = set(chain(*rows.values()) if isinstance(rows, dict) else rows)
         return self._source.untrained_tokens(sorted(set(self.data.special_token_ids) - trained))
-
-    def _shown(self, tokens: list[int]) -> str:
-        more = f" and {len(tokens) - TOKENS_SHOWN} more" if len(tokens) > TOKENS_SHOWN else ""
-        return ", ".join(self._tokenizer.convert_ids_to_tokens(tokens[:TOKENS_SHOWN])) + more
 
     @cached_property
     def _tokenizer(self) -> Any:

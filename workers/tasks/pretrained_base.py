@@ -19,12 +19,15 @@ from isles.workers.data.prepared import PreparedData
 from isles.workers.data.settings import HUB_PREFIX
 from isles.workers.models.adapter_files import CLASSES_CONFIG
 from isles.workers.models.adapter_source import AdaptedSource
-from isles.workers.models.casting import cast_on_use
+from isles.workers.models.casting import cast_on_use, compute_dtype
+from isles.workers.models.causal_checks import described, find_fault, is_rejected_input
+from isles.workers.models.causal_loss import probing
 from isles.workers.models.continued_lora import continue_lora
 from isles.workers.models.expert_adapters import autocast_experts
 from isles.workers.models.loaded_tensors import LoadedTensors
 from isles.workers.models.lora import add_lora, describe_lora, save_adapter, saved_tensors, unloadable_layers
-from isles.workers.models.pretrained import ModelSource, classifier_heads
+from isles.workers.models.overflow import refusing_overflow
+from isles.workers.models.pretrained import SEQ2SEQ_CLASS, ModelSource, classifier_heads
 from isles.workers.models.published_configs import (
     config_changes,
     copy_code,
@@ -38,6 +41,7 @@ from isles.workers.models.rounding import convert_weights, merge_adapters
 from isles.workers.models.structure import freeze_other_towers, other_towers
 from isles.workers.tasks.base import SHARD_BYTES
 from isles.workers.tasks.configured import DataTask
+from isles.workers.tasks.micro_batches import MicroBatchLimit
 from isles.workers.tasks.settings import TaskSettings
 from isles.workers.tasks.sharing import CONTINUES_ADAPTER, GPT_ONLY, SOURCES
 from isles.workers.tensors.names import renamer
@@ -50,6 +54,10 @@ ADAPTER_FOLDER: Final = "adapter"
 """Holds the adapter within a result that is merged."""
 AUTOCAST_EXPERTS: Final = "meta_autocast_experts"
 """In the record of a run whose fp32 experts follow autocast. Earlier runs multiply them in fp32."""
+TOKENS_SHOWN: Final = 8
+FP16_EXAMPLES: Final = 8
+"""The examples that are tried in fp16. Whether a model overflows also depends on its input."""
+OTHER_MODEL: Final = "Use another model, or a custom task (--task module:function)."
 
 
 class PretrainedTask(DataTask):
@@ -253,13 +261,74 @@ class PretrainedTask(DataTask):
             model.activation_checkpointing_disable()
 
     def inspect(self, model: Any) -> list[str]:
+        """Check the model, and describe the training.
+
+        Raises:
+            UsageError: If the model would silently learn something else, or cannot take the data.
+            Fp16OverflowError: If it overflows in the fp16 of the current autocast context.
+        """
         settings = self._settings
+        faults = self._check_model_outputs(model)
         sentences = describe_lora(model) if settings.lora_rank else []
         if self._adapter:
             sentences.insert(0, f"The adapter {self._adapter.name} trains further, on its base {self._source.name}.")
         if self._has_towers and (towers := other_towers(model.get_base_model() if settings.lora_rank else model)):
             sentences.append(f"Only the text half of this multimodal model trains. Frozen: {', '.join(towers)}.")
-        return [*sentences, *([describe_quantised(model)] if settings.load_in_4bit else []), *super().inspect(model)]
+        if frozen := self._frozen_new_tokens(model):
+            sentences.append(
+                f"The base model has not learnt the tokens {self._shown(frozen)}, and LoRA leaves their rows frozen. "
+                "To train them, leave out --lora-rank."
+            )
+        sentences += [describe_quantised(model)] if settings.load_in_4bit else []
+        return [*faults, *sentences, *super().inspect(model)]
+
+    def _check_model_outputs(self, model: Any) -> list[str]:
+        """Run the model. A custom task may mean to do what is a fault here, so it only gets a sentence."""
+        head, name, is_built_in = self._source.head, self._source.name, self.micro_batching is not None
+        has_encoder = head.auto_class == SEQ2SEQ_CLASS
+        is_strict, faults = is_built_in and self._settings.model_version > 1, []
+        predicts_tokens = head.is_causal or has_encoder
+        if predicts_tokens and (fault := find_fault(model, reports_errors=not is_strict, has_encoder=has_encoder)):
+            faults.append(f"--model {name} cannot be trained to predict the next token: {fault}.")
+            if is_strict:
+                raise UsageError(f"{faults[0]} {OTHER_MODEL}")
+        is_fp16 = compute_dtype(model.device) == torch.float16
+        if self._settings.data and (is_fp16 or (is_built_in and not predicts_tokens)):
+            try:
+                self._try_examples(model, FP16_EXAMPLES if is_fp16 else 1)
+            except (ValueError, TypeError) as error:
+                if not is_built_in or not is_rejected_input(error):
+                    raise
+                text = f"--model {name} does not run on this data ({described(error)}). {OTHER_MODEL}"
+                raise UsageError(text) from error
+        return faults
+
+    @torch.no_grad()
+    def _try_examples(self, model: Any, count: int) -> None:
+        """Compute the loss of some examples, the same on every rank. Each is alone, so that it fits in memory."""
+        examples = self.data.train
+        rows = sorted({number * len(examples) // count for number in range(count)})
+        with probing(model):
+            model.eval()
+            # `split` stays unwatched, since it may probe the model with NaN.
+            parts = [self.split(model, self._collate([examples[row]]), MicroBatchLimit())[0] for row in rows]
+            with refusing_overflow(model, model.device) as losses:
+                losses.extend([self.loss(model, part.batch) for part in parts])
+
+    def _frozen_new_tokens(self, model: Any) -> list[int]:
+        """Return the data's untrained tokens under LoRA. Only a causal language model trains their rows."""
+        settings = self._settings
+        if self._source.head.is_causal or not (settings.lora_rank and settings.data and self.data.special_token_ids):
+            return []
+        tokenizer = self._source.tokenizer
+        added = {token for token in self.data.special_token_ids if token >= tokenizer.vocab_size}
+        if not added or any(one.requires_grad for one in model.get_input_embeddings().parameters()):
+            return []
+        return self._source.untrained_tokens(sorted(added))
+
+    def _shown(self, tokens: list[int]) -> str:
+        more = f" and {len(tokens) - TOKENS_SHOWN} more" if len(tokens) > TOKENS_SHOWN else ""
+        return ", ".join(self._source.tokenizer.convert_ids_to_tokens(tokens[:TOKENS_SHOWN])) + more
 
     def build_skeleton(self) -> nn.Module:
         """Build the model without LoRA on the meta device, for saving weights that come from elsewhere."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import cached_property
 from typing import Any, Final
 
@@ -14,15 +15,16 @@ from transformers.models.auto import modeling_auto
 from isles.proto.errors import UsageError
 from isles.proto.run_record import Scalar
 from isles.workers.data.dataset import PreparedData, load_text
+from isles.workers.data.seq2seq import language_warnings
 from isles.workers.models.causal_loss import IGNORE_INDEX
-from isles.workers.models.pretrained import ModelSource
+from isles.workers.models.pretrained import SEQ2SEQ_CLASS, ModelSource
 from isles.workers.tasks.configured import Batch, TextTask
 from isles.workers.tasks.micro_batches import MicroBatchLimit, WeightedBatch, group_by_length
 from isles.workers.tasks.pretrained_base import PretrainedTask
 from isles.workers.tasks.settings import TaskSettings
 from isles.workers.tensors.uploads import upload
 
-AUTO_CLASS: Final = "AutoModelForSeq2SeqLM"
+AUTO_CLASS: Final = SEQ2SEQ_CLASS
 
 
 def is_seq2seq(config: Any) -> bool:
@@ -41,23 +43,64 @@ class Seq2SeqTask(PretrainedTask, TextTask):
 
     @classmethod
     def read_data(cls, settings: Any, source: ModelSource, context: int | None) -> PreparedData:
-        context = source.context(context)
-        return load_text(settings, source.tokenizer, context, vocab_size=source.vocab_size, is_seq2seq=True)
+        context, warnings = source.context(context), language_warnings(source.tokenizer)
+        data = load_text(settings, source.tokenizer, context, vocab_size=source.vocab_size, is_seq2seq=True)
+        return replace(data, warnings=(*data.warnings, *warnings))
 
     @property
     def data_warnings(self) -> Sequence[str]:
-        if not self._source.tokenizer.chat_template:
-            return self.data.warnings
-        warning = "The chat template of an encoder-decoder model is not applied. Put any markup into the prompts."
-        return [*self.data.warnings, warning]
+        warnings = list(self.data.warnings)
+        if self._source.tokenizer.chat_template:
+            warnings.append(
+                "The chat template of an encoder-decoder model is not applied. Put any markup into the prompts."
+            )
+        if self._settings.lora_rank and self._generation_changes:
+            values = ", ".join(f"{name}={value}" for name, value in self._generation_changes.items())
+            warnings.append(
+                "The base model's generation settings do not fit the completions, and an adapter cannot change them. "
+                f"Merge it with `isles export --merge`, or pass {values} to generate()."
+            )
+        return warnings
+
+    def _structure(self) -> Any:
+        with torch.device("meta"):
+            return self._source.load(self._config(), torch.float32, from_scratch=True)
+
+    @cached_property
+    def _generation_changes(self) -> dict[str, Any]:
+        """The settings with which generation starts and ends as the trained completions do, where the base's differ.
+
+        mBART starts with the target language's token, and M2M100 writes it first.
+        """
+        tokenizer, own = self._source.tokenizer, self._source.generation_config()
+        end, changes = tokenizer.eos_token_id, dict[str, Any]()
+        labels = tokenizer(text_target="a")["input_ids"]
+        labels += [] if end is None or end in labels else [end]
+        with torch.random.fork_rng(devices=[]):
+            shift = getattr(self._structure(), "prepare_decoder_input_ids_from_labels", None)
+        start = int(shift(torch.tensor([labels]))[0, 0]) if shift else self._config().decoder_start_token_id
+        if start != (own.bos_token_id if own.decoder_start_token_id is None else own.decoder_start_token_id):
+            changes["decoder_start_token_id"] = start
+        marks = set(tokenizer(text_target="")["input_ids"])
+        if own.forced_bos_token_id not in (None, labels[0]):
+            changes["forced_bos_token_id"] = labels[0] if labels[0] in marks else None
+        ends = [own.eos_token_id] if isinstance(own.eos_token_id, int) else list(own.eos_token_id or ())
+        if end is not None and end not in ends:
+            changes["eos_token_id"] = [*ends, end]
+        return changes
 
     def _adapt(self, model: Any) -> None:
         """Freeze what the architecture does. Loading makes Marian's fixed positions trainable, but none are saved."""
-        with torch.device("meta"):
-            declared = self._source.load(self._config(), torch.float32, from_scratch=True)
-        for name, parameter in declared.named_parameters():
+        for name, parameter in self._structure().named_parameters():
             if not parameter.requires_grad:
                 model.get_parameter(name).requires_grad_(False)
+        for name, value in self._generation_changes.items():
+            setattr(model.generation_config, name, value)
+
+    def inspect(self, model: Any) -> list[str]:
+        changes = self._generation_changes.items()
+        notes = [f"The result's {name} is set to {value}, as in the trained completions." for name, value in changes]
+        return [*super().inspect(model), *notes]
 
     def _collate(self, examples: Sequence[Any]) -> Batch:
         prompts = [torch.tensor(ids[labels == IGNORE_INDEX]) for ids, labels in examples]

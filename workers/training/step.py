@@ -91,10 +91,9 @@ class InnerStep:
             self.notes.append(use_hub_kernels(self._model.module, self._device, is_compiled=settings.torch_compile))
         if (splitter := task.micro_batching) is not None:
             self._adopt(plan or initial_plan(splitter, self._model.module, settings.micro_batch_size))
+        if (inspected := splitter or task.pretrained) is not None:
             with torch.no_grad(), self._autocast():
-                self.notes += self._model.infer(partial(splitter.inspect, self._model.module))
-        elif task.pretrained is not None:
-            self.notes += task.pretrained.inspect(self._model.module)
+                self.notes += self._model.infer(partial(inspected.inspect, self._model.module))
         self._uses_tf32 = settings.tf32 and has_tf32(self._device)
         if settings.tf32 and not self._uses_tf32:
             self.notes.append(

@@ -25,6 +25,7 @@ from isles.workers.comm.run_record import read_run_record
 from isles.workers.data.sampling.stream import DataStream, as_stream
 from isles.workers.identity import IdentityLock, learner_seed
 from isles.workers.learner import Learner
+from isles.workers.models.overflow import Fp16OverflowError
 from isles.workers.seeding import worker_seed
 from isles.workers.settings import Precision, WorkerSettings
 from isles.workers.tasks.base import BaseTask
@@ -132,8 +133,18 @@ class _Worker:
 
     def work(self) -> None:
         """Join or start the run and train to its end. Rejoin if rejected work leaves the budget unmet."""
-        while self._join_and_train() == "unfinished":
-            pass
+        try:
+            while self._join_and_train() == "unfinished":
+                pass
+        except Fp16OverflowError:
+            if self.settings.precision != "auto":
+                raise
+        else:
+            return
+        # Outside the handler, whose traceback holds the model. The memory is planned again.
+        text = "The model's activations overflow in fp16, and this GPU has no bf16, so it trains in fp32."
+        self.logger.warning("model.prepared", text=text)
+        replace(self, settings=self.settings.model_copy(update={"precision": "fp32"})).work()
 
     def _join_and_train(self) -> _Outcome:
         record = self._read_record()
