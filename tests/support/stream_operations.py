@@ -131,7 +131,7 @@ ROWS = {
     "filter, whole files": Row(lambda f: f().filter(lambda row: row["number"] // 1000 % 4 == 1)),
     "filter, batched": Row(lambda f: f().filter(lambda all_: [one % 3 == 0 for one in all_["number"]], batched=True)),
     "filter, with_indices": Row(lambda f: f().filter(lambda _, index: index >= 32, with_indices=True), INDICES),
-    "load_state_dict": Row(lambda f: resumed(f()), "ignores .* load_state_dict", differs=POSITION, count=SIZE),
+    "load_state_dict": Row(lambda f: resumed(f()), "ignores .* load_state_dict", differs=POSITION, count=192),
     "map": Row(lambda f: f().map(upper)),
     "map, async": Row(lambda f: f().map(upper_later)),
     "map, batched": Row(lambda f: f().map(upper_all, batched=True)),

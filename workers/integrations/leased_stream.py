@@ -114,7 +114,7 @@ class LeasedStream:
 
     def _next_source(self) -> SourceShards:
         """Return the source that is furthest behind its share of the mixture."""
-        if not self._files.has_common_epochs:
+        if not self._files.has_common_epochs or any(source.has_spare for source in self._sources):  # it has no epoch
             return min(self._sources, key=lambda source: source.cost)
         chosen = min(self._sources, key=lambda source: (source.epoch, source.cost))
         for source in self._sources:

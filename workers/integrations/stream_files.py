@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+from copy import deepcopy
 from functools import partial
 from itertools import groupby
 from typing import Any, Final
@@ -14,7 +15,7 @@ from isles.workers import private_names
 from isles.workers.integrations import stream_stages
 from isles.workers.integrations.leased_stream import StreamFiles
 from isles.workers.integrations.stream_shards import SHARDS_MIN, FileExamples, StreamSource
-from isles.workers.integrations.stream_stages import File, Source, Tally, kind_of
+from isles.workers.integrations.stream_stages import Source, Tally, kind_of
 
 RULES: Final = "divided by the rules of isles 0.6"
 """Part of a run's layout. Release 0.5 gives the cursors another meaning, and refuses a layout that is not its own."""
@@ -25,10 +26,15 @@ class DividedStream:
 
     def __init__(self, dataset: Any) -> None:
         self._dataset = dataset
-        self._stages = list(stream_stages.stages_of(private_names.last_stage_of(dataset)))
-        self._sources = stream_stages.divide(self._stages[0])
+        last = private_names.last_stage_of(dataset)
+        self._stages = list(stream_stages.stages_of(last))
+        if shuffling := getattr(dataset, "_shuffling", None):  # datasets 4 orders the files only when it starts to read
+            last = last.shuffle_data_sources(deepcopy(shuffling.generator))
+        self._sources = stream_stages.divide(last)
         self._obstacles = {name for source in self._sources for name in source.obstacles}
         self.num_sources = len(self._sources)
+        self._template = _with_stage(dataset, stream_stages.build(self._sources[0].files[0]))
+        """Cheaper to copy than the data set, which may list many files."""
 
     def layout(self, *, is_legacy: bool = False) -> str:
         """Describe the files and the shuffle order. Learners can share cursors only if these match."""
@@ -63,7 +69,7 @@ class DividedStream:
     def _read(self, source: Source, num_files: int, number: int, epoch: int) -> FileExamples:
         tally, num_charged = Tally(), 0
         for file in source.files[number::num_files]:
-            examples = self._open(file, (number, epoch), tally)
+            examples = _with_stage(self._template, stream_stages.build(file, (number, epoch), tally))
             if self.num_sources == 1:
                 yield from ((example, 0.0) for example in examples)
                 continue
@@ -73,11 +79,6 @@ class DividedStream:
                 cost, num_charged = (count - num_charged) / len(outputs) / source.weight, count
                 yield from ((example, cost) for example in outputs)
         return (tally.count - num_charged) / source.weight
-
-    def _open(self, file: File, seed: tuple[int, int], tally: Tally) -> Any:
-        part = self._dataset.skip(0)  # a new data set with the same features and format
-        part._ex_iterable = stream_stages.build(file, seed, tally)  # noqa: SLF001 - looked up in the constructor
-        return part
 
     def _warn_if_slow(self, num_files: int) -> None:
         if self._obstacles:
@@ -111,6 +112,13 @@ class DividedStream:
             return 0.0
 
         return StreamFiles([StreamSource(num_files, read)], is_legacy=True)
+
+
+def _with_stage(dataset: Any, stage: Any) -> Any:
+    """Return a new data set with the features and format of this one, and another pipeline."""
+    other = dataset.skip(0)
+    vars(other).update(_ex_iterable=stage, _shuffling=None, _distributed=None)
+    return other
 
 
 def _warn(text: str) -> None:

@@ -100,6 +100,10 @@ class SourceShards:
         return [lease for lease in leases if not lease.is_finished]
 
     @property
+    def has_spare(self) -> bool:
+        return self._spare is not None
+
+    @property
     def epoch(self) -> int:
         """The epoch of the next example."""
         return min((lease.epoch for lease in self.unfinished), default=0)

@@ -239,8 +239,3 @@ class _Member:
         for key, table in self._stage.iter_arrow():
             self._tally.count += len(table)
             yield key, table
-
-    def shard_data_sources(self, *_: Any, **__: Any) -> _Member:
-        return self
-
-    shuffle_data_sources = shard_data_sources

@@ -172,6 +172,7 @@ def test_a_learner_goes_on_while_the_broker_is_away_and_then_leases_again(make_c
 def test_a_restart_continues_every_file_of_a_mixture(make_cluster, tmp_path):
     cluster, files, seen = make_cluster(), Files(tmp_path, "jsonl"), []
     stream = datasets.interleave_datasets([files(), files(1, 4)], [0.8, 0.2], seed=1).shuffle(2, buffer_size=40)
+    stream = split_dataset_by_node(stream, 0, 1)  # as torchtitan does
     for name in "ab":
         with cluster.make(name) as toy:
             seen += train(leased(toy, stream), 50)
@@ -183,6 +184,12 @@ def test_an_empty_source_is_named_and_the_others_go_on(make_cluster):
     stream = datasets.interleave_datasets([rows(8), rows(8).filter(lambda row: False)])
     with make_cluster().make() as toy, pytest.warns(UserWarning, match="No examples come from source 2"):
         assert train(leased(toy, stream), 30) == list(range(30))
+
+
+def test_loader_workers_are_ignored_with_a_warning(make_cluster, tmp_path):
+    with pytest.warns(UserWarning, match="ignores dataloader_num_workers"):
+        script = TransformersScript(tmp_path, make_cluster(), rows=rows(8)).train(2, workers=2)
+    assert script.net.seen == list(range(8))
 
 
 def test_a_run_with_interleaved_streams_needs_brokers_and_relays_that_lease_in_groups(make_cluster, tmp_path):
