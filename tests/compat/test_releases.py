@@ -3,6 +3,7 @@
 import json
 import os
 import pkgutil
+import shutil
 import signal
 import subprocess
 import sys
@@ -16,11 +17,19 @@ from isles.ops.cli.main import isles as top_command
 from isles.ops.settings import section_models
 from isles.proto.observability.events import EVENTS
 from support.ports import free_address
-from support.releases import ISLES, NUM_PRIVATE_STEPS, check_out, parameter_names, train_private_site, unpack
+from support.releases import (
+    ISLES,
+    NUM_PRIVATE_STEPS,
+    ROLLED_BACK,
+    check_out,
+    parameter_names,
+    train_private_site,
+    unpack,
+)
 from support.wait import until
 
 pytestmark = pytest.mark.timeout(400)
-FIRST, SECOND, THIRD, FOURTH = "2d94610", "a192928", "f0f8e32c", "94fe3828"
+FIRST, SECOND, THIRD, FOURTH, FIFTH = "2d94610", "a192928", "f0f8e32c", "94fe3828", "c59699b6"
 
 
 def of_releases(*commits):
@@ -55,7 +64,7 @@ def isles(*arguments):
     return result.stdout
 
 
-@of_releases(FIRST, long(SECOND), long(THIRD), long(FOURTH))  # the callbacks import their frameworks
+@of_releases(FIRST, long(SECOND), long(THIRD), long(FOURTH), long(FIFTH))  # the callbacks import their frameworks
 def test_released_names_resolve_and_take_their_arguments(interface):
     assert len(interface["names"]) > 200
     lost = {
@@ -64,7 +73,7 @@ def test_released_names_resolve_and_take_their_arguments(interface):
     assert {name: arguments for name, arguments in lost.items() if arguments} == {}
 
 
-@of_releases(FIRST, SECOND, THIRD, FOURTH)
+@of_releases(FIRST, SECOND, THIRD, FOURTH, FIFTH)
 def test_released_commands_take_their_flags(interface):
     for words, flags in interface["flags"].items():
         command = top_command
@@ -74,7 +83,7 @@ def test_released_commands_take_their_flags(interface):
         assert set(flags) - known == set(), words
 
 
-@of_releases(FIRST, SECOND, THIRD, FOURTH)
+@of_releases(FIRST, SECOND, THIRD, FOURTH, FIFTH)
 def test_released_settings_and_events_keep_their_fields(interface):
     for section, names in interface["settings"].items():
         assert set(names) <= section_models()[section].model_fields.keys()
@@ -130,7 +139,7 @@ def test_a_stored_run_of_private_sites_keeps_its_budget_and_replays(release, tmp
 
 
 @pytest.mark.long
-@of_releases(FOURTH)
+@of_releases(FOURTH, FIFTH)
 def test_a_stored_privacy_ledger_counts_on(release, tmp_path):
     from support.private_site import epsilon_for
 
@@ -145,7 +154,9 @@ def flat_weights(folder):
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("release", "name"), [(THIRD, "streamed"), (THIRD, "qlora"), (FOURTH, "classifier")], indirect=["release"]
+    ("release", "name"),
+    [(THIRD, "streamed"), (THIRD, "qlora"), (FOURTH, "classifier"), (FIFTH, "t5")],
+    indirect=["release"],
 )
 def test_a_stored_run_ends_with_the_weights_that_its_release_reached(release, tmp_path, name):
     finished, stopped = tmp_path / "finished" / name, flat_weights(tmp_path / name / "model")
@@ -156,6 +167,33 @@ def test_a_stored_run_ends_with_the_weights_that_its_release_reached(release, tm
     # The run is deterministic, but processors round differently, and the codec can turn that into whole steps.
     error = np.linalg.norm(flat_weights(tmp_path / name / "model") - flat_weights(finished))
     assert error <= 0.1 * np.linalg.norm(flat_weights(finished) - stopped)
+
+
+@pytest.mark.long
+@of_releases(FIFTH)
+def test_a_stored_rollback_keeps_its_points_can_be_undone_and_ends_as_in_its_release(release, tmp_path):
+    folder, finished = tmp_path / ROLLED_BACK, tmp_path / "finished" / ROLLED_BACK
+    stored, before_rollback = json.loads((tmp_path / "points.json").read_text()), flat_weights(folder)
+    listed = json.loads(isles("rollback", ROLLED_BACK, "--json"))
+    assert any(point["is_undone"] for point in stored["points"])
+    for old, new in zip(stored["points"], listed["points"], strict=True):
+        assert old.items() <= new.items()
+
+    shutil.copytree(folder, "undone")
+    isles("rollback", "undone", f"--to={stored['undo_round']}")
+    (tmp_path / "export").mkdir()
+    isles("export", "undone", "--output=export/model.safetensors")
+    assert np.array_equal(flat_weights(tmp_path / "export"), before_rollback)
+
+    summary = json.loads(isles("up", f"--run-dir={ROLLED_BACK}", "--json"))
+    expected = json.loads((finished / "summary.json").read_text())
+    assert expected["tokens_undone"] > 0
+    for key in ("status", "tokens_merged", "tokens_undone", "rounds_committed", "contributions"):
+        assert summary[key] == expected[key], key
+    error = np.linalg.norm(flat_weights(folder) - flat_weights(finished))
+    assert error <= 0.1 * np.linalg.norm(flat_weights(finished) - before_rollback)
+    isles("check", ROLLED_BACK)
+    isles("replay", ROLLED_BACK)
 
 
 @pytest.mark.long

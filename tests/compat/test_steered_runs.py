@@ -1,4 +1,4 @@
-"""A learner of 0.4.0 joins a new run, and is told what it lacks once that run has been steered."""
+"""Released learners join a new run. Once it has been steered, one of 0.4.0 is told what it lacks."""
 
 import subprocess
 import sys
@@ -40,9 +40,10 @@ def broker(store):
             process.terminate()
 
 
-def test_a_released_learner_is_refused_only_by_a_steered_run(tmp_path, monkeypatch):
+@pytest.mark.parametrize(("commit", "is_refused"), [("94fe3828", True), ("c59699b6", False)])
+def test_a_released_learner_is_refused_only_for_a_feature_that_it_lacks(commit, is_refused, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    release, pipes = check_out("94fe3828", tmp_path / "old"), {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    release, pipes = check_out(commit, tmp_path / "old"), {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen([sys.executable, "-Pc", JOIN], env=release, text=True, **pipes) as old:
 
         def join(address):
@@ -58,4 +59,4 @@ def test_a_released_learner_is_refused_only_by_a_steered_run(tmp_path, monkeypat
         assert run(["change", "--store=copy", "--learning-rate=1e-4"]) == 0
         for store, feature in (("store", "rollback"), ("copy", "rate-changes")):
             with broker(store) as address:
-                assert f"feature {feature}" in join(address)
+                assert (f"feature {feature}" if is_refused else "joined") in join(address)

@@ -41,23 +41,27 @@ workers.gpt_task workers.learner workers.models.gpt workers.schedule workers.tas
 SECOND_MODULES = """integrations proto.auth.proofs proto.client.route proto.observability.logs proto.run_record
 proto.runtime.clock workers.tasks.base workers.tasks.discovery workers.tasks.gpt workers.tasks.settings
 workers.training.lr_schedule"""
+FOURTH_MODULES = "workers.optim.lr_schedule workers.privacy.budget workers.tasks.transformers_task"
 PUBLIC = {
     "2d94610": FIRST_MODULES,
     "a192928": f"{FIRST_MODULES} {SECOND_MODULES}",
     "f0f8e32c": f"{FIRST_MODULES} {SECOND_MODULES} workers.optim.lr_schedule",
-    "94fe3828": f"{FIRST_MODULES} {SECOND_MODULES} workers.optim.lr_schedule workers.privacy.budget "
-    "workers.tasks.transformers_task",
+    "94fe3828": f"{FIRST_MODULES} {SECOND_MODULES} {FOURTH_MODULES}",
+    "c59699b6": f"{FIRST_MODULES} {SECOND_MODULES} {FOURTH_MODULES}",
 }
 EVENT_MODULES = {
     "2d94610": "isles.proto.events",
     "a192928": "isles.proto.observability.events",
     "f0f8e32c": "isles.proto.observability.events",
     "94fe3828": "isles.proto.observability.events",
+    "c59699b6": "isles.proto.observability.events",
 }
 
 GPT = "--tokens=6000 --task.corpus=corpus --task.layers=1 --task.width=8 --task.heads=1 --task.context=8"
 FIXED = "--sync.interval-steps=8 --sync.num-fragments=2"
 DETERMINISTIC = "--deterministic"
+ROLLED_BACK = "rolled-back"
+"""The run that is stopped twice, and then taken back to its first stop."""
 REPEATABLE = f"--workers=us=1 --no-evaluator --model=base --data=chats.jsonl {FIXED} {DETERMINISTIC}"
 RUNS = {
     "2d94610": {"run": f"--workers=us=2 --relays {GPT} {FIXED}"},
@@ -76,11 +80,16 @@ RUNS = {
         "classifier": f"--workers=us=1 --no-evaluator --model=encoder --data=labelled.csv --epochs=1 --batch-size=4 "
         f"--learning-rate=0.003 {FIXED} {DETERMINISTIC}",
     },
+    "c59699b6": {
+        ROLLED_BACK: f"--workers=us=1 --no-evaluator {GPT} --tokens=12000 {FIXED} {DETERMINISTIC}",
+        "t5": f"--workers=us=1 --no-evaluator --model=seq2seq --data=pairs.jsonl --epochs=1 --batch-size=4 "
+        f"--learning-rate=0.003 {FIXED} {DETERMINISTIC}",
+    },
 }
 """Release -> run folder -> flags of `isles up`."""
 SHARED_STORES = {"f0f8e32c"}
 """Releases that also continued their `run` in PostgreSQL and S3."""
-PRIVACY_LEDGERS = {"94fe3828"}
+PRIVACY_LEDGERS = {"94fe3828", "c59699b6"}
 """Releases that also took NUM_PRIVATE_STEPS steps with a privacy budget, in `private/`."""
 NUM_PRIVATE_STEPS = 10
 SHARED_SCHEMA, SHARED_BLOBS = "released-run", "s3://runs/released"
@@ -149,7 +158,7 @@ def describe_interface(commit):
 
 
 def write_inputs(folder):
-    """Write a corpus, chats of unequal lengths, labelled texts, and a tiny random Llama and BERT for them."""
+    """Write a corpus, chats of unequal lengths, labelled texts and pairs, and a tiny random Llama, BERT and T5."""
     import tokenizers
     import transformers
 
@@ -180,6 +189,13 @@ def write_inputs(folder):
     config = transformers.BertConfig(vocab_size=len(vocabulary), max_position_embeddings=32, **sizes)
     transformers.BertForMaskedLM(config).save_pretrained(folder / "encoder")
 
+    pairs = [{"prompt": " ".join(words[n % 7 : 8 + n % 13]), "completion": f"w{n % 7} w{n % 13}"} for n in range(400)]
+    (folder / "pairs.jsonl").write_text("".join(json.dumps(pair) + "\n" for pair in pairs))
+    tokenizer.save_pretrained(folder / "seq2seq")
+    sizes = {"d_model": 16, "d_ff": 16, "d_kv": 8, "num_layers": 1, "num_heads": 2}
+    config = transformers.T5Config(vocab_size=len(vocabulary), decoder_start_token_id=0, **sizes)
+    transformers.T5ForConditionalGeneration(config).save_pretrained(folder / "seq2seq")
+
 
 def count_rounds(log):
     return log.read_text().count("round.committed") if log.exists() else 0
@@ -188,12 +204,21 @@ def count_rounds(log):
 def run_half_way(folder, name, flags, environment):
     command = [*ISLES, "up", f"--run-dir={name}", "--keep-tape", "--step-seconds=0.05", *flags.split()]
     log = folder / name / "logs" / "broker.jsonl"
+    num_rounds = count_rounds(log) + NUM_ROUNDS
     with subprocess.Popen(command, cwd=folder, env=environment) as process:
         try:
-            until(lambda: count_rounds(log) >= NUM_ROUNDS, f"the rounds of {name}", [process])
+            until(lambda: count_rounds(log) >= num_rounds, f"the rounds of {name}", [process])
         finally:
             process.terminate()
     assert 0 < json.loads((folder / name / "summary.json").read_text())["progress"] < 1, name
+
+
+def train_on_and_roll_back(folder, name, environment):
+    """Continue a stopped run, and take it back to that stop. Keep the release's list of points."""
+    first_stop = count_rounds(folder / name / "logs" / "broker.jsonl")
+    run_half_way(folder, name, "", environment)
+    command = [*ISLES, "rollback", name, f"--to={first_stop}", "--json"]
+    (folder / "points.json").write_bytes(subprocess.check_output(command, cwd=folder, env=environment))
 
 
 def finish_a_copy(folder, name, environment):
@@ -202,7 +227,7 @@ def finish_a_copy(folder, name, environment):
     shutil.copytree(run, stopped)
     subprocess.run([*ISLES, "up", f"--run-dir={name}"], cwd=folder, env=environment, check=True)
     results.mkdir(parents=True)
-    for path in (run / "summary.json", *run.glob("model/*.safetensors")):
+    for path in (run / "summary.json", *([*run.glob("model/*.safetensors")] or [run / "model.safetensors"])):
         shutil.copy(path, results)
     shutil.rmtree(run)
     stopped.rename(run)
@@ -292,6 +317,8 @@ def record(commit, temporary):
     write_inputs(folder)
     for name, flags in RUNS[commit].items():
         run_half_way(folder, name, flags, environment)
+        if name == ROLLED_BACK:
+            train_on_and_roll_back(folder, name, environment)
         if DETERMINISTIC in flags:
             finish_a_copy(folder, name, environment)
     if commit in SHARED_STORES:
