@@ -305,13 +305,14 @@ class PretrainedTask(DataTask):
 
     @torch.no_grad()
     def _try_examples(self, model: Any, count: int) -> None:
-        """Compute the loss of some examples, the same on every rank. Each is alone, so that it fits in memory."""
+        """Compute the loss of some examples, the same on every rank. A pair fits in memory, and has padding."""
         examples = self.data.train
-        rows = sorted({number * len(examples) // count for number in range(count)})
+        chosen = [examples[row] for row in sorted({number * len(examples) // count for number in range(count)})]
+        batches = (self._collate(chosen[first : first + 2]) for first in range(0, len(chosen), 2))
         with probing(model):
             model.eval()
             # `split` stays unwatched, since it may probe the model with NaN.
-            parts = [self.split(model, self._collate([examples[row]]), MicroBatchLimit())[0] for row in rows]
+            parts = [part for batch in batches for part in self.split(model, batch, MicroBatchLimit())]
             with refusing_overflow(model, model.device) as losses:
                 losses.extend([self.loss(model, part.batch) for part in parts])
 

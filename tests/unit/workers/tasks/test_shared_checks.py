@@ -88,6 +88,12 @@ def test_an_overflow_that_the_model_hides_is_found(tmp_path):
         prepare(task, model, "fp16")
 
 
+def test_an_overflow_that_only_padding_causes_is_found(tmp_path):
+    task = built_in_task(publish(tmp_path / "base", "Seq2SeqLM", "longt5", True), 0, None)
+    with pytest.raises(Fp16OverflowError):
+        prepare(task, task.build_model(1), "fp16")
+
+
 def test_a_decoder_that_sees_its_labels_is_refused(tmp_path, monkeypatch):
     task = built_in_task(publish(tmp_path / "base", "Seq2SeqLM", "t5", True), 0, None)
     model = task.build_model(1)
