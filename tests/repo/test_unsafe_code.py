@@ -44,6 +44,7 @@ NAMES_BY_VALUE = {
     "isles/_moved.py": "the table of moved modules",
     "isles/integrations.py": "the table of public names",
     "docs/generate.py": "names in our own modules",
+    "workers/tasks/seq2seq.py": "three fixed generation settings",
     "ops/admin/reconfigure.py": "the two kinds of budget",
     "ops/chaos/plan.py": "fields of a fault",
     "ops/launcher/prepare.py": "the settings that name the model and the data",

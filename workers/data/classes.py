@@ -29,11 +29,11 @@ def stored_classes(path: Path, digest: str, labels: Sequence[str], label_of: Cal
 
     def build(folder: Path) -> dict[str, Any]:
         indices = {label: index for index, label in enumerate(labels)}
-        np.save(folder / "classes.npy", np.fromiter(map(indices.__getitem__, Examples(path, label_of)), np.int32))
+        np.fromiter(map(indices.__getitem__, Examples(path, label_of)), "<i4").tofile(folder / "classes")
         return {"split": path.name}
 
-    classes: Classes = np.load(cached(["classes", digest, path.name], build)[0] / "classes.npy")
-    return classes
+    folder, _ = cached(["row classes", digest, path.name], build)
+    return np.frombuffer((folder / "classes").read_bytes(), "<i4").astype(np.int32)
 
 
 def hold_out_by_class(classes: Classes) -> list[int]:

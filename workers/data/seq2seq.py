@@ -32,16 +32,16 @@ def language_warnings(tokenizer: Any) -> list[str]:
     """Say if a multilingual tokenizer guesses the language of the prompts. Raises UsageError if it lacks a language."""
     if not (source := getattr(tokenizer, "src_lang", None)):
         return []
-    target_language(tokenizer)
+    target = target_language(tokenizer)
     remedy = "in the tokenizer_config.json of a local copy, and pass that as --model."
-    for name, argument in (("src_lang", "text"), ("tgt_lang", "text_target")):
+    for name, code, argument in (("src_lang", source, "text"), ("tgt_lang", target, "text_target")):
         try:
             is_known = tokenizer.unk_token_id not in tokenizer(**{argument: ""})["input_ids"]
         except KeyError:
             is_known = False
         if not is_known:
             raise UsageError(
-                f"The model's {type(tokenizer).__name__} has no language {getattr(tokenizer, name)!r}. Set {name} to "
+                f"The model's {type(tokenizer).__name__} has no language {code!r}. Set {name} to "
                 f"one of its codes {remedy}"
             )
     if tokenizer.init_kwargs.get("src_lang"):

@@ -35,7 +35,7 @@ class NestedColumns:
         return flat
 
     def _opened(self, fields: Mapping[Any, Any], prefix: str) -> dict[str, Any]:
-        flat, present = {}, {column_key(f"{prefix}{name}") for name in fields}
+        flat, present = dict[str, Any](), {column_key(f"{prefix}{name}") for name in fields}
         for name, value in fields.items():
             column = f"{prefix}{name}"
             inner = parsed_cell(value) if self.within([column]) - present else None
