@@ -72,6 +72,7 @@ STARTERS = {
     "ops/chaos/targets.py": "a watchdog that resumes frozen processes if the injector dies",
     "ops/launcher/detach.py": "`isles up` itself, in a session of its own",
     "ops/processes/child_process.py": "everything that `isles up` supervises, with a log of its own",
+    "ops/processes/supervise.py": "the worker or evaluator of `isles supervise`",
     "ops/cli/simulate.py": "git, for the current commit",
     "ops/simulation/seeds.py": "a pool that runs seeds in parallel",
     "workers/data/sampling/loader_signals.py": "starts none; sets the signal mask of the DataLoader workers",
