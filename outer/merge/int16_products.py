@@ -78,7 +78,7 @@ def _panels(shorts: Shorts) -> Panels:
     if shorts.flags.c_contiguous:
         return shorts.view(np.int32).reshape(-1, PANEL, num_pairs).transpose(0, 2, 1)
     panels = np.empty((len(shorts) // PANEL, num_pairs, PANEL), np.int32)
-    _interleave(shorts.T, panels.view(np.int16))
+    _interleave(shorts.T, panels.view(np.int64))
     return panels
 
 
@@ -141,17 +141,18 @@ def _multiply(left: Panels, right: Panels, is_symmetric: bool, out: Vector) -> N
                     _add_rows((rows, row_step, pair_step, panel, depth, sums, out.strides[0]))
 
 
-@kernel(types.Array(types.int16, 2, "C"), types.Array(types.int16, 3, "C"))
-def _interleave(terms: Shorts, out: Shorts) -> None:
-    """Write the transpose of `terms` [k, n] as panels."""
+@kernel(types.Array(types.int16, 2, "C"), types.Array(types.int64, 3, "C"))
+def _interleave(terms: Shorts, out: npt.NDArray[np.int64]) -> None:
+    """Write the transpose of `terms` [k, n] as panels, which are copied two pairs at a time."""
     both = np.empty(2 * terms.shape[1], np.int16)
+    words = both.view(np.int64)
     for pair in range(out.shape[1]):
         upper, lower = terms[2 * pair], terms[2 * pair + 1]
         for i in range(upper.size):
             both[2 * i], both[2 * i + 1] = upper[i], lower[i]
         for panel in range(len(out)):
-            for i in range(2 * PANEL):
-                out[panel, pair, i] = both[np.uintp(2 * PANEL * panel + i)]
+            for i in range(PANEL // 2):
+                out[panel, pair, i] = words[np.uintp(PANEL // 2 * panel + i)]
 
 
 @kernel(

@@ -31,7 +31,7 @@ def assert_padded(found, expected):
 def test_a_product_is_exact_in_every_shape_and_memory_order(sizes, orders, level_max, power, seed):
     """A high power leaves a few values in each column, which exceed int16."""
     (rows, terms, columns), random = sizes, np.random.default_rng(seed)
-    right = right_factor(random.standard_normal((terms, columns)) ** power, level_max).integers
+    right = right_factor(random.standard_normal((terms, columns)) ** power + 1e-20, level_max).integers
     left = random.integers(-level_max, level_max + 1, (rows, terms))
     left[0] = level_max * np.sign(right[:, 0]) * random.choice([-1, 1])  # the largest possible sum
     expected = left @ right.astype(np.int64)
