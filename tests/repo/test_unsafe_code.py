@@ -57,6 +57,7 @@ NAMES_BY_VALUE = {
     "workers/models/published_configs.py": "the table of config entries that training changes",
     "workers/models/cpu_dequantisation.py": "six fixed native kernels of bitsandbytes",
     "workers/models/casting.py": "methods of the loaded model's layers",
+    "workers/integrations/stream_stages.py": "what datasets asks of a stage of its own pipeline",
     "ops/cli/main.py": "modules of the table of commands",
     "ops/settings.py": "modules and models of the table of sections",
     "ops/simulation/mutations.py": "functions that a test replaces",

@@ -110,6 +110,7 @@ class Row(NamedTuple):
 SHARES = "each source has its share and gives no example twice, but learners do not draw sources at random"
 TAILS = "each file ends with a short batch, so only the rows are the same"
 POSITION = "the run keeps the position, so the stream starts at its beginning"
+ENDLESS = "the stream has no epochs, so several learners never read the shards that they leave free"
 SIZE = NUM_FILES * FILE_ROWS
 WIDE = Features({"number": Value("int32"), "text": Value("large_string")})
 ONCE = "all_exhausted_without_replacement"
@@ -206,7 +207,10 @@ ROWS = {
     "concatenate_datasets > shuffle": Row(lambda f: concatenate_datasets([f(), f(1, 8)]).shuffle(1, buffer_size=40)),
     "repeat > concatenate_datasets": Row(lambda f: concatenate_datasets([f(0, 8).repeat(3), f(1, 8)])),
     "repeat, endless > concatenate_datasets": Row(
-        lambda f: concatenate_datasets([f(0, 8), f(1, 4).repeat(None)]), r"repeat\(None\) inside", count=SIZE
+        lambda f: concatenate_datasets([f(0, 8), f(1, 4).repeat(None)]),
+        r"repeat\(None\) inside",
+        differs=ENDLESS,
+        count=SIZE,
     ),
     "take > concatenate_datasets": Row(lambda f: concatenate_datasets([f().take(24), f(1, 15)]), r"after take\(\)"),
     "repeat > interleave_datasets": Row(

@@ -18,12 +18,12 @@ from isles.proto.errors import UsageError
 from isles.workers.integrations.leased_stream import LeasedStream
 from isles.workers.integrations.stream_files import DividedStream
 from support.framework_scripts import TransformersScript
-from support.stream_operations import NOT_SWEPT, POSITION, ROWS, SHARES, TAILS, Files
+from support.stream_operations import ENDLESS, NOT_SWEPT, POSITION, ROWS, SHARES, TAILS, Files
 from support.wait import until
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:::(torch|transformers|accelerate|datasets).*",
-    "ignore:unclosed (event loop|<socket):ResourceWarning",  # datasets leaves the loops of async maps to the collector
+    "ignore:unclosed (event loop|<socket|file .*csv):ResourceWarning",  # datasets leaves these to the collector
 )
 IN_CI = {
     ("repeat", "jsonl"),
@@ -111,6 +111,9 @@ def check_examples(row, seen, alone):
         assert own == pytest.approx(wanted, abs=2.5 * len(seen) ** 0.5 / 2)  # 2.5 deviations of the script's draws
     elif row.differs == TAILS:
         assert len(set(numbers(seen))) == len(numbers(seen)) > 0.9 * len(numbers(alone))
+    elif row.differs == ENDLESS:
+        assert set(seen) <= set(alone)
+        assert len(set(seen)) > len(set(alone)) / 2
     elif row.differs == POSITION:
         assert len(set(seen)) == len(seen)
     else:
