@@ -15,7 +15,6 @@ from isles.ops.chaos.target_list import TargetList
 from isles.ops.cli.chaos_options import chaos_option, random_options, read_plan
 from isles.ops.cli.extras import require
 from isles.ops.cli.options import (
-    UNIT_SECONDS,
     Duration,
     HeadedOption,
     common_settings,
@@ -26,6 +25,7 @@ from isles.ops.cli.options import (
     shared_options,
 )
 from isles.ops.follow.event_command import parse_command
+from isles.ops.format import UNIT_SECONDS
 from isles.ops.launcher.prepare import absolute
 from isles.ops.launcher.resolve import StartRequest
 from isles.ops.launcher.run_config import (

@@ -33,7 +33,7 @@ def outliving_terminal() -> Iterator[None]:
 
 
 def _tolerant(stream: TextIO) -> TextIO:
-    if stream is None or not stream.isatty():
+    if not stream.isatty():
         return stream
     stream.flush()
     terminal = io.BufferedWriter(_Terminal(stream.fileno(), "w", closefd=False))
