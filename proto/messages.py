@@ -758,6 +758,8 @@ class ProcessReport(Part):
     """A worker's ID, once it has one."""
     state: Literal["running", "stopped", "abandoned"] = "running"
     """`running` includes the wait for a restart. The other two are final."""
+    is_waiting: bool = False
+    """The worker waits for another to start the run, or for further sites."""
     num_restarts: Count = 0
     code: Annotated[int, Field(ge=-255, le=255)] = 0
     """The last exit code of an abandoned process. A negative one is a signal."""

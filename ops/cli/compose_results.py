@@ -50,6 +50,11 @@ class ComposeHints(BrokerHints):
     """The evaluator's models, in the follower's container."""
     project: str = DEFAULT_PROJECT
 
+    follower_remedy = (
+        "With the variables of the last start, such as RESULT_DIR, run `docker compose up --detach --no-recreate` and "
+        "`docker compose restart follower`."
+    )
+
     def shown(self, path: Path) -> Path:
         return self.host_folder / path.relative_to(self.mount) if path.is_relative_to(self.mount) else path
 
@@ -66,7 +71,10 @@ class ComposeHints(BrokerHints):
 
     def _unfinished(self, folder: RunFolder, task: str) -> list[Step]:
         logs = f"{self._compose} logs | {self._compose} exec -T broker isles tail --level warning"
-        return [("logs", logs), ("resume", f"{self._compose} up --detach  # once the cause is fixed")]
+        return [
+            ("logs", logs),
+            ("resume", f"{self._compose} up --detach  # with your -f files and variables, once the cause is fixed"),
+        ]
 
     def _longer(self, folder: RunFolder, task: str, flag: str) -> str:
         return f"{self._isles} change {self._source(folder)} {flag} && {self._compose} start"
@@ -75,7 +83,7 @@ class ComposeHints(BrokerHints):
         return f"{self._compose} stop && {self._compose} run --rm rollback --to best"
 
     def _more_patience(self, folder: RunFolder, task: str, flag: str) -> str:
-        return f"{self._compose} up --detach  # with {flag} in FLAGS"
+        return f"{self._compose} up --detach  # with your -f files and variables, and {flag} in FLAGS"
 
     def _best(self, folder: RunFolder) -> list[Step]:
         best = self.models / "best"

@@ -20,7 +20,8 @@ from isles.ops.follow.live import make_display
 from isles.ops.follow.log_display import LogDisplay
 from isles.ops.follow.report import RunFailedError, print_summary
 from isles.ops.follow.result_folder import ResultFolder
-from isles.ops.follow.standalone import FollowRequest, StandaloneFollower, wait_for_end
+from isles.ops.follow.standalone import FollowRequest, StandaloneFollower
+from isles.ops.follow.waiting import wait_for_end
 from isles.ops.format import make_console
 from isles.ops.monitor.client import BrokerEndpoint, key_option
 from isles.ops.monitor.status_poller import poll_broker
@@ -66,7 +67,7 @@ def build(name: str) -> click.Command:
             type=Timeout(),
             show_default=True,
             metavar="SECONDS",
-            help="Give up if the broker has never answered after this long.",
+            help="Longest wait for the broker's first answer, and for a follower once the run has ended.",
         )
         return click.Command(name, callback=_wait, params=[*shared, timeout], help=WAIT_TEXT)
     own = [
@@ -102,7 +103,9 @@ def _wait(*, broker: str, key: Path | None, output: Path, timeout: float) -> int
     endpoint, folder = BrokerEndpoint(broker, key), ResultFolder(output)
     with closing(poll_broker(endpoint)) as poller:
         poller.wait(timeout, address=broker)
-        summary = wait_for_end(folder, poller, broker, SystemClock())
+        summary = wait_for_end(
+            folder, poller, broker, hints=_hints(endpoint), absent_seconds=timeout, clock=SystemClock()
+        )
         run_state = poller.status.run_state if poller.status else None
     print_summary(folder, summary, run_state.budget if run_state else None, _hints(endpoint))
     if summary.status == "failed":

@@ -10,7 +10,7 @@ from typing import Final
 from isles.ops.follow.outcome import End
 from isles.ops.monitor.processes import abandoned, running
 from isles.ops.monitor.view import RunView, TimelineEvent
-from isles.proto.messages import Status
+from isles.proto.messages import ProcessInfo, Status
 
 SETTLE_SECONDS: Final = 15.0
 """All workers must stay failed for this long. Workers that were started together report within it."""
@@ -38,20 +38,25 @@ class EndingWatch:
     def judge(self, view: RunView, now: float) -> Ending | None:
         """Return the run's ending, or None while it trains, or may still do so."""
         status = view.status
-        key = "" if status is None else _finished_key(status) or _failed_key(status)
+        if status is None:
+            return None
+        finished = _finished_key(status)
+        failure = None if finished else _fatal_failure(status)
+        key = finished or (f"failed at {failure[0].seen_unix}" if failure else "")
         if key != self._key:
             self._key, self._since = key, now
-        if status is None or not key:
+        if not key:
             return None
-        failures = abandoned(status)
-        warnings = [f"{one.report.text.rstrip('. ')}." for one in failures]
-        if _finished_key(status):
-            end = End("finished", "the budget is reached", tuple(warnings), not _is_validated(view.events, status))
+        warnings = tuple(f"{_text(one)}." for one in abandoned(status) if failure is None or one != failure[0])
+        if failure is None:
+            end = End("finished", "the budget is reached", warnings, not _is_validated(view.events, status))
             return Ending(f"{view.store} {key}", end, _awaited(view, status, now - self._since))
-        last = [one for one in failures if one.report.role == "worker"][-1]
-        del warnings[failures.index(last)]
-        end = End("failed", f"no worker is left: {last.report.text.rstrip('. ')}", tuple(warnings))
+        end = End("failed", f"{failure[1]}: {_text(failure[0])}", warnings)
         return Ending(f"{view.store} {key}", end, "other workers" if now - self._since < SETTLE_SECONDS else "")
+
+
+def _text(process: ProcessInfo) -> str:
+    return process.report.text.rstrip(". ")
 
 
 def _final_round(status: Status) -> int:
@@ -64,19 +69,25 @@ def _finished_key(status: Status) -> str:
     return f"finished in round {_final_round(status)}" if is_final else ""
 
 
-def _failed_key(status: Status) -> str:
-    """Name the failure of the last worker. If that one was stopped instead, as in scaling to zero, more may come."""
+def _fatal_failure(status: Status) -> tuple[ProcessInfo, str] | None:
+    """Return the given-up worker without which the run cannot go on, and what the run lacks."""
     failures = [one for one in abandoned(status) if one.report.role == "worker"]
-    is_working = any(one.report.role == "worker" for one in running(status))
-    is_finished = status.run_state is not None and status.run_state.is_finished
-    if not failures or is_working or is_finished:
-        return ""
-    failed_unix, names = failures[-1].seen_unix, {one.report.learner for one in failures}
-    others = [one for one in status.learners if one.learner not in names]
-    seen = [one.seen_unix for one in status.processes if one.report.role == "worker"]
-    if any(one.is_live for one in others) or max(*seen, 0.0, *(one.last_seen_unix for one in others)) > failed_unix:
-        return ""
-    return f"failed at {failed_unix}"
+    if not failures or (status.run_state is not None and status.run_state.is_finished):
+        return None
+    workers = [one for one in running(status) if one.report.role == "worker"]
+    if workers and all(one.report.is_waiting for one in workers):
+        regions = {one.report.region for one in workers}
+        for failure in (one for one in failures if one.report.region not in regions):
+            return failure, f"the other workers wait for region {failure.report.region}"
+    known = {one.report.learner for one in (*workers, *failures)}
+    others = [one for one in status.learners if one.learner not in known]
+    num_left = len(workers) + sum(one.is_live for one in others)
+    ended = [one.seen_unix for one in status.processes if one.report.role == "worker" and one not in workers]
+    ended += [one.last_seen_unix for one in others if not one.is_live]
+    # If the last worker to end was stopped instead, as in scaling to zero, more may come.
+    if num_left >= max(1, status.num_required) or max(ended) > failures[-1].seen_unix:
+        return None
+    return failures[-1], f"--require-learners {status.num_required} cannot be met" if num_left else "no worker is left"
 
 
 def _awaited(view: RunView, status: Status, seconds: float) -> str:

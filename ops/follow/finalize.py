@@ -12,6 +12,7 @@ from isles.ops.monitor.status_poller import StatusPoller
 from isles.ops.processes.child_process import ChildProcess, sigterm_blocked
 from isles.ops.processes.pauses import PauseDetector
 from isles.ops.run_dir import RunFolder
+from isles.proto.runtime.staging import clean_staging
 
 STATUS_SECONDS: Final = 20.0
 """Timeout for a status that includes the last metric. Long enough for a broker that has just restarted."""
@@ -92,3 +93,4 @@ class Finalizer:
                 self._exporter.kill()
             self._exporter.wait(1.0)
             self._exporter.close()
+            clean_staging(self._folder.path)

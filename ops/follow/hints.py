@@ -26,6 +26,8 @@ Step = tuple[str, str]
 class Hints:
     """The hints of `isles up`. `task` is empty for a script."""
 
+    follower_remedy = "Start or restart `isles follow` with that folder as its --output."
+
     def shown(self, path: Path) -> Path:
         """Return a path of this process as the user sees it."""
         return path

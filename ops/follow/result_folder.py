@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -14,10 +15,13 @@ from isles.ops.follow.event_command import Backlog
 from isles.ops.follow.summary import Summary
 from isles.ops.run_dir import RunFolder, atomic_write
 from isles.proto.errors import UsageError
-from isles.proto.runtime.file_locks import try_lock
+from isles.proto.runtime.file_locks import is_locked, try_lock
+from isles.workers.training.saved_models import is_result
 
 MEMORY_FILE: Final = ".follower.json"
 LOCK_FILE: Final = ".follower.lock"
+PROBE_SECONDS: Final = 1.0
+"""`isles wait` holds the lock for less than this when it looks for a follower."""
 
 
 class Memory(BaseModel):
@@ -46,13 +50,20 @@ class ResultFolder(RunFolder):
         except OSError as error:
             raise UsageError(f"The folder {self.path} cannot be written: {error.strerror or error}.") from error
         with lock:
-            if not try_lock(lock):
-                raise UsageError(f"Another `isles follow` writes into {self.path}. Choose another --output.")
+            deadline = time.monotonic() + PROBE_SECONDS
+            while not try_lock(lock):
+                if time.monotonic() >= deadline:
+                    raise UsageError(f"Another `isles follow` writes into {self.path}. Choose another --output.")
+                time.sleep(PROBE_SECONDS / 20)
             yield
 
     @property
     def is_deleted(self) -> bool:
         return not (self.path / LOCK_FILE).exists()
+
+    @property
+    def is_followed(self) -> bool:
+        return is_locked(self.path / LOCK_FILE)
 
     def summary_model(self) -> Summary | None:
         """Read the summary. Return None if it is missing or damaged."""
@@ -72,8 +83,11 @@ class ResultFolder(RunFolder):
 
     def set_results_aside(self) -> Path | None:
         """Move another run's results into a new subfolder, and return it. Raises UsageError."""
-        paths = (self.model_dir, self.model, self.summary, *self.path.glob("undone-*"))
-        if not (results := [path for path in paths if path.exists()]):
+        if not (
+            results := [
+                path for path in self.path.iterdir() if is_result(path.name) or path == self.intermediate_models
+            ]
+        ):
             return None
         folder = next(path for number in itertools.count(1) if not (path := self.path / f"earlier-{number}").exists())
         try:

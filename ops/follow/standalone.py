@@ -13,7 +13,7 @@ from isles.ops.follow.ending import Ending, EndingWatch
 from isles.ops.follow.event_command import EventCommand
 from isles.ops.follow.follower import Follower
 from isles.ops.follow.hints import Hints
-from isles.ops.follow.live import Display, ProgressView
+from isles.ops.follow.live import STALE_SECONDS, Display, ProgressView
 from isles.ops.follow.outcome import EXIT_CODES
 from isles.ops.follow.report import print_summary
 from isles.ops.follow.result_folder import ResultFolder
@@ -101,7 +101,7 @@ class StandaloneFollower:
     def _step(self) -> None:
         poller, now = self._poller, self._clock.now()
         if self._folder.is_deleted:
-            raise UsageError(f"The folder {self._request.hints.shown(self._folder.path)} was deleted. Start again.")
+            raise UsageError(f"The folder {self._request.hints.shown(self._folder.path)} was deleted.")
         if poller.view is not None and poller.view.store != self._memory.store:
             self._adopt_store(poller.view.store)
         self._follower.poll(POLL_SECONDS)
@@ -112,15 +112,23 @@ class StandaloneFollower:
             self._describe(run, run.status, ending)
             if self._sort_results(run.status):
                 self._advance(ending)
+                self._send_end()
         if now - poller.answered_at >= UNREACHABLE_SECONDS and self._summary is None:
             text = f"The broker at {self._request.endpoint.address} does not answer."
             health = unreachable(text, "Check that it runs. Workers train on meanwhile, and submit their work later.")
             self._follower.view.run = replace(run or RunView("", health), health=health)
-        if self._memory.end_event is not None and self._events.is_idle:  # it may switch this machine off
-            self._events.send("run.finished", **self._memory.end_event)
-            self._memory.end_event = None
         self._follower.show()
         self._save()
+
+    def _send_end(self) -> None:
+        """Send `run.finished` after all other events, since it may switch machines off.
+
+        The status must be recent, because the run may have been reopened while the broker was out of reach.
+        """
+        is_current = self._clock.now() - self._poller.status_asked_at < STALE_SECONDS
+        if self._memory.end_event is not None and self._events.is_idle and is_current:
+            self._events.send("run.finished", **self._memory.end_event)
+            self._memory.end_event = None
 
     def _adopt_store(self, store: str) -> None:
         """Begin with a run that this folder has not seen, and keep what it holds of an earlier one."""
@@ -239,17 +247,3 @@ def _wall_seconds(run: RunView, status: Status) -> float:
     began = [one.started_unix for one in status.processes] + ([run.started_unix] if run.started_unix else [])
     ended = [head.committed_unix for head in status.fragments] + [one.seen_unix for one in abandoned(status)]
     return max(0.0, max(ended) - min(began)) if began and ended else 0.0
-
-
-def wait_for_end(folder: ResultFolder, poller: StatusPoller, address: str, clock: Clock) -> Summary:
-    """Wait until a follower has written the summary of the run's present ending. Raises RefusedError."""
-    watch = EndingWatch()
-    while True:
-        is_new = poller.poll(1.0)
-        if poller.refusal is not None:
-            poller.raise_failure(address)
-        ending = watch.judge(poller.view, clock.now()) if is_new and poller.view else None
-        is_settled = ending is not None and (ending.end.status == "finished" or not ending.awaited)
-        is_written = ending is not None and folder.read_memory().ending == ending.key
-        if is_settled and is_written and (summary := folder.summary_model()) is not None:
-            return summary

@@ -75,11 +75,16 @@ class Child:
         """Whether it is not running, and cannot start until its host is connected."""
         return not self.is_running and not self.is_reachable
 
-    def plan_restart(self, code: int, message: str, now: float, refusals_max: int = REFUSALS_MAX) -> None:
-        """Set `restart_at` after an exit with this code and last message, or `failure` if a restart would not help."""
+    def plan_restart(
+        self, code: int, message: str, now: float, *, refusals_max: int = REFUSALS_MAX, had_link: bool = False
+    ) -> None:
+        """Set `restart_at` after an exit with this code and last message, or `failure` if a restart would not help.
+
+        `had_link` means that the broker was within reach, so that it was something else if the process found no peer.
+        """
         self._count_death(code)
         is_counted = self.role in DISPENSABLE and code not in WAIT_CODES
-        had_link = self.host == "connected" and not self.was_cut_off
+        had_link |= self.host == "connected" and not self.was_cut_off
         num_repeats = self.errors.add(code, message, had_link=had_link) if is_counted else 0
         if code == OutOfMemoryError.exit_code:
             reason = "ran out of memory"

@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Final
 
 from isles.ops.monitor.logs import Line, parse
+from isles.ops.processes.activities import START_EVENTS
 from isles.proto import errors
 from isles.proto.ids import is_name
 from isles.proto.observability.logs import Logger
@@ -16,6 +17,7 @@ READ_BYTES: Final = 1 << 16
 LINE_BYTES_MAX: Final = 1 << 20
 """Output without a newline, such as a progress bar, is passed on once it is this long."""
 FAILURE_EVENTS: Final = frozenset({"process.failed", "step.hung"})
+WAITING_EVENTS: Final = frozenset({"run.awaited", "sites.awaited"})
 
 
 class OutputRelay:
@@ -30,6 +32,8 @@ class OutputRelay:
         self._last_text = ""
         self.learner = ""
         """The worker's ID, once it has logged under it."""
+        self.is_waiting = False
+        """Whether the worker waits for another to start the run, or for further sites."""
 
     @property
     def message(self) -> str:
@@ -66,6 +70,8 @@ class OutputRelay:
             sys.stderr.buffer.flush()
         if line["event"] in FAILURE_EVENTS and not self._failure:
             self._failure = line
+        if line["event"] in START_EVENTS:
+            self.is_waiting = line["event"] in WAITING_EVENTS
         source = line.get("source")
         name = str(source.get("name")).partition(".rank")[0] if isinstance(source, dict) else ""
         if line.get("process") == "worker" and name != "worker" and is_name(name):

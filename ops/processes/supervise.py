@@ -6,6 +6,7 @@ name the process or fail the run.
 
 from __future__ import annotations
 
+import math
 import secrets
 import signal
 import subprocess
@@ -30,6 +31,8 @@ from isles.proto.observability.logs import Logger, identify
 
 POLL_SECONDS: Final = 0.1
 REPORT_SECONDS: Final = 1.0
+LINK_SECONDS: Final = 10.0
+"""A broker that has not answered for this long is out of reach."""
 LAST_REPORT_SECONDS: Final = {"stopped": 2.0, "abandoned": 60.0}
 """State -> how long to try to report it. A follower waits on if it never hears of a failure."""
 PROGRESS_SECONDS: Final = 3600.0
@@ -66,6 +69,9 @@ class ProcessSupervisor:
         self._ask_at = 0.0
         self._acknowledged: ProcessReport | None = None
         self._has_seen_work = False
+        self._answered_at = -math.inf
+        self._had_link = False
+        """Whether the broker has answered throughout the present start of the process."""
         self._running: subprocess.Popen[bytes] | None = None
         self._is_stopping = False
 
@@ -108,7 +114,7 @@ class ProcessSupervisor:
             if not self._has_seen_work and child.ended_at - child.started_at >= PROGRESS_SECONDS:
                 child.errors = RepeatedErrors()
             if RESTARTS.get(code) != "at once":
-                child.plan_restart(code, message, child.ended_at, refusals_max=1)
+                child.plan_restart(code, message, child.ended_at, refusals_max=1, had_link=self._had_link)
             if child.failure:
                 text = f"{child.failure}: {message}" if message else child.failure
                 self._logger.error("child.abandoned", child=child.name, code=code, text=text)
@@ -116,7 +122,7 @@ class ProcessSupervisor:
                 return code
             delay, text = round(child.restart_at - child.ended_at, 3), message or describe_exit(code)
             self._logger.warning("child.died", child=child.name, code=code, restart_seconds=delay, text=text)
-            self._update(num_restarts=self._report.num_restarts + 1)
+            self._update(num_restarts=self._report.num_restarts + 1, is_waiting=False)
             self._wait(lambda: self._is_stopping or time.monotonic() >= (child.restart_at or 0.0))
         return 0
 
@@ -124,6 +130,7 @@ class ProcessSupervisor:
         """Run the process to its end. Return its exit code and its error message."""
         child, command, oom_kills = self._child, self._process.command, count_oom_kills()
         child.started_at, self._has_seen_work = time.monotonic(), False
+        self._had_link, self._answered_at = self._connection is not None, child.started_at
         try:
             process = self._running = subprocess.Popen(
                 command,
@@ -142,9 +149,10 @@ class ProcessSupervisor:
             code = None
             while code is None:
                 self._exchange()
+                self._had_link &= time.monotonic() - self._answered_at < LINK_SECONDS
                 code = process.poll()
                 output.poll(is_last=code is not None)
-                self._update(learner=output.learner or self._report.learner)
+                self._update(learner=output.learner or self._report.learner, is_waiting=output.is_waiting)
                 identify(self._logger, name=self._report.learner)
         child.ended_at = time.monotonic()
         if code == -signal.SIGKILL and count_oom_kills() > oom_kills:
@@ -181,7 +189,7 @@ class ProcessSupervisor:
             connection.ask(AskStatus(reports_after=COUNT_MAX, supervisor=self._id, process=self._report))
         for event in connection.poll(POLL_SECONDS):
             if isinstance(event, Answered) and isinstance(event.ask, AskStatus):
-                self._acknowledged = event.ask.process
+                self._acknowledged, self._answered_at = event.ask.process, time.monotonic()
                 if isinstance(event.reply, Status):
                     self._observe(event.reply)
 

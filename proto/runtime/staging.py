@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import errno
 import os
+import secrets
 import shutil
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
@@ -80,7 +80,8 @@ def clean_staging(folder: Path) -> None:
 @contextmanager
 def _staging(folder: Path) -> Iterator[tuple[Path, IO[bytes]]]:
     clean_staging(folder)
-    staging = Path(tempfile.mkdtemp(prefix=PREFIX, dir=folder))
+    staging = folder / f"{PREFIX}{secrets.token_hex(8)}"
+    staging.mkdir()  # not private, so that whoever may delete the results can also delete what a kill leaves
     with (staging / "lock").open("ab") as lock:
         try:
             with suppress(OSError):  # without locks, nobody removes the folder of another

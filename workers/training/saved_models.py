@@ -36,6 +36,11 @@ _RESULT: Final = re.compile(
 """The names under which isles saves results or suggests to, and those that they have while undone."""
 
 
+def is_result(name: str) -> bool:
+    """Return whether isles saves a result under this name, or suggests to."""
+    return _RESULT.fullmatch(name) is not None
+
+
 def read_metadata(path: Path) -> Any:
     """Read the isles metadata of a safetensors file. Raises OSError, ValueError, KeyError or TypeError."""
     with path.open("rb") as file:

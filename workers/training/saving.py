@@ -7,7 +7,7 @@ import os
 import re
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -26,7 +26,7 @@ from isles.proto.sizing import bytes_text
 from isles.workers.comm.global_parameters import GlobalParameters
 from isles.workers.tasks.base import METADATA_KEY, SHARD_BYTES, BaseTask
 from isles.workers.tasks.model_card import CARD_FILE, model_card
-from isles.workers.training.saved_models import BEST_FILE, FOLDER_DESCRIPTION, MODEL_FILE
+from isles.workers.training.saved_models import BEST_FILE, BEST_FOLDER, FOLDER_DESCRIPTION, MODEL_FILE
 from isles.workers.training.tensor_files import Specs, TensorFile, exported_specs, num_bytes, split_into_shards
 
 LAYOUT: Final = {"format": "pt"}
@@ -193,13 +193,22 @@ def _earlier_files(output: Path) -> list[str]:
     entries = [path.name for path in output.iterdir()] if output.exists() else []
     debris = [name for name in entries if FORMER_DEBRIS.fullmatch(name)]
     present = [name for name in entries if not name.startswith(".") and name not in debris]
-    if FOLDER_DESCRIPTION not in present and BEST_FILE in present:  # their best model may have no description
+    if FOLDER_DESCRIPTION not in present and _is_best_model(output):  # theirs may have no description
         return [MODEL_FILE, BEST_FILE, *debris]
     try:
         names = json.loads((output / FOLDER_DESCRIPTION).read_bytes())["files"] if present else []
     except (FileNotFoundError, ValueError, KeyError, TypeError) as error:
         raise UsageError(f"{output} is not empty and is not an earlier export. Choose another folder.") from error
     return [*(name for name in present if name in names), *debris]
+
+
+def _is_best_model(folder: Path) -> bool:
+    """Return whether the evaluator has kept its best model here. A data set may have a file of the same name."""
+    with suppress(OSError, ValueError, TypeError):
+        return folder.name == BEST_FOLDER and {"run", "validation_loss"} <= set(
+            json.loads((folder / BEST_FILE).read_bytes())
+        )
+    return False
 
 
 def _unwritable(output: Path, error: Exception) -> UsageError:

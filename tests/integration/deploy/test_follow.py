@@ -121,3 +121,15 @@ def test_workers_that_fail_before_the_run_exists_fail_it_with_their_error(run):
     assert run.summary["status"] == "failed"
     assert run.events()[-1]["status"] == "failed"
     assert (run.folder / "out/earlier-1/model.safetensors").read_text() == "of another run"
+    assert "no follower is writing" in run.start("isles", "wait", run.address, "--output=other", "--timeout=10").finish(
+        2
+    )
+
+
+def test_a_worker_that_cannot_reach_its_data_is_given_up_although_its_broker_answers(run):
+    (program := run.folder / "isles").write_text("#!/bin/sh\necho 'isles: The Hub does not answer.'; exit 5\n")
+    program.chmod(0o755)
+    run.broker()
+    assert "failed 3 times with the same error" in run.start(
+        "isles", "supervise", program, "worker", run.address
+    ).finish(5)

@@ -75,6 +75,21 @@ def test_a_run_that_may_still_train_has_no_ending(view):
     assert EndingWatch().judge(view, 0.0) is None
 
 
+def test_workers_that_wait_for_a_failed_region_fail_the_run():
+    failed, waiting = process("abandoned", 20, region="eu"), process("running", NOW, region="us", is_waiting=True)
+    assert (
+        EndingWatch().judge(view_of(failed, waiting), 0.0).end.text.startswith("the other workers wait for region eu")
+    )
+    replica = process("running", NOW, region="eu", is_waiting=True)  # so they all wait for an invited site
+    assert EndingWatch().judge(view_of(failed, waiting, replica), 0.0) is None
+
+
+def test_a_failure_that_leaves_too_few_learners_fails_the_run():
+    processes = process("abandoned", 20), process("running", NOW)
+    assert "--require-learners 2" in EndingWatch().judge(view_of(*processes, num_required=2), 0.0).end.text
+    assert EndingWatch().judge(view_of(*processes, process("running", NOW), num_required=2), 0.0) is None
+
+
 def test_a_supervisor_that_was_killed_long_ago_does_not_keep_a_run_alive():
     view = view_of(process("running", NOW - SILENT_SECONDS), process("abandoned", NOW))
     assert EndingWatch().judge(view, 0.0).end.status == "failed"

@@ -1,0 +1,45 @@
+"""`isles wait`: wait for the results that a follower writes."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from isles.ops.follow.ending import EndingWatch
+from isles.ops.follow.hints import Hints
+from isles.ops.follow.result_folder import ResultFolder
+from isles.ops.follow.summary import Summary
+from isles.ops.monitor.status_poller import StatusPoller
+from isles.proto.errors import UsageError
+from isles.proto.runtime.clock import Clock
+
+POLL_SECONDS: Final = 1.0
+
+
+def wait_for_end(
+    folder: ResultFolder, poller: StatusPoller, address: str, *, hints: Hints, absent_seconds: float, clock: Clock
+) -> Summary:
+    """Wait until a follower has written the summary of the run's present ending.
+
+    Raises:
+        RefusedError: If the broker refuses the key.
+        UsageError: If the run has ended, and for `absent_seconds` no follower has been at work on its summary.
+    """
+    watch, hopeful_at = EndingWatch(), clock.now()
+    while True:
+        is_new = poller.poll(POLL_SECONDS)
+        if poller.refusal is not None:
+            poller.raise_failure(address)
+        if not is_new or poller.view is None:
+            continue
+        ending = watch.judge(poller.view, clock.now())
+        if ending is None or (ending.end.status == "failed" and ending.awaited):
+            hopeful_at = clock.now()
+        elif folder.read_memory().ending != ending.key:
+            hopeful_at = clock.now() if folder.is_followed else hopeful_at
+        elif (summary := folder.summary_model()) is not None:
+            return summary
+        if ending is not None and clock.now() - hopeful_at >= absent_seconds:
+            raise UsageError(
+                f"The run has {ending.end.status} ({ending.end.text}), but no follower is writing its summary into "
+                f"{hints.shown(folder.path)}. {hints.follower_remedy}"
+            )
