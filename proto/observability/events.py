@@ -164,6 +164,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "checkpoint.behind": ("learner", "steps", "text"),
     "privacy.started": ("learner", "path", "text"),
     "privacy.resumed": ("learner", "path", "steps", "text"),
+    "privacy.uncounted": ("learner", "path", "text"),
     "privacy.uncopied": ("learner", "path", "text"),
     "learner.drained": ("learner", "steps", "tokens"),
     # worker, evaluator

@@ -56,7 +56,7 @@ class PrivacyBudget:
         epsilon: The most that this site spends, over all starts and runs that use `ledger`.
         delta: The delta at which epsilon is computed.
         ledger: File that records the steps taken. Defaults to `privacy.json` in the learner's checkpoint folder, with
-            copies in `~/.local/state/isles/privacy`. A file that does not exist yet continues the default's count.
+            copies in `~/.local/state/isles/privacy`. A given file and the default continue each other's count.
         share: What may leave the site without noise, and so outside the guarantee: any of `buffers`, `metrics` (with
             the loss) and `validation`.
         tokens_per_example: A step counts for this many tokens times the expected batch size. The `tokens` and `cursor`

@@ -18,7 +18,7 @@ from typing import Annotated
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from isles.proto.errors import ConfigError, UsageError
+from isles.proto.errors import KEEP_LEDGER, ConfigError, UsageError
 from isles.proto.ids import Token
 from isles.proto.runtime.atomic_files import atomic_write
 from isles.proto.runtime.file_locks import NO_LOCKS, try_lock
@@ -159,8 +159,9 @@ class Ledger:
             return  # the broker still refuses a second worker of the site
         if not is_free:
             raise ConfigError(
-                f"Another process uses the privacy ledger {path}. Run only one worker per site with a privacy budget, "
-                "and give different sites different learner IDs."
+                f"Another process uses the privacy ledger {path}. Run only one worker per site with a privacy budget. "
+                "If that process trains on other data, give each site its own PrivacyBudget(ledger=...), which "
+                f"continues the count. {KEEP_LEDGER}"
             )
 
 

@@ -6,7 +6,6 @@ home folder. So the default ledger has copies in both.
 
 from __future__ import annotations
 
-import hashlib
 import os
 import socket
 import sys
@@ -19,6 +18,7 @@ from isles.proto.runtime.state_folder import state_folder
 from isles.proto.sites import site_name
 from isles.workers.identity import LEDGER_NAME, IdentityLock, host_name
 from isles.workers.privacy.ledger import Ledger, count_steps
+from isles.workers.privacy.ledger_notes import NOTE_MARK, path_digest, read_notes, write_notes
 
 
 @dataclass(frozen=True)
@@ -30,20 +30,27 @@ class LedgerPlaces:
     others: tuple[Path, ...]
     """Ledgers that the site may have used for the same data. Only the user can know."""
 
+    @property
+    def defaults(self) -> tuple[Path, ...]:
+        return (*self.in_checkpoints, *self.in_home)
+
     def open(self, given: Path | None) -> Ledger:
-        """Open the default ledger, or the `given` one, which continues the default if it is new. Raises ConfigError."""
-        defaults = (*self.in_checkpoints, *self.in_home)
+        """Open the `given` ledger, or else the default. Each continues the count of the other. Raises ConfigError."""
+        defaults = self.defaults
+        noted = dict.fromkeys(read_notes(defaults).values())
         if given is not None:
-            return Ledger(given, adopted=() if os.path.exists(given) else defaults)
+            ledger = Ledger(given, adopted=defaults)
+            write_notes([default for default in defaults if default.resolve() != ledger.path], ledger.path)
+            return ledger
         if not self.in_checkpoints:  # the home folder alone may be a container's
             raise ConfigError(
                 "A privacy budget needs a file that outlives this process. Pass checkpoint_dir to the Learner, or "
                 "ledger to the PrivacyBudget."
             )
-        return Ledger(defaults[0], copies=defaults[1:])
+        return Ledger(defaults[0], copies=defaults[1:], adopted=list(noted))
 
     def announce(self, ledger: Ledger, learner: str, log: Logger) -> None:
-        """Log the count that `ledger` starts with, and the copies that it cannot keep."""
+        """Log the count that `ledger` starts with, the ledgers that it leaves out, and the copies that it lacks."""
         path, num_steps = str(ledger.path), count_steps(ledger.content.history)
         if num_steps:
             found = ", ".join(map(str, ledger.found))
@@ -57,6 +64,15 @@ class LedgerPlaces:
             if others := [str(other) for other in self.others if other.resolve() not in ledger.paths]:
                 text += f" This site may have used {', '.join(others)}."
             log.warning("privacy.started", learner=learner, path=path, text=text)
+        notes = read_notes(self.defaults)
+        if uncounted := {note: one for note, one in notes.items() if one not in (*ledger.paths, *ledger.found)}:
+            text = (
+                f"This site has also used {', '.join(sorted(set(map(str, uncounted.values()))))}, which this start "
+                f"has not read. If steps on the same data are missing from {path}, the reported epsilon will be too "
+                "low: stop, and pass that file as PrivacyBudget(ledger=...). Otherwise, delete "
+                f"{', '.join(map(str, uncounted))} to end this warning."
+            )
+            log.warning("privacy.uncounted", learner=learner, path=path, text=text)
         if ledger.unwritable or not self.in_home:
             text = (
                 f"The privacy ledger {path} can keep no copy in {state_folder()}, so the count is lost with the "
@@ -70,8 +86,8 @@ def ledger_places(
 ) -> LedgerPlaces:
     """Return the places for a learner. `is_named` says whether the user chose its ID.
 
-    The home folder has one copy for the checkpoint folder's path, and one for the site, script and number of examples,
-    which a run with another folder finds.
+    The home folder has a copy for each path in the checkpoint folder, and one for the site, script and number of
+    examples, which a run with another folder finds.
     """
     is_named_after_host = not (is_named or identity.rejoin)
     # The next container or job has another host name, and so another ID and subfolder.
@@ -80,13 +96,16 @@ def ledger_places(
         learner = "unnamed" + (learner.removeprefix(host_name(socket.gethostname())) if identity.folder else "")
     site, home = site_name(learner, key_name, region), state_folder() / "privacy"
     script = host_name(Path(getattr(sys.modules.get("__main__"), "__file__", None) or "python").stem)
-    in_checkpoints, in_home = [], [home / "sites" / site / f"{script}-{num_examples}.json"]
+    data = f"{script}-{num_examples}"
+    in_checkpoints, in_home = [], [home / "sites" / site / f"{data}.json"]
     others = sorted(in_home[0].parent.glob("*.json")) if os.path.isdir(in_home[0].parent) else []
     if (folder := identity.folder) is not None:
         in_checkpoints.append(folder / LEDGER_NAME)
         if is_named_after_host:
-            in_checkpoints.append(folder.parent / f"privacy-{site}.json")
-            others += sorted(folder.parent.glob(f"*/{LEDGER_NAME}"))
-        digest = hashlib.sha256(os.fsencode(in_checkpoints[-1].resolve())).hexdigest()[:16]
-        in_home.insert(0, home / "folders" / f"{digest}.json")
+            # Without a key or region, only their data tells apart the sites that share a folder.
+            name = f"{site}-{data}" if site == learner else site
+            in_checkpoints.append(folder.parent / f"privacy-{name}.json")
+            others += sorted([*folder.parent.glob(f"*/{LEDGER_NAME}"), *folder.parent.glob(f"privacy-{site}*.json")])
+        in_home[:0] = [home / "folders" / f"{path_digest(path)}.json" for path in in_checkpoints]
+    others = [other for other in others if NOTE_MARK not in other.name]
     return LedgerPlaces(tuple(in_checkpoints), tuple(in_home) if home.is_absolute() else (), tuple(others))

@@ -2,11 +2,15 @@
 
 import json
 import shutil
+from contextlib import closing
 from unittest.mock import MagicMock
 
 import pytest
 
 from isles.proto.errors import ConfigError, RefusedError
+from isles.workers.identity import IdentityLock
+from isles.workers.privacy.ledger import count_steps
+from isles.workers.privacy.ledger_places import ledger_places
 from support.private_site import IGNORED_WARNINGS, NOISE, SAMPLE_RATE, Site, epsilon_for
 
 pytestmark = [pytest.mark.filterwarnings(f"ignore:{text}") for text in IGNORED_WARNINGS]
@@ -125,9 +129,76 @@ def test_a_damaged_copy_is_refused(train, state_home):
         train(1, "second")
 
 
-def test_a_given_ledger_is_the_only_file_and_continues_the_default_if_it_is_new(train, tmp_path, state_home):
-    assert train(2, "own", privacy={"ledger": tmp_path / "own.json"}) == 2
-    assert not state_home.exists()
+def test_a_given_ledger_continues_the_default_whether_it_is_new_or_not(train, tmp_path):
+    write_released_ledger(own := tmp_path / "lasting/own.json", 100, "aa" * 8)
     assert train(3) == 3
     assert train(1, "second", privacy={"ledger": tmp_path / "new.json"}) == 4
-    assert train(1, "third", privacy={"ledger": tmp_path / "own.json"}) == 3
+    assert train(1, "third", privacy={"ledger": own}) == 104
+    assert train(1, "fourth", privacy={"ledger": own}) == 105
+
+
+def test_one_ledger_for_all_scripts_adopts_the_default_of_each(train, tmp_path):
+    train(3)
+    train(2, "second", num_rows=60)
+    assert train(0, "third", privacy={"ledger": tmp_path / "all.json"}) == 3
+    assert train(0, "fourth", num_rows=60, privacy={"ledger": tmp_path / "all.json"}) == 5
+
+
+@pytest.mark.parametrize("lost", ["checkpoints", "home"])
+def test_the_default_continues_a_ledger_that_is_no_longer_given(train, tmp_path, state_home, lost):
+    train(1)
+    delete_checkpoints(tmp_path / "first")
+    assert train(5, privacy={"ledger": tmp_path / "own.json"}) == 6
+    delete_checkpoints(tmp_path / "first")
+    shutil.rmtree(state_home if lost == "home" else tmp_path / "first")
+    assert train(1) == 7
+    assert train.logged("warning") == {}
+
+
+def test_a_given_ledger_that_is_not_read_is_named(train, tmp_path):
+    train(1)
+    train(2, "second", privacy={"ledger": tmp_path / "one.json"})
+    assert train(1, "third", privacy={"ledger": tmp_path / "two.json"}) == 2
+    assert f"also used {tmp_path}/one.json, which" in train.logged("warning")["privacy.uncounted"]
+    (tmp_path / "two.json").unlink()
+    assert train(0, "fourth") == 3
+    assert f"also used {tmp_path}/two.json, which" in train.logged("warning")["privacy.uncounted"]
+
+
+def test_a_damaged_note_is_refused(train, tmp_path, state_home):
+    train(1, privacy={"ledger": tmp_path / "own.json"})
+    next(state_home.glob("isles/privacy/sites/north/*.json")).write_text("{")
+    with pytest.raises(ConfigError, match="names a privacy ledger"):
+        train(1, "second")
+
+
+def open_unnamed(monkeypatch, folder, host, num_examples, region="local"):
+    monkeypatch.setattr("socket.gethostname", lambda: host)
+    places = ledger_places(IdentityLock(host, folder / host), "", region, num_examples, is_named=False)
+    return closing(places.open(None))
+
+
+def test_unnamed_sites_with_different_data_share_a_folder_but_no_count(train, tmp_path, monkeypatch):
+    monkeypatch.setattr("socket.gethostname", lambda: "one")
+    train(3, learner=None, num_rows=50)
+    with open_unnamed(monkeypatch, tmp_path / "first/north", "one", 50) as first:
+        assert count_steps(first.content.history) == 3
+        with pytest.raises(ConfigError, match=r"its own PrivacyBudget\(ledger=.*Keep any privacy"):
+            open_unnamed(monkeypatch, tmp_path / "first/north", "three", 50)
+        monkeypatch.setattr("socket.gethostname", lambda: "two")
+        assert train(2, learner=None, num_rows=60) == 2
+    assert str(first.paths[1]) in train.logged("warning")["privacy.started"]
+
+
+def test_an_unnamed_site_with_more_rows_keeps_its_count_in_an_emptied_folder(train, tmp_path):
+    train(3, learner=None)
+    shutil.rmtree(tmp_path / "first")
+    assert train(2, learner=None, num_rows=60) == 5
+
+
+def test_a_site_with_a_region_keeps_its_count_on_another_host_with_more_rows(tmp_path, state_home, monkeypatch):
+    with open_unnamed(monkeypatch, tmp_path / "first", "one", 50, "eu") as ledger:
+        ledger.write(ledger.content.model_copy(update={"history": [(NOISE, SAMPLE_RATE, 3)]}))
+    shutil.rmtree(state_home)
+    with open_unnamed(monkeypatch, tmp_path / "first", "two", 60, "eu") as ledger:
+        assert count_steps(ledger.content.history) == 3
