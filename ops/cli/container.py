@@ -22,7 +22,7 @@ import click
 
 from isles.ops.cli import container_log
 from isles.ops.cli.compose_share import Share
-from isles.ops.cli.main import EXIT_USAGE, RESULT_VARIABLE, run
+from isles.ops.cli.main import CONTAINER_ENTRY, EXIT_USAGE, RESULT_VARIABLE, run
 from isles.ops.processes.child_process import threads_per_process
 from isles.proto.config.credentials import redact
 from isles.proto.config.loader import variable_name
@@ -128,7 +128,7 @@ def _supervise(arguments: Sequence[str]) -> int:
     from isles.ops.cli.supervise import supervisor_of
 
     os.environ[SUPERVISED_VARIABLE] = "1"
-    supervisor = supervisor_of([sys.executable, "-P", "-m", "isles.ops.cli.container", "isles", *arguments])
+    supervisor = supervisor_of([*CONTAINER_ENTRY, *arguments])
     code = supervisor.run()
     return 0 if supervisor.is_abandoned else code
 

@@ -42,6 +42,7 @@ EXIT_USAGE: Final = 2
 EXIT_INTERNAL_ERROR: Final = 70
 """EX_SOFTWARE of sysexits.h."""
 EXIT_INTERRUPTED: Final = 130
+CONTAINER_ENTRY: Final = (sys.executable, "-P", "-m", "isles.ops.cli.container", "isles")
 RESULT_VARIABLE: Final = "COMPOSE_RESULT_DIR"
 """Set in the Compose services that mount the result folder, to its path on the host."""
 
@@ -184,9 +185,7 @@ def main() -> None:
     """Run the console script."""
     container_log.start(sys.argv[1:])
     if RESULT_VARIABLE in os.environ:  # `docker compose exec` skips the entry point, which applies FLAGS
-        from isles.ops.cli import container
-
-        sys.exit(container.main(sys.argv[1:]))
+        os.execv(sys.executable, [*CONTAINER_ENTRY, *sys.argv[1:]])  # noqa: S606 - this interpreter, without a shell
     code = run()
     gc.freeze()  # otherwise the interpreter spends about a second on collecting the objects of torch before it exits
     sys.exit(code)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import sys
 from contextlib import suppress
@@ -17,6 +18,11 @@ READ_BYTES: Final = 1 << 16
 LINE_BYTES_MAX: Final = 1 << 20
 """Output without a newline, such as a progress bar, is passed on once it is this long."""
 FAILURE_EVENTS: Final = frozenset({"process.failed", "step.hung"})
+EXIT_CODES: Final[dict[str, int]] = {
+    name: kind.exit_code
+    for name, kind in inspect.getmembers(errors, inspect.isclass)
+    if issubclass(kind, errors.IslesError)
+}
 WAITING_EVENTS: Final = frozenset({"run.awaited", "sites.awaited"})
 
 
@@ -42,8 +48,7 @@ class OutputRelay:
 
     def exit_code(self, code: int) -> int:
         """Return the code of the logged error in place of `code`, since torchrun turns all of them into 1."""
-        kind = getattr(errors, str(self._failure.get("error")), None)
-        return int(getattr(kind, "exit_code", code)) if code == 1 else code
+        return EXIT_CODES.get(str(self._failure.get("error")), code) if code == 1 else code
 
     def poll(self, *, is_last: bool = False) -> None:
         """Pass on all complete lines, and with `is_last` also the rest."""
