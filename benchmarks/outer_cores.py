@@ -3,8 +3,7 @@
     .venv/bin/python -P benchmarks/outer_cores.py [--shape 14336 5120] [--fragments 4] [--at-once 2]
 
 Each fragment is one matrix with four deltas, which are screened and merged by the rules of a new run. Times are per
-10^8 values. The longest chain of dependent tasks is the least time of one merge on any number of cores. To measure
-release 0.4.0, run this file in its environment with `--at-once 1`. The digest must be the same.
+10^8 values. The longest chain of dependent tasks is the least time of one merge on any number of cores.
 """
 
 from __future__ import annotations
@@ -21,6 +20,8 @@ from unittest.mock import patch
 import numpy as np
 
 from isles.outer.merge.backends import open_backend
+from isles.outer.merge.interface import PARTS
+from isles.outer.merge.vector_pool import VectorPool
 from isles.outer.optim.nesterov import FragmentState
 from isles.proto.automatic import AUTOMATIC, WHITENED
 from isles.proto.codec import encode, parallel
@@ -39,7 +40,8 @@ class Fragment:
     def __init__(self, rows: int, columns: int) -> None:
         noise = np.random.default_rng(1).standard_normal(rows * columns, np.float32) * np.float32(1e-3)
         self.sync = SyncSettings(codec_up=CODEC, codec_down=CODEC)
-        self.backend = open_backend([TensorSlice("weight", 0, noise.size, (rows, columns))], self.sync)
+        self.pool = VectorPool(lambda: sys.maxsize)
+        self.backend = open_backend([TensorSlice("weight", 0, noise.size, (rows, columns))], self.sync, pool=self.pool)
         self.state = FragmentState(np.roll(noise, -1) * 20, np.roll(noise, -2), np.roll(noise, -3) * np.float32(0.1))
         self.payloads = [encode(CODEC, np.roll(noise, 1001 * number)) for number in range(NUM_LEARNERS)]
         names = [ContributionId(f"l{number}", 0, "ab" * 8, 1) for number in range(NUM_LEARNERS)]
@@ -63,6 +65,7 @@ class Fragment:
         merge.add(*(self.backend.screen(self.offer, payload).decoded or payload for payload in self.payloads))
         made = merge.finish(self.state)
         assert not isinstance(made, str), made
+        self.pool.give_back(*(getattr(made.state, name) for name in PARTS))
         return made.parameters_digest
 
     def checkpoint(self) -> None:
@@ -101,6 +104,7 @@ def main() -> None:
     arguments = parser.parse_args()
     fragment = Fragment(*arguments.shape)
     scale = 1e8 / fragment.state.parameters.size
+    fragment.version()  # fills the pool
     seconds, digest = longest_chain(fragment.version)
     print(f"longest chain {seconds * scale:.2f} s, digest {digest}")
     scale /= arguments.fragments

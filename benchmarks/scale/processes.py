@@ -30,6 +30,8 @@ class Cost:
     peak_bytes: int = 0
     """Largest resident memory: VmHWM."""
     resident_bytes: int = 0
+    system_seconds: float = 0.0
+    """The kernel's part of `cpu_seconds`."""
 
 
 @dataclass
@@ -88,7 +90,8 @@ def read_cost(pid: int) -> Cost | None:
     if "VmHWM" not in sizes:
         return None
     peak, resident = (1024 * int(sizes[key].split()[0]) for key in ("VmHWM", "VmRSS"))
-    return Cost((int(stat[11]) + int(stat[12])) / os.sysconf("SC_CLK_TCK"), peak, resident)
+    user, system = (int(ticks) / os.sysconf("SC_CLK_TCK") for ticks in stat[11:13])
+    return Cost(user + system, peak, resident, system)
 
 
 @contextmanager

@@ -109,6 +109,7 @@ def start_run(
     *,
     codec: str = "step1.5",
     merge_rule: MergeRule = "rda",
+    features: tuple[str, ...] = (FIXED_ORDER_SUMS,),
 ) -> None:
     """Create the run as the first member, with rounds of `quorum` learners and no grace window."""
     member, versions = pool.members[0], []
@@ -139,6 +140,6 @@ def start_run(
         budget=Budget(rounds=ROUNDS_MAX),
         manifest_digest=manifest.digest,
         manifest=manifest.to_text(),
-        features=(FIXED_ORDER_SUMS,),
+        features=features,
     )
     expect(pool.ask(member, Init(run_record=record, versions=tuple(versions)), ASK_SECONDS), Initialised)

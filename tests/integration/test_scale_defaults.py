@@ -50,6 +50,14 @@ def test_concurrent_merges_give_the_digest_of_a_serial_one(shape):
     assert re.findall(r"^(\w+) +[\d.]+ CPU s", output, re.MULTILINE) == ["version", "checkpoint"]
 
 
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("shape", [pytest.param("256x128", marks=LONG), pytest.param("14336x4096", marks=SOAK)])
+def test_two_real_outers_are_compared_through_versions_and_restarts(shape):
+    output = output_of("scale/outer_process.py", "--shapes", shape, "--rounds", "1")
+    assert "load, peak MB" in output
+    assert "same digests" in output
+
+
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     "flags", [pytest.param("--mib 24 --round-trip 0.1", marks=LONG), pytest.param("--mib 600", marks=SOAK)]
