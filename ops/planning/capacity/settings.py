@@ -26,13 +26,13 @@ _Bits = Annotated[float, Field(ge=0, le=64, allow_inf_nan=False)]
 
 
 class Rates(BaseModel):
-    """CPU seconds per 10^9 values. The defaults are from `isles plan --measure` on a two-core EPYC VM."""
+    """CPU seconds per 10^9 values. The defaults are for a two-core EPYC VM; see `benchmarks/scale/README.md`."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
     contribution: float = 1.0
     """The outer screens and adds one contribution."""
-    version: float = 42.0
+    version: float = 31.0
     """The outer whitens, steps, encodes and hashes a version."""
     checkpoint: float = 41.0
     """The outer encodes its state."""
