@@ -20,7 +20,6 @@ from unittest.mock import patch
 import numpy as np
 
 from isles.outer.merge.backends import open_backend
-from isles.outer.merge.interface import PARTS
 from isles.outer.merge.vector_pool import VectorPool
 from isles.outer.optim.nesterov import FragmentState
 from isles.proto.automatic import AUTOMATIC, WHITENED
@@ -65,7 +64,7 @@ class Fragment:
         merge.add(*(self.backend.screen(self.offer, payload).decoded or payload for payload in self.payloads))
         made = merge.finish(self.state)
         assert not isinstance(made, str), made
-        self.pool.give_back(*(getattr(made.state, name) for name in PARTS))
+        self.pool.give_back(made.state.parameters, made.state.momentum, made.state.remainder)
         return made.parameters_digest
 
     def checkpoint(self) -> None:
