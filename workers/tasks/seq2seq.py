@@ -82,7 +82,8 @@ class Seq2SeqTask(PretrainedTask, TextTask):
         if start != (own.bos_token_id if own.decoder_start_token_id is None else own.decoder_start_token_id):
             changes["decoder_start_token_id"] = start
         marks = set(tokenizer(text_target="")["input_ids"])
-        if own.forced_bos_token_id not in (None, labels[0]):
+        is_language = labels[0] in marks - {end, tokenizer.bos_token_id}
+        if own.forced_bos_token_id != labels[0] and (is_language or own.forced_bos_token_id is not None):
             changes["forced_bos_token_id"] = labels[0] if labels[0] in marks else None
         ends = [own.eos_token_id] if isinstance(own.eos_token_id, int) else list(own.eos_token_id or ())
         if end is not None and end not in ends:

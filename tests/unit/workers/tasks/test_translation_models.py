@@ -104,6 +104,7 @@ def test_those_files_leave_the_digest_of_a_stored_run_unchanged(tmp_path):
     [
         ("mbart", {}, "decoder_start_token_id", "de_DE"),
         ("m2m_100", {"forced_bos_token_id": 7}, "forced_bos_token_id", "__de__"),
+        ("m2m_100", {}, "forced_bos_token_id", "__de__"),
     ],
 )
 def test_generation_starts_as_the_trained_completions_do(tmp_path, data, kind, published, setting, token):
