@@ -1,8 +1,8 @@
-"""Find out before training that a model's activations exceed the range of fp16."""
+"""Find out that a model's activations exceed the range of fp16."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 
 import torch
@@ -30,16 +30,37 @@ def refusing_overflow(model: nn.Module, device: torch.device) -> Iterator[list[T
         yield results
         return
 
-    def note(_layer: nn.Module, _inputs: object, output: object) -> None:
-        if isinstance(output, Tensor) and output.numel():
-            results.append(output.abs().amax())
-
-    with ExitStack() as hooks:
-        for layer in model.modules():
-            if isinstance(layer, nn.Linear):
-                hooks.enter_context(layer.register_forward_hook(note))
+    with _watching_linear_layers(model, lambda output: results.append(output.abs().amax())):
         yield results
     if not torch.stack([result.isfinite().all() for result in results]).all():
         raise Fp16OverflowError(
             "The model's activations overflow in fp16. Pass --precision fp32 on this device, or use a GPU with bf16."
         )
+
+
+@contextmanager
+def noting_overflow(model: nn.Module) -> Iterator[Callable[[], bool]]:
+    """Watch any number of passes, and yield a function that says whether a linear layer has given an infinite value.
+
+    NaN does not count: no clamp keeps it from the loss, and a task may probe the model with it.
+    """
+    flags: dict[torch.device, Tensor] = {}
+
+    def note(output: Tensor) -> None:
+        flags[output.device] = output.isinf().any() | flags.get(output.device, False)
+
+    with _watching_linear_layers(model, note):
+        yield lambda: any(flags.values())
+
+
+@contextmanager
+def _watching_linear_layers(model: nn.Module, note: Callable[[Tensor], None]) -> Iterator[None]:
+    def hook(_layer: nn.Module, _inputs: object, output: object) -> None:
+        if not torch.compiler.is_compiling() and isinstance(output, Tensor) and output.numel():
+            note(output)
+
+    with ExitStack() as hooks:
+        for layer in model.modules():
+            if isinstance(layer, nn.Linear):
+                hooks.enter_context(layer.register_forward_hook(hook))
+        yield

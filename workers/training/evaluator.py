@@ -52,7 +52,8 @@ from isles.workers.training.best_at_sites import SiteJury
 from isles.workers.training.device_memory import release_cache
 from isles.workers.training.evaluator_model import RETRY_SECONDS, free_memory, load_model, postponed_text
 from isles.workers.training.kept_models import KeptModels
-from isles.workers.training.precision import autocast, choose_precision
+from isles.workers.training.measurement import measure
+from isles.workers.training.precision import choose_precision
 from isles.workers.training.run_task import explicit_settings, make_task, own_task_settings, task_name
 
 POLL_SECONDS: Final = 1.0
@@ -384,13 +385,7 @@ class Evaluator:
         self._watch_trend()
 
     def _validate(self) -> dict[str, float]:
-        with torch.no_grad():  # only for creating the context, since a custom task may validate with gradients
-            context = autocast(self._precision, self._device)
-        with context:
-            metrics = dict(self._task.validation_metrics(self._model))
-        if self._precision == "fp16" and not math.isfinite(metrics.get("loss", 0.0)):  # this model overflows in fp16
-            self._precision = "fp32"
-            return self._validate()
+        metrics, self._precision = measure(self._task, self._model, self._precision)
         return metrics
 
     def _report(self) -> None:

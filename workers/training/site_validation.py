@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import math
-from functools import partial
-
 import torch
-from torch import nn
 
 from isles.proto.observability.logs import Logger
 from isles.proto.observability.validation import EXAMPLES_METRIC
@@ -14,19 +10,8 @@ from isles.workers.learner import Learner
 from isles.workers.settings import Precision
 from isles.workers.tasks.adapter import as_task
 from isles.workers.tasks.base import Task
+from isles.workers.training.measurement import measure
 from isles.workers.training.parallel.model import LocalModel, ShardedModel
-from isles.workers.training.precision import autocast
-
-
-def measure(task: Task, model: nn.Module, precision: Precision) -> dict[str, float]:
-    """Return the task's validation metrics, in fp32 if the loss overflows in fp16."""
-    with torch.no_grad():  # only for creating the context, since a custom task may validate with gradients
-        context = autocast(precision, next(model.parameters()).device)
-    with context:
-        metrics = dict(as_task(task).validation_metrics(model))
-    if precision == "fp16" and not math.isfinite(metrics.get("loss", 0.0)):
-        return measure(task, model, "fp32")
-    return metrics
 
 
 class SiteValidator:
@@ -36,7 +21,7 @@ class SiteValidator:
         self._learner = learner
         self._task = as_task(task)
         self._model = model
-        self._measure = partial(measure, task, model.module, precision)
+        self._precision = precision
         self._logger = logger
         self._failure = ""
 
@@ -64,6 +49,10 @@ class SiteValidator:
                 module.zero_grad(set_to_none=True)
                 for submodule, is_training in modes.items():
                     submodule.training = is_training
+
+    def _measure(self) -> dict[str, float]:
+        metrics, _ = measure(self._task, self._model.module, self._precision)
+        return metrics
 
     def _try_measure(self) -> dict[str, float]:
         if isinstance(self._model, ShardedModel):  # the other ranks could not continue without this one

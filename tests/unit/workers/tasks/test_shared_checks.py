@@ -11,6 +11,7 @@ from isles.proto.errors import UsageError
 from isles.workers.models.overflow import Fp16OverflowError
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.discovery import load_task
+from isles.workers.training.measurement import measure
 from isles.workers.training.step import InnerStep
 from support.model_sweep import built_in_task, publish
 
@@ -86,6 +87,13 @@ def test_an_overflow_that_the_model_hides_is_found(tmp_path):
         assert task.validation_loss(model.eval()) < 100
     with pytest.raises(Fp16OverflowError):
         prepare(task, model, "fp16")
+    assert measure(task, model, "fp16") == measure(task, model, "fp32")
+
+
+@pytest.mark.parametrize(("head", "kind"), TEXT_KINDS)
+def test_a_model_that_does_not_overflow_is_validated_in_fp16(tmp_path, head, kind):
+    task = built_in_task(publish(tmp_path / "base", head, kind, True), 0, None)
+    assert measure(task, task.build_model(1).eval(), "fp16")[1] == "fp16"
 
 
 def test_an_overflow_that_only_padding_causes_is_found(tmp_path):
