@@ -18,7 +18,7 @@ from isles.workers.data.storage.cache import cached
 from isles.workers.data.storage.store import Examples, held_out_size, hold_out
 
 CLASS_ROWS_MIN: Final = 5
-"""A smaller class is kept whole for training, which would otherwise lose more than a fifth of it."""
+"""A smaller class would lose more than a fifth of its rows, so it gives one only if the others have too few to give."""
 
 Classes = NDArray[np.int32]
 """The index of each row's class."""
@@ -37,18 +37,29 @@ def stored_classes(path: Path, digest: str, labels: Sequence[str], label_of: Cal
 
 
 def hold_out_by_class(classes: Classes) -> list[int]:
-    """Choose validation rows in proportion to the classes, and at least one of each class that has enough."""
+    """Choose validation rows in proportion to the classes, and at least one of each class that has enough.
+
+    Small classes give one row each until the usual share of all rows is reached.
+    """
     counts = np.bincount(classes)
-    if counts.max() < CLASS_ROWS_MIN:  # there must be some row to validate on
+    if counts.max() < 2:  # there must be some row to validate on
         return np.flatnonzero(classes == counts.argmax())[-1:].tolist() if len(classes) > 1 else []
-    sizes = np.where(counts < CLASS_ROWS_MIN, 0, counts)
-    total = held_out_size(int(sizes.sum()))
-    quotas = np.maximum(sizes * total // sizes.sum(), sizes > 0)
-    shortfalls = sizes * total - quotas * sizes.sum()
-    quotas[np.argsort(-shortfalls, kind="stable")[: max(0, total - quotas.sum())]] += 1
+    sizes, total = np.where(counts < CLASS_ROWS_MIN, 0, counts), held_out_size(len(classes))
+    quotas = _shares(sizes, max(1, round(total * sizes.sum() / len(classes)))) if sizes.any() else sizes
+    small = np.flatnonzero((counts >= 2) & (counts < CLASS_ROWS_MIN))
+    if (num_lacking := min(len(small), total - int(quotas.sum()))) > 0:
+        quotas[small[hold_out(len(small), num_lacking)]] = 1
     members = np.split(np.argsort(classes, kind="stable"), np.cumsum(counts)[:-1])
     chosen = (rows[hold_out(len(rows), int(quota))] for rows, quota in zip(members, quotas, strict=True) if quota)
     return sorted(np.concatenate(list(chosen)).tolist())
+
+
+def _shares(sizes: NDArray[np.int64], total: int) -> NDArray[np.int64]:
+    """Divide `total` in proportion to `sizes`, with at least one for each that is not zero."""
+    quotas: NDArray[np.int64] = np.maximum(sizes * total // sizes.sum(), sizes > 0)
+    shortfalls = sizes * total - quotas * sizes.sum()
+    quotas[np.argsort(-shortfalls, kind="stable")[: max(0, total - quotas.sum())]] += 1
+    return quotas
 
 
 def covering(sample: Sequence[int], classes: Classes) -> list[int]:

@@ -51,6 +51,16 @@ def test_classes_are_held_out_in_proportion(sizes, expected):
     assert np.bincount(classes[rows], minlength=len(sizes)).tolist() == expected
 
 
+@pytest.mark.parametrize(
+    ("sizes", "expected"), [([4] * 200, 40), ([2] * 100 + [1] * 200, 20), ([20] + [4] * 195, 40), ([1] * 9, 1)]
+)
+def test_few_shot_data_holds_out_the_usual_share(sizes, expected):
+    classes = np.random.default_rng(0).permutation(np.repeat(np.arange(len(sizes)), sizes))
+    held = np.bincount(classes[hold_out_by_class(classes)], minlength=len(sizes))
+    assert (held.sum(), held.max()) == (expected, 1)
+    assert max(sizes) == 1 or (held < sizes).all()
+
+
 def test_images_are_held_out_by_class(write):
     Image.new("RGB", (2, 2)).save(file := io.BytesIO(), "PNG")
     for number, label in enumerate(["cat"] * 30 + ["dog"] * 5 + ["eel"]):
