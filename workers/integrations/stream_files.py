@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+from collections.abc import Iterator
 from copy import deepcopy
 from functools import partial
 from itertools import groupby
@@ -15,14 +16,14 @@ from isles.workers import private_names
 from isles.workers.integrations import stream_stages
 from isles.workers.integrations.leased_stream import StreamFiles
 from isles.workers.integrations.stream_shards import SHARDS_MIN, FileExamples, StreamSource
-from isles.workers.integrations.stream_stages import Source, Tally, kind_of
+from isles.workers.integrations.stream_stages import File, Source, Tally, kind_of
 
 RULES: Final = "divided by the rules of isles 0.6"
 """Part of a run's layout. Release 0.5 gives the cursors another meaning, and refuses a layout that is not its own."""
 
 
 class DividedStream:
-    """A data set, divided into files. The constructor may read the start of the first file of each source."""
+    """A data set, divided into files. The constructor may read the start of a few files of each source."""
 
     def __init__(self, dataset: Any) -> None:
         self._dataset = dataset
@@ -32,6 +33,7 @@ class DividedStream:
             last = last.shuffle_data_sources(deepcopy(shuffling.generator))
         self._sources = stream_stages.divide(last)
         self._obstacles = {name for source in self._sources for name in source.obstacles}
+        self._has_warned_of_loss = False
         self.num_sources = len(self._sources)
         self._template = _with_stage(dataset, stream_stages.build(self._sources[0].files[0]))
         """Cheaper to copy than the data set, which may list many files."""
@@ -69,7 +71,7 @@ class DividedStream:
     def _read(self, source: Source, num_files: int, number: int, epoch: int) -> FileExamples:
         tally, num_charged = Tally(), 0
         for file in source.files[number::num_files]:
-            examples = _with_stage(self._template, stream_stages.build(file, (number, epoch), tally))
+            examples = self._examples(file, (number, epoch), tally)
             if self.num_sources == 1:
                 yield from ((example, 0.0) for example in examples)
                 continue
@@ -79,6 +81,19 @@ class DividedStream:
                 cost, num_charged = (count - num_charged) / len(outputs) / source.weight, count
                 yield from ((example, cost) for example in outputs)
         return (tally.count - num_charged) / source.weight
+
+    def _examples(self, file: File, seed: tuple[int, int], tally: Tally) -> Iterator[Any]:
+        """Yield a file's examples. Warn if packing loses them all, since only a few files were probed for that."""
+        is_empty = True
+        for example in _with_stage(self._template, stream_stages.build(file, seed, tally)):
+            is_empty = False
+            yield example
+        if is_empty and not self._has_warned_of_loss and stream_stages.is_emptied_by_map(file):
+            self._has_warned_of_loss = True
+            _warn(
+                "A batched map() returns nothing for a file of the training stream that has examples. isles runs it on "
+                "each file, so packing loses files that are too small. Join them, or pack the data beforehand."
+            )
 
     def _warn_if_slow(self, num_files: int) -> None:
         if self._obstacles:

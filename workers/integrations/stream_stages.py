@@ -27,6 +27,9 @@ PER_EXAMPLE: Final = frozenset({"Mapped", "Filtered", "Formatted", "RebatchedArr
 INTERLEAVING: Final = frozenset({"CyclingMultiSources", "RandomlyCyclingMultiSources"})
 MIXED_FILES_MAX: Final = 64
 """Limit of the files that are read at a time because they are small. More would hardly change a batch."""
+PROBED_FILES: Final = 4
+"""Files whose length stands for that of all. Opening one may take a request to a server."""
+PROBED_EMPTY_FILES_MAX: Final = 32
 
 
 class File(NamedTuple):
@@ -120,6 +123,16 @@ def build(file: File, seed: tuple[int, int] = (0, 0), tally: Tally | None = None
     return stage
 
 
+def is_emptied_by_map(file: File) -> bool:
+    """Return whether a batched map, such as one that packs texts, gets examples from a file and returns none."""
+    return any(
+        _length(file._replace(above=file.above[:place]), 1)
+        and not _length(file._replace(above=file.above[: place + 1]), 1)
+        for place, stage in enumerate(file.above)
+        if kind_of(stage) == "Mapped" and stage.batched
+    )
+
+
 def _inputs(stage: Any) -> list[Any]:
     return [stage.ex_iterable] if hasattr(stage, "ex_iterable") else list(getattr(stage, "ex_iterables", ()))
 
@@ -181,7 +194,8 @@ def _shuffle(stage: Any, source: Source) -> Source:
     num_mixed = source.num_mixed
     if num_mixed < len(source.files):
         span = 2 * size  # the script's buffer keeps half of its examples each time that it is full
-        num_to_fill = num_mixed * span // max(1, _length(source.files[0], span))
+        lengths = [length for _, length in _probe(source, span)] or [1]
+        num_to_fill = num_mixed * span * len(lengths) // sum(lengths)
         num_mixed = max(num_mixed, min(num_to_fill, len(source.files), MIXED_FILES_MAX))
     return replace(source.then(_copy(stage, buffer_size=size)), num_mixed=num_mixed)
 
@@ -192,9 +206,18 @@ def _regroups_files(stage: Any, source: Source) -> bool:
         return False
     if (stage.batch_size or 0) <= 0:  # the whole stream is one batch
         return True
-    file = source.files[0]
-    length = _length(file, stage.batch_size)
-    return length < stage.batch_size and _length(file._replace(above=(*file.above, stage)), length + 1) != length
+    return any(
+        length < stage.batch_size and _length(file._replace(above=(*file.above, stage)), length + 1) != length
+        for file, length in _probe(source, stage.batch_size)
+    )
+
+
+def _probe(source: Source, limit: int) -> Iterator[tuple[File, int]]:
+    """Yield a few files that have examples, from all parts of a source, with their lengths up to `limit`."""
+    stride = math.ceil(len(source.files) / PROBED_FILES)
+    files = (file for first in range(stride) for file in source.files[first::stride])
+    lengths = ((file, _length(file, limit)) for file in islice(files, PROBED_FILES + PROBED_EMPTY_FILES_MAX))
+    return islice(((file, length) for file, length in lengths if length), PROBED_FILES)
 
 
 def _length(file: File, limit: int) -> int:
