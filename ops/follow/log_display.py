@@ -21,12 +21,16 @@ class LogDisplay:
         self._logged_at = -math.inf
 
     def update(self, view: ProgressView, now: float) -> None:
+        if view.run is None:
+            return
         findings = {(finding.name, finding.subjects): finding for finding in view.findings}
         for key, finding in findings.items():
             if key not in self._alerts:
                 self._logger.warning("run.alerted", name=finding.name, text=finding.text, remedy=finding.remedy)
         self._alerts = set(findings)
-        is_due = now - self._logged_at >= PROGRESS_SECONDS and view.run is not None and view.phase != "finished"
+        # Just after a run is created, the line would name processes that are missing for a moment.
+        is_settling = view.status is not None and not view.status.sites_awaited and view.run.health.verdict == "waiting"
+        is_due = now - self._logged_at >= PROGRESS_SECONDS and view.phase != "finished" and not is_settling
         if is_due and (line := progress_line(view, now)) != self._line:
             self._line, self._logged_at = line, now
             self._logger.info("run.progressed", progress=view.status.progress if view.status else 0.0, text=line)
