@@ -42,7 +42,7 @@ def read_notes(defaults: Sequence[Path]) -> dict[Path, Path]:
                 named[note] = Path(json.loads(note.read_bytes()))
             except (OSError, ValueError, TypeError) as error:
                 raise ConfigError(
-                    f"{note} cannot be read. It names a privacy ledger that this site has used. Delete it, and pass "
-                    "that ledger as PrivacyBudget(ledger=...)."
+                    f"{note} cannot be read ({error}). It names a privacy ledger that this site has used. Delete it, "
+                    "and pass that ledger as PrivacyBudget(ledger=...)."
                 ) from error
     return named
