@@ -87,7 +87,7 @@ def test_a_recovered_lora_run_ends_within_two_percent_of_a_clean_one(small_runs,
     task = f"--model={model}", f"--data={data}", f"--eval-data={held_out}", "--lora-rank=4", "--batch-size=2"
     flags, run, calm = (*task, *PACE, "--workers=1", "--epochs=1"), small_runs("demo"), small_runs("calm")
     undisturbed = calm.start(*flags, "--json")
-    summary = diverge_and_recover(run, flags)
+    summary = diverge_and_recover(run, (*flags, "--step-seconds=0.6"))  # the evaluator loads while the run trains
     clean, _ = finish(calm, undisturbed)
     print(f"validation loss: {summary['val_loss_last']:.4f} after the rollback, {clean['val_loss_last']:.4f} without")
     assert summary["val_loss_last"] <= 1.02 * clean["val_loss_last"]
