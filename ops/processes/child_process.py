@@ -154,7 +154,7 @@ class GroupGuard:
 
     def __init__(self, group: int) -> None:
         self._group = group
-        self._guard = subprocess.Popen(
+        self._shell = subprocess.Popen(
             [*GUARD, str(group)],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
@@ -170,11 +170,11 @@ class GroupGuard:
 
     def close(self) -> None:
         """Kill what is left of the process group, and the guard. Idempotent."""
-        if self._guard.returncode is None:
+        if self._shell.returncode is None:
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(self._group, signal.SIGKILL)
-            self._guard.kill()
-            self._guard.communicate()
+            self._shell.kill()
+            self._shell.communicate()
 
 
 class ScriptProcess(ChildProcess):

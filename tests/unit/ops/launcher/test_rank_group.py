@@ -73,7 +73,7 @@ def test_no_descendant_of_a_script_is_left(tmp_path, victim):
             script.wait(0)
             script.poll()
         else:
-            script._guard.stdin.close()
-            script._guard.stdin = None
+            script._guard._shell.stdin.close()
+            script._guard._shell.stdin = None
         assert end.read() == ""  # returns once `sleep` is dead
         script.wait(WAIT_SECONDS)
