@@ -148,7 +148,7 @@ def test_a_stored_privacy_ledger_counts_on(release, tmp_path):
 
 
 def flat_weights(folder):
-    [file] = folder.glob("*.safetensors")
+    [file] = (path for path in folder.glob("*.safetensors") if not path.name.startswith("undone-"))
     return np.concatenate([values.ravel() for _, values in sorted(load_file(file).items())])
 
 
