@@ -188,7 +188,7 @@ WRITTEN = ["The run finished after 7 rounds, with validation loss 1.5.", "Done."
         ),
         (
             line(40, "run.finished", status="interrupted", summary={"text": "ok", "rounds_committed": 1}, model="m"),
-            ["The run was interrupted after 1 round.", "Ok.", "Model:   m"],
+            ["The run was interrupted after 1 round.", "Ok.", "Model: m"],
         ),
         (FINAL + VALIDATED, ["The run finished after 7 rounds, with validation loss 1.765.", IN_STORE]),
         (FINAL + VALIDATED.replace('"1": 4', '"1": 3'), ["The run finished after 7 rounds.", IN_STORE]),
