@@ -50,5 +50,6 @@ def test_full_help_lists_every_option_and_no_old_spelling(path, output):
 
 def test_commands_are_grouped(output):
     text = output("--help")
-    assert re.findall(r"^(\S.*):$", text, re.MULTILINE) == ["Options", *GROUPS]
+    assert re.findall(r"^(\S.*):$", text, re.MULTILINE) == list(GROUPS)
+    assert "--version" in text
     assert "pardon" not in text
