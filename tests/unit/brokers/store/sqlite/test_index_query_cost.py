@@ -117,12 +117,12 @@ def test_an_old_run_costs_no_more_than_a_young_one(
         }
         return {name: steps_of(broker.index, act) for name, act in acts.items()}
 
-    # By version 20 the run has all its rollback points, and has reached its budget, after which a status reads more.
-    grow(0, 20)
-    young = costs(20)
-    advance(21, 24)
-    grow(24, 160)
-    assert costs(160) == young
+    # By version 60 the run has all its rollback points, and has reached its budget, after which a status reads more.
+    grow(0, 60)
+    young = costs(60)
+    advance(61, 64)
+    grow(64, 480)
+    assert costs(480) == young
 
 
 def test_archived_learners_cost_nothing(
