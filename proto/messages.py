@@ -750,7 +750,7 @@ class Telemetry(Part):
 
 
 class ProcessReport(Part):
-    """What `isles supervise` knows about its worker or evaluator, which need not have joined."""
+    """The state of a worker or evaluator under `isles supervise`. It is sent even before that process joins."""
 
     role: Literal["worker", "evaluator"]
     region: Name = "local"

@@ -13,7 +13,7 @@ from isles.proto.messages import COUNT_MAX, ShardGroup
 
 
 class Learners(Protocol):
-    """What the leases need to know of `Membership`."""
+    """The part of `Membership` that the shard leases use."""
 
     @property
     def live(self) -> frozenset[str]: ...

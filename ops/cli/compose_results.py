@@ -16,7 +16,7 @@ from isles.proto.errors import UsageError
 
 DEFAULT_PROJECT: Final = "isles"
 SHARED_MODE: Final = stat.S_ISGID | 0o775
-"""What the follower creates in such a folder has the folder's group, whose members can read and delete it."""
+"""With the setgid bit, new files inherit the folder's group, so that the host's user can read and delete them."""
 SHARED_UMASK: Final = 0o002
 
 

@@ -25,7 +25,7 @@ class Setting(NamedTuple):
 
 
 class Share(BaseModel):
-    """What a service adds to its variables and to its command."""
+    """The settings and command-line flags that one service gets from FLAGS."""
 
     settings: list[Setting] = []
     words: list[str] = []

@@ -27,7 +27,7 @@ class Ending:
     key: str
     end: End
     awaited: str = ""
-    """What the results should still wait for; empty once they can be written."""
+    """The pending step, such as the last validation. Empty once the results can be written."""
 
 
 class EndingWatch:

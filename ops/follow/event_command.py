@@ -66,7 +66,7 @@ def parse_command(text: str) -> list[str]:
 
 
 class Backlog(BaseModel):
-    """What an event command has yet to receive, and what it must not receive again."""
+    """The queued events, and a record of those already sent, which a restart must not repeat."""
 
     waiting: dict[str, list[str]] = {event: [] for event in TIMEOUT_SECONDS}
     """Event -> the JSON of those whose command has not started."""

@@ -16,7 +16,7 @@ LEVELS: Final = ("debug", "info", "warning", "error")
 HEADER_FIELDS: Final = ("timestamp", "level", "process", "event")
 COLOUR: Final = re.compile(r"\x1b\[[0-9;]*[A-Za-z]")
 PREFIX: Final = re.compile(r"([\w.-]+) +\||\[(\S+/\S+)\]")
-"""What Compose or kubectl puts before each line of a container."""
+"""The prefix that Compose or kubectl adds to each log line of a container."""
 
 
 @dataclass(frozen=True)
