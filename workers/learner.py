@@ -668,7 +668,8 @@ class Learner:
         Advanced:
             The built-in trainer and `LeasedSampler` call it, so that the summary can count the missed examples.
         """
-        if self._local.is_started and not (own_progress := self._running.own_progress).is_not_finite:
+        if self._local.is_started and not self._running.faults.non_finite.is_failing:
+            own_progress = self._running.own_progress
             own_progress.examples_repeated += num_examples
             own_progress.tokens_repeated += tokens
 

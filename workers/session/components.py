@@ -9,11 +9,10 @@ from isles.workers.comm.run_progress import RunProgress
 from isles.workers.comm.thread import CommThread
 from isles.workers.session.checkpoint_schedule import CheckpointSchedule
 from isles.workers.session.executor import SyncExecutor
+from isles.workers.session.faults import FaultDetector
 from isles.workers.session.progress import OwnProgress
 from isles.workers.session.validation import SiteValidation
 from isles.workers.sync.state_machine import SyncStateMachine
-from isles.workers.tensors.load_watch import LoadWatch
-from isles.workers.tensors.model_watch import ModelWatch
 from isles.workers.tensors.swap import WeightSwap
 
 
@@ -32,8 +31,6 @@ class Components:
     checkpoints: CheckpointSchedule
     validation: SiteValidation
     swap: WeightSwap
-    load_watch: LoadWatch
-    model_watch: ModelWatch | None
-    """None with several ranks, which each watch their own part."""
+    faults: FaultDetector
     shard_request: RequestShards | None = None
     """The latest request for data shards."""

@@ -9,7 +9,7 @@ from typing import Final, SupportsInt
 from isles.proto.errors import UsageError
 from isles.proto.messages import Pace, ShardGroup
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import PACED_SITES, PRIVATE_SITES, RunRecord
+from isles.proto.run_record import PACED_SITES, RunRecord
 from isles.workers.comm.join_progress import drain_timer
 from isles.workers.comm.queues import RequestShards
 from isles.workers.comm.run_end import RunEnd
@@ -26,9 +26,7 @@ from isles.workers.session.startup import Startup, WantedBudget, lock_identity
 from isles.workers.session.view import View
 from isles.workers.sync.counters import parse_step
 from isles.workers.sync.events import DrainRequested
-from isles.workers.sync.non_finite import SKIPPED_ALERT
 from isles.workers.telemetry import MetricWindow, Reading
-from isles.workers.tensors.overflow_watch import OverflowWatch
 from isles.workers.tensors.step_scaling import StepScaler
 
 LEAVE_SECONDS: Final = 2.0
@@ -48,7 +46,6 @@ class LocalSession(LearnerSession):
         self._options = options
         self._identity: IdentityLock | None = None
         self._parts: Components | None = None
-        self._overflows = OverflowWatch()
         self._first_tokens = 0
         self._counts_peers = True
         self._is_lingering = False
@@ -137,13 +134,10 @@ class LocalSession(LearnerSession):
         self._progress_log = startup.progress_log
         self._parts = startup.join(wanted_budget, lambda: access.poll_stop() or self.has_lost_broker())
         self._parts.run_progress.counts_peers = self._counts_peers
-        if self._options.private_data or PRIVATE_SITES in self.record.features:
-            self._parts.own_progress.batch_watch.close()  # a checksum would confirm a guess of the examples
         if PACED_SITES in self.record.features:
             self._parts.own_progress.pacer = Pacer(
                 self._read_pace, access.poll_stop, self._options.clock, startup.progress_log
             )
-        self._overflows.start(self._options.optimizers)
         startup.start(self._parts)
         if self._options.num_shards:
             self.request_shards(self._options.num_shards, {}, 0)
@@ -162,39 +156,30 @@ class LocalSession(LearnerSession):
     def take_step(self, tokens: int, cursor: Mapping[int, int], readings: Sequence[Reading | None]) -> None:
         """Record one inner step of the whole learner, with valid arguments and the metrics of each rank."""
         parts = self._active_parts
-        parts.load_watch.check()
         own_progress, begun = parts.own_progress, self._options.clock.now()
-        if parts.model_watch is not None and parts.model_watch.suspects:
-            parts.executor.check_model()
+        if any(readings):
+            own_progress.add_readings(readings, begun)
+        tokens = parts.faults.check_step(tokens, cursor, self._has_bad_metrics)
         if self._is_flushing:
-            self._is_flushing = False
-            own_progress.resume()
-            parts.machine.resume()
-        if tokens:
-            self._overflows.end_step()
-            tokens = 0 if self._overflows.is_stuck else tokens
-        seconds = own_progress.count_step(tokens, readings, begun)
-        if cursor:  # the broker divides the data
-            own_progress.batch_watch.close()
-        own_progress.batch_watch.end_step()
+            self._end_flush()
+        seconds = own_progress.count_step(tokens, begun)
         parts.checkpoints.has_unsaved_steps = True
-        parts.executor.take_step(tokens, seconds, cursor)
-        self._note_faults(parts)
+        parts.executor.take_step(tokens, seconds, cursor)  # applies new versions, and submits the deltas that are due
+        own_progress.checkpoint_error = parts.checkpoints.error
         if own_progress.is_report_due:
             own_progress.report(parts.comm_thread, parts.run_progress)
         parts.checkpoints.write_if_due()
         own_progress.end_step(begun)
 
-    def _note_faults(self, parts: Components) -> None:
-        """Update what the next report says about NaN and about checkpoints."""
-        own_progress, watch = parts.own_progress, parts.executor.non_finite
-        if watch.num_skipped and watch.num_skipped % SKIPPED_ALERT == 0:
-            own_progress.add_readings([self.metrics.finish()], self._options.clock.now())
-            watch.has_bad_metrics = own_progress.has_bad_metrics or self._overflows.is_stuck
-        own_progress.checkpoint_error = parts.checkpoints.error
-        if own_progress.is_not_finite != watch.is_failing:
-            own_progress.is_not_finite = watch.is_failing
-            own_progress.report(parts.comm_thread, parts.run_progress)
+    def _has_bad_metrics(self) -> bool:
+        own_progress = self.parts.own_progress
+        own_progress.add_readings([self.metrics.finish()], self._options.clock.now())
+        return own_progress.has_bad_metrics
+
+    def _end_flush(self) -> None:
+        self._is_flushing = False
+        self.parts.own_progress.resume()
+        self.parts.machine.resume()
 
     def note_scaling(self, scaler: StepScaler) -> None:
         """Report how the last step was scaled, and tell the script the first time that it was."""
@@ -222,7 +207,7 @@ class LocalSession(LearnerSession):
 
     def flush(self, timeout_seconds: float) -> bool:
         parts = self._active_parts
-        parts.load_watch.check()
+        parts.faults.load_watch.check()
         if self._is_flushing:
             parts.comm_thread.mailbox.wait(timeout_seconds)
         parts.executor.process_pending(DrainRequested())
@@ -262,7 +247,7 @@ class LocalSession(LearnerSession):
 
     def wait_for_snapshot(self) -> None:
         self.parts.executor.snapshots.finish()
-        self.parts.load_watch.take_reference()
+        self.parts.faults.load_watch.take_reference()
 
     def ignore_peers(self) -> None:
         """See `Learner.ignore_peers`."""
@@ -275,7 +260,7 @@ class LocalSession(LearnerSession):
     def begin_validation(self) -> None:
         parts = self.parts if self.holds_final is not None else self._active_parts
         if not self.has_left:
-            parts.load_watch.check()
+            parts.faults.load_watch.check()
         final_versions = parts.machine.versions if self.holds_final else None
         parts.validation.begin(parts.run_progress.merged_progress, final_versions)
 
@@ -302,20 +287,18 @@ class LocalSession(LearnerSession):
         machine, executor = parts.machine, parts.executor
         if self.has_left:
             return machine.is_drained
-        parts.load_watch.check()
+        parts.faults.load_watch.check()
         executor.check_model()
         executor.snapshots.finish()
         executor.close()  # no more optimizer steps follow
-        self._overflows.close()
         if self._options.privacy is not None and not self.stop_requested:
             self._options.privacy.stop()
         parts.own_progress.add_readings([self.metrics.finish()], self._options.clock.now())
-        parts.own_progress.batch_watch.close()
-        parts.load_watch.close()
+        parts.faults.close()
         try:
             is_final = self._await_merge(total_seconds, is_final_wanted=is_final_wanted)
         finally:  # write the checkpoint even after an interrupt
-            parts.comm_thread.untrained = executor.non_finite.untrained
+            parts.comm_thread.untrained = parts.faults.non_finite.untrained
             machine.release_shards(parts.comm_thread.untrained)  # or a restart would skip that data
             unstorable = parts.checkpoints.write_last()
         fields = {"steps": machine.num_steps, "tokens": parts.own_progress.tokens, "is_complete": machine.is_drained}
@@ -363,10 +346,8 @@ class LocalSession(LearnerSession):
             self.has_left = True
             try:
                 parts.swap.discard()
-                parts.own_progress.batch_watch.close()
-                parts.load_watch.close()
+                parts.faults.close()
                 parts.executor.close()
-                self._overflows.close()
             finally:  # even after an interrupt, or heartbeats would keep the lease alive
                 was_lingering, self._is_lingering = self._is_lingering, False
                 parts.comm_thread.stop(leave_seconds=LEAVE_SECONDS if was_lingering else 0.0)

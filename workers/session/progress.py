@@ -8,12 +8,12 @@ from isles.proto.messages import LEARNERS_MAX, LOSS_METRIC, Progress
 from isles.workers.comm.queues import ReportProgress
 from isles.workers.comm.run_progress import RunProgress
 from isles.workers.comm.thread import CommThread
+from isles.workers.session.faults import FaultDetector
 from isles.workers.session.options import Options
 from isles.workers.session.pacer import Pacer
 from isles.workers.sync.counters import Counters
 from isles.workers.sync.state_machine import SyncStateMachine
 from isles.workers.telemetry import Reading, Reporter
-from isles.workers.tensors.batch_watch import BatchWatch
 from isles.workers.tensors.optimizers import uses_muon
 from isles.workers.tensors.snapshots import Snapshotter
 
@@ -26,23 +26,28 @@ class OwnProgress:
         machine: Its sync state machine.
         snapshots: Its parameter snapshots, for which the optimizer may wait.
         reporter: Summarises the metrics of `Learner.step`.
+        faults: Supplies the faults that a report names.
         tokens: The tokens that earlier incarnations trained on.
     """
 
     def __init__(
-        self, options: Options, machine: SyncStateMachine, snapshots: Snapshotter, reporter: Reporter, tokens: int
+        self,
+        options: Options,
+        machine: SyncStateMachine,
+        snapshots: Snapshotter,
+        reporter: Reporter,
+        faults: FaultDetector,
+        tokens: int,
     ) -> None:
         self.tokens = tokens
         self.counters = Counters()
         self.is_drained = False
         """Whether all work is settled and no step is expected under the present budget. The broker is told."""
-        self.is_not_finite = False
-        """This and the next three are the fields of `Progress`."""
         self.checkpoint_error = ""
+        """This and the next two are the fields of `Progress`."""
         self.examples_repeated = self.tokens_repeated = 0
         self.pacer: Pacer | None = None
         """Set in a run that paces its sites."""
-        self.batch_watch = BatchWatch(options.model)
         self.peak_rate = self.scale_max = 0.0
         """As in PROGRESS."""
         self._unpaced = Counters()
@@ -52,6 +57,8 @@ class OwnProgress:
         self._machine = machine
         self._snapshots = snapshots
         self._reporter = reporter
+        self._faults = faults
+        self._has_reported_failure = False
         self._seconds_in_step = self._seconds_paced = self._stepped_at = self._report_at_tokens = 0.0
 
     @property
@@ -61,16 +68,16 @@ class OwnProgress:
 
     @property
     def is_report_due(self) -> bool:
-        """Whether so many tokens have been counted that the broker should not wait for the next heartbeat."""
-        return self.tokens >= self._report_at_tokens
+        """Whether the broker should not wait for the next heartbeat: after many tokens, or if NaN began or ended."""
+        return self.tokens >= self._report_at_tokens or self._has_reported_failure != self._faults.non_finite.is_failing
 
     @property
     def has_bad_metrics(self) -> bool:
         """Whether the latest loss or gradient norm is NaN or infinite."""
         return any(self._reporter.report.metrics.get(name, 0.0) is None for name in (LOSS_METRIC, "gradient_norm"))
 
-    def count_step(self, tokens: int, readings: Sequence[Reading | None], now: float) -> float:
-        """Record an inner step that ended at `now`, with the metrics of each rank. Pace it, and return its duration."""
+    def count_step(self, tokens: int, now: float) -> float:
+        """Record an inner step that ended at `now`. Pace it, and return its duration."""
         seconds = elapsed = now - self._stepped_at
         if self._privacy is not None:
             seconds = self._privacy.nominal_seconds(seconds)
@@ -81,8 +88,6 @@ class OwnProgress:
             seconds = max(seconds, self.pacer.step_seconds)  # not the measured wait, which would reveal `elapsed`
         self.tokens += tokens
         self.counters.count(tokens, seconds)
-        if any(readings):
-            self.add_readings(readings, now)
         return seconds
 
     def add_readings(self, readings: Sequence[Reading | None], now: float) -> None:
@@ -105,6 +110,7 @@ class OwnProgress:
     def report(self, comm_thread: CommThread, run: RunProgress) -> None:
         """Make the communication thread send `message` now."""
         self._report_at_tokens = self.tokens + run.tokens_between_reports
+        self._has_reported_failure = self._faults.non_finite.is_failing
         comm_thread.submit(ReportProgress())
 
     def message(self) -> Progress:
@@ -121,10 +127,10 @@ class OwnProgress:
             peak_rate=self.peak_rate,
             scale_max=min(self.scale_max, LEARNERS_MAX),
             is_drained=self.is_drained,
-            is_not_finite=self.is_not_finite and not self._machine.sync.is_deterministic,
+            is_not_finite=self._faults.non_finite.is_failing and not self._machine.sync.is_deterministic,
             checkpoint_error=self.checkpoint_error,
             examples_repeated=self.examples_repeated,
             tokens_repeated=self.tokens_repeated,
-            batches_checksum=self.batch_watch.checksum,
+            batches_checksum=self._faults.batch_watch.checksum,
             privacy=None if self._privacy is None else self._privacy.report(),
         )

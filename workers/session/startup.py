@@ -10,7 +10,7 @@ from isles.proto.client.blob_cache import BlobCache
 from isles.proto.client.connection import Connection
 from isles.proto.manifest import summarize_roles
 from isles.proto.observability.logs import identify, make_logger
-from isles.proto.run_record import Budget, RunRecord
+from isles.proto.run_record import PRIVATE_SITES, Budget, RunRecord
 from isles.proto.transport.hop_failures import HOP_FAILURES
 from isles.workers.checkpoint import Checkpoint, CheckpointWriter, check_folder, origin_of, read_checkpoint
 from isles.workers.comm.join import Joined, Joiner, check_learner_times, with_origin
@@ -25,6 +25,7 @@ from isles.workers.seeding import worker_seed
 from isles.workers.session.checkpoint_schedule import CheckpointSchedule
 from isles.workers.session.components import Components
 from isles.workers.session.executor import SyncExecutor
+from isles.workers.session.faults import FaultDetector
 from isles.workers.session.local_notices import warn_of_lost_training
 from isles.workers.session.model_access import ModelAccess
 from isles.workers.session.options import Options
@@ -36,7 +37,6 @@ from isles.workers.sync.fragment_state import predates_rollback
 from isles.workers.sync.state_machine import SyncStateMachine
 from isles.workers.telemetry import Reporter
 from isles.workers.tensors.inspection import check_optimizer
-from isles.workers.tensors.load_watch import LoadWatch
 from isles.workers.tensors.local_tensors import check_patterns
 
 WantedBudget = Callable[[Budget, RunRecord], Budget]
@@ -143,7 +143,7 @@ class Startup:
         parts.comm_thread.watch.scaling = joined.welcome.scaling
         parts.comm_thread.start()
         parts.executor.start()
-        parts.load_watch.start()
+        parts.faults.start()
         await_heads(
             parts.machine,
             parts.comm_thread,
@@ -226,7 +226,9 @@ class Startup:
             rows, has_folder = joined.welcome.rows, self._folder is not None
             warn_of_lost_training(self._name, checkpoint, rows, self.log, has_folder=has_folder)
         tokens = self._tokens if counted is None else counted.tokens
-        own_progress = OwnProgress(options, machine, executor.snapshots, reporter, tokens)
+        is_private = options.private_data or PRIVATE_SITES in record.features
+        faults = FaultDetector(options, joined.tensors, executor, model_watch, is_private=is_private)
+        own_progress = OwnProgress(options, machine, executor.snapshots, reporter, faults, tokens)
         executor.comm_thread = CommThread(
             self._connection,
             record.sync,
@@ -255,8 +257,7 @@ class Startup:
             checkpoints=self._schedule_checkpoints(executor, own_progress),
             validation=SiteValidation(options, executor, record, self._name, self.log),
             swap=flat.swap,
-            load_watch=LoadWatch(joined.tensors, options.optimizers, executor.snapshots.finish),
-            model_watch=model_watch,
+            faults=faults,
         )
 
     def _may_predate_rollback(self, checkpoint: Checkpoint | None) -> bool:

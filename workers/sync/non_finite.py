@@ -34,6 +34,11 @@ class NonFiniteWatch:
         self._read_since_delta: Spans = {}
 
     @property
+    def is_check_due(self) -> bool:
+        """Whether the caller should update `has_bad_metrics` before it counts one more skipped step."""
+        return (self.num_skipped + 1) % SKIPPED_ALERT == 0
+
+    @property
     def is_failing(self) -> bool:
         """Whether the run should expect no work from this learner."""
         return self.has_bad_metrics or self._num_failed >= FAILED_ALERT

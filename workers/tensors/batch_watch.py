@@ -6,11 +6,9 @@ sites with large batches send nearly equal deltas for different ones.
 
 from __future__ import annotations
 
-import logging
 import zlib
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from functools import partial
 from itertools import islice
 from typing import Any, Final
 
@@ -19,6 +17,7 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from isles.workers.tensors.dtensors import local
+from isles.workers.tensors.module_hook import ModuleHook
 
 WATCHED_STEPS: Final = 4
 """Steps whose batches are hashed. With fewer, learners that draw from a tiny data set could agree by chance."""
@@ -46,15 +45,16 @@ class BatchWatch:
         self._remove_hooks()
         if self._steps_left:
             self._steps_left -= 1
+            hook = ModuleHook(self._hash_inputs)
             for module in (self._model, *self._model.children()):  # a script may call other methods than `forward`
-                self._hooks.append(nn.Module.register_forward_pre_hook(module, self, prepend=True, with_kwargs=True))
+                self._hooks.append(nn.Module.register_forward_pre_hook(module, hook, prepend=True, with_kwargs=True))
 
     def close(self) -> None:
         """Stop watching. Idempotent."""
         self._steps_left = 0
         self._remove_hooks()
 
-    def __call__(self, module: nn.Module, args: Any, kwargs: Any = None) -> None:
+    def _hash_inputs(self, module: nn.Module, args: Any, kwargs: Any = None) -> None:
         if torch.compiler.is_compiling() or not torch.is_grad_enabled():  # all learners may validate on one batch
             return
         self._remove_hooks()
@@ -70,10 +70,6 @@ class BatchWatch:
             self._checksums.append(checksum)
         if len(self._checksums) == WATCHED_STEPS and len(set(self._checksums)) > 1:
             self.checksum = zlib.crc32(str(self._checksums).encode())
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Become a hook that does nothing in a copied or pickled model, which then does not need isles."""
-        return partial, (logging.getLogger().log, logging.NOTSET, "")  # takes any arguments, and never logs
 
     def _remove_hooks(self) -> None:
         while self._hooks:

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
 from typing import Any, Final
 
 import torch
@@ -22,6 +21,7 @@ from isles.proto.errors import UsageError
 from isles.workers import private_names
 from isles.workers.tensors.dtensors import local
 from isles.workers.tensors.inspection import ModelTensors
+from isles.workers.tensors.module_hook import ModuleHook
 
 SAMPLE_VALUES: Final = 1024
 """Approximate number of values compared per tensor."""
@@ -29,19 +29,6 @@ OWN_SAMPLES_MAX: Final = 8
 """Recent samples kept per tensor between two steps, besides the first ones."""
 FAR: Final = 1e30
 """Stands in for NaN and infinity in distances."""
-
-
-class _ModuleHook:
-    """A hook that becomes a no-op in a copied or pickled model, which then needs neither the learner nor isles."""
-
-    def __init__(self, call: Callable[..., None]) -> None:
-        self._call = call
-
-    def __call__(self, *arguments: Any) -> None:
-        self._call(*arguments)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return partial, ("".format,)  # a built-in that ignores its arguments
 
 
 class _OwnSamples:
@@ -96,7 +83,7 @@ class LoadWatch:
 
     def start(self) -> None:
         """Install the hooks."""
-        on_save, on_load = _ModuleHook(self._on_save), _ModuleHook(self._on_load)
+        on_save, on_load = ModuleHook(self._on_save), ModuleHook(self._on_load)
         base: Any = nn.Module  # TorchScript modules hide these methods, but run the hooks
         for module in self._tensors.model.modules():
             if any(self._watched(module)):

@@ -110,7 +110,7 @@ def test_a_device_that_is_not_thread_safe_is_read_and_checked_on_the_training_th
 
 
 def test_a_background_check_during_a_swap_of_frozen_values_is_harmless(toy):
-    watch, own = toy.learner._running.model_watch, copy.deepcopy(toy.model.state_dict())
+    watch, own = toy.learner._running.faults.model_watch, copy.deepcopy(toy.model.state_dict())
     load(toy.model, {name: values + 1 for name, values in own.items()})
     watch.check_frozen()
     assert watch.suspects == {"0.bias"}

@@ -1,0 +1,83 @@
+"""Detect what makes a learner's steps worthless or harmful: NaN, a changed model, and batches that peers also have."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from isles.workers.session.executor import SyncExecutor
+from isles.workers.session.options import Options
+from isles.workers.tensors.batch_watch import BatchWatch
+from isles.workers.tensors.inspection import ModelTensors
+from isles.workers.tensors.load_watch import LoadWatch
+from isles.workers.tensors.model_watch import ModelWatch
+from isles.workers.tensors.overflow_watch import OverflowWatch
+
+
+class FaultDetector:
+    """Owns the watches of one learner. Call its methods on the training thread; any thread may read their results.
+
+    Args:
+        options: The learner's configuration.
+        tensors: The synchronised tensors.
+        executor: Counts the skipped steps and failed deltas in `non_finite`, in the order in which it handles them.
+        model_watch: None with several ranks, which each watch their own part.
+        is_private: Whether the data is private. A checksum of its batches would confirm a guess of the examples.
+    """
+
+    def __init__(
+        self,
+        options: Options,
+        tensors: ModelTensors,
+        executor: SyncExecutor,
+        model_watch: ModelWatch | None,
+        *,
+        is_private: bool,
+    ) -> None:
+        self.non_finite = executor.non_finite
+        """The only record of whether the learner keeps computing NaN."""
+        self.load_watch = LoadWatch(tensors, options.optimizers, executor.snapshots.finish)
+        self.model_watch = model_watch
+        self.batch_watch = BatchWatch(options.model)
+        self._overflow_watch = OverflowWatch()
+        self._optimizers = options.optimizers
+        self._check_model = executor.check_model
+        if is_private:
+            self.batch_watch.close()
+
+    def start(self) -> None:
+        """Install the hooks on the model and its optimizers."""
+        self._overflow_watch.start(self._optimizers)
+        self.load_watch.start()
+
+    def close(self) -> None:
+        """Remove the hooks. Idempotent."""
+        self._overflow_watch.close()
+        self.batch_watch.close()
+        self.load_watch.close()
+
+    def check_step(self, tokens: int, cursor: Mapping[int, int], has_bad_metrics: Callable[[], bool]) -> int:
+        """Check an inner step before it is counted. Return its tokens, or 0 if a `GradScaler` keeps skipping steps.
+
+        Args:
+            tokens: The tokens that the loop has counted.
+            cursor: The step's position in leased data, if any.
+            has_bad_metrics: Returns whether the latest loss or gradient norm is not finite. It may wait for the device,
+                so it is called only after many skipped steps.
+
+        Raises:
+            UsageError: If weights from `load_state_dict` are in effect.
+            ManifestError: If a frozen parameter was changed.
+        """
+        self.load_watch.check()
+        if self.model_watch is not None and self.model_watch.suspects:
+            self._check_model()
+        if cursor:  # the broker divides the data
+            self.batch_watch.close()
+        self.batch_watch.end_step()
+        if tokens:
+            self._overflow_watch.end_step()
+            if not self._overflow_watch.is_stuck:
+                return tokens
+        if self.non_finite.is_check_due:
+            self.non_finite.has_bad_metrics = has_bad_metrics() or self._overflow_watch.is_stuck
+        return 0
