@@ -1,18 +1,18 @@
 """Wide whitening with compiled passes. `wide_whitening` and `adaptive_whitening` define its bits.
 
-BLAS or `int16_products` computes the same exact products as there. Between two products, one kernel does the work of
-several numpy operations while a block is in the cache. One vector of the pool holds everything that is larger than a
-block: first the bands in int8, then the tiles that are being whitened.
+BLAS computes the same exact products as there. Between two products, one kernel does the work of several numpy
+operations while a block is in the cache. One vector of the pool holds everything that is larger than a block: first
+the bands in int8, then the tiles that are being whitened.
 """
 
 from __future__ import annotations
 
 import math
 import queue
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Sequence
 from functools import partial
 from itertools import accumulate
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -25,10 +25,8 @@ from isles.outer.merge.exact_products import PEAK_MIN, LeftFactor, RightFactor, 
 from isles.outer.merge.vector_pool import VectorPool
 from isles.outer.merge.whitening import Matrix, run_tiles
 from isles.proto.codec.chunks import Vector
-from isles.proto.codec.compilation import target_features
 
 _Array = npt.NDArray[Any]
-_Order = Literal["C", "F"]
 
 _WORKSPACE_PER_VALUE: Final = 1.25
 """Floats of a tile's workspace per value: the whitened value, and a byte that says whether the delta is zero."""
@@ -40,9 +38,7 @@ def adapt_bands(bands: Sequence[GradientView], num_values: int, pool: VectorPool
     with SINGLE_THREADED_BLAS:
         starts = accumulate((band.values.size for band in bands), initial=0)
         tasks = [
-            partial(
-                wide.find_levelling, band.values, partial(_round_blocks, scratch.view(np.int8)[start:]), _product_with
-            )
+            partial(wide.find_levelling, band.values, partial(_round_blocks, scratch.view(np.int8)[start:]))
             for band, start in zip(bands, starts, strict=False)
         ]
         tiles = [
@@ -61,11 +57,11 @@ class _Layout:
     """Translates between the rows and columns of a band, which may be a transposed view, and its order in memory."""
 
     def __init__(self, band: Vector) -> None:
-        self.order: _Order = "C" if band.strides[1] == band.itemsize else "F"
+        self._order: Literal["C", "F"] = "C" if band.strides[1] == band.itemsize else "F"
 
     def stored(self, block: _Array) -> _Array:
         """Return the view whose rows are contiguous."""
-        return block if self.order == "C" else block.T
+        return block if self._order == "C" else block.T
 
     def strided(self, block: Vector) -> tuple[Vector, int]:
         """Return the memory from a block's first value to its last, and the distance between its stored rows."""
@@ -76,51 +72,13 @@ class _Layout:
 
     def shaped(self, memory: _Array, like: _Array) -> _Array:
         """Return the start of `memory` as a contiguous block of this shape."""
-        return memory[: like.size].reshape(like.shape, order=self.order)
+        return memory[: like.size].reshape(like.shape, order=self._order)
 
-    def scaled(self, product: Vector, scales: Vector) -> tuple[Vector, Vector, Vector]:
-        """Return a product as stored, with the scales of its stored rows and columns. `scales` are by column."""
-        ones = np.ones(len(product), np.float32)
-        return (product, ones, scales) if self.order == "C" else (product.T, scales, ones)
-
-
-class _Products(NamedTuple):
-    """A way to multiply integers exactly. Its float32 results may be padded."""
-
-    dtype: type[np.generic]
-    """For the rounded blocks."""
-    multiplier: Callable[[Vector], Callable[[_Array, _Order], Vector]]
-    """Prepares a right factor, which then multiplies left factors into a memory order."""
-    upper_gram: Callable[[_Array], Vector]
-
-
-def _blas_multiplier(right: Vector) -> Callable[[_Array, _Order], Vector]:
-    def multiply(left: _Array, order: _Order) -> Vector:
-        out = np.empty((len(left), right.shape[1]), np.float32, order)
-        return np.matmul(left.astype(np.float32, copy=False), right, out=out)
-
-    return multiply
-
-
-def load_products(features: Collection[str]) -> _Products:
-    """Use int16 where it was measured to be faster. With AVX-512, float32 is about as fast."""
-    if "avx2" in features and "avx512f" not in features:
-        from isles.outer.merge import int16_products
-
-        return _Products(np.int8, int16_products.Multiplier, int16_products.upper_gram)
-    return _Products(np.float32, _blas_multiplier, lambda integers: integers.T @ integers)
-
-
-_PRODUCTS: Final = load_products(target_features())
-
-
-def _scales(left: LeftFactor, right: RightFactor) -> Vector:
-    return (right.units * left.unit).astype(np.float32)
-
-
-def _product_with(right: RightFactor) -> Callable[[LeftFactor], Vector]:
-    multiply = _PRODUCTS.multiplier(right.integers)
-    return lambda left: multiply(left.integers, "C")[: len(left.integers), : len(right.units)] * _scales(left, right)
+    def product(self, left: LeftFactor, right: RightFactor, out: Vector) -> tuple[Vector, Vector, Vector]:
+        """Compute `exact_products.product` without scaling it. Return it, and the scales of stored rows and columns."""
+        np.matmul(left.integers, right.integers, out=out)
+        ones, scales = np.ones(len(out), np.float32), (right.units * left.unit).astype(np.float32)
+        return (out, ones, scales) if self._order == "C" else (out.T, scales, ones)
 
 
 def _unit(peak: np.float32) -> float:
@@ -186,7 +144,7 @@ class _Tile:
             for memory in (workspace, workspace[values.size :].view(np.uint8))
         )
         self._units: list[float] = []
-        self._integers = np.empty(max(block.size for block in self._blocks), _PRODUCTS.dtype)
+        self._product, self._integers = np.empty((2, max(block.size for block in self._blocks)), np.float32)
 
     def adapt(self, levelling: wide.Levelling) -> None:
         squares, gram = self._level(levelling)
@@ -202,26 +160,24 @@ class _Tile:
         """Fill the workspace with the levelled tile. Return the plain tile's sum of squares, and the Gram matrix."""
         layout, factor = self._layout, np.float32(1 / levelling.norm)
         right = right_factor(levelling.right[:, self._columns], wide.CORRECTION_LEVEL_MAX)
-        multiply = _PRODUCTS.multiplier(right.integers)
         squares, gram = 0.0, np.zeros((len(right.units), len(right.units)))
         for block, white, moved, left in zip(self._blocks, self._white, self._moved, levelling.left, strict=True):
-            product = layout.scaled(multiply(left.integers, layout.order), _scales(left, right))
+            product = layout.product(left, right, layout.shaped(self._product, block))
             found, peak = kernels.level(
                 *layout.strided(block), factor, *product, layout.stored(white), layout.stored(moved)
             )
             squares += found if _is_accurate(found) else wide.squares_of(block * factor)
             integers, unit = _rounded(white, _unit(peak), layout.shaped(self._integers, block))
-            kernels.add_gram(_PRODUCTS.upper_gram(integers), unit * unit, gram)
+            kernels.add_gram(integers.T @ integers, unit * unit, gram)
             self._units.append(unit)
-        return squares, np.triu(gram) + np.triu(gram, 1).T
+        return squares, gram
 
     def _correct(self, change: Matrix) -> float:
         """Add the levelled tile times `change` to it, and return its sum of squares."""
         layout, right, squares = self._layout, right_factor(change, wide.BLOCK_LEVEL_MAX), 0.0
-        multiply = _PRODUCTS.multiplier(right.integers)
         for white, moved, unit in zip(self._white, self._moved, self._units, strict=True):
             left = _rounded(white, unit, layout.shaped(self._integers, white))  # cheaper than keeping it
-            product = layout.scaled(multiply(left.integers, layout.order), _scales(left, right))
+            product = layout.product(left, right, layout.shaped(self._product, white))
             found = kernels.correct(*product, layout.stored(white), layout.stored(moved))
             squares += found if _is_accurate(found) else wide.squares_of(white)
         return squares

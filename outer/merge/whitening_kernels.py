@@ -1,8 +1,7 @@
 """The passes of wide whitening over one block, compiled by numba when this module is imported.
 
 Each kernel performs the operations of `wide_whitening` or `adaptive_whitening` in the same order, without their
-temporary arrays. It sees a block in memory order, so a row here is a column of a transposed matrix. A product may
-be larger than its block.
+temporary arrays. It sees a block in memory order, so a row here is a column of a transposed matrix.
 
 numba does not check bounds: `compiled_whitening` derives all shapes from the block's. The imported constants belong to
 the stored format and never change, so they cannot outdate numba's cache.

@@ -17,12 +17,11 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import chain, pairwise
-from operator import call
 from typing import Final, NamedTuple
 
 import numpy as np
 
-from isles.outer.merge.exact_products import LeftFactor, RightFactor, gram, left_factor, product, right_factor
+from isles.outer.merge.exact_products import LeftFactor, gram, left_factor, product, right_factor
 from isles.outer.merge.whitening import TILE_COLUMNS, Matrix, frobenius_norm, orthonormal, rounded, run_tiles
 from isles.proto.codec.chunks import Vector
 from isles.proto.codec.sums import sum_of_squares
@@ -48,7 +47,6 @@ ITERATIONS: Final = 4
 """Brings the singular values from SINGULAR_MIN of their bound to within 8 % of it. Smaller ones grow by at most 29."""
 
 RoundBlocks = Callable[[Vector, slice, Sequence[slice]], list[tuple[LeftFactor, float]]]
-ProductWith = Callable[[RightFactor], Callable[[LeftFactor], Vector]]
 
 
 class Levelling(NamedTuple):
@@ -86,17 +84,8 @@ def _round_blocks(band: Vector, rows: slice, columns: Sequence[slice]) -> list[t
     return found
 
 
-def _product_with(right: RightFactor) -> Callable[[LeftFactor], Vector]:
-    return partial(product, right=right)
-
-
-def find_levelling(
-    band: Vector, round_blocks: RoundBlocks = _round_blocks, product_with: ProductWith = _product_with
-) -> Levelling | None:
-    """Find the leading directions by subspace iteration. Return None if the band is zero, extreme or not finite.
-
-    `compiled_whitening` passes faster functions with the same results.
-    """
+def find_levelling(band: Vector, round_blocks: RoundBlocks = _round_blocks) -> Levelling | None:
+    """Find the leading directions by subspace iteration. Return None if the band is zero, extreme or not finite."""
     rows, columns = even_spans(len(band), BLOCK_ROWS), tile_columns(band)
     measured = run_tiles([partial(round_blocks, band, span, columns) for span in rows], band.size)
     squares = 0.0
@@ -110,9 +99,9 @@ def find_levelling(
     blocks = [[block._replace(unit=block.unit / norm) for block, _ in row] for row in measured]
     transposed = [[block.transposed for block in column] for column in zip(*blocks, strict=True)]
 
-    left = orthonormal(_times(blocks, _signs(band.shape[1]), columns, product_with))
-    right = orthonormal(_times(transposed, left, rows, product_with))
-    leading = _times(blocks, right, columns, product_with)
+    left = orthonormal(_times(blocks, _signs(band.shape[1]), columns))
+    right = orthonormal(_times(transposed, left, rows))
+    leading = _times(blocks, right, columns)
     rest = max(0.0, 1 - sum_of_squares(leading.reshape(-1), np.float64))
     level = max(LEVEL_MIN, LEVEL_FACTOR * math.sqrt(rest / (min(band.shape) - LEADING)))
     change = (level * orthonormal(leading, level) - leading).astype(np.float32)
@@ -170,13 +159,11 @@ def whitening_matrix(total: Matrix) -> Matrix:
     return result * root_mean_square
 
 
-def _times(
-    blocks: Sequence[Sequence[LeftFactor]], thin: Matrix | Vector, spans: Sequence[slice], product_with: ProductWith
-) -> Vector:
+def _times(blocks: Sequence[Sequence[LeftFactor]], thin: Matrix | Vector, spans: Sequence[slice]) -> Vector:
     """Multiply a matrix of blocks by a thin one. `spans` are the columns of the blocks."""
-    products = [product_with(right_factor(thin[span].astype(np.float64), BLOCK_LEVEL_MAX)) for span in spans]
+    factors = [right_factor(thin[span].astype(np.float64), BLOCK_LEVEL_MAX) for span in spans]
     num_values = sum(block.integers.size for row in blocks for block in row)
-    return np.concatenate(run_tiles([partial(_sum, map(call, products, row)) for row in blocks], num_values))
+    return np.concatenate(run_tiles([partial(_sum, map(product, row, factors)) for row in blocks], num_values))
 
 
 def _sum(terms: Iterator[Vector]) -> Vector:

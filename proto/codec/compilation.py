@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, Final, TypeVar, cast
 
 import numba
-from llvmlite import binding, ir
+from llvmlite import ir
 from numba import types
 from numba.extending import intrinsic
 
@@ -41,14 +41,6 @@ def kernel(*arguments: object) -> Callable[[_Function], _Function]:
 def inner(function: _Function) -> _Function:
     """Compile a function as part of the kernels that call it."""
     return cast("_Function", _jit(no_cpython_wrapper=True, forceinline=True)(function))
-
-
-def target_features() -> frozenset[str]:
-    """Return the instruction sets for which kernels are compiled: the processor's, unless numba is told others."""
-    config = cast("Any", numba.config)
-    listed = binding.get_host_cpu_features().flatten() if config.CPU_FEATURES is None else config.CPU_FEATURES
-    features = (name[1:] for name in listed.split(",") if name.startswith("+"))
-    return frozenset(name for name in features if config.ENABLE_AVX or not name.startswith("avx"))
 
 
 def _define_prefetch(_typing: Any, _address: Any) -> Any:

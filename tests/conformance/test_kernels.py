@@ -13,7 +13,6 @@ COMPARISONS = [
     "tests/unit/proto/codec/test_compiled.py",
     "tests/unit/outer/merge/test_compiled_backend.py",
     "tests/unit/outer/merge/test_compiled_whitening.py::test_any_fragment_has_the_bits_of_numpy",
-    "tests/unit/outer/merge/test_int16_products.py",
 ]
 PRELUDE = """
 import os, sys, numpy as np

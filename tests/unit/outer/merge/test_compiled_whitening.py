@@ -58,20 +58,17 @@ def opposing(gradient, slices, noise):
 
 def assert_same_bits(gradient, slices, momentum):
     with compiled():
-        from isles.outer.merge import compiled_whitening
+        from isles.outer.merge.compiled_whitening import adapt_bands
 
-    expected = whitened(gradient, slices, momentum)
-    for features in ({"avx2"}, ()):  # int16 products and BLAS, whichever this processor would use
-        with patch.object(compiled_whitening, "_PRODUCTS", compiled_whitening.load_products(features)):
-            found = whitened(gradient, slices, momentum, partial(compiled_whitening.adapt_bands, pool=DirtyPool()))
-        assert np.array_equal(found.view(np.uint32), expected.view(np.uint32)), features
+    found = whitened(gradient, slices, momentum, partial(adapt_bands, pool=DirtyPool()))
+    assert np.array_equal(found.view(np.uint32), whitened(gradient, slices, momentum).view(np.uint32))
 
 
 SIDES = st.integers(65, 200)
 SHAPES = st.tuples(SIDES, SIDES) | st.tuples(st.integers(1, 3), SIDES, SIDES) | st.tuples(st.integers(1, 70))
 
 
-@settings(max_examples=50)
+@settings(max_examples=60)
 @given(
     tensors=st.lists(st.tuples(SHAPES, st.sampled_from(VALUES)), min_size=1, max_size=2),
     exponent=st.sampled_from([0, 0, 0, -104, -60, 50, 92]),
