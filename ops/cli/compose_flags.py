@@ -18,7 +18,7 @@ from isles.ops.cli.options import SettingOption, flag_overrides, load_config
 from isles.ops.cli.services import PROCESSES
 from isles.ops.cli.spellings import ALIAS, add_spellings
 from isles.ops.follow.event_command import split_command
-from isles.ops.launcher.founders import awaited_sites, defining_data, has_private_data, waiting_flags
+from isles.ops.launcher.defining_site import awaited_sites, defining_data, has_private_data, waiting_flags
 from isles.ops.launcher.run_config import (
     PER_WORKER_TASK_SETTINGS,
     WORKER_KEY,

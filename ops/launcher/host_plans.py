@@ -18,7 +18,7 @@ from isles.ops.hosts.provision import HostPlan, Installation
 from isles.ops.hosts.requirements import HostRequirements, read_requirements
 from isles.ops.hosts.uploads import FileUpload, find_uploads, remote_name, shared_tree
 from isles.ops.hosts.wheel import build_wheel, installed_versions
-from isles.ops.launcher.founders import waiting_flags
+from isles.ops.launcher.defining_site import waiting_flags
 from isles.ops.launcher.host_settings import forwarded_variables, listed
 from isles.ops.launcher.prepare import WORKER_SOURCES, own_sources
 from isles.ops.launcher.run_config import worker_flags

@@ -23,7 +23,7 @@ from isles.ops.follow.outcome import End
 from isles.ops.follow.report import RunFailedError, print_summary
 from isles.ops.format import make_console
 from isles.ops.hosts.logins import Logins
-from isles.ops.launcher.founders import awaited_sites, has_private_data, waiting_flags
+from isles.ops.launcher.defining_site import awaited_sites, has_private_data, waiting_flags
 from isles.ops.launcher.gpus import num_required
 from isles.ops.launcher.host_plans import HostPlanner
 from isles.ops.launcher.keys import make_run_keys, site_key_names

@@ -10,7 +10,7 @@ from typing import Final
 
 import click
 
-from isles.ops.launcher.founders import defining_data
+from isles.ops.launcher.defining_site import defining_data
 from isles.proto.automatic import FIXED_BY, automatic_keys
 from isles.proto.config.credentials import without_secrets
 from isles.proto.config.loader import Config

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 import click
 
-from isles.ops.launcher.founders import has_private_data
+from isles.ops.launcher.defining_site import has_private_data
 from isles.ops.run_dir import RunFolder
 from isles.ops.settings import UpSettings
 from isles.proto.config.loader import Config

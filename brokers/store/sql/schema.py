@@ -21,15 +21,15 @@ NEW_FIELD_FEATURES: Final = frozenset({AUTO_CODEC, BOUNDED_INFLUENCE})
 """Features that add fields to merge records or settings, which a broker of protocol 3.1 would drop."""
 FORMAT_WITH_SITES: Final = 8
 """The same schema, for a run with private sites. A broker of protocol 3.2 would drop the scales in merge records."""
-FORMAT_WITH_STEERING: Final = 9
+FORMAT_WITH_ROLLBACKS: Final = 9
 """The same schema, for a run with a rollback or a changed learning rate. A broker of protocol 3.3 would ignore them."""
-FORMATS: Final = (FORMAT, FORMAT_WITH_FEATURES, FORMAT_WITH_NEW_FIELDS, FORMAT_WITH_SITES, FORMAT_WITH_STEERING)
+FORMATS: Final = (FORMAT, FORMAT_WITH_FEATURES, FORMAT_WITH_NEW_FIELDS, FORMAT_WITH_SITES, FORMAT_WITH_ROLLBACKS)
 
 
 def format_for(features: Features) -> int:
     """Return the oldest format whose releases can store a run with these features."""
     if ROLLBACK in features or RATE_CHANGES in features:
-        return FORMAT_WITH_STEERING
+        return FORMAT_WITH_ROLLBACKS
     if PRIVATE_SITES in features:
         return FORMAT_WITH_SITES
     return FORMAT_WITH_FEATURES if NEW_FIELD_FEATURES.isdisjoint(features) else FORMAT_WITH_NEW_FIELDS

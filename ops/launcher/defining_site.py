@@ -25,8 +25,8 @@ def defining_data(config: Config, worker_settings: Mapping[str, str]) -> str | N
 
 def waiting_flags(config: Config, worker_settings: Mapping[str, str], worker: str) -> list[str]:
     """Return the flag that keeps a worker with other data from starting the run."""
-    is_founder = worker_settings.get(f"{worker}.data") == defining_data(config, worker_settings)
-    return ["--await-run"] if has_private_data(config) and not is_founder else []
+    defines_run = worker_settings.get(f"{worker}.data") == defining_data(config, worker_settings)
+    return ["--await-run"] if has_private_data(config) and not defines_run else []
 
 
 def awaited_sites(

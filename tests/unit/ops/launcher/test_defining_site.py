@@ -5,7 +5,7 @@ from threading import Event
 
 import pytest
 
-from isles.ops.launcher.founders import awaited_sites, waiting_flags
+from isles.ops.launcher.defining_site import awaited_sites, waiting_flags
 from isles.ops.launcher.prepare import prepare
 from isles.ops.launcher.restart_policy import ChildExited, Observed, RestartPolicy
 from isles.ops.settings import section_models
