@@ -115,7 +115,7 @@ class ViewBuilder:
         if is_over and self._site_curves.add_mean(status.sites):  # without the sites that are away
             self._history = None
         history = self._history = self._history or self._site_curves.added_to(trends.history(self._evaluations))
-        regions = _regions(status, is_live=is_live)
+        regions = _regions(status, self._events, is_live=is_live)
         is_active = status.progress < 1 and any(region.num_working for region in regions)
         merged_unix = max((head.committed_unix for head in status.fragments if head.version), default=None)
         view = RunView(
@@ -168,16 +168,17 @@ class ViewBuilder:
         return Trends(samples, len(rollback.versions))
 
 
-def _regions(status: Status, *, is_live: bool) -> tuple[RegionView, ...]:
+def _regions(status: Status, events: Sequence[TimelineEvent], *, is_live: bool) -> tuple[RegionView, ...]:
     activity = {one.learner: one for one in status.telemetry.learners} if status.telemetry else {}
     alerts = {(one.name, one.subject) for one in status.warnings}
+    resuming = _resuming(status, events)
     members: dict[str, list[LearnerView]] = {relay.facts.region: [] for relay in status.relays}
     for info in sorted(status.learners, key=lambda one: (len(one.learner), one.learner)):
         known = activity.get(info.learner)
         presence = known.presence if known else ""
         state: LearnerState = "left" if presence == "left" else "gone"
         if is_live:
-            state = _state(info, presence, alerts, status)
+            state = _state(info, presence, alerts, resuming, status)
         members.setdefault(info.region, []).append(_learner(info, known, state, status))
     return tuple(
         RegionView(name, tuple(learners), tuple(relay for relay in status.relays if relay.facts.region == name))
@@ -185,7 +186,27 @@ def _regions(status: Status, *, is_live: bool) -> tuple[RegionView, ...]:
     )
 
 
-def _state(info: LearnerInfo, presence: str, alerts: Collection[tuple[str, str]], status: Status) -> LearnerState:
+def _resuming(status: Status, events: Sequence[TimelineEvent]) -> set[str]:
+    """Return the learners of the broker's earlier start that may still be loading.
+
+    One that the earlier broker already missed counts only while nobody trains, or a restart would hide its outage.
+    """
+    if status.uptime_seconds >= RESUME_SECONDS:
+        return set()
+    started_unix = status.unix - status.uptime_seconds
+    missed_unix = {}
+    if any(info.is_live and info.steps and info.last_seen_unix >= started_unix for info in status.learners):
+        missed_unix = {
+            one.learner: one.unix for one in events if one.event == "learner.silent" and one.unix < started_unix
+        }
+    return {
+        one.learner for one in status.learners if missed_unix.get(one.learner, -1) < one.last_seen_unix < started_unix
+    }
+
+
+def _state(
+    info: LearnerInfo, presence: str, alerts: Collection[tuple[str, str]], resuming: Collection[str], status: Status
+) -> LearnerState:
     if ("learner.quarantined", info.learner) in alerts:
         return "quarantined"
     if presence == "silent" or not info.is_live:
@@ -193,8 +214,7 @@ def _state(info: LearnerInfo, presence: str, alerts: Collection[tuple[str, str]]
             return "left"
         if status.unix - info.last_seen_unix > GONE_SECONDS or presence not in ("silent", "joined"):
             return "gone"
-        is_from_last_start = info.last_seen_unix < status.unix - status.uptime_seconds
-        if is_from_last_start and status.uptime_seconds < RESUME_SECONDS:
+        if info.learner in resuming:
             return "gone"
         return "silent" if presence == "silent" else "starting"  # heartbeats begin once the model is loaded
     if ("learner.stalled", info.learner) in alerts or ("learner.not_finite", info.learner) in alerts:

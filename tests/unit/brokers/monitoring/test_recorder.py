@@ -176,6 +176,18 @@ def test_a_killed_worker_that_loads_after_a_resume_is_not_silent(run, broker):
     assert {one.learner: one.state for one in run.view().learners}["us-1"] == "starting"
 
 
+def test_a_restart_of_the_broker_does_not_hide_an_earlier_outage(run, broker):
+    run.go(3)
+    run.workers.pop()
+    assert "learner.silent" in findings(run.go(20))
+    broker.now += 1
+    broker.restart()
+    assert "learner.silent" not in findings(run.view())  # all workers may be loading
+    for client in (run.peer, run.outer):
+        client.join()
+    assert "learner.silent" in findings(run.go(20))
+
+
 def test_a_congested_link_raises_one_alarm(run, worker):
     for _ in range(4):
         run.go(1)
