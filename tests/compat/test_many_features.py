@@ -70,6 +70,7 @@ def test_a_released_broker_and_relay_serve_a_run_with_the_longest_list(release, 
 
         isles("broker", "--store=home", f"--port={home.control_port}")
         isles("broker", "--store=relay", f"--port={relay.control_port}", f"--upstream={home}")
+        welcomed("early", relay)  # once the run exists, the broker would refuse a relay that lacks one of its features
         founder, _ = welcomed("founder", home)
         stored = founder.ask_and_wait(Upload(blob=blob), WAIT_SECONDS, address=str(home), payload=PARAMETERS)
         assert isinstance(stored, Stored)

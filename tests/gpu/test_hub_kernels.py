@@ -79,7 +79,7 @@ def test_importing_a_model_fetches_no_kernel(hub, monkeypatch):
 def test_the_flag_is_named_if_the_hub_has_no_kernels(start, tiny_model, hub):
     with pytest.raises(ConfigError, match="--use-kernels cannot load the Hub's kernels for cuda:0"):
         start(tiny_model(), use_kernels=True)
-    assert "kernels-community" in hub.requests[0]
+    assert any("kernels-community" in path for path in hub.requests)  # the library may first refresh a daily cache
     hub.requests.clear()
 
 

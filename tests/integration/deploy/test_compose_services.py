@@ -106,7 +106,8 @@ def test_a_run_stops_early_and_its_results_follow_a_rollback_and_its_undo(projec
     roll_back(undo)
     assert ((results / "summary.json").read_text(), (models / "best/validation.json").read_text()) == (summary, best)
 
-    project.run("broker", project.services()["broker"], ["rollback", "/data", "--to=best"]).finish()
+    # Not to `best`: this model may recover after the stop is decided, and then its last round is the best.
+    project.run("broker", project.services()["broker"], ["rollback", "/data", "--to=0"]).finish()
     assert project.up("follower") is None  # which finds out by itself
     project.running["follower"].until(lambda: not (results / "model.safetensors").exists())
     assert [path.read_bytes() for path in results.glob("undone-*-model.safetensors")] == [model]
