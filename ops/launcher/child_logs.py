@@ -11,6 +11,7 @@ from isles.ops.format import counted, printable
 from isles.ops.monitor.logs import Line, LogReader
 from isles.ops.processes.activities import START_EVENTS
 from isles.proto.run_record import BUDGET_MAX
+from isles.workers.sync.short_run import Batching
 
 READ_BYTES_MAX: Final = 1 << 20
 """Maximum bytes read from one log per poll. A healthy process logs less in the second between polls."""
@@ -42,6 +43,8 @@ class ChildLogs:
         """Each process and event that marks a step of its start, until the reader removes them."""
         self.tokens_per_step: dict[str, int] = {}
         """Worker -> the size of its optimizer steps."""
+        self.batching: dict[str, Batching] = {}
+        """Worker -> the flags that set that size."""
         self.counts_examples = False
         """Whether a worker has said that its task counts examples as tokens."""
         self.choices: dict[str, str] = {}
@@ -65,9 +68,7 @@ class ChildLogs:
                 if line["event"] in START_EVENTS:
                     self.start_events.append((child, line["event"]))
                 if line["event"] == "steps.planned":
-                    self.counts_examples |= line.get("unit") == "examples"
-                    if isinstance(size := line.get("tokens_per_step"), int) and 0 < size <= BUDGET_MAX:
-                        self.tokens_per_step[child] = size
+                    self._note_steps(child, line)
                 elif line["event"] == "device.selected":
                     self.devices[child] = _device_text(line)
                 elif line["event"] == "join.progressed":
@@ -83,6 +84,12 @@ class ChildLogs:
                     warnings.append(warned)
         return warnings
 
+    def _note_steps(self, child: str, line: Line) -> None:
+        self.counts_examples |= line.get("unit") == "examples"
+        if size := _size(line, "tokens_per_step"):
+            self.tokens_per_step[child] = size
+            self.batching[child] = Batching(_size(line, "batch_size") or 1, _size(line, "gradient_accumulation") or 1)
+
     def _note_data_warning(self, child: str, line: Line) -> list[LoggedWarning]:
         """Show each text once for all workers. `isles up` has printed those of a worker's start itself."""
         text = _shortened(str(line.get("text")), NOTICE_CHARACTERS_MAX)
@@ -97,6 +104,11 @@ class ChildLogs:
         self._num_notices += 1
         self.notices.append(f"warning of {child}: {printable(text)}")
         return []
+
+
+def _size(line: Line, name: str) -> int | None:
+    size = line.get(name)
+    return size if isinstance(size, int) and 0 < size <= BUDGET_MAX else None
 
 
 def _device_text(line: Line) -> str:

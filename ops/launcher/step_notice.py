@@ -7,11 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from statistics import fmean
+from types import MappingProxyType
 
 from isles.ops.format import amount, counted
 from isles.proto.messages import Status
 from isles.proto.run_record import Budget
-from isles.workers.training.step_count import StepCount
+from isles.workers.sync.short_run import MEASURED_STEPS_MIN, Batching, StepCount
 
 
 class StepNotice:
@@ -22,9 +23,15 @@ class StepNotice:
         self.unit = unit
         self.tokens_per_epoch = tokens_per_epoch
         self._num_announced: int | None = None
+        self._num_workers_checked = 0
 
     def poll(
-        self, budget: Budget, workers: Collection[str], tokens_per_step: Mapping[str, int], status: Status | None
+        self,
+        budget: Budget,
+        workers: Collection[str],
+        tokens_per_step: Mapping[str, int],
+        status: Status | None,
+        batching: Mapping[str, Batching] = MappingProxyType({}),
     ) -> list[str]:
         """Return the lines to print now.
 
@@ -33,6 +40,7 @@ class StepNotice:
             workers: The workers that are expected to train.
             tokens_per_step: Worker -> the size of its steps, for those that have reported it.
             status: The broker's status, or None if there is no run yet.
+            batching: Worker -> the flags that set that size.
         """
         sizes = [tokens_per_step[name] for name in workers if name in tokens_per_step]
         progress = status.progress if status else 0.0
@@ -41,16 +49,33 @@ class StepNotice:
         if not sizes or not is_due or progress >= 1:
             return []
         if budget.tokens:
-            count = StepCount(budget, fmean(sizes), self.tokens_per_epoch)
+            budget_per_step = fmean(sizes)
         elif status and status.sync:
-            count = StepCount(budget, len(status.fragments) / (status.sync.interval_steps * len(workers)))
+            budget_per_step = len(status.fragments) / (status.sync.interval_steps * len(workers))
         else:
             return []
-        if count.num_steps == self._num_announced:
+        flags = {batching[name] for name in workers if name in batching}
+        shared = flags.pop() if len(flags) == 1 else Batching()  # no flag overrides the workers' own sizes
+        count = StepCount(budget, budget_per_step, self.tokens_per_epoch, len(workers), shared)
+        has_grown = len(workers) > self._num_workers_checked
+        if count.num_steps == self._num_announced and not (has_grown and count.warning):
             return []
-        self._num_announced = count.num_steps
+        self._num_announced, self._num_workers_checked = count.num_steps, len(workers)
         line = _describe(count.num_steps, progress, len(workers), sizes, self.unit)
         return [line, f"warning: {count.warning}"] if count.warning else [line]
+
+    def poll_script(self, budget: Budget, workers: Collection[str], status: Status | None) -> list[str]:
+        """Warn if copies of a script get too few steps. They report no size, so the broker's counts give it."""
+        if status is None or status.sites or status.progress >= 1:
+            return []
+        if len(workers) <= max(1, self._num_workers_checked) or not budget.tokens:
+            return []
+        measured = [one for one in status.learners if one.is_live and one.steps >= MEASURED_STEPS_MIN and one.tokens]
+        if not measured:
+            return []
+        self._num_workers_checked = len(workers)
+        count = StepCount(budget, fmean(one.tokens / one.steps for one in measured), num_workers=len(workers))
+        return [f"warning: {count.warning}"] if count.warning else []
 
 
 def _is_training(status: Status | None) -> bool:

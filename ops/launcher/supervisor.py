@@ -423,7 +423,11 @@ class Supervisor:
                 for name, child in children.items()
                 if child.role == "worker" and not child.failure and child.host != "removed"
             ]
-            view.notices += self._step_notice.poll(view.budget, workers, self._logs.tokens_per_step, view.status)
+            notice, logs = self._step_notice, self._logs
+            if self._processes.script is None:
+                view.notices += notice.poll(view.budget, workers, logs.tokens_per_step, view.status, logs.batching)
+            else:
+                view.notices += notice.poll_script(view.budget, workers, view.status)
 
     def _has_spoken(self, name: str) -> bool:
         """Return whether the broker's record of a worker is about its present process, which a lease outlives."""

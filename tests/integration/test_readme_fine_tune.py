@@ -2,7 +2,6 @@
 
 import json
 import re
-import shlex
 import shutil
 import subprocess
 import sys
@@ -10,18 +9,11 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
+from support.manual import ROOT, readme_commands
+
 CHATS = ROOT / "examples" / "chats.jsonl"
 TAUGHT = re.compile(r"Ahoy! .+ Arr!")
 QUESTIONS = ("What is the capital of Spain?", "How do I cook rice?", "What do horses eat?", "Can dogs swim?")
-
-
-def readme_commands():
-    """Return the `isles` commands of the README's first code block that trains on the example, by name."""
-    blocks = re.findall(r"```sh\n(.*?)```", (ROOT / "README.md").read_text(encoding="utf-8"), re.DOTALL)
-    block = next(block for block in blocks if "examples/chats.jsonl" in block).replace("\\\n", " ")
-    commands = [shlex.split(line, comments=True) for line in block.splitlines() if line.startswith("isles ")]
-    return {words[1]: words[1:] for words in commands}
 
 
 def isles(folder, arguments):

@@ -6,10 +6,11 @@ import math
 from collections.abc import Callable
 
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import Budget, RunRecord, raise_budget_command
+from isles.proto.run_record import PRIVATE_SITES, Budget, RunRecord, raise_budget_command
 from isles.workers.comm.thread import CommThread
 from isles.workers.sync.counters import Counters
 from isles.workers.sync.progress_estimate import REPORTS_PER_BUDGET
+from isles.workers.sync.short_run import ShortRunWatch
 from isles.workers.sync.state_machine import SyncStateMachine
 
 
@@ -86,6 +87,17 @@ class RunProgress:
         estimate = self._comm_thread.estimate
         num_reports = REPORTS_PER_BUDGET * (1 + (estimate.workload.num_peers if estimate else 0))
         return (self.record.budget.tokens or math.inf) / num_reports
+
+    def warn_if_short(self, watch: ShortRunWatch) -> None:
+        """Log a warning if the live learners get too few steps each.
+
+        Sites are left out: their budget may grow as they join, and their batch size may be part of a privacy budget.
+        """
+        estimate = self._comm_thread.estimate
+        if estimate is None or PRIVATE_SITES in self._record.features:
+            return
+        if count := watch.poll(self.record.budget, self._counters, 1 + estimate.workload.num_peers):
+            self._log.warning("steps.few", num_steps=count.num_steps, text=count.warning)
 
     def _estimate(self) -> float:
         session, counters, estimate, sync = self._session, self._counters, self._comm_thread.estimate, self._record.sync

@@ -31,6 +31,7 @@ from isles.workers.environment import (
     worker_settings,
 )
 from isles.workers.privacy.guard import PrivacyGuard
+from isles.workers.sync.short_run import StepCount
 from isles.workers.tensors.copier import Copier
 
 NAME_RULE: Final = (
@@ -68,6 +69,8 @@ class Options:
     clock: Clock
     privacy: PrivacyGuard | None = None
     private_data: bool = False
+    planned_steps: StepCount | None = None
+    """Set by the built-in trainer, which knows the size of its steps and the flags that change it."""
 
     def drain_limit(self, total_seconds: float | None) -> float:
         """Return the longest wait without progress in a drain that may take `total_seconds`."""

@@ -12,6 +12,7 @@ from isles.workers.session.faults import FaultDetector
 from isles.workers.session.options import Options
 from isles.workers.session.pacer import Pacer
 from isles.workers.sync.counters import Counters
+from isles.workers.sync.short_run import ShortRunWatch
 from isles.workers.sync.state_machine import SyncStateMachine
 from isles.workers.telemetry import Reading, Reporter
 from isles.workers.tensors.optimizers import uses_muon
@@ -51,6 +52,7 @@ class OwnProgress:
         self.peak_rate = self.scale_max = 0.0
         """As in PROGRESS."""
         self._unpaced = Counters()
+        self._short_run = ShortRunWatch(options.planned_steps)
         self._optimizers = options.optimizers
         self._clock = options.clock
         self._privacy = options.privacy
@@ -108,10 +110,11 @@ class OwnProgress:
         self.is_drained, self._report_at_tokens = False, 0.0
 
     def report(self, comm_thread: CommThread, run: RunProgress) -> None:
-        """Make the communication thread send `message` now."""
+        """Make the communication thread send `message` now, and warn if the run has proved too short."""
         self._report_at_tokens = self.tokens + run.tokens_between_reports
         self._has_reported_failure = self._faults.non_finite.is_failing
         comm_thread.submit(ReportProgress())
+        run.warn_if_short(self._short_run)
 
     def message(self) -> Progress:
         """Build the PROGRESS message. Runs on the communication thread."""

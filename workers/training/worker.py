@@ -28,6 +28,7 @@ from isles.workers.learner import Learner
 from isles.workers.models.overflow import Fp16OverflowError
 from isles.workers.seeding import worker_seed
 from isles.workers.settings import Precision, WorkerSettings
+from isles.workers.sync.short_run import StepCount
 from isles.workers.tasks.base import BaseTask
 from isles.workers.tensors.device import choose_device, choose_rank_device, log_device
 from isles.workers.tensors.memory import explain_out_of_memory
@@ -50,7 +51,7 @@ from isles.workers.training.run_task import (
 )
 from isles.workers.training.site_validation import SiteValidator
 from isles.workers.training.step import InnerStep
-from isles.workers.training.step_count import log_steps
+from isles.workers.training.step_count import log_steps, plan_steps
 from isles.workers.training.trainer import Trainer, TrainerRuntime, TrainerSettings
 
 LOCKSTEP_SETTINGS: Final = set(names_with(WorkerSettings, Trait.LOCKSTEP))
@@ -114,6 +115,10 @@ class _TaskLearner(Learner):
         assert options.new_run is not None
         options.hello = options.hello.changed(tokens_per_epoch=tokens_per_epoch)
         options.new_run = replace(options.new_run, tokens_per_epoch=tokens_per_epoch, epochs=epochs)
+
+    def declare_steps(self, planned: StepCount) -> None:
+        """State the size of a step before the join, so that a warning about a short run can name flags."""
+        self._options.planned_steps = planned
 
 
 _Outcome = Literal["done", "unfinished", "another run"]
@@ -343,6 +348,7 @@ class _Worker:
         )
         if task.private_data:
             learner.declare_epoch(site_tokens(task), plan_epochs(self.config, task))
+        learner.declare_steps(plan_steps(self.config, task, budget, self.ranks.size, record))
         return learner
 
 

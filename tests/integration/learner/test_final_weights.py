@@ -47,7 +47,9 @@ def holds_export(cluster, toy):
 
 
 def warnings_of(log):
-    return [(event, fields["text"]) for level, event, fields in log.records if level == "warning" and "text" in fields]
+    """Leave out the warning that every run here deserves: it is short."""
+    warnings = [(event, fields) for level, event, fields in log.records if level == "warning" and event != "steps.few"]
+    return [(event, fields["text"]) for event, fields in warnings if "text" in fields]
 
 
 def on_wait(monkeypatch):

@@ -9,16 +9,17 @@ from isles.ops.settings import section_models
 from isles.proto.config.loader import Override, resolve
 from isles.proto.observability.logs import ListLogger
 from isles.proto.run_record import Budget
+from isles.workers.sync.short_run import STEPS_MIN, Batching, StepCount
 from isles.workers.tasks.adapter import as_task
-from isles.workers.training.step_count import STEPS_MIN, StepCount, log_steps
+from isles.workers.training.step_count import log_steps
 
 BUDGET = Budget(tokens=60_000)
 
 
 def status(progress=0.0, steps=0):
-    learners = [SimpleNamespace(is_live=True, steps=steps)]
+    learners = [SimpleNamespace(is_live=True, steps=steps, tokens=500 * steps)]
     sync = SimpleNamespace(interval_steps=30)
-    return SimpleNamespace(progress=progress, learners=learners, sync=sync, fragments=range(4))
+    return SimpleNamespace(progress=progress, learners=learners, sync=sync, fragments=range(4), sites=())
 
 
 def logged(settings, budget, num_ranks=1):
@@ -74,9 +75,54 @@ def test_a_late_host_with_more_gpus_corrects_the_count():
     assert "120 optimizer steps" in notice.poll(BUDGET, "ab", {"a": 500}, status(steps=1))[0]
     line, warning = notice.poll(BUDGET, "ab", {"a": 500, "b": 3500}, status(steps=1))
     assert line == "the run has about 30 optimizer steps of 500 to 3,500 tokens, 15 for each of 2 workers"
-    assert "--epochs 4 " in warning
+    assert "--epochs 7 " in warning
 
 
 def test_a_budget_in_rounds_is_counted_from_the_sync_interval():
     [line] = StepNotice(0).poll(Budget(rounds=40), "ab", {"a": 8, "b": 8}, status())
     assert line == "the run has about 600 optimizer steps of 8 tokens, 300 for each of 2 workers"
+
+
+@pytest.mark.parametrize(
+    ("num_steps", "batching", "advice"),
+    [
+        (
+            48,
+            Batching(4),
+            "For 24 on the same data, use --batch-size 1. For at least 50, also use --epochs 3 or more, or add data.",
+        ),
+        (200, Batching(4), "For 50 on the same data, use --batch-size 2."),
+        (200, Batching(4, 8), "For 50 on the same data, use --gradient-accumulation 4."),
+        (120, Batching(4, 2), "For 60 on the same data, use --batch-size 2 --gradient-accumulation 1."),
+        (200, Batching(1), "For at least 50, use --epochs 2 or more, or add data."),
+    ],
+)
+def test_few_steps_for_each_worker_get_the_flags_to_paste(num_steps, batching, advice):
+    workers = "abcdefgh"
+    sizes, flags = dict.fromkeys(workers, BUDGET.tokens // num_steps), dict.fromkeys(workers, batching)
+    _, warning = StepNotice(BUDGET.tokens).poll(BUDGET, workers, sizes, None, flags)
+    problem = f"{num_steps // 8} optimizer steps for each of 8 workers are too few to learn much."
+    assert warning == f"warning: {problem} {advice}"
+
+
+def test_a_smaller_batch_is_not_advised_where_it_adds_no_steps_or_no_worker_shares_them():
+    for count in (StepCount(Budget(rounds=8), 0.5, 0, 2, Batching(4)), StepCount(BUDGET, 6000, 0, 1, Batching(4))):
+        assert "too few" in count.warning
+        assert "--batch-size" not in count.warning
+
+
+def test_copies_of_a_script_are_told_once_what_to_lower():
+    notice = StepNotice(0)
+    assert notice.poll_script(BUDGET, "abcd", status(steps=1)) == []
+    [warning] = notice.poll_script(BUDGET, "abcd", status(steps=3))
+    assert warning.endswith("For 60 on the same data, divide the script's batch size or gradient accumulation by 2.")
+    assert notice.poll_script(BUDGET, "abcd", status(steps=4)) == []
+
+
+def test_a_run_that_added_workers_make_short_is_warned_then():
+    built_in, script, sizes = StepNotice(0), StepNotice(0), dict.fromkeys("abcd", 500)
+    assert len(built_in.poll(BUDGET, "ab", sizes, None)) == 1
+    assert "30 optimizer steps for each of 4 workers" in built_in.poll(BUDGET, "abcd", sizes, None)[1]
+    assert script.poll_script(BUDGET, "ab", status(steps=3)) == []
+    assert script.poll_script(BUDGET, "abcd", status(progress=1.0, steps=3)) == []
+    assert "30 optimizer steps for each of 4 workers" in script.poll_script(BUDGET, "abcd", status(steps=3))[0]
