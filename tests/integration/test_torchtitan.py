@@ -9,7 +9,9 @@ import sys
 import sysconfig
 import venv
 from collections import Counter
+from importlib.machinery import ModuleSpec
 from importlib.metadata import version
+from importlib.util import module_from_spec
 from pathlib import Path
 
 import pytest
@@ -34,7 +36,7 @@ def python(tmp_path_factory):
     borrow = f"import site; site.addsitedir({sysconfig.get_path('purelib')!r})"
     (next(folder.glob("lib/*/site-packages")) / "borrowed.pth").write_text(borrow)
     pip = (sys.executable, "-m", "pip", "--python", folder / "bin/python", "install", "--quiet", "--no-warn-conflicts")
-    subprocess.run([*pip, "torchtitan==0.3.0", f"torch=={version('torch')}"], check=True)
+    subprocess.run([*pip, "--no-compile", "torchtitan==0.3.0", f"torch=={version('torch')}"], check=True)
     return folder / "bin/python"
 
 
@@ -67,9 +69,9 @@ class Jobs:
         job = self.command("isles.torchtitan", *flags)
         return self.run.spawn("up", self.run.run_dir, *own, "--", self.python, *job)
 
-    def alone(self, *flags):
+    def alone(self, name, *flags):
         torchrun = ("-m", "torch.distributed.run", "--nproc-per-node=2", f"--master-port={free_ports(1)[0]}")
-        command = [self.python, *torchrun, *self.command("torchtitan.train", "--dump_folder=alone", *flags)]
+        command = [self.python, *torchrun, *self.command("torchtitan.train", f"--dump_folder={name}", *flags)]
         return subprocess.check_output(command, cwd=self.folder, text=True, timeout=WAIT_SECONDS)
 
     def log(self, worker):
@@ -115,6 +117,15 @@ def validation_losses(log):
     return [float(loss) for loss in re.findall(r"validate step: +\d+ +loss: +([\d.]+)", log)]
 
 
+@pytest.mark.long
+def test_a_sharded_job_learns_and_saves_the_global_model(jobs):
+    summary = jobs.run.finish(jobs.up("us=1", "--training.steps=20", "--validator.steps=1"))
+    assert summary["tokens_merged"] == 20 * 16 * 32
+    first, *_, last = validation_losses(jobs.log("us-0"))
+    assert last < first - 0.2
+    jobs.check_last_checkpoints("us-0")
+
+
 @pytest.mark.soak
 def test_two_workers_of_two_ranks_survive_a_kill_and_learn_as_torchtitan_alone_does(jobs, monkeypatch):
     monkeypatch.setenv("SIGNAL_AT", "us-0,55,SIGKILL")
@@ -130,10 +141,13 @@ def test_two_workers_of_two_ranks_survive_a_kill_and_learn_as_torchtitan_alone_d
     counts = Counter(number for worker in workers for rank in (0, 1) for number in jobs.documents(worker, rank))
     assert len(counts) > 0.95 * counts.total()  # only what the killed worker had not submitted is repeated
 
-    first, *_, alone = validation_losses(jobs.alone(*flags))
+    first, *_, alone = validation_losses(jobs.alone("alone", *flags))
+    on_all_ranks = ("--training.steps=150", "--training.local_batch_size=16", "--validator.freq=150")
+    parallel = validation_losses(jobs.alone("parallel", *on_all_ranks))[-1]
     [together] = {validation_losses(jobs.log(worker))[-1] for worker in workers}
-    sys.stdout.write(f"loss {first} -> {alone} alone, {together} together; {len(counts)}/{counts.total()} documents\n")
+    sys.stdout.write(f"loss {first} -> {alone} alone, {parallel} data parallel, {together} with isles\n")
     assert first - together > 0.95 * (first - alone) > 2
+    assert together < 1.03 * parallel
 
 
 @pytest.mark.soak
@@ -172,3 +186,22 @@ def test_the_entry_point_says_how_to_install_torchtitan(monkeypatch, capsys):
     monkeypatch.setitem(sys.modules, "torchtitan", None)
     assert entry_point.main() == 2
     assert "pip install torchtitan" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("release", "tokenizers", "cause"),
+    [
+        ("0.4.0", "0.23.3", "has version 0.4.0"),
+        ("0.3.0", "1.0.1", "cannot use tokenizers 1.0.1"),
+        ("0.3.0", "0.23.3", "No module named 'torchtitan.config'"),  # a newer clone reports the installed version
+    ],
+)
+def test_a_release_that_cannot_work_is_refused_by_name(monkeypatch, capsys, tmp_path, release, tokenizers, cause):
+    package = module_from_spec(ModuleSpec("torchtitan", None))
+    package.__version__, package.__path__ = release, [str(tmp_path)]
+    monkeypatch.setitem(sys.modules, "torchtitan", package)
+    monkeypatch.setattr(entry_point, "version", lambda _: tokenizers)
+    assert entry_point.main() == 2
+    error = capsys.readouterr().err
+    assert cause in error
+    assert "torchtitan==0.3.0" in error
