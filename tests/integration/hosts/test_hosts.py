@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -9,7 +10,9 @@ from importlib.metadata import version
 
 import pytest
 
+from isles.ops.cli.main import run as run_command
 from support.data_server import DataServer
+from support.manual import ROOT, readme_commands
 from support.wait import WAIT_SECONDS
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
@@ -58,6 +61,33 @@ def assert_nothing_is_left(site, *hosts):
     for host in hosts:
         host.wait_until_idle()
         assert list(host.home.rglob("*.key")) == []
+
+
+def test_the_readmes_fine_tune_finishes_on_a_host_and_can_be_rolled_back(
+    site, small_runs, tiny_model, tmp_path, monkeypatch, capsys
+):
+    from integration.test_fine_tuning import chat_loss
+
+    monkeypatch.chdir(tmp_path)
+    shutil.copytree(ROOT / "examples", "examples")
+    chats, commands, host = tmp_path / "examples/chats.jsonl", readme_commands(), site.add_on_loopback("gpu1")
+    up, model = commands["up"], tiny_model(initializer_range=0.2, max_position_embeddings=512)
+    up[up.index("--model") + 1] = model.name
+    del up[up.index("--workers") : up.index("--workers") + 2]
+    run = small_runs(up[1])
+    summary = run.finish(site.start(*up, "--hosts=us=gpu1", *host_flags(site), "--lr=0.01", "--no-evaluator"))
+    assert (summary["status"], summary["restarts"]) == ("finished", 0)
+    assert_nothing_is_left(site, host)
+
+    assert run_command([*commands["sample"], "--temperature=0", "--num-tokens=5"]) == 0
+    assert "Ahoy!" in capsys.readouterr().out
+    assert run_command(commands["export"]) == 0
+    trained = chat_loss(commands["export"][-1], chats)
+    assert trained == pytest.approx(chat_loss(run.run_dir / "model", chats), abs=1e-4)
+
+    assert run_command(["rollback", str(run.run_dir), "--to=0"]) == 0
+    assert run_command(["export", str(run.run_dir), "--merge", "--output=untrained"]) == 0
+    assert chat_loss("untrained", chats) > trained + 1
 
 
 @pytest.mark.soak

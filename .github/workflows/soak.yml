@@ -1,0 +1,56 @@
+name: Soak
+
+# `make soak` takes longer than a job may, so it runs in parts. Together they select every test.
+on:
+  schedule:
+    - cron: "43 2 * * 6"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  soak:
+    name: ${{ matrix.name }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 350
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - name: installation commands
+            tests: tests/integration/test_installation_commands.py
+          - name: model quality
+            tests: tests/integration/test_quality.py
+          - name: real processes
+            tests: >-
+              tests/integration
+              --ignore=tests/integration/test_installation_commands.py --ignore=tests/integration/test_quality.py
+          - name: architectures
+            tests: tests/unit
+          - name: emulated GPUs
+            tests: tests/gpu
+          - name: faults, fuzzing and releases
+            tests: tests --ignore=tests/integration --ignore=tests/unit
+    container:
+      image: python:3.11-bookworm # .ci/install-programs needs Debian
+      options: --privileged --init --shm-size 2g # tests create network namespaces, and count leftover processes
+    env:
+      OMP_NUM_THREADS: 1
+      TORCH_SOURCE: https://download.pytorch.org/whl/cpu
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # the compatibility tests run the released commits
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - name: Install
+        run: | # the quality benchmark's ceilings hold for the text of Debian's standard library
+          .ci/install-debian python3-dev python3-venv
+          .ci/install-programs
+          make setup PYTHON=/usr/bin/python3
+      - name: Test
+        run: PATH="$PATH:$PWD/.tools/bin" .venv/bin/pytest -m soak --timeout 3600 ${{ matrix.tests }}
