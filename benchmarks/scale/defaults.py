@@ -4,7 +4,7 @@
 
 A real broker and a real outer serve two learners with synthetic, padded steps, over links with a round trip of 80 ms.
 The second learner joins late. Then the outer is killed, and its successor is stopped in order. The outer is pinned to
-half of the cores, since the other processes need the rest. The plan gets this machine's rates, and the numbers of
+half of the cores, and the other processes to the rest. The plan gets this machine's rates, and the numbers of
 versions that were really caught up on. It needs Linux, and about 20 GiB of memory at the full size.
 
 Exits with 0 if every prediction is within a factor of 1.5, otherwise 1.
@@ -23,7 +23,7 @@ import tempfile
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from datetime import datetime
 from pathlib import Path
 from typing import Any, Final
@@ -55,6 +55,8 @@ LINK_GBIT: Final = 8e-9 * PIECE_BYTES * PIECES_MAX / (ROUND_TRIP_SECONDS / 2)
 WAIT_SECONDS: Final = 1800.0
 FACTOR_MAX: Final = 1.5
 SITES: Final = ("first", "late")
+SETTLED_VERSION: Final = 4
+"""H follows the median of a learner's last three costs for each fragment, and the first ones include fresh memory."""
 NOISE_VALUES: Final = 1 << 22
 """A step moves this many values of each tensor at a time, by the same noise. It exceeds zstd's window."""
 
@@ -97,6 +99,12 @@ class Experiment:
         self._stack, self._plan, self._shrink = stack, plan, shrink
         self._folder = folder or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="isles-defaults-")))
         self._folder.mkdir(exist_ok=folder is None)
+        cores = sorted(os.sched_getaffinity(0))
+        self._outer_cores, self._other_cores = cores[-plan.cores_per_outer :], cores[: -plan.cores_per_outer] or cores
+        for thread in Path("/proc/self/task").iterdir():
+            with suppress(ProcessLookupError):
+                os.sched_setaffinity(int(thread.name), self._other_cores)
+        torch.set_num_threads(len(self._other_cores))
         broker = self._start("broker", "broker", "--store", str(self._folder / "store"), "--port", "0")
         self._address = wait_for_address(self._folder, broker)
         self._network = Network(Address.parse(self._address), SITES)
@@ -113,8 +121,8 @@ class Experiment:
         num_versions = statistics.mean(self._sites[1].learner.versions.values())
         return planning.join_seconds(self._plan, num_versions), seconds
 
-    def train(self) -> dict[str, tuple[float, float]]:
-        """Train until every fragment has a version of both learners, and compare H and the time of these versions."""
+    def train(self) -> tuple[float, float]:
+        """Train until every fragment has a version of both learners, and compare the time of these versions."""
         self._train_until(lambda: len(self._full_rounds()) == self._plan.num_fragments)
         opened = {(line["fragment"], line["version"] + 1): line for line in self._events("outer", "round.opened")}
         busy = covered = 0.0
@@ -124,14 +132,21 @@ class Experiment:
         ):
             busy += max(0.0, end - max(start, covered))
             covered = max(covered, end)
+        return planning.merge_seconds(self._plan), busy
+
+    def settle(self) -> tuple[float, float]:
+        """Train until the start no longer counts in the costs. Return the planned and the chosen H."""
+
+        def is_settled() -> bool:
+            versions = [line["version"] for line in self._events("broker", "round.committed")]
+            return versions.count(SETTLED_VERSION) == self._plan.num_fragments
+
+        self._train_until(is_settled)
         command = isles_command("status", "--broker", self._address, "--json")
         sync = json.loads(subprocess.check_output(command, timeout=WAIT_SECONDS))["sync"]
         planned = forecast(self._plan, 0.0)
         print(f"H is set by {sync['interval_limit']}; planned: {planned.interval_limit}")
-        return {
-            "H": (planned.interval_steps, sync["interval_steps"]),
-            "version, s": (planning.merge_seconds(self._plan), busy),
-        }
+        return planned.interval_steps, sync["interval_steps"]
 
     def restart(self, *, is_orderly: bool) -> tuple[float, float]:
         """End the outer. Return the planned and the measured seconds from its successor's lease to its last state."""
@@ -168,12 +183,11 @@ class Experiment:
             time.sleep(max(0.0, step_end - time.monotonic()))
 
     def _start_outer(self, name: str) -> ChildProcess:
-        cores = sorted(os.sched_getaffinity(0))
-        os.sched_setaffinity(0, cores[-self._plan.cores_per_outer :])  # the child inherits this thread's cores
+        os.sched_setaffinity(0, self._outer_cores)  # the child inherits this thread's cores
         try:
             return self._start(name, "outer", "--broker", self._address)
         finally:
-            os.sched_setaffinity(0, cores)
+            os.sched_setaffinity(0, self._other_cores)
 
     def _start(self, name: str, *arguments: str) -> ChildProcess:
         log = ["--log-file", str(self._folder / f"{name}.jsonl"), "--log-level", "debug", "--exit-with-parent"]
@@ -228,9 +242,10 @@ def main() -> int:
     print(f"{plan.parameters} parameters in {plan.num_fragments} fragments; rates: {plan.rates}", flush=True)
     with ExitStack() as stack:
         experiment = Experiment(stack, plan, shrink, arguments.keep)
-        rows = {"join, s": experiment.join(), **experiment.train()}
+        rows = {"join, s": experiment.join(), "version, s": experiment.train()}
         rows["restart after a kill, s"] = experiment.restart(is_orderly=False)
         rows["restart after a stop, s"] = experiment.restart(is_orderly=True)
+        rows["H"] = experiment.settle()
         print(f"{'':<24}{'planned':>10}{'measured':>10}{'ratio':>8}")
         for name, (planned, measured) in rows.items():
             print(f"{name:<24}{planned:>10.1f}{measured:>10.1f}{measured / planned:>8.2f}", flush=True)

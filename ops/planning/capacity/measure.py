@@ -31,6 +31,8 @@ VALUES_MAX: Final = 1 << 24
 NUM_CONTRIBUTIONS: Final = 8
 REPEATS: Final = 5
 """Timed runs, whose median is used. The first includes compilation, and the fastest can omit page faults."""
+PROCESS_FACTOR: Final = 1.25
+"""A real outer's CPU time for a version, relative to the arithmetic alone, by `benchmarks/scale/outer_process.py`."""
 
 
 class _Fragment:
@@ -110,7 +112,7 @@ def measure_rates(fragment_values: int, sync: SyncSettings) -> Rates:
     seconds = {name: statistics.median(times) for name, times in fragment.seconds.items()}
     return Rates(
         contribution=seconds["contributions"] / NUM_CONTRIBUTIONS,
-        version=seconds["version"],
+        version=PROCESS_FACTOR * seconds["version"],
         checkpoint=seconds["checkpoint"],
         learner=seconds["send"] + seconds["receive"],
         load=seconds["load"],
