@@ -27,6 +27,8 @@ from benchmarks.quality.cases import (
     LONGER,
     NARROW,
     SCAVENGING,
+    SITES,
+    SMALL_BATCH,
     UNSCALED,
     UNWHITENED,
     Sources,
@@ -36,9 +38,10 @@ from benchmarks.quality.cases import (
 from benchmarks.quality.elastic import ElasticSimulator, Window
 from benchmarks.quality.images import SKEW, ImageTask
 from benchmarks.quality.problems import PROBLEMS, ProblemTask
+from benchmarks.quality.weighted_sites import WeightedSimulator
 from isles.proto.automatic import AUTOMATIC, STEP_SCALING, WIDE_WHITENING, without_fixed
 from isles.proto.errors import NonFiniteError, RangeError
-from isles.proto.run_record import FIXED_ORDER_SUMS, SyncSettings
+from isles.proto.run_record import FIXED_ORDER_SUMS, PRIVATE_SITES, SyncSettings
 from isles.workers.data.shards import NUM_SHARDS
 from isles.workers.optim.lr_schedule import LearningRateSchedule
 from isles.workers.tasks.base import Task
@@ -46,6 +49,8 @@ from isles.workers.tasks.discovery import load_task
 
 SYNC: Final = {
     ISLES: SyncSettings(),
+    SITES: SyncSettings(),
+    SMALL_BATCH: SyncSettings(),
     LONGER: SyncSettings(),
     UNSCALED: SyncSettings(),
     NARROW: SyncSettings(),
@@ -87,6 +92,8 @@ def pretrained_gpt() -> torch.nn.Module:
 def make_task(trial: Trial, sources: Sources) -> Task:
     workload = trial.workload
     changes = {} if workload.beta1 == BETA1 else {"beta1": workload.beta1}
+    if trial.method == SMALL_BATCH:
+        changes["batch_size"] = TASK["batch_size"] // 4
     if workload.data == "gpt":
         return gpt_task(sources.text, trial.rate, workload.optimizer, **changes)
     if workload.data in SHAPES:
@@ -106,6 +113,8 @@ def make_task(trial: Trial, sources: Sources) -> Task:
 
 def features_of(method: str) -> tuple[str, ...]:
     features = without_fixed((FIXED_ORDER_SUMS, *AUTOMATIC), SYNC[method].model_fields_set)
+    if method == SITES:
+        return (*features, PRIVATE_SITES)
     return tuple(feature for feature in features if feature != OMITTED.get(method))
 
 
@@ -124,6 +133,8 @@ def train(trial: Trial, sources: Sources) -> Run:
     begun, workload, task = time.process_time(), trial.workload, make_task(trial, sources)
     if trial.method == LONGER:
         workload = replace(workload, num_steps=workload.num_steps * 4 // 3)
+    if trial.method == SMALL_BATCH:
+        workload = replace(workload, num_steps=workload.num_steps * 4)
     sizes: dict[str, Any] = {"num_learners": workload.num_learners, "num_steps": workload.num_steps, "seed": trial.seed}
     timing = timing_of(workload)
     window = timing.get("window")
@@ -134,7 +145,7 @@ def train(trial: Trial, sources: Sources) -> Run:
         loss = task.validation_loss(model)
         loss = loss if math.isfinite(loss) else math.inf
         return Run(trial.key, trial.seed, loss, 32, 32, steps, cpu_seconds=time.process_time() - begun, duration=steps)
-    kind = ElasticSimulator if window else Simulator
+    kind = ElasticSimulator if window else WeightedSimulator if trial.method == SITES else Simulator
     simulator = kind(task, SYNC[trial.method], features=features_of(trial.method), **timing, **sizes)
     try:
         loss = simulator.run()

@@ -22,7 +22,16 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is 
 
 from benchmarks.convergence.results import Results
 from benchmarks.measure.host import announce
-from benchmarks.quality.cases import DATA_PARALLEL, ISLES, UNSCALED, Sources, Trial, Workload, steps_to_reach
+from benchmarks.quality.cases import (
+    DATA_PARALLEL,
+    ISLES,
+    SMALL_BATCH,
+    UNSCALED,
+    Sources,
+    Trial,
+    Workload,
+    steps_to_reach,
+)
 from benchmarks.quality.run import train_missing
 
 RATES: Final = {"adapters": (0.0004, 0.008), "weights": (0.0001, 0.003)}
@@ -32,8 +41,10 @@ CURVE_STEPS: Final = (12, 150, 800)
 """Further lengths of one worker's runs, between which the speed-up is interpolated."""
 NUM_WORKERS: Final = (2, 4, 8)
 DISTURBED_STEPS: Final = 400
-UNSCALED_STEPS_MAX: Final = 400
-"""The longest run that is repeated without step scaling."""
+COMPARED_STEPS_MAX: Final = 400
+"""The longest run that is repeated without step scaling, and with data parallel."""
+OTHERS: Final = {UNSCALED: "Unscaled", DATA_PARALLEL: "Data parallel", SMALL_BATCH: "A quarter of the batch"}
+"""Method -> the column with its share. Data parallel has the same workers and the unscaled rate."""
 
 
 def alone(workload: Workload, num_steps: int) -> Workload:
@@ -47,7 +58,9 @@ def rows(seeds: tuple[int, ...]) -> Iterator[Workload]:
             methods = (ISLES, UNSCALED) if rate == min(rates) else (ISLES,)  # a tuned rate is above the scaling limit
             base = Workload(data, rate, methods=methods, seeds=seeds, is_swept=False)
             for total in TOTAL_STEPS[data]:
-                row = base if total <= UNSCALED_STEPS_MAX else replace(base, methods=(ISLES,))
+                smaller = (SMALL_BATCH,) if total == min(TOTAL_STEPS[data]) else ()
+                compared = (*methods, DATA_PARALLEL, *smaller) if total <= COMPARED_STEPS_MAX else (ISLES,)
+                row = replace(base, methods=compared)
                 yield from (replace(row, num_learners=count, num_steps=total // count) for count in NUM_WORKERS)
             for disturbance in ("unequal", "outage") if data == "adapters" else ():
                 yield replace(base, num_steps=DISTURBED_STEPS // base.num_learners, disturbance=disturbance)
@@ -86,14 +99,14 @@ def speed_up(workload: Workload, method: str, results: Results) -> str:
 
 
 def table(workloads: Sequence[Workload], results: Results) -> Iterator[str]:
-    yield "| Trained | Rate | Steps | Workers | Share | Lowest | Speed-up | Share, unscaled | Speed-up, unscaled |"
-    yield "|---" * 9 + "|"
+    yield f"| Trained | Rate | Steps | Workers | Share | Lowest | Speed-up | {' | '.join(OTHERS.values())} |"
+    yield "|---" * 10 + "|"
     for workload in workloads:
         scaled = shares(workload, ISLES, results)
-        unscaled = ("", "")
-        if UNSCALED in workload.methods:
-            share = statistics.fmean(shares(workload, UNSCALED, results))
-            unscaled = (f"{100 * share:.0f} %", speed_up(workload, UNSCALED, results))
+        others = [
+            f"{100 * statistics.fmean(shares(workload, method, results)):.0f} %" if method in workload.methods else ""
+            for method in OTHERS
+        ]
         cells = (
             workload.data,
             f"{workload.rate:g}",
@@ -102,7 +115,7 @@ def table(workloads: Sequence[Workload], results: Results) -> Iterator[str]:
             f"{100 * statistics.fmean(scaled):.0f} %",
             f"{100 * min(scaled):.0f} %",
             speed_up(workload, ISLES, results),
-            *unscaled,
+            *others,
         )
         yield f"| {' | '.join(map(str, cells))} |"
 

@@ -114,13 +114,22 @@ def test_the_steps_for_a_loss_are_interpolated_but_never_extrapolated():
 @pytest.mark.parametrize(
     "data", ["low-rank", "full-rank", "converged", "masked", "sine", "factorisation", "table", "experts"]
 )
-def test_the_defaults_are_at_most_a_tenth_worse_than_the_fixed_preset(data):
+def test_the_defaults_keep_their_published_loss_and_are_at_most_a_tenth_worse_than_the_fixed_preset(data):
     from benchmarks.quality.cases import FIXED, ISLES, WORKLOADS, Trial
+    from benchmarks.quality.ceilings import LOSSES
     from benchmarks.quality.training import train
 
     workload = next(one for one in WORKLOADS if one.data == data)
     isles, fixed = (train(Trial(workload, method, workload.rate, 2), None).loss for method in (ISLES, FIXED))
     assert isles < 1.1 * fixed < math.inf
+    assert isles < 1.2 * LOSSES[workload.name]  # the ceiling is for the mean of three seeds
+
+
+def test_every_workload_has_a_ceiling():
+    from benchmarks.quality.cases import WORKLOADS
+    from benchmarks.quality.ceilings import LOSSES, RATIOS
+
+    assert {workload.name for workload in WORKLOADS} == {*LOSSES, *RATIOS}
 
 
 def low_rank_loss(monkeypatch, **sync):
@@ -215,6 +224,28 @@ def test_the_defaults_beat_plain_averaging_in_a_short_run():
 
 
 @pytest.mark.long
+def test_two_learners_pretrain_a_gpt_as_well_as_data_parallel():
+    from benchmarks.quality.cases import DATA_PARALLEL, ISLES, Sources, Trial, Workload
+    from benchmarks.quality.training import train
+
+    workload, sources = Workload("code", 0.008, num_learners=2, num_steps=250), Sources(None, None, "", Path())
+    parallel, isles = (train(Trial(workload, method, 0.008), sources).loss for method in (DATA_PARALLEL, ISLES))
+    assert isles < 1.02 * parallel < math.log(256) / 2
+
+
+@pytest.mark.long
+def test_each_studied_rule_for_sites_trains_and_adjusted_logits_help_from_scratch():
+    from benchmarks.quality.cases import Workload
+    from benchmarks.quality.site_rules import RULES, train
+
+    workload, images = Workload("mlp", 0.002, num_steps=60), Path("/usr/share/datasets/fashion-mnist")
+    losses = {rule: train(workload, rule, 2, (), images) for rule in ("", *RULES)}
+    assert len(set(losses.values())) == 4
+    assert max(losses.values()) < math.log(10) / 2
+    assert losses["prior"] < losses[""]
+
+
+@pytest.mark.long
 @pytest.mark.timeout(400)
 def test_a_short_sweep_prints_its_table_and_saved_runs_are_skipped(tmp_path):
     arguments = ("quality/run.py", "--short", "--only=gpt-adamw-2", f"--json={tmp_path}/runs.json")
@@ -234,16 +265,20 @@ def test_real_processes_on_a_slow_link_learn_in_a_short_run(tmp_path):
 
 @pytest.mark.soak
 @pytest.mark.timeout(4 * 3600)
-def test_the_defaults_match_tuned_data_parallel_and_saved_runs_are_skipped(tmp_path):
+def test_every_row_keeps_its_ceiling_though_muon_many_learners_and_skewed_labels_miss_parity(tmp_path):
     import pydoc_data.topics
+
+    from benchmarks.convergence.results import Results
+    from benchmarks.quality.cases import ISLES, WORKLOADS
+    from benchmarks.quality.ceilings import compare
 
     text = pydoc_data.topics.__file__
     arguments = ("quality/run.py", "--jobs=2", f"--json={tmp_path}/runs.json", f"--fine-tuning-text={text}")
     assert "CPU seconds" in run(*arguments)
-    table = run(*arguments)
-    assert "CPU seconds" not in table
-    for name in ("gpt-adamw-4", "images-adamw-4", "lora-adamw-4"):
-        assert float(cells(table, f"{name} | isles")[4]) < 1.03 * float(cells(table, f"{name} | data parallel")[4])
+    assert "CPU seconds" not in run(*arguments)
+    results = Results.load(tmp_path / "runs.json", {})
+    rows = [(one.name, *row) for one in WORKLOADS if ISLES in one.methods for row in compare(one, results)]
+    assert [row for row in rows if not row[-2] <= row[-1]] == []
 
 
 @pytest.mark.soak

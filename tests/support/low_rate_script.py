@@ -1,11 +1,11 @@
 """Fine-tune a pretrained model at a low rate, alone or as a worker, and record how far its weights moved.
 
-low_rate_script.py bert|dpo alone|worker RESULT_FILE
+low_rate_script.py bert|distilbert|dpo SEED BATCH_SIZE alone|worker RESULT_FILE
 """
 
 import ast
 import json
-import pydoc_data.topics
+import os
 import random
 import statistics
 import sys
@@ -20,6 +20,7 @@ from isles.integrations import IslesCallback
 
 NUM_STEPS = 192
 NUM_HELD_OUT = 64
+ENCODERS = {"bert": "sentence-transformers/all-MiniLM-L6-v2", "distilbert": "distilbert/distilbert-base-uncased"}
 
 
 def lines_of(module, count):
@@ -34,19 +35,23 @@ def split(rows):
     }
 
 
-def bert(options):
-    """Tell code from prose. The embeddings are frozen, which halves the cost."""
-    name, count = "sentence-transformers/all-MiniLM-L6-v2", (4 * NUM_STEPS + NUM_HELD_OUT) // 2
-    tokenizer = transformers.AutoTokenizer.from_pretrained(name)
-    model = transformers.AutoModelForSequenceClassification.from_pretrained(name)
-    model.bert.embeddings.requires_grad_(False)
-    pairs = zip(lines_of(ast, count), lines_of(pydoc_data.topics, count), strict=True)
-    rows = [{**tokenizer(line), "label": label} for pair in pairs for label, line in enumerate(pair)]
-    arguments = transformers.TrainingArguments(learning_rate=2e-5, per_device_train_batch_size=4, **options)
-    return transformers.Trainer(model, arguments, processing_class=tokenizer, **split(rows))
+def classifier(name, batch_size, options):
+    """Tell code from prose, with the model and the rows of the quality benchmark."""
+    sys.path.insert(0, str(Path(__file__).parents[2]))
+    from benchmarks.quality.encoders import labelled_lines, load_classifier, tokenizer_of
+
+    model, tokenizer = load_classifier(name, options["seed"]), tokenizer_of(name)
+    trained, held_out = (
+        Dataset.from_list([{**tokenizer(line), "label": label} for line, label in rows]) for rows in labelled_lines()
+    )
+    sizes = {"per_device_train_batch_size": batch_size, "per_device_eval_batch_size": 64}
+    arguments = transformers.TrainingArguments(learning_rate=2e-5, **sizes, **options)
+    return transformers.Trainer(
+        model, arguments, processing_class=tokenizer, train_dataset=trained, eval_dataset=held_out
+    )
 
 
-def dpo(options):
+def dpo(batch_size, options):
     """Prefer the lines of one module to those of another."""
     from peft import LoraConfig
     from trl import DPOConfig, DPOTrainer
@@ -55,7 +60,7 @@ def dpo(options):
     model = transformers.AutoModelForCausalLM.from_pretrained(name, n_layer=2)
     pairs = zip(lines_of(ast, count), lines_of(statistics, count), strict=True)
     rows = [{"prompt": "Code:", "chosen": f" {chosen}", "rejected": f" {other}"} for chosen, other in pairs]
-    arguments = DPOConfig(learning_rate=5e-6, per_device_train_batch_size=1, max_length=8, **options)
+    arguments = DPOConfig(learning_rate=5e-6, per_device_train_batch_size=batch_size, max_length=8, **options)
     lora = LoraConfig(r=8, lora_alpha=16, target_modules="all-linear", task_type="CAUSAL_LM")
     return DPOTrainer(model, args=arguments, peft_config=lora, **split(rows))
 
@@ -64,10 +69,11 @@ def trained_values(model):
     return torch.cat([tensor.detach().flatten() for tensor in model.parameters() if tensor.requires_grad])
 
 
-def main(kind, mode, result, output_dir):
-    transformers.set_seed(1)
+def main(kind, seed, batch_size, mode, result, output_dir):
+    transformers.set_seed(int(seed))
     options = {
         "output_dir": output_dir,
+        "seed": int(seed),
         "num_train_epochs": 1,
         "bf16": False,
         "gradient_checkpointing": False,
@@ -75,11 +81,12 @@ def main(kind, mode, result, output_dir):
         "disable_tqdm": True,
         "save_strategy": "no",
     }
-    trainer = {"bert": bert, "dpo": dpo}[kind](options)
+    trainer = dpo(int(batch_size), options) if kind == "dpo" else classifier(ENCODERS[kind], int(batch_size), options)
     before, found = trained_values(trainer.model), {}
     if mode == "alone":
         found["first_loss"] = trainer.evaluate()["eval_loss"]
     else:
+        os.nice(15)  # the outer goes first, since a real run does not share its cores with eight workers
         trainer.add_callback(IslesCallback())
     trainer.train()
     try:  # all workers end with the same weights
