@@ -25,7 +25,7 @@ TEXT: Final = """List the points that a run can return to, or take a stopped run
 RUN is a run folder, store folder or index URL. With --to, the weights, the progress and the learning-rate schedule go
 back, and the data goes on. Start the run again as before: its workers drop their unmerged work and optimizer state.
 
-The present state becomes a point too, so a rollback can be undone.
+The present state becomes a point too, so a rollback can be undone. `isles store adopt --roll-back` is unrelated.
 """
 
 
