@@ -61,8 +61,8 @@ class AheadSimulator(WeightedSimulator):
         previous = pending.anchor
         super().apply(learner, fragment)
         if has_own_work:  # the residual keeps the offset out of the next delta, and the next version removes it
-            pending.residual = (pending.anchor - previous) / 2
-            learner.theta[fragment] += pending.residual
+            pending.residual = offset = np.divide(pending.anchor - previous, 2, dtype=np.float32)
+            learner.theta[fragment] += offset
 
 
 class MomentsSimulator(WeightedSimulator):
@@ -76,7 +76,7 @@ class MomentsSimulator(WeightedSimulator):
             tensor = self.fleet.models[learner.member].get_parameter(place.name)
             moment = learner.optimizer.state[tensor]["exp_avg_sq"].reshape(len(tensor), -1) + FLOOR
             parts.append(torch.outer(moment.mean(1), moment.mean(0) / moment.mean()).flatten())
-        self.moments[learner.name, fragment] = torch.cat(parts).numpy() + FLOOR
+        self.moments[learner.name, fragment] = (torch.cat(parts) + FLOOR).numpy()
         return super().contribute(learner, fragment)
 
     def merge(self, now: float, fragment: int, decision: OutlierDecision = ACCEPT_ALL) -> None:
@@ -148,7 +148,7 @@ def train(workload: Workload, rule: str, seed: int, texts: Sequence[Path], image
         task = TextsTask([tasks[site % len(tasks)] for site in range(count)], sizes)
     kind = {"ahead": AheadSimulator, "moments": MomentsSimulator}.get(rule, WeightedSimulator)
     options = {"num_learners": count, "num_steps": workload.num_steps, "seed": seed, **timing_of(workload)}
-    return kind(task, SYNC[SITES], sizes=sizes, features=features_of(SITES), **options).run()
+    return float(kind(task, SYNC[SITES], sizes=sizes, features=features_of(SITES), **options).run())
 
 
 def applies(rule: str, workload: Workload) -> bool:
