@@ -377,7 +377,8 @@ services:
   rollback:
     <<: *process
     profiles: [rollback] # only for `docker compose run --rm rollback [--to ROUND|best]`
-    entrypoint: [isles, rollback, /store, --output, /results, --output, /data]
+    entrypoint: [isles, rollback, /store, --output, /results, --output, /data,
+                 --shown-as, "docker compose -p ${COMPOSE_PROJECT_NAME:-isles} run --rm rollback"]
     command: []
     volumes: ["store:/store", "results:/data", *results]
     depends_on: []

@@ -53,23 +53,24 @@ def build(name: str) -> click.Command:
         help="Also set aside the undone results in this folder of `isles follow` and in its models/. May be repeated.",
     )
     @click.option("--json", "is_json", is_flag=True, help="Print one JSON object instead of text.")
-    def rollback(run: Place, to: int | str | None, output: tuple[Path, ...], is_json: bool) -> int:
+    @click.option("--shown-as", default="", hidden=True)  # the command in hints; Compose gives that of the host
+    def rollback(run: Place, to: int | str | None, output: tuple[Path, ...], is_json: bool, shown_as: str) -> int:
         from isles.ops.admin.rollback import list_points, roll_back_run
 
         undo = None if to is None else roll_back_run(run, to, partial(click.echo, err=True), output)
         found = list_points(run)
-        command = shlex.join(["isles", "rollback", str(run), *(f"--output={folder}" for folder in output), "--to"])
+        command = shown_as or shlex.join(["isles", "rollback", str(run), *(f"--output={folder}" for folder in output)])
         if is_json:
             best = None if found.best is None else found.best.model_dump(mode="json")
             click.echo(json.dumps({**found._asdict(), "best": best, "undo_round": undo}, indent=2, default=asdict))
         elif to is None:
             _show(found)
-            click.echo(f"To return to a point, stop the run and use: {command} ROUND")
+            click.echo(f"To return to a point, stop the run and use: {command} --to ROUND")
         elif undo is None:
             click.echo(f"run {found.run}: nothing to change, it is rolled back to round {found.to_round} already")
         else:
             click.echo(f"run {found.run}: rolled back to round {found.to_round}, {percent(found.progress)} done")
-            click.echo(f"Start the run again to continue. To undo this: {command} {undo}")
+            click.echo(f"Start the run again to continue. To undo this: {command} --to {undo}")
         return 0
 
     return rollback

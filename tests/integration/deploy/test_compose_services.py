@@ -101,7 +101,7 @@ def test_a_run_stops_early_and_its_results_follow_a_rollback_and_its_undo(projec
     summary, model = (results / "summary.json").read_text(), (results / "model.safetensors").read_bytes()
     best = (models / "best/validation.json").read_text()
 
-    undo = re.search(r"--to (\d+)", roll_back("0"))[1]
+    undo = re.search(r"docker compose -p \S+ run --rm rollback --to (\d+)", roll_back("0"))[1]
     assert not [path for path in (*results.glob("model*"), results / "summary.json", models / "best") if path.exists()]
     roll_back(undo)
     assert ((results / "summary.json").read_text(), (models / "best/validation.json").read_text()) == (summary, best)
