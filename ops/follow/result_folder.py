@@ -93,7 +93,10 @@ class ResultFolder(RunFolder):
         try:
             folder.mkdir()
             for path in results:
-                path.rename(folder / path.name)
+                try:
+                    path.rename(folder / path.name)
+                except PermissionError:  # another user's folder, as from `docker compose cp`, cannot change its parent
+                    path.rename(path.with_name(f"{folder.name}-{path.name}"))
         except OSError as error:
             raise UsageError(f"Cannot move another run's results to {folder}: {error.strerror or error}.") from error
         return folder

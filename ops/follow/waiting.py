@@ -39,7 +39,8 @@ def wait_for_end(
         elif (summary := folder.summary_model()) is not None:
             return summary
         if ending is not None and clock.now() - hopeful_at >= absent_seconds:
+            cause = f" ({ending.end.text})" if ending.end.status == "failed" else ""
             raise UsageError(
-                f"The run has {ending.end.status} ({ending.end.text}), but no follower is writing its summary into "
+                f"The run has {ending.end.status}{cause}, but no follower is writing its summary into "
                 f"{hints.shown(folder.path)}. {hints.follower_remedy}"
             )
