@@ -200,13 +200,20 @@ def test_at_a_high_rate_step_scaling_does_no_harm(data, rate):
 
 
 @pytest.mark.soak
-def test_fine_tunes_on_several_workers_reach_one_workers_loss():
+def test_fine_tunes_match_one_worker_at_the_default_rate_but_only_data_parallel_at_a_tuned_one():
     import pydoc_data.topics
 
     table = run("quality/workers.py", f"--text={pydoc_data.topics.__file__}", "--jobs=2", "--max-steps=400")
     for rate, workers in product(("0.0004", "0.008"), (2, 4, 8)):
         row = cells(table, f"adapters | {rate} | 400 | {workers}")
         assert float(row[4].removesuffix(" %")) >= (90 if rate == "0.0004" else 60)
+    rates = (("adapters", "0.0004", "0.008"), ("weights", "0.0001", "0.003"))
+    for (data, default, tuned), steps, workers in product(rates, (48, 400), (2, 4, 8)):
+        low, high = (cells(table, f"{data} | {rate} | {steps} | {workers}") for rate in (default, tuned))
+        share, tuned_share, parallel = (float(cell.removesuffix(" %")) for cell in (low[4], high[4], high[8]))
+        assert share >= 90, low
+        assert tuned_share >= parallel - 10, high
+        assert steps == 400 or float(high[9].removesuffix(" %")) >= 65, high  # with a quarter of the batch
 
 
 @pytest.mark.long
