@@ -243,13 +243,14 @@ def test_two_learners_pretrain_a_gpt_as_well_as_data_parallel():
 @pytest.mark.long
 def test_each_studied_rule_for_sites_trains_and_adjusted_logits_help_from_scratch():
     from benchmarks.quality.cases import Workload
-    from benchmarks.quality.site_rules import RULES, train
+    from benchmarks.quality.site_rules import CASES, RULES, train
 
     workload, images = Workload("mlp", 0.002, num_steps=60), Path("/usr/share/datasets/fashion-mnist")
     losses = {rule: train(workload, rule, 2, (), images) for rule in ("", *RULES)}
     assert len(set(losses.values())) == 4
     assert max(losses.values()) < math.log(10) / 2
-    assert losses["prior"] < losses[""]
+    adjusted, plain = (train(CASES["MLP, skewed labels"], rule, 2, (), images) for rule in ("prior", ""))
+    assert adjusted < plain
 
 
 @pytest.mark.long
