@@ -32,7 +32,8 @@ RATIOS: Final = {
 }
 """Workload -> row -> the highest loss, relative to that of data parallel at its best rate.
 
-Each is about 0.02 above the figure for the less favourable text, since rounding alone moves a loss by 1 %.
+Each is about 0.02 above the worst published figure, since rounding alone moves a loss by 1 %. Some of those figures
+are for another text than the soak test uses.
 """
 LOSSES: Final = {
     "low-rank-sgd-4": 0.000110,
