@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from isles.workers.tasks.base import BaseTask, Task
     from isles.workers.tasks.transformers_task import TransformersTask
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 __all__ = [
     "BaseTask",
     "Budget",
