@@ -21,5 +21,6 @@ services:
   worker-eu: *gpu-worker
   worker-asia: *gpu-worker
   worker-au: *gpu-worker
+  worker: *gpu-worker # of docker-compose.region.yml
   evaluator:
     deploy: *gpus

@@ -125,10 +125,28 @@ x-worker: &worker
   mem_limit: ${WORKER_MEMORY:-0} # 0 = no limit: the need depends on the model
   restart: on-failure # exits with 0 when the run is complete or the worker is given up
 
+x-keys: &keys
+  image: isles-broker
+  entrypoint: *entrypoint
+  user: root # volumes begin as root's; this gives them away
+  network_mode: none
+  mem_limit: 256m
+  cap_drop: [ALL]
+  cap_add: [CHOWN, DAC_OVERRIDE, FOWNER]
+  security_opt: ["no-new-privileges:true"]
+  logging: *logging
+  restart: "no"
+
+x-keys-environment: &keys-environment
+  <<: *worker-environment
+  HF_TOKEN: ""
+  FLAGS: ${FLAGS:-}
+
+x-project: &project .:/project:ro # to name the variables in .env that have no effect
+
 services:
   keys:
-    image: isles-broker
-    entrypoint: *entrypoint
+    <<: *keys
     command:
       - keys
       - deliver
@@ -148,9 +166,7 @@ services:
       - follower=operator:/keys/follower
       - dashboard=operator:/keys/dashboard
     environment:
-      <<: *worker-environment
-      HF_TOKEN: ""
-      FLAGS: ${FLAGS:-}
+      <<: *keys-environment
       RESULT_DIR: ${RESULT_DIR:-./results}
       REGIONS: us=${US:-1} eu=${EU:-1} asia=${ASIA:-0} au=${AU:-0}
       ISLES_EVALUATOR__DEVICE: ${EVAL_DEVICE:-}
@@ -170,18 +186,10 @@ services:
       - keys-follower:/keys/follower
       - keys-dashboard:/keys/dashboard
       - keys-prepare:/keys/prepare
-      - .:/project:ro # to name the variables in .env that have no effect
+      - *project
       - *input
       - *masks
       - *results
-    user: root # volumes begin as root's; this gives them away
-    network_mode: none
-    mem_limit: 256m
-    cap_drop: [ALL]
-    cap_add: [CHOWN, DAC_OVERRIDE, FOWNER]
-    security_opt: ["no-new-privileges:true"]
-    logging: *logging
-    restart: "no"
 
   prepare:
     <<: *process
@@ -400,6 +408,27 @@ services:
     healthcheck:
       test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:7780/healthz')"]
       interval: 30s
+
+  # These three run only on a region's own machine, where docker-compose.region.yml extends them.
+  region-keys:
+    <<: *keys
+    deploy: &elsewhere {replicas: 0}
+    environment: *keys-environment
+    volumes: [*project, *input, *masks]
+
+  relay:
+    <<: *relay
+    deploy: *elsewhere
+    depends_on: []
+
+  worker:
+    <<: *worker
+    deploy: *elsewhere
+    depends_on: []
+    environment:
+      <<: *worker-environment
+      ISLES_WORKER__INVITE: /keys/worker.key
+    volumes: ["checkpoints:/data", "cache:/cache", *input, *masks, *mask]
 
 networks:
   isles:

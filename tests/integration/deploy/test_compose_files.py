@@ -12,10 +12,13 @@ pytestmark = pytest.mark.long
 
 @pytest.fixture
 def merged(start, deploy):
-    def services(name, **variables):
-        files = [f"--file={deploy.parent}/docker-compose{part}.yml" for part in ("", f".{name}")]
+    def services(name, base="", **variables):
+        files = [f"--file={deploy.parent}/docker-compose{part}.yml" for part in (base, f".{name}")]
         output = start("docker-compose", "--env-file=/dev/null", *files, "config", "--format=json", **variables)
-        return json.loads(output.finish())["services"]
+        found = json.loads(output.finish())["services"]
+        for template in () if base else ("region-keys", "relay", "worker"):
+            assert found.pop(template)["deploy"]["replicas"] == 0
+        return found
 
     return services
 
@@ -63,3 +66,16 @@ def test_secrets_reach_only_the_services_that_need_them(merged):
     assert {"worker-us", "evaluator"} <= holders("secret-token") <= readers
     assert all({"/masks", "/masks/env"} <= mounts[name] for name in readers)
     assert services["broker"]["labels"]["isles.flags"] == "--on-event secret-hook"  # so Compose replaces it
+
+
+def test_a_region_gets_gpus_opens_no_port_and_keeps_its_keys_apart(merged):
+    services = merged("gpu", ".region", WORKERS="3", HF_TOKEN="secret-token")
+    assert {name: one["deploy"]["replicas"] for name, one in services.items()} == {"keys": 1, "relay": 1, "worker": 3}
+    assert services["worker"]["deploy"]["resources"]["reservations"]["devices"][0]["capabilities"] == ["gpu"]
+    assert services["worker"]["environment"]["ISLES_WORKER__DEVICE"] == "cuda"
+    assert not any("ports" in one for one in services.values())
+    assert [name for name, one in services.items() if "secret-token" in json.dumps(one)] == ["worker"]
+    home = merged("gpu")
+    for name in ("relay", "worker"):
+        assert [one["source"] for one in services[name]["volumes"] if "keys" in one["target"]] == [f"keys-{name}"]
+        assert services[name]["restart"] == home[f"{name}-eu"]["restart"]
