@@ -1,14 +1,14 @@
 """The rules of automatic synchronisation: the grace window, sync interval, codec and outer step of a round. No I/O.
 
 All inputs come from one listing and the outer's load. The results go into the merge record, so replay never evaluates
-these rules, and a later release may change them.
+these rules, and a later release may change them. Each rule of `docs/concepts/algorithm.md` has one function here.
 """
 
 from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Final
@@ -64,7 +64,7 @@ LOW_RATE_GAIN: Final = 1.2
 WHITENING_DISTANCE: Final = 0.004
 """Movement per weight after which whitening begins: a fifth of the usual initial standard deviation."""
 SHORT_RUN_ROUNDS: Final = 20
-"""A run of so few rounds cannot afford to whiten its first, which has no momentum to test the whitening against."""
+"""A run of so few rounds cannot afford to whiten its first."""
 EARLY_ROUNDS_MAX: Final = 50
 """Rounds after which it begins anyway, since a fragment of sparse embeddings moves little on average."""
 
@@ -119,12 +119,11 @@ class RoundInputs:
         if AUTO_CODEC in recipe.features:
             recipe = recipe.changed(codec=self.codec(interval))
         if AUTO_OUTER_STEP in recipe.features:
-            momentum_min = MOMENTUM_MIN if ADAPTIVE_WHITENING in recipe.features else 0.0
-            rule, rate, momentum = self._outer_step(interval, momentum_min)
-            if SHARED_SCALING in recipe.features and (gain := self._low_rate_gain()) is not None:
-                rule, rate = "mean", round(min(LOW_RATE_GAIN, gain * (1 - momentum)), 2)
+            rule, rate, momentum = self.outer_step(interval, recipe.features)
             recipe = recipe.changed(merge_rule=rule, learning_rate=rate, momentum=momentum)
         return recipe
+
+    # ---------------------------------------------------------------------------------------------------- measurements
 
     @cached_property
     def _active(self) -> set[str]:
@@ -154,74 +153,116 @@ class RoundInputs:
         return max(1e-6, statistics.median(times) if self.sync.has_dynamic_interval else min(times))
 
     @property
-    def _is_early(self) -> bool:
-        """Whether the weights have barely moved. The dominant directions, which whitening slows, then matter most."""
-        if self.head.version >= EARLY_ROUNDS_MAX or (self.head.recipe and self.head.recipe.merge_rule == WHITENED):
-            return False
-        return (self.head.version + 1) * self.delta_rms < WHITENING_DISTANCE
+    def _busiest_link_seconds(self) -> float:
+        """Time for which one payload of each fragment occupies the slowest learner's slower direction."""
 
-    def _link_seconds(self, costs: SyncCosts) -> float:
-        """Time for which one payload of each fragment occupies the slower direction."""
-        if costs.link_seconds is None:  # an older worker reports only its slowest fragment
-            return _transfer_seconds(costs) / self.largest_share
-        return costs.link_seconds
+        def seconds(costs: SyncCosts) -> float:
+            if costs.link_seconds is None:  # an older worker reports only its slowest fragment
+                return _transfer_seconds(costs) / self.largest_share
+            return costs.link_seconds
 
-    @property
-    def _longest(self) -> int:
-        """The largest H that leaves the run enough rounds."""
-        return max(1, int(self._run_steps / ROUNDS_MIN))
+        return _slowest(self.learners, seconds, STRAGGLER_SECONDS / self.largest_share)
 
-    def bounds(self) -> dict[str, float]:
-        """Return the smallest H that each limit allows."""
-        step = self._step_seconds
-        overhead = median_of_known(one.costs.cycle_seconds for one in self.learners if one.is_live and one.costs)
-        return {
-            "schedule": min(FREE_INTERVAL_MAX, max(INTERVAL_MIN, math.sqrt(self._progress * self._run_steps) / 2)),
-            "overhead": (0.5 + self._progress) * overhead / OVERHEAD_MAX / step,
-            "link": HEADROOM * max(_slowest(self.learners, _latency_seconds), self._slowest_link_seconds) / step,
-            "outer": self._inherited_bound if self.outer_seconds is None else HEADROOM * self.outer_seconds / step,
-        }
-
-    @property
-    def _slowest_link_seconds(self) -> float:
-        return _slowest(self.learners, self._link_seconds, STRAGGLER_SECONDS / self.largest_share)
-
-    @property
-    def _inherited_bound(self) -> int:
-        """The limit `outer` of the previous outer, if it decided H."""
-        recipe = self.head.recipe
-        return recipe.interval_steps if recipe and recipe.interval_limit == "outer" else 0
+    # -------------------------------------------------------------------------------------------------------- interval
 
     def interval(self) -> tuple[int, str]:
         """Return H, and the name of the limit that decided it."""
         bounds = self.bounds()
         limit = max(bounds, key=bounds.__getitem__)
-        interval, limit = min((min(bounds[limit], COSTLY_INTERVAL_MAX), limit), (self._longest, "budget"))
-        capped = CAP_HEADROOM * capped_period_seconds(self.learners, self.bandwidth_mbit) / self._step_seconds
-        interval, limit = max((interval, limit), (capped, "cap"))
+        interval, limit = min((min(bounds[limit], COSTLY_INTERVAL_MAX), limit), (self._budget_limit(), "budget"))
+        interval, limit = max((interval, limit), (self._cap_limit(), "cap"))
         return math.ceil(min(interval, INTERVAL_STEPS_MAX)), limit
 
-    def codec(self, interval: int) -> str:
-        """Return the finest codec that keeps the run within BITS_PER_STEP, and whose bytes do not lengthen H.
+    def bounds(self) -> dict[str, float]:
+        """Return the smallest H that each limit allows."""
+        return {
+            "schedule": self._schedule_limit(),
+            "overhead": self._overhead_limit(),
+            "link": self._link_limit(),
+            "outer": self._outer_limit(),
+        }
 
-        Measured times are divided by the measured bytes, so the result does not depend on the previous codec.
-        """
+    def _schedule_limit(self) -> float:
+        """H is at least half the square root of a learner's steps so far."""
+        steps_so_far = self._progress * self._run_steps
+        return min(FREE_INTERVAL_MAX, max(INTERVAL_MIN, math.sqrt(steps_so_far) / 2))
+
+    def _overhead_limit(self) -> float:
+        """Synchronising takes a small part of the median learner's time, which falls over the run."""
+        seconds = median_of_known(one.costs.cycle_seconds for one in self.learners if one.is_live and one.costs)
+        return (0.5 + self._progress) * seconds / OVERHEAD_MAX / self._step_seconds
+
+    def _link_limit(self) -> float:
+        """An interval outlasts the transfers of one round, and the payloads of all fragments."""
+        seconds = max(_slowest(self.learners, _latency_seconds), self._busiest_link_seconds)
+        return HEADROOM * seconds / self._step_seconds
+
+    def _outer_limit(self) -> float:
+        """An interval outlasts the outer's work. Until that is measured, the previous outer's limit holds."""
+        if self.outer_seconds is not None:
+            return HEADROOM * self.outer_seconds / self._step_seconds
+        recipe = self.head.recipe
+        return recipe.interval_steps if recipe and recipe.interval_limit == "outer" else 0
+
+    def _budget_limit(self) -> int:
+        """H is short enough to leave the run ROUNDS_MIN rounds. This is the only upper limit."""
+        return max(1, int(self._run_steps / ROUNDS_MIN))
+
+    def _cap_limit(self) -> float:
+        """An interval is long enough for the bandwidth cap, whatever the budget."""
+        return CAP_HEADROOM * capped_period_seconds(self.learners, self.bandwidth_mbit) / self._step_seconds
+
+    # ----------------------------------------------------------------------------------------------------------- codec
+
+    def codec(self, interval: int) -> str:
+        """Return the finest codec that meets both limits, or the coarsest until the links are measured."""
         sizes = [one.costs.cycle_bytes for one in self.learners if one.is_live and one.costs and one.costs.cycle_bytes]
         if not sizes:
             return CODECS[0]
-        step, payloads = self._step_seconds, _slowest(self.learners, _payload_seconds)
-        bounds = self.bounds() | {"link": HEADROOM * (_slowest(self.learners, _latency_seconds) - payloads) / step}
-        unloaded = math.ceil(min(interval, max(bounds.values())))  # H if payloads took no time
-        mean = min(self._longest, max((bounds | {"schedule": _mean_scheduled(self._run_steps)}).values()))
-        loaded = max(
-            HEADROOM * max(payloads, self._slowest_link_seconds),
-            CAP_HEADROOM * capped_period_seconds(self.learners, self.bandwidth_mbit),
-        )
-        steps_per_bit = loaded / step / (8 * statistics.median(sizes) / self.num_model_values)
-        fitting = [
-            one for one in CODECS if bits_of(one) <= BITS_PER_STEP * mean and bits_of(one) * steps_per_bit <= unloaded
-        ]
-        return fitting[-1] if fitting else CODECS[0]
+        measured_bits = 8 * statistics.median(sizes) / self.num_model_values
+        bits_max = min(self._bits_within_traffic(), self._bits_within_interval(interval, measured_bits))
+        return max((one for one in CODECS if bits_of(one) <= bits_max), key=bits_of, default=CODECS[0])
+
+    def _bits_within_traffic(self) -> float:
+        """Return the bits per value with which the whole run sends BITS_PER_STEP."""
+        bounds = self._bounds_without_payloads() | {"schedule": _mean_scheduled(self._run_steps)}
+        mean_interval = min(self._budget_limit(), max(bounds.values()))
+        return BITS_PER_STEP * mean_interval
+
+    def _bits_within_interval(self, interval: int, measured_bits: float) -> float:
+        """Return the bits per value that do not lengthen H.
+
+        Measured times are divided by the measured bits, so the result does not depend on the previous codec.
+        """
+        available_steps = math.ceil(min(interval, max(self._bounds_without_payloads().values())))
+        link_seconds = max(_slowest(self.learners, _payload_seconds), self._busiest_link_seconds)
+        measured_steps = max(HEADROOM * link_seconds / self._step_seconds, self._cap_limit())
+        return measured_bits * available_steps / measured_steps if measured_steps else math.inf
+
+    def _bounds_without_payloads(self) -> dict[str, float]:
+        """Return `bounds` as they would be if only round trips took time."""
+        round_trips = _slowest(self.learners, _latency_seconds) - _slowest(self.learners, _payload_seconds)
+        return self.bounds() | {"link": HEADROOM * round_trips / self._step_seconds}
+
+    # ------------------------------------------------------------------------------------------------------ outer step
+
+    def outer_step(self, interval: int, features: Collection[str]) -> tuple[str, float, float]:
+        """Return the merge rule, the learning rate and the momentum."""
+        if len(self._active) == 1:  # the run then follows the learner's own loop
+            return "mean", 1.0, 0.0
+        rounds = self._run_steps / interval
+        momentum_min = MOMENTUM_MIN if ADAPTIVE_WHITENING in features else 0.0
+        if self._is_mostly_muon():
+            rate, momentum = 1 - momentum_min, momentum_min
+        else:
+            momentum = _momentum(rounds, momentum_min)
+            rate = _rate(len(self._active), momentum)
+        if SHARED_SCALING in features and (gain := self._low_rate_gain()) is not None:
+            return "mean", round(min(LOW_RATE_GAIN, gain * (1 - momentum)), 2), momentum
+        return WHITENED if self._should_whiten(rounds, features) else "rda", rate, momentum
+
+    def _is_mostly_muon(self) -> bool:
+        return 2 * sum(one.uses_muon for one in self.learners if one.learner in self._active) >= len(self._active)
 
     def _low_rate_gain(self) -> float | None:
         """Return the total effect of the mean delta if the inner rate is low on purpose, or None for the usual step.
@@ -230,23 +271,39 @@ class RoundInputs:
         """
         active = [info for info in self.learners if info.learner in self._active]
         scale_max = median_of_known(info.scale_max for info in active)
-        if len(self._active) == 1 or scale_max < LOW_RATE_FACTOR:
+        if scale_max < LOW_RATE_FACTOR:
             return None
         shortfall = max(1.0, effective_learners([info.tokens_per_second for info in active]) / scale_max)
         return min(GAIN_MAX, LOW_RATE_GAIN * shortfall) if shortfall <= GAIN_MAX else None
 
-    def _outer_step(self, interval: int, momentum_min: float) -> tuple[str, float, float]:
-        """Return the merge rule, the learning rate and the momentum."""
-        num_learners, rounds = len(self._active), max(MOMENTUM_ROUNDS_MIN, self._run_steps / interval)
-        if num_learners == 1:  # the run then follows the learner's own loop
-            return "mean", 1.0, 0.0
-        is_untested = momentum_min and self.head.version == 0 and rounds <= SHORT_RUN_ROUNDS
-        rule = "rda" if self._is_early or is_untested else WHITENED
-        if 2 * sum(one.uses_muon for one in self.learners if one.learner in self._active) >= num_learners:
-            return rule, 1 - momentum_min, momentum_min
-        momentum = round(min(MOMENTUM_MAX, max(momentum_min, 1 - math.sqrt(MOMENTUM_ROUNDS_MIN / rounds))), 2)
-        gain = min(GAIN_MAX, math.sqrt(num_learners))
-        return rule, round(min(1.0, gain * (1 - momentum)), 2), momentum
+    # ------------------------------------------------------------------------------------------------------- whitening
+
+    def _should_whiten(self, rounds: float, features: Collection[str]) -> bool:
+        if ADAPTIVE_WHITENING in features and self._is_first_of_few(rounds):
+            return False
+        return not self._has_barely_moved()
+
+    def _is_first_of_few(self, rounds: float) -> bool:
+        """Whether this is the first round of a short run, which has no momentum to test the whitening against."""
+        return self.head.version == 0 and rounds <= SHORT_RUN_ROUNDS
+
+    def _has_barely_moved(self) -> bool:
+        """Whether the weights are near their start, where the directions that whitening slows matter most."""
+        if self.head.version >= EARLY_ROUNDS_MAX or (self.head.recipe and self.head.recipe.merge_rule == WHITENED):
+            return False
+        return (self.head.version + 1) * self.delta_rms < WHITENING_DISTANCE
+
+
+def _momentum(rounds: float, momentum_min: float) -> float:
+    """Return the outer momentum for a run of `rounds` per fragment."""
+    momentum = 1 - math.sqrt(MOMENTUM_ROUNDS_MIN / max(MOMENTUM_ROUNDS_MIN, rounds))
+    return round(min(MOMENTUM_MAX, max(momentum_min, momentum)), 2)
+
+
+def _rate(num_learners: int, momentum: float) -> float:
+    """Return the outer rate at which the total effect of a delta, rate / (1 - momentum), stays within its limit."""
+    gain = min(GAIN_MAX, math.sqrt(num_learners))
+    return round(min(1.0, gain * (1 - momentum)), 2)
 
 
 def _mean_scheduled(run_steps: float) -> float:
