@@ -109,6 +109,8 @@ class RoundInputs:
     """Time in which this outer merges and commits each of its fragments once; None if unmeasured."""
     largest_share: float = 1.0
     """The fraction of the model that its largest fragment holds."""
+    rounds_wanted: int = 0
+    """Rounds per fragment that the learners wait for; 0 if they never wait."""
 
     def complete(self, recipe: MergeRecord) -> MergeRecord:
         """Add the choices for the automatic features of `recipe`."""
@@ -205,8 +207,8 @@ class RoundInputs:
         return recipe.interval_steps if recipe and recipe.interval_limit == "outer" else 0
 
     def _budget_limit(self) -> int:
-        """H is short enough to leave the run ROUNDS_MIN rounds. This is the only upper limit."""
-        return max(1, int(self._run_steps / ROUNDS_MIN))
+        """H is short enough to leave the run its rounds. This is the only upper limit."""
+        return max(1, int(self._run_steps / (self.rounds_wanted or ROUNDS_MIN)))
 
     def _cap_limit(self) -> float:
         """An interval is long enough for the bandwidth cap, whatever the budget."""
