@@ -21,7 +21,7 @@ secrets: # names of existing Secrets
   invite: "" # REGION.invite files; installs only workers, which join a run elsewhere
 
 settings: {} # any setting by section, such as {task: {model: ..., data: ...}, run: {tokens: 1B}}
-inputClaim: "" # PersistentVolumeClaim with local models and data, mounted read-only at /input
+inputClaim: "" # PersistentVolumeClaim with local models and data, mounted at /input; on several nodes, ReadOnlyMany or ReadWriteMany
 
 regions: {} # such as {us: {workers: 2, gpus: 8}, eu: {relay: true}}
 regionDefaults:

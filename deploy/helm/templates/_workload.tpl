@@ -130,6 +130,7 @@ spec:
 
 {{/* Only the active broker listens, so clients get the address of each pod. */}}
 {{- define "isles.brokers" -}}
+{{- if not (or .Values.follower .Values.secrets.invite) }}{{ fail "The values lack this chart's defaults. Upgrade with --reset-then-reuse-values instead of --reuse-values." }}{{ end -}}
 {{ .Release.Name }}-broker-0.{{ .Release.Name }}:7700
 {{- if .Values.secrets.store }},{{ .Release.Name }}-broker-1.{{ .Release.Name }}:7700{{ end }}
 {{- end }}

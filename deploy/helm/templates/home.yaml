@@ -2,10 +2,12 @@
 {{- $brokers := include "isles.brokers" . }}
 {{- $isShared := not (empty .Values.secrets.store) }}
 {{- $serve := print "isles broker --store /data/store --bind 0.0.0.0 --health-port 7703" (empty .Values.ingress.host | ternary "" " --websocket-port 7704") }}
+{{- /* The first process of a container ignores SIGTERM unless it has a handler. */}}
+{{- $idle := "trap 'kill $!; exit 0' TERM; sleep infinity & wait" }}
 
 {{- include "isles.workload" (list . (dict
   "name" "broker" "image" "broker" "replicas" (ternary 2 1 $isShared) "probe" (ternary 0 7703 .Values.broker.stopped) "hasBudget" true
-  "command" (ternary "sleep infinity" $serve .Values.broker.stopped)
+  "command" (ternary "sh -c" $serve .Values.broker.stopped) "arguments" (ternary (list $idle) list .Values.broker.stopped)
   "env" (dict "ISLES_BROKER__KEYS" "/keys")
   "keys" (list "broker.key" "allowed.toml" "revoked.txt") "secret" .Values.secrets.store
 ) (ternary (omit .Values.broker "storage") .Values.broker $isShared)) }}

@@ -1,9 +1,11 @@
 """The Helm chart: Kubernetes' schemas, and its pods as local processes. No cluster is contacted."""
 
 import json
+import os
 import re
 import secrets
 import shutil
+import subprocess
 import urllib.request
 
 import pytest
@@ -102,6 +104,30 @@ def test_scaling_a_region_changes_no_pod_template(helm):
     before, after = (helm({"regions": {"us": {}, "eu": {"workers": workers}}}) for workers in (1, 3))
     assert templates(before) == templates(after)
     assert [of_kind(one, "ConfigMap")["run-workers"]["data"]["total"] for one in (before, after)] == ["2", "4"]
+
+
+def test_a_stopped_broker_exits_at_once_as_the_first_process(helm, tmp_path):
+    (container,) = templates(helm({"broker": {"stopped": True}}))["run-broker"]["spec"]["containers"]
+    (tmp_path / "sleep").write_text(f"#!/bin/sh\necho idle\nexec {shutil.which('sleep')} 600\n")
+    (tmp_path / "sleep").chmod(0o755)
+    variables = {"PATH": f"{tmp_path}:{os.defpath}"}
+    with subprocess.Popen(container["command"], stdout=subprocess.PIPE, env=variables) as process:
+        process.stdout.readline()
+        process.terminate()
+        assert process.wait(WAIT_SECONDS) == 0  # without a handler it would be -15, and a first process would stay
+
+
+def test_workers_can_be_released_without_kubectl(helm):
+    assert of_kind(helm({"regions": {"us": {"workers": 0}}}), "StatefulSet")["run-worker-us"]["spec"]["replicas"] == 0
+
+
+def test_reused_defaults_of_an_older_chart_are_refused_with_the_right_flag(start, deploy, tmp_path):
+    chart = shutil.copytree(deploy / "helm", tmp_path / "chart")
+    values = yaml.safe_load((chart / "values.yaml").read_text())
+    older = {key: one for key, one in values.items() if key not in ("follower", "ingress", "defaultRequests")}
+    (chart / "values.yaml").write_text(json.dumps(older))
+    output = start("helm", "template", "run", chart, "--set=images.broker=b,images.train=t").finish(1)
+    assert "--reset-then-reuse-values" in output
 
 
 def test_managed_cluster_values_reach_only_their_role(helm):
