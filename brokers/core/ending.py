@@ -93,6 +93,13 @@ class Ending:
         """Record a new version."""
         self._heads[head.fragment] = head
 
+    def progress(self, record: RunRecord) -> float:
+        """Return the merged share of the budget."""
+        heads = self._heads.values() if self.is_loaded else self._index.heads()
+        trained = [head for head in heads if head.fragment < record.sync.num_fragments]
+        tokens = sum(head.tokens_total for head in trained) / record.sync.num_fragments
+        return record.progress(tokens_merged=tokens, rounds_committed=sum(one.version for one in trained))
+
     def reopen(self) -> None:
         """Return to training. Call in the transaction that raises the budget."""
         self._index.delete_value(RUN_END)
@@ -144,9 +151,7 @@ class Ending:
         self.is_loaded = True
 
     def _is_spent(self, record: RunRecord) -> bool:
-        trained = [head for fragment, head in self._heads.items() if fragment < record.sync.num_fragments]
-        tokens = sum(head.tokens_total for head in trained) / record.sync.num_fragments
-        return record.progress(tokens_merged=tokens, rounds_committed=sum(one.version for one in trained)) >= 1
+        return self.progress(record) >= 1
 
     def _finish(self, record: RunRecord, now: float, *, is_privacy_spent: bool) -> Log:
         self._find_absence()

@@ -100,6 +100,10 @@ def handle_commit(state: State, session: Session, arrival: MessageArrived, messa
     if not isinstance(answer, Committed) or answer.is_repeat:
         return respond(arrival, answer)
     head = state.index.head(message.fragment)
+    if head is not None:
+        state.membership.work.commit(head, message.recipe.ingredients)
+        state.ending.commit(head)
+    assert state.record is not None
     logged = log(
         "info",
         "round.committed",
@@ -109,13 +113,10 @@ def handle_commit(state: State, session: Session, arrival: MessageArrived, messa
         fraction=message.recipe.fraction,
         tokens=head.tokens_total if head else 0,
         epoch=message.epoch,
+        progress=round(state.ending.progress(state.record), 4),
     )
-    if head is not None:
-        state.membership.work.commit(head, message.recipe.ingredients)
-        state.ending.commit(head)
     learners = {ingredient.id.learner for ingredient in message.recipe.ingredients}
     where = {"fragment": answer.fragment, "version": answer.version}
-    assert state.record is not None
     if state.has_sites and message.fragment < state.record.sync.num_fragments:
         state.sites.record_commit(message.recipe)
     warned = state.alerts.record_commit(

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import signal
+import time
+from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -21,6 +23,9 @@ if TYPE_CHECKING:
     from isles.ops.monitor.source import RunSource
 
 WAIT_SECONDS: Final = 1.0
+OUTAGE_SECONDS: Final = 30.0
+"""The page shows a silent broker at once. On a busy host that is common, so only a longer silence is logged."""
+ANSWERS_AGAIN: Final = "The broker answers again."
 
 
 def build(name: str) -> click.Command:
@@ -94,14 +99,18 @@ def _sinks(tensorboard: Path | None, wandb: str | None) -> list[Sink]:
     return sinks
 
 
-def _follow(source: RunSource) -> None:
+def _follow(source: RunSource, now: Callable[[], float] = time.monotonic) -> None:
     """Report broker outages until interrupted. Raises the source's error if the run could never be read."""
-    view, was_unreachable = source.view, False
+    view, answered_at, is_lost = source.view, now(), False
     while (error := source.error) is None or view.status is not None:
-        is_unreachable = view.health.verdict == "unreachable"
-        if is_unreachable != was_unreachable:
+        if view.health.verdict != "unreachable":
+            if is_lost and not container_log.logged("info", "output.printed", text=ANSWERS_AGAIN):
+                _warn(ANSWERS_AGAIN)
+            answered_at, is_lost = now(), False
+        elif not is_lost and now() - answered_at >= OUTAGE_SECONDS:
             _warn(view.health.summary)
-        view, was_unreachable = source.wait(view.revision, WAIT_SECONDS), is_unreachable
+            is_lost = True
+        view = source.wait(view.revision, WAIT_SECONDS)
     raise error
 
 

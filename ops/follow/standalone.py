@@ -156,10 +156,11 @@ class StandaloneFollower:
         view.activities = {}
         for one in (*abandoned(status), *running(status)):
             report, is_running = one.report, one.report.state == "running"
-            if is_running and report.role == "worker" and report.name not in self._follower.live and ending is None:
-                view.activities[report.name] = "starting"
-            child = Child(report.name, report.role, is_running, num_restarts=report.num_restarts, failure=report.text)
-            children[report.name] = child
+            is_worker = is_running and report.role == "worker"
+            name = f"a worker in {report.region}" if is_worker and not report.learner else report.name  # no ID yet
+            if is_worker and name not in self._follower.live and ending is None:
+                view.activities[name] = "starting"
+            children[name] = Child(name, report.role, is_running, num_restarts=report.num_restarts, failure=report.text)
         view.children = children
         view.awaited = "the model to be saved" if self._exporting else ending.awaited if ending else ""
         if self._summary is not None:

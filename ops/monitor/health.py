@@ -133,7 +133,10 @@ def _missing_required(view: RunView, status: Status) -> Iterator[Finding]:
 def _missing_processes(view: RunView, status: Status) -> Iterator[Finding]:
     yield from _missing_required(view, status)
     if not status.num_required and not _num_working(view, status):
-        remedy = "Start workers. If they are running, check their logs and run `isles doctor` on their machines."
+        remedy = (
+            "Start workers, with `isles worker` or `docker compose up --detach`. If they are running, check their logs "
+            "and run `isles doctor` on their machines."
+        )
         yield Finding("learners.missing", "critical", "No learner is training.", remedy)
     left = {lease.fragment: lease.expires_seconds for lease in status.leases}
     # A released lease has exactly 0 s left. That is normal while outers hand fragments to each other.

@@ -46,6 +46,7 @@ COUNTED: Final = {
 
 def is_routine(record: Record) -> bool:
     is_repeated = record.process == "relay" and record.event in ("client.joined", "client.left")  # by the broker
+    is_repeated |= record.event == "process.started" and record.is_unnamed  # its join follows, under its ID
     return (record.event in ROUTINE or is_repeated) and record.level in ("debug", "info")
 
 
@@ -57,6 +58,8 @@ class Fold:
         self._counts: Counter[str] = Counter()
         self._latest: dict[str, Record] = {}
         """Each learner's latest progress."""
+        self._progress: object = None
+        """The merged share of the budget, as the status shows it. A learner's own figure also counts unmerged steps."""
 
     def add(self, record: Record) -> None:
         """Count a routine record. Any record extends the window, which keeps the printed times in order."""
@@ -65,11 +68,15 @@ class Fold:
             self._counts[record.event] += 1
         if record.event == "learner.progressed":
             self._latest[record.subject] = record
+        if record.event == "round.committed":
+            self._progress = record.fields.get("progress")
 
     def summary(self) -> Record:
         parts = []
-        if progress := self._values("progress"):
-            parts.append(f"{percent(max(progress))} done")
+        if isinstance(self._progress, int | float) and 0 <= self._progress <= 1:
+            parts.append(f"{percent(self._progress)} done")
+        elif steps := self._values("steps"):
+            parts.append(f"step {max(steps):,.0f}")
         if losses := self._values("loss"):
             parts.append(f"training loss {fmean(losses):.4g}")
         for noun, events in COUNTED.items():

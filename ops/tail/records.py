@@ -34,6 +34,8 @@ class Record:
     process: str = ""
     line: str = ""
     """The text that the record was parsed from."""
+    is_unnamed: bool = False
+    """Whether it is of a worker that has no ID yet."""
 
     @property
     def subject(self) -> str:
@@ -67,13 +69,15 @@ def _record_of(line: dict[str, Any], text: str, prefix: str) -> Record:
     own_id = None if "role" in fields else fields.pop("id", None)  # next to `role`, `id` names a client
     name = str(source.get("name") or own_id or line["process"])
     service, is_compose, _ = COLOUR.sub("", prefix).partition("|")
-    if name == line["process"] and is_compose:
+    is_unnamed = source.get("name") == "worker"
+    if (name == line["process"] or is_unnamed) and is_compose:
         name = service.strip() or name
-        if source and line["process"] == "worker":  # its replica's number could be mistaken for another learner's ID
+        if is_unnamed:  # its replica's number could be mistaken for another learner's ID
             name = re.sub(r"-\d+$", "", name)
     region, host = (str(source.get(key) or "") for key in ("region", "host"))
     host = "" if is_compose else host
-    return Record(unix_of(line), line["level"], line["event"], name, fields, region, host, line["process"], text)
+    unix = unix_of(line)
+    return Record(unix, line["level"], line["event"], name, fields, region, host, line["process"], text, is_unnamed)
 
 
 @dataclass

@@ -9,16 +9,20 @@ import sys
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from http.client import HTTPConnection
+from types import SimpleNamespace
 
 import pytest
 
 from isles.ops.cli import main
+from isles.ops.cli.dashboard import _follow
 from isles.ops.cli.options import load_config
 from isles.ops.dashboard import server, service
 from isles.ops.dashboard.access import read_token
 from isles.ops.dashboard.service import Dashboard
 from isles.ops.monitor.view import Health, History, Point, RunView
 from isles.ops.settings import section_models
+from isles.proto.errors import UsageError
+from isles.proto.runtime.clock import ManualClock
 from support.wait import WAIT_SECONDS
 
 VIEW = RunView("here", Health("healthy", "Fine."), run="private-run", history=History(train_loss=(Point(1, 20, 3.5),)))
@@ -152,3 +156,20 @@ def test_the_dashboard_loads_no_tensor_library():
     program = "import sys, isles.ops.cli.dashboard, isles.ops.dashboard.service; print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-P", "-c", program], text=True).split()
     assert {"numpy", "plotly", "torch"}.isdisjoint(loaded)
+
+
+@pytest.mark.parametrize(("seconds", "num_lines"), [(5, 0), (60, 2)])
+def test_only_a_long_silence_of_the_broker_is_logged(capsys, seconds, num_lines):
+    clock = ManualClock()
+    healthy = RunView("broker", Health("healthy", "Training on 2 learners."))
+    views = [*[RunView("broker", Health("unreachable", "No answer."))] * seconds, healthy, healthy]
+
+    def wait(*_):
+        clock.advance(1)
+        source.error = None if views else UsageError("over")
+        return views.pop(0) if views else healthy
+
+    source = SimpleNamespace(view=healthy, error=None, wait=wait)
+    with pytest.raises(UsageError):
+        _follow(source, clock.now)
+    assert capsys.readouterr().err.splitlines() == ["isles: No answer.", "isles: The broker answers again."][:num_lines]

@@ -34,15 +34,15 @@ LOG = "".join(
         line(0, "client.joined", role="worker", id="eu-0", region="eu", incarnation="ab12"),
         line(1, "learner.joined", "us-0", "us", learner="us-0"),
         line(2, "learner.progressed", "us-0", "us", learner="us-0", loss=2.0, progress=0.25),
-        line(3, "learner.progressed", "eu-0", "eu", learner="eu-0", loss=3.0, progress=0.5),
-        line(4, "round.committed", fragment=0),
+        line(3, "learner.progressed", "eu-0", "eu", learner="eu-0", loss=3.0, progress=0.5, steps=1200),
+        line(4, "round.committed", fragment=0, progress=0.2),
         line(4, "round.merged", "outer", fragment=0),
         line(20, "learner.expired", level="warning", learner="eu-0", silent_seconds=10.2),
     ]
 )
 JOINED = "broker client.joined id=eu-0 role=worker region=eu"
 EXPIRED = "WARN broker learner.expired learner=eu-0 silent_seconds=10s"
-SHOWN = [JOINED, "us-0 learner.joined", "4 routine events 50.0 % done, training loss 2.5, 1 round", EXPIRED]
+SHOWN = [JOINED, "us-0 learner.joined", "4 routine events 20.0 % done, training loss 2.5, 1 round", EXPIRED]
 
 
 @pytest.fixture
@@ -79,9 +79,9 @@ def test_each_event_is_one_line_and_routine_events_are_folded(tail, tmp_path, da
 @pytest.mark.parametrize(
     ("flags", "wanted"),
     [
-        ("--region EU", [JOINED, "1 routine event 50.0 % done, training loss 3", EXPIRED]),
+        ("--region EU", [JOINED, "1 routine event step 1,200, training loss 3", EXPIRED]),
         ("--learner us-* --all", ["us-0 learner.joined", "us-0 learner.progressed loss=2 progress=0.25"]),
-        ("--event round.c*,learner.expired", ["broker round.committed fragment=0", EXPIRED]),
+        ("--event round.c*,learner.expired", ["broker round.committed fragment=0 progress=0.2", EXPIRED]),
         ("--level warning", [EXPIRED]),
         ("--since 1h", []),
     ],
@@ -155,6 +155,13 @@ def test_names_are_short_and_columns_are_aligned(tmp_path, capsys):
     assert len({re.search(r"\w+=", one).start() for one in lines}) == 1
     assert "id=outer-4c8804" in lines[1]
     assert lines[-1].endswith(f"learner={learner}")
+
+
+def test_a_worker_has_its_service_as_a_name_only_if_it_fails_without_an_id(tail):
+    joins = [line(0, "process.started", "worker"), line(11, "learner.joined", "worker-eu-1")]
+    fails = line(12, "child.died", "worker", level="warning", process="supervisor")
+    shown = ["1 routine event process.started", "worker-eu-1 learner.joined", "WARN worker-us child.died"]
+    assert tail(of("worker-eu-2", *joins) + of("worker-us-2", fails)) == shown
 
 
 def test_a_join_through_a_relay_is_shown_once(tail):
