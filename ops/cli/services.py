@@ -38,7 +38,7 @@ from isles.workers.data.streaming.retry import PATIENCE, Patience
 from isles.workers.hf_versions import check_hf_versions
 from isles.workers.tasks.discovery import check_task
 from isles.workers.tasks.settings import TaskSettings
-from isles.workers.training.allocator import use_expandable_segments
+from isles.workers.tensors.allocator import use_expandable_segments
 
 PARENT_GRACE_SECONDS: Final = 5.0
 """Time to shut down after the supervisor dies. The process then exits itself, since nothing else would kill it."""
