@@ -14,7 +14,6 @@ from __future__ import annotations
 import contextlib
 import json
 import math
-import os
 import secrets
 import shlex
 import shutil
@@ -27,7 +26,8 @@ from typing import IO, Any, Final, Self
 
 from isles.ops.format import bytes_text
 from isles.proto.errors import UsageError
-from isles.proto.observability.rotation import part_numbers, part_path
+from isles.proto.observability.printed_errors import find_error, read_last_lines
+from isles.proto.observability.rotation import part_numbers
 from isles.proto.runtime import atomic_files
 from isles.proto.runtime.file_locks import try_lock
 from isles.proto.transport.address import Address
@@ -36,7 +36,6 @@ PORT_TRIES: Final = 64
 """Attempts to find three consecutive free ports."""
 FIRST_PORTS: Final = range(18_000, 29_000, 3)
 """Below the ephemeral range, where any outgoing connection could take a port before the broker binds it."""
-ERROR_TAIL_BYTES: Final = 8192
 EPOCH_FILE: Final = "tokens_per_epoch"
 """Lets a resumed run speak of epochs. It is no key of `state.json`, in which released versions refuse new keys."""
 FLAGS_FILE: Final = "start-flags"
@@ -273,17 +272,9 @@ class RunFolder:
         return summary if isinstance(summary, dict) else None
 
     def last_output(self, process: str) -> str:
-        """Return the last line that a process printed, without the `isles: ` prefix, or an empty string."""
-        path = self.errors(process)
-        try:
-            if path.stat().st_size == 0 and (numbers := part_numbers(path)):
-                path = part_path(path, numbers[-1])
-            with path.open("rb") as file:
-                file.seek(max(0, file.seek(0, os.SEEK_END) - ERROR_TAIL_BYTES))
-                lines = file.read().decode(errors="replace").strip().splitlines()
-        except OSError:
-            return ""
-        return lines[-1].removeprefix("isles: ").strip() if lines else ""
+        """Return the error that a process printed, or else its last line, or else an empty string."""
+        lines = read_last_lines(self.errors(process))
+        return find_error(lines) or (lines[-1].strip() if lines else "")
 
     def tidy(self) -> None:
         """Delete empty `.err` files."""

@@ -25,6 +25,7 @@ from isles.ops.monitor.activity import ActivityMonitor
 from isles.ops.run_dir import RunFolder
 from isles.proto.auth.secret_files import remove_secret, write_secret
 from isles.proto.errors import UsageError
+from isles.proto.observability.printed_errors import ERROR_PREFIX
 from isles.proto.observability.rotation import open_part
 from isles.proto.runtime.atomic_files import atomic_write
 from isles.proto.runtime.file_locks import NO_LOCKS, try_lock
@@ -321,7 +322,7 @@ class Agent:
             self._worker, self._is_terminated = self._start_worker(job, self._folder, self._key, address), False
         except (OSError, UsageError) as error:
             with suppress(OSError), self._folder.errors(job.name).open("a", encoding="utf-8") as file:
-                file.write(f"{error}\n")
+                file.write(f"{ERROR_PREFIX}{error}\n")
             return UsageError.exit_code
         return None
 

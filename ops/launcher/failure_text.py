@@ -29,7 +29,7 @@ def host_remedy(child: Child, message: str) -> str:
 def failure_text(child: Child, message: str, log: PurePath, *, saves_models: bool) -> str:
     """Describe a child that was given up: the cause, the consequence and the remedy.
 
-    `message` is the last line of its output. `saves_models` means that the run has `--save-every` or `--save-best`.
+    `message` is the error that it printed. `saves_models` means that the run has `--save-every` or `--save-best`.
     """
     if child.role == "worker":
         consequence = "It stays stopped until the run is resumed, and other workers take over its share."

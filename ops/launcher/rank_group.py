@@ -21,6 +21,7 @@ from isles.ops.processes.child_process import ChildProcess
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import OutOfMemoryError, RestartError, UnreachableError
 from isles.proto.exit_codes import RESTARTS
+from isles.proto.observability.printed_errors import ERROR_PREFIX
 from isles.workers.settings import RANK_VARIABLE
 
 CAUSE_SECONDS: Final = 5.0
@@ -93,12 +94,12 @@ class RankProcesses:
         return self._code
 
     def _report_failure(self) -> int:
-        """Choose the exit code, and end the worker's output with the last line of that rank."""
+        """Choose the exit code, and end the worker's output with the error of that rank."""
         rank, code = max(self._failures.items(), key=lambda failure: _specificity(failure[1]))
         if rank:
             output = self._folder.last_output(self._names[rank]) if code > 0 else ""
             with suppress(OSError), self._folder.errors(self._names[0]).open("a", encoding="utf-8") as file:
-                file.write(f"rank {rank}: {output or describe_exit(code)}\n")
+                file.write(f"{ERROR_PREFIX}rank {rank}: {output or describe_exit(code)}\n")
         return code
 
     def terminate(self) -> None:

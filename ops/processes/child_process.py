@@ -15,6 +15,7 @@ from typing import Final
 
 from isles.proto.config.loader import VARIABLE_PREFIX
 from isles.proto.errors import ConfigError, OutOfMemoryError
+from isles.proto.observability.printed_errors import ERROR_PREFIX, RESTART_LINE, find_error, read_last_lines
 from isles.proto.observability.rotation import rotate_output
 
 OOM_EXIT_SECONDS: Final = 5.0
@@ -79,7 +80,7 @@ class ChildProcess:
     ) -> None:
         """Start the process and append its output to `output`. Raises ConfigError if that file is not writable."""
         try:
-            file = output.open("ab")
+            file = output.open("ab", buffering=0)
         except OSError as error:
             raise ConfigError(
                 f"Cannot start a process: {output} cannot be written ({error.strerror}). Check the disk and that the "
@@ -89,6 +90,9 @@ class ChildProcess:
         self._code: int | None = None
         self._oom_kills, self._oom_at = count_oom_kills(), -math.inf
         with file:
+            if find_error(read_last_lines(output)):  # it must not be taken for an error of this process
+                with suppress(OSError):
+                    file.write(f"{RESTART_LINE}\n".encode())
             self._process = subprocess.Popen(
                 self._command(arguments),
                 stdin=stdin,
@@ -124,7 +128,7 @@ class ChildProcess:
         if self._code == -signal.SIGKILL and now - self._oom_at < OOM_EXIT_SECONDS:
             self._code = OutOfMemoryError.exit_code
             with suppress(OSError), self._output.open("a", encoding="utf-8") as file:
-                file.write(f"Killed by the kernel for lack of memory. {OutOfMemoryError.remedy}\n")
+                file.write(f"{ERROR_PREFIX}Killed by the kernel for lack of memory. {OutOfMemoryError.remedy}\n")
         return self._code
 
     def terminate(self) -> None:

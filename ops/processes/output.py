@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import os
 import sys
+from collections import deque
 from contextlib import suppress
 from typing import Final
 
@@ -13,10 +14,14 @@ from isles.ops.processes.activities import START_EVENTS
 from isles.proto import errors
 from isles.proto.ids import is_name
 from isles.proto.observability.logs import Logger
+from isles.proto.observability.printed_errors import ERROR_PREFIX, find_error
 
 READ_BYTES: Final = 1 << 16
 LINE_BYTES_MAX: Final = 1 << 20
 """Output without a newline, such as a progress bar, is passed on once it is this long."""
+LINES_KEPT: Final = 1000
+LINE_CHARACTERS_KEPT: Final = 4096
+"""The end of the output, which is searched for the error."""
 FAILURE_EVENTS: Final = frozenset({"process.failed", "step.hung"})
 EXIT_CODES: Final[dict[str, int]] = {
     name: kind.exit_code
@@ -35,7 +40,7 @@ class OutputRelay:
         self._logger = logger
         self._pending = b""
         self._failure: Line = {}
-        self._last_text = ""
+        self._printed: deque[str] = deque(maxlen=LINES_KEPT)
         self.learner = ""
         """The worker's ID, once it has logged under it."""
         self.is_waiting = False
@@ -43,8 +48,9 @@ class OutputRelay:
 
     @property
     def message(self) -> str:
-        """The first error that the process logged, or else the last thing that it printed."""
-        return str(self._failure.get("text") or self._last_text)
+        """The first error that the process logged, or else the one that it printed, or else its last line."""
+        last = self._printed[-1].strip() if self._printed else ""
+        return str(self._failure.get("text") or find_error(self._printed) or last)
 
     def exit_code(self, code: int) -> int:
         """Return the code of the logged error in place of `code`, since torchrun turns all of them into 1."""
@@ -65,9 +71,10 @@ class OutputRelay:
 
     def _relay(self, raw: bytes) -> None:
         if (line := parse(raw)) is None:
-            if text := raw.decode(errors="replace").strip().rpartition("\r")[2]:
-                self._last_text = text.removeprefix("isles: ")
-                if self._last_text != self._failure.get("text"):
+            printed = raw.decode(errors="replace").rstrip().rpartition("\r")[2]
+            if text := printed.lstrip():
+                self._printed.append(printed[:LINE_CHARACTERS_KEPT])
+                if text.removeprefix(ERROR_PREFIX) != self._failure.get("text"):
                     self._logger.info("output.printed", text=text)
             return
         with suppress(OSError):
