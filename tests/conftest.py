@@ -11,6 +11,7 @@ import signal
 import pytest
 from hypothesis import settings
 
+from isles.proto.runtime.exit_collection import skip_last_collection
 from support import speed
 from support.leaks import leak_watch, record_starts  # noqa: F401 - fixture
 from support.servers import postgres, postgres_server, s3, s3_server  # noqa: F401 - fixtures
@@ -46,6 +47,7 @@ def pytest_collection_modifyitems(items):
 
 
 def pytest_collection_finish():
+    skip_last_collection()
     gc.freeze()
     gc.enable()
 

@@ -22,7 +22,6 @@ A failed command prints a one-line error to standard error. The exit codes are:
 from __future__ import annotations
 
 import errno
-import gc
 import importlib
 import os
 import sys
@@ -36,6 +35,7 @@ from isles import __version__
 from isles.ops.cli import container_log
 from isles.ops.cli.help import add_help
 from isles.ops.cli.spellings import add_spellings, current_command
+from isles.proto.runtime.exit_collection import skip_last_collection
 
 EXIT_FAILED: Final = 1
 EXIT_USAGE: Final = 2
@@ -186,9 +186,8 @@ def main() -> None:
     container_log.start(sys.argv[1:])
     if RESULT_VARIABLE in os.environ:  # `docker compose exec` skips the entry point, which applies FLAGS
         os.execv(sys.executable, [*CONTAINER_ENTRY, *sys.argv[1:]])  # noqa: S606 - this interpreter, without a shell
-    code = run()
-    gc.freeze()  # otherwise the interpreter spends about a second on collecting the objects of torch before it exits
-    sys.exit(code)
+    skip_last_collection()
+    sys.exit(run())
 
 
 def _report_error(text: str, code: int) -> int:

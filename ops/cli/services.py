@@ -33,6 +33,7 @@ from isles.proto.config.loader import Config, Override
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError, IslesError
 from isles.proto.observability.logs import Logger, identify, make_logger
+from isles.proto.runtime.exit_collection import skip_last_collection
 from isles.proto.transport.hop_failures import HOP_FAILURES
 from isles.workers.data.streaming.retry import PATIENCE, Patience
 from isles.workers.hf_versions import check_hf_versions
@@ -96,6 +97,7 @@ def _serve_evaluator(config: Config, logger: Logger, should_stop: threading.Even
 @contextmanager
 def _without_garbage_collection() -> Iterator[None]:
     """Speed up large imports. Their objects live until the exit, so later collections skip them too."""
+    skip_last_collection()  # also undoes the freezing, where a library would report it as a leak
     gc.disable()
     try:
         yield

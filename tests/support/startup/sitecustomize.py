@@ -10,7 +10,8 @@ YOUNG_COLLECTIONS = 200
 
 def skip_last_collection(pid):
     """Keep the interpreter from scanning the objects of torch at the exit, as the `isles` command does."""
-    if os.getpid() == pid:  # a forked child must not depend on this
+    has_nanobind = any(metaclass.__module__ == "nanobind" for metaclass in type.__subclasses__(type))
+    if os.getpid() == pid and not has_nanobind:  # a forked child must not depend on this
         gc.freeze()
 
 
