@@ -8,7 +8,7 @@ import click
 
 from isles.brokers.settings import BrokerSettings
 from isles.ops.hosts.logins import Logins
-from isles.ops.launcher.gpus import count_gpus, sharing_warning
+from isles.ops.launcher.gpus import count_gpus, idle_notice, sharing_warning
 from isles.ops.launcher.host_settings import check_hosts
 from isles.ops.launcher.run_config import all_times
 from isles.ops.run_dir import RunFolder
@@ -22,12 +22,14 @@ from isles.workers.training.run_task import task_kind
 
 
 def check_machine(config: Config, worker_settings: Mapping[str, str]) -> None:
-    """Check this machine's libraries, and warn of work for which it lacks GPUs."""
+    """Check this machine's libraries, and warn of work for which it lacks GPUs, or of GPUs without work."""
     up = config.section("up", UpSettings)
     if task_kind(config).needs_model:
         check_hf_versions()
         if up.hosts and up.has_evaluator and not count_gpus():
             click.echo("validation: on this machine, without a GPU; for a large model add --no-evaluator", err=True)
+    if notice := idle_notice(config):
+        click.echo(notice, err=True)
     if warning := sharing_warning(config, worker_settings):
         click.echo(f"warning: {warning}", err=True)
 

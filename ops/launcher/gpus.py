@@ -52,6 +52,17 @@ def default_workers(config: Config) -> str:
     return str(min(max(1, count, required), WORKERS_MAX))
 
 
+def idle_notice(config: Config) -> str:
+    """Return a notice if the run trains only on SSH hosts although this machine has GPUs, otherwise an empty string."""
+    up = config.section("up", UpSettings)
+    kind = parse_device(config.section("worker", WorkerSettings).device).partition(":")[0]
+    if not up.hosts or up.worker_ids or kind not in ("auto", "cuda") or not (num_gpus := count_gpus()):
+        return ""
+    idle = f"this machine's {num_gpus} GPUs stay idle" if num_gpus > 1 else "this machine's GPU stays idle"
+    validation = ", apart from validation" if up.has_evaluator else ""
+    return f"workers: {idle}{validation}; to train here too, add --workers {default_workers(config)}"
+
+
 def sharing_warning(config: Config, worker_settings: Mapping[str, str]) -> str:
     """Return a warning if several workers will train on one GPU, otherwise an empty string.
 

@@ -70,6 +70,23 @@ def test_workers_that_share_a_gpu_get_a_warning(up, num_gpus, line, text):
     assert text in up(num_gpus, line)[2]
 
 
+@pytest.mark.parametrize(
+    ("num_gpus", "line", "learners", "notice"),
+    [
+        (2, "", 2, "this machine's 2 GPUs stay idle, apart from validation; to train here too, add --workers 2"),
+        (1, "--no-evaluator", 2, "this machine's GPU stays idle; to train here too, add --workers 1"),
+        (2, "--workers=here=2", 4, ""),
+        (2, "--device=cpu", 2, ""),
+        (0, "", 2, ""),
+    ],
+)
+def test_a_run_on_hosts_says_when_the_launchers_gpus_stay_idle(up, monkeypatch, num_gpus, line, learners, notice):
+    for module in ("checks", "resolve"):
+        monkeypatch.setattr(f"isles.ops.launcher.{module}.check_hosts", lambda *_: None)
+    _, found, error = up(num_gpus, f"--hosts=there=gpu1/0,there=gpu1/1 {line}")
+    assert (found, error.strip().removeprefix("workers: ")) == (learners, notice)
+
+
 def test_a_setting_for_a_missing_worker_names_the_present_ones(up):
     assert "there is no worker eu-1; this run has local-0, local-1." in up(2, "--set=worker.eu-1.step_seconds=1")
 
