@@ -40,6 +40,8 @@ GLOBALS: Final = {
     "make_subclass": "torch:Tensor._make_subclass",
     "patch_dynamo_config": "torch._dynamo.config:patch",
     "register_load_hook": "torch.nn:Module._register_load_state_dict_pre_hook",
+    "set_allocator_settings": "torch._C:_accelerator_setAllocatorSettings",
+    "set_cuda_allocator_settings": "torch.cuda.memory:_set_allocator_settings",
     "set_dynamo_lru_cache": "torch._C:_dynamo.eval_frame._set_lru_cache",
     "set_tensor_data": "torch._C:TensorBase.data.__set__",
     "to_copy_operator": "torch:ops.aten._to_copy.default",
@@ -87,6 +89,7 @@ FALLBACKS: Final[dict[str, Any]] = {
     "duplicate_key": str,  # what releases without it compare
     "find_packed_sequence_indices": None,  # its replacement is never called, so each forward pass waits for the device
     "loader_worker_loop": object(),  # no process runs it, so a loader's workers keep their own signal handling
+    "set_allocator_settings": lambda text: __getattr__("set_cuda_allocator_settings")(text),  # noqa: PLW0108
     "set_dynamo_lru_cache": lambda _: None,  # releases without it do not reorder compiled variants
 }
 

@@ -24,6 +24,7 @@ from isles.workers.sync.delta_buffers import DeltaBuffers
 from isles.workers.tensors.copier import WAIT_SECONDS, Copier
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import describe
+from isles.workers.tensors.memory import is_out_of_memory
 from isles.workers.tensors.snapshots import Snapshotter
 
 WIDTH: Final = 3072
@@ -124,7 +125,7 @@ def examine_device(device: torch.device) -> list[Finding]:
         try:
             findings += check()
         except (IslesError, RuntimeError, TimeoutError, TypeError) as error:
-            advice = "free 1 GB on the device" if isinstance(error, torch.OutOfMemoryError) else USE_BLOCKING
+            advice = "free 1 GB on the device" if is_out_of_memory(error) else USE_BLOCKING
             findings.append(Finding(name, "wrong", str(error).partition("\n")[0] or repr(error), advice))
     return findings
 

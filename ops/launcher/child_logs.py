@@ -48,7 +48,7 @@ class ChildLogs:
         self.counts_examples = False
         """Whether a worker has said that its task counts examples as tokens."""
         self.choices: dict[str, str] = {}
-        """Each distinct choice of the `model.prepared` and `memory.planned` events -> its text, in order."""
+        """Each distinct choice that a process has made about its model, device or memory -> its text, in order."""
         self.notices: list[str] = []
         """Lines about data problems that were found during training, until the reader removes them."""
         self._num_notices = 0
@@ -73,7 +73,7 @@ class ChildLogs:
                     self.devices[child] = _device_text(line)
                 elif line["event"] == "join.progressed":
                     self.joining[child] = str(line.get("text"))
-                elif line["event"] == "model.prepared" and has_room:
+                elif line["event"] in ("model.prepared", "evaluator.moved") and has_room:
                     self.choices[str(line.get("text"))] = str(line.get("text"))
                 elif line["event"] == "memory.planned" and line.get("level") == "info" and has_room:
                     # A worker that loses the race to start the run plans again, with the free memory of that moment.

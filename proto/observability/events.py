@@ -169,6 +169,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "learner.drained": ("learner", "steps", "tokens"),
     # worker, evaluator
     "device.selected": ("device", "name", "threads"),
+    "evaluator.moved": ("text",),
     "gpu.unusable": ("text",),
     "data.prepared": ("text",),
     "data.warning": ("text",),

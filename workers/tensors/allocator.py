@@ -1,4 +1,4 @@
-"""Configure torch's CUDA allocator. It reads its settings only once, so this module imports no torch."""
+"""Configure torch's CUDA allocator. It reads its variables only once, so this module imports no torch."""
 
 from __future__ import annotations
 
@@ -7,7 +7,10 @@ import platform
 from collections.abc import MutableMapping
 from typing import Final
 
+from isles.workers import private_names
+
 VARIABLES: Final = ("PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_ALLOC_CONF", "PYTORCH_HIP_ALLOC_CONF")
+EXPANDABLE: Final = "expandable_segments:True"
 
 
 def use_expandable_segments(environment: MutableMapping[str, str] = os.environ) -> None:
@@ -17,4 +20,13 @@ def use_expandable_segments(environment: MutableMapping[str, str] = os.environ) 
     """
     is_supported = platform.system() == "Linux" and "microsoft" not in platform.release().lower()
     if is_supported and not any(name in environment for name in VARIABLES):
-        environment[VARIABLES[0]] = "expandable_segments:True"
+        environment[VARIABLES[0]] = EXPANDABLE
+
+
+def drop_expandable_segments(environment: MutableMapping[str, str] = os.environ) -> bool:
+    """Turn expandable segments off, for a device that refuses them. Return whether they were on."""
+    names = [name for name in VARIABLES if EXPANDABLE in environment.get(name, "")]
+    for name in names:
+        environment[name] = environment[name].replace(EXPANDABLE, "expandable_segments:False")
+        private_names.set_allocator_settings(environment[name])
+    return bool(names)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import platform
 from pathlib import Path
@@ -12,18 +13,36 @@ import torch
 from isles.proto.errors import ConfigError
 from isles.proto.observability.logs import Logger
 from isles.workers.settings import RANK_VARIABLE, parse_device
+from isles.workers.tensors.allocator import drop_expandable_segments
+from isles.workers.tensors.memory import is_out_of_memory
 
 DEVICE_FILES: Final = Path("/dev")
 GPU_FILE_PATTERNS: Final = ("nvidia[0-9]*", "kfd")
 """Device files of the NVIDIA and AMD drivers. They exist whichever build of torch is installed."""
 NO_KERNEL_MARKERS: Final = ("no kernel image", "invalid device function")
 """How CUDA and ROCm say that a program was built for other cards."""
+BUSY_MARKER: Final = "busy or unavailable"
+"""How CUDA refuses a second process on a GPU that admits one."""
+CUDA_DRIVER: Final = "libcuda.so.1"
+COMPUTE_MODE, EXCLUSIVE_PROCESS = 20, 3
+"""CU_DEVICE_ATTRIBUTE_COMPUTE_MODE and CU_COMPUTEMODE_EXCLUSIVE_PROCESS of the driver's API."""
 
 
 def choose_device(name: str) -> torch.device:
-    """Resolve a device name. A CUDA device also becomes the current device of the calling thread.
+    """Resolve a device name, as `find_device` does, and make a GPU the current device of the calling thread.
 
     cuDNN's attention is turned off. It builds a plan for each new shape, which can take longer than a training step.
+    """
+    device = find_device(name)
+    if device.type == "cuda":
+        torch.cuda.set_device(device.index)
+        torch.backends.cuda.enable_cudnn_sdp(False)
+        check_kernels(device)
+    return device
+
+
+def find_device(name: str) -> torch.device:
+    """Resolve a device name, without creating a CUDA context.
 
     Args:
         name: `auto`, `cpu`, `mps`, `cuda` or `cuda:N`, in any case. `auto` is the first available of cuda, mps and
@@ -53,18 +72,39 @@ def choose_device(name: str) -> torch.device:
             f"device = {name}: the last visible GPU is cuda:{num_gpus - 1}. Choose a lower index or check "
             "CUDA_VISIBLE_DEVICES."
         )
-    torch.cuda.set_device(index)
-    torch.backends.cuda.enable_cudnn_sdp(False)
-    check_kernels(device := torch.device(kind, index))
-    return device
+    return torch.device(kind, index)
+
+
+def admits_one_process(device: torch.device) -> bool:
+    """Ask NVIDIA's driver whether a GPU is in the compute mode EXCLUSIVE_PROCESS. This creates no CUDA context."""
+    if device.type != "cuda":
+        return False
+    try:
+        driver = ctypes.CDLL(CUDA_DRIVER)
+    except OSError:
+        return False
+    handle, mode = ctypes.c_int(), ctypes.c_int()
+    has_failed = (
+        driver.cuInit(0)
+        or driver.cuDeviceGet(ctypes.byref(handle), device.index or 0)
+        or driver.cuDeviceGetAttribute(ctypes.byref(mode), COMPUTE_MODE, handle)
+    )
+    return not has_failed and mode.value == EXCLUSIVE_PROCESS
 
 
 def check_kernels(device: torch.device) -> None:
-    """Run one kernel. Raises ConfigError if this build of torch has none for the GPU, which it still counts."""
+    """Run one kernel. Raises ConfigError if this build of torch has none for the GPU, which it still counts.
+
+    If the allocation fails with expandable segments, which many virtual GPUs refuse, they are turned off.
+    """
     try:
         torch.ones(1, device=device).item()
     except RuntimeError as error:
+        if BUSY_MARKER in str(error):
+            raise
         if not any(marker in str(error) for marker in NO_KERNEL_MARKERS):
+            if not is_out_of_memory(error) and drop_expandable_segments():
+                check_kernels(device)
             return  # such as a full GPU, which the caller meets and handles by itself
         major, minor = torch.cuda.get_device_capability(device)
         raise ConfigError(

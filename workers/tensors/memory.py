@@ -8,7 +8,14 @@ from typing import Final
 
 from isles.proto.errors import OutOfMemoryError
 
-MARKERS: Final = ("out of memory", "can't allocate memory", "cannot allocate memory", "_alloc_failed", "bad_alloc")
+MARKERS: Final = (
+    "out of memory",
+    "can't allocate memory",
+    "cannot allocate memory",
+    "_alloc_failed",
+    "bad_alloc",
+    "nvml_success == r internal assert",  # MIG refuses the query with which torch describes the lack of memory
+)
 """Only the CUDA allocator has an exception class; the others raise RuntimeError with one of these texts."""
 
 

@@ -11,6 +11,7 @@ import torch
 
 from isles.proto.runtime.resources import free_memory
 from isles.workers.settings import EVALUATOR_DEVICE_VARIABLE, WORKER_DEVICES_VARIABLE, parse_device
+from isles.workers.tensors.device import admits_one_process
 
 CONTEXT_BYTES: Final = 600_000_000
 """GPU memory that the driver and the kernels take in each process."""
@@ -70,6 +71,7 @@ def measure_device(device: torch.device, environment: Mapping[str, str] = os.env
         free += torch.cuda.memory_reserved(device)
         is_busy = num_listed > 0 or total - free > 3 * CONTEXT_BYTES  # more than this process and a desktop take
         is_spare = not is_busy and bool(device.index or environment.get(WORKER_DEVICES_VARIABLE))
+        has_evaluator = has_evaluator and not admits_one_process(device)
         return DeviceMemory("cuda", total, free, num_workers, has_evaluator, is_busy, is_spare)
     if device.type == "mps":
         total = torch.mps.recommended_max_memory()

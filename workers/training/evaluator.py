@@ -45,12 +45,18 @@ from isles.workers.comm.run_record import connect, say_hello
 from isles.workers.settings import EvaluatorSettings
 from isles.workers.tasks.adapter import as_task
 from isles.workers.tasks.base import Task
-from isles.workers.tensors.device import choose_device, log_device
+from isles.workers.tensors.device import find_device, log_device
 from isles.workers.tensors.inspection import check_frozen
 from isles.workers.tensors.memory import explain_out_of_memory, is_out_of_memory
 from isles.workers.training.best_at_sites import SiteJury
 from isles.workers.training.device_memory import release_cache
-from isles.workers.training.evaluator_model import RETRY_SECONDS, free_memory, load_model, postponed_text
+from isles.workers.training.evaluator_model import (
+    RETRY_SECONDS,
+    choose_evaluator_device,
+    free_memory,
+    load_model,
+    postponed_text,
+)
 from isles.workers.training.kept_models import KeptModels
 from isles.workers.training.measurement import measure
 from isles.workers.training.precision import choose_precision
@@ -441,7 +447,7 @@ def serve(config: Config, *, logger: Logger, should_stop: Event) -> int:
         UnreachableError: If the broker does not answer, or no run starts, in time.
     """
     settings = config.section("evaluator", EvaluatorSettings)
-    device = choose_device(settings.device)
+    find_device(settings.device)  # report a wrong device before waiting for the run
     if settings.threads:
         torch.set_num_threads(settings.threads)
     connection = connect(settings.route, "evaluator", settings.id, stated=explicit_settings(config))
@@ -449,6 +455,7 @@ def serve(config: Config, *, logger: Logger, should_stop: Event) -> int:
         record = _await_record(connection, settings, should_stop.is_set)
         check_times(times_of("evaluator", settings) | broker_timeouts(connection.client.limits), logger)
         logger.info("broker.joined", address=settings.address, run=record.run)
+        device = choose_evaluator_device(settings.device, logger)
         log_device(device, logger)
         task = make_task(record, task_name(config), own_task_settings(config))
         with explain_out_of_memory(device):

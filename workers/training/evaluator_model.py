@@ -1,8 +1,9 @@
-"""Put the evaluator's model on its device, or in host memory if a worker needs the room."""
+"""Choose the evaluator's device, and put its model there, or in host memory if a worker needs the room."""
 
 from __future__ import annotations
 
 import gc
+import os
 from contextlib import AbstractContextManager, nullcontext
 from threading import Event
 from typing import Final
@@ -13,10 +14,11 @@ from torch import nn
 from isles.proto.errors import OutOfMemoryError
 from isles.proto.observability.logs import Logger
 from isles.workers.models.blocks import offload_blocks
-from isles.workers.settings import EvaluatorSettings
+from isles.workers.settings import WORKER_DEVICES_VARIABLE, EvaluatorSettings
 from isles.workers.tasks.base import BaseTask
+from isles.workers.tensors.device import BUSY_MARKER, admits_one_process, choose_device, find_device
 from isles.workers.tensors.memory import is_out_of_memory
-from isles.workers.training.device_memory import measure_device, release_cache
+from isles.workers.training.device_memory import measure_device, neighbours, release_cache
 from isles.workers.training.memory_estimate import StepShape
 from isles.workers.training.memory_plan import MemoryPlanner
 from isles.workers.training.precision import choose_precision
@@ -25,6 +27,24 @@ RETRY_SECONDS: Final = 30.0
 """Pause after running out of memory, in which another process may free some."""
 LOADS_MAX: Final = 5
 """Attempts to load the model. Each reads all its weights."""
+
+
+def choose_evaluator_device(name: str, logger: Logger) -> torch.device:
+    """Take the named device, or the CPU if that is a GPU that admits one process and belongs to a worker.
+
+    `isles up` lists its workers' devices. Without that list, a worker is expected on any GPU but one that `name`
+    gives by its index. Call this once the run has started, since only NVIDIA's driver tells the mode in advance.
+    """
+    device = find_device(name)
+    has_worker = neighbours(device, os.environ)[0] > 0 if os.environ.get(WORKER_DEVICES_VARIABLE) else ":" not in name
+    if not (has_worker and admits_one_process(device)):
+        try:
+            return choose_device(name)
+        except RuntimeError as error:
+            if BUSY_MARKER not in str(error):
+                raise
+    logger.info("evaluator.moved", text=f"{device} admits only one process, so validation runs on the CPU")
+    return torch.device("cpu")
 
 
 def should_offload(task: BaseTask, settings: EvaluatorSettings, device: torch.device) -> bool:

@@ -3,6 +3,7 @@
 import json
 import weakref
 from dataclasses import replace
+from functools import partial
 
 import pytest
 import torch
@@ -204,13 +205,17 @@ def test_less_memory_gives_smaller_micro_batches_and_then_checkpointing(tiny_mod
         chosen(tight, micro_batch_size=8)
 
 
-def failing_step(task, fits, **worker):
+CUDA_FULL = partial(torch.OutOfMemoryError, "CUDA out of memory. Tried to allocate 2.00 GiB")
+MIG_FULL = partial(RuntimeError, 'NVML_SUCCESS == r INTERNAL ASSERT FAILED at "CUDACachingAllocator.cpp":830')
+
+
+def failing_step(task, fits, make_error=CUDA_FULL, **worker):
     """Return a step whose backward pass fails, half done, unless `fits(tokens, checkpointing)`."""
     model, plans, alive = task.build_model(1).train(), [], []
 
     def guard(_module, _inputs, hidden):
         def fail(_gradient):
-            raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 GiB")
+            raise make_error()
 
         if hidden.requires_grad and not fits(hidden.shape[0] * hidden.shape[1], model.is_activation_checkpointing):
             assert not any(one() is not None for one in alive)  # the failed attempt's activations are freed
@@ -222,11 +227,12 @@ def failing_step(task, fits, **worker):
     return model, InnerStep(task, model, optimizer, WorkerSettings(**worker), None, plans.append), plans
 
 
-def test_a_step_that_runs_out_of_memory_is_repeated_with_the_same_result(tiny_model, chat_file):
+@pytest.mark.parametrize("make_error", [CUDA_FULL, MIG_FULL], ids=["cuda", "mig"])
+def test_a_step_that_runs_out_of_memory_is_repeated_with_the_same_result(tiny_model, chat_file, make_error):
     task = load_task("hf", {"model": str(tiny_model()), "data": str(chat_file())})
     expected, step, _ = failing_step(task, lambda *_: True)
     wanted = step.run(stream_of(task))
-    model, step, plans = failing_step(task, lambda _, checkpointing: checkpointing)
+    model, step, plans = failing_step(task, lambda _, checkpointing: checkpointing, make_error)
     found = step.run(stream := stream_of(task))
     assert [(plan.size, plan.checkpointing) for plan in plans] == [(2, False), (1, False), (1, True)]
     assert (found.tokens, found.loss) == (wanted.tokens, pytest.approx(wanted.loss))
