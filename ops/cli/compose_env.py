@@ -1,7 +1,8 @@
-"""Name the variables of Compose's `.env` that have no effect, and hide that file from the containers."""
+"""Name the parts of Compose's `.env` that have no effect, and hide that file from the containers."""
 
 from __future__ import annotations
 
+import os
 import re
 from difflib import get_close_matches
 from pathlib import Path
@@ -46,6 +47,23 @@ def unused_variables(project: Path) -> dict[str, str]:
     return remedies
 
 
+def dropped_text(project: Path) -> list[tuple[str, str]]:
+    """Return variables of which Compose silently drops a part from `.env`, each with a warning that has no value."""
+    text = _read(project / ENV_FILE)
+    found, last = {}, dict[str, str]()
+    for name, value in _ASSIGNMENT.findall(text):
+        if last.get(name, value).strip() != value.strip() and name not in _REFERENCE.findall(value):
+            found[f"{name} is set more than once in .env, and only the last line counts. Keep one."] = name
+        last[name] = value
+    if not (flags := last.get("FLAGS", "")).startswith(("'", '"')) and " #" in flags:
+        found["FLAGS in .env ends at ' #'. Put the whole value in quotes, or a comment on its own line."] = "FLAGS"
+    if re.search(r"^\s*-", _ASSIGNMENT.sub(r"\1", text), re.MULTILINE):
+        found["A line of .env starts with a flag, and has no effect. Put all of FLAGS on one line, or in quotes."] = (
+            "FLAGS"
+        )
+    return [(name, warning) for warning, name in found.items()]
+
+
 def hide_env_file(input_dir: Path, link: Path) -> None:
     """Point `link` at the `.env` in the input folder, or remove it if there is no such file.
 
@@ -53,9 +71,9 @@ def hide_env_file(input_dir: Path, link: Path) -> None:
     container fails to start if a mount point is missing in a read-only folder.
     """
     target = input_dir / ENV_FILE
-    if target.is_file() != link.is_symlink():
+    if os.path.isfile(target) != link.is_symlink():
         link.unlink(missing_ok=True)
-        if target.is_file():
+        if os.path.isfile(target):
             link.symlink_to(target)
 
 

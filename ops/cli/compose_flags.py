@@ -12,6 +12,7 @@ from typing import Any, Final
 import click
 
 from isles.ops.cli import up
+from isles.ops.cli.compose_inputs import inputs_of
 from isles.ops.cli.compose_share import Setting, Share
 from isles.ops.cli.main import isles
 from isles.ops.cli.options import SettingOption, flag_overrides, load_config
@@ -82,7 +83,8 @@ class Flags:
 
     config: Config
     """Has one worker, REGION-0, for each region that has any."""
-    regions: Sequence[str]
+    regions: Mapping[str, int]
+    """Region -> its number of workers."""
     regional: Mapping[str, str]
     """Settings of single regions, such as `eu-0.data`."""
     follower_words: Sequence[str]
@@ -96,7 +98,11 @@ class Flags:
         if kind == "prepare":  # which looks for the program, and must not see its arguments
             commands = (word.removeprefix(ON_EVENT) for word in self.follower_words if word.startswith(ON_EVENT))
             share.words = [shlex.join(split_command(command)[:1]) for command in commands]
+            own = (self._own(f"{region}-0") for region, count in self.regions.items() if count)
+            variables = ({variable_name(key): one.value for key, one in settings.items()} for settings in own)
+            share.inputs = [found for one in variables for found in inputs_of(one)]
         if kind == "relay":
+            share.is_unused = self.regions.get(region) == 0
             given = {key: one for key, one in given.items() if not key.startswith(HOME_BROKER_ONLY)}
         if kind == "worker":
             given |= self._own(f"{region}-0")
@@ -190,7 +196,7 @@ def parse_flags(text: str, regions: Mapping[str, int]) -> Flags:
     config = load([region for region, count in regions.items() if count] or regions)
     regional = with_site_validation(config, {}, regional, None)
     check_times(all_times(config))
-    return Flags(with_shared_batch_size(config, regional), list(regions), regional, follower_words)
+    return Flags(with_shared_batch_size(config, regional), regions, regional, follower_words)
 
 
 @cache

@@ -9,12 +9,12 @@ from pathlib import Path
 from shlex import quote
 from typing import Final
 
+from isles.ops.cli.compose_owner import DEFAULT_PROJECT, compose_command
 from isles.ops.follow.hints import BrokerHints, Step
 from isles.ops.follow.result_folder import LOCK_FILE
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import UsageError
 
-DEFAULT_PROJECT: Final = "isles"
 SHARED_MODE: Final = stat.S_ISGID | 0o775
 """With the setgid bit, new files inherit the folder's group, so that the host's user can read and delete them."""
 SHARED_UMASK: Final = 0o002
@@ -60,7 +60,7 @@ class ComposeHints(BrokerHints):
 
     @property
     def _compose(self) -> str:
-        return "docker compose" + ("" if self.project == DEFAULT_PROJECT else f" -p {quote(self.project)}")
+        return compose_command(self.project)
 
     @property
     def _isles(self) -> str:
@@ -91,4 +91,7 @@ class ComposeHints(BrokerHints):
         return [("best model", copy)] if best.exists() else []
 
     def _start_over(self, folder: RunFolder, task: str) -> list[Step]:
-        return [("start over", f"{self._compose} down --volumes  # deletes the run, but not {self.host_folder}")]
+        return [
+            ("start over", f"{self._compose} down --volumes  # deletes the run, but not {self.host_folder}"),
+            ("stop", f"{self._compose} stop  # or Ctrl-C, which is safe now"),
+        ]

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from pydantic import BaseModel
 
+from isles.ops.cli.compose_owner import Clone
 from isles.proto.config.loader import variable_name
 from isles.proto.runtime.atomic_files import atomic_write
 
@@ -32,6 +33,12 @@ class Share(BaseModel):
     """Flags of the service's command that are not settings. For `prepare`, the program of `--on-event`."""
     defining_data: str | None = None
     """With private data, if this service must not start the run with any other: the data that defines the labels."""
+    inputs: list[tuple[str, str]] = []
+    """For `prepare`: the inputs that only single regions have."""
+    clone: Clone | None = None
+    """For `prepare`: the clone that owns the run once this start has succeeded."""
+    is_unused: bool = False
+    """For a relay: its region is set to have no workers."""
 
     @classmethod
     def read(cls, folder: Path) -> Share:

@@ -7,7 +7,7 @@ import click
 import pytest
 
 from isles.ops.cli import compose_flags, container, up
-from isles.ops.cli.compose_env import hide_env_file, unused_variables
+from isles.ops.cli.compose_env import dropped_text, hide_env_file, unused_variables
 from isles.ops.cli.compose_flags import parse_flags
 from isles.ops.cli.main import run
 from isles.ops.cli.options import SettingOption, load_config
@@ -181,6 +181,29 @@ def test_variables_without_effect_are_named(start, newline, tmp_path, request):
         "EPOCH": "Name it EPOCHS",
         "ISLES_A__B": "Give --set SECTION.KEY=VALUE in FLAGS",
     }
+
+
+@pytest.mark.parametrize(
+    ("text", "warning"),
+    [
+        ("FLAGS=--seed 3\nFLAGS=--save-best", "FLAGS is set more than once"),
+        ("FLAGS=--seed 3\r\n  --save-best\r\n", "starts with a flag"),
+        ("FLAGS=--seed 3\n--lr=1", "starts with a flag"),
+        ("FLAGS=--seed 3 # --save-best", "ends at ' #'"),
+        ("FLAGS=--seed 3\nFLAGS=${FLAGS} --save-best\n# FLAGS=--lr 1\nUS=2 # two GPUs", None),
+        ('FLAGS="--seed 3\n  --text-column a #b"\nEU=1\nEU=1', None),
+    ],
+)
+def test_text_that_compose_drops_from_the_env_file_is_named(tmp_path, text, warning):
+    (tmp_path / ".env").write_text(text)
+    assert [warning in found for _, found in dropped_text(tmp_path)] == ([True] if warning else [])
+
+
+def test_a_region_without_workers_needs_neither_its_data_nor_its_relay():
+    text = "--private-data --data ./a --set worker.eu.data=./b --set worker.asia.data=./c"
+    flags = parse_flags(text, {"us": 1, "eu": 1, "asia": 0})
+    assert flags.share_of("prepare").inputs == [("data", "./b")]
+    assert [flags.share_of(f"relay-{region}").is_unused for region in ("eu", "asia")] == [False, True]
 
 
 def test_keys_reports_without_values_and_delivers_nothing_after_an_error(monkeypatch, tmp_path, capsys):

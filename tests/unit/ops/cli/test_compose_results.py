@@ -34,5 +34,6 @@ def test_every_hint_is_a_host_path_or_a_command_for_this_project(tmp_path, statu
     hints = ComposeHints(BrokerEndpoint("broker:7700"), tmp_path, Path("out"), tmp_path, project="second")
     steps = dict(hints.next_steps(RunFolder(tmp_path), status, "hf", Budget(tokens=9)))
     assert steps.pop("adapter", "out/model") == "out/model"
+    assert ("Ctrl-C" in steps.get("stop", "")) == (status == "finished")
     assert steps
     assert all(command.startswith("docker compose -p second ") for command in steps.values())
