@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
+from dataclasses import replace
 from typing import Final, NamedTuple
 
 from pydantic import BaseModel
@@ -23,12 +24,15 @@ from isles.ops.admin.reconfigure import (
     write_record,
 )
 from isles.ops.monitor.client import BrokerEndpoint
-from isles.proto.config.loader import Config, from_assignment, resolve
+from isles.proto.config.loader import Config, Override, from_assignment, resolve
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError, StoreLockedError, UsageError
-from isles.proto.run_record import RunRecord, SyncSettings
+from isles.proto.run_record import Budget, RunRecord, SyncSettings
 
 BUDGETS: Final = ("run.tokens", "run.rounds")
+BUDGET_KEYS: Final = frozenset({*BUDGETS, "run.epochs"})
+LIVE_KEYS: Final = BUDGET_KEYS | {LEARNING_RATE}
+"""The settings that `isles change` may have changed since the last start, even in a running run."""
 
 
 class ChangeResult(NamedTuple):
@@ -90,6 +94,51 @@ def changed_record(record: RunRecord, requested: Config) -> RunRecord:
     sync, budget = config.section("sync", SyncSettings), config.section("run", RunSettings).budget
     record = with_stated_rate(record, requested.stated.get(LEARNING_RATE))
     return changed(record, sync, budget, requested.stated_in("sync"))
+
+
+def resumed_record(
+    record: RunRecord, requested: Config, last: Mapping[str, str] | None, plan_budget: Callable[[], Budget]
+) -> RunRecord:
+    """Return the record with which `isles up` or `docker compose up` resumes a run. Raises ConfigError.
+
+    Args:
+        record: The stored record.
+        requested: The settings of this start.
+        last: Those of the last start, as for `without_repeated`.
+        plan_budget: Converts the requested epochs to tokens. It is called only if there are new ones.
+    """
+    requested = without_repeated(record, requested, last)
+    if "run.epochs" in requested.stated:
+        if record.tokens_per_epoch:  # the run may still wait for its sites
+            record = record.model_copy(update={"epochs": requested.section("run", RunSettings).epochs})
+        requested = with_token_budget(requested, plan_budget())
+        requested = without_repeated(record, requested, None) if last is None else requested
+    return changed_record(record, requested)
+
+
+def without_repeated(record: RunRecord, requested: Config, last: Mapping[str, str] | None) -> Config:
+    """Drop a budget or rate that repeats the last start's, so that an unchanged command never undoes `isles change`.
+
+    `last` maps keys to values as they were given. If it is None, any value that the run has ever had is a repeated one.
+    """
+
+    def is_repeated(key: str, given: Override) -> bool:
+        section, _, name = key.partition(".")
+        if last is not None:
+            return last.get(key) == str(given.value)
+        recorded = f"{'budget' if section == 'run' else 'task_settings'}.{name}"
+        return name != "epochs" and not record.first_difference({recorded: requested.stated_in(section)[name]})
+
+    stated = {key: one for key, one in requested.stated.items() if not (key in LIVE_KEYS and is_repeated(key, one))}
+    return replace(requested, stated=stated)
+
+
+def with_token_budget(config: Config, budget: Budget) -> Config:
+    """Replace a budget in epochs by the same one in tokens, which is what the run record holds."""
+    stated = dict(config.stated)
+    stated["run.tokens"] = Override("run.tokens", budget.tokens, stated.pop("run.epochs").source, is_text=False)
+    run = config.sections["run"].model_copy(update={"tokens": budget.tokens, "epochs": None})
+    return replace(config, sections={**config.sections, "run": run}, stated=stated)
 
 
 def _is_changeable(key: str) -> bool:

@@ -5,18 +5,17 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from contextlib import closing
-from dataclasses import replace
+from functools import cache
 from pathlib import Path
 
 from isles.brokers.core.ledger import run_record
 from isles.brokers.store.places import Place, read_store
 from isles.brokers.store.store import INDEX_NAME
-from isles.ops.admin.change import changed_record
-from isles.ops.admin.reconfigure import LEARNING_RATE, differences, format_changes, write_record
+from isles.ops.admin.change import resumed_record
+from isles.ops.admin.reconfigure import differences, format_changes, write_record
 from isles.ops.cli.compose_flags import SECTIONS
 from isles.ops.cli.compose_share import Share
 from isles.ops.cli.options import load_config
-from isles.ops.launcher.run_config import BUDGET_KEYS, with_token_budget
 from isles.proto.config.credentials import without_secrets
 from isles.proto.config.loader import Config, Override
 from isles.proto.config.settings import RunSettings
@@ -56,7 +55,7 @@ def prepare_run(share: Share, store: Place, last_file: Path, logger: Logger) -> 
         if task_kind(config).is_built_in and not task_kind(config).needs_model:
             config.section("task", TaskSettings).refuse(MODEL_ONLY, "needs --model.")
     else:
-        new = _with_settings(record, config, None if last is None else _repeated(settings, last))
+        new = _with_settings(record, config, last)
         if changes := differences(record, new):
             try:
                 write_record(store, new)
@@ -67,31 +66,16 @@ def prepare_run(share: Share, store: Place, last_file: Path, logger: Logger) -> 
     atomic_write(last_file, json.dumps(settings))
 
 
-def _repeated(settings: Mapping[str, str], last: Mapping[str, str]) -> set[str]:
-    return {key for key, value in settings.items() if last.get(key) == value}
-
-
-def _with_settings(record: RunRecord, config: Config, repeated: set[str] | None) -> RunRecord:
-    """Return the changed record. `repeated` are the keys that the last start had too, or None if that is unknown."""
-    requested, task = config, None
-    if (epochs := config.section("run", RunSettings).epochs) and "run.epochs" not in (repeated or ()):
-        task = make_task(record, task_name(config), own_task_settings(config))
-        requested = with_token_budget(config, plan_budget(config, task, record))
-    if repeated is None:  # then any value that the run has ever had may be a repeated one
-        only = {key: replace(requested, stated={key: one}) for key, one in requested.stated.items()}
-        repeated = {key for key, one in only.items() if not record.first_difference(explicit_settings(one))}
-    skipped = repeated & {*BUDGET_KEYS, LEARNING_RATE}
-    stated = {key: one for key, one in requested.stated.items() if key not in skipped}
-    new = changed_record(record, replace(requested, stated=stated))
-    if epochs and record.tokens_per_epoch:  # the run may still wait for its sites
-        new = new.model_copy(update={"epochs": epochs})
-
+def _with_settings(record: RunRecord, config: Config, last: Mapping[str, str] | None) -> RunRecord:
+    """Return the changed record. Raises UsageError if the other settings, the model or the data are not the run's."""
+    task = cache(lambda: make_task(record, task_name(config), own_task_settings(config)))
+    new = resumed_record(record, config, last, lambda: plan_budget(config, task(), record))
     if difference := new.first_difference(explicit_settings(config)):
         raise ConfigError(f"The stored run has other settings: {difference}")
     if kind_of(record.task).is_built_in and task_kind(config).is_built_in:
         adopt(record.task_settings, own_task_settings(config))
-    if task is None and record.task and differences(record, new):  # never change the run of another model
-        make_task(new, task_name(config), own_task_settings(config))
+    if record.task and differences(record, new):  # never change the run of another model
+        task()
     return new
 
 

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
+import click
+
 from isles.brokers.settings import BrokerSettings
-from isles.ops.admin.reconfigure import (
-    LEARNING_RATE,
-    Changes,
-    changed,
-    check_budget,
-    differences,
-    read_record,
-    with_stated_rate,
-)
+from isles.ops.admin.change import BUDGET_KEYS, LIVE_KEYS, resumed_record, with_token_budget, without_repeated
+from isles.ops.admin.reconfigure import LEARNING_RATE, Changes, differences, read_record
 from isles.ops.chaos.plan import Plan
 from isles.ops.chaos.target_list import TargetList, targets_of
 from isles.ops.hosts.logins import Logins
@@ -24,7 +20,6 @@ from isles.ops.launcher.host_settings import check_hosts, with_hosts
 from isles.ops.launcher.prepare import Preparation, prepare
 from isles.ops.launcher.relays import check_relays
 from isles.ops.launcher.run_config import (
-    BUDGET_KEYS,
     check_ranks,
     check_saving,
     check_worker_overrides,
@@ -33,21 +28,21 @@ from isles.ops.launcher.run_config import (
     with_default_workers,
     with_derived,
     with_shared_batch_size,
-    with_token_budget,
 )
 from isles.ops.launcher.script import check_resume
 from isles.ops.launcher.site_validation import with_site_validation
-from isles.ops.run_dir import RunFolder, State
+from isles.ops.run_dir import RunFolder, State, atomic_write
 from isles.ops.settings import UpSettings
 from isles.proto.config.loader import Config
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run_record import Budget, RunRecord
 from isles.workers.tasks.sharing import SOURCES
 from isles.workers.training.step_count import counts_in_epochs
 
 SOURCE_KEYS: Final = frozenset(f"task.{name}" for pair in SOURCES.items() for name in pair)
 """Settings that name the model and the data."""
+GIVEN_FILE: Final = "last-given.json"
 
 
 @dataclass(frozen=True)
@@ -103,6 +98,8 @@ def resolve_run(request: StartRequest, folder: RunFolder, logins: Logins) -> Res
     """
     stored_state = folder.read_state()
     record = read_record(folder.store)
+    if record is not None:
+        request = _without_repeated(request, record, _last_given(folder))
     check_resume(request.script, folder, stored_state, record, request.config)
     config, state, faults = _merge_settings(request, folder, stored_state, record)
 
@@ -127,7 +124,9 @@ def resolve_run(request: StartRequest, folder: RunFolder, logins: Logins) -> Res
 
     changes: Changes = {}
     if record is not None:
-        config, record, changes = _change_run(request, config, record, prepared.budget)
+        stored, record = record, resumed_record(record, request.config, _last_given(folder), lambda: prepared.budget)
+        changes = differences(stored, record)
+        config = with_token_budget(config, record.budget) if "run.epochs" in config.stated else config
     elif is_finished:
         raise ConfigError(
             f"The run in {folder.path} has finished, but {folder.store} contains no run. Restore the store, "
@@ -138,7 +137,7 @@ def resolve_run(request: StartRequest, folder: RunFolder, logins: Logins) -> Res
         state=state,
         record=record,
         changes=changes,
-        budget=prepared.budget,
+        budget=prepared.budget if record is None else record.budget,
         tokens_per_epoch=0.0 if request.script else tokens_per_epoch,
         token_unit=prepared.token_unit,
         faults=faults,
@@ -166,18 +165,29 @@ def _merge_settings(
     return config, state, faults
 
 
-def _change_run(
-    request: StartRequest, config: Config, record: RunRecord, budget: Budget
-) -> tuple[Config, RunRecord, Changes]:
-    """Return the settings and the record of a stored run with the requested budget, rate and sync settings."""
-    if "run.epochs" in config.stated:
-        if record.tokens_per_epoch:  # the run may still wait for its sites
-            record = record.model_copy(update={"epochs": config.section("run", RunSettings).epochs})
-        config = with_token_budget(config, budget)
-        check_budget(record, config)
-    new_record = changed(record, config.section("sync", SyncSettings), budget, request.config.stated_in("sync"))
-    new_record = with_stated_rate(new_record, request.config.stated.get(LEARNING_RATE))
-    return config, new_record, differences(record, new_record)
+def remember_given(folder: RunFolder, requested: Config) -> None:
+    """Keep the budget and rate of this start. One that it leaves out stays as it was last given."""
+    given = {key: str(one.value) for key, one in requested.stated.items() if key in LIVE_KEYS}
+    last = {key: value for key, value in (_last_given(folder) or {}).items() if key not in given}
+    if BUDGET_KEYS & given.keys():
+        last = {key: value for key, value in last.items() if key not in BUDGET_KEYS}
+    atomic_write(folder.logs / GIVEN_FILE, json.dumps(last | given))
+
+
+def _last_given(folder: RunFolder) -> dict[str, str] | None:
+    try:
+        return dict(json.loads((folder.logs / GIVEN_FILE).read_bytes()))
+    except (OSError, ValueError, TypeError):
+        return None
+
+
+def _without_repeated(request: StartRequest, record: RunRecord, last: Mapping[str, str] | None) -> StartRequest:
+    config = without_repeated(record, request.config, last)
+    rate = request.config.stated_in("task").get("learning_rate")
+    if rate not in (None, record.learning_rate) and LEARNING_RATE not in config.stated:
+        text = f"the learning rate stays at {record.learning_rate}, since it was changed after a start with {rate}"
+        click.echo(f"warning: {text}. To go back, use `isles change --learning-rate`.", err=True)
+    return replace(request, config=config)
 
 
 def _is_finished(summary: Mapping[str, Any] | None, record: RunRecord | None, *, has_script: bool) -> bool:

@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from isles.brokers.settings import BrokerSettings
+from isles.ops.admin.change import BUDGET_KEYS
 from isles.ops.admin.reconfigure import (
     LEARNING_RATE,
     check_budget,
@@ -29,7 +30,7 @@ from isles.proto.config.settings import RunSettings
 from isles.proto.config.timeouts import times_of
 from isles.proto.config.traits import Trait, names_with
 from isles.proto.errors import ConfigError
-from isles.proto.run_record import Budget, RunRecord
+from isles.proto.run_record import RunRecord
 from isles.workers.settings import EvaluatorSettings, WorkerSettings
 from isles.workers.tasks.kinds import kind_of
 from isles.workers.tasks.settings import TaskSettings
@@ -37,11 +38,9 @@ from isles.workers.tasks.sharing import CUSTOM_PER_WORKER, FORMER_DEFAULTS, PER_
 from isles.workers.training.run_task import task_kind
 
 FIXED_SECTIONS: Final = ("run", "task")
-"""Sections that are fixed once the run has started."""
+"""Sections that are fixed once the run has started, except that the budget may grow."""
 SECTIONS_WITH_TIMES: Final = frozenset({"broker", "evaluator", "outer", "sync", "up", "worker"})
 """Sections with interdependent timeouts. `task` is excluded because a custom task may use any key."""
-BUDGET_KEYS: Final = frozenset({"run.tokens", "run.rounds", "run.epochs"})
-"""Exceptions to the fixed sections: the budget may grow."""
 PER_WORKER_TASK_SETTINGS: Final = frozenset(names_with(TaskSettings, Trait.BY_WORKER_NAME))
 """Task settings that `--set worker.NAME.KEY=VALUE` gives to one worker."""
 WORKER_KEY: Final = re.compile(r"^worker\.(?P<worker>[a-z0-9][a-z0-9._-]*)\.(?P<name>[a-z_-]+)=(?P<value>.*)$")
@@ -143,14 +142,6 @@ def with_shared_batch_size(config: Config, per_worker: Mapping[str, str]) -> Con
         return config
     default = Override("task.batch_size", task.batch_size, "the default", is_text=False)
     return replace(config, stated={**config.stated, default.key: default})
-
-
-def with_token_budget(config: Config, budget: Budget) -> Config:
-    """Replace a budget in epochs by the same one in tokens, which is what the run record holds."""
-    stated = dict(config.stated)
-    stated["run.tokens"] = Override("run.tokens", budget.tokens, stated.pop("run.epochs").source, is_text=False)
-    run = config.sections["run"].model_copy(update={"tokens": budget.tokens, "epochs": None})
-    return Config({**config.sections, "run": run}, stated)
 
 
 def check_local(requested: Config) -> None:

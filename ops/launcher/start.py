@@ -13,7 +13,7 @@ from isles.ops.follow.event_command import EventCommand
 from isles.ops.follow.outcome import EXIT_CODES
 from isles.ops.hosts.logins import Logins
 from isles.ops.launcher.checks import check_before_launch
-from isles.ops.launcher.resolve import ResolvedRun, StartRequest, resolve_run
+from isles.ops.launcher.resolve import ResolvedRun, StartRequest, remember_given, resolve_run
 from isles.ops.launcher.run_config import bind_to_folder
 from isles.ops.launcher.script import plan_script
 from isles.ops.launcher.stop_requests import StopRequests
@@ -98,6 +98,7 @@ def _launch(
     config = bind_to_folder(folder, state, run.config, has_port="broker.port" in request.config.stated)
     if run.record is not None and run.changes:
         write_record(folder.store, run.record)
+    remember_given(folder, request.config)
     folder.write_epoch_size(run.tokens_per_epoch)
     folder.write_start_flags(request.start_flags)
     script = plan_script(request.script, folder, state, config, run.record) if request.script else None

@@ -104,3 +104,20 @@ def test_a_shared_store_may_be_empty_and_can_change(store, prepare, postgres, s3
     assert run(["store", "copy", os.fspath(store), index, "--blobs=s3://runs/compose"]) == 0
     prepare(parse_place(index), f"{CORPUS} --tokens 9000")
     assert read_record(parse_place(index)).budget.tokens == 9000
+
+
+def test_isles_up_treats_repeated_values_as_compose_does(store, monkeypatch, capsys):
+    monkeypatch.setattr("isles.ops.launcher.launch.Launch", Mock(return_value=Mock(run=lambda: 0)))
+    store.with_name("summary.json").unlink(missing_ok=True)
+
+    def up(*flags):
+        assert run(["up", "run", "--port=0", *flags]) == 0
+        record = read_record(store)
+        return record.budget.tokens, record.learning_rate
+
+    assert up("--tokens=7000", "--lr=0.003") == (7000, 0.003)
+    assert run(["change", "run", "--tokens=9000", "--learning-rate=0.001"]) == 0
+    assert up() == up("--tokens=7000", "--lr=0.003") == (9000, 0.001)
+    assert "the learning rate stays at 0.001" in capsys.readouterr().err
+    assert up("--tokens=9500", "--lr=0.002") == (9500, 0.002)
+    assert run(["up", "run", "--tokens=7000"]) == 2
