@@ -479,9 +479,11 @@ class EarlyStop(Part):
     """Why and where early stopping ended a run."""
 
     patience: Count
-    """The number of validations in a row that brought no improvement."""
+    """The number of stretches, or else validations, that brought no improvement."""
     progress: Share
     """Completed fraction of the budget."""
+    stretch: Annotated[str, Field(max_length=16)] = ""
+    """`epoch`, or `tenth` of the budget. Empty in a run from before 0.7.0, which counts validations."""
 
 
 class PrivacyReport(Part):
@@ -673,6 +675,10 @@ class RunState(Part):
     """The run has finished short of its budget, because its validation loss stopped improving. A rollback or a larger
     patience reopens it.
     """
+    patience: Count = 0
+    """The patience of early stopping, or 0 if that is off."""
+    is_best_kept: bool = False
+    """An evaluator keeps the best model."""
 
     @property
     def is_cut_short(self) -> bool:
@@ -1134,6 +1140,8 @@ class AskHeads(Message):
     """From an evaluator: the models that it has saved since its last answered request."""
     finished_round: Count | None = None
     """From an evaluator of a finished run: the round at which it has nothing left to validate or save."""
+    keeps_best: bool = False
+    """From an evaluator: it keeps the best model, so sites should validate in every stretch of training."""
 
 
 class Heads(Message):

@@ -545,6 +545,8 @@ class Rollback(BaseModel):
     rounds_undone: Version
     """The same in rounds."""
     unix: NotNegative
+    keeps_best: bool = False
+    """Whether the saved best model keeps its name even if its round is undone, as after `--to best`."""
 
 
 def _fixed_values(sync: SyncSettings, info: SerializationInfo) -> dict[str, Any]:
@@ -591,6 +593,10 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
     """Changes of the inner learning rate, oldest first. `task_settings` keeps the rate with which the run began."""
     rollbacks: Annotated[tuple[Rollback, ...], Field(max_length=ROLLBACKS_MAX, fail_fast=True)] = ()
     """The run's rollbacks, oldest first."""
+    stretch_tokens: Annotated[int, Field(ge=0, le=BUDGET_MAX)] | None = None
+    """The size of an epoch of shared data, or 0 if unknown. Patience counts stretches of at most this many tokens.
+    None in a run from before 0.7.0, whose patience counts validations.
+    """
 
     @model_validator(mode="after")
     def _mark_automatic(self) -> Self:

@@ -238,6 +238,10 @@ class WorkerSettings(_ClientSettings):
         return self
 
 
+FOLLOW_THE_RUN: Final = ("every_cycles", "every_seconds_min", "time_fraction_max", "save_best")
+"""The evaluator's settings whose defaults give way to the search for the best model."""
+
+
 class EvaluatorSettings(_ClientSettings):
     """An evaluator's schedule and timeouts."""
 
@@ -269,7 +273,9 @@ class EvaluatorSettings(_ClientSettings):
         default=0, description="keep only this many of the newest --save-every models, besides the best one; 0 = all"
     )
     save_best: Annotated[bool, Flag()] = Field(
-        default=False, description="keep the model with the lowest validation loss in models/best"
+        default=False,
+        description="keep the model with the lowest validation loss in models/best; if unset, on with "
+        "--early-stopping-patience",
     )
     save_dir: Path = Field(default=Path("models"), description="folder for intermediate models and the best one")
     niceness: Annotated[int, Field(ge=0, le=19)] = Field(

@@ -65,8 +65,8 @@ class RoutingSettings(BaseModel):
     )
     early_stopping_patience: Annotated[Annotated[int, Field(ge=0, le=1_000_000)] | None, Flag()] = Field(
         default=None,
-        description="End the run after this many validations in a row without a lower loss. 0 turns that off. If "
-        "unset, the run keeps its last value, which is 0 at first.",
+        description="End the run, and keep its best model, after this many epochs or tenths of the budget, whichever "
+        "are shorter, without a lower validation loss. 0 turns that off. If unset, the run keeps its last value.",
     )
     num_shards: Annotated[int, Field(ge=1, le=SHARDS_MAX)] = Field(
         default=1024, description="Number of data shards for learners that do not state their data set's shard count."

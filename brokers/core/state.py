@@ -123,6 +123,8 @@ class State:
         self.ending = Ending(self.index, self.membership, settings, now)
         self.points = PointKeeper(self.index, settings, self.damaged)
         self.validations = Validations(self.index, settings.early_stopping_patience)
+        self.is_best_kept = False
+        """Whether an evaluator has said that it keeps the best model."""
         self.recorder.start(self.incarnation, self.unix)
 
     def share_memory(self, allowed: AllowList | None) -> None:
@@ -201,7 +203,7 @@ class State:
         if self.record is None:
             return None
         state, change = self.ending.run_state(self.record.budget), self.record.last_rate_change
-        return state if change is None else state.model_copy(update={"rate_change": change})
+        return state.changed(rate_change=change, patience=self.validations.patience, is_best_kept=self.is_best_kept)
 
     @property
     def fragment_sizes(self) -> list[int]:

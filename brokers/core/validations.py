@@ -1,6 +1,7 @@
 """Follow the validation loss of a run: its best value, and whether early stopping is due. Pure.
 
 A validation is one report of the evaluator. In a run whose sites validate, it is one report of every live site instead.
+Patience counts stretches of training since the best validation, and at most one for each validation.
 Validations that a rollback has undone do not count, and the wait for an improvement begins anew after a rollback.
 """
 
@@ -18,12 +19,15 @@ from isles.brokers.monitoring.status import all_reports
 from isles.brokers.store.index import DamagedEntryError, Index
 from isles.brokers.store.sql.encoding import decode, encode
 from isles.proto.messages import BestValidation, Part, ReportInfo, SiteInfo
-from isles.proto.observability.site_mean import mean_loss, site_weights
+from isles.proto.observability.site_mean import is_better, mean_loss, site_weights
 from isles.proto.observability.validation import EVALUATOR, losses_in
+from isles.proto.observability.validation_marks import stretches_done
 from isles.proto.run_record import RunRecord
 
 STANDING: Final = "validation_standing"
 """Key of the index value that holds a `Standing`."""
+UNVALIDATED_PROGRESS: Final = 0.3
+"""By this part of the budget, even a site from before 0.7.0 has validated a trained model."""
 
 
 class Standing(Part):
@@ -39,6 +43,10 @@ class Standing(Part):
     best_losses: dict[str, float] = Field(default_factory=dict)
     """Site -> its loss in the best validation."""
     num_without_improvement: int = 0
+    last_losses: dict[str, float | None] = Field(default_factory=dict)
+    """Site -> its newest loss, with which it counts while it is away."""
+    waits_from: tuple[float, int] = (0.0, 0)
+    """The tokens and the round of the validation from which stretches are counted."""
 
 
 class Validations:
@@ -68,6 +76,25 @@ class Validations:
     def is_patience_spent(self) -> bool:
         return 0 < self.patience <= self._standing.num_without_improvement
 
+    def problem(self, record: RunRecord, tokens_merged: float, rounds_committed: int) -> str:
+        """Say why the patience cannot end a run with these totals; empty if it can, or is off."""
+        progress = record.progress(tokens_merged=tokens_merged, rounds_committed=rounds_committed)
+        if not self.patience or not progress:
+            return ""
+        ignored = f"--early-stopping-patience {self.patience} cannot end this run"
+        if progress >= UNVALIDATED_PROGRESS and self._standing.last_round <= 0 and not record.rollbacks:
+            return (
+                f"{ignored}, because no validation loss of a trained model has arrived. It needs an evaluator, or "
+                "private data with sites that report their loss."
+            )
+        total = round(stretches_done(record, tokens_merged, rounds_committed) / progress)
+        if record.stretch_tokens is not None and self.patience >= total:
+            return (
+                f"{ignored}, whose budget has {total} stretches. Patience counts epochs or tenths of the budget, "
+                "whichever are shorter, so give a smaller number."
+            )
+        return ""
+
     def read(self, record: RunRecord, sites: Sequence[SiteInfo]) -> None:
         """Take in the reports that were stored since the last call."""
         if self._standing.num_rollbacks != len(record.rollbacks):
@@ -95,32 +122,42 @@ class Validations:
         if number <= last:  # these weights have been judged
             return
         for site, earlier in list(self._waiting.items()):
-            if 2 * record.round_of(earlier.versions) < last + number:  # it came late for the last validation
+            is_late = 2 * record.round_of(earlier.versions) < last + number  # for the last validation
+            if is_late and (last >= 0 or site != report.site):
                 del self._waiting[site]
         # Without a live site, as in stored reports, a site's next report completes the validation that it was part of.
-        if not live and report.site in self._waiting:
+        # It also ends the first wait for a site that never validates.
+        if (not live or last < 0) and report.site in self._waiting:
             self._judge(record, weights)
         self._waiting[report.site] = report
-        if self._known & (live or weights.keys() - {EVALUATOR}) <= self._waiting.keys():
+        expected = live or weights.keys() - {EVALUATOR}
+        is_first = bool(report.site) and self._standing.last_round < 0  # it is not yet known which sites validate
+        if (expected if is_first else expected & self._known) <= self._waiting.keys():
             self._judge(record, weights)
 
     def _judge(self, record: RunRecord, weights: Mapping[str, float]) -> None:
         """Complete a validation. Once the patience is spent, it stays so whatever the last validations show."""
         reports = sorted(self._waiting.values(), key=lambda report: record.round_of(report.versions))
         self._waiting = {}
-        losses = {site: loss for report in reports for site, loss in losses_in(report).items()}
         standing, oldest = self._standing, reports[0]
+        losses = standing.last_losses | {site: loss for report in reports for site, loss in losses_in(report).items()}
         number = record.round_of(oldest.versions)
-        count = standing.num_without_improvement
-        if (loss := mean_loss(losses, weights)) is not None and _improves(losses, standing.best_losses, weights):
+        count, totals = standing.num_without_improvement, (oldest.tokens, number)
+        if (loss := mean_loss(losses, weights)) is not None and is_better(losses, standing.best_losses, weights):
             best = BestValidation(loss=loss, round=number, tokens=oldest.tokens, versions=oldest.versions)
             finite = {site: value for site, value in losses.items() if value is not None}
-            standing, count = standing.changed(best=best, best_losses=finite), 0
-        elif number > (record.last_rollback.at_round if record.last_rollback else 0):
+            standing, count = standing.changed(best=best, best_losses=finite, waits_from=totals), 0
+        elif number <= (record.last_rollback.at_round if record.last_rollback else 0):
+            standing = standing.changed(waits_from=totals)
+        elif record.stretch_tokens is None:
             count += 1
+        else:
+            waited = stretches_done(record, *totals) - stretches_done(record, *standing.waits_from)
+            count = min(count + 1, max(0, math.floor(round(waited, 9))))
         self._standing = standing.changed(
             last_seq=max(report.seq for report in reports),
             last_round=record.round_of(reports[-1].versions),
+            last_losses=losses,
             num_without_improvement=self.patience if self.is_patience_spent else count,
         )
 
@@ -138,14 +175,3 @@ def _stored_standing(index: Index) -> Standing:
         return decode(Standing, index.value(STANDING) or b"", "the best validation")
     except DamagedEntryError:  # there is none, or the reports have to be read again
         return Standing()
-
-
-def _improves(losses: Mapping[str, float | None], best: Mapping[str, float], weights: Mapping[str, float]) -> bool:
-    """Compare on the sites that validated both models, so that a site's arrival or absence decides nothing."""
-    common = {site: losses[site] for site in best if site in losses}
-    if not common:
-        return True
-    if None in common.values():
-        return False
-    loss, best_loss = mean_loss(common, weights), mean_loss({site: best[site] for site in common}, weights)
-    return loss is not None and best_loss is not None and loss < best_loss

@@ -30,6 +30,7 @@ from isles.proto.messages import (
     ReportInfo,
     Status,
     Telemetry,
+    WarningInfo,
 )
 
 HISTORY_BYTES_MAX: Final = HEADER_BYTES_MAX // 4
@@ -54,6 +55,7 @@ def handle_ask_heads(state: State, session: Session, arrival: MessageArrived, me
     """Handle ASK_HEADS: return all heads and the requester's contribution statuses."""
     rows = ledger.rows_of(state.index, session.id) if session.role == "worker" else ()
     heads = retention.heads(state.index)
+    state.is_best_kept |= message.keeps_best and session.role == "evaluator"
     answer = Heads(
         broker_incarnation=state.incarnation, seq=state.seq, heads=heads, rows=rows, run_state=state.run_state
     )
@@ -155,8 +157,16 @@ def handle_ask_status(state: State, arrival: MessageArrived, message: AskStatus)
     status = status.changed(
         run_state=state.run_state, best=state.points.with_round(state.record, state.validations.best)
     )
-    if status.run_state is not None and status.run_state.is_stopped_early:
-        status = stopped_early(status, state.validations.patience)
+    if state.record is not None and status.run_state is not None:
+        if status.run_state.is_stopped_early:
+            status = stopped_early(status, state.record, state.validations.patience)
+        elif text := state.validations.problem(
+            state.record, status.totals.tokens_merged, status.totals.rounds_committed
+        ):
+            warning = WarningInfo(
+                name="patience.ineffective", text=text, since_unix=max(0.0, state.unix - status.uptime_seconds)
+            )
+            status = status.changed(warnings=(*status.warnings, warning)[:WARNINGS_MAX])
     if state.record is not None and state.has_sites:
         status = status.changed(
             learners=state.sites.with_weights(status.learners, state.record),

@@ -28,6 +28,7 @@ from isles.proto.messages import (
     VersionInfo,
     WarningInfo,
 )
+from isles.proto.observability.validation_marks import STRETCHES_MIN, stretches_done
 from isles.proto.run_record import RunRecord
 
 REPORTS_MAX: Final = 4096
@@ -88,9 +89,14 @@ def make_status(
     )
 
 
-def stopped_early(status: Status, patience: int) -> Status:
+def stopped_early(status: Status, record: RunRecord, patience: int) -> Status:
     """Show a run that early stopping has ended as complete, so that whatever waits for its end goes on."""
-    return status.changed(progress=1.0, early_stop=EarlyStop(patience=patience, progress=status.progress))
+    stretch = ""
+    if record.stretch_tokens is not None:
+        done = stretches_done(record, status.totals.tokens_merged, status.totals.rounds_committed)
+        stretch = "epoch" if done > STRETCHES_MIN * status.progress else "tenth"
+    stop = EarlyStop(patience=patience, progress=status.progress, stretch=stretch)
+    return status.changed(progress=1.0, early_stop=stop)
 
 
 def all_reports(index: Index, record: RunRecord | None, after: int = 0) -> Iterator[ReportInfo]:

@@ -77,8 +77,8 @@ def view_of_index(index: Index, place: str) -> RunView:
             learners=stored.learners,
         ),
     )
-    if validations.is_patience_spent and progress < 1:
-        status = stopped_early(status, validations.patience)
+    if record is not None and validations.is_patience_spent and progress < 1:
+        status = stopped_early(status, record, validations.patience)
     return builder.build(status, is_live=False)
 
 

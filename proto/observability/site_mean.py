@@ -1,4 +1,4 @@
-"""Combine the sites' validations into one figure. Shared by the evaluator and the monitor. Performs no I/O."""
+"""Combine the sites' validations into one figure. Shared by broker, evaluator and monitor. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -42,6 +42,28 @@ def weighted_means(metrics: SiteMetrics, weights: Mapping[str, float]) -> dict[s
 def mean_loss(losses: Mapping[str, float | None], weights: Mapping[str, float]) -> float | None:
     """Return the weighted mean of the sites' finite losses, or None if there is none."""
     return weighted_means({site: {LOSS_METRIC: loss} for site, loss in losses.items()}, weights).get(LOSS_METRIC)
+
+
+def is_better(losses: Mapping[str, float | None], best: Mapping[str, float], weights: Mapping[str, float]) -> bool:
+    """Return whether a model with these losses, by site or `EVALUATOR`, replaces the best one so far.
+
+    The broker and the evaluator both decide by this rule. A model that further sites have validated wins, so that the
+    first sites to report do not decide alone. Sites without a finite loss are left out on both sides, but a model loses
+    if it is newly not finite at sites that weigh as much as the others.
+    """
+
+    def weight(sites: Iterable[str]) -> float:
+        return math.fsum(weights.get(site, 0.0) for site in sites)
+
+    if (loss := mean_loss(losses, weights)) is None:
+        return False
+    finite = {site for site, value in losses.items() if value is not None and weights.get(site)}
+    if weight((losses.keys() & best.keys()) - finite) >= weight(finite):
+        return False
+    if finite - best.keys():
+        return True
+    best_loss = mean_loss({site: best[site] for site in finite}, weights)
+    return best_loss is None or loss < best_loss
 
 
 def worst_site(metrics: SiteMetrics) -> str | None:

@@ -44,7 +44,10 @@ def coverage_text(num_examples: int | None) -> str:
 
 def early_stop_text(stop: EarlyStop) -> str:
     """Say why a run has ended early, as a clause."""
-    return f"the validation loss did not improve in {counted(stop.patience, 'validation')} (early stopping)"
+    waited = counted(stop.patience, stop.stretch or "validation") + (
+        " of the budget" if stop.stretch == "tenth" else ""
+    )
+    return f"the validation loss did not improve in {waited} (early stopping)"
 
 
 class Problem(NamedTuple):
@@ -99,5 +102,6 @@ class LossTrend:
             f"The validation loss is {self.newest:.4g}, far above its best of {self.best:.4g} at "
             f"{self.best_tokens:,.0f} tokens."
         )
-        remedy = f"If the training loss jumped up or down, go {go_back}. If not, the model overfits: use --save-best."
+        overfits = "If not, the model overfits: `isles export --best` gives the one that patience or --save-best keeps."
+        remedy = f"If the training loss jumped up or down, go {go_back}. {overfits}"
         return Problem("validation.rising", text, remedy)

@@ -124,6 +124,7 @@ class NewRun:
     epochs: float | None = None
     tokens_per_epoch: int = 0
     labels: str = ""
+    stretch_tokens: int = 0
 
     def manifest(self, tensors: ModelTensors) -> Manifest:
         """Split a model into fragments. Raises ManifestError if an explicit count is impossible."""
@@ -187,6 +188,7 @@ class NewRun:
             corpus_digest=self.corpus_digest,
             epochs=self.epochs,
             tokens_per_epoch=self.tokens_per_epoch,
+            stretch_tokens=self.stretch_tokens,
             labels="" if self.task in BUILT_IN_TASKS else self.labels,
             has_random_validation=bool(self.task) and self.task not in BUILT_IN_TASKS,
             features=without_fixed(used, self.sync.model_fields_set, is_deterministic=self.sync.is_deterministic),

@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable
 
 from isles.proto.observability.logs import Logger
+from isles.proto.observability.validation_marks import stretches_done
 from isles.proto.run_record import PRIVATE_SITES, Budget, RunRecord, raise_budget_command
 from isles.workers.comm.thread import CommThread
 from isles.workers.sync.counters import Counters
@@ -63,6 +64,14 @@ class RunProgress:
     def merged_progress(self) -> float:
         session = self._session
         return self.record.progress(tokens_merged=session.tokens_merged, rounds_committed=session.rounds_committed)
+
+    @property
+    def stretch(self) -> int | None:
+        """The whole stretches that are merged, or None unless the run looks for its best model."""
+        state, session = self._comm_thread.watch.state, self._session
+        if state is None or not (state.patience or state.is_best_kept):
+            return None
+        return int(stretches_done(self.record, session.tokens_merged, session.rounds_committed))
 
     @property
     def budget_reached(self) -> bool:

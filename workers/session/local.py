@@ -262,7 +262,7 @@ class LocalSession(LearnerSession):
         if not self.has_left:
             parts.faults.load_watch.check()
         final_versions = parts.machine.versions if self.holds_final else None
-        parts.validation.begin(parts.run_progress.merged_progress, final_versions)
+        parts.validation.begin(parts.run_progress, final_versions)
 
     def end_validation(self) -> None:
         if self._parts is not None:

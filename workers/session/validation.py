@@ -12,6 +12,7 @@ from isles.proto.observability.validation import SITE_REPORT_NAME
 from isles.proto.observability.validation_marks import ValidationSchedule
 from isles.proto.run_record import PRIVATE_SITES, RunRecord
 from isles.workers.comm.queues import SendReport
+from isles.workers.comm.run_progress import RunProgress
 from isles.workers.comm.run_record import SLICE_SECONDS
 from isles.workers.session.executor import SyncExecutor
 from isles.workers.session.options import Options
@@ -38,15 +39,15 @@ class SiteValidation:
         self._begun_at = 0.0
         self._warned: set[str] = set()
 
-    def is_due(self, merged_progress: float) -> bool:
+    def is_due(self, progress: RunProgress) -> bool:
         """See `Learner.is_validation_due`."""
-        self._schedule.see(merged_progress, self._options.clock.now())
+        self._schedule.see(progress.merged_progress, self._options.clock.now(), progress.stretch)
         return self._schedule.is_due and self._comm_thread.watch.validates_for_site
 
-    def begin(self, merged_progress: float, final_versions: Mapping[int, int] | None) -> None:
+    def begin(self, progress: RunProgress, final_versions: Mapping[int, int] | None) -> None:
         """Swap the newest versions into the model, unless it holds `final_versions`."""
         self._begun_at = self._options.clock.now()
-        self._schedule.see(merged_progress, self._begun_at)
+        self._schedule.see(progress.merged_progress, self._begun_at, progress.stretch)
         if final_versions is not None:
             self._versions = dict(final_versions)
             return

@@ -75,7 +75,7 @@ class View:
 
     @property
     def is_validation_due(self) -> bool:
-        return self._parts.validation.is_due(self._parts.run_progress.merged_progress)
+        return self._parts.validation.is_due(self._parts.run_progress)
 
     @property
     def is_cut_short(self) -> bool:

@@ -29,7 +29,7 @@ from isles.workers.comm.labels import stated_labels
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import ModelTensors, describe
 from isles.workers.tensors.names import renamer
-from isles.workers.training.run_plan import plan_budget, plan_epochs, plan_sync, site_tokens
+from isles.workers.training.run_plan import plan_budget, plan_epochs, plan_sync, shared_tokens, site_tokens
 from isles.workers.training.run_task import make_task, own_task_settings, shared_task_settings
 from isles.workers.training.tensor_files import TYPES
 
@@ -72,6 +72,7 @@ def start_run(
         epochs=plan_epochs(config, task) if task.private_data else None,
         tokens_per_epoch=site_tokens(task),
         labels=stated_labels(model),
+        stretch_tokens=shared_tokens(task),
     )
     tensors, log = describe(model), make_logger("operator", "init")
     manifest, traffic = new_run.manifest(tensors), connection.client.traffic

@@ -37,6 +37,11 @@ def site_tokens(task: BaseTask) -> int:
     return int(task.tokens_per_epoch or 0) if task.private_data and not task.is_streamed else 0
 
 
+def shared_tokens(task: BaseTask) -> int:
+    """Return the tokens of one pass over shared data; 0 if they are unknown or the data is private."""
+    return 0 if task.private_data or task.is_streamed else int(task.tokens_per_epoch or 0)
+
+
 def epoch_size(task: BaseTask, record: RunRecord | None) -> int | None:
     """Return the tokens of an epoch. In a run with private data, it may cover other sites than this task's."""
     return (record.tokens_per_epoch if record else 0) or task.tokens_per_epoch

@@ -40,7 +40,14 @@ from isles.workers.training.memory_fit import MemoryFit
 from isles.workers.training.parallel.model import LocalModel, ReplicatedModel, ShardedModel
 from isles.workers.training.parallel.ranks import SINGLE, Ranks, count_ranks, join_ranks
 from isles.workers.training.precision import AUTOCAST_DTYPES, choose_precision
-from isles.workers.training.run_plan import check_streaming_budget, plan_budget, plan_epochs, plan_sync, site_tokens
+from isles.workers.training.run_plan import (
+    check_streaming_budget,
+    plan_budget,
+    plan_epochs,
+    plan_sync,
+    shared_tokens,
+    site_tokens,
+)
 from isles.workers.training.run_task import (
     data_messages,
     explicit_settings,
@@ -115,6 +122,12 @@ class _TaskLearner(Learner):
         assert options.new_run is not None
         options.hello = options.hello.changed(tokens_per_epoch=tokens_per_epoch)
         options.new_run = replace(options.new_run, tokens_per_epoch=tokens_per_epoch, epochs=epochs)
+
+    def declare_stretch(self, tokens: int) -> None:
+        """State the size of an epoch of shared data before the join, so that a new run validates at least so often."""
+        options = self._options
+        assert options.new_run is not None
+        options.new_run = replace(options.new_run, stretch_tokens=tokens)
 
     def declare_steps(self, planned: StepCount) -> None:
         """State the size of a step before the join, so that a warning about a short run can name flags."""
@@ -348,6 +361,7 @@ class _Worker:
         )
         if task.private_data:
             learner.declare_epoch(site_tokens(task), plan_epochs(self.config, task))
+        learner.declare_stretch(shared_tokens(task))
         learner.declare_steps(plan_steps(self.config, task, budget, self.ranks.size, record))
         return learner
 

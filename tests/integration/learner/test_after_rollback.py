@@ -60,7 +60,8 @@ def test_learners_end_with_the_same_weights_when_the_broker_stops_early(make_clu
         for version, loss in ((1, 1.0), (2, 2.0)):
             first.train_to(version)
             assert not first.learner.budget_reached
-            report = Report(name="validation_loss", value=loss, versions=first.learner.versions)
+            tokens = version * first.learner.record.budget.tokens / 10  # a stretch later
+            report = Report(name="validation_loss", value=loss, versions=first.learner.versions, tokens=tokens)
             ask(evaluator, report, Done, WAIT_SECONDS, address="")
         evaluator.close()
         for toy in (first, second):
