@@ -82,7 +82,8 @@ class GPTTask(_GPTModel):
 
     @property
     def shared_settings(self) -> dict[str, Scalar]:
-        return recorded(self._settings)
+        is_default = not self._settings.corpus and not self.private_data
+        return recorded(self._settings) | ({"corpus": ""} if is_default else {})  # which says so without a path
 
     @property
     def corpus_digest(self) -> str:

@@ -1,7 +1,8 @@
 """Build a run's task from its run record and this process's settings.
 
 The first worker writes the record, and later processes build the same model from it. A custom task's name is never
-taken from it, because that would select code to run. Nor is the corpus path; the corpus is compared by digest.
+taken from it, because that would select code to run. Nor is the corpus path; the corpus is compared by digest,
+unless the record says that it is the default one.
 """
 
 from __future__ import annotations
@@ -70,7 +71,7 @@ def explicit_settings(config: Config) -> dict[str, Scalar]:
 
 def shared_task_settings(task: BaseTask) -> dict[str, Scalar]:
     """Return a task's settings for the run record: without those that hold on one machine only."""
-    return {key: value for key, value in task.shared_settings.items() if key not in LOCAL_TASK_SETTINGS}
+    return {key: value for key, value in task.shared_settings.items() if key not in LOCAL_TASK_SETTINGS or value == ""}
 
 
 def data_messages(task: BaseTask) -> tuple[str, Sequence[str]]:
@@ -122,9 +123,12 @@ def _load(record: RunRecord | None, name: str, own: Mapping[str, Scalar]) -> Bas
             f"Run {record.run} trains the task {record.task!r}, but this process has {name!r}. A task is code, so it "
             f"is never taken from the network. Pass --task {record.task!r} if you trust it."
         )
-    if is_built_in:
-        return _check_data(record, _adopt_built_in(record, own))
-    return _check_data(record, _adopt_custom(record, name, own))
+    if not is_built_in:
+        return _check_data(record, _adopt_custom(record, name, own))
+    task = _adopt_built_in(record, own)
+    # The demo learns the standard library of any Python. Files are held out by name, so all agree on which.
+    is_demo = record.task_settings.get("corpus") == "" and task.shared_settings.get("corpus") == ""
+    return task if is_demo else _check_data(record, task)
 
 
 def _adopt_custom(record: RunRecord, name: str, own: Mapping[str, Scalar]) -> BaseTask:

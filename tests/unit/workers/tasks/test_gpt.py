@@ -11,9 +11,11 @@ import torch
 from torch import nn
 
 from isles.proto.errors import ConfigError, UsageError
+from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.workers.tasks.base import BUILT_IN, REQUIRED, Task, is_task_name
 from isles.workers.tasks.discovery import load_task
 from isles.workers.tasks.settings import TaskSettings, parse_settings
+from isles.workers.training.run_task import make_task, shared_task_settings
 from support.wait import WAIT_SECONDS
 
 SMALL = {"layers": 1, "width": 16, "heads": 1, "context": 8, "batch_size": 2, "validation_windows": 40}
@@ -187,3 +189,27 @@ def test_a_custom_task_keeps_its_own_message_for_an_invalid_setting(own_module: 
 def test_the_parts_of_a_task_are_known_by_name() -> None:
     assert "validation_loss" in REQUIRED
     assert "tokens_per_batch" in REQUIRED
+
+
+def test_a_demo_takes_the_library_of_another_python_but_no_other_corpus(corpus, tmp_path, monkeypatch):
+    def with_library(text):
+        (tmp_path / "module.py").write_text(text * 1000)
+        monkeypatch.setattr("isles.workers.data.corpus.standard_library", lambda: tmp_path)
+
+    def start(**own):
+        task = make_task(None, "gpt", SMALL | own)
+        return RunRecord(
+            run="main", seed=1, sync=SyncSettings(), budget=Budget(tokens=1), manifest_digest="0" * 64, manifest="",
+            task="gpt", task_settings=shared_task_settings(task), corpus_digest=task.corpus_digest,
+        )  # fmt: skip
+
+    with_library("import this\n")
+    demo, on_folder = start(), start(corpus=str(corpus))
+    stored = demo.model_copy(update={"task_settings": on_folder.task_settings})  # as 0.6.0 recorded a demo
+    make_task(stored, "gpt", {})
+
+    with_library("import that\n")
+    assert make_task(demo, "gpt", {}).corpus_digest != demo.corpus_digest
+    for record, own in ((stored, {}), (on_folder, {}), (demo, {"corpus": str(corpus)})):
+        with pytest.raises(ConfigError, match="The local corpus has digest"):
+            make_task(record, "gpt", own)
