@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -41,11 +42,19 @@ def deliver(keys: KeyFolder, deliveries: Sequence[Delivery], now_unix: int) -> l
         if one.relays:
             keys.name_relays(one.name, one.relays)
         key = read_client_key(client_file(keys.path, one.name))
-        if one.folder is not None and not _has(one.folder, key):
-            _make_folder(one.folder)
-            write_client_key(client_file(one.folder, one.name), key)
+        if one.folder is not None and copy_key(key, client_file(one.folder, one.name)):
             done.append(f"wrote     {client_file(one.folder, one.name)}")
     return done
+
+
+def copy_key(key: ClientKey, path: Path) -> bool:
+    """Write a key file unless it has this key already, and return whether it was written. Raises ConfigError."""
+    with suppress(ConfigError):
+        if read_client_key(path).model_dump() == key.model_dump():
+            return False
+    _make_folder(path.parent)
+    write_client_key(path, key)
+    return True
 
 
 def change_owner(folders: Iterable[Path], owner: int) -> None:
@@ -59,13 +68,6 @@ def change_owner(folders: Iterable[Path], owner: int) -> None:
                     f"Cannot change the owner of {path} to user {owner} ({error.strerror}): run this as root, or "
                     "without --owner"
                 ) from None
-
-
-def _has(folder: Path, key: ClientKey) -> bool:
-    try:
-        return read_client_key(client_file(folder, key.name)).model_dump() == key.model_dump()
-    except ConfigError:
-        return False
 
 
 def _make_folder(folder: Path) -> None:

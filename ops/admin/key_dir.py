@@ -35,7 +35,9 @@ from isles.proto.auth.keys import (
     AllowList,
     BrokerKey,
     ClientKey,
+    KeyPair,
     KeyRole,
+    relay_name_of,
 )
 from isles.proto.auth.secret_files import locate_secret, remove_secret
 from isles.proto.errors import ConfigError, UsageError
@@ -129,6 +131,18 @@ class KeyFolder:
             allowed = self._update()
             return self._issue(allowed, path, name, role, now_unix, _keys_of_relays(allowed, relays))
 
+    def issue_region(self, name: str, now_unix: int) -> ClientKey:
+        """Issue a worker key like `issue`, together with the key of a relay for it."""
+        relay_name = relay_name_of(name)
+        paths = client_file(self.path, name), client_file(self.path, relay_name)
+        with self._changing():
+            allowed = self._update()
+            if allowed.of(name) or allowed.of(relay_name):  # two relays with one name would replace each other
+                raise UsageError(f"{name} already has a key in {self.path}. Revoke it, or choose another --name.")
+            relay = self._issue(allowed, paths[1], relay_name, "relay", now_unix, ())
+            key = self._issue(self._update(), paths[0], name, "worker", now_unix, (relay.public,))
+        return key.model_copy(update={"relay_key": KeyPair(public=relay.public, secret=relay.secret)})
+
     def name_relays(self, name: str, relays: Sequence[str]) -> bool:
         """Make the key file of `name` trust exactly `relays`, and return whether it changed.
 
@@ -155,11 +169,13 @@ class KeyFolder:
             return self._add(allowed, path, name, keys[0].role, now_unix)
 
     def revoke(self, name: str) -> int:
-        """Revoke all keys of `name`, delete its file and return the number revoked."""
+        """Revoke all keys of `name` and of its invite's relay, delete its file and return the number revoked."""
         path = client_file(self.path, name)
         with self._changing():
             allowed = self._update()
             keys = self._keys_of(allowed, name)
+            if (relays := allowed.of(relay_name_of(name))) and not self.has_file(relays[0].name):
+                keys += tuple(key for key in relays if key.role == "relay")
             self._update(revoked=[key.public for key in keys])
             if not self._is_index_only:
                 remove_secret(path)

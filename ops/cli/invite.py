@@ -35,7 +35,8 @@ from isles.proto.transport.address import Address, WebSocketAddress, is_loopback
 TEXT: Final = """Write a secret file with a run's addresses and a new worker key.
 
 Copy it to any number of machines and run `isles worker --invite FILE` there. Name the run by its folder, or by --keys
-and --broker. The default is the only `isles up` that is running under ./runs.
+and --broker. The default is the only `isles up` that is running under ./runs. With --with-relay, the file is for one
+machine, on which docker-compose.region.yml runs a relay and workers.
 """
 STANDARD_OUTPUT: Final = "-"
 REGION_CHARACTERS_MAX: Final = 48
@@ -62,6 +63,7 @@ def build(name: str) -> click.Command:
             envvar=variable_name("worker.broker"),
             help="Broker addresses as the workers see them, comma-separated.",
         ),
+        click.Option(["--with-relay"], is_flag=True, help="Add a key for the region's own relay under Compose."),
         click.Option(["--relay"], metavar="ADDRESS", help="Address of the region's relay."),
         click.Option(["--relay-name"], metavar="NAME", help="Key name of that relay.  [default: relay-REGION]"),
         click.Option(["--ca-file"], type=path, metavar="FILE", help="Private CA's certificate for wss:// addresses."),
@@ -79,6 +81,7 @@ def _invite(
     name: str | None,
     keys: Path | None,
     broker: str | None,
+    with_relay: bool,
     relay: str | None,
     relay_name: str | None,
     ca_file: Path | None,
@@ -91,6 +94,8 @@ def _invite(
         )
     if relay_name and not relay:
         raise click.UsageError("--relay-name needs --relay with the relay's address.")
+    if with_relay and relay:
+        raise click.UsageError("--with-relay is for a new relay, and --relay for one that exists. Give only one.")
     if run_dir is None and keys is None and broker is None:
         run_dir = _only_running()
     if run_dir is not None:  # variables may describe another run
@@ -110,12 +115,13 @@ def _invite(
     name = name or f"{region[:REGION_CHARACTERS_MAX]}-{secrets.token_hex(3)}"
     output = output or f"{region}.invite"
     with _secret_file(output) as file:
-        key = folder.issue(name, "worker", int(time.time()), relays=[relay_name or f"relay-{region}"] if relay else [])
+        relays, now = [relay_name or f"relay-{region}"] if relay else [], int(time.time())
+        key = folder.issue_region(name, now) if with_relay else folder.issue(name, "worker", now, relays=relays)
         file.writelines(f"{line}\n" for line in client_key_lines(key.model_copy(update={"invite": invite})))
     if output != STANDARD_OUTPUT and (kept := locate_secret(Path(output))) != Path(output):
         click.echo(f"note      the disk of {output} ignores chmod, so that file only points to the invite")
         output = str(kept)
-    for line in _report(invite, name, output, folder, index if _is_flag("index") else None):
+    for line in _report(invite, name, output, folder, index if _is_flag("index") else None, with_relay=with_relay):
         click.echo(line, err=output == STANDARD_OUTPUT)
     return 0
 
@@ -217,7 +223,9 @@ def _secret_file(output: str) -> Iterator[TextIO]:
         raise
 
 
-def _report(invite: Invite, name: str, output: str, folder: KeyFolder, index: str | None) -> Iterator[str]:
+def _report(
+    invite: Invite, name: str, output: str, folder: KeyFolder, index: str | None, *, with_relay: bool
+) -> Iterator[str]:
     hosts = {one.host for one in Address.parse_all(invite.broker)}
     file = "FILE" if output == STANDARD_OUTPUT else quote(Path(output).name)
     yield f"wrote     {'an invite' if output == STANDARD_OUTPUT else output} for region {invite.region}; keep it secret"
@@ -229,6 +237,10 @@ def _report(invite: Invite, name: str, output: str, folder: KeyFolder, index: st
             yield "          behind a reverse proxy, invite them with --broker wss://HOST/PATH instead"
     elif socket.gethostname() in hosts:
         yield "          if other machines cannot resolve this name, invite them with --host ADDRESS"
-    yield f"next      copy it to the new machine and run: isles worker --invite {file}"
+    if with_relay:
+        yield "next      copy it into a clone on the region's machine, with mode 600 and a name that ends in .invite"
+        yield "          there: docker compose -f docker-compose.region.yml up --build --detach"
+    else:
+        yield f"next      copy it to the new machine and run: isles worker --invite {file}"
     shared = f" --index {quote(str(IndexUrl.parse(index)))}" if index else ""  # without its password
     yield f"revoke    isles keys revoke {name} --keys {quote(str(folder.path))}{shared}"

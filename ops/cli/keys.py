@@ -41,6 +41,7 @@ local key files list the new key immediately, and the broker uses it from its ne
 ROTATE_SHORT: Final = "Replace the key of a client or the broker."
 REVOKE_TEXT: Final = """Revoke all keys of NAME, or only its old ones.
 
+The relay of an invite is revoked with it.
 `broker --old` removes the broker's old keys from the local key files.
 """
 START: Final[dict[KeyRole, str]] = {

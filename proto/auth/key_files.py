@@ -206,6 +206,8 @@ def client_key_lines(key: ClientKey) -> list[str]:
     if key.invite is not None:
         fields = key.invite.model_dump(exclude_none=True)
         lines += ["", "[invite]", *(f"{name} = {toml_value(value)}" for name, value in fields.items())]
+    if key.relay_key is not None:
+        lines += ["", "[relay_key]", *_pair_lines(key.relay_key)]
     return lines
 
 

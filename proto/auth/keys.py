@@ -40,6 +40,11 @@ RELAYED_ROLES: Final[tuple[KeyRole, ...]] = ("worker", "operator")
 """Key roles that may connect through a relay. The operator role is included for evaluators."""
 
 
+def relay_name_of(name: str) -> str:
+    """Return the key name of the relay in the invite `name`. Revoking that invite revokes both keys."""
+    return f"{name}.relay"
+
+
 def is_key(text: str) -> bool:
     """Check for a z85 CURVE key: 40 characters, with each group of five fitting in 32 bits."""
     if len(text) != KEY_LENGTH or any(character not in Z85_ALPHABET for character in text):
@@ -112,6 +117,8 @@ class ClientKey(KeyPair):
     """Public keys of the relays that this client may use, tried in order."""
     made_unix: Annotated[int, Field(ge=0)] = 0
     invite: Invite | None = None
+    relay_key: KeyPair | None = None
+    """In the invite of a whole region: the key of its relay, which the workers must not get."""
     _path: str = PrivateAttr(default="")
     _is_for_relay: bool = PrivateAttr(default=False)
 
@@ -135,6 +142,14 @@ class ClientKey(KeyPair):
         key = self.model_copy(update={"broker": self.relays})
         key._is_for_relay = True  # noqa: SLF001 - same class
         return key
+
+    def split_region(self) -> tuple[ClientKey, ClientKey]:
+        """Return the workers' and the relay's part of an invite. Raises ConfigError if it has no relay key."""
+        if self.relay_key is None or self.invite is None:
+            raise ConfigError(f"{self.path} has no key for a relay. Write another with `isles invite --with-relay`.")
+        worker = self.model_copy(update={"relay_key": None})
+        relay = {"name": relay_name_of(self.name), "role": "relay", "relays": (), **self.relay_key.model_dump()}
+        return worker, worker.model_copy(update=relay)
 
 
 class AllowedKey(Part):

@@ -157,3 +157,22 @@ def test_an_invited_worker_starts_a_run_only_with_a_budget(invited, monkeypatch)
     assert read(lambda: None, "run.tokens=1M") is None
     with pytest.raises(UnreachableError, match="No run has started"):
         read(lambda: None, "worker.join_timeout_seconds=0.01", "worker.relay_timeout_seconds=0.001")
+
+
+def test_a_regions_invite_has_two_keys_that_one_command_revokes(capsys, keys):
+    assert invite("--broker=a.test:7700 --with-relay") == 0
+    worker, relay = read_client_key(FILE).split_region()
+    assert [keys.allowed().find(key.public).role for key in (worker, relay)] == ["worker", "relay"]
+    assert (worker.relays, worker.relay_key, relay.broker) == ((relay.public,), None, (keys.broker_public(),))
+    assert worker_config().sections["worker"].route == Route("tcp://a.test:7700", FILE)  # it also works without a relay
+    printed = capsys.readouterr().out
+    assert relay.secret not in printed
+    assert run(printed.splitlines()[-1].split()[2:]) == 0
+    assert [key.name for key in keys.allowed()] == ["relay-eu"]
+
+
+@pytest.mark.parametrize("flags", ["--relay=relay.test:7700", "--name=guest", f"--name={'n' * 64}"])
+def test_a_regions_invite_that_fails_leaves_no_key_or_file(invited, keys, flags):
+    before = keys.allowed()
+    assert invite(f"--broker=a.test:7700 --with-relay --output=new.invite {flags}") == 2
+    assert (keys.allowed(), Path("new.invite").exists()) == (before, False)
