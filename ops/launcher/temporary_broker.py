@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
+from threading import Event
 from typing import Final
 
+from isles.brokers.settings import BrokerSettings
 from isles.ops.launcher.keys import make_run_keys
 from isles.ops.monitor.client import BrokerEndpoint, key_in
 from isles.ops.processes.child_process import ChildProcess, child_environment
 from isles.ops.run_dir import RunFolder, choose_address
 from isles.proto.errors import StoreError, UnreachableError, UsageError
+from isles.proto.observability.logs import SilentLogger
 
 POLL_SECONDS: Final = 0.5
 """Interval between liveness checks while waiting for a broker."""
@@ -51,6 +55,24 @@ def temporary_broker(folder: RunFolder, timeout: float) -> Iterator[BrokerEndpoi
         child.wait(timeout)
         child.close()
         folder.tidy()
+
+
+@contextmanager
+def broker_in_thread(settings: BrokerSettings, timeout: float) -> Iterator[BrokerEndpoint]:
+    """Run a broker on free loopback ports. It has no keys, so use it only in a container. Raises as `serve` does."""
+    from isles.brokers.service import serve
+
+    address, should_stop = choose_address(""), Event()
+    settings = settings.model_copy(update={"port": address.control_port})
+    endpoint = BrokerEndpoint(str(address), None)
+    with ThreadPoolExecutor(1) as pool:
+        served = pool.submit(serve, settings, logger=SilentLogger(), should_stop=should_stop)
+        try:
+            if _wait_for_broker(endpoint, lambda: not served.done(), timeout):
+                yield endpoint
+        finally:
+            should_stop.set()
+            served.result()
 
 
 def _wait_for_broker(endpoint: BrokerEndpoint, is_running: Callable[[], bool], timeout: float) -> bool:
