@@ -17,6 +17,7 @@ x-store: &store
   <<: *credentials
   PGPASSWORD: *password
   ISLES_BROKER__INDEX: postgresql://isles@postgres:5432/isles
+  ISLES_BROKER__BLOBS: s3://isles/run?endpoint=http://s3:8333
 x-engines: &engines
   postgres: {condition: service_healthy}
   s3: {condition: service_healthy}
@@ -24,7 +25,6 @@ x-engines: &engines
 x-broker: &broker
   environment:
     <<: *store
-    ISLES_BROKER__BLOBS: s3://isles/run?endpoint=http://s3:8333
     ISLES_BROKER__STORE: /cache # disposable
     ISLES_BROKER__HEALTH_PORT: "7703"
     ISLES_WORKER__BROKER: ${BIND:-127.0.0.1}:7700,${BIND:-127.0.0.1}:7710 # the addresses in invites

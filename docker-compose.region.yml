@@ -27,6 +27,8 @@ services:
     deploy: {replicas: 1}
     depends_on:
       keys: {condition: service_completed_successfully}
+    environment:
+      ISLES_BROKER__UPSTREAM_KEY: /keys/relay.key # `keys` adds the invite's address and region
     volumes: ["relay:/data", "keys-relay:/keys:ro"]
 
   worker:
@@ -39,7 +41,7 @@ services:
       REPLICAS: ${WORKERS:-1}
       ISLES_WORKER__RELAY: tcp://relay:7700 # the invite's broker is the fallback
       ISLES_WORKER__AWAIT_RUN: "true" # home defines the run
-    volumes: ["keys-worker:/keys:ro"]
+    volumes: ["keys-worker:/keys:ro", "/dev/null:/masks/invite:ro"] # which hides the invite, like .env
 
   # Home's services do not run here, but docker-compose.gpu.yml names them.
   worker-us: &absent {image: isles-train, profiles: [home]}

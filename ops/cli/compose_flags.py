@@ -44,6 +44,8 @@ SECTIONS: Final[Mapping[str, Sequence[str]]] = {
     "follower": ("run", "task"),
 }
 """A service's name, up to the first dash -> its sections besides `log`."""
+NEW_RUN: Final = ("run", "sync", "task", "worker", "broker")
+"""The sections that decide what a new run is."""
 HOME_BROKER_ONLY: Final = ("broker.health_port", "broker.websocket")
 """Starts of the keys that a relay does not get."""
 ON_EVENT: Final = "--on-event="
@@ -51,7 +53,7 @@ OWN_OPTIONS: Final = ("config_file", "assignments", "keeps_history")
 """The options of `isles up` that set settings without being one."""
 
 COMPOSE_WAYS: Final[Mapping[tuple[str, ...], str]] = {
-    ("up.workers",): "Set US, EU, ASIA or AU to a number of workers",
+    ("up.workers",): "Set US, EU, ASIA or AU to a number of workers, or WORKERS on a region's own machine",
     ("up.outers",): "Use `docker compose up --scale outer=N`",
     ("up.has_evaluator",): "The evaluator runs unless you use `docker compose up --scale evaluator=0`",
     ("up.relays",): "Every region has a relay",
@@ -92,6 +94,7 @@ class Flags:
     def share_of(self, service: str) -> Share:
         """Return what one service gets, which is only what its process reads."""
         kind, _, region = service.partition("-")
+        region = region or next(iter(self.regions))  # on a region's own machine, the names have no suffix
         sections = (*SECTIONS.get(kind, ()), "log")
         given = {key: one for key, one in self._shared().items() if key.partition(".")[0] in sections}
         share = Share(words=list(self.follower_words) if kind == "follower" else [])
@@ -101,6 +104,9 @@ class Flags:
             own = (self._own(f"{region}-0") for region, count in self.regions.items() if count)
             variables = ({variable_name(key): one.value for key, one in settings.items()} for settings in own)
             share.inputs = [found for one in variables for found in inputs_of(one)]
+            if not any(self.regions.values()):
+                shared = (one for key, one in self._shared().items() if not key.startswith(HOME_BROKER_ONLY))
+                share.new_run = [one for one in shared if one.key.partition(".")[0] in NEW_RUN]
         if kind == "relay":
             share.is_unused = self.regions.get(region) == 0
             given = {key: one for key, one in given.items() if not key.startswith(HOME_BROKER_ONLY)}
@@ -119,7 +125,7 @@ class Flags:
                 found[key] = Setting(key, _as_text(one, config), one.source)
         if "worker.device" in found and "evaluator.device" not in config.stated:
             found["evaluator.device"] = found["worker.device"]._replace(key="evaluator.device")
-        site_of = config.section("up", UpSettings).worker_ids
+        site_of = config.section("up", UpSettings).worker_ids if any(self.regions.values()) else {}
         if sites := awaited_sites(config, self.regional, site_of, has_epochs=counts_in_epochs(config)):
             found["broker.min_sites"] = Setting("broker.min_sites", str(len(sites)), "the number of regions")
         if (weights := found.get("broker.site_weights")) and (given := parse_site_weights(weights.value)):

@@ -40,6 +40,9 @@ class Share(BaseModel):
     is_unused: bool = False
     """For a relay: its region is set to have no workers."""
 
+    new_run: list[Setting] | None = None
+    """For `prepare` on a machine without workers: the settings of a first worker and its broker, to create the run."""
+
     @classmethod
     def read(cls, folder: Path) -> Share:
         """Read the share in a folder. It is empty if there is none, as in a container started without Compose."""

@@ -39,7 +39,7 @@ def init_folder(run_dir: Path, config: Config, weights: Path, timeout: float, *,
     return manifest
 
 
-def init_broker(endpoint: BrokerEndpoint, config: Config, weights: Path, timeout: float) -> Manifest:
+def init_broker(endpoint: BrokerEndpoint, config: Config, weights: Path | None, timeout: float) -> Manifest:
     """Create a run on a broker that has none."""
     from isles.workers.training.initial_weights import start_run
 

@@ -30,7 +30,7 @@ from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import ModelTensors, describe
 from isles.workers.tensors.names import renamer
 from isles.workers.training.run_plan import plan_budget, plan_epochs, plan_sync, shared_tokens, site_tokens
-from isles.workers.training.run_task import make_task, own_task_settings, shared_task_settings
+from isles.workers.training.run_task import make_task, own_task_settings, shared_task_settings, task_name
 from isles.workers.training.tensor_files import TYPES
 
 WELCOME_SECONDS: Final = 30.0
@@ -38,11 +38,11 @@ WELCOME_SECONDS: Final = 30.0
 
 
 def start_run(
-    config: Config, weights: Path, connection: Connection, *, address: str, timeout_seconds: float
+    config: Config, weights: Path | None, connection: Connection, *, address: str, timeout_seconds: float
 ) -> Manifest:
     """Start a run with the weights of a file as version 0, and return the model's manifest.
 
-    `config` has the sections run, sync and task.
+    `config` has the sections run, sync, task and worker. Without a file, version 0 is what a worker would build.
 
     Raises:
         UsageError: If the file or a setting (ConfigError) is invalid.
@@ -55,16 +55,17 @@ def start_run(
     if welcome.run_record is not None:
         raise RefusedError(f"The broker at {address} has a run already. Use a broker with an empty store.")
     run = config.section("run", RunSettings)
-    task = make_task(None, run.task, own_task_settings(config))
+    task = make_task(None, task_name(config), own_task_settings(config))
     budget = plan_budget(config, task)
     model = task.build_model(run.seed)
-    load_weights(model, weights)
+    if weights is not None:
+        load_weights(model, weights)
     new_run = NewRun(
         run.id,
         plan_sync(config, task, budget),
         budget,
         run.seed,
-        run.task,
+        task_name(config),
         shared_task_settings(task),
         task.corpus_digest,
         welcome.protocol,

@@ -1,0 +1,56 @@
+"""A region on its own machine: divide its invite between its relay and its workers."""
+
+from __future__ import annotations
+
+import os
+from contextlib import chdir
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, Self
+
+from isles.ops.admin.key_delivery import change_owner, copy_key
+from isles.ops.cli.compose_share import Setting, Share
+from isles.proto.auth.key_files import client_file, read_client_key
+from isles.proto.auth.keys import ClientKey, Invite
+from isles.proto.errors import UsageError
+
+INVITES: Final = "*.invite"
+
+
+@dataclass(frozen=True)
+class Region:
+    """A file from `isles invite --with-relay`."""
+
+    file_name: str
+    invite: Invite
+    keys: dict[str, ClientKey]
+    """Service -> its part of the file."""
+
+    @classmethod
+    def read(cls, project: Path) -> Self:
+        """Read the only invite in the folder of the compose files. Raises UsageError."""
+        names = sorted(path.name for path in project.glob(INVITES) if not path.name.startswith("."))
+        if not names:
+            raise UsageError(
+                f"The folder of docker-compose.region.yml has no file {INVITES}. Write one on the broker's machine "
+                "with `isles invite --with-relay`, and copy it here."
+            )
+        if len(names) > 1:
+            raise UsageError(f"A region needs one invite, but its folder has {', '.join(names)}. Remove the others.")
+        with chdir(project):  # so that errors name the file as the host does
+            worker, relay = read_client_key(Path(names[0])).split_region()
+        assert worker.invite is not None
+        return cls(names[0], worker.invite, {"worker": worker, "relay": relay})
+
+    def deliver(self, keys_dir: Path, user: int) -> None:
+        """Write each service's key into its folder below `keys_dir`. Root also gives the folders to `user`."""
+        for service, key in self.keys.items():
+            copy_key(key, client_file(keys_dir / service, service))
+        if os.geteuid() == 0:
+            change_owner((keys_dir / service for service in self.keys), user)
+
+    def complete(self, service: str, share: Share) -> None:
+        """Add what the invite says to a service's share of FLAGS. A worker reads that from its key file."""
+        if service == "relay":
+            values = {"broker.upstream": self.invite.broker, "broker.region": self.invite.region}
+            share.settings += [Setting(key, value, self.file_name) for key, value in values.items()]
