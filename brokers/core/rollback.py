@@ -23,7 +23,7 @@ def mean_tokens(record: RunRecord, versions: Sequence[VersionInfo]) -> float:
     return sum(info.tokens_total for info in versions[: record.sync.num_fragments]) / record.sync.num_fragments
 
 
-def roll_back(index: Index, record: RunRecord, point: Point, *, unix: float) -> int:
+def roll_back(index: Index, record: RunRecord, point: Point, *, unix: float, keeps_best: bool = False) -> int:
     """Roll back in one transaction, and return the round of the point that undoes it. No broker may be running."""
     with index.transaction():
         undo = _keep_present_state(index, record)
@@ -41,6 +41,7 @@ def roll_back(index: Index, record: RunRecord, point: Point, *, unix: float) -> 
             tokens_undone=math.floor(mean_tokens(record, heads) - tokens),  # a finished point stays finished
             rounds_undone=record.round_of(versions) - rounds,
             unix=unix,
+            keeps_best=keeps_best,
         )
         ledger.put_run_record(index, record.model_copy(update={"rollbacks": (*record.rollbacks, rollback)}))
         index.require_features((ROLLBACK,))

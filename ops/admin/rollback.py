@@ -80,6 +80,8 @@ class PointList(NamedTuple):
     best: BestValidation | None
     notes: list[str]
     """Why there are fewer points than usual."""
+    best_progress: float | None
+    """The progress at the best validation."""
 
 
 def list_points(place: Place) -> PointList:
@@ -99,7 +101,8 @@ def list_points(place: Place) -> PointList:
         if len(points) == 1 and index.value(DEFAULT_NUM_POINTS) is None:
             notes.append("A run from before 0.5.0 keeps further points only if you set broker.rollback_points.")
     to_round = record.last_rollback.to_round if record.last_rollback else None
-    return PointList(record.run, totals.rounds_committed, progress, points, to_round, best, notes)
+    best_progress = None if best is None else record.progress(tokens_merged=best.tokens, rounds_committed=best.round)
+    return PointList(record.run, totals.rounds_committed, progress, points, to_round, best, notes, best_progress)
 
 
 def _best(index: Index, record: RunRecord) -> BestValidation | None:
@@ -160,7 +163,7 @@ def roll_back_run(
         undo = None
         if to != BEST or not _is_at_best(store.index, record):
             to_round = to if isinstance(to, int) else _best_round(store.index, record)
-            undo = _roll_back_store(store, place, record, to_round, notify)
+            undo = _roll_back_store(store, place, record, to_round, notify, keeps_best=to == BEST)
         folders = list(results)
         if isinstance(place, Path) and RunFolder(run_dir := store_of(place).parent).config.exists():
             folders.append(run_dir)
@@ -185,7 +188,7 @@ def _is_at_best(index: Index, record: RunRecord) -> bool:
 
 
 def _roll_back_store(
-    store: Store, place: Place, record: RunRecord, to_round: int, notify: Callable[[str], None]
+    store: Store, place: Place, record: RunRecord, to_round: int, notify: Callable[[str], None], *, keeps_best: bool
 ) -> int | None:
     versions = tuple(head.version for head in store.index.heads())
     if (last := record.last_rollback) and (last.to_round, last.versions) == (to_round, versions):
@@ -197,7 +200,7 @@ def _roll_back_store(
         _checkpoint_heads(store, place, record, notify)
     except (ImportError, RemoteDataError, DiskFullError) as error:
         notify(f"warning: that failed ({error}). An undo returns to each fragment's last checkpoint instead.")
-    return roll_back(store.index, record, point, unix=time.time())
+    return roll_back(store.index, record, point, unix=time.time(), keeps_best=keeps_best)
 
 
 def is_model_outdated(folder: RunFolder) -> bool:

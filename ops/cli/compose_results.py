@@ -55,6 +55,10 @@ class ComposeHints(BrokerHints):
         "`docker compose restart follower`."
     )
 
+    @property
+    def evaluator_folder(self) -> Path:
+        return self.models
+
     def shown(self, path: Path) -> Path:
         return self.host_folder / path.relative_to(self.mount) if path.is_relative_to(self.mount) else path
 
@@ -79,16 +83,8 @@ class ComposeHints(BrokerHints):
     def _longer(self, folder: RunFolder, task: str, flag: str) -> str:
         return f"{self._isles} change {self._source(folder)} {flag} && {self._compose} start"
 
-    def _roll_back(self, folder: RunFolder, task: str) -> str:
-        return f"{self._compose} stop && {self._compose} run --rm rollback --to best"
-
     def _more_patience(self, folder: RunFolder, task: str, flag: str) -> str:
         return f"{self._compose} up --detach  # with your -f files and variables, and {flag} in FLAGS"
-
-    def _best(self, folder: RunFolder) -> list[Step]:
-        best = self.models / "best"
-        copy = f"{self._compose} cp follower:{best} {quote(str(self.host_folder))}"
-        return [("best model", copy)] if best.exists() else []
 
     def _start_over(self, folder: RunFolder, task: str) -> list[Step]:
         return [

@@ -11,6 +11,7 @@ from typing import Final
 import click
 
 from isles.brokers.store.urls import IndexUrl
+from isles.ops.admin.best_model import chosen_best
 from isles.ops.admin.export import (
     local_settings,
     open_parameters,
@@ -64,6 +65,7 @@ def build(name: str) -> click.Command:
         help="Give up after this long without progress.",
     )
     @click.option("--shard-bytes", type=Number(1), help="Write a folder of files up to this size.  [default: 5e9]")
+    @click.option("--best", "wants_best", is_flag=True, help="Write the model in RUN/models/best, not the newest.")
     @click.option("--merge", is_flag=True, help="Merge a LoRA adapter into its base model.")
     @click.option(
         "--dtype",
@@ -110,6 +112,7 @@ def build(name: str) -> click.Command:
         output: str,
         shard_bytes: int | None,
         timeout: float,
+        wants_best: bool,
         merge: bool,
         dtype: str | None,
         model: str,
@@ -133,10 +136,16 @@ def build(name: str) -> click.Command:
         if is_file and shard_bytes:
             raise click.UsageError("--shard-bytes needs a folder as --output")
         source = run_dir or BrokerEndpoint(str(broker), key)
+        best = chosen_best(run_dir, is_wanted=wants_best)
+        if best is not None and path.resolve().is_relative_to(best.folder.resolve()):
+            raise click.UsageError(f"--output {path} would overwrite the best model: choose another")
         with ExitStack() as stack:
-            if isinstance(source, Path) and (source / "store").is_dir():  # a run folder is read through its broker
-                source = stack.enter_context(broker_of(source, timeout))
-            opened = open_parameters(source, timeout, partial(click.echo, err=True))
+            if best is not None:
+                run_dir, opened = best.run_dir, best.open_parameters()
+            else:
+                if isinstance(source, Path) and (source / "store").is_dir():  # a run folder is read through its broker
+                    source = stack.enter_context(broker_of(source, timeout))
+                opened = open_parameters(source, timeout, partial(click.echo, err=True))
             parameters, read_reports = stack.enter_context(opened)
             file = None
             has_folder = kind_of(parameters.record.task).exports_folder(parameters.record.task_settings)

@@ -14,7 +14,7 @@ import click
 
 from isles.ops.cli.options import Number
 from isles.ops.cli.store_options import PLACE
-from isles.ops.format import make_table, percent, show
+from isles.ops.format import counted, make_table, percent, show
 
 if TYPE_CHECKING:
     from isles.brokers.store.places import Place
@@ -24,6 +24,8 @@ TEXT: Final = """List the points that a run can return to, or take a stopped run
 
 RUN is a run folder, store folder or index URL. With --to, the weights, the progress and the learning-rate schedule go
 back, and the data goes on. Start the run again as before: its workers drop their unmerged work and optimizer state.
+
+A rollback is for training on. To use the best model, run `isles export --best` instead.
 
 The present state becomes a point too, so a rollback can be undone. `isles store adopt --roll-back` is unrelated.
 """
@@ -57,6 +59,7 @@ def build(name: str) -> click.Command:
     def rollback(run: Place, to: int | str | None, output: tuple[Path, ...], is_json: bool, shown_as: str) -> int:
         from isles.ops.admin.rollback import list_points, roll_back_run
 
+        before = list_points(run) if to == "best" and not is_json else None
         undo = None if to is None else roll_back_run(run, to, partial(click.echo, err=True), output)
         found = list_points(run)
         command = shown_as or shlex.join(["isles", "rollback", str(run), *(f"--output={folder}" for folder in output)])
@@ -70,6 +73,8 @@ def build(name: str) -> click.Command:
             click.echo(f"run {found.run}: nothing to change, it is rolled back to round {found.to_round} already")
         else:
             click.echo(f"run {found.run}: rolled back to round {found.to_round}, {percent(found.progress)} done")
+            if before is not None and before.best is not None:
+                click.echo(_distance_to_best(before))
             click.echo(f"Start the run again to continue. To undo this: {command} --to {undo}")
         return 0
 
@@ -84,7 +89,9 @@ def _show(found: PointList) -> None:
         if point.validation_round is not None:
             loss = "not finite" if point.validation_loss is None else f"{point.validation_loss:#.4g}"
             validation = f"{loss} (round {point.validation_round})"
-        mark = " (undone)" if point.is_undone else " (best)" if point.is_best else ""
+        mark = " (undone)" if point.is_undone else ""
+        if point.is_best and found.best is not None:
+            mark = " (best)" if point.round == found.best.round else " (before best)"
         table.add_row(
             f"{point.round}{mark}",
             time.strftime("%b %d %H:%M:%S", time.localtime(point.unix)),
@@ -93,10 +100,24 @@ def _show(found: PointList) -> None:
             validation,
         )
     show([table])
-    if (best := found.best) is not None:
-        click.echo(
-            f"The best validation loss is {best.loss:#.4g}, at round {best.round}. "
-            f"--to best returns to round {best.point_round}."
-        )
+    if found.best is not None:
+        click.echo(_distance_to_best(found))
     for note in found.notes:
         click.echo(note)
+
+
+def _distance_to_best(found: PointList) -> str:
+    """Say where the best validation is, and how far before it `--to best` lands."""
+    best = found.best
+    assert best is not None
+    assert found.best_progress is not None
+    text = f"The best validation loss is {best.loss:#.4g}, at round {best.round}."
+    if best.point_round == best.round:
+        return f"{text} --to best is round {best.round} too."
+    point = next(point for point in found.points if point.is_best)
+    untrained = "" if point.progress else ", the untrained model"
+    return (
+        f"{text} --to best is round {point.round}{untrained}: {counted(best.round - point.round, 'round')} earlier, "
+        f"at {percent(point.progress)} of the budget instead of {percent(found.best_progress)}."
+        "\nIf the best model was kept, it stays in models/best for `isles export --best`."
+    )

@@ -9,6 +9,7 @@ from shlex import join, quote
 from shutil import which
 from typing import Final
 
+from isles.ops.admin.best_model import KeptBest
 from isles.ops.admin.export import read_description
 from isles.ops.monitor.client import BrokerEndpoint
 from isles.ops.run_dir import RunFolder
@@ -16,6 +17,7 @@ from isles.proto.errors import UsageError
 from isles.proto.local_tensors import missing_tensors
 from isles.proto.run_record import Budget
 from isles.workers.tasks.kinds import kind_of
+from isles.workers.training.saved_models import BEST_FOLDER, MERGED_BEST, trained_file
 
 TOKEN_UNITS: Final = {"B": 10**9, "M": 10**6, "k": 10**3}
 
@@ -28,13 +30,22 @@ class Hints:
 
     follower_remedy = "Start or restart `isles follow` with that folder as its --output."
 
+    @property
+    def evaluator_folder(self) -> Path | None:
+        """The evaluator's models, if this process can read them and the user cannot."""
+        return None
+
     def shown(self, path: Path) -> Path:
         """Return a path of this process as the user sees it."""
         return path
 
-    def next_steps(self, folder: RunFolder, status: str, task: str, budget: Budget | None) -> list[Step]:
+    def next_steps(
+        self, folder: RunFolder, status: str, task: str, budget: Budget | None, best: KeptBest | None = None
+    ) -> list[Step]:
+        """Return the steps. `best` is a kept model that is better than the last, which the commands then use."""
         if status != "finished":
-            return self._unfinished(folder, task)
+            kept = [] if best is None else [("best model", str(self.shown(best.folder)))]
+            return [*kept, *self._unfinished(folder, task)]
         longer = "..." if budget is None else _doubled(budget, folder.read_epoch_size())
         if not task:
             parameters = f"{self.shown(folder.model)}{_lacking(folder)}"
@@ -43,23 +54,28 @@ class Hints:
         has_folder = kind.needs_model or folder.model_dir.is_dir()
         named = "" if kind.is_built_in else f" --task {quote(task)}"
         is_adapter = (folder.model_dir / "adapter_config.json").exists()
-        merged = quote(str(folder.path / "merged"))
-        merge = f"{self._isles} export {self._source(folder)}{named} --merge --output {merged}"
-        result = ("adapter" if is_adapter else "model", str(self.shown(folder.model_dir)))
+        noun = "adapter" if is_adapter else "model" if has_folder else "parameters"
+        last = str(self.shown(folder.model_dir if has_folder else folder.model))
+        saved, source, merged = f"--run-dir {quote(str(folder.path))}", self._source(folder), "merged"
+        results = [(noun, last), *self._best(folder)]
+        if best is not None:
+            results = [(f"best {noun}", str(self.shown(best.folder))), (f"last {noun}", last)]
+        if best is not None and trained_file(best.folder) is not None:
+            saved = source = f"{saved} --best"
+            merged = MERGED_BEST
+        merge = f"{self._isles} export {source}{named} --merge --output {quote(str(folder.path / merged))}"
         return [
-            result if has_folder else ("parameters", str(self.shown(folder.model))),
-            *self._best(folder),
-            ("sample", f"{self._isles} sample --run-dir {quote(str(folder.path))} {kind.sample_flags}"),
+            *results,
+            ("sample", f"{self._isles} sample {saved} {kind.sample_flags}"),
             *([("merge into base", merge)] if is_adapter else []),
             ("train longer", self._longer(folder, task, longer)),
             ("details", self._details(folder)),
             *self._start_over(folder, task),
         ]
 
-    def after_early_stop(self, folder: RunFolder, task: str, patience: int) -> list[Step]:
-        """Return the ways to go on, which take the place of a larger budget."""
-        more = self._more_patience(folder, task, f"--early-stopping-patience {2 * patience}")
-        return [("back to best", self._roll_back(folder, task)), ("train on", more)]
+    def after_early_stop(self, folder: RunFolder, task: str, patience: int) -> str:
+        """Return the way to train on, which takes the place of a larger budget."""
+        return self._more_patience(folder, task, f"--early-stopping-patience {2 * patience}")
 
     @property
     def _isles(self) -> str:
@@ -76,15 +92,12 @@ class Hints:
         words = (self._source(folder), flag, folder.read_start_flags(), "" if task else "-- COMMAND")
         return " ".join(filter(None, (f"{self._isles} up", *words)))
 
-    def _roll_back(self, folder: RunFolder, task: str) -> str:
-        return f"{self._isles} rollback {quote(str(folder.path))} --to best"
-
     def _more_patience(self, folder: RunFolder, task: str, flag: str) -> str:
         return self._longer(folder, task, flag)
 
     def _best(self, folder: RunFolder) -> list[Step]:
-        best = folder.intermediate_models / "best"
-        return [("best model", str(best))] if best.exists() else []
+        best = folder.intermediate_models / BEST_FOLDER
+        return [("best model", str(self.shown(best)))] if best.exists() else []
 
     def _details(self, folder: RunFolder) -> str:
         return f"{self._isles} status {self._source(folder)}"
@@ -108,10 +121,6 @@ class BrokerHints(Hints):
 
     def _longer(self, folder: RunFolder, task: str, flag: str) -> str:
         return f"{self._isles} change {self._source(folder)} {flag}, and start the workers again"
-
-    def _roll_back(self, folder: RunFolder, task: str) -> str:
-        output = quote(str(folder.path))
-        return f"stop the broker, run `{self._isles} rollback STORE --to best --output {output}`, and start again"
 
     def _more_patience(self, folder: RunFolder, task: str, flag: str) -> str:
         return f"restart the broker with {flag}, and start the workers again"

@@ -11,6 +11,7 @@ import click
 from rich.text import Text
 
 from isles.ops.follow.hints import Hints
+from isles.ops.follow.kept_results import better_than_last, earlier_results
 from isles.ops.follow.summary import Summary
 from isles.ops.follow.summary_text import render_summary
 from isles.ops.format import make_console
@@ -33,17 +34,23 @@ def print_summary(folder: RunFolder, summary: Summary, budget: Budget | None, hi
     """Print the summary and suggested next commands."""
     console = make_console()
     plan = first_step_plan(folder.logs)
-    console.print(render_summary(summary, counts_examples=plan.get("unit") == "examples"))
+    best = better_than_last(folder, summary)
+    counts_examples = plan.get("unit") == "examples"
+    console.print(render_summary(summary, counts_examples=counts_examples, kept=best.description if best else None))
     hints = hints or Hints()
-    steps = dict(hints.next_steps(folder, summary.status, summary.task, budget))
-    if summary.early_stop is not None and "train longer" in steps:
-        del steps["train longer"]
-        steps = dict(hints.after_early_stop(folder, summary.task, summary.early_stop.patience)) | steps
+    steps = dict(hints.next_steps(folder, summary.status, summary.task, budget, best))
+    if summary.early_stop is not None and steps.pop("train longer", None):
+        steps["train on"] = hints.after_early_stop(folder, summary.task, summary.early_stop.patience)
     if summary.sites and all(site.is_privacy_spent for site in summary.sites):  # more tokens would not help
         steps.pop("train longer", None)
     if plan.get("can_sample") is False:
         steps.pop("sample", None)
-    for what, command in steps.items():
+    rows = list(steps.items())
+    for earlier, then in earlier_results(folder, summary):
+        loss = then.val_loss_last if then.site_loss is None else then.site_loss
+        note = "" if loss is None else f"  (validation loss {loss:.3f})"
+        rows.append(("earlier result", f"{hints.shown(earlier.result)}{note}"))
+    for what, command in rows:
         console.print(Text.assemble((f"  {what:16} ", "dim"), command), soft_wrap=True)
 
 

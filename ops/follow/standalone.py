@@ -13,6 +13,7 @@ from isles.ops.follow.ending import Ending, EndingWatch
 from isles.ops.follow.event_command import EventCommand
 from isles.ops.follow.follower import Follower
 from isles.ops.follow.hints import Hints
+from isles.ops.follow.kept_results import collect_best, keep_finished
 from isles.ops.follow.live import STALE_SECONDS, Display, ProgressView
 from isles.ops.follow.outcome import EXIT_CODES
 from isles.ops.follow.report import print_summary
@@ -183,6 +184,7 @@ class StandaloneFollower:
     def _advance(self, ending: Ending | None) -> None:
         memory = self._memory
         if memory.ending and (ending is None or ending.key != memory.ending):  # the run was reopened
+            keep_finished(self._folder)
             self._folder.summary.unlink(missing_ok=True)
             memory.ending, memory.end_event, self._summary = "", None, None
         if self._exporting is not None and (ending is None or ending.key != self._exporting.key):
@@ -210,6 +212,13 @@ class StandaloneFollower:
         end, run, memory = ending.end, self._poller.view, self._memory
         assert run is not None
         assert run.status is not None
+        if (models := self._request.hints.evaluator_folder) is not None:
+            try:
+                collect_best(models, self._folder)
+            except UsageError as error:
+                end = replace(
+                    end, warnings=(*end.warnings, f"{error} The best model is still in the follower's {models}.")
+                )
         if fault and end.status == "finished":
             end, self._retry_at = replace(end, status="failed", text=fault), self._clock.now() + RETRY_SECONDS
         before = self._folder.summary_model() if memory.ending else None

@@ -12,7 +12,7 @@ from isles.ops.monitor.sites import site_mean, site_views
 from isles.ops.monitor.view import SiteMean, SiteView
 from isles.ops.monitor.wire_bits import bits_down, bits_up
 from isles.proto.manifest import Manifest
-from isles.proto.messages import BestValidation, EarlyStop, RelayInfo, Status
+from isles.proto.messages import LOSS_METRIC, BestValidation, EarlyStop, RelayInfo, Status
 from isles.proto.run_record import RunRecord
 
 LOSSES_MAX: Final = 200
@@ -121,6 +121,11 @@ class Summary(BaseModel):
     sites: tuple[SiteView, ...] = ()
     """The sites of a run with private data, each with its last validation."""
     site_mean: SiteMean | None = None
+
+    @property
+    def site_loss(self) -> float | None:
+        """The weighted mean of the sites' last losses."""
+        return None if self.site_mean is None else self.site_mean.metrics.get(LOSS_METRIC)
 
     @property
     def is_validated(self) -> bool:

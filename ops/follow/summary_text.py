@@ -14,6 +14,7 @@ from isles.ops.format import amount, bytes_text, counted, percent, seconds_text,
 from isles.ops.terminal.sites import render_sites
 from isles.proto.observability.validation import coverage_text
 from isles.workers.tasks.kinds import kind_of
+from isles.workers.training.saved_models import BestModel
 
 SPARK_WIDTH: Final = 24
 
@@ -21,7 +22,8 @@ HEADLINES: Final = {"finished": "Finished", "interrupted": "Interrupted", "faile
 STYLES: Final = {"finished": "bold green", "interrupted": "bold yellow", "failed": "bold red"}
 
 
-def render_summary(summary: Summary, *, counts_examples: bool = False) -> RenderableType:
+def render_summary(summary: Summary, *, counts_examples: bool = False, kept: BestModel | None = None) -> RenderableType:
+    """Render the summary. It leads with `kept`, a model that is better than the last."""
     head = Text.assemble(
         (HEADLINES[summary.status], STYLES[summary.status]),
         f" after {seconds_text(summary.wall_seconds)}",
@@ -35,13 +37,17 @@ def render_summary(summary: Summary, *, counts_examples: bool = False) -> Render
         Padding(part, (0, 0, 0, 2), expand=False)
         for part in render_sites(summary.sites, summary.site_mean, is_live=False)
     ]
-    return Group(Text(), head, *warnings, Text(), _summary_grid(summary, counts_examples), *sites, Text())
+    return Group(Text(), head, *warnings, Text(), _summary_grid(summary, counts_examples, kept), *sites, Text())
 
 
-def _summary_grid(summary: Summary, counts_examples: bool) -> Table:
+def _summary_grid(summary: Summary, counts_examples: bool, kept: BestModel | None) -> Table:
     grid = Table.grid(padding=(0, 2))
     grid.add_column(style="dim", no_wrap=True, min_width=len("  validation loss"))
     grid.add_column()
+    if kept is not None:
+        where = f"at round {kept.round} of {summary.rounds_committed}" if kept.round else "before training"
+        best_loss = (f"{kept.validation_loss:.3f}", "bold")
+        grid.add_row("  best loss", Text.assemble(best_loss, f" {where}; that model was kept, and the last is worse"))
     if summary.val_loss_last is not None:
         first = "unknown" if summary.val_loss_first is None else f"{summary.val_loss_first:.3f}"
         loss = Text.assemble(
@@ -59,9 +65,8 @@ def _summary_grid(summary: Summary, counts_examples: bool) -> Table:
         last = summary.losses[-1]
         text = f"unknown for the final model; it was {last.value:.3f} at {amount(last.tokens)} tokens"
         grid.add_row("  validation loss", Text(text, style="yellow"))
-    if (best := summary.best) is not None and summary.early_stop is not None:
-        point = f"the last rollback point before it is round {best.point_round}"
-        grid.add_row("  best loss", f"{best.loss:.3f} at round {best.round}; {point}")
+    if kept is None and (best := summary.best) is not None and summary.early_stop is not None:
+        grid.add_row("  best loss", f"{best.loss:.3f} at round {best.round}")
     if summary.train_loss_last is not None:
         grid.add_row("  training loss", f"{summary.train_loss_last:.3f}")
     fraction = summary.tokens_merged / summary.tokens_produced if summary.tokens_produced else 0.0

@@ -18,6 +18,7 @@ from isles.ops.follow.end_lock import await_end_command
 from isles.ops.follow.event_command import EventCommand
 from isles.ops.follow.follower import Follower
 from isles.ops.follow.hints import typed_command
+from isles.ops.follow.kept_results import keep_finished
 from isles.ops.follow.live import ProgressView, make_display
 from isles.ops.follow.outcome import End
 from isles.ops.follow.report import RunFailedError, print_summary
@@ -138,6 +139,7 @@ class Launch:
         write_relay_settings(folder, self.state, config)
         for text in sort_results(folder.path, self.record) if self.record else ():
             click.echo(text, err=True)
+        keep_finished(folder)
         folder.summary.unlink(missing_ok=True)
         level = config.section("log", LogSettings).level
         logger = make_logger("up", folder.path.name, file=folder.log("up"), level=level)

@@ -45,23 +45,25 @@ def losses(run):
 def diverge_and_recover(run, flags, after_rollback=lambda: None):
     """Return the summary of a run in which a mistyped learning rate was noticed only after it had stopped."""
     folder, events = run.run_dir, run.run_dir.with_name("events.jsonl")
-    unattended = ("--early-stopping-patience=6", "--save-best", f"--on-event=tee -a {shlex.quote(str(events))}")
+    unattended = ("--early-stopping-patience=2", f"--on-event=tee -a {shlex.quote(str(events))}")
     up = run.start(*flags, *unattended)
     run.wait_for(up, lambda: len(losses(run)) >= 8, "good training")
     operate("change", folder, "--learning-rate", 1000 * RATE)
     stopped, output = finish(run, up)
-    assert (stopped["status"], stopped["early_stop"]["patience"]) == ("finished", 6)
+    assert (stopped["status"], stopped["early_stop"]["patience"]) == ("finished", 2)
     assert stopped["progress"] < 1
     assert stopped["best"]["loss"] == pytest.approx(min(losses(run)), abs=1e-5)
     assert losses(run)[-1] > stopped["best"]["loss"] + 0.2
-    for part in ("did not improve in 6 validations", str(folder / "models/best"), f"rollback {folder} --to best"):
+    for part in ("did not improve in 2 tenths of the budget", str(folder / "models/best"), f"{folder} --best"):
         assert part in output, part
+    assert "--to best" not in output
     assert json.loads(events.read_text().splitlines()[-1])["summary"] == stopped
     assert run.ask("up", folder) == stopped
 
-    assert f"{stopped['best']['point_round']} (best)" in operate("rollback", folder)
+    assert f"--to best is round {stopped['best']['point_round']}" in operate("rollback", folder)
     operate("rollback", folder, "--to", "best")
     assert not any((folder / name).exists() for name in ("model", "model.safetensors", "summary.json"))
+    assert json.loads((folder / "models/best/validation.json").read_text())["round"] == stopped["best"]["round"]
     after_rollback()
     operate("change", folder, "--learning-rate", RATE)
     summary, _ = finish(run, run.spawn("up", folder, "--early-stopping-patience=0", "--step-seconds=0.01"))

@@ -1,4 +1,4 @@
-"""Judge the evaluator's model by the sites' validations, for `--save-best` in a run with private data. Pure.
+"""Judge the evaluator's model by the sites' validations, to keep the best one in a run with private data. Pure.
 
 The evaluator fetches the model at the marks at which the sites validate, and holds it until they have reported. During
 the run a site may have validated a slightly different version, and one that is away counts with its last figure until
@@ -7,15 +7,14 @@ it is retired. The sites validate the final model exactly.
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict, deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
 from isles.proto.messages import LOSS_METRIC, AskStatus, ReportInfo, SiteInfo, Status
 from isles.proto.observability.site_mean import mean_loss, site_weights
-from isles.proto.observability.validation_marks import NUM_MARKS, QUARTER, ValidationSchedule
+from isles.proto.observability.validation_marks import NUM_MARKS, QUARTER, ValidationSchedule, stretches_done
 from isles.proto.run_record import RunRecord
 
 REPORTS_KEPT: Final = 16
@@ -39,29 +38,7 @@ class Verdict:
     @property
     def loss(self) -> float | None:
         """The weighted mean of the finite losses; None if there is none."""
-        return self._mean(self.losses)
-
-    def beats(self, best: Mapping[str, float]) -> bool:
-        """Compare with the losses of the best model so far, by site. A model that more sites have validated wins.
-
-        Sites without a finite loss are left out on both sides. A model loses if it is newly not finite at sites that
-        weigh as much as the others.
-        """
-        if (loss := self.loss) is None:
-            return False
-        finite = {site for site, value in self.losses.items() if value is not None}
-        if self._weight((self.reports.keys() & best.keys()) - finite) >= self._weight(finite):
-            return False
-        if finite - best.keys():
-            return True
-        best_loss = self._mean({site: best[site] for site in finite})
-        return best_loss is None or loss < best_loss
-
-    def _weight(self, sites: Iterable[str]) -> float:
-        return math.fsum(self.weights.get(site, 0.0) for site in sites)
-
-    def _mean(self, losses: Mapping[str, float | None]) -> float | None:
-        return mean_loss(losses, self.weights)
+        return mean_loss(self.losses, self.weights)
 
 
 class SiteJury:
@@ -79,6 +56,8 @@ class SiteJury:
         self._progress = 0.0
         self._spacing = 0
         """The spacing of the candidate's mark."""
+        self._stretch = 0
+        """The whole stretches in the candidate."""
 
     def request(self) -> AskStatus:
         return AskStatus(reports_after=self._last_seq, wants_newest=True)
@@ -97,16 +76,19 @@ class SiteJury:
             if site.retired:
                 self._reports.pop(site.site, None)
 
-    def next_mark(self, heads: Mapping[int, int], progress: float, now: float) -> int:
+    def next_mark(self, heads: Mapping[int, int], progress: float, now: float, stretch: int) -> int:
         """Return the spacing of a mark at which the newest versions should replace the candidate, or else 0."""
-        spacing = self._schedule.see(progress, now)
+        spacing = self._schedule.see(progress, now, stretch)
         if progress >= 1.0:
             return NUM_MARKS if heads != self._versions else 0
         return spacing if not self.is_waiting or spacing >= min(self._spacing, QUARTER) else 0
 
-    def hold(self, versions: Mapping[int, int], progress: float, spacing: int) -> None:
+    def hold(self, versions: Mapping[int, int], tokens: float, spacing: int) -> None:
         """Make the model with these versions the candidate."""
-        self._versions, self._progress, self._spacing, self.is_waiting = dict(versions), progress, spacing, True
+        self._versions, self._spacing, self.is_waiting = dict(versions), spacing, True
+        number = self.record.round_of(versions)
+        self._progress = self.record.progress(tokens_merged=tokens, rounds_committed=number)
+        self._stretch = int(stretches_done(self.record, tokens, number))
 
     @property
     def is_complete(self) -> bool:
@@ -129,7 +111,8 @@ class SiteJury:
         if self._progress >= 1.0:
             return self._lead(report) >= 0
         mark = int(self._progress * NUM_MARKS) // self._spacing * self._spacing
-        return self._progress_of(report) * NUM_MARKS >= mark
+        stretches = stretches_done(self.record, report.tokens, self.record.round_of(report.versions))
+        return self._progress_of(report) * NUM_MARKS >= mark and stretches >= self._stretch
 
     def _lead(self, report: ReportInfo) -> int:
         return sum(report.versions.values()) - sum(self._versions.values())

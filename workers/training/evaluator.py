@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from threading import Event
 from typing import Final
 
@@ -33,11 +33,12 @@ from isles.proto.messages import (
     Leave,
     Report,
     ReportInfo,
+    RunState,
     Status,
 )
 from isles.proto.observability.logs import Logger
 from isles.proto.observability.validation import EXAMPLES_METRIC, LOSS_NAME, NOT_FINITE_NAME, LossTrend
-from isles.proto.observability.validation_marks import QUARTER
+from isles.proto.observability.validation_marks import QUARTER, stretches_done
 from isles.proto.run_record import PRIVATE_SITES, RunRecord
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.workers.comm.global_parameters import ASK_SECONDS, GlobalParameters, ModelParameters, ParameterFetcher, ask
@@ -83,8 +84,13 @@ class EvalSchedule:
         quiet_seconds: float,
         num_fragments: int = FRAGMENTS_MAX,
         time_fraction_max: float = 1.0,
+        explicit: Container[str] = (),
     ) -> None:
-        """Set up the schedule. `num_fragments` excludes the buffer fragment, which may never change."""
+        """Set up the schedule. `num_fragments` excludes the buffer fragment, which may never change.
+
+        The limits that are named in `explicit` hold even when a stretch of training has ended.
+        """
+        self._explicit = explicit
         self._num_fragments = num_fragments
         self._every_cycles = every_cycles
         self._every_seconds_min = every_seconds_min
@@ -119,17 +125,26 @@ class EvalSchedule:
         """Return whether the heads have stopped changing."""
         return now - self._changed_at >= self._quiet_seconds
 
-    def is_due(self, now: float, *, is_finished: bool) -> bool:
-        """Return whether to evaluate now: a cycle is complete, or the run is finished and idle."""
-        if not self.is_behind or now - self._begun_at < self._every_seconds_min:
+    def is_due(self, now: float, *, is_finished: bool, is_new_stretch: bool = False) -> bool:
+        """Return whether to evaluate now: a cycle is complete, a stretch has ended, or the run is finished and idle."""
+        is_met = {
+            "every_seconds_min": now - self._begun_at >= self._every_seconds_min,
+            "time_fraction_max": now >= self._rested_at,
+            "every_cycles": self._num_cycles(self._heads) >= self._every_cycles,
+        }
+        if not self.is_behind:
             return False
         if is_finished and self.is_quiet(now):
-            return True
-        return now >= self._rested_at and all(
-            version - self._evaluated.get(fragment, -1) >= self._every_cycles
-            for fragment, version in self._heads.items()
-            if fragment < self._num_fragments
-        )
+            return is_met["every_seconds_min"]
+        return all(is_met[name] for name in is_met if name in self._explicit or not is_new_stretch)
+
+    def has_skipped_cycle(self, versions: Mapping[FragmentId, Version]) -> bool:
+        """Return whether every fragment had another version between the last evaluation and `versions`."""
+        return self._num_cycles(versions) > 1
+
+    def _num_cycles(self, versions: Mapping[FragmentId, Version]) -> int:
+        trained = (fragment for fragment in versions if fragment < self._num_fragments)
+        return min((versions[fragment] - self._evaluated.get(fragment, -1) for fragment in trained), default=0)
 
 
 class Evaluator:
@@ -163,6 +178,7 @@ class Evaluator:
             quiet_seconds=settings.quiet_seconds,
             num_fragments=record.sync.num_fragments,
             time_fraction_max=settings.time_fraction_max,
+            explicit=settings.model_fields_set,
         )
         self._device = next(model.parameters()).device
         self._precision = choose_precision("fp32" if task.validates_in_fp32 else "auto", self._device, task)
@@ -171,7 +187,11 @@ class Evaluator:
         self._unreported: list[Report] = []
         self._tokens_merged = 0.0
         self._kept = KeptModels(record, task, model, settings, logger)
-        self._jury = SiteJury(record) if settings.save_best and PRIVATE_SITES in record.features else None
+        self._jury: SiteJury | None = None
+        self._stretch: int | None = None
+        """The whole stretches in the last validated model."""
+        self._has_warned = False
+        self._state = RunState(budget=record.budget)
         self._heads: dict[FragmentId, Version] = {}
         self._wholly_validated: dict[FragmentId, Version] = {}
         self._trend = LossTrend()
@@ -237,7 +257,7 @@ class Evaluator:
         progress = self._see_heads(ASK_SECONDS)
         if self._jury is not None and self._follow_sites(self._jury, progress):
             return
-        if self._schedule.is_due(self._clock.now(), is_finished=progress >= 1.0):
+        if self._is_due(self._clock.now(), progress):
             self._evaluate_newest(self._settings.fetch_timeout_seconds, self._should_stop)
         elif self._kept.is_due(self._tokens_merged):
             fetcher = self._fetcher(self._settings.fetch_timeout_seconds, self._should_stop)
@@ -246,15 +266,41 @@ class Evaluator:
             self._evaluate_whole(self._settings.fetch_timeout_seconds, self._should_stop)
             self._finished_round = self._record.round_of(self._heads)
 
+    @property
+    def _keeps_best(self) -> bool:
+        settings = self._settings
+        return settings.save_best if "save_best" in settings.model_fields_set else self._state.patience > 0
+
+    @property
+    def _seeks_best(self) -> bool:
+        """Whether every stretch of training needs a validation."""
+        return self._keeps_best or self._state.patience > 0
+
+    @property
+    def _newest_stretch(self) -> int:
+        return int(stretches_done(self._record, self._tokens_merged, self._record.round_of(self._heads)))
+
+    def _is_due(self, now: float, progress: float) -> bool:
+        is_new = self._seeks_best and progress < 1.0 and self._newest_stretch > (self._stretch or 0)
+        return self._schedule.is_due(now, is_finished=progress >= 1.0, is_new_stretch=is_new)
+
+    def _follow_patience(self, state: RunState | None) -> None:
+        """Take the broker's patience, which a restart of the broker may change."""
+        self._state = state or self._state
+        if not (self._keeps_best and PRIVATE_SITES in self._record.features):
+            self._jury = None
+        elif self._jury is None:
+            self._jury = SiteJury(self._record)
+
     def _follow_sites(self, jury: SiteJury, progress: float) -> bool:
         """Hold the model of each mark until the sites have validated it. Return whether it must stay loaded."""
         now, jury.record = self._clock.now(), self._record
-        spacing = jury.next_mark(self._heads, progress, now)
+        spacing = jury.next_mark(self._heads, progress, now, self._newest_stretch)
         self._hear_sites(jury, is_last_chance=bool(spacing) or self._kept.is_due(self._tokens_merged))
         if spacing:
             self._load(self._fetcher(self._settings.fetch_timeout_seconds, self._should_stop).update(self._parameters))
-            jury.hold(self._parameters.versions, self._parameters.progress, spacing)
-            if self._schedule.is_due(now, is_finished=progress >= 1.0):
+            jury.hold(self._parameters.versions, self._parameters.tokens, spacing)
+            if self._is_due(now, progress):
                 self._evaluate(self._parameters, now)
         return jury.is_waiting
 
@@ -268,6 +314,8 @@ class Evaluator:
     def _begin(self, timeout_seconds: float, should_stop: Callable[[], bool]) -> None:
         """Resume from the reported metrics, or evaluate version 0 if it has none."""
         status = ask(self._connection, AskStatus(), Status, ASK_SECONDS, address=self._settings.address)
+        self._follow_patience(status.run_state)
+        self._stretch = None
         earlier = [report for report in status.reports if report.name == LOSS_NAME and report.versions]
         record = self._record
         self._trend = LossTrend()
@@ -289,10 +337,12 @@ class Evaluator:
 
     def _see_heads(self, timeout_seconds: float) -> float:
         """Record the newest versions and return the run's merged progress."""
-        request = AskHeads(saved=tuple(self._kept.unannounced[:SAVED_MODELS_MAX]), finished_round=self._finished_round)
+        saved = tuple(self._kept.unannounced[:SAVED_MODELS_MAX])
+        request = AskHeads(saved=saved, finished_round=self._finished_round, keeps_best=self._keeps_best)
         reply = ask(self._connection, request, Heads, timeout_seconds, address=self._settings.address)
         del self._kept.unannounced[: len(request.saved)]
         self._follow_rollbacks(timeout_seconds)
+        self._follow_patience(reply.run_state)
         self._heads = {head.fragment: head.version for head in reply.heads}
         self._schedule.see(self._heads, self._clock.now())
         if reply.run_state is not None:
@@ -312,8 +362,7 @@ class Evaluator:
         if len(rollbacks := self._connection.client.rollbacks) <= len(self._record.rollbacks):
             return
         self._record = self._parameters.record = self._record.model_copy(update={"rollbacks": rollbacks})
-        if self._jury is not None:
-            self._jury = SiteJury(self._record)
+        self._jury = None
         self._has_first = False  # so that the next poll repeats this, should it fail
         self._begin(timeout_seconds, self._should_stop)
 
@@ -327,7 +376,7 @@ class Evaluator:
         if self._schedule.is_behind:
             self._evaluate_newest(self._settings.final_timeout_seconds, lambda: False)
             if self._jury is not None:
-                self._jury.hold(self._parameters.versions, self._parameters.progress, QUARTER)
+                self._jury.hold(self._parameters.versions, self._parameters.tokens, QUARTER)
                 self._hear_sites(self._jury, is_last_chance=True)
         if progress >= 1.0:
             self._evaluate_whole(self._settings.final_timeout_seconds, lambda: False)
@@ -359,11 +408,29 @@ class Evaluator:
         loaded_at = self._clock.now()
         metrics = self._validate()
         self._retry_at = -math.inf
-        if self._jury is None:
+        if self._keeps_best:
             self._kept.keep_if_best(parameters, metrics.get("loss", math.nan))
         release_cache(self._device)
+        self._note_stretch(parameters, self._clock.now() - begun_at)
         self._schedule.note_evaluated(parameters.versions, begun_at, self._clock.now() - loaded_at)
         self._publish(metrics, parameters, begun_at)
+
+    def _note_stretch(self, parameters: GlobalParameters, seconds: float) -> None:
+        """Warn once if a stretch got no validation, although it may have had versions of its own."""
+        before = self._stretch
+        self._stretch = int(stretches_done(self._record, parameters.tokens, self._record.round_of(parameters.versions)))
+        num_skipped = 0 if before is None else self._stretch - before - 1
+        if not self._seeks_best or self._has_warned or self._state.is_cut_short or num_skipped <= 0:
+            return
+        if self._schedule.has_skipped_cycle(parameters.versions):
+            self._has_warned = True
+            text = (
+                f"The evaluator cannot keep up: it skipped {num_skipped} of the epochs, or tenths of the budget, in "
+                f"which it should validate, and one validation takes {seconds:.1f} s. So it may miss the best model, "
+                "and early stopping's patience lasts longer. Give it a faster device, lower "
+                "--task.validation-windows, or remove any limit that you set on its schedule."
+            )
+            self._logger.warning("validation.behind", text=text)
 
     def _publish(self, metrics: dict[str, float], parameters: GlobalParameters, begun_at: float) -> None:
         if (loss := metrics.pop("loss", None)) is None:

@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
-import json
 import math
 import shutil
-from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from torch import nn
 
 from isles.proto.errors import UsageError
 from isles.proto.messages import SavedModel
 from isles.proto.observability.logs import Logger
+from isles.proto.observability.site_mean import is_better
+from isles.proto.observability.validation import EVALUATOR
 from isles.proto.run_record import RunRecord
 from isles.workers.comm.global_parameters import GlobalParameters
 from isles.workers.settings import EvaluatorSettings
 from isles.workers.tasks.base import BaseTask
 from isles.workers.training.best_at_sites import Verdict
-from isles.workers.training.saved_models import BEST_FILE, BEST_FOLDER, SAVE_PREFIX, sort_folder
+from isles.workers.training.saved_models import BEST_FOLDER, SAVE_PREFIX, BestModel, read_best, sort_folder
 from isles.workers.training.saving import save_folder
 
 
@@ -37,8 +38,8 @@ class KeptModels:
         """The merged tokens of the last intermediate model."""
         self.unannounced: list[SavedModel] = []
         """Saved models of which the broker has not been told."""
-        self._best_loss = math.inf
-        self._best_site_losses: dict[str, float] = {}
+        self._best_losses: dict[str, float] = {}
+        """Site or `EVALUATOR` -> its loss for the best model."""
 
     def is_due(self, tokens: float) -> bool:
         """Whether an intermediate model is due at this many merged tokens."""
@@ -68,24 +69,26 @@ class KeptModels:
             self._logger.warning("model.unsaved", text=f"--save-total-limit cannot delete an older model: {error}")
 
     def keep_if_best(self, parameters: GlobalParameters, loss: float) -> None:
-        """Replace the best model if `loss` is lower than its loss. The model must hold `parameters`."""
-        is_best = self._settings.save_best and math.isfinite(loss) and loss < self._best_loss
-        if is_best and self._write_best(parameters, {"validation_loss": loss}):
-            self._best_loss = loss
+        """Judge the model by the evaluator's loss, unless sites have chosen the best one. It must hold `parameters`."""
+        is_own = self._best_losses.keys() <= {EVALUATOR}
+        if is_own and math.isfinite(loss) and is_better({EVALUATOR: loss}, self._best_losses, {EVALUATOR: 1.0}):
+            self._write_best(parameters, loss)
 
     def keep_if_best_at_sites(self, parameters: GlobalParameters, verdict: Verdict) -> None:
         """Replace the best model if the sites prefer this one. The model must hold `parameters`."""
-        losses = {site: loss for site, loss in verdict.losses.items() if loss is not None}
-        is_exact = all(report.versions == parameters.versions for report in verdict.reports.values())
-        fields: dict[str, object] = {"validation_loss": verdict.loss, "site_losses": losses, "is_exact": is_exact}
-        if verdict.beats(self._best_site_losses) and self._write_best(parameters, fields):
-            self._best_site_losses = losses
+        if verdict.loss is not None and is_better(verdict.losses, self._best_losses, verdict.weights):
+            losses = {site: loss for site, loss in verdict.losses.items() if loss is not None}
+            is_exact = all(report.versions == parameters.versions for report in verdict.reports.values())
+            self._write_best(parameters, verdict.loss, site_losses=losses, is_exact=is_exact)
 
-    def _write_best(self, parameters: GlobalParameters, fields: dict[str, object]) -> bool:
-        values = {"run": self._record.run, **fields, "tokens": int(parameters.tokens)}
-        values["round"] = self._record.round_of(parameters.versions)
-        texts = {BEST_FILE: json.dumps(values, indent=2) + "\n"}
-        return self._write(parameters, self._settings.save_dir / BEST_FOLDER, texts)
+    def _write_best(self, parameters: GlobalParameters, loss: float, **sites: Any) -> None:
+        tokens, number = int(parameters.tokens), self._record.round_of(parameters.versions)
+        best = BestModel(run=self._record.run, validation_loss=loss, tokens=tokens, round=number, **sites)
+        if self._write(parameters, self._settings.save_dir / BEST_FOLDER, best):
+            self._adopt(best)
+
+    def _adopt(self, best: BestModel) -> None:
+        self._best_losses = best.site_losses or {EVALUATOR: best.validation_loss}
 
     def sort(self, record: RunRecord) -> None:
         """Set aside the models that a rollback has undone, and bring back those that it has restored."""
@@ -94,16 +97,14 @@ class KeptModels:
 
     def recall_best(self) -> None:
         """Adopt the best model that was kept of this run."""
-        self._best_loss, self._best_site_losses = math.inf, {}
-        with suppress(OSError, ValueError, KeyError, TypeError):
-            values = json.loads((self._settings.save_dir / BEST_FOLDER / BEST_FILE).read_bytes())
-            if values["run"] == self._record.run:
-                self._best_loss = float(values["validation_loss"])
-                self._best_site_losses = {site: float(loss) for site, loss in dict(values["site_losses"]).items()}
+        self._best_losses = {}
+        best = read_best(self._settings.save_dir / BEST_FOLDER)
+        if best is not None and best.run == self._record.run:
+            self._adopt(best)
 
-    def _write(self, parameters: GlobalParameters, folder: Path, texts: dict[str, str] | None = None) -> bool:
+    def _write(self, parameters: GlobalParameters, folder: Path, best: BestModel | None = None) -> bool:
         try:
-            save_folder(self._task, self._model, parameters, folder, texts)
+            save_folder(self._task, self._model, parameters, folder, best)
         except UsageError as error:
             self._logger.warning("model.unsaved", text=str(error))
             return False

@@ -14,6 +14,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from pydantic import BaseModel
+
 from isles.proto.run_record import RunRecord
 from isles.proto.runtime.file_locks import open_folder, wait_for_lock
 from isles.proto.runtime.staging import clean_staging
@@ -27,6 +29,13 @@ SAVE_PREFIX: Final = "tokens-"
 BEST_FOLDER: Final = "best"
 BEST_FILE: Final = "validation.json"
 """In that folder: the model's run, loss and tokens. A restarted evaluator replaces the model only with a better one."""
+TRAINED_FOLDER: Final = "trained"
+"""In that folder: the trained tensors under their own names, unless they are the model itself, and `RECORD_FILE`."""
+RECORD_FILE: Final = "run.json"
+MERGED_BEST: Final = "merged-best"
+"""The name that the summary suggests for the best adapter merged into its base. No rollback renames it."""
+FINISHED_PREFIX: Final = "finished-"
+"""With its round, names the folder with the result of a run that then trained on. No rollback renames it."""
 HEADER_BYTES_MAX: Final = 100 << 20
 """Header limit of the safetensors library."""
 
@@ -36,9 +45,37 @@ _RESULT: Final = re.compile(
 """The names under which isles saves results or suggests to, and those that they have while undone."""
 
 
+class BestModel(BaseModel):
+    """The content of `BEST_FILE`."""
+
+    run: str
+    validation_loss: float
+    site_losses: dict[str, float] | None = None
+    is_exact: bool | None = None
+    """Whether the sites have validated exactly these weights. Both are None if the loss is the evaluator's."""
+    tokens: int = 0
+    round: int = 1
+    """Before 0.5.0 it was not recorded, and only round 0 was a rollback point."""
+
+
+def read_best(folder: Path) -> BestModel | None:
+    """Describe the best model in `folder`, or return None if it holds none."""
+    try:
+        return BestModel.model_validate_json((folder / BEST_FILE).read_bytes())
+    except (OSError, ValueError):
+        return None
+
+
+def trained_file(best: Path) -> Path | None:
+    """Return the trained tensors in the folder of a best model. Before 0.7.0, they were not kept for reuse."""
+    if not (best / TRAINED_FOLDER / RECORD_FILE).is_file():
+        return None
+    return file if (file := best / TRAINED_FOLDER / MODEL_FILE).is_file() else best / MODEL_FILE
+
+
 def is_result(name: str) -> bool:
     """Return whether isles saves a result under this name, or suggests to."""
-    return _RESULT.fullmatch(name) is not None
+    return name == MERGED_BEST or bool(_RESULT.fullmatch(name) or re.fullmatch(rf"{FINISHED_PREFIX}\d+", name))
 
 
 def read_metadata(path: Path) -> Any:
@@ -52,11 +89,10 @@ def read_metadata(path: Path) -> Any:
 
 def saved_round(path: Path, record: RunRecord) -> int | None:
     """Return the round of a saved model or summary, or None if `path` is no result of this run."""
+    if (best := read_best(path)) is not None:
+        return best.round if best.run == record.run else None
     with suppress(OSError, ValueError, KeyError, TypeError):
-        if (path / BEST_FILE).exists():
-            values = json.loads((path / BEST_FILE).read_bytes())
-            number = values.get("round", 1)  # before 0.5.0 it was not recorded, and only round 0 was a rollback point
-        elif path.suffix == ".json":
+        if path.suffix == ".json":
             values = json.loads(path.read_bytes())
             number = values["rounds_committed"]
         else:
@@ -110,10 +146,11 @@ def _find_results(folder: Path, record: RunRecord) -> dict[str, dict[Path, int]]
 
 def _moves(usual: Path, rounds: dict[Path, int], record: RunRecord) -> Iterator[tuple[Path, Path]]:
     """Give the usual name to the newest result that is not undone."""
+    if is_best := usual.name == BEST_FOLDER:
+        record = record.model_copy(update={"rollbacks": tuple(one for one in record.rollbacks if not one.keeps_best)})
     current = [path for path, number in rounds.items() if not record.is_undone(number)]
     newest = max(current, key=lambda path: (rounds[path], path == usual), default=None)
     if usual in rounds and newest != usual:
-        is_best = usual.name == BEST_FOLDER
         name = f"{BEST_FOLDER}-undone-{rounds[usual]}" if is_best else f"undone-{rounds[usual]}-{usual.name}"
         yield usual, usual.with_name(name)
     if newest is not None and not usual.exists():

@@ -7,7 +7,7 @@ import os
 import re
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
@@ -26,7 +26,16 @@ from isles.proto.sizing import bytes_text
 from isles.workers.comm.global_parameters import GlobalParameters
 from isles.workers.tasks.base import METADATA_KEY, SHARD_BYTES, BaseTask
 from isles.workers.tasks.model_card import CARD_FILE, model_card
-from isles.workers.training.saved_models import BEST_FILE, BEST_FOLDER, FOLDER_DESCRIPTION, MODEL_FILE
+from isles.workers.training.saved_models import (
+    BEST_FILE,
+    BEST_FOLDER,
+    FOLDER_DESCRIPTION,
+    MODEL_FILE,
+    RECORD_FILE,
+    TRAINED_FOLDER,
+    BestModel,
+    read_best,
+)
 from isles.workers.training.tensor_files import Specs, TensorFile, exported_specs, num_bytes, split_into_shards
 
 LAYOUT: Final = {"format": "pt"}
@@ -64,11 +73,11 @@ def save_shards(parameters: GlobalParameters, output: Path, shard_bytes: int = S
 
 
 def save_folder(
-    task: BaseTask, model: nn.Module, parameters: GlobalParameters, output: Path, texts: Mapping[str, str] | None = None
+    task: BaseTask, model: nn.Module, parameters: GlobalParameters, output: Path, best: BestModel | None = None
 ) -> None:
     """Write `model`, which holds `parameters`, with the task's `export` or else as one file. Raises UsageError.
 
-    `texts` are further files by name, which appear together with the model.
+    The `best` model also gets what `isles export --best` needs, so that it works without the run's store.
     """
     with _replacing_folder(parameters, output) as partial:
         if task.exports_folder:
@@ -78,8 +87,14 @@ def save_folder(
             _write_files(parameters, {partial / MODEL_FILE: exported_specs(parameters.manifest)})
         if task.pretrained is not None:
             _write_card(parameters, partial, ())
-        for name, text in (texts or {}).items():
-            (partial / name).write_text(text, encoding="utf-8")
+        if best is None:
+            return
+        (partial / BEST_FILE).write_text(best.model_dump_json(indent=2, exclude_none=True) + "\n", encoding="utf-8")
+        (trained := partial / TRAINED_FOLDER).mkdir(exist_ok=True)
+        (trained / RECORD_FILE).write_text(parameters.record.model_dump_json(), encoding="utf-8")
+        if task.exports_folder:
+            _check_space(parameters, partial)
+            _write_files(parameters, {trained / MODEL_FILE: exported_specs(parameters.manifest)})
 
 
 def save_pretrained(
@@ -193,22 +208,14 @@ def _earlier_files(output: Path) -> list[str]:
     entries = [path.name for path in output.iterdir()] if output.exists() else []
     debris = [name for name in entries if FORMER_DEBRIS.fullmatch(name)]
     present = [name for name in entries if not name.startswith(".") and name not in debris]
-    if FOLDER_DESCRIPTION not in present and _is_best_model(output):  # theirs may have no description
+    is_best = output.name == BEST_FOLDER and read_best(output) is not None
+    if is_best and FOLDER_DESCRIPTION not in present:  # theirs may have no description
         return [MODEL_FILE, BEST_FILE, *debris]
     try:
         names = json.loads((output / FOLDER_DESCRIPTION).read_bytes())["files"] if present else []
     except (FileNotFoundError, ValueError, KeyError, TypeError) as error:
         raise UsageError(f"{output} is not empty and is not an earlier export. Choose another folder.") from error
     return [*(name for name in present if name in names), *debris]
-
-
-def _is_best_model(folder: Path) -> bool:
-    """Return whether the evaluator has kept its best model here. A data set may have a file of the same name."""
-    with suppress(OSError, ValueError, TypeError):
-        return folder.name == BEST_FOLDER and {"run", "validation_loss"} <= set(
-            json.loads((folder / BEST_FILE).read_bytes())
-        )
-    return False
 
 
 def _unwritable(output: Path, error: Exception) -> UsageError:

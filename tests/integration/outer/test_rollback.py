@@ -98,7 +98,8 @@ class Trial:
             self.train(num_versions)
             versions = {head.fragment: head.version for head in self.index.heads()}
             name = "validation_not_finite" if loss is None else "validation_loss"
-            evaluator.ask(Report(name=name, value=loss or 1.0, versions=versions), Done)
+            tokens = self.status().totals.tokens_merged
+            evaluator.ask(Report(name=name, value=loss or 1.0, versions=versions, tokens=tokens), Done)
 
     def restart(self, **settings):
         self.cluster.broker_settings = settings
@@ -254,12 +255,15 @@ def test_the_point_before_the_best_loss_stays_and_is_named(trial):
         assert "no point is the best" in trial.isles("rollback", "--to=best", code=2)
     trial.validate(3.0, 2.0, 1.0, 8.0, 9.0, 9.0, num_versions=3)
     assert {number: point["is_best"] for number, point in trial.points().items()} == {0: False, 16: True, 32: False}
-    assert "16 (best)" in trial.isles("rollback")
+    listing = trial.isles("rollback")
+    assert "16 (before best)" in listing
+    assert "at round 18. --to best is round 16: 2 rounds earlier, at 40.0 % of the budget instead of 45.0 %" in listing
     assert trial.status().best.point_round == 16
     remedy = view_of_index(trial.index, "").health.findings[-1].remedy
     assert "to round 16 with `isles rollback RUN --to best`" in remedy
     assert trial.roll_back("best")["to_round"] == 16
     assert trial.roll_back("best")["undo_round"] is None
+    assert trial.status().rollback.keeps_best
 
 
 def test_undone_losses_are_shown_nowhere_until_the_rollback_is_undone(trial):

@@ -5,7 +5,7 @@ import pytest
 from isles.ops.monitor.sites import site_mean, site_views
 from isles.ops.terminal.sites import render_sites
 from isles.proto.messages import ReportInfo, SiteInfo, Status
-from isles.workers.training.best_at_sites import Verdict
+from isles.proto.observability.site_mean import is_better
 
 
 def report(loss):
@@ -55,8 +55,9 @@ def test_a_retired_site_is_left_out_and_the_table_explains_it_and_the_pace():
         (0.9, None, {"large": 1.0, "small": 9.0}, True),
         (1.1, None, {"large": 1.0, "small": 9.0}, False),
         (1.1, None, {"large": 1.0}, False),
+        (1.1, 9.0, {"large": 1.0}, True),
         (None, 0.1, {"large": 1.0, "small": 9.0}, False),
     ],
 )
 def test_the_best_model_is_chosen_on_the_sites_with_finite_losses(large, small, best, wins):
-    assert Verdict({"large": report(large), "small": report(small)}, {"large": 0.9, "small": 0.1}).beats(best) == wins
+    assert is_better({"large": large, "small": small}, best, {"large": 0.9, "small": 0.1}) == wins

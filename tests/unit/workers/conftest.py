@@ -35,6 +35,7 @@ from isles.proto.messages import (
     Message,
     Report,
     ReportInfo,
+    RunState,
     Status,
     VersionInfo,
     VersionReply,
@@ -72,6 +73,7 @@ class ReadingBroker:
     values: dict[int, Tensor] = field(default_factory=dict)
     reports: list[ReportInfo] = field(default_factory=list)
     asked: list[Message] = field(default_factory=list)
+    state: RunState | None = None
     is_silent: bool = False
     checkpoint: int = 1_000_000
     """The version whose snapshot is served, or the head if that is older."""
@@ -155,9 +157,10 @@ class ReadingBroker:
                 line = self.versions[message.fragment]
                 return [(History(versions=tuple(line[message.first : message.first + message.num_max])), None)]
             case AskHeads():
-                return [(Heads(broker_incarnation=TOKEN, seq=0, heads=self._heads()), None)]
+                return [(Heads(broker_incarnation=TOKEN, seq=0, heads=self._heads(), run_state=self.state), None)]
             case AskStatus():
                 fields = {"run": "run", "broker_incarnation": TOKEN, "uptime_seconds": 1, "progress": 0}
+                fields |= {"run_state": self.state}
                 return [(Status.model_validate({**fields, "reports": tuple(self.reports)}), None)]
             case Report():
                 fields = message.model_dump(include={"name", "value", "versions", "tokens", "metrics"})

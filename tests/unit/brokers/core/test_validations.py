@@ -1,4 +1,4 @@
-"""The best validation and early stopping in a run whose sites validate."""
+"""The best validation and early stopping."""
 
 from types import SimpleNamespace
 
@@ -8,7 +8,7 @@ from isles.brokers.core.validations import STANDING, Validations
 from isles.brokers.monitoring.history import SAMPLES_MAX, add_sample
 from isles.brokers.monitoring.site_reports import SiteReports
 from isles.proto.messages import ReportInfo, Sample, SiteInfo
-from isles.proto.run_record import Rollback, RunRecord
+from isles.proto.run_record import Budget, Rollback, RunRecord
 
 SHARES = {"north": 0.75, "south": 0.25}
 ROLLBACK = Rollback(versions=(40,), at_round=40, to_round=15, tokens_undone=0, rounds_undone=0, unix=0)
@@ -95,3 +95,72 @@ def test_a_long_history_averages_no_undone_loss_into_a_current_one():
         sample = Sample(seq=number, unix=number, rounds=number, metrics={"loss": 9.0 if 30 < number < 40 else 1.0})
         add_sample(samples, sample, [ROLLBACK])
     assert {sample.metrics["loss"] for sample in samples if sample.rounds >= 40} == {1}
+
+
+@pytest.mark.parametrize("order", [("north", "south"), ("south", "north")])
+@pytest.mark.parametrize(("slope", "best_round"), [(-1.0, 30), (1.0, 0)])
+def test_the_order_of_the_sites_reports_decides_nothing(broker, validations, order, slope, best_round):
+    for step in range(4):
+        losses = {"north": 5 + slope * step, "south": 1 - slope * step / 100}
+        for site in order:
+            broker.index.put_report(report(site, 10 * step, losses[site]))
+            validations.read(record(), sites(SHARES))
+    assert (validations.best.round, validations.is_patience_spent) == (best_round, not best_round)
+
+
+def test_a_site_that_never_validates_delays_only_the_first_validation(broker, validations):
+    for number, loss in ((0, 1.0), (10, 2.0), (20, 3.0)):
+        broker.index.put_report(report("south", number, loss))
+        validations.read(record(), sites(SHARES))
+    assert (validations.best.round, validations.is_patience_spent) == (0, True)
+
+
+def test_a_site_that_returns_does_not_make_a_worse_model_the_best(validations, validate):
+    validate(10, live=["south"], south=2.0)
+    validate(20, north=9.0, south=9.0)
+    assert validations.best.round == 10
+
+
+def run_of(stretch_tokens, *rollbacks, budget=Budget(tokens=1000)):  # noqa: B008
+    return record(*rollbacks).model_copy(update={"budget": budget, "stretch_tokens": stretch_tokens})
+
+
+def stops_at(broker, run, numbers, best=100):
+    """Validate these rounds, each of one token, and return the one that spends a patience of 3."""
+    for number in numbers:
+        validations = Validations(broker.index, patience=3)  # as after a restart
+        broker.index.put_report(report("", number, 1.0 + abs(number - best)).changed(tokens=number))
+        validations.read(run, [])
+        validations.save()
+        if validations.is_patience_spent:
+            return number
+    return None
+
+
+@pytest.mark.parametrize(
+    ("run", "every", "expected"),
+    [
+        (run_of(0), 10, 400),
+        (run_of(5000), 10, 400),
+        (run_of(0, budget=Budget(rounds=500)), 10, 250),
+        (run_of(20), 10, 160),
+        (run_of(20), 100, 400),  # a slow evaluator still needs three validations
+        (run_of(None), 10, 130),  # a stored run counts validations
+    ],
+)
+def test_patience_counts_epochs_or_tenths_of_the_budget(broker, run, every, expected):
+    assert stops_at(broker, run, range(0, 1000, every)) == expected
+
+
+def test_stretches_are_counted_anew_from_a_rollback(broker):
+    assert stops_at(broker, run_of(0), range(0, 1000, 50)) == 400
+    back = Rollback(versions=(450,), at_round=450, to_round=300, tokens_undone=150, rounds_undone=150, unix=0)
+    assert stops_at(broker, run_of(0, back), range(450, 1000, 50)) == 750
+
+
+def test_a_patience_that_cannot_end_the_run_is_named(broker):
+    assert not Validations(broker.index, patience=3).problem(run_of(0), 200, 20)
+    assert "no validation loss" in Validations(broker.index, patience=3).problem(run_of(0), 300, 30)
+    assert "has 10 stretches" in Validations(broker.index, patience=50).problem(run_of(0), 10, 1)
+    assert not Validations(broker.index, patience=50).problem(run_of(10), 10, 1)
+    assert not Validations(broker.index, patience=50).problem(run_of(None), 10, 1)

@@ -16,6 +16,7 @@ from isles.proto.errors import ManifestMismatchError, RefusedError
 from isles.proto.manifest import Manifest
 from isles.proto.messages import (
     Leave,
+    RunState,
 )
 from isles.proto.observability.logs import ListLogger, Logger, SilentLogger
 from isles.workers.settings import EvaluatorSettings
@@ -301,3 +302,56 @@ def test_the_best_model_is_kept_through_a_restart(broker, tmp_path):
     broker.reports.clear()  # a new run of the same name
     first = evaluate_script(broker, 4.0, 5.0, **options)
     assert kept() == (4.0, pytest.approx(first[0]))
+
+
+class SlowTask(SumTask):
+    """By the default share of the time, one validation would cause a rest of six minutes."""
+
+    def __init__(self, clock):
+        super().__init__()
+        self.clock = clock
+
+    def validation_loss(self, model):
+        self.clock.advance(18)
+        return super().validation_loss(model)
+
+
+def train_under(broker, evaluator, cycles_per_poll=1):
+    """Spend nearly all of the budget of 1,000 tokens, in cycles of 25."""
+    for cycle in range(1, 40):
+        if (cycle - 1) % cycles_per_poll == 0:
+            evaluator.poll()
+        broker.publish(0, torch.zeros(15), tokens=25 * cycle)
+        broker.publish(1, torch.zeros(12), tokens=25 * cycle)
+    return [report.tokens for report in broker.reports]
+
+
+@pytest.mark.parametrize(
+    ("patience", "settings", "epoch", "every", "is_kept"),
+    [
+        (0, {}, 0, 1000, False),
+        (3, {}, 0, 100, True),
+        (3, {}, 50, 50, True),
+        (0, {"save_best": True}, 5000, 100, True),
+        (3, {"save_best": False}, 0, 100, False),
+        (3, {"time_fraction_max": 0.05}, 0, 1000, True),
+    ],
+)
+def test_the_search_for_the_best_model_validates_every_stretch(
+    broker, tmp_path, patience, settings, epoch, every, is_kept
+):
+    broker.record = broker.record.model_copy(update={"stretch_tokens": epoch})
+    broker.state, logger = RunState(budget=broker.record.budget, patience=patience), ListLogger()
+    evaluator = start(broker, SlowTask(broker.clock), logger, save_dir=tmp_path, **settings)
+    assert train_under(broker, evaluator) == list(range(0, 1000, every))
+    assert (tmp_path / "best").exists() == is_kept
+    assert "validation.behind" not in logger.events()
+
+
+@pytest.mark.parametrize(("epoch", "cycles_per_poll", "num_warnings"), [(0, 10, 1), (5, 1, 0)])
+def test_an_evaluator_says_once_that_it_skips_stretches_with_versions(
+    broker, tmp_path, epoch, cycles_per_poll, num_warnings
+):
+    broker.record, logger = broker.record.model_copy(update={"stretch_tokens": epoch}), ListLogger()
+    train_under(broker, start(broker, None, logger, save_best=True, save_dir=tmp_path), cycles_per_poll)
+    assert logger.events().count("validation.behind") == num_warnings

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import pytest
+
+from isles.proto.observability.validation_marks import ValidationSchedule
 from isles.workers.training.evaluator import EvalSchedule
 
 
@@ -57,3 +60,23 @@ def test_buffers_neither_delay_nor_miss_an_evaluation() -> None:
     one.see({0: 5, 1: 5, 2: 1}, now=11.0)
     assert one.is_behind
     assert one.is_due(20.0, is_finished=True)
+
+
+@pytest.mark.parametrize("explicit", [(), ("every_cycles",), ("every_seconds_min",), ("time_fraction_max",)])
+def test_a_new_stretch_overrides_only_the_default_limits(explicit):
+    one = schedule(time_fraction_max=0.05, explicit=explicit)
+    one.note_evaluated({0: 4, 1: 4}, begun_at=0.0, busy_seconds=1.0)
+    one.see({0: 4, 1: 4}, now=1.0)
+    assert not one.is_due(1.0, is_finished=False, is_new_stretch=True)
+    one.see({0: 5, 1: 4}, now=2.0)
+    assert one.is_due(2.0, is_finished=False, is_new_stretch=True) == (not explicit)
+
+
+def test_a_slow_site_validates_at_the_end_of_every_stretch():
+    def marks(counts_stretches):
+        one = ValidationSchedule()
+        one.note_validated(1000.0)
+        return [done for done in range(101) if one.see(done / 100, done, done // 10 if counts_stretches else None)]
+
+    assert marks(False) == [25, 50, 75, 100]
+    assert marks(True) == sorted({25, 75, *range(10, 101, 10)})

@@ -18,7 +18,8 @@ def record(*jumps):
 
 
 def save(path, number, run="main"):
-    text = json.dumps({"run": run, "versions": [number, 1000], "round": number, "rounds_committed": number})
+    rounds = {"versions": [number, 1000], "round": number, "rounds_committed": number}
+    text = json.dumps({"run": run, "validation_loss": 1.0, **rounds})
     path.parent.mkdir(parents=True, exist_ok=True)
     if path.suffix == ".safetensors":
         save_file({"weight": np.zeros(1)}, path, metadata={"isles": text})
@@ -62,3 +63,13 @@ def test_a_restored_best_model_displaces_an_earlier_one(tmp_path):
     save(tmp_path / "models/best-undone-7/validation.json", 7)
     sort_results(tmp_path, record((9, 4), (10, 8)))
     assert json.loads((tmp_path / "models/best/validation.json").read_text())["round"] == 7
+
+
+def test_the_best_model_keeps_its_name_when_the_run_goes_back_to_the_point_before_it(tmp_path):
+    save_end(tmp_path, 8)
+    to_best, later = record((9, 4), (12, 0)).rollbacks
+    to_best = to_best.model_copy(update={"keeps_best": True})
+    sort_results(tmp_path, record().model_copy(update={"rollbacks": (to_best,)}))
+    assert names(tmp_path) == undone(8) - {"models/best-undone-8"} | {"models/best"}
+    sort_results(tmp_path, record().model_copy(update={"rollbacks": (to_best, later)}))
+    assert names(tmp_path) == undone(8)

@@ -1,0 +1,80 @@
+"""The results beside a run's last model: its best one, and those with which it finished before it trained on."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Sequence
+from pathlib import Path
+
+from isles.ops.admin.best_model import KeptBest
+from isles.ops.follow.summary import Summary
+from isles.ops.run_dir import RunFolder
+from isles.proto.errors import UsageError
+from isles.proto.runtime.staging import staged_folder
+from isles.workers.training.saved_models import BEST_FOLDER, FINISHED_PREFIX, read_best
+
+
+def keep_finished(folder: RunFolder) -> None:
+    """Keep the result of a finished run that is about to train on. Raises UsageError."""
+    summary = _read_summary(folder)
+    if summary is None or summary.status != "finished" or not folder.result.exists():
+        return
+    target = folder.path / f"{FINISHED_PREFIX}{summary.rounds_committed}"
+    if not target.exists():
+        _copy([path for path in (folder.model_dir, folder.model, folder.summary) if path.exists()], target)
+
+
+def earlier_results(folder: RunFolder, present: Summary) -> list[tuple[RunFolder, Summary]]:
+    """Return what `keep_finished` has kept of other rounds than the present one, oldest first."""
+    folders = map(RunFolder, folder.path.glob(f"{FINISHED_PREFIX}*/"))
+    found = [(one, summary) for one in folders if (summary := _read_summary(one)) is not None]
+    earlier = (pair for pair in found if pair[1].rounds_committed != present.rounds_committed)
+    return sorted(earlier, key=lambda pair: pair[1].rounds_committed)
+
+
+def collect_best(models: Path, folder: RunFolder) -> None:
+    """Copy the best model from the evaluator's folder to the results, unless it is there. Raises UsageError."""
+    source, target = models / BEST_FOLDER, folder.intermediate_models / BEST_FOLDER
+    if (best := read_best(source)) is not None and best != read_best(target):
+        _copy(list(source.iterdir()), target)
+
+
+def better_than_last(folder: RunFolder, summary: Summary) -> KeptBest | None:
+    """Return the kept best model if the last one is known to be worse."""
+    kept = KeptBest.find(folder.intermediate_models)
+    if kept is None or (best := kept.description).run != summary.run or best.round >= summary.rounds_committed:
+        return None
+    if best.site_losses is not None:
+        last = summary.site_loss
+    elif summary.val_loss_last is None:  # the evaluator was lost
+        return None
+    elif summary.best is not None and summary.best.round == best.round:
+        return kept  # as judged on the same examples, whereas a classifier's last loss covers more
+    else:
+        last = summary.val_loss_last if summary.is_validated else None
+    return kept if last is None or last > best.validation_loss else None
+
+
+def _read_summary(folder: RunFolder) -> Summary | None:
+    try:
+        return Summary.model_validate(folder.read_summary())
+    except ValueError:
+        return None
+
+
+def _copy(entries: Sequence[Path], target: Path) -> None:
+    """Make `target` a folder with these entries, in one step."""
+    try:
+        with staged_folder(target, [path.name for path in target.glob("*")]) as partial:
+            for entry in entries:
+                for file in filter(Path.is_file, (entry, *entry.rglob("*"))):
+                    (copy := partial / file.relative_to(entry.parent)).parent.mkdir(parents=True, exist_ok=True)
+                    try:
+                        os.link(file, copy)  # isles replaces a saved file, and never changes it
+                    except OSError:
+                        shutil.copyfile(file, copy)
+    except OSError as error:
+        raise UsageError(
+            f"Cannot keep a model in {target}: {error.strerror or error}. Check its owner and disk."
+        ) from error

@@ -1,0 +1,115 @@
+"""The summary leads with a better kept model, and a finished run's result outlives further training."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from isles.ops.cli.compose_results import ComposeHints
+from isles.ops.cli.main import run as run_command
+from isles.ops.follow.kept_results import collect_best, keep_finished
+from isles.ops.follow.report import print_summary
+from isles.ops.follow.result_folder import ResultFolder
+from isles.ops.follow.summary import Loss, Summary
+from isles.ops.monitor.client import BrokerEndpoint
+from isles.ops.monitor.view import SiteMean
+from isles.proto.messages import BestValidation, EarlyStop
+from isles.proto.run_record import Budget
+from isles.proto.runtime.staging import staged_folder
+
+
+def write(path, text=""):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+
+
+def save_best(models, **fields):
+    write(models / "best/validation.json", json.dumps({"run": "main", "validation_loss": 2.0, "round": 4} | fields))
+    write(models / "best/trained/run.json")
+
+
+def ended(loss=3.0, **fields):
+    own = {"status": "finished", "run": "main", "task": "hf", "rounds_committed": 9, "num_parameters": 1}
+    return Summary(**own | {"val_loss_last": loss, "losses": (Loss(tokens=0, value=loss or 1),)} | fields)
+
+
+@pytest.fixture
+def folder(tmp_path):
+    write(tmp_path / "results/model/adapter_config.json", "first")
+    return ResultFolder(tmp_path / "results")
+
+
+@pytest.fixture
+def printed(folder, capsys):
+    def printed(summary, hints=None):
+        print_summary(folder, summary, Budget(tokens=9), hints)
+        return " ".join(capsys.readouterr().out.split())
+
+    return printed
+
+
+@pytest.mark.parametrize(
+    ("best", "summary", "leads"),
+    [
+        ({}, ended(early_stop=EarlyStop(patience=2, progress=0.5)), True),
+        ({}, ended(1.0), False),  # the run went on without keeping its best
+        ({}, ended(1.0, tokens_merged=5), True),  # the last loss was not finite
+        ({}, ended(1.0, best=BestValidation(loss=2, round=4, tokens=0, versions={})), True),  # on other examples
+        ({}, ended(None), False),
+        ({"round": 9}, ended(), False),
+        ({"run": "other"}, ended(), False),
+        ({"site_losses": {"us": 2}}, ended(1.0, site_mean=SiteMean({"loss": 3.0}, "us")), True),
+        ({"site_losses": {"us": 2}}, ended(3.0, site_mean=SiteMean({"loss": 1.0}, "us")), False),
+    ],
+)
+def test_the_commands_use_the_best_model_only_if_the_last_is_worse(folder, printed, best, summary, leads):
+    save_best(folder.intermediate_models, **best)
+    text = printed(summary)
+    assert text.count(" --best ") == 2 * leads
+    assert ("best loss 2.000 at round 4 of 9" in text.partition("validation loss")[0]) == leads
+    assert "rollback" not in text
+
+
+def test_a_releases_best_model_is_named_but_refused_by_the_commands(folder, printed, capsys):
+    write(folder.intermediate_models / "best/validation.json", '{"run": "main", "validation_loss": 2}')
+    text = printed(ended())
+    assert ("best adapter" in text, "--best" in text) == (True, False)
+    assert run_command(["export", str(folder.path), "--best", "--output", str(folder.path / "out")]) == 2
+    assert "since 0.7.0" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "command", [["sample", "."], ["export", ".", "--output=a"], ["export", "--broker=a:1", "--output=a"]]
+)
+def test_best_never_falls_back_to_the_last_model(folder, command, capsys, monkeypatch):
+    monkeypatch.chdir(folder.path)
+    assert run_command([*command, "--best"]) == 2
+    assert "models/best" in capsys.readouterr().err
+
+
+def test_under_compose_the_best_model_is_on_the_host(folder, printed, tmp_path):
+    for number in (2, 4):
+        with staged_folder(tmp_path / "volume/best", ["validation.json", "trained"]) as partial:
+            save_best(tmp_path / "new", round=number)
+            for entry in (tmp_path / "new/best").iterdir():
+                entry.rename(partial / entry.name)
+        collect_best(tmp_path / "volume", folder)
+    text = printed(ended(), ComposeHints(BrokerEndpoint("broker:7700"), folder.path, Path("out"), tmp_path / "volume"))
+    assert "at round 4 of 9" in text
+    assert "best adapter out/models/best last adapter out/model " in text
+    assert f"exec follower isles export --run-dir {folder.path} --best --merge" in text
+
+
+@pytest.mark.parametrize("status", ["finished", "interrupted"])
+def test_the_result_of_a_finished_run_outlives_the_next_export(folder, printed, status):
+    write(folder.summary, ended(3.36, status=status).model_dump_json())
+    keep_finished(folder)
+    with staged_folder(folder.model_dir, ["adapter_config.json"]) as partial:
+        write(partial / "adapter_config.json", "second")
+    text = printed(ended(58.7, rounds_committed=20))
+    if status == "interrupted":
+        assert "earlier result" not in text
+        return
+    assert (folder.path / "finished-9/model/adapter_config.json").read_text() == "first"
+    assert f"earlier result {folder.path}/finished-9/model (validation loss 3.360)" in text
+    assert (folder.set_results_aside() / "finished-9").is_dir()
