@@ -6,7 +6,8 @@ store/              broker store                 model.safetensors      final gl
 workers/<id>/       learner checkpoints          summary.json           run summary
 keys/               one key per process          relays/                relay stores and settings
 model/              result of --model            models/tokens-<N>/     models kept by --save-every
-models/best/        kept by --save-best          logs/up.out            output of a detached launcher
+models/best/        lowest validation loss       logs/up.out            output of a detached launcher
+finished-<round>/   result before training on
 """
 
 from __future__ import annotations

@@ -84,8 +84,8 @@ class Validations:
         ignored = f"--early-stopping-patience {self.patience} cannot end this run"
         if progress >= UNVALIDATED_PROGRESS and self._standing.last_round <= 0 and not record.rollbacks:
             return (
-                f"{ignored}, because no validation loss of a trained model has arrived. It needs an evaluator, or "
-                "private data with sites that report their loss."
+                f"{ignored}, because no validation loss of a trained model has arrived. It needs an evaluator that "
+                "keeps up, or private data with sites that report their loss."
             )
         total = round(stretches_done(record, tokens_merged, rounds_committed) / progress)
         if record.stretch_tokens is not None and self.patience >= total:
