@@ -59,6 +59,8 @@ RECEIPT_SECONDS: Final = 30.0
 """Retry delay after RECEIPT. The relay pushes the final reply unless it was restarted."""
 DAMAGED_MAX: Final = 3
 """Maximum retries of a corrupted upload before the error is returned to the caller."""
+SUPERSEDED_MAX: Final = 256
+"""Superseded requests whose replies are still accepted: minutes of heartbeats, or all reports of a short run."""
 
 
 @value
@@ -168,6 +170,7 @@ class Client:
     """Time of the last message from the broker."""
     traffic: Traffic = field(default_factory=Traffic)
     _asked: dict[int, _PendingRequest] = field(default_factory=dict)
+    _superseded: dict[int, Message] = field(default_factory=dict)
     _downloads: dict[int, Download] = field(default_factory=dict)
     _uploads: Uploads = field(default_factory=Uploads)
     _num_requests: int = 0
@@ -221,6 +224,13 @@ class Client:
         """Cancel the pending requests that match `is_unwanted`, and their uploads."""
         self._asked = {number: asked for number, asked in self._asked.items() if not is_unwanted(asked.message)}
         self._uploads.end_all(but=frozenset(asked.transfer for asked in self._asked.values()))
+
+    def supersede(self, kind: type[Message]) -> None:
+        """Stop retrying the pending requests of this type. Replies that are on their way are still delivered."""
+        self._superseded |= {number: one.message for number, one in self._asked.items() if type(one.message) is kind}
+        for number in list(self._superseded)[:-SUPERSEDED_MAX]:
+            del self._superseded[number]
+        self.forget(lambda message: type(message) is kind)
 
     def is_asking(self, kind: type[Message]) -> bool:
         """Return whether a request of this type is pending."""
@@ -280,6 +290,8 @@ class Client:
                 return self._handle_credit(message, now)
         if type(message) in FAILURE_REPLIES and (instructions := self._handle_failure(message, now)) is not None:
             return instructions
+        if (ask := self._superseded.pop(message.request, None)) is not None and type(message) not in FAILURE_REPLIES:
+            return [Answered(ask, message)]
         asked = self._asked.get(message.request)
         if asked is None:
             return self._handle_welcome(message, now) if isinstance(message, Welcome) else []
@@ -341,6 +353,7 @@ class Client:
         self.limits = welcome.limits
         self.rollbacks = () if welcome.run_record is None else welcome.run_record.rollbacks
         self._has_joined = True
+        self._superseded.clear()
         instructions: list[Instruction] = [Welcomed(welcome)]
         self._uploads = Uploads()  # also resets the congestion window, as the link may have changed
         for asked in self._asked.values():
