@@ -46,7 +46,7 @@ from isles.proto.run_record import (
 )
 
 PROTOCOL_MAJOR: Final = 3
-PROTOCOL_MINOR: Final = 5
+PROTOCOL_MINOR: Final = 6
 BUDGET_PROTOCOL: Final = (3, 2)
 """The first protocol version in which the budget can be raised while the broker runs."""
 CODEC_PROTOCOL: Final = (3, 2)
@@ -118,6 +118,7 @@ COUNT_MAX: Final = 2**53 - 1
 Count = Annotated[int, Field(ge=0, le=COUNT_MAX)]
 COST_SECONDS_MAX: Final = 3600.0
 CostSeconds = Annotated[float, Field(ge=0, le=COST_SECONDS_MAX)]
+Seconds = Annotated[float, Field(ge=0, le=COUNT_MAX)]
 Text = Annotated[str, Field(max_length=2000)]
 Cursor = Annotated[dict[Annotated[int, Field(ge=0, lt=SHARDS_MAX)], Count], Field(max_length=SHARDS_MAX)]
 """Maps each data shard to the number of items consumed from it since the run began."""
@@ -398,6 +399,21 @@ class SyncCosts(Part):
     """Time for which one payload of each fragment occupies the slower direction. None if not reported."""
     payload_seconds: CostSeconds = 0.0
     """Two uploads and a download of the slowest fragment, without round trips and queueing. Needs `link_seconds`."""
+
+
+class Timing(Part):
+    """How a learner has spent its time since its incarnation began. 0 means unmeasured."""
+
+    can_wait: bool = False
+    """The learner follows `lead_steps` in ALIVE. One that shares its thread with another does not."""
+    step_seconds: Seconds = 0.0
+    """Mean time of its recent steps, without the longest."""
+    round_seconds: Seconds = 0.0
+    """Typical time from taking a delta to applying the version that contains it."""
+    trained_seconds: Seconds = 0.0
+    """Total time of its steps."""
+    waited_seconds: Seconds = 0.0
+    """Total time for which it has waited for rounds, including a wait that goes on."""
 
 
 class SyncInfo(Part):
@@ -708,6 +724,7 @@ class LearnerActivity(Part):
     contributed_unix: NotNegative | None = None
     """Time of its last accepted contribution."""
     report: LearnerReport | None = None
+    timing: Timing | None = None
 
 
 class Sample(Part):
@@ -955,6 +972,7 @@ class Progress(Message):
     """Examples that it trained on out of turn, to fill a budget of whole epochs."""
     tokens_repeated: Count = 0
     """The tokens of those examples."""
+    timing: Timing | None = None
 
 
 class Alive(Message):
@@ -975,6 +993,8 @@ class Alive(Message):
     """Set while the learner's site is too fast for its share of the steps."""
     scaling: Scaling | None = None
     """Set for a worker of a run with the feature `shared-scaling`."""
+    lead_steps: Count = 0
+    """Steps that the learner may take while a contribution is open. 0 for no limit, as when no round can come."""
 
 
 class Leave(Message):
@@ -1219,6 +1239,8 @@ class Listing(Message):
     """The run's current budget. None from a broker older than protocol 3.2."""
     checkpoint_wanted: Version = 0
     """A rollback point is waiting for a checkpoint of this version or a later one."""
+    rounds_wanted: Count = 0
+    """Rounds per fragment that the learners wait for. 0 if they do not wait."""
 
 
 class Rejection(Part):

@@ -62,6 +62,8 @@ LABELS_CHARACTERS_MAX: Final = 1 << 16
 
 INTERVAL_STEPS_MAX: Final = 1_000_000
 
+MinRounds = Annotated[int, Field(ge=0, le=1_000_000)]
+
 SETTINGS_EPOCHS_MAX: Final = 1000
 """Maximum settings changes per run. Each is made manually while the run is stopped."""
 
@@ -99,6 +101,9 @@ SETTINGS_ALWAYS_IN_DIGEST: Final = frozenset(
 Runs stored before any other setting existed are read with its default. That default must therefore preserve the earlier
 behaviour, must never change, and must not be overridden by a preset.
 """
+
+KEPT_ELSEWHERE: Final = ("bandwidth_mbit", "min_rounds", "step_scaling")
+"""Sync settings that a run record holds outside `sync`, where an older process would refuse them."""
 
 FIXED_ORDER_SUMS: Final = "fixed-order-sums"
 """Feature: the outer's arithmetic does not depend on the processor."""
@@ -215,6 +220,12 @@ class SyncSettings(BaseModel):
         default=None,
         description="Cap on each learner's mean payload traffic, in Mbit/s per direction. Needs the automatic "
         "interval. 0 removes the cap.",
+    )
+    min_rounds: MinRounds | None = Field(
+        default=None,
+        description="Rounds per fragment that a run with several learners should get. A learner waits if its steps "
+        "would leave fewer. 0 never waits. If unset, a new run gets 10, and up to 20 if they take two minutes at most. "
+        "Needs the automatic interval, without a bandwidth cap.",
     )
     has_dynamic_interval: bool = Field(
         default=False,
@@ -392,6 +403,8 @@ class SyncSettings(BaseModel):
         values = {**{name: getattr(self, name) for name in type(self).model_fields}, **handler(self)}
         if self.bandwidth_mbit is None:  # protocol 3.0 refuses unknown keys here
             del values["bandwidth_mbit"]
+        if self.min_rounds is None:
+            del values["min_rounds"]
         if self.step_scaling is None:
             del values["step_scaling"]
         if not self.bounded_influence:
@@ -579,6 +592,8 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
     """Additions to protocol 3.0 that this run was created with. A client that lacks one it needs is refused."""
     bandwidth_mbit: Positive | None = None
     """The value of `sync.bandwidth_mbit`. It is kept outside `sync`, which a 3.0 process could not read otherwise."""
+    min_rounds: MinRounds | Literal["auto"] = 0
+    """The value of `sync.min_rounds`, kept like the cap. The learners of a run from before 0.7.0 never wait."""
     past_budgets: Annotated[tuple[Budget, ...], Field(max_length=PAST_BUDGETS_MAX, fail_fast=True)] = ()
     """Budgets that the run had before, oldest first. A process that still states one of them may join."""
     epochs: Positive | None = None
@@ -705,18 +720,29 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
                 "with a budget in tokens or epochs, and has no sync.interval_steps, preset or sync.is_deterministic. "
                 "Set the cap to 0, or leave those out."
             )
+        if sync.min_rounds and (sync.bandwidth_mbit or AUTO_INTERVAL not in self.features):
+            raise ConfigError(
+                f"sync.min_rounds = {sync.min_rounds} needs an automatic interval without a cap: a run that was "
+                "created with a budget in tokens or epochs, and has no sync.interval_steps, sync.bandwidth_mbit, "
+                "preset or sync.is_deterministic. Set it to 0, or leave those out."
+            )
         if sync.step_scaling and STEP_SCALING not in self.features:
             raise ConfigError(
                 f"sync.step_scaling cannot be turned on in the run {self.run}. It needs an automatic outer step, and "
                 "stays off once it is off. Leave it out, or start another run."
             )
-        stored = self._marked(sync.model_copy(update={"bandwidth_mbit": None, "step_scaling": None}))
+        stored = self._marked(sync.model_copy(update=dict.fromkeys(KEPT_ELSEWHERE)))
         is_added = sync.bounded_influence and BOUNDED_INFLUENCE not in self.features
         features = (*self.features, BOUNDED_INFLUENCE) if is_added else self.features
         if sync.step_scaling is False:  # only the features record it, so that older processes can read the settings
             features = tuple(feature for feature in features if feature not in (STEP_SCALING, SHARED_SCALING))
         return self.model_copy(
-            update={"sync": stored, "features": features, "bandwidth_mbit": sync.bandwidth_mbit or None}
+            update={
+                "sync": stored,
+                "features": features,
+                "bandwidth_mbit": sync.bandwidth_mbit or None,
+                "min_rounds": self.min_rounds if sync.min_rounds is None else sync.min_rounds,
+            }
         )
 
     @property
@@ -752,6 +778,7 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
         """
         mine = self.model_dump(mode="json")
         mine["sync"]["bandwidth_mbit"] = self.bandwidth_mbit or 0.0
+        mine["sync"]["min_rounds"] = self.min_rounds
         mine["sync"]["bounded_influence"] = self.sync.bounded_influence
         mine["sync"]["step_scaling"] = STEP_SCALING in self.features
         past: list[tuple[str, float]] = [(f"budget.{budget.unit}", budget.amount) for budget in self.past_budgets]

@@ -350,8 +350,9 @@ class Learner:
     ) -> None:
         """Record one inner step, apply new versions and submit the work that is due.
 
-        Call it after each optimizer step. It never waits for another machine, except for a version that is due in a
-        deterministic run. With `private_data`, it lengthens the steps of a site that is too fast for its share.
+        Call it after each optimizer step. It waits for a round only if the run would otherwise get fewer than
+        `sync.min_rounds`, or if a version is due in a deterministic run. `should_stop` ends such a wait. With
+        `private_data`, it lengthens the steps of a site that is too fast for its share.
 
         Args:
             tokens: Number of tokens in the step; 0 if the step was skipped. May be a torch or numpy scalar. Each
@@ -594,8 +595,16 @@ class Learner:
 
     @property
     def seconds_blocked(self) -> float:
-        """Seconds spent in `step`, plus those that the optimizer waited for parameter snapshots. Excludes pacing."""
+        """Seconds spent in `step`, plus those that the optimizer waited for parameter snapshots.
+
+        Excludes pacing and `seconds_waited`.
+        """
         return self._session.view.seconds_blocked if self._session.is_started else 0.0
+
+    @property
+    def seconds_waited(self) -> float:
+        """Seconds for which `step` has waited, so that the run gets `sync.min_rounds`."""
+        return self._session.view.seconds_waited if self._session.is_started else 0.0
 
     @property
     def is_connected(self) -> bool:

@@ -6,7 +6,7 @@ one more lease period. A holder is one incarnation, and the epoch increases exac
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from isles.brokers.core.lease_balance import Holder, share_of
 from isles.brokers.store.index import Index, StoredLease
@@ -63,6 +63,15 @@ class Leases:
 
     def _is_free(self, fragment: int, lease: StoredLease, now: float) -> bool:
         return lease.is_released or now >= self._expires_at.get(fragment, now)
+
+    @property
+    def were_granted(self) -> bool:
+        """Whether an outer has ever held a lease in this run."""
+        return bool(self._expires_at)
+
+    def are_held(self, fragments: Iterable[int], now: float) -> bool:
+        """Return whether each fragment has been leased within a lease period, which also bridges a handover."""
+        return all(now < self._expires_at.get(fragment, now) for fragment in fragments)
 
     def epoch(self, fragment: int) -> int:
         """Return a fragment's current epoch, or 0 before its first lease."""

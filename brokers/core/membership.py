@@ -6,7 +6,8 @@ liveness are stored in the index; after a broker restart, a held lease lasts one
 Heartbeats continue while a training thread hangs. A live learner whose step count stands still is therefore marked as
 stalled, and nothing waits for it until it steps again. It may only have paused, so its contributions are still merged,
 and it keeps its shards until another learner runs out of data. Nothing waits either for a learner that keeps computing
-NaN. When that one leaves, the data that it read goes back to the others.
+NaN. When that one leaves, the data that it read goes back to the others. A learner that waits for a round is
+neither stalled nor slow: the rules see its speed without the waits, and only the status shows its real throughput.
 
 The index keeps every learner ever seen. Only active learners (live, recently seen or with pending work) stay in memory.
 The rest are archived ("dormant" in the index) until they return, since a run may see months of machine churn.
@@ -31,6 +32,7 @@ from isles.proto.messages import (
     Progress,
     Scaling,
     SyncCosts,
+    Timing,
     Workload,
 )
 from isles.proto.sites import site_name
@@ -47,6 +49,8 @@ STALLED_STEPS: Final = 10.0
 """Step durations without a step after which a learner is stalled. The limit is at least one lease period."""
 FIRST_STEP_SECONDS_MAX: Final = 1800.0
 """The same limit while the step time is unknown. A first step may compile for many minutes."""
+WAIT_MEMORY_SECONDS: Final = 3 * RATE_SECONDS
+"""Time for which a wait for a round still lowers the measured throughput."""
 PEAK_RATE: Final = "peak_rate"
 """Index key of the highest learning rate so far. It never falls, or step scaling would cancel a lower rate."""
 ARCHIVE_SECONDS: Final = 3 * 3600.0
@@ -71,6 +75,9 @@ class _Learner:
     step_seconds: float = 0.0
     unpaced_step_seconds: float = 0.0
     costs: SyncCosts | None = None
+    timing: Timing = field(default_factory=Timing)
+    waited_at: float = -math.inf
+    """Time of the last PROGRESS that showed more waiting for rounds."""
     uses_muon: bool = False
     scale_max: float = 0.0
     measured_at: float | None = None
@@ -83,7 +90,7 @@ class _Learner:
     is_heard: bool = True
     """False while everything about the learner comes from the index."""
     stepped_at: float | None = None
-    """Time of the last PROGRESS that showed a new step or a drain, or else of the first one in this lease."""
+    """Time of the last PROGRESS that showed a new step, a wait or a drain, or else of the first one in this lease."""
     stepless_seconds: float = 0.0
     """Time from `stepped_at` to the last PROGRESS. Silence after that says nothing about the training thread."""
     is_stalled: bool = False
@@ -118,6 +125,16 @@ class Presence(NamedTuple):
     """It has reported a step or a drain."""
     may_contribute: bool
     """It is live, and neither stalled nor drained."""
+
+
+class Speed(NamedTuple):
+    """A training learner's speed, without its waits for rounds."""
+
+    tokens_per_second: float
+    """0 if unknown."""
+    tokens_per_step: float
+    round_seconds: float
+    can_wait: bool
 
 
 class Holder(NamedTuple):
@@ -189,7 +206,10 @@ class Membership:
         known = self._wake(learner)
         known.is_starting = False
         has_validated, known.is_validating = known.is_validating and not message.is_validating, message.is_validating
-        if known.stepped_at is None or message.steps > known.steps or message.is_draining or has_validated:
+        has_waited = message.timing is not None and message.timing.waited_seconds > known.timing.waited_seconds
+        known.timing, known.waited_at = message.timing or known.timing, now if has_waited else known.waited_at
+        is_alive = message.steps > known.steps or message.is_draining or has_validated or has_waited
+        if known.stepped_at is None or is_alive:
             known.stepped_at, known.is_stalled = now, False
         known.stepless_seconds = now - known.stepped_at
         known.is_drained = message.is_drained and message.steps >= known.steps  # unless a later report overtook it
@@ -251,6 +271,11 @@ class Membership:
         return self.not_finite.union(self.stalled)
 
     @property
+    def productive(self) -> frozenset[str]:
+        """The live learners that an outer counts."""
+        return self.live - self._unproductive
+
+    @property
     def checkpoint_errors(self) -> dict[str, str]:
         """The live learners whose last checkpoint failed, each with the reason."""
         learners = self._learners.items()
@@ -288,6 +313,17 @@ class Membership:
             delivering = sorted(name for name in self.training if not self.work.is_rejected(name))
             throughputs = [_throughput(self._learners[name]) for name in delivering]
         return Scaling(num_learners=effective_learners(throughputs), peak_rate=self._peak_rate)
+
+    @property
+    def speeds(self) -> dict[str, Speed]:
+        """The speed of each learner that trains and whose work is merged."""
+        learners = {name: self._learners[name] for name in sorted(self.training) if not self.work.is_rejected(name)}
+        return {name: _speed(known) for name, known in learners.items() if known.tokens}
+
+    @property
+    def timings(self) -> list[Timing]:
+        """What the live learners last reported about their time."""
+        return [known.timing for known in self._learners.values() if known.is_live]
 
     def keep(self, learner: str) -> None:
         """Store a learner's counters. Call in the transaction that accepts its work, so all merged work is counted."""
@@ -460,7 +496,13 @@ class Membership:
         if all(self._learners[name].is_draining for name in live):
             drained = {name for name, one in self._learners.items() if one.is_draining}
         infos = self._infos(live | drained | {last} | self._learners.keys() & set(contributors))
-        return tuple(info.changed(is_live=False) if info.learner in unproductive else info for info in infos)
+        return tuple(self._for_round(info, unproductive) for info in infos)
+
+    def _for_round(self, info: LearnerInfo, unproductive: Collection[str]) -> LearnerInfo:
+        if info.learner in unproductive:
+            return info.changed(is_live=False)
+        known = self._learners[info.learner]
+        return info.changed(tokens_per_second=_throughput(known)) if _has_waited(known) else info
 
     def _infos(self, learners: Collection[str]) -> tuple[LearnerInfo, ...]:
         if len(learners) > LEARNERS_MAX:  # relays may forward work of more learners than fit in a message
@@ -548,11 +590,25 @@ class Membership:
             known.is_changed = False
 
 
+def _has_waited(known: _Learner) -> bool:
+    return known.heard_at - known.waited_at < WAIT_MEMORY_SECONDS
+
+
+def _rate_at(known: _Learner, step_seconds: float) -> float:
+    """Return the tokens per second that this step time amounts to, or 0 if it is unknown."""
+    return min(COUNT_MAX, known.tokens / known.steps / step_seconds) if known.steps and step_seconds else 0.0
+
+
 def _throughput(known: _Learner) -> float:
-    """Return a training learner's tokens per second, from its own step time until the broker has measured them."""
-    if known.tokens_per_second or not known.step_seconds:
-        return known.tokens_per_second
-    return min(COUNT_MAX, known.tokens / known.steps / known.step_seconds)
+    """Return a learner's tokens per second. Its own step time replaces a measurement that is missing or has waits."""
+    own = _rate_at(known, known.timing.step_seconds) if _has_waited(known) else 0.0
+    return own or known.tokens_per_second or _rate_at(known, known.step_seconds)
+
+
+def _speed(known: _Learner) -> Speed:
+    """Prefer the learner's own step time, which is exact after a few steps. A worker before 0.7.0 reports none."""
+    rate = _rate_at(known, known.timing.step_seconds) or (_throughput(known) if known.steps >= INTERVAL_MIN else 0.0)
+    return Speed(rate, known.tokens / known.steps, known.timing.round_seconds, known.timing.can_wait)
 
 
 def _info(learner: str, known: _Learner, num_shards: int) -> LearnerInfo:

@@ -13,6 +13,7 @@ from isles.brokers.core.events import (
     Log,
     MessageArrived,
 )
+from isles.brokers.core.lead import lead_steps
 from isles.brokers.core.replies import joined_log, left_log, log, reply, respond
 from isles.brokers.core.sessions import Session
 from isles.brokers.core.state import State
@@ -317,6 +318,7 @@ def handle_progress(state: State, session: Session, arrival: MessageArrived, mes
         validates_for_site=_validates_for_site(state, session),
         scaling=_scaling(state, session),
         pace=state.paces.get(session.id) if session.role == "worker" else None,
+        lead_steps=lead_steps(state, session.id) if session.role == "worker" else 0,
     )
     return [*reply(arrival, alive), *ended]
 

@@ -8,6 +8,7 @@ from isles.brokers.core.events import (
     Instruction,
     MessageArrived,
 )
+from isles.brokers.core.lead import planned_rounds
 from isles.brokers.core.replies import log, named, reply, respond
 from isles.brokers.core.sessions import Session
 from isles.brokers.core.state import State
@@ -64,7 +65,8 @@ def handle_list(state: State, _: Session, arrival: MessageArrived, message: List
     if state.has_sites:
         learners = state.sites.with_weights(learners, state.record)
     wanted = state.points.wanted.get(message.fragment, 0)
-    return reply(arrival, listing.changed(learners=learners, budget=state.record.budget, checkpoint_wanted=wanted))
+    listing = listing.changed(learners=learners, budget=state.record.budget, rounds_wanted=planned_rounds(state))
+    return reply(arrival, listing.changed(checkpoint_wanted=wanted))
 
 
 def handle_settle(state: State, session: Session, arrival: MessageArrived, message: Settle) -> list[Instruction]:

@@ -47,7 +47,8 @@ class Activity:
         if _has_diverged(message.telemetry) and not _has_diverged(before.report):
             events.append(log("warning", "loss.not_finite", learner=learner))
         self._beat_at[learner] = now
-        self._update(learner, presence="active" if message.steps else "joined", report=message.telemetry)
+        presence = "active" if message.steps else "joined"
+        self._update(learner, presence=presence, report=message.telemetry, timing=message.timing)
         return events
 
     def observe(self, learner: str, event: Log, unix: float) -> None:

@@ -141,6 +141,8 @@ def differences(old: RunRecord, new: RunRecord) -> dict[str, list[Any]]:
         found["sync.step_scaling"] = [True, False]
     if old.bandwidth_mbit != new.bandwidth_mbit:
         found["sync.bandwidth_mbit"] = [old.bandwidth_mbit or 0, new.bandwidth_mbit or 0]
+    if old.min_rounds != new.min_rounds:
+        found["sync.min_rounds"] = [old.min_rounds, new.min_rounds]
     if old.learning_rate != new.learning_rate:
         found[LEARNING_RATE] = [old.learning_rate or "unset", new.learning_rate]
     return found

@@ -197,6 +197,7 @@ class RoundStateMachine:
         self._sync_seconds: float | None = None
         """Duration of the last merge and commit, if this outer performed them."""
         self._num_required = required_learners(sync, num_required)
+        self._rounds_wanted = 0
         self._is_short = False
         """Whether too few learners are live."""
         self._reset()
@@ -325,6 +326,7 @@ class RoundStateMachine:
         if listing.head.version < self._version_min:
             return out or self._list(now)
         self._learners, self.budget = listing.learners, listing.budget or self.budget
+        self._rounds_wanted = listing.rounds_wanted
         out += self._check_required_learners()
         self._pending = {contribution.id: contribution for contribution in listing.pending}
         out += self._forget_settled()
@@ -509,6 +511,7 @@ class RoundStateMachine:
                 self._num_model_values,
                 self._load.cycle_seconds,
                 self._load.largest_share,
+                rounds_wanted=self._rounds_wanted,
             ).complete(recipe)
         self._plan = Plan(self.fragment, self.epoch, self._head, contributions, recipe)
         self.state, self._merging_since = State.MERGING, now

@@ -52,7 +52,7 @@ GOLDEN: dict[str, dict[str, Any]] = {
 }
 """Digest -> the settings of a run. Lines are added, never changed."""
 
-NEUTRAL: dict[str, Any] = {"bandwidth_mbit": None, "bounded_influence": False, "step_scaling": None}
+NEUTRAL: dict[str, Any] = {"bandwidth_mbit": None, "min_rounds": None, "bounded_influence": False, "step_scaling": None}
 """Each later setting -> its default, which keeps the earlier behaviour. Lines are added, never changed."""
 
 

@@ -13,6 +13,7 @@ from typing import Final
 
 from isles.proto.automatic import (
     ADAPTIVE_WHITENING,
+    AUTO,
     AUTO_CODEC,
     AUTO_GRACE,
     AUTO_INTERVAL,
@@ -186,6 +187,7 @@ class NewRun:
             task=self.task,
             task_settings=self.task_settings,
             corpus_digest=self.corpus_digest,
+            min_rounds=AUTO,
             epochs=self.epochs,
             tokens_per_epoch=self.tokens_per_epoch,
             stretch_tokens=self.stretch_tokens,

@@ -14,7 +14,7 @@ from isles.proto.errors import UsageError
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Report, ShardGroup
 from isles.workers.comm.delta_encoding import Encode
-from isles.workers.sync.events import Event, StepTimesReported, SyncRequested, VersionArrived
+from isles.workers.sync.events import Event, LeadLimited, StepTimesReported, SyncRequested, VersionArrived
 from isles.workers.tensors.fork_safety import abandon_after_fork
 
 
@@ -31,6 +31,7 @@ class Mailbox:
         self._arrivals: dict[int, VersionArrived] = {}
         self._sync_requests: dict[int, SyncRequested] = {}
         self._step_times: StepTimesReported | None = None
+        self._lead: LeadLimited | None = None
         self.failure: Exception | None = None
         """The fatal error, if any."""
         self._is_woken = False
@@ -59,6 +60,12 @@ class Mailbox:
         """Replace the step times without waking the training thread."""
         with self._condition:
             self._step_times = step_times
+
+    def limit_lead(self, lead: LeadLimited) -> None:
+        """Queue the allowed lead, replacing an undelivered one."""
+        with self._condition:
+            self._lead, self._is_woken = lead, True
+            self._condition.notify_all()
 
     def fail(self, failure: Exception) -> None:
         """Record a fatal error. The first one wins."""
@@ -91,11 +98,11 @@ class Mailbox:
         with self._condition:
             self._is_woken = self._is_urgent = False
             events = [*self._events, *self._sync_requests.values()]
-            events += [self._step_times] if self._step_times is not None else []
+            events += [newest for newest in (self._step_times, self._lead) if newest is not None]
             events += self._arrivals.values()
             self._events.clear()
             self._sync_requests.clear()
-            self._step_times = None
+            self._step_times = self._lead = None
             self._arrivals.clear()
             return events
 

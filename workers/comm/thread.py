@@ -1,4 +1,4 @@
-"""The communication thread owns a learner's connection, so that training never waits for the network.
+"""The communication thread owns a learner's connection, so that transfers overlap with training.
 
     training thread          communication thread                         broker
     submit(Encode)      ->   delta -> payload -> OFFER, retried      ->
@@ -68,6 +68,7 @@ from isles.workers.comm.version_builder import BuiltVersion, VersionBuilder
 from isles.workers.sync.costs import CostMeter
 from isles.workers.sync.delta_buffers import DeltaBuffers
 from isles.workers.sync.events import (
+    LeadLimited,
     PayloadEncoded,
     PayloadFailed,
     RolledBack,
@@ -154,6 +155,7 @@ class CommThread:
         self._counted_seconds = 0.0
         """This thread's CPU time at the last sample."""
         self._unanswered_since: float | None = None
+        self._lead_steps = 0
         self._shard_request = RequestShards(0, {})
         self._connection = connection
         self._sync = sync
@@ -225,6 +227,8 @@ class CommThread:
                     since = self._unanswered_since
                     self.is_connected = since is None or self._clock.now() - since <= LOST_SECONDS
                     self.watch.count_silence(since, self._clock.now())
+                    if not self.is_connected:
+                        self._limit_lead(0)
         except IslesError as error:
             self.mailbox.fail(error)
         except BaseException:
@@ -405,7 +409,6 @@ class CommThread:
             case Offer(), Error():
                 self._handle_offer_error(ask, reply)
             case AskHeads(), Heads():
-                # With a round trip above the heartbeat interval, each heartbeat is replaced before it is answered.
                 self._unanswered_since, self.is_connected = None, True
                 self.watch.see_heads(reply, self._clock.now())
                 self._compare(reply.heads, reply.rows)
@@ -434,10 +437,16 @@ class CommThread:
         self.watch.pace = alive.pace
         self.watch.scaling = alive.scaling
         self.estimate = Estimate(report, alive.workload) if alive.workload and report.unmerged else None
+        self._limit_lead(alive.lead_steps)
         if self._sync.has_dynamic_interval:
             self.mailbox.set_step_times(StepTimesReported(alive.typical_step_seconds, report.step_seconds))
         if alive.has_lost_shards and self._shard_request.num_wanted and not self._connection.client.is_asking(Shards):
             self._ask_shards()
+
+    def _limit_lead(self, steps: int) -> None:
+        if steps != self._lead_steps:
+            self._lead_steps = steps
+            self.mailbox.limit_lead(LeadLimited(steps))
 
     def _handle_offer_error(self, offer: Offer, error: Error) -> None:
         named = offer.contribution.id
@@ -524,8 +533,7 @@ class CommThread:
         now = self._clock.now()
         if now >= self._next_heartbeat:
             self._next_heartbeat = now + self._connection.client.limits.heartbeat_seconds
-            # Only here: reports may follow each other faster than a round trip, and their answers are needed.
-            self._connection.client.forget(lambda ask: isinstance(ask, Progress))
+            self._connection.client.supersede(Progress)  # a round trip may be longer than a heartbeat
             self._timed_report = self._report(), now
 
     def _run_timers(self) -> None:

@@ -134,6 +134,7 @@ class LocalSession(LearnerSession):
         self._progress_log = startup.progress_log
         self._parts = startup.join(wanted_budget, lambda: access.poll_stop() or self.has_lost_broker())
         self._parts.run_progress.counts_peers = self._counts_peers
+        self._parts.own_progress.thread.claim()
         if PACED_SITES in self.record.features:
             self._parts.own_progress.pacer = Pacer(
                 self._read_pace, access.poll_stop, self._options.clock, startup.progress_log
@@ -157,6 +158,7 @@ class LocalSession(LearnerSession):
         """Record one inner step of the whole learner, with valid arguments and the metrics of each rank."""
         parts = self._active_parts
         own_progress, begun = parts.own_progress, self._options.clock.now()
+        own_progress.thread.claim()
         if any(readings):
             own_progress.add_readings(readings, begun)
         tokens = parts.faults.check_step(tokens, cursor, self._has_bad_metrics)
@@ -170,6 +172,21 @@ class LocalSession(LearnerSession):
             own_progress.report(parts.comm_thread, parts.run_progress)
         parts.checkpoints.write_if_due()
         own_progress.end_step(begun)
+        if parts.machine.wait_until is not None and not own_progress.thread.is_shared:
+            self._await_round()
+
+    def _await_round(self) -> None:
+        """Cross boundaries without steps, for as long as the state machine says and another step is wanted."""
+        parts, clock = self.parts, self._options.clock
+        while (until := parts.machine.wait_until) is not None:
+            if parts.run_progress.budget_reached or self._access.poll_stop():
+                break
+            parts.executor.snapshots.finish()
+            parts.comm_thread.mailbox.wait(min(SLICE_SECONDS, until - clock.now()))
+            if parts.checkpoints.has_unsaved_steps:  # a checkpoint that is due holds contributions back
+                parts.checkpoints.write_if_due()
+            parts.executor.process_pending()
+            parts.own_progress.count_wait()
 
     def _has_bad_metrics(self) -> bool:
         own_progress = self.parts.own_progress
@@ -203,7 +220,7 @@ class LocalSession(LearnerSession):
         pace = comm_thread.watch.pace
         if pace is None or not comm_thread.is_connected or comm_thread.mailbox.failure:
             return None
-        return None if self.parts.run_progress.budget_reached else pace
+        return None if self.parts.run_progress.budget_reached or self.parts.own_progress.thread.is_shared else pace
 
     def flush(self, timeout_seconds: float) -> bool:
         parts = self._active_parts
@@ -304,6 +321,7 @@ class LocalSession(LearnerSession):
         fields = {"steps": machine.num_steps, "tokens": parts.own_progress.tokens, "is_complete": machine.is_drained}
         self._log.info("learner.drained", learner=self.label, **fields)
         self.has_left = True
+        parts.own_progress.thread.release()
         self._is_lingering = is_final and parts.validation.has_sites
         if not self._is_lingering:
             parts.comm_thread.stop(leave_seconds=LEAVE_SECONDS)
@@ -344,6 +362,7 @@ class LocalSession(LearnerSession):
     def close(self) -> None:
         if (parts := self._parts) is not None:
             self.has_left = True
+            parts.own_progress.thread.release()
             try:
                 parts.swap.discard()
                 parts.faults.close()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable
 from typing import Final
@@ -18,9 +17,6 @@ PAUSE_SECONDS_MIN: Final = 1e-4
 """About the resolution of a sleep."""
 NOTICE_SECONDS: Final = 1.0
 """Total wait after which the learner says why it waits. The first, unsteady step times can cause shorter ones."""
-
-_THREAD: Final = threading.local()
-"""Its attribute `pacer` identifies the pacer of the last step on this thread."""
 
 
 class Pacer:
@@ -44,22 +40,17 @@ class Pacer:
     ) -> None:
         self.step_seconds = 0.0
         """The step time that the learner keeps to at present, or 0. Any thread may read it."""
-        self.shares_thread = False
-        """Whether learners take turns on one thread, where a wait would also stop the one that it is meant for."""
         self._read_pace = read_pace
         self._should_stop = should_stop
         self._clock = clock
         self._log = log
         self._sleep = sleep
-        self._has_stepped = False
         self._credit_seconds = self._seconds_waited = 0.0
 
     def wait(self, seconds: float) -> None:
         """Wait for the rest of a step whose work took `seconds`."""
-        self.shares_thread |= self._has_stepped and getattr(_THREAD, "pacer", id(self)) != id(self)
-        _THREAD.pacer, self._has_stepped = id(self), True
         begun, waited = self._clock.now(), 0.0
-        while not self.shares_thread and (pace := self._read_pace()) is not None:
+        while (pace := self._read_pace()) is not None:
             self.step_seconds = pace.step_seconds
             left = pace.step_seconds - seconds - self._credit_seconds - waited
             if left <= 0:

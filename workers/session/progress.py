@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from isles.proto.messages import LEARNERS_MAX, LOSS_METRIC, Progress
+from isles.proto.messages import LEARNERS_MAX, LOSS_METRIC, Progress, Timing
 from isles.workers.comm.queues import ReportProgress
 from isles.workers.comm.run_progress import RunProgress
 from isles.workers.comm.thread import CommThread
 from isles.workers.session.faults import FaultDetector
 from isles.workers.session.options import Options
 from isles.workers.session.pacer import Pacer
+from isles.workers.session.shared_thread import ThreadUse
 from isles.workers.sync.counters import Counters
 from isles.workers.sync.short_run import ShortRunWatch
 from isles.workers.sync.state_machine import SyncStateMachine
@@ -51,6 +52,9 @@ class OwnProgress:
         """Set in a run that paces its sites."""
         self.peak_rate = self.scale_max = 0.0
         """As in PROGRESS."""
+        self.seconds_waited = 0.0
+        """See `Learner.seconds_waited`. It grows during a wait, which shows the broker that this thread is alive."""
+        self.thread = ThreadUse()
         self._unpaced = Counters()
         self._short_run = ShortRunWatch(options.planned_steps)
         self._optimizers = options.optimizers
@@ -101,6 +105,12 @@ class OwnProgress:
         self.restart_step_timer()
         self._seconds_in_step += self._stepped_at - begun - self._seconds_paced
 
+    def count_wait(self) -> None:
+        """Count the time since the end of the step, or since the last call, as a wait for a round."""
+        since = self._stepped_at
+        self.restart_step_timer()
+        self.seconds_waited += self._stepped_at - since
+
     def restart_step_timer(self) -> None:
         """Start timing the next inner step, so that the time until now is not part of it."""
         self._stepped_at = self._clock.now()
@@ -119,13 +129,14 @@ class OwnProgress:
     def message(self) -> Progress:
         """Build the PROGRESS message. Runs on the communication thread."""
         progress = self.counters.progress(is_draining=self._machine.is_draining, unmerged=self._machine.unmerged)
-        if self.pacer is not None and not self.pacer.shares_thread:
+        if self.pacer is not None and not self.thread.is_shared:
             progress = progress.changed(
                 step_seconds=max(progress.step_seconds, self.pacer.step_seconds),  # a first wait is then no stall
                 unpaced_step_seconds=max(0.0, self._unpaced.step_seconds),
             )
         return progress.changed(
             telemetry=self._reporter.report,
+            timing=self._timing(),
             uses_muon=uses_muon(self._optimizers),
             peak_rate=self.peak_rate,
             scale_max=min(self.scale_max, LEARNERS_MAX),
@@ -136,4 +147,14 @@ class OwnProgress:
             tokens_repeated=self.tokens_repeated,
             batches_checksum=self._faults.batch_watch.checksum,
             privacy=None if self._privacy is None else self._privacy.report(),
+        )
+
+    def _timing(self) -> Timing:
+        waited = self.seconds_waited if self._privacy is None else self.seconds_waited // 1  # which hides step times
+        return Timing(
+            can_wait=not self.thread.is_shared,
+            step_seconds=self.counters.recent_step_seconds,
+            round_seconds=self._machine.round_seconds,
+            trained_seconds=max(0.0, self.counters.seconds),
+            waited_seconds=max(0.0, waited),
         )

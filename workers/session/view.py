@@ -114,6 +114,10 @@ class View:
         return self._parts.own_progress.seconds_blocked
 
     @property
+    def seconds_waited(self) -> float:
+        return self._parts.own_progress.seconds_waited
+
+    @property
     def state(self) -> dict[str, Any]:
         """The result of `Learner.state_dict`."""
         parts = self._parts

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from operator import index
 from typing import Any, Final
 
@@ -13,6 +14,8 @@ from isles.proto.messages import COUNT_MAX, SHARDS_MAX, Progress
 
 STEP_SECONDS_WEIGHT: Final = 0.1
 """Weight of the newest inner step in the moving average that PROGRESS reports."""
+RECENT_STEPS: Final = 16
+"""Steps from which a learner computes its speed."""
 TOKENS_MAX: Final = 2**32
 """Token limit per inner step: 100 times the largest batches, yet a million such steps still sum exactly."""
 
@@ -25,11 +28,22 @@ class Counters:
     steps: int = 0
     step_seconds: float = 0.0
     """Moving average of the inner step time."""
+    seconds: float = 0.0
+    """Total time of the steps."""
+    _recent: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT_STEPS))
+
+    @property
+    def recent_step_seconds(self) -> float:
+        """Mean time of the recent steps but the longest, which may hold a compilation or a pause; 0 if unknown."""
+        recent = sorted(self._recent.copy())[:-1]
+        return max(0.0, sum(recent) / len(recent)) if recent else 0.0
 
     def count(self, tokens: int, seconds: float) -> None:
         """Record one inner step."""
         self.tokens += tokens
         self.steps += 1
+        self.seconds += seconds
+        self._recent.append(seconds)
         self.step_seconds += (1.0 if self.steps == 1 else STEP_SECONDS_WEIGHT) * (seconds - self.step_seconds)
 
     def progress(self, *, is_draining: bool, unmerged: tuple[tuple[int, int], ...] = ()) -> Progress:

@@ -46,6 +46,13 @@ class StepTimesReported:
 
 
 @value
+class LeadLimited:
+    """The steps that the learner may take while a contribution is open. 0 for no limit, as when no round can come."""
+
+    steps: int
+
+
+@value
 class VersionArrived:
     """A version was built. `row` is the learner's contribution status from the same VERSION reply."""
 
@@ -115,6 +122,7 @@ Event = (
     | Boundary
     | SyncRequested
     | StepTimesReported
+    | LeadLimited
     | VersionArrived
     | PayloadEncoded
     | PayloadFailed

@@ -5,6 +5,9 @@
 Parameters change only in response to StepTaken and Boundary, between inner steps. New versions are applied first, then
 due fragments are contributed. A fragment has at most one open contribution, whose outcome is unknown. Its tokens, steps
 and seconds are subtracted when a version that contains it is applied, just like its values (see `delta`).
+
+A learner that has reached its allowed lead takes no step while `wait_until` is set. It still crosses boundaries, and so
+applies versions and answers the sync requests of peers that wait for another fragment.
 """
 
 from __future__ import annotations
@@ -31,6 +34,7 @@ from isles.workers.sync.events import (
     ForgetPayload,
     FragmentNonFinite,
     Instruction,
+    LeadLimited,
     PayloadEncoded,
     PayloadFailed,
     Reset,
@@ -63,6 +67,7 @@ from isles.workers.sync.fragment_state import (
     predates_rollback,
     reason_of_rejection,
 )
+from isles.workers.sync.round_wait import RoundWait
 
 NOT_FINITE: Final = "not finite"
 """Marks a reason as NaN or infinity, in which case the inner optimizer's state is discarded too."""
@@ -95,6 +100,8 @@ class SyncStateMachine:
         self.incarnation: Final = incarnation
         self._num_steps = num_steps
         self._interval = SyncInterval(sync, is_automatic=is_automatic)
+        self._wait = RoundWait(sync.num_fragments)
+        self._now = 0.0
         self._cursor: dict[int, int] = dict(cursor or {})
         self._is_draining = False
         self._is_stopped = False
@@ -135,6 +142,16 @@ class SyncStateMachine:
     def interval_steps(self) -> int:
         """This learner's sync interval H. With dynamic intervals it follows the learner's speed."""
         return self._interval.steps
+
+    @property
+    def wait_until(self) -> float | None:
+        """None if the next step may begin. Otherwise send Boundary after each event, and at this time at the latest."""
+        return self._wait.until
+
+    @property
+    def round_seconds(self) -> float:
+        """Typical time from taking a delta to applying its version; 0 if unmeasured. Any thread may read this."""
+        return self._wait.round_seconds
 
     @property
     def cursor(self) -> Mapping[int, int]:
@@ -236,6 +253,7 @@ class SyncStateMachine:
         """Handle one event and return the instructions to execute, in order. `now` is in seconds."""
         if self._is_stopped:
             return []
+        self._now = now
         if isinstance(event, StepTaken):
             return [] if self.count_step(event.tokens, event.seconds, event.cursor) else self._cross_boundary()
         if not changes_nothing(event, self._states):
@@ -247,6 +265,10 @@ class SyncStateMachine:
                 return self._handle_welcome(event)
             case RolledBack():
                 return self._handle_rollback(event.versions)
+            case LeadLimited(steps=steps):
+                self._wait.limit(steps)
+                self._interval.limit(steps)
+                return []
             case DrainRequested():
                 self._is_draining, self._is_exact_drain = True, event.is_exact
                 return []
@@ -354,9 +376,25 @@ class SyncStateMachine:
             instructions = self._complete_rollback()
         else:
             instructions = self._cross_in_order() if self.sync.is_deterministic else self._cross_freely()
+        if self._is_ahead and not any(map(self._owes_step, self._trained)):
+            self._wait.wait(self._trained, self._now)
+        else:
+            self._wait.until = None
         counted = self._tokens_counted
         self._offsets = tuple((state.base or 0, state.tokens - counted) for state in self._trained)
         return instructions
+
+    @property
+    def _is_ahead(self) -> bool:
+        """Whether the allowed lead is used up. A drain or a rollback does not wait here."""
+        if self._is_draining or self._is_rolling_back:
+            return False
+        return self._wait.steps_left(self._trained, self._num_steps) <= 0
+
+    def _owes_step(self, state: FragmentSyncState) -> bool:
+        """Return whether a round asks for work that only another step gives. Its quorum may depend on that work."""
+        is_requested = self._pending[state.fragment].sync_request is not None
+        return is_requested and state.can_contribute and not self._has_work(state)
 
     def _complete_rollback(self) -> list[Instruction]:
         """Apply the restored fragments together once all have arrived, so that no step uses a half-restored model."""
@@ -390,8 +428,9 @@ class SyncStateMachine:
                 return 0
             if state.can_contribute:
                 longest = max(longest, state.clock)
-        remaining = min(self._interval.steps - longest, self._steps_until_turn())
-        return 0 if self._is_draining else max(0, remaining - 1)
+        until_wait = self._wait.steps_left(self._trained, self._num_steps)
+        remaining = min(self._interval.steps - longest, self._steps_until_turn(), until_wait)
+        return 0 if self._is_draining else max(0, int(remaining) - 1)
 
     def _process_pending(self, state: FragmentSyncState) -> list[Instruction]:
         """Process a fragment's pending events at a boundary."""
@@ -429,6 +468,7 @@ class SyncStateMachine:
         instructions: list[Instruction] = [ApplyVersion(state.fragment, arrival.version, subtract)]
         if closed is not None:
             state.subtract(closed)
+            self._wait.end_round(state.fragment, self._now)
             if self._unused_at is not None and closed.taken_at > self._unused_at:
                 self._unused_at = None
             instructions += self._close(state)
@@ -542,13 +582,16 @@ class SyncStateMachine:
         return state.tokens > 0 or (self._is_draining and self._is_exact_drain)
 
     def _is_urgent(self, state: FragmentSyncState) -> bool:
-        is_requested = self._pending[state.fragment].sync_request is not None and self.sync.has_cues
-        return self._is_draining or (is_requested and not self.sync.is_deterministic)
+        if self._is_draining or self._pending[state.fragment].sync_request is None:
+            return self._is_draining
+        # Without steps nothing becomes due, so a learner that waits answers even where sync requests are off.
+        return not self.sync.is_deterministic and (self.sync.has_cues or self._is_ahead)
 
     def _submit_delta(self, state: FragmentSyncState) -> SubmitDelta:
         self._num_contributions += 1
         new_id = ContributionId(self.learner, state.fragment, self.incarnation, self._num_contributions)
         self._pending[state.fragment].sync_request = None
+        self._wait.begin_round(state.fragment, self._now)
         return state.open_contribution(new_id, taken_at=self._num_steps, cursor=dict(self._cursor))
 
     def _opened(self, named: ContributionId) -> FragmentSyncState | None:

@@ -2,8 +2,8 @@
 
     learning rate from the run's progress -> batch -> loss -> backward -> clip -> inner step -> learner.step -> pace
 
-The loop waits only when it has no unread data, or when the learners' unmerged work fills the budget. It then submits
-its own work, and trains again if work that it counted on is lost.
+Outside `learner.step`, the loop waits only when it has no unread data, or when the learners' unmerged work fills the
+budget. It then submits its own work, and trains again if work that it counted on is lost.
 
 With several ranks, each runs this loop and all must take the same branches. A branch may therefore depend only on the
 learner's properties, the stream's cursors, a step's result and `_shared_now`, which are equal on all ranks.
@@ -166,7 +166,7 @@ class Trainer:
                 break  # a job-wide SIGTERM may also have killed processes that load the data
             with watchdog.watching():
                 result = self._take_inner_step(batches, num_own)
-            tokens_before = self._learner.tokens
+            tokens_before, waited_before = self._learner.tokens, self._learner.seconds_waited
             metrics = {"loss": result.loss, "learning_rate": rate, "gradient_norm": result.gradient_norm}
             self._learner.step(
                 tokens=result.tokens if result.is_applied else 0,
@@ -176,7 +176,7 @@ class Trainer:
             if result.is_applied and self._supply.num_repeated:
                 self._learner.count_repeats(self._supply.num_repeated, self._learner.tokens - tokens_before)
             self._log_progress(rate)
-            self._pace(started)
+            self._pace(started + self._learner.seconds_waited - waited_before)
         if self._validator is not None and self._learner.is_finished and not self._should_stop():
             self._validator.validate_final()
         return self._learner.is_finished or not self._should_stop()

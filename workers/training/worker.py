@@ -19,7 +19,7 @@ from isles.proto.config.settings import RunSettings
 from isles.proto.config.traits import Trait, names_with
 from isles.proto.errors import ConfigError, FencedError, ManifestMismatchError, RefusedError, UnreachableError
 from isles.proto.observability.logs import Logger, identify
-from isles.proto.run_record import PRIVATE_SITES, Budget, RunRecord, SyncSettings
+from isles.proto.run_record import KEPT_ELSEWHERE, PRIVATE_SITES, Budget, RunRecord, SyncSettings
 from isles.workers.comm.learner_id import acquire_identity
 from isles.workers.comm.run_record import read_run_record
 from isles.workers.data.sampling.stream import DataStream, as_stream
@@ -368,10 +368,8 @@ class _Worker:
 
 def _is_planned_run(record: RunRecord, task: BaseTask, sync: SyncSettings, seed: int) -> bool:
     """Return whether the run that a worker has joined is the one that it would have created."""
-    # The record keeps the bandwidth cap and step scaling elsewhere, and the join may have chosen the fragments.
-    recorded_sync = sync.model_copy(
-        update={"bandwidth_mbit": None, "step_scaling": None, "num_fragments": record.sync.num_fragments}
-    )
+    # The join may have chosen the fragments.
+    recorded_sync = sync.model_copy(update=dict.fromkeys(KEPT_ELSEWHERE) | {"num_fragments": record.sync.num_fragments})
     return (
         record.seed == seed
         and record.sync.fixed_values() == recorded_sync.fixed_values()

@@ -34,11 +34,3 @@ def test_a_wait_ends_with_the_pace_or_a_stop_request(pace_ends_at, stop_at):
     )
     pacer.wait(0.1)
     assert (clock.now(), pacer.step_seconds) == (0.5, 0)
-
-
-def test_learners_that_take_turns_on_one_thread_stop_waiting():
-    clock = ManualClock()
-    pacers = [Pacer(lambda: PACE, lambda: False, clock, Mock(), clock.advance) for _ in range(2)]
-    for pacer in pacers * 5:
-        pacer.wait(1.0)
-    assert clock.now() == 2

@@ -1,0 +1,68 @@
+"""Decide how far each learner may train ahead of its rounds. Pure. `isles.proto.lead` has the rule.
+
+Only the broker knows whether a round can come. While none can, it sets no limit, and the learners train on.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Mapping
+from typing import Final
+
+from isles.brokers.core.membership import Speed
+from isles.brokers.core.state import State
+from isles.proto.automatic import AUTO_INTERVAL
+from isles.proto.lead import allowed_lead, rounds_wanted
+from isles.proto.messages import COUNT_MAX
+
+OUTER_START_SECONDS: Final = 30.0
+"""Time that a connected outer may take for the run's first lease. It loads its libraries once the run exists."""
+
+
+def planned_rounds(state: State) -> int:
+    """Return the rounds per fragment that the learners wait for, or 0 if they do not wait."""
+    return _planned_rounds(state, state.membership.speeds)
+
+
+def lead_steps(state: State, learner: str) -> int:
+    """Return the steps that a learner may take while a contribution is open, or 0 for no limit."""
+    record = state.record
+    if record is None or not record.min_rounds or not record.budget.tokens or not _can_merge(state):
+        return 0
+    speeds = state.membership.speeds
+    if learner not in speeds or not speeds[learner].can_wait:
+        return 0
+    rates = _rates(speeds, is_bounded=record.sync.bounded_influence)
+    run_tokens = record.budget.tokens * (rates[learner] / math.fsum(rates.values()))
+    return min(COUNT_MAX, allowed_lead(run_tokens / speeds[learner].tokens_per_step, _planned_rounds(state, speeds)))
+
+
+def _planned_rounds(state: State, speeds: Mapping[str, Speed]) -> int:
+    record = state.record
+    if record is None or AUTO_INTERVAL not in record.features or record.bandwidth_mbit:
+        return 0
+    if len(speeds) <= 1 or not any(speed.can_wait for speed in speeds.values()):
+        return 0
+    measured = [speed.round_seconds for speed in speeds.values() if speed.round_seconds]
+    return rounds_wanted(record.min_rounds, statistics.median(measured or [0.0]))
+
+
+def _rates(speeds: Mapping[str, Speed], *, is_bounded: bool) -> dict[str, float]:
+    """Return tokens per second. The median replaces an unknown rate and, with bounded influence, a higher one."""
+    typical = statistics.median_low(
+        [one.tokens_per_second for one in speeds.values() if one.tokens_per_second] or [1.0]
+    )
+    limit = typical if is_bounded else COUNT_MAX
+    return {learner: min(speed.tokens_per_second or typical, limit) for learner, speed in speeds.items()}
+
+
+def _can_merge(state: State) -> bool:
+    """Return whether an outer is there for every fragment, and has the learners that it requires."""
+    assert state.record is not None
+    if state.ending.is_finished or len(state.membership.productive) < state.num_required:
+        return False
+    if state.leases.were_granted:
+        return state.leases.are_held(range(state.record.sync.num_fragments), state.now)
+    recently = state.now - OUTER_START_SECONDS
+    return any(one.role == "outer" and not one.has_left and one.heard_at > recently for one in state.sessions)

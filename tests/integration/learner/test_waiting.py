@@ -1,0 +1,86 @@
+"""Learners wait for slow rounds, against a real broker and outer."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from isles import Budget
+from isles.proto.messages import Lease
+from isles.proto.run_record import SyncSettings
+from isles.workers.comm import thread
+from support.wait import WAIT_SECONDS, until
+
+STEPS = 400
+OPTIONS = {"sync": SyncSettings(num_fragments=2), "budget": Budget(tokens=10 * STEPS), "drain_timeout_seconds": 0.0}
+
+
+def has_limit(toy):
+    return toy.learner._running.comm_thread._lead_steps
+
+
+def train_together(toy, together, is_done=lambda: False):
+    """Take a step, wait until the broker has seen every learner's, and train until the budget is reached."""
+    toy.train()
+    together.wait(WAIT_SECONDS)
+    until(lambda: has_limit(toy), "the allowed lead")
+    while not toy.learner.budget_reached and not is_done():
+        toy.train()
+
+
+def test_steps_that_outrun_rounds_still_leave_the_run_its_rounds(cluster):
+    cluster.start_outer()
+    together = threading.Barrier(2)
+    with cluster.make("a", **OPTIONS) as a, cluster.make("b", **OPTIONS) as b, ThreadPoolExecutor() as pool:
+        list(pool.map(train_together, (a, b), (together, together)))
+        assert min(a.version, b.version) >= 15
+        assert a.learner.seconds_waited + b.learner.seconds_waited > 0
+        timing = a.learner._running.own_progress.message().timing
+        assert timing.round_seconds > 0
+
+
+class HungOuter:
+    """Holds the leases, and merges nothing."""
+
+    def __init__(self, cluster):
+        self._connection = cluster.connect("outer", "hung")
+
+    def renew(self):
+        self._connection.ask_and_wait(Lease(fragments=(0, 1)), WAIT_SECONDS, address="memory")
+
+
+@pytest.mark.parametrize("ending", ["stop", "outer", "broker", "peer"])
+def test_a_wait_ends_with_a_stop_request_or_when_no_round_can_come(cluster, monkeypatch, ending):
+    cluster.kill_broker()
+    cluster.start_broker(outer_lease_seconds=2.0 if ending == "outer" else 600.0, session_idle_seconds=6000.0)
+    monkeypatch.setattr(thread, "LOST_SECONDS", 0.5 if ending == "broker" else 600.0)
+    monkeypatch.setattr("isles.workers.sync.round_wait.FIRST_WAIT_SECONDS", 10 * WAIT_SECONDS)
+    stop, together = threading.Event(), threading.Barrier(1)
+    with (
+        cluster.make("a", should_stop=stop.is_set, **OPTIONS) as a,
+        cluster.make("b", **OPTIONS) as b,
+        ThreadPoolExecutor() as pool,
+    ):
+        try:
+            outer = HungOuter(cluster)
+            b.train()
+            training = pool.submit(train_together, a, together, stop.is_set)
+            until(lambda: a.learner.seconds_waited, "a wait", between=outer.renew)
+            assert not training.done()
+            {"stop": stop.set, "outer": tuple, "broker": cluster.kill_broker, "peer": b.learner.drain}[ending]()
+            training.result(WAIT_SECONDS)
+            assert (a.learner.num_steps < STEPS / 2) == (ending == "stop")
+        finally:
+            stop.set()
+
+
+def test_learners_that_take_turns_on_one_thread_never_wait(cluster):
+    with cluster.make("a", **OPTIONS) as a, cluster.make("b", **OPTIONS) as b:
+        HungOuter(cluster).renew()
+        a.train()
+        b.train()
+        until(lambda: all(one.steps for one in cluster.status().learners), "both reports")
+        for toy in (a, b, a):
+            toy.train(STEPS // 4)
+        assert a.learner.seconds_waited == b.learner.seconds_waited == 0
+        assert not has_limit(a)

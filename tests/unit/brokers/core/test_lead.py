@@ -1,0 +1,146 @@
+"""The broker limits each learner's lead while a round can come, and takes a waiting learner for a healthy one."""
+
+import pytest
+
+from isles.brokers.core.lead import OUTER_START_SECONDS
+from isles.brokers.core.limits import RoutingSettings
+from isles.proto.automatic import AUTO_INTERVAL, AUTOMATIC
+from isles.proto.messages import AskStatus, Lease, Leave, List, Progress, Timing
+from isles.proto.run_record import FEATURES, Budget
+from support.broker_harness import BrokerHarness
+
+TOKENS = 10
+"""In one step. The budget has 2,000 steps."""
+
+
+class Run:
+    def __init__(self, first_init, initialise, *, is_leased=True, sync=(), **record):
+        self.broker = BrokerHarness(RoutingSettings())
+        base = first_init.run_record
+        fields = {"features": AUTOMATIC, "budget": Budget(tokens=2000 * TOKENS), "min_rounds": "auto", **record}
+        fields["sync"] = base.sync.model_copy(update=dict(sync))
+        first_init.__dict__["run_record"] = base.model_copy(update=fields)
+        self.workers = {name: self.join("worker", name) for name in ("a", "b", "c")}
+        initialise(self.workers["a"])
+        self.outer = self.join("outer", "outer")
+        if is_leased:
+            self.lease()
+
+    def join(self, role, name):
+        client = self.broker.client(role, name)
+        client.join(features=FEATURES)
+        return client
+
+    def lease(self, **fields):
+        self.outer.ask(Lease(fragments=(0, 1), **fields))
+
+    def beat(self, name, step_seconds=0.1, *, steps=10, fields=(), **timing):
+        timing = Timing(**{"can_wait": True, "step_seconds": step_seconds, "trained_seconds": 1.0, **timing})
+        report = Progress(steps=steps, tokens=steps * TOKENS, step_seconds=step_seconds, timing=timing)
+        return self.workers[name].ask(report.changed(**dict(fields)))
+
+    def leads(self, *step_seconds, **timing):
+        for _ in range(2):
+            replies = [self.beat(name, one, **timing) for name, one in zip("abc", step_seconds, strict=False)]
+        return [alive.lead_steps for alive in replies]
+
+    @property
+    def listing(self):
+        return self.outer.ask(List(fragment=0))
+
+    @property
+    def alerts(self):
+        return {one.name: one.text for one in self.outer.ask(AskStatus()).warnings}
+
+
+@pytest.fixture
+def make_run(first_init, initialise):
+    return lambda **options: Run(first_init, initialise, **options)
+
+
+def test_leads_follow_each_learners_share_of_the_speed(make_run):
+    run = make_run()
+    assert run.leads(0.1, 0.1, 0.2) == [40, 40, 20]
+    assert run.listing.rounds_wanted == 20
+
+
+@pytest.mark.parametrize(
+    ("min_rounds", "round_seconds", "rounds"), [("auto", 6, 20), ("auto", 8, 15), ("auto", 600, 10), (5, 1, 5)]
+)
+def test_slow_rounds_are_fewer_unless_their_number_is_set(make_run, min_rounds, round_seconds, rounds):
+    run = make_run(min_rounds=min_rounds)
+    assert run.leads(0.1, 0.1, round_seconds=round_seconds) == [1000 // rounds] * 2
+    assert run.listing.rounds_wanted == rounds
+
+
+def test_with_bounded_influence_a_claimed_speed_shortens_no_other_lead(make_run):
+    assert make_run(sync={"bounded_influence": True}).leads(0.1, 0.1, 1e-9) == [33] * 3
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"min_rounds": 0},
+        {"bandwidth_mbit": 10.0},
+        {"features": tuple(one for one in AUTOMATIC if one != AUTO_INTERVAL)},
+    ],
+    ids=["off or stored", "cap", "fixed interval or budget in rounds"],
+)
+def test_some_runs_never_wait(make_run, changes):
+    run = make_run(**changes)
+    assert (run.leads(0.1, 0.1), run.listing.rounds_wanted) == ([0, 0], 0)
+
+
+def test_a_single_learner_never_waits(make_run):
+    run = make_run()
+    assert (run.leads(0.1), run.listing.rounds_wanted) == ([0], 0)
+
+
+def test_a_released_worker_gets_no_limit_but_counts_in_the_shares(make_run):
+    run = make_run()
+    assert run.beat("a", 0.05, fields={"timing": None}).lead_steps == 0
+    assert run.beat("b", 0.15).lead_steps == 25
+
+
+def test_nobody_waits_while_the_outer_is_away_or_lacks_its_learners(make_run):
+    run = make_run()
+    run.broker.advance(RoutingSettings().outer_lease_seconds)
+    assert run.leads(0.1, 0.1) == [0, 0]
+    run.lease(num_required=4)
+    assert run.leads(0.1, 0.1) == [0, 0]
+    run.lease(num_required=3)
+    assert run.leads(0.1, 0.1) == [50, 50]
+
+
+def test_learners_wait_for_an_outer_that_is_still_starting(make_run):
+    run = make_run(is_leased=False)
+    assert run.leads(0.1, 0.1) == [50, 50]
+    run.broker.advance(OUTER_START_SECONDS)
+    assert run.leads(0.1, 0.1) == [0, 0]
+
+
+@pytest.mark.parametrize("leaves", [True, False])
+def test_a_lost_peer_counts_for_its_lease_at_most(make_run, leaves):
+    run = make_run()
+    run.leads(0.1, 0.1)
+    if leaves:
+        run.workers["b"].ask(Leave())
+    else:
+        run.broker.advance(RoutingSettings().learner_lease_seconds + 1)
+    run.lease()
+    assert run.leads(0.1) == [0]
+
+
+def test_a_waiting_learner_is_neither_stalled_nor_slow_until_its_thread_hangs(make_run):
+    run = make_run()
+    for second in range(1, 31):
+        run.broker.advance(1)
+        run.beat("a", steps=10 * second)
+        alive = run.beat("b", waited_seconds=second)
+    assert "learner.stalled" not in run.broker.events()
+    assert alive.scaling.num_learners == 2
+    assert [round(one.tokens_per_second) for one in run.listing.learners if one.is_live] == [100, 100]
+    for _ in range(12):
+        run.broker.advance(1)
+        run.beat("b", waited_seconds=30)
+    assert "learner.stalled" in run.broker.events()

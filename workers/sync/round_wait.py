@@ -1,0 +1,79 @@
+"""Time a learner's rounds, and decide how long it waits for one. Pure. `isles.proto.lead` has the allowed lead."""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Sequence
+from typing import Final
+
+from isles.proto.ids import ContributionId
+from isles.proto.work_meter import WorkMeter
+from isles.workers.sync.fragment_state import FragmentSyncState
+
+WAIT_ROUNDS: Final = 4.0
+"""A wait lasts at most this many times the slowest fragment's round, plus SLACK_SECONDS."""
+SLACK_SECONDS: Final = 10.0
+"""Covers what no earlier round predicts, such as a checkpoint of the outer or a lost notification."""
+FIRST_WAIT_SECONDS: Final = 60.0
+"""The bound until a round has been measured. The outer loads its state and compiles in the first one."""
+
+
+class RoundWait:
+    """The part of `SyncStateMachine` that keeps a learner within its allowed lead."""
+
+    def __init__(self, num_fragments: int) -> None:
+        self.lead_steps = 0
+        """Steps that may follow an open contribution; 0 for no limit."""
+        self.until: float | None = None
+        """The time at which the present wait runs out, or None if the learner does not wait."""
+        self._rounds = WorkMeter([1] * num_fragments)
+        self._taken_at: dict[int, float] = {}
+        self._awaited: ContributionId | None = None
+        self._given_up: tuple[int, int | None] | None = None
+        """The fragment whose wait ran out, and the version that it held. No wait follows until it has a newer one."""
+
+    @property
+    def round_seconds(self) -> float:
+        """Typical time from taking a delta to applying its version; 0 if unmeasured. Any thread may read this."""
+        return statistics.median(self._rounds.medians().values() or [0.0])
+
+    @property
+    def bound_seconds(self) -> float:
+        """The longest wait for one contribution."""
+        measured = self._rounds.medians().values()
+        return WAIT_ROUNDS * max(measured) + SLACK_SECONDS if measured else FIRST_WAIT_SECONDS
+
+    def limit(self, lead_steps: int) -> None:
+        """Set the allowed lead. It is 0 while no round can come, and rounds that span such a time are not measured."""
+        if not self.lead_steps:
+            self._taken_at.clear()
+        self.lead_steps = lead_steps
+
+    def begin_round(self, fragment: int, now: float) -> None:
+        self._taken_at[fragment] = now
+
+    def end_round(self, fragment: int, now: float) -> None:
+        if (taken_at := self._taken_at.pop(fragment, None)) is not None and fragment < len(self._rounds.sizes):
+            self._rounds.add(fragment, now - taken_at)
+
+    def steps_left(self, states: Sequence[FragmentSyncState], num_steps: int) -> float:
+        """Return the steps that the learner may take before it waits, which is infinite if nothing limits them."""
+        if not self.lead_steps or self._has_given_up(states):
+            return math.inf
+        oldest = min((state.open.taken_at for state in states if state.open), default=math.inf)
+        return oldest + self.lead_steps - num_steps
+
+    def wait(self, states: Sequence[FragmentSyncState], now: float) -> None:
+        """Begin or continue to wait for the oldest open contribution, unless that wait has run out."""
+        _, fragment, awaited = min((one.open.taken_at, one.fragment, one.open.id) for one in states if one.open)
+        if self.until is None or awaited != self._awaited:
+            self._awaited, self.until = awaited, now + self.bound_seconds
+        elif now >= self.until:
+            self._given_up, self.until = (fragment, states[fragment].base), None
+
+    def _has_given_up(self, states: Sequence[FragmentSyncState]) -> bool:
+        if self._given_up is None:
+            return False
+        fragment, base = self._given_up
+        return states[fragment].base == base
