@@ -32,6 +32,7 @@ from isles.proto.client.transfers import Download as Receiving
 from isles.proto.client.transfers import Upload
 from isles.proto.messages import Accepted
 from isles.workers.sync import state_machine
+from isles.workers.sync.round_wait import RoundWait
 from isles.workers.sync.state_machine import SyncStateMachine
 
 Patch = Callable[[object, str, Any], None]
@@ -216,6 +217,14 @@ def _merging_work_from_before_a_rollback(patch: Patch) -> None:
     patch(ledger, "is_rolled_back", lambda *args: False)
 
 
+def _waiting_without_a_bound(patch: Patch) -> None:
+    patch(RoundWait, "bound_seconds", float("inf"))
+
+
+def _waiting_for_outers_that_are_away(patch: Patch) -> None:
+    patch(Leases, "are_held", lambda *args: True)
+
+
 MUTATIONS: Final[dict[str, Callable[[Patch], None]]] = {
     "fence": _without_the_fence,
     "ids-at-restart": _comparing_numbers_at_restart,
@@ -244,6 +253,8 @@ MUTATIONS: Final[dict[str, Callable[[Patch], None]]] = {
     "late-work": _merging_late_work,
     "stored-budget": _keeping_the_budget_in_memory,
     "rollback-fence": _merging_work_from_before_a_rollback,
+    "wait-bound": _waiting_without_a_bound,
+    "wait-for-outer": _waiting_for_outers_that_are_away,
 }
 """Rule name -> function that disables the rule."""
 

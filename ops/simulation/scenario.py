@@ -14,6 +14,7 @@ from isles.ops.simulation.relay_scenario import RelayScenario
 from isles.ops.simulation.rollback_scenario import is_rollback_seed
 from isles.ops.simulation.sites_scenario import is_sites_seed, with_sites, with_wait
 from isles.ops.simulation.values import LEARNERS_MAX
+from isles.ops.simulation.waiting_scenario import is_waiting_seed, with_quorum, with_waiting
 from isles.outer.settings import OuterSettings
 from isles.proto.automatic import AUTO_INTERVAL
 from isles.proto.manifest import Manifest, TensorSpec
@@ -75,7 +76,7 @@ class Scenario:
     def draw(cls, seed: int, rng: random.Random) -> Scenario:
         """Sample a scenario. `rng` must be the seed's generator in its initial state."""
         faults = Faults.draw(rng)
-        sync = _draw_sync(seed, rng)
+        sync = with_quorum(seed, _draw_sync(seed, rng))
         if is_automatic_seed(seed):
             sync = sync.model_copy(update={"num_fragments": NUM_FRAGMENTS})
         specs = [TensorSpec(f"t{number}", (1,), "float32", "parameter") for number in range(sync.num_fragments)]
@@ -94,14 +95,15 @@ class Scenario:
         else:  # points would hide a checkpoint that is pruned too early
             routing = routing.model_copy(update={"rollback_points": 0})
         relays = RelayScenario.draw(seed, routing)
+        polls_often = sync.quorum >= QUORUM_LARGE or is_waiting_seed(seed)
         return cls(
             seed,
             replace(faults, kinds=faults.kinds | relays.kinds),
             with_wait(seed, routing),
-            with_sites(with_first_budget(with_automatic_sync(record))),
+            with_sites(with_first_budget(with_waiting(with_automatic_sync(record)))),
             _draw_outer(rng),
             disk_seconds=rng.choice((0.001, 0.005, 0.02)),
-            poll_steps=1 if sync.quorum >= QUORUM_LARGE else sync.num_fragments * rng.choice(POLL_STEPS),
+            poll_steps=1 if polls_often else sync.num_fragments * rng.choice(POLL_STEPS),
             num_learners_max=rng.choice(CONCURRENT_LEARNERS),
             relays=relays,
         )
@@ -125,6 +127,7 @@ class Scenario:
             f"chunks of {routing.chunk_bytes} bytes",
             f"credit {routing.credit_chunks}",
             *(["budget reached and raised"] if is_ending_seed(self.seed) else []),
+            *(["learners wait for rounds"] if is_waiting_seed(self.seed) else []),
             *(["three sites, and a fourth that leaves"] if is_sites_seed(self.seed) else []),
             *([str(self.relays)] if self.relays.regions else []),
         )

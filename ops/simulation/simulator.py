@@ -46,6 +46,7 @@ from isles.ops.simulation.nodes.relay_routes import Relays
 from isles.ops.simulation.scenario import Scenario
 from isles.ops.simulation.sites_scenario import LEAVING_SITE, SitesChecker, declaring, is_sites_seed
 from isles.ops.simulation.values import LEARNERS_MAX, UP_QUANTUM, ItemId, item_id_of
+from isles.ops.simulation.waiting_scenario import DISK_FULL_SECONDS, OUTERS_AWAY_SECONDS, WaitChecker, is_waiting_seed
 from isles.proto.messages import Leave
 
 FAULT_WINDOW_SECONDS: Final = (1.0, 8.0)
@@ -265,6 +266,18 @@ PROCESS_INJECTORS: Final[dict[ProcessFault, Callable[[Simulator], None]]] = {
 }
 
 
+def stop_rounds(simulator: Simulator) -> None:
+    """Begin the long outages of a waiting seed: without outers, and later with a full disk."""
+    now, num_faults = simulator.timeline.now, simulator.scenario.faults.num_faults
+    if simulator.num_faults == num_faults // 2:
+        simulator.timeline.trace("FAULT both outers are away")
+        for process in simulator.outers():
+            simulator.kill(process, now + OUTERS_AWAY_SECONDS)
+    elif simulator.num_faults == num_faults:
+        simulator.timeline.trace("FAULT the disk stays full")
+        simulator.machine.fill_disk(now + DISK_FULL_SECONDS)
+
+
 def estimate_drain_versions(simulator: Simulator, num_learners: int) -> int:
     """Estimate the versions committed while `num_learners` drain, allowing for follow-up contributions."""
     return num_learners * (3 * simulator.scenario.record.sync.num_fragments // 2)
@@ -418,6 +431,7 @@ class Simulator:
         self._schedule_fault()
         timeline.plan(FAULT_TICK_SECONDS, self._maybe_inject_fault)
         timeline.plan(LEAVE_TICK_SECONDS, self._consider_leave)
+        self.waits = WaitChecker()
         self.ending = EndingChecker(self.machine.broker.index)
         self._operator = self._start_operator() if is_ending_seed(seed) else None
 
@@ -587,6 +601,7 @@ class Simulator:
         if actor.session.is_draining:
             actor.boundary(now)
         else:
+            self.waits.on_turn(process.name, self.timeline.now, self.outers(), is_waiting=actor.is_waiting)
             self.invariants.rollbacks.on_step(item_id_of(slot.index, actor.session.cursor.get(slot.index, 0)), bases)
             actor.step(now)
         self.invariants.check_bases(bases, actor.session.fragments)
@@ -738,6 +753,8 @@ class Simulator:
             RELAY_INJECTORS[kind](self)
         else:
             inject_network_fault(self, cast(NetworkFault, kind))
+        if is_waiting_seed(self.scenario.seed):
+            stop_rounds(self)
 
     def kill(self, process: Process[Any], restart_at: float) -> None:
         """End a process and schedule its restart."""

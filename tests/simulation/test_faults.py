@@ -69,6 +69,8 @@ QUICK_SEEDS = {
     "late-work": 15,
     "stored-budget": 15,
     "rollback-fence": 3,
+    "wait-bound": 18,
+    "wait-for-outer": 18,
 }
 """Mutation -> a seed that detects it early, which is tried first."""
 

@@ -36,7 +36,7 @@ from isles.proto.messages import (
     Progress,
     Rejected,
     Row,
-    RunState,
+    Timing,
     VersionReply,
 )
 from isles.proto.run_record import SyncSettings
@@ -49,6 +49,8 @@ BYTES_MAX = 1 << 20
 """Download size limit, far above the size of any simulated value."""
 UNAWARE_STEPS = 4
 """Steps that an incarnation takes even in a finished run, so that there is late work."""
+LOST_SECONDS = 5.0
+"""Time without an answer to a heartbeat after which the learner stops waiting for rounds, as a worker does."""
 
 
 @dataclass
@@ -118,6 +120,7 @@ class LearnerActor:
         """Fragments to request at the next poll. Several notifications result in one request."""
         self._budget_amount = self._num_steps = 0
         self._is_admitted = False
+        self._beat_at = self._num_waits = 0.0
         self.client = Client(Hello(role="worker", id=self.learner, incarnation=self.incarnation))
 
     # ---------------------------------------------------------------------------------------------- simulator interface
@@ -134,6 +137,8 @@ class LearnerActor:
             self.awaits_sites = False
             self.start(now)
         self._handle_client_output(self.client.tick(now), now)
+        if self.client.is_asking(Progress) and now - self._beat_at > LOST_SECONDS:
+            self._dispatch(events.LeadLimited(0), now)
 
     def poll(self, now: float) -> None:
         """Request the latest version of each fragment with a new notification."""
@@ -153,11 +158,14 @@ class LearnerActor:
             is_drained = self.is_paused and self.session.is_drained
             costs = draw_costs(self.incarnation, steps) if self.is_automatic else None
             progress = Progress(steps=steps, tokens=steps, is_draining=is_draining, is_drained=is_drained, costs=costs)
-            self._handle_client_output(self.client.ask(progress, now), now)
+            timing = Timing(can_wait=True, step_seconds=1.0, waited_seconds=self._num_waits)
+            self._beat_at = now
+            self._handle_client_output(self.client.ask(progress.changed(timing=timing), now), now)
 
     def step(self, now: float) -> None:
-        """Take an inner step on the next item, if the learner has parameters."""
-        if not self.session.is_ready or self.is_stopped:
+        """Take an inner step on the next item, if the learner has parameters and does not wait for a round."""
+        self._num_waits += self.is_waiting
+        if not self.session.is_ready or self.is_stopped or self.is_waiting:
             self.boundary(now)
             return
         self._num_steps += 1
@@ -167,6 +175,10 @@ class LearnerActor:
             self.theta[fragment] += Pair(self.increment(item_id, fragment), one_hot(item_id))
             self.worked[fragment] |= one_hot(item_id)
         self._dispatch(events.StepTaken(tokens=1, seconds=1.0, cursor={self.index: item + 1}), now)
+
+    @property
+    def is_waiting(self) -> bool:
+        return self.session.wait_until is not None
 
     def boundary(self, now: float) -> None:
         """Run the state machine at a step boundary without training, and leave once drained."""
@@ -304,10 +316,13 @@ class LearnerActor:
                     self._handle_complete_replies(now)
             case Error() if isinstance(ask, AskVersion):
                 self._asking.discard(ask.fragment)
-            case Alive(run_state=RunState() as state) if state.budget.amount >= self._budget_amount:
-                self._follow_run(state, now)
+            case Alive():
+                self._follow_run(reply, now)
 
-    def _follow_run(self, state: RunState, now: float) -> None:
+    def _follow_run(self, alive: Alive, now: float) -> None:
+        self._dispatch(events.LeadLimited(alive.lead_steps), now)
+        if (state := alive.run_state) is None or state.budget.amount < self._budget_amount:
+            return
         is_raised, self._budget_amount = state.budget.amount > self._budget_amount, state.budget.amount
         if state.is_finished and not self.session.is_draining and self._num_steps >= UNAWARE_STEPS:
             self.is_paused = True
@@ -369,7 +384,7 @@ class LearnerActor:
 
     def _handle_notification(self, hint: Hint, now: float) -> None:
         match hint.kind:
-            case "contribution" if self.sync.has_cues and hint.learner != self.learner:
+            case "contribution" if hint.learner != self.learner:
                 self._dispatch(events.SyncRequested(hint.fragment, hint.version), now)
             case "version" | "settled":
                 self._notified.add(hint.fragment)

@@ -1,0 +1,68 @@
+"""Seeds whose learners may take only a few steps ahead of their rounds, and whose rounds stop twice for a long time."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+from typing import Final
+
+from isles.ops.simulation.automatic_scenario import NUM_FRAGMENTS
+from isles.ops.simulation.ending_scenario import is_ending_seed
+from isles.proto.automatic import AUTOMATIC
+from isles.proto.run_record import Budget, RunRecord, SyncSettings
+
+SEED_PERIOD: Final = 19
+"""With SEED_OFFSET, selects the seeds. Some of them also have relays, sites or rollbacks."""
+SEED_OFFSET: Final = 18
+MIN_ROUNDS: Final = 100_000
+STEPS_PER_ROUND: Final = 8
+"""The learners' leads add up to this many steps. The budget is never reached."""
+OUTERS_AWAY_SECONDS: Final = 45.0
+"""Length of an outage of both outers, which the broker knows of."""
+DISK_FULL_SECONDS: Final = 180.0
+"""Length of an outage that no learner is told of, so that only the bound ends its wait."""
+NOTICE_SECONDS: Final = 20.0
+"""Time in which learners must hear that the outers are away: a lease, a heartbeat and a network fault."""
+STANDSTILL_SECONDS_MAX: Final = 150.0
+"""Longest time for which every learner may wait. Rounds that other faults have slowed lengthen the bound."""
+
+
+def is_waiting_seed(seed: int) -> bool:
+    return seed % SEED_PERIOD == SEED_OFFSET and not is_ending_seed(seed)
+
+
+def with_quorum(seed: int, sync: SyncSettings) -> SyncSettings:
+    """Often raise the quorum of a waiting seed, so that learners which wait for different fragments need each other."""
+    if not is_waiting_seed(seed):
+        return sync
+    quorum = random.Random(f"quorum of seed {seed}").choice((1, 2, 3))
+    return sync.model_copy(update={"num_fragments": NUM_FRAGMENTS, "quorum": quorum})
+
+
+def with_waiting(record: RunRecord) -> RunRecord:
+    """Make the learners wait for their rounds, if the seed is a waiting one."""
+    if not is_waiting_seed(record.seed):
+        return record
+    budget = Budget(tokens=STEPS_PER_ROUND * MIN_ROUNDS)
+    update = {"features": AUTOMATIC, "bandwidth_mbit": None, "budget": budget, "min_rounds": MIN_ROUNDS}
+    return record.model_copy(update=update)
+
+
+class WaitChecker:
+    """Checks that no schedule of faults leaves everyone waiting, and that nobody waits for an outer that is away."""
+
+    def __init__(self) -> None:
+        self.num_waits = 0
+        """Turns in which a learner took no step."""
+        self._stepped_at = self._outer_seen_at = 0.0
+
+    def on_turn(self, learner: str, now: float, outers: Sequence[object], *, is_waiting: bool) -> None:
+        """Check a turn of a learner that is training."""
+        if outers:
+            self._outer_seen_at = now
+        if not is_waiting:
+            self._stepped_at = now
+            return
+        self.num_waits += 1
+        assert now - self._stepped_at <= STANDSTILL_SECONDS_MAX, "every learner waits for a round that does not come"
+        assert now - self._outer_seen_at <= NOTICE_SECONDS, f"{learner} waits for a round although no outer runs"
