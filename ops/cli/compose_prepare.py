@@ -1,4 +1,4 @@
-"""The Compose service `prepare`: apply changed settings to the stored run before its broker starts."""
+"""The Compose service `prepare`: check the inputs, and apply changed settings to the stored run."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from contextlib import closing
 from functools import cache
 from pathlib import Path
+from typing import Final
 
 from isles.brokers.core.ledger import run_record
 from isles.brokers.store.places import Place, read_store
@@ -14,24 +15,31 @@ from isles.brokers.store.store import INDEX_NAME
 from isles.ops.admin.change import resumed_record
 from isles.ops.admin.reconfigure import differences, format_changes, write_record
 from isles.ops.cli.compose_flags import SECTIONS
+from isles.ops.cli.compose_inputs import check_local, check_on_hub, inputs_of
+from isles.ops.cli.compose_owner import compose_command, project_name
 from isles.ops.cli.compose_share import Share
 from isles.ops.cli.options import load_config
+from isles.ops.format import percent
+from isles.ops.monitor.stored_run import view_of_index
 from isles.proto.config.credentials import without_secrets
-from isles.proto.config.loader import Config, Override
+from isles.proto.config.loader import Config, Override, variable_name
 from isles.proto.config.settings import RunSettings
-from isles.proto.errors import ConfigError, StoreLockedError
+from isles.proto.errors import ConfigError, StoreLockedError, UsageError
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import RunRecord
 from isles.proto.runtime.atomic_files import atomic_write
 from isles.workers.tasks.discovery import check_task
 from isles.workers.tasks.kinds import kind_of
 from isles.workers.tasks.settings import TaskSettings
-from isles.workers.tasks.sharing import MODEL_ONLY, adopt
+from isles.workers.tasks.sharing import LOCAL, MODEL_ONLY, adopt
 from isles.workers.training.run_plan import check_streaming_budget, plan_budget
 from isles.workers.training.run_task import explicit_settings, make_task, own_task_settings, task_kind, task_name
 
+RUN_VOLUMES: Final = ("store", "checkpoints", "results", "relay-us", "relay-eu", "relay-asia", "relay-au")
+"""The volumes that belong to one run. The others hold keys and downloads."""
 
-def prepare_run(share: Share, store: Place, last_file: Path, logger: Logger) -> None:
+
+def prepare_run(share: Share, store: Place, last_file: Path, logger: Logger, input_dir: Path = Path()) -> None:
     """Change the run's budget, learning rate and sync settings as `isles up` does, and compare the other settings.
 
     Args:
@@ -39,23 +47,31 @@ def prepare_run(share: Share, store: Place, last_file: Path, logger: Logger) -> 
         store: The broker's store, which may be empty.
         last_file: Keeps the settings of the last start, since repeating them must not undo an `isles change`.
         logger: Receives the changes.
+        input_dir: The folder with the local inputs.
 
     Raises:
-        UsageError: If the run cannot have these settings. It is then unchanged.
+        UsageError: If an input cannot be read, or the run cannot have these settings. It is then unchanged.
     """
     flags = [Override(one.key, one.value, one.source) for one in share.settings]
     config = load_config(SECTIONS["prepare"], file=None, stated=flags)
     settings = {key: without_secrets(str(one.value)) for key, one in config.stated.items()}
     last = json.loads(last_file.read_bytes()) if last_file.exists() else None
+    record, progress = _read_run(store)
+    if settings != last or progress < 1:  # a finished run needs no data to give its results
+        _check_inputs(share, config, record, input_dir)
     if settings == last:
         return
     check_task(config.section("run", RunSettings).task)
-    if (record := _read_record(store)) is None:
+    if record is None:
         check_streaming_budget(config)
         if task_kind(config).is_built_in and not task_kind(config).needs_model:
             config.section("task", TaskSettings).refuse(MODEL_ONLY, "needs --model.")
     else:
-        new = _with_settings(record, config, last)
+        has_other_inputs = last is not None and any(last.get(f"task.{n}") != settings.get(f"task.{n}") for n in LOCAL)
+        try:
+            new = _with_settings(record, config, last, has_other_inputs=has_other_inputs)
+        except UsageError as error:
+            raise ConfigError(_other_run_text(str(error), progress, store)) from error
         if changes := differences(record, new):
             try:
                 write_record(store, new)
@@ -66,21 +82,44 @@ def prepare_run(share: Share, store: Place, last_file: Path, logger: Logger) -> 
     atomic_write(last_file, json.dumps(settings))
 
 
-def _with_settings(record: RunRecord, config: Config, last: Mapping[str, str] | None) -> RunRecord:
+def _check_inputs(share: Share, config: Config, record: RunRecord | None, folder: Path) -> None:
+    inputs = inputs_of({variable_name(f"task.{name}"): str(one) for name, one in config.stated_in("task").items()})
+    names = check_local([*inputs, *share.inputs], folder, is_thorough=record is None)
+    if task_kind(config).is_built_in:  # a custom task may mean anything by a name
+        pinned = record.task_settings if record else {}
+        unknown = [(name, source) for name, source in names if source not in str(pinned.get(name, ""))]
+        check_on_hub(unknown, config.section("task", TaskSettings))
+
+
+def _other_run_text(cause: str, progress: float, store: Place) -> str:
+    """Say that the volumes hold another run, and end with the command that removes it."""
+    project = project_name()
+    volumes = " ".join(f"{project}_{name}" for name in RUN_VOLUMES)
+    removal = f" && docker volume rm --force {volumes}" if isinstance(store, Path) else " --volumes"
+    run = "a finished run" if progress >= 1 else f"an unfinished run, at {percent(progress)},"
+    return (
+        f"The volumes hold {run} with other settings: {cause.rstrip('.')}. To start a new run, delete that one for "
+        f"good and repeat your `up`. The host's results stay: {compose_command(project)} down{removal}"
+    )
+
+
+def _with_settings(
+    record: RunRecord, config: Config, last: Mapping[str, str] | None, *, has_other_inputs: bool
+) -> RunRecord:
     """Return the changed record. Raises UsageError if the other settings, the model or the data are not the run's."""
     task = cache(lambda: make_task(record, task_name(config), own_task_settings(config)))
     new = resumed_record(record, config, last, lambda: plan_budget(config, task(), record))
     if difference := new.first_difference(explicit_settings(config)):
-        raise ConfigError(f"The stored run has other settings: {difference}")
+        raise ConfigError(difference)
     if kind_of(record.task).is_built_in and task_kind(config).is_built_in:
         adopt(record.task_settings, own_task_settings(config))
-    if record.task and differences(record, new):  # never change the run of another model
+    if record.task and (has_other_inputs or differences(record, new)):  # never change the run of another model
         task()
     return new
 
 
-def _read_record(store: Place) -> RunRecord | None:
-    """Read the record without the store's lock, since the broker may be running."""
+def _read_run(store: Place) -> tuple[RunRecord | None, float]:
+    """Read the record and the progress without the store's lock, since the broker may be running."""
     if isinstance(store, Path):
         exists = (store / INDEX_NAME).is_file()
     else:
@@ -89,6 +128,7 @@ def _read_record(store: Place) -> RunRecord | None:
         with closing(SharedStore(store)) as shared:
             exists = shared.exists()
     if not exists:
-        return None
+        return None, 0.0
     with read_store(store) as opened:
-        return run_record(opened.index)
+        status = view_of_index(opened.index, "").status
+        return run_record(opened.index), status.progress if status else 0.0

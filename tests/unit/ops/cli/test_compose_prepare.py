@@ -5,6 +5,7 @@ from contextlib import closing
 from unittest.mock import Mock
 
 import pytest
+import yaml
 
 from isles.brokers.store.places import parse_place
 from isles.brokers.store.store import Store
@@ -12,9 +13,9 @@ from isles.ops.admin.reconfigure import read_record, write_record
 from isles.ops.cli.compose_flags import parse_flags
 from isles.ops.cli.compose_prepare import prepare_run
 from isles.ops.cli.main import run
-from isles.proto.errors import ConfigError, StoreLockedError
+from isles.proto.errors import ConfigError, StoreLockedError, UsageError
 from isles.proto.run_record import Budget
-from support.releases import unpack
+from support.releases import ROOT, unpack
 
 CORPUS = "--task.corpus corpus"
 
@@ -34,6 +35,10 @@ def prepare(tmp_path):
         prepare_run(share, store, tmp_path / "last.json", Mock())
 
     return start
+
+
+def finish(store):
+    write_record(store, read_record(store).model_copy(update={"budget": Budget(tokens=1000)}))
 
 
 def test_budget_rate_and_sync_settings_change(store, prepare):
@@ -84,6 +89,34 @@ def test_a_refused_start_changes_nothing_and_is_refused_again(store, prepare, tm
     assert read_record(store) == before
 
 
+@pytest.mark.parametrize(
+    "text", ["--model corpus --data corpus --lora-rank 8", "--model corpus --data corpus", "--task.corpus other"]
+)
+def test_new_settings_beside_a_finished_run_end_with_the_command_that_removes_it(store, prepare, tmp_path, text):
+    (tmp_path / "other").mkdir()
+    (tmp_path / "other" / "lines.txt").write_text("another text\n" * 2000)
+    prepare(store, CORPUS)
+    with pytest.raises(ConfigError, match=r"hold an unfinished run, at 33\.1 %,"):
+        prepare(store, text)
+    finish(store)
+    with pytest.raises(ConfigError, match="hold a finished run with other settings") as caught:
+        prepare(store, text)
+    volumes = str(caught.value).partition(": docker compose down && docker volume rm --force ")[2].split()
+    declared = yaml.safe_load((ROOT / "docker-compose.yml").read_text())["volumes"]
+    assert volumes == [f"isles_{name}" for name in declared if not name.startswith(("keys", "cache", "masks"))]
+
+
+def test_a_missing_input_fails_every_start_that_would_train(store, prepare, tmp_path):
+    prepare(store, CORPUS)
+    (tmp_path / "corpus").rename(tmp_path / "moved")
+    finish(store)
+    prepare(store, CORPUS)
+    write_record(store, read_record(store).with_budget(Budget(tokens=900_000)))
+    for place in (store, tmp_path / "empty"):
+        with pytest.raises(UsageError, match=r"^corpus does not exist"):
+            prepare(place, CORPUS)
+
+
 def test_a_running_broker_blocks_only_changes(store, prepare):
     with closing(Store.open(store)):
         prepare(store, f"{CORPUS} --tokens 6000")
@@ -91,7 +124,9 @@ def test_a_running_broker_blocks_only_changes(store, prepare):
             prepare(store, f"{CORPUS} --tokens 9000")
 
 
-@pytest.mark.parametrize(("text", "error"), [("--lora-rank 8", "needs --model"), ("--streaming --data a", "--tokens")])
+@pytest.mark.parametrize(
+    ("text", "error"), [("--lora-rank 8", "needs --model"), ("--streaming --data s3://a/b", "--tokens")]
+)
 def test_a_new_run_is_checked(tmp_path, prepare, text, error):
     with pytest.raises(ConfigError, match=error):
         prepare(tmp_path / "store", text)
