@@ -136,12 +136,10 @@ class KeyFolder:
         relay_name = relay_name_of(name)
         paths = client_file(self.path, name), client_file(self.path, relay_name)
         with self._changing():
-            allowed = self._update()
-            if allowed.of(name) or allowed.of(relay_name):  # two relays with one name would replace each other
-                raise UsageError(f"{name} already has a key in {self.path}. Revoke it, or choose another --name.")
-            relay = self._issue(allowed, paths[1], relay_name, "relay", now_unix, ())
-            key = self._issue(self._update(), paths[0], name, "worker", now_unix, (relay.public,))
-        return key.model_copy(update={"relay_key": KeyPair(public=relay.public, secret=relay.secret)})
+            key = self._issue(self._update(), paths[0], name, "worker", now_unix, ())
+            relay = self._issue(self._update(), paths[1], relay_name, "relay", now_unix, ())
+        pair = KeyPair(public=relay.public, secret=relay.secret)
+        return key.model_copy(update={"relays": (relay.public,), "relay_key": pair})
 
     def name_relays(self, name: str, relays: Sequence[str]) -> bool:
         """Make the key file of `name` trust exactly `relays`, and return whether it changed.
@@ -173,9 +171,7 @@ class KeyFolder:
         path = client_file(self.path, name)
         with self._changing():
             allowed = self._update()
-            keys = self._keys_of(allowed, name)
-            if (relays := allowed.of(relay_name_of(name))) and not self.has_file(relays[0].name):
-                keys += tuple(key for key in relays if key.role == "relay")
+            keys = self._keys_of(allowed, name) + self._invited_relay(allowed, name)
             self._update(revoked=[key.public for key in keys])
             if not self._is_index_only:
                 remove_secret(path)
@@ -184,11 +180,11 @@ class KeyFolder:
             return len(keys)
 
     def retire(self, name: str) -> int:
-        """Revoke all but the newest key of `name` and return the number revoked."""
+        """Revoke all but the newest key of `name` and of its invite's relay, and return the number revoked."""
         client_file(self.path, name)
         with self._changing():
             allowed = self._update()
-            old = self._keys_of(allowed, name)[:-1]
+            old = self._keys_of(allowed, name)[:-1] + self._invited_relay(allowed, name)[:-1]
             if old:
                 self._update(revoked=[key.public for key in old])
                 if old[0].role == "relay":
@@ -342,6 +338,12 @@ class KeyFolder:
             known = ", ".join(sorted({key.name for key in allowed.keys})[:10]) or "none"
             raise UsageError(f"{name} has no key in {self.path}. Known names: {known}.")
         return keys
+
+    def _invited_relay(self, allowed: AllowList, name: str) -> tuple[AllowedKey, ...]:
+        """Return the keys that `issue_region` added for `name`. Unlike those of other relays, they have no file."""
+        return tuple(
+            key for key in allowed.of(relay_name_of(name)) if key.role == "relay" and not self.has_file(key.name)
+        )
 
     def _require(self) -> None:
         if not self.exists:

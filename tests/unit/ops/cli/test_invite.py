@@ -11,6 +11,7 @@ from isles.ops.cli.main import run
 from isles.ops.cli.options import load_config
 from isles.ops.run_dir import RunFolder
 from isles.proto.auth.key_files import read_client_key, read_invite
+from isles.proto.auth.keys import Invite
 from isles.proto.client.route import Route
 from isles.proto.errors import ConfigError, UnreachableError
 from isles.proto.observability.logs import ListLogger
@@ -171,8 +172,17 @@ def test_a_regions_invite_has_two_keys_that_one_command_revokes(capsys, keys):
     assert [key.name for key in keys.allowed()] == ["relay-eu"]
 
 
-@pytest.mark.parametrize("flags", ["--relay=relay.test:7700", "--name=guest", f"--name={'n' * 64}"])
-def test_a_regions_invite_that_fails_leaves_no_key_or_file(invited, keys, flags):
+def test_rotating_a_regions_invite_retires_both_old_keys(keys):
+    keys.issue_region("guest", 1)
+    newest = keys.issue_region("guest", 2).model_copy(update={"invite": Invite(region="eu", broker=BROKERS)})
+    assert keys.retire("guest") == 2
+    assert {key.public for key in keys.allowed() if key.name != "relay-eu"} == {
+        key.public for key in newest.split_region()
+    }
+
+
+@pytest.mark.parametrize("flags", ["--relay=relay.test:7700", "--name=relay-eu", f"--name={'n' * 64}"])
+def test_a_regions_invite_that_fails_leaves_no_key_or_file(keys, flags):
     before = keys.allowed()
     assert invite(f"--broker=a.test:7700 --with-relay --output=new.invite {flags}") == 2
     assert (keys.allowed(), Path("new.invite").exists()) == (before, False)
