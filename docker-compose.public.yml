@@ -3,6 +3,7 @@
 #   BIND=203.0.113.7 docker compose -f docker-compose.yml -f docker-compose.public.yml up
 #   (umask 077; docker compose exec -T broker isles invite --region eu --output - > eu.invite)
 #
+# Add --with-relay for a machine that runs docker-compose.region.yml.
 # Without BIND, the broker listens on all addresses and `isles invite` needs --host.
 services:
   broker:

@@ -46,6 +46,7 @@ nav:
   - Deploy:
       - guides/machines.md
       - guides/compose.md
+      - guides/regions.md
       - guides/deployment.md
       - guides/storage.md
       - guides/sizing.md
