@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any
 
-from isles.ops.monitor.sync_text import describe_sync
+from isles.ops.monitor.sync_text import describe_rounds, describe_sync
 from isles.ops.monitor.view import History, RegionView, RunView, Series, TimelineEvent
 
 
@@ -16,7 +16,7 @@ def state_document(view: RunView) -> dict[str, Any]:
         **_scalars(view),
         "health": {**_scalars(view.health), "findings": [_scalars(one) for one in view.health.findings]},
         "totals": view.totals.model_dump(mode="json"),
-        "sync": [part._asdict() for part in describe_sync(view.sync)],
+        "sync": [part._asdict() for part in (*describe_rounds(view.rounds), *describe_sync(view.sync))],
         "regions": [_region(one) for one in view.regions],
         "sites": [asdict(site) for site in view.sites],
         "site_mean": None if view.site_mean is None else asdict(view.site_mean),

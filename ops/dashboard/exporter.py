@@ -41,6 +41,8 @@ METRICS: Final = {
     "tokens_per_second": "Training throughput of a region.",
     "goodput_ratio": "Share of trained tokens that have been merged.",
     "rounds_total": "Committed rounds over all fragments.",
+    "round_steps": "Time of a round, in inner steps.",
+    "waiting_ratio": "Share of their time that learners have waited for rounds.",
     "round_participants": "Recent contributions per round.",
     "last_round_age_seconds": "Time since the last committed round.",
     "contributions_total": "Contributions by outcome.",
@@ -141,6 +143,9 @@ def _add_totals(samples: _Samples, view: RunView) -> None:
     samples.add("tokens_trained_total", totals.tokens_produced)
     samples.add("tokens_merged_total", totals.tokens_merged)
     samples.add("rounds_total", totals.rounds_committed)
+    if view.rounds is not None:
+        samples.add("round_steps", view.rounds.steps)
+        samples.add("waiting_ratio", view.rounds.waiting_fraction)
     samples.add("contributions_total", totals.merged, outcome="merged")
     samples.add("contributions_total", totals.rejected, outcome="rejected")
     samples.add("contributions_total", totals.expired, outcome="expired")

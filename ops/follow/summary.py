@@ -8,8 +8,9 @@ from typing import Any, Final, Literal, TypeVar
 from pydantic import BaseModel, ConfigDict
 
 from isles.ops.monitor.loss_curve import LossCurve
+from isles.ops.monitor.rounds import rounds_view
 from isles.ops.monitor.sites import site_mean, site_views
-from isles.ops.monitor.view import SiteMean, SiteView
+from isles.ops.monitor.view import RoundsView, SiteMean, SiteView
 from isles.ops.monitor.wire_bits import bits_down, bits_up
 from isles.proto.manifest import Manifest
 from isles.proto.messages import LOSS_METRIC, BestValidation, EarlyStop, RelayInfo, Status
@@ -71,6 +72,8 @@ class Summary(BaseModel):
     tokens_undone: int = 0
     """The part of `tokens_merged` that rollbacks have taken out of the model."""
     rounds_committed: int = 0
+    rounds: RoundsView | None = None
+    """The rounds per fragment, their length, and the share of time spent waiting for them."""
     wall_seconds: float = 0.0
     """Total over all starts."""
     starts: int = 1
@@ -210,6 +213,7 @@ def _broker_fields(status: Status, num_fragments: int) -> dict[str, Any]:
         "examples_missed": totals.examples_missed,
         "tokens_undone": 0 if status.rollback is None else status.rollback.tokens_undone,
         "rounds_committed": totals.rounds_committed,
+        "rounds": rounds_view(status),
         "participation_mean": totals.participation_mean,
         "staleness_mean": totals.staleness_mean,
         "fraction_mean": totals.fraction_mean,

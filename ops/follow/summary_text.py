@@ -11,6 +11,8 @@ from rich.text import Text
 
 from isles.ops.follow.summary import RelayLink, Summary
 from isles.ops.format import amount, bytes_text, counted, percent, seconds_text, sparkline
+from isles.ops.monitor.sync_text import describe_rounds
+from isles.ops.monitor.view import RoundsView
 from isles.ops.terminal.sites import render_sites
 from isles.proto.observability.validation import coverage_text
 from isles.workers.tasks.kinds import kind_of
@@ -86,12 +88,19 @@ def _summary_grid(summary: Summary, counts_examples: bool, kept: BestModel | Non
         grid.add_row(
             "  contributions", f"{outcomes.merged} merged, {outcomes.rejected} rejected, {outcomes.expired} expired"
         )
+    if summary.rounds is not None:
+        grid.add_row("  rounds", _rounds(summary.rounds))
     grid.add_row("  traffic", f"{bytes_text(summary.bytes_up)} up, {bytes_text(summary.bytes_down)} down")
     if summary.relays:
         grid.add_row("  relays", "\n".join(_link(relay) for relay in summary.relays))
     grid.add_row("  trained", _trained(summary))
     grid.add_row("  restarts", _restarts(summary))
     return grid
+
+
+def _rounds(rounds: RoundsView) -> Text:
+    [part] = describe_rounds(rounds)
+    return Text.assemble(f"{part.value} ({part.mode})", (f"\n{rounds.advice}" if rounds.advice else "", "yellow"))
 
 
 def _trained(summary: Summary) -> str:

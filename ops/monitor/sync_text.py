@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from isles.ops.format import brief, counted
+from isles.ops.monitor.view import RoundsView
 from isles.proto.automatic import AUTO_CODEC, AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP
 from isles.proto.messages import SyncInfo
 
@@ -25,6 +26,18 @@ class SyncPart(NamedTuple):
     name: str
     value: str
     mode: str
+
+
+def describe_rounds(rounds: RoundsView | None) -> tuple[SyncPart, ...]:
+    """Return the number and length of the rounds, with the share of time spent waiting; nothing before the first."""
+    if rounds is None:
+        return ()
+    count = f"{rounds.per_fragment:,} per fragment"
+    if rounds.steps is None or rounds.seconds is None:
+        return (SyncPart("rounds", count, "length not measured"),)
+    length = f"{counted(max(1, round(rounds.steps)), 'step')} or {brief(rounds.seconds)} each"
+    waiting = f"waiting {rounds.waiting_fraction:.0%} of the time" if rounds.waiting_fraction else "no waiting"
+    return (SyncPart("rounds", f"{count}, {length}", waiting),)
 
 
 def describe_sync(sync: SyncInfo | None) -> tuple[SyncPart, ...]:

@@ -201,6 +201,20 @@ class TimelineEvent:
 
 
 @dataclass(frozen=True)
+class RoundsView:
+    """The rounds so far. The times are None until a worker of release 0.7.0 or later has measured a round."""
+
+    per_fragment: int
+    steps: float | None = None
+    """The time of a round in steps: from taking a delta to applying its version."""
+    seconds: float | None = None
+    waiting_fraction: float | None = None
+    """Share of the learners' time, since their last starts, in which they have waited for rounds."""
+    advice: str = ""
+    """What would help, if that share is large."""
+
+
+@dataclass(frozen=True)
 class RunView:
     """Everything known about a run at one moment. While the broker is unreachable, the last values are kept."""
 
@@ -236,6 +250,7 @@ class RunView:
     """Age of the newest merged version."""
     sync: SyncInfo | None = None
     """The sync values in effect. For a run that has ended, the last ones."""
+    rounds: RoundsView | None = None
     sources: tuple[SourceView, ...] = ()
     regions: tuple[RegionView, ...] = ()
     history: History = field(default_factory=History)

@@ -13,6 +13,7 @@ from isles.ops.monitor.data_sources import data_sources
 from isles.ops.monitor.event_text import describe_entry
 from isles.ops.monitor.health import assess
 from isles.ops.monitor.loss_curve import LossCurve
+from isles.ops.monitor.rounds import rounds_view
 from isles.ops.monitor.series import ThinnedSeries, Trends
 from isles.ops.monitor.sites import SiteCurves, site_mean, site_views
 from isles.ops.monitor.view import (
@@ -138,6 +139,7 @@ class ViewBuilder:
             bytes_down_per_second=(is_active and _last(history.bytes_down_per_second)) or 0.0,
             last_round_seconds=_age(status, merged_unix),
             sync=status.sync,
+            rounds=rounds_view(status),
             sources=data_sources((one for region in regions for one in region.learners), history.metrics),
             regions=regions,
             history=history,

@@ -23,7 +23,7 @@ from isles.ops.format import (
     seconds_text,
     sparkline,
 )
-from isles.ops.monitor.sync_text import describe_sync
+from isles.ops.monitor.sync_text import describe_rounds, describe_sync
 from isles.ops.monitor.view import Finding, LearnerView, RunView, TimelineEvent
 from isles.ops.monitor.wire_bits import bits_down, bits_up
 from isles.ops.terminal.alerts import finding_label
@@ -211,7 +211,8 @@ def _metric_lines(view: RunView) -> list[Text]:
     if view.goodput is not None and view.participation is not None:
         merging = f"fraction {view.totals.fraction_mean:.2f}, staleness {view.totals.staleness_mean:.2f}"
         lines.append(f"goodput {percent(view.goodput)}, {view.participation:.1f} contributions per round, {merging}")
-    lines += [f"{part.name:<16}{part.value} ({part.mode})" for part in describe_sync(view.sync)]
+    parts = (*describe_rounds(view.rounds), *describe_sync(view.sync))
+    lines += [f"{part.name:<16}{part.value} ({part.mode})" for part in parts]
     if scales := history.metrics.get(SCALE_METRIC):
         lines.append(
             f"{'step scaling':<16}{scales[-1].value:.1f} times the learning rate (automatic, for several learners)"

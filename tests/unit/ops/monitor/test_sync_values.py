@@ -14,15 +14,29 @@ from isles.brokers.store.store import Store
 from isles.ops.cli import main
 from isles.ops.dashboard import exporter
 from isles.ops.dashboard.documents import state_document
+from isles.ops.follow.summary import summarise
+from isles.ops.follow.summary_text import render_summary
 from isles.ops.monitor.health import automatic_cycle_seconds
 from isles.ops.monitor.history import describe
+from isles.ops.monitor.loss_curve import LossCurve
+from isles.ops.monitor.status_json import view_as_json
 from isles.ops.monitor.stored_run import read_stored_run
 from isles.ops.monitor.view_builder import ViewBuilder
 from isles.ops.terminal.history import sync_lines
 from isles.ops.terminal.status import render_line, render_screen
 from isles.proto.automatic import AUTO_GRACE, FIXED_BY
 from isles.proto.ids import ContributionId
-from isles.proto.messages import LearnerInfo, LeaseInfo, MergeInput, MergeRecord, Sample, VersionInfo
+from isles.proto.messages import (
+    LearnerActivity,
+    LearnerInfo,
+    LeaseInfo,
+    MergeInput,
+    MergeRecord,
+    Sample,
+    Telemetry,
+    Timing,
+    VersionInfo,
+)
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
 
 DIGEST, TOKEN = "0" * 64, "cd" * 8
@@ -117,12 +131,30 @@ def test_strings_from_the_outer_stay_text(view):
 
 def test_the_page_marks_each_part_as_automatic_or_fixed(view):
     sync = view.sync.changed(automatic=(AUTO_GRACE,), interval_limit="", bandwidth_mbit=None)
-    assert state_document(replace(view, sync=sync))["sync"] == [
+    assert state_document(replace(view, sync=sync, rounds=None))["sync"] == [
         {"name": "sync interval", "value": "24 steps", "mode": "fixed"},
         {"name": "outer step", "value": "whitened, lr 0.9, momentum 0.6", "mode": "fixed"},
         {"name": "grace window", "value": "250 ms", "mode": "automatic"},
     ]
-    assert state_document(replace(view, sync=None))["sync"] == []
+    assert state_document(replace(view, sync=None, rounds=None))["sync"] == []
+
+
+def test_the_rounds_and_the_waiting_for_them_are_shown_everywhere(view):
+    assert "rounds          3 per fragment (length not measured)" in screen(view)
+    timing = Timing(step_seconds=0.05, round_seconds=1.6, trained_seconds=10, waited_seconds=30)
+    learners = tuple(LearnerActivity(learner=name, timing=timing) for name in "abcdefgh")
+    status = view.status.changed(telemetry=Telemetry(learners=learners), num_parameters=1)
+    view, line = ViewBuilder("here").build(status), "3 per fragment, 32 steps or 1.6 s each (waiting 75% of the time)"
+    assert line in screen(view)
+    assert "{value} ({mode})".format(**state_document(view)["sync"][0]) == line
+    assert view_as_json(view)["rounds"]["waiting_fraction"] == 0.75
+    assert b'isles_round_steps{run="demo"} 32.0' in exporter.render(view)
+    assert b'isles_waiting_ratio{run="demo"} 0.75' in exporter.render(view)
+    own = {"ended": "finished", "text": "", "wall_seconds": 40, "restarts": {}, "task": "gpt", "num_fragments": 1}
+    console = Console(file=io.StringIO(), width=500)
+    console.print(render_summary(summarise(status, LossCurve(), **own)))
+    assert line in console.file.getvalue()
+    assert "2 workers would be about as quick as these 8" in console.file.getvalue()
 
 
 def test_gauges_are_exported_while_the_broker_answers(view):

@@ -20,6 +20,7 @@ from isles.proto.client.protocol import (
 )
 from isles.proto.digests import digest_of
 from isles.proto.messages import (
+    Alive,
     AskHeads,
     AskStatus,
     BlobRef,
@@ -193,6 +194,15 @@ def test_retry_after_is_obeyed() -> None:
     assert client.handle(RetryAfter(request=message.request, seconds=30.0, reason="disk"), 1.0) == []
     assert client.tick(30.9) == []
     assert sent(client.tick(31.0)) == [message]
+
+
+def test_a_superseded_request_is_not_retried_but_its_late_reply_counts_once() -> None:
+    client, report = joined(make_client()), Progress(steps=3)
+    [request] = sent(client.ask(report, 0.0))
+    client.supersede(Progress)
+    assert client.tick(1e9) == []
+    alive = Alive(request=request.request)
+    assert [client.handle(alive, 1e9) for _ in range(2)] == [[Answered(report, alive)], []]
 
 
 def test_a_cancelled_request_is_not_retried() -> None:

@@ -1,0 +1,74 @@
+"""Sum up how long rounds take and what waiting for them costs, and say what would help. Pure."""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from isles.proto.messages import SyncCosts, Timing
+
+LARGE_FRACTION: Final = 0.25
+"""Share of the learners' time spent waiting at which the alert fires."""
+RESOLVED_FRACTION: Final = 0.15
+"""Share below which it resolves. The gap prevents flapping."""
+WAITED_SECONDS_MIN: Final = 10.0
+"""A shorter mean wait is not worth an alert, and may be just the outer's start."""
+
+
+@dataclass(frozen=True)
+class RoundTimes:
+    """The rounds as the learners have seen them, each since its last start."""
+
+    num_learners: int
+    round_seconds: float
+    """Median time from taking a delta to applying its version."""
+    round_steps: float
+    """The same in steps, had the learners not waited."""
+    waited_seconds: float
+    """Mean time for which a learner has waited for rounds."""
+    waiting_fraction: float
+    """The same as a share of its time."""
+
+    @property
+    def is_waiting_long(self) -> bool:
+        return self.waiting_fraction >= LARGE_FRACTION and self.waited_seconds >= WAITED_SECONDS_MIN
+
+
+def round_times(timings: Iterable[Timing | None]) -> RoundTimes | None:
+    """Combine the learners' reports. Return None until one of them has measured a round."""
+    stepped = [one for one in timings if one is not None and one.trained_seconds]
+    measured = [one for one in stepped if one.round_seconds and one.step_seconds]
+    if not measured:
+        return None
+    waited = sum(one.waited_seconds for one in stepped)
+    return RoundTimes(
+        num_learners=len(stepped),
+        round_seconds=statistics.median(one.round_seconds for one in measured),
+        round_steps=statistics.median(min(one.round_seconds / one.step_seconds, 1e9) for one in measured),
+        waited_seconds=waited / len(stepped),
+        waiting_fraction=waited / (waited + sum(one.trained_seconds for one in stepped)),
+    )
+
+
+def advice(times: RoundTimes, costs: Sequence[SyncCosts]) -> str:
+    """Explain a large share of waiting. `costs` are the learners' transfer times."""
+    transfer_seconds = max((one.upload_seconds + one.download_seconds for one in costs), default=0.0)
+    if 2 * transfer_seconds > times.round_seconds:
+        remedy = "Transfers take most of a round: use a faster link, or train fewer values, as with --lora-rank."
+    else:
+        remedy = "To shorten the rounds, give the outer more cores, or train fewer values, as with --lora-rank."
+    num_busy = math.ceil(times.num_learners * (1 - times.waiting_fraction))
+    if num_busy <= 1:
+        fewer = "One worker alone would be as quick."
+    elif num_busy < times.num_learners:
+        fewer = f"{num_busy} workers would be about as quick as these {times.num_learners}."
+    else:
+        fewer = "Fewer workers would be slower."
+    return (
+        f"Workers wait for rounds {times.waiting_fraction:.0%} of the time: a round takes {times.round_steps:.0f} "
+        f"steps ({times.round_seconds:.1f} s), and the run would otherwise get too few. {remedy} {fewer} A lower "
+        "sync.min_rounds saves time, but gives a worse model."
+    )
