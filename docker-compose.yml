@@ -123,7 +123,7 @@ x-worker: &worker
   <<: *compute
   command: [worker] # replicas share their service's key; the broker gives each an id, kept with its checkpoint
   mem_limit: ${WORKER_MEMORY:-0} # 0 = no limit: the need depends on the model
-  restart: on-failure # exits with 0 when the run is complete or the worker is given up
+  restart: unless-stopped # its supervisor stays when the run has finished or the worker is given up
 
 x-keys: &keys
   image: isles-broker
@@ -359,7 +359,7 @@ services:
       ISLES_OPERATOR__KEY: /keys/evaluator.key # for `docker compose run evaluator export`
     volumes: ["results:/data", "keys-evaluator:/keys:ro", "cache:/cache", *input, *masks, *mask]
     mem_limit: ${WORKER_MEMORY:-0}
-    restart: on-failure
+    restart: unless-stopped
 
   follower:
     <<: *process

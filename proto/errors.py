@@ -3,6 +3,7 @@
     IslesError
     |-- UsageError                  invalid flag, file or model
     |   |-- ConfigError
+    |   |   `-- OfflineError
     |   |-- ManifestError
     |   `-- StoreLockedError
     |-- RemoteDataError             invalid data from a peer
@@ -15,7 +16,8 @@
     |-- StoreError                  disk failure or corrupt store
     |   `-- StoreFullError
     |-- UnreachableError
-    |   `-- BrokerLostError
+    |   |-- BrokerLostError
+    |   `-- HangError
     |-- OutOfMemoryError
     |-- RestartError
     |-- NonFiniteError
@@ -51,6 +53,10 @@ class UsageError(IslesError, ValueError):
 
 class ConfigError(UsageError):
     """A setting is unknown, out of range, or contradicts another one."""
+
+
+class OfflineError(ConfigError):
+    """A setting may be wrong, or may name something on the Hub, which is out of reach."""
 
 
 class ManifestError(UsageError):
@@ -130,6 +136,10 @@ class BrokerLostError(UnreachableError, SystemExit):
     """
 
     exit_code = code = 12
+
+
+class HangError(UnreachableError):
+    """A thread, device or rank of this worker did not respond. Waiting for another machine will not help."""
 
 
 def unanswered(address: object, timeout_seconds: float) -> UnreachableError:

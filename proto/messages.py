@@ -643,6 +643,8 @@ class RelayInfo(Part):
     is_live: bool
     last_seen_unix: NotNegative
     facts: RelayFacts = RelayFacts()
+    incarnation: Annotated[str, Field(max_length=64)] = ""
+    """Changes when the relay restarts."""
 
 
 class Workload(Part):
@@ -772,10 +774,14 @@ class Telemetry(Part):
     events: Annotated[tuple[TimelineEntry, ...], Field(max_length=TELEMETRY_PAGE, fail_fast=True)] = ()
 
 
-class ProcessReport(Part):
-    """The state of a worker or evaluator under `isles supervise`. It is sent even before that process joins."""
+ProcessRole = Literal["worker", "evaluator", "outer"]
 
-    role: Literal["worker", "evaluator"]
+
+class ProcessReport(Part):
+    """The state of a process under `isles supervise`. It is sent even before that process joins."""
+
+    role: ProcessRole
+    """`outer` needs protocol 3.6."""
     region: Name = "local"
     learner: NameOrNone = ""
     """A worker's ID, once it has one."""
@@ -785,9 +791,11 @@ class ProcessReport(Part):
     """The worker waits for another to start the run, or for further sites."""
     num_restarts: Count = 0
     code: Annotated[int, Field(ge=-255, le=255)] = 0
-    """The last exit code of an abandoned process. A negative one is a signal."""
+    """The last exit code of an abandoned process, or minus the signal that ended it or stopped its supervisor."""
     text: Annotated[str, Field(max_length=PROCESS_TEXT_MAX)] = ""
     """Why it was abandoned."""
+    obstacle: Annotated[str, Field(max_length=PROCESS_TEXT_MAX)] = ""
+    """The error, such as an unreachable Hub, for which it is being restarted without limit."""
 
     @property
     def name(self) -> str:
@@ -1443,6 +1451,10 @@ class Status(Message):
     """The run's last rollback. `totals` include the work that it undid, and `progress` does not."""
     processes: Annotated[tuple[ProcessInfo, ...], Field(max_length=PROCESSES_MAX, fail_fast=True)] = ()
     """The workers and evaluators under `isles supervise`. Set if telemetry is requested."""
+    outers: Annotated[tuple[ProcessInfo, ...], Field(max_length=PROCESSES_MAX, fail_fast=True)] = ()
+    """The same for outers."""
+    outer_failure: ProcessInfo | None = None
+    """Set while the model is not final and no outer can run, if telemetry is requested or a supervisor asks."""
     best: BestValidation | None = None
     """Set once a finite validation loss has been reported."""
     early_stop: EarlyStop | None = None

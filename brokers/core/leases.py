@@ -20,6 +20,8 @@ class Leases:
         self._index = index
         self._lease_seconds = lease_seconds
         self._expires_at = dict.fromkeys(index.leases(), now + lease_seconds)
+        self.granted_at = now
+        """When an outer last got or renewed a lease, or else when the broker started."""
         self._sharing: dict[Holder, float] = {}
         """The outers that divide the fragments, with the time until which each counts as live."""
 
@@ -57,7 +59,7 @@ class Leases:
                 is_new = is_new or not is_mine
                 epoch = epoch if is_mine else epoch + 1
                 self._index.put_lease(fragment, StoredLease(holder, incarnation, epoch))
-            self._expires_at[fragment] = now + self._lease_seconds
+            self._expires_at[fragment], self.granted_at = now + self._lease_seconds, now
             epochs[fragment] = epoch
         return epochs, is_new
 

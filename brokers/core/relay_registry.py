@@ -12,6 +12,7 @@ class _RelayEntry:
     stats: RelayFacts
     heard_at: float
     unix: float
+    incarnation: str
     has_left: bool = False
 
 
@@ -23,9 +24,9 @@ class RelayRegistry:
     """A relay that is silent for this long is no longer live."""
     _relays: dict[str, _RelayEntry] = field(default_factory=dict)
 
-    def record(self, relay: str, stats: RelayFacts, now: float, unix: float) -> None:
+    def record(self, relay: str, stats: RelayFacts, now: float, unix: float, incarnation: str = "") -> None:
         """Record a relay's heartbeat."""
-        self._relays[relay] = _RelayEntry(stats, now, unix)
+        self._relays[relay] = _RelayEntry(stats, now, unix, incarnation)
         if len(self._relays) > RELAYS_MAX:
             del self._relays[min(self._relays, key=lambda name: self._relays[name].heard_at)]
 
@@ -50,6 +51,7 @@ class RelayRegistry:
                 is_live=not one.has_left and now - one.heard_at < self.lease_seconds,
                 last_seen_unix=max(0.0, one.unix),
                 facts=one.stats,
+                incarnation=one.incarnation,
             )
             for name, one in sorted(self._relays.items())
         )

@@ -25,11 +25,13 @@ from isles.proto.messages import (
     Error,
     Heads,
     History,
+    ProcessInfo,
     ProcessReport,
     Report,
     ReportInfo,
     Status,
     Telemetry,
+    Totals,
     WarningInfo,
 )
 
@@ -179,14 +181,22 @@ def handle_ask_status(state: State, arrival: MessageArrived, message: AskStatus)
             telemetry=state.recorder.page(state.store, state.record, *message.telemetry_after),
             fragments=tuple(head.changed(recipe=None) for head in status.fragments),
             processes=state.processes.infos(),
+            outers=state.processes.outers(),
+            outer_failure=_outer_failure(state),
         )
     return reply(arrival, status.model_copy(update={"run_record": state.record}) if message.wants_record else status)
+
+
+def _outer_failure(state: State) -> ProcessInfo | None:
+    if (run_state := state.run_state) is not None and run_state.final_versions:
+        return None
+    return state.processes.outer_failure(state.now - state.leases.granted_at, state.unix)
 
 
 def _handle_process_report(
     state: State, arrival: MessageArrived, supervisor: str, report: ProcessReport
 ) -> list[Instruction]:
-    """Record a supervisor's report. The reply has only what shows that process's progress."""
+    """Record a supervisor's report. The reply shows only that process's progress, and whether the run needs it."""
     logs = state.processes.record(state.access.key_name(arrival.key), supervisor, report, state.unix)
     learner = report.learner
     activity = state.recorder.activity_of(learner)
@@ -199,5 +209,9 @@ def _handle_process_report(
         warnings=tuple(one for one in state.alerts.infos() if learner and one.subject == learner),
         reports=tuple(state.index.reports(0, 1, REPORTS_BYTES_MAX, are_newest=True) if not learner else ()),
         telemetry=Telemetry(learners=(activity,) if activity else ()),
+        run_state=state.run_state,
+        outer_failure=_outer_failure(state),
     )
+    if report.role == "outer":
+        status = status.changed(totals=Totals(rounds_committed=sum(head.version for head in state.index.heads())))
     return [*reply(arrival, status), *logs]

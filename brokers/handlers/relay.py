@@ -76,7 +76,7 @@ def _retired(name: ContributionId) -> Error:
 
 def handle_relay_beat(state: State, session: Session, arrival: MessageArrived, message: RelayBeat) -> list[Instruction]:
     """Handle RELAY_BEAT: record the relay's statistics, and send the allow-list if its copy is outdated."""
-    state.relays.record(session.id, message.facts, state.now, state.unix)
+    state.relays.record(session.id, message.facts, state.now, state.unix, session.incarnation)
     allowed = state.access.allowed
     if allowed is None:
         return reply(arrival, RelayAlive(keys=() if message.keys_digest else None))

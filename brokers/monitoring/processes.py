@@ -1,4 +1,4 @@
-"""Keep what supervisors report about their workers and evaluators, which may fail before they ever join. Pure."""
+"""Keep what supervisors report about their processes, which may fail before they ever join. Pure."""
 
 from __future__ import annotations
 
@@ -13,6 +13,10 @@ from isles.proto.messages import PROCESSES_MAX, ProcessInfo, ProcessReport
 
 PROCESSES: Final = "processes"
 """Key of the index value that holds the table."""
+TAKEOVER_SECONDS: Final = 10.0
+"""Time for another outer to take a lease after one was given up."""
+ABSENT_SECONDS: Final = 900.0
+"""Time without any outer after which none is expected to return by itself. It is the stall timeout of `isles up`."""
 _TABLE: Final = TypeAdapter(dict[str, ProcessInfo])
 
 
@@ -27,7 +31,26 @@ class Processes:
             self._table = {}
 
     def infos(self) -> tuple[ProcessInfo, ...]:
-        return tuple(self._table.values())
+        """Return the workers and evaluators. Releases before 0.7.0 cannot read a list with an outer in it."""
+        return tuple(one for one in self._table.values() if one.report.role != "outer")
+
+    def outers(self) -> tuple[ProcessInfo, ...]:
+        return tuple(one for one in self._table.values() if one.report.role == "outer")
+
+    def outer_failure(self, unleased_seconds: float, unix: float) -> ProcessInfo | None:
+        """Return why the run has no outer and will get none, given the time since an outer last held a lease."""
+        if unleased_seconds < TAKEOVER_SECONDS:
+            return None
+        last = max(self.outers(), key=lambda one: one.seen_unix, default=None)
+        if last is not None and last.report.state == "abandoned":
+            return last
+        if unleased_seconds < ABSENT_SECONDS:
+            return None
+        merged_unix = max((head.committed_unix for head in self._index.heads()), default=unix)
+        text = f"no outer has worked for {ABSENT_SECONDS:g} s. Start one, or check its log"
+        absent = ProcessReport(role="outer", state="abandoned", text=text)
+        is_overdue = unix - merged_unix >= ABSENT_SECONDS  # there are no leases before the run begins
+        return ProcessInfo(report=absent, started_unix=merged_unix, seen_unix=merged_unix) if is_overdue else None
 
     def record(self, key_name: str, supervisor: str, report: ProcessReport, unix: float) -> list[Log]:
         """Record a report. Call inside an index transaction."""

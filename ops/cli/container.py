@@ -1,8 +1,8 @@
 """Entry point of the Compose services: `python -m isles.ops.cli.container isles COMMAND ...`.
 
 It does what a compose file cannot express: hand FLAGS to the services, number the replicas, divide the cores between
-them, and prevent restarts that cannot succeed. A worker or the evaluator runs as a supervised child, and any other
-command in this process.
+them, and prevent restarts that cannot succeed. A worker, the evaluator or an outer runs as a supervised child, and
+any other command in this process.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from typing import Final
 import click
 
 from isles.ops.cli import container_log
-from isles.ops.cli.compose_share import Share
+from isles.ops.cli.compose_share import FILE_NAME, Share
 from isles.ops.cli.main import CONTAINER_ENTRY, EXIT_USAGE, RESULT_VARIABLE, run
 from isles.ops.processes.child_process import threads_per_process
 from isles.proto.config.credentials import redact
@@ -51,10 +51,12 @@ RESULT_DIR: Final = ROOT / "results"
 """Mount point of the host folder for the model and the summary."""
 MODELS_DIR: Final = ROOT / "data/models"
 """The evaluator's models, which the follower mounts at the same path."""
+FINISHED_FILE: Final = ROOT / "tmp/run-finished"
+"""In no volume, so that it belongs to one container. It survives a reboot."""
 USER: Final = 10001
 """The user of the images."""
 SUPERVISED_VARIABLE: Final = "SUPERVISED"
-"""Set for the child in which a worker or the evaluator runs."""
+"""Set for the child in which a worker, the evaluator or an outer runs."""
 
 SERVICES: Final = frozenset({"broker", "dashboard", "evaluate", "follow", "outer", "worker"})
 """Commands that succeed if they are stopped. Any other has then not done its work."""
@@ -99,8 +101,9 @@ def main(arguments: Sequence[str]) -> int:
         return _logging_errors("keys", _deliver_flags) or run(arguments)
     if command == "prepare":
         return _logging_errors("prepare", _prepare)
-    computes = command in ("worker", "evaluate") and {"-h", "--help", "--help-all"}.isdisjoint(arguments)
-    if computes and SUPERVISED_VARIABLE not in os.environ:
+    is_supervised = command in ("worker", "evaluate", "outer") and {"-h", "--help", "--help-all"}.isdisjoint(arguments)
+    computes = is_supervised and command != "outer"
+    if is_supervised and SUPERVISED_VARIABLE not in os.environ:
         return _supervise(arguments)
     share = Share.read(KEYS_DIR)
     if kept := share.apply(os.environ):
@@ -124,12 +127,15 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _supervise(arguments: Sequence[str]) -> int:
-    """Run this entry point again as a child. Once that is given up, exit with 0, or Docker would restart it."""
+    """Run this entry point again as a child, whenever the run needs it, until the container is stopped.
+
+    Every `docker compose up` runs the service `keys`, and a reboot does not. So a new share asks for another try.
+    """
     from isles.ops.cli.supervise import supervisor_of
 
     os.environ[SUPERVISED_VARIABLE] = "1"
     supervisor = supervisor_of([*CONTAINER_ENTRY, *arguments])
-    code = supervisor.run()
+    code = supervisor.run(holds=True, retry_file=KEYS_DIR / FILE_NAME, finished_file=FINISHED_FILE)
     return 0 if supervisor.is_abandoned else code
 
 

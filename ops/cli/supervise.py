@@ -1,4 +1,4 @@
-"""`isles supervise`: restart one worker or evaluator until that is hopeless, and keep the broker informed."""
+"""`isles supervise`: restart one worker, evaluator or outer until that is hopeless, and keep the broker informed."""
 
 from __future__ import annotations
 
@@ -6,26 +6,34 @@ import os
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import pairwise
-from typing import Final, Literal
+from pathlib import Path
+from typing import Final
 
 import click
 
 from isles.ops.processes.supervise import ProcessSupervisor, Supervised
+from isles.proto.client.route import Route
 from isles.proto.config.loader import variable_name
+from isles.proto.messages import ProcessRole
 from isles.proto.observability.logs import identify, make_logger
+from isles.proto.transport.address import DEFAULT_BROKER
 from isles.workers.settings import EvaluatorSettings, WorkerSettings
 
-ROLES: Final[dict[str, Literal["worker", "evaluator"]]] = {"worker": "worker", "evaluate": "evaluator"}
+ROLES: Final[dict[str, ProcessRole]] = {"worker": "worker", "evaluate": "evaluator", "outer": "outer"}
 ROUTE_SETTINGS: Final = ("broker", "relay", "key", "invite", "region")
 
 
 def build(name: str) -> click.Command:
 
     @click.command(name, context_settings={"allow_interspersed_args": False})
-    @click.option("--hold", is_flag=True, help="After giving up, wait instead of exiting, as a Kubernetes pod must.")
+    @click.option(
+        "--hold",
+        is_flag=True,
+        help="Never exit unasked, as in a container: wait while the run needs no process, and outlast any outage.",
+    )
     @click.argument("command", nargs=-1, required=True)
     def supervise(*, hold: bool, command: Sequence[str]) -> int:
-        """Run `isles worker ...` or `isles evaluate ...`, also under torchrun, and restart it when it fails.
+        """Run `isles worker` (also under torchrun), `isles evaluate` or `isles outer`, and restart it when it fails.
 
         It is given up after invalid input, a refusal, a lack of memory, or one error three times without progress.
         The broker is told, so that `isles follow` names it. Give the broker and the key as flags or variables.
@@ -36,10 +44,10 @@ def build(name: str) -> click.Command:
 
 
 def supervisor_of(command: Sequence[str]) -> ProcessSupervisor:
-    """Create the supervisor of a command line. Raises click.UsageError unless it runs a worker or an evaluator."""
+    """Create the supervisor of a command line. Raises click.UsageError unless it runs one of `ROLES`."""
     names = [word for program, word in pairwise(command) if os.path.basename(program) == "isles" and word in ROLES]
     if not names:
-        raise click.UsageError("COMMAND must contain `isles worker` or `isles evaluate`")
+        raise click.UsageError("COMMAND must contain `isles worker`, `isles evaluate` or `isles outer`")
     role = ROLES[names[0]]
     process = _with_route(Supervised(command, role))
     return ProcessSupervisor(process, identify(make_logger("supervisor", role), region=process.region))
@@ -54,6 +62,9 @@ def _with_route(process: Supervised) -> Supervised:
         for name in ROUTE_SETTINGS
         if (value := flags.get(f"--{name}") or os.environ.get(variable_name(f"{process.role}.{name}")))
     }
+    if process.role == "outer":
+        key = Path(given["key"]) if "key" in given else None
+        return replace(process, route=Route(given.get("broker", DEFAULT_BROKER), key))
     if "broker" in given:  # its relay may still be starting
         given.pop("relay", None)
     try:

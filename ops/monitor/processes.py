@@ -1,7 +1,8 @@
-"""Read the state of supervised workers and evaluators from a run's status. Performs no I/O."""
+"""Read the state of supervised processes from a run's status. Performs no I/O."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from isles.proto.exit_codes import HOPELESS_CODES
@@ -22,14 +23,15 @@ def running(status: Status) -> list[ProcessInfo]:
 
 def abandoned(status: Status) -> list[ProcessInfo]:
     """Return the processes that were given up and have not been started again, oldest first."""
-    found = (one for one in status.processes if one.report.state == "abandoned" and not _is_replaced(one, status))
+    known = (*status.processes, *status.outers)
+    found = (one for one in known if one.report.state == "abandoned" and not _is_replaced(one, known))
     return sorted(found, key=lambda one: one.seen_unix)
 
 
-def _is_replaced(failed: ProcessInfo, status: Status) -> bool:
+def _is_replaced(failed: ProcessInfo, known: Sequence[ProcessInfo]) -> bool:
     """Return whether a later process has its learner ID, or its role and region if the fault was in its settings."""
     own = failed.report
-    later = [one.report for one in status.processes if one.started_unix > failed.seen_unix]
+    later = [one.report for one in known if one.started_unix > failed.seen_unix]
     if own.learner and own.code not in HOPELESS_CODES:
         return any(one.learner == own.learner for one in later)
     return any((one.role, one.region) == (own.role, own.region) for one in later)

@@ -52,6 +52,8 @@ class Child:
     """Consecutive crashes since the last healthy period."""
     num_refusals: int = 0
     errors: RepeatedErrors = field(default_factory=RepeatedErrors)
+    is_progress_known: bool = False
+    """`errors` is told of this child's progress, as it always is for a worker or the evaluator."""
     rounds_at_start: int = -1
     failure: str = ""
     """Why the child was given up, as a phrase that starts with its name; empty if it was not."""
@@ -76,14 +78,23 @@ class Child:
         return not self.is_running and not self.is_reachable
 
     def plan_restart(
-        self, code: int, message: str, now: float, *, refusals_max: int = REFUSALS_MAX, had_link: bool = False
+        self,
+        code: int,
+        message: str,
+        now: float,
+        *,
+        refusals_max: int = REFUSALS_MAX,
+        had_link: bool = False,
+        may_pass: bool = False,
     ) -> None:
         """Set `restart_at` after an exit with this code and last message, or `failure` if a restart would not help.
 
         `had_link` means that the broker was within reach, so that it was something else if the process found no peer.
+        With `may_pass`, the cause lies elsewhere, so the child is restarted however often this happens.
         """
-        self._count_death(code)
-        is_counted = self.role in DISPENSABLE and code not in WAIT_CODES
+        may_pass |= code in WAIT_CODES
+        self._count_death(code, may_pass=may_pass)
+        is_counted = (self.role in DISPENSABLE or self.is_progress_known) and not may_pass
         had_link |= self.host == "connected" and not self.was_cut_off
         num_repeats = self.errors.add(code, message, had_link=had_link) if is_counted else 0
         if code == OutOfMemoryError.exit_code:
@@ -99,12 +110,12 @@ class Child:
             return
         self.failure = f"{self.name} {reason}"
 
-    def _count_death(self, code: int) -> None:
+    def _count_death(self, code: int, *, may_pass: bool) -> None:
         lifetime = self.ended_at - self.started_at
         self.num_crashes = 1 if lifetime >= HEALTHY_SECONDS else self.num_crashes + 1
-        if code in WAIT_CODES:
+        if may_pass:
             self.num_crashes = min(self.num_crashes, CRASHES_MAX - 1)
-        if code not in HOPELESS_CODES:
+        if may_pass or code not in HOPELESS_CODES:
             self.num_refusals = 0
         else:
             self.num_refusals = 1 if lifetime >= REFUSAL_MEMORY_SECONDS else self.num_refusals + 1

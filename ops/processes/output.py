@@ -29,6 +29,7 @@ EXIT_CODES: Final[dict[str, int]] = {
     if issubclass(kind, errors.IslesError)
 }
 WAITING_EVENTS: Final = frozenset({"run.awaited", "sites.awaited"})
+WORKING_EVENTS: Final = frozenset({"learner.joined", "evaluator.ready", "outer.leased", "outer.standing_by"})
 
 
 class OutputRelay:
@@ -45,6 +46,8 @@ class OutputRelay:
         """The worker's ID, once it has logged under it."""
         self.is_waiting = False
         """Whether the worker waits for another to start the run, or for further sites."""
+        self.is_at_work = False
+        """Whether the process has everything that it needs to start."""
 
     @property
     def message(self) -> str:
@@ -52,9 +55,14 @@ class OutputRelay:
         last = self._printed[-1].strip() if self._printed else ""
         return str(self._failure.get("text") or find_error(self._printed) or last)
 
+    @property
+    def error(self) -> str:
+        """The class of the first error that the process logged."""
+        return str(self._failure.get("error"))
+
     def exit_code(self, code: int) -> int:
         """Return the code of the logged error in place of `code`, since torchrun turns all of them into 1."""
-        return EXIT_CODES.get(str(self._failure.get("error")), code) if code == 1 else code
+        return EXIT_CODES.get(self.error, code) if code == 1 else code
 
     def poll(self, *, is_last: bool = False) -> None:
         """Pass on all complete lines, and with `is_last` also the rest."""
@@ -84,6 +92,7 @@ class OutputRelay:
             self._failure = line
         if line["event"] in START_EVENTS:
             self.is_waiting = line["event"] in WAITING_EVENTS
+        self.is_at_work |= line["event"] in WORKING_EVENTS
         source = line.get("source")
         name = str(source.get("name")).partition(".rank")[0] if isinstance(source, dict) else ""
         if line.get("process") == "worker" and name != "worker" and is_name(name):

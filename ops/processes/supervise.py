@@ -1,7 +1,7 @@
-"""Supervise one worker or evaluator where no launcher does: in a container, a pod or a shell.
+"""Supervise one worker, evaluator or outer where no launcher does: in a container, a pod or a shell.
 
 It restarts the process by the launcher's rules, gives it up by them, and tells the broker, so that `isles follow` can
-name the process or fail the run.
+name the process or fail the run. In a container it holds: it outlives the process, and starts it whenever it is needed.
 """
 
 from __future__ import annotations
@@ -14,32 +14,38 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
 from types import FrameType
-from typing import Final, Literal
+from typing import Final
 
 from isles.ops.monitor.client import operator_hello
 from isles.ops.processes.child import Child, describe_exit
 from isles.ops.processes.child_process import GroupGuard, count_oom_kills
 from isles.ops.processes.output import OutputRelay
 from isles.ops.processes.repeated_errors import RepeatedErrors
+from isles.proto.client.connection import Connection
 from isles.proto.client.protocol import Answered
 from isles.proto.client.route import Route
-from isles.proto.errors import ConfigError, IslesError
+from isles.proto.errors import ConfigError, HangError, IslesError, OfflineError, RefusedError, UnreachableError
 from isles.proto.exit_codes import RESTARTS
-from isles.proto.messages import COUNT_MAX, PROCESS_TEXT_MAX, AskStatus, ProcessReport, Status
+from isles.proto.messages import COUNT_MAX, PROCESS_TEXT_MAX, AskStatus, ProcessReport, ProcessRole, Status
 from isles.proto.observability.logs import Logger, identify
 
 POLL_SECONDS: Final = 0.1
 REPORT_SECONDS: Final = 1.0
 LINK_SECONDS: Final = 10.0
 """A broker that has not answered for this long is out of reach."""
-LAST_REPORT_SECONDS: Final = {"stopped": 2.0, "abandoned": 60.0}
-"""State -> how long to try to report it. A follower waits on if it never hears of a failure."""
+STOP_REPORT_SECONDS: Final = 2.0
+REPORT_SECONDS_MAX: Final = 60.0
+"""How long to try to report a failure before exiting. A follower waits on if it never hears of one."""
+DIAL_SECONDS: Final = 10.0
+"""Interval between attempts with a key that the broker has refused, and may yet be given."""
+REFUSED: Final = "refused"
 PROGRESS_SECONDS: Final = 3600.0
 """Uptime that counts as progress if the broker has shown none. The step watchdog ends a hang sooner."""
 OOM_TEXT: Final = "The kernel killed it for lack of memory. Lower the batch size or the context, or run fewer workers."
-
-State = Literal["running", "stopped", "abandoned"]
+OUTER_OOM_TEXT: Final = "The kernel killed it for lack of memory. Give it more (OUTER_MEMORY under Compose)."
 
 
 @dataclass(frozen=True)
@@ -47,7 +53,7 @@ class Supervised:
     """A process to supervise."""
 
     command: Sequence[str]
-    role: Literal["worker", "evaluator"]
+    role: ProcessRole
     region: str = "local"
     route: Route | None = None
     """The way to its broker. None if its settings give none that works, which the process itself will report."""
@@ -59,21 +65,22 @@ class ProcessSupervisor:
     def __init__(self, process: Supervised, logger: Logger) -> None:
         self._process = process
         self._logger = logger
-        self._child = Child(process.role, process.role)
-        self._report = ProcessReport(role=process.role, region=process.region)
-        self._id = secrets.token_hex(8)
-        self._connection = None
-        if process.route is not None:
-            with suppress(ConfigError):
-                self._connection = process.route.connect(operator_hello())
-        self._ask_at = 0.0
+        self._holds = False
+        self._connection: Connection | None = None
+        self._dial_at = self._ask_at = 0.0
         self._acknowledged: ProcessReport | None = None
+        self._status: Status | None = None
+        """The broker's last answer, unless the process has ended since."""
         self._has_seen_work = False
         self._answered_at = -math.inf
         self._had_link = False
         """Whether the broker has answered throughout the present start of the process."""
+        self._first_broker = ""
+        """The incarnation of the first broker to answer since that start, or `REFUSED`."""
         self._running: subprocess.Popen[bytes] | None = None
-        self._is_stopping = False
+        self._is_pausing = False
+        self._stop_signal = 0
+        self._begin()
 
     @property
     def is_abandoned(self) -> bool:
@@ -81,40 +88,70 @@ class ProcessSupervisor:
 
     @property
     def is_stopping(self) -> bool:
-        return self._is_stopping
+        return bool(self._stop_signal)
 
-    def run(self, *, holds: bool = False) -> int:
+    def run(self, *, holds: bool = False, retry_file: Path | None = None, finished_file: Path | None = None) -> int:
         """Run the process until it ends normally, is asked to stop or is given up. Return its last exit code.
 
-        With `holds`, wait for a request to stop after giving up, because an exit would only cause another restart.
+        Args:
+            holds: Return only when asked to stop, because an exit would cause a restart. The process then runs
+                whenever the run needs it, and is never given up for a fault that may pass.
+            retry_file: When this file is written again, a process that was given up gets another try.
+            finished_file: Exists while the run has finished, so that this is known after a reboot without a broker.
         """
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             if signal.getsignal(number) != signal.SIG_IGN or number == signal.SIGTERM:
                 signal.signal(number, self._forward)
+        self._holds, code = holds, 0
+        was_finished = finished_file is not None and finished_file.exists()
         try:
-            code = self._supervise()
-            state: State = "abandoned" if self.is_abandoned else "stopped"
-            self._update(state=state)
-            deadline = time.monotonic() + LAST_REPORT_SECONDS[state]
+            while True:
+                stamp = _stamp(retry_file)
+                code, was_finished = 0 if was_finished else self._supervise(), False
+                if self.is_abandoned:
+                    self._update(state="abandoned")
+                else:
+                    self._update(state="stopped", code=-self._stop_signal)
+                if holds and not self.is_stopping:
+                    self._hold(code, partial(_is_rewritten, retry_file, stamp), finished_file)
+                if not holds or self.is_stopping:
+                    break
+                self._begin()
+            seconds = REPORT_SECONDS_MAX if self.is_abandoned and not holds else STOP_REPORT_SECONDS
+            deadline = time.monotonic() + seconds
             self._wait(lambda: self._is_reported or time.monotonic() >= deadline)
-            if holds and self.is_abandoned:
-                self._wait(lambda: self._is_stopping)
         finally:
             if self._connection is not None:
                 self._connection.close()
         return 128 - code if code < 0 else code
 
+    def _begin(self) -> None:
+        """Start afresh, under a new ID, because the broker takes the last report of the old one as final."""
+        role = self._process.role
+        self._id = secrets.token_hex(8)
+        self._child = Child(role, role, is_progress_known=True)
+        self._report = ProcessReport(role=role, region=self._process.region)
+        self._is_pausing = False
+
     def _supervise(self) -> int:
         child = self._child
-        while not self._is_stopping:
-            code, message = self._run_once()
-            if code == 0 or self.is_stopping:
+        while not self.is_stopping:
+            code, message, error = self._run_once()
+            if self._is_pausing:
+                return 0
+            if self._holds and code in (0, RefusedError.exit_code):
+                self._wait(self._is_informed)
+            is_done = code == 0 and not (self._holds and self._is_needed)
+            if is_done or self.is_stopping:
                 return 0 if code == -signal.SIGTERM else code
             child.name, child.restart_at = self._report.name, child.ended_at
             if not self._has_seen_work and child.ended_at - child.started_at >= PROGRESS_SECONDS:
                 child.errors = RepeatedErrors()
+            may_pass = self._holds and (_is_outage(code, error) or self._is_refusal_outdated(code))
             if RESTARTS.get(code) != "at once":
-                child.plan_restart(code, message, child.ended_at, refusals_max=1, had_link=self._had_link)
+                child.plan_restart(
+                    code, message, child.ended_at, refusals_max=1, had_link=self._had_link, may_pass=may_pass
+                )
             if child.failure:
                 text = f"{child.failure}: {message}" if message else child.failure
                 self._logger.error("child.abandoned", child=child.name, code=code, text=text)
@@ -122,15 +159,34 @@ class ProcessSupervisor:
                 return code
             delay, text = round(child.restart_at - child.ended_at, 3), message or describe_exit(code)
             self._logger.warning("child.died", child=child.name, code=code, restart_seconds=delay, text=text)
-            self._update(num_restarts=self._report.num_restarts + 1, is_waiting=False)
-            self._wait(lambda: self._is_stopping or time.monotonic() >= (child.restart_at or 0.0))
+            obstacle = text[:PROCESS_TEXT_MAX] if may_pass else ""
+            self._update(num_restarts=self._report.num_restarts + 1, is_waiting=False, obstacle=obstacle)
+            self._wait(lambda: self.is_stopping or time.monotonic() >= (child.restart_at or 0.0))
         return 0
 
-    def _run_once(self) -> tuple[int, str]:
-        """Run the process to its end. Return its exit code and its error message."""
+    def _hold(self, code: int, is_retry_asked: Callable[[], bool], finished_file: Path | None) -> None:
+        """Wait without a process, and so without a GPU, until there is a reason to start one."""
+        name, role = self._report.name, self._process.role
+        if self.is_abandoned:
+            self._wait(lambda: self.is_stopping or is_retry_asked() or self._is_refusal_outdated(code))
+            return
+        text = f"The run has finished. The {role} has exited and holds no GPU. It starts again if the run is reopened."
+        if self._is_pausing:
+            text = f"The {role} is stopped until an outer runs again."
+        elif finished_file is not None and self._status is not None:
+            with suppress(OSError):
+                finished_file.parent.mkdir(exist_ok=True)
+                finished_file.touch()
+        self._logger.info("child.held", child=name, text=text)
+        self._wait(lambda: self.is_stopping or self._is_needed)
+        if finished_file is not None and not self.is_stopping:
+            finished_file.unlink(missing_ok=True)
+
+    def _run_once(self) -> tuple[int, str, str]:
+        """Run the process to its end. Return its exit code, its error message and the class of that error."""
         child, command, oom_kills = self._child, self._process.command, count_oom_kills()
         child.started_at, self._has_seen_work = time.monotonic(), False
-        self._had_link, self._answered_at = self._connection is not None, child.started_at
+        self._had_link, self._answered_at, self._first_broker = True, child.started_at, ""
         try:
             process = self._running = subprocess.Popen(
                 command,
@@ -143,24 +199,34 @@ class ProcessSupervisor:
             raise ConfigError(f"Cannot run {command[0]!r}: {error.strerror}. Check its path.") from error
         assert process.stdout is not None
         with process.stdout, GroupGuard(process.pid):
-            if self._is_stopping:  # the signal came while it started
+            if self.is_stopping:  # the signal came while it started
                 process.terminate()
             output = OutputRelay(process.stdout.fileno(), self._logger)
             code = None
             while code is None:
                 self._exchange()
-                self._had_link &= time.monotonic() - self._answered_at < LINK_SECONDS
+                self._pause_without_outer(process)
+                self._had_link &= self._connection is not None and time.monotonic() - self._answered_at < LINK_SECONDS
                 code = process.poll()
                 output.poll(is_last=code is not None)
                 self._update(learner=output.learner or self._report.learner, is_waiting=output.is_waiting)
+                self._update(obstacle="" if output.is_at_work else self._report.obstacle)
                 identify(self._logger, name=self._report.learner)
-        child.ended_at = time.monotonic()
+        child.ended_at, self._status = time.monotonic(), None
         if code == -signal.SIGKILL and count_oom_kills() > oom_kills:
-            return IslesError.exit_code, OOM_TEXT  # a neighbour may have taken the memory, so it gets further tries
-        return output.exit_code(code), output.message if code > 0 else ""
+            text = OUTER_OOM_TEXT if self._process.role == "outer" else OOM_TEXT
+            return IslesError.exit_code, text, ""  # a neighbour may have taken the memory, so it gets further tries
+        return output.exit_code(code), output.message if code > 0 else "", output.error
+
+    def _pause_without_outer(self, process: subprocess.Popen[bytes]) -> None:
+        """Stop a process whose work nothing would merge. A worker keeps that work in its checkpoint."""
+        status, may_pause = self._status, self._holds and self._process.role != "outer" and not self._is_pausing
+        if may_pause and status is not None and status.run and status.outer_failure is not None:
+            self._is_pausing = True
+            process.terminate()
 
     def _forward(self, number: int, _frame: FrameType | None) -> None:
-        self._is_stopping = True
+        self._stop_signal = number
         if self._running is not None:
             self._running.send_signal(number)
 
@@ -168,7 +234,28 @@ class ProcessSupervisor:
 
     @property
     def _is_reported(self) -> bool:
-        return self._connection is None or self._connection.client.is_refused or self._acknowledged == self._report
+        return self._connection is None or self._acknowledged == self._report
+
+    @property
+    def _is_needed(self) -> bool:
+        """Whether the run is known to have work for the process. Only workers leave a finished run."""
+        status = self._status
+        if self._is_pausing:
+            return status is not None and status.outer_failure is None
+        if self._process.role != "worker" or status is None:
+            return self._process.role != "worker"
+        # Before 0.7.0, a broker does not tell a supervisor the run's state.
+        return not status.run if status.run_state is None else not status.run_state.is_finished
+
+    def _is_informed(self) -> bool:
+        """Return whether the broker has answered since the process ended, or cannot be expected to."""
+        is_overdue = time.monotonic() >= self._child.ended_at + LINK_SECONDS
+        return self._status is not None or self._connection is None or self.is_stopping or is_overdue
+
+    def _is_refusal_outdated(self, code: int) -> bool:
+        """Return whether the broker that refused the process has since restarted, or begun to accept its key."""
+        status = self._status
+        return code == RefusedError.exit_code and status is not None and status.broker_incarnation != self._first_broker
 
     def _update(self, **fields: object) -> None:
         self._report = self._report.changed(**fields)
@@ -179,8 +266,11 @@ class ProcessSupervisor:
 
     def _exchange(self) -> None:
         """Report when that is due, and wait briefly for the answer, which shows the process's progress."""
-        connection = self._connection
-        if connection is None or connection.client.is_refused:
+        if self._connection is None and self._process.route is not None and time.monotonic() >= self._dial_at:
+            self._dial_at = time.monotonic() + DIAL_SECONDS
+            with suppress(ConfigError):
+                self._connection = self._process.route.connect(operator_hello())
+        if (connection := self._connection) is None:
             time.sleep(POLL_SECONDS)
             return
         is_due = time.monotonic() >= self._ask_at or self._acknowledged != self._report
@@ -192,8 +282,12 @@ class ProcessSupervisor:
                 self._acknowledged, self._answered_at = event.ask.process, time.monotonic()
                 if isinstance(event.reply, Status):
                     self._observe(event.reply)
+        if connection.client.is_refused:
+            connection.close()
+            self._connection, self._status, self._first_broker = None, None, REFUSED
 
     def _observe(self, status: Status) -> None:
+        self._status, self._first_broker = status, self._first_broker or status.broker_incarnation
         errors, learner = self._child.errors, self._report.learner
         steps = next((one.steps for one in status.learners if one.learner == learner), 0)
         is_not_finite = any((one.name, one.subject) == ("learner.not_finite", learner) for one in status.warnings)
@@ -202,6 +296,23 @@ class ProcessSupervisor:
         work = [one.contributed_unix or 0.0 for one in activities if one.learner == learner]
         if self._process.role == "evaluator":
             work = [report.tokens for report in status.reports]
+        elif self._process.role == "outer":
+            work = [status.totals.rounds_committed]
         if work:
             self._has_seen_work = True
             errors.observe(max(work), has_new_round=False)
+
+
+def _is_outage(code: int, error: str) -> bool:
+    """Return whether a process failed because another machine, or the run, is not there."""
+    return error == OfflineError.__name__ or (code == UnreachableError.exit_code and error != HangError.__name__)
+
+
+def _stamp(path: Path | None) -> int:
+    with suppress(OSError):
+        return path.stat().st_mtime_ns if path else 0
+    return 0
+
+
+def _is_rewritten(path: Path | None, stamp: int) -> bool:
+    return _stamp(path) != stamp

@@ -206,6 +206,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "child.started": ("child", "pid"),
     "child.died": ("child", "code", "restart_seconds"),
     "child.abandoned": ("child", "code", "text"),
+    "child.held": ("child", "text"),
     "child.killed": ("child",),
     "host.progressed": ("child", "text"),
     "host.connected": ("child", "ranks", "is_adopted"),

@@ -11,8 +11,8 @@ from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import Final, TypeVar
 
-from isles.proto.errors import UnreachableError, UsageError
-from isles.workers.data.hub_retry import is_offline, temporary_error, with_retries
+from isles.proto.errors import OfflineError, UnreachableError, UsageError
+from isles.workers.data.hub_retry import is_cut_off, is_offline, temporary_error, with_retries
 from isles.workers.data.storage.cache import cached, fingerprint
 
 HUB_PREFIX: Final = "hf://datasets/"
@@ -141,7 +141,7 @@ def _ask(
 ) -> _Result:
     """Make a call with retries. Raises UnreachableError if the Hub is unavailable, and otherwise UsageError.
 
-    On an offline machine, a name that `may_be_path` is more likely a mistyped path, and so a UsageError.
+    On an offline machine, a name that `may_be_path` is more likely a mistyped path, and so an OfflineError.
     """
     try:
         return with_retries(call, failure, streamed=streamed)
@@ -151,4 +151,4 @@ def _ask(
         cause = " ".join(str(error).partition("Example of usage")[0].split())
         if is_offline(error) and not may_be_path:
             raise UnreachableError(f"{failure} ({cause:.600}). Check the network and HF_HUB_OFFLINE.") from error
-        raise UsageError(f"{failure} ({cause:.600}). {remedy}") from error
+        raise (OfflineError if is_cut_off(error) else UsageError)(f"{failure} ({cause:.600}). {remedy}") from error

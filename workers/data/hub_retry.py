@@ -74,6 +74,13 @@ def is_offline(error: BaseException) -> bool:
     return any(isinstance(cause, httpx.TransportError | OfflineModeIsEnabled) for cause in _causes(error))
 
 
+def is_cut_off(error: BaseException) -> bool:
+    """Return whether a connection to the Hub was tried and failed, so that a later one may succeed."""
+    from isles.workers.private_names import httpx
+
+    return any(isinstance(cause, httpx.TransportError) for cause in _causes(error))
+
+
 def _causes(error: BaseException | None) -> Iterator[BaseException]:
     """Yield an exception and those behind it. The libraries wrap HTTP errors in their own."""
     for _ in range(CAUSES_MAX):

@@ -22,7 +22,7 @@ from torch import distributed as dist
 
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.digests import digest_of
-from isles.proto.errors import UnreachableError, UsageError
+from isles.proto.errors import HangError, UsageError
 from isles.workers import private_names
 from isles.workers.distributed.connection import RANK_SECONDS, Connection, Tag
 
@@ -58,7 +58,7 @@ class Channel:
             store = _meet(self.ranks, timeout_seconds)
             gloo = dist.ProcessGroupGloo(store, self.index, len(ranks), timedelta(seconds=RANK_SECONDS))
         except RuntimeError as error:
-            raise UnreachableError(
+            raise HangError(
                 f"Ranks {list(ranks)} could not connect to each other ({error}). Check that all are running, and set "
                 "GLOO_SOCKET_IFNAME to a network interface that they share."
             ) from error
@@ -119,8 +119,8 @@ class Channel:
                 raise self._lost(str(error).partition(". ")[0]) from error
             raise
 
-    def _lost(self, reason: str) -> UnreachableError:
-        return UnreachableError(
+    def _lost(self, reason: str) -> HangError:
+        return HangError(
             f"Rank {self.ranks[self.index]} lost another rank of its learner ({reason}). See the other ranks' output "
             "for the cause, and restart all of them."
         )

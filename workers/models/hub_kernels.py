@@ -9,8 +9,9 @@ from typing import NoReturn
 import torch
 from torch import nn
 
-from isles.proto.errors import ConfigError, IslesError
+from isles.proto.errors import ConfigError, IslesError, OfflineError
 from isles.workers import private_names
+from isles.workers.data.hub_retry import is_cut_off, temporary_error
 from isles.workers.tensors.memory import is_out_of_memory
 
 
@@ -47,7 +48,7 @@ def use_hub_kernels(model: nn.Module, device: torch.device, *, is_compiled: bool
         if isinstance(error, IslesError) or is_out_of_memory(error):
             raise
         cause = " ".join(str(error).split())[:300].rstrip(".")
-        raise ConfigError(
+        raise (OfflineError if is_cut_off(error) or temporary_error(error) else ConfigError)(
             f"--use-kernels cannot load the Hub's kernels for {device}: {cause}. Check the connection to the Hub, or "
             "leave out the flag."
         ) from error

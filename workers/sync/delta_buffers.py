@@ -22,7 +22,7 @@ import torch
 
 from isles.proto.codec.chunks import spans
 from isles.proto.codec.torch_codec import add_decoded
-from isles.proto.errors import UnreachableError
+from isles.proto.errors import HangError
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest, TensorSlice
 from isles.proto.run_record import ABSOLUTE_BUFFERS, SyncSettings
@@ -60,7 +60,7 @@ class _FragmentLock:
     def __enter__(self) -> None:
         seconds = WAIT_SECONDS * self._wait_factor
         if not self._lock.acquire(timeout=seconds):
-            raise UnreachableError(
+            raise HangError(
                 f"Another thread of this worker did not release fragment {self._fragment} within {seconds:g} s. "
                 "Check whether the machine is out of memory."
             )

@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 
 from isles.proto.codec.torch_codec import HOST
-from isles.proto.errors import UnreachableError
+from isles.proto.errors import HangError
 from isles.workers.tensors.fork_safety import keep_after_fork
 
 STREAM_DEVICES: Final = {"cuda"}
@@ -210,9 +210,9 @@ def _side_stream(device: torch.device, after: Any) -> Iterator[_SideStream]:
         pool.put(side)
 
 
-def stalled(device: torch.device) -> UnreachableError:
+def stalled(device: torch.device) -> HangError:
     """Return the error for another thread's copy that does not end."""
-    return UnreachableError(
+    return HangError(
         f"A copy between the host and {device} did not finish within {WAIT_SECONDS:g} s. Check the GPU with "
         f"`isles doctor --device {device}`, or set worker.device_copies to blocking."
     )

@@ -25,7 +25,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from isles.proto.codec.torch_codec import HOST
-from isles.proto.errors import UnreachableError
+from isles.proto.errors import HangError
 from isles.proto.runtime.clock import Clock
 from isles.workers.tensors.copier import Copier
 from isles.workers.tensors.flat import FlatModel
@@ -165,7 +165,7 @@ class BackgroundCopies:
     def finish(self) -> None:
         """Block until the parameters may be changed.
 
-        Raises UnreachableError if a running copy times out. A background error is raised on every call, because its
+        Raises HangError if a running copy times out. A background error is raised on every call, because its
         fragment would never be contributed again.
         """
         while self._ordered:
@@ -179,7 +179,7 @@ class BackgroundCopies:
     def _wait_for(self, copy: SnapshotJob) -> None:
         seconds = COPY_SECONDS * self._wait_factor
         if not copy.wait(seconds):
-            raise UnreachableError(
+            raise HangError(
                 f"A parameter snapshot did not finish within {seconds:g} s. Check whether the machine is out of memory."
             )
         if copy.error is not None:

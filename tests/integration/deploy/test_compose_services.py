@@ -46,7 +46,7 @@ def test_flags_reach_every_service_a_region_joins_live_and_the_run_is_extended(p
 
     assert project.up(ASIA="1") is None
     for worker in ("worker-us", "worker-asia"):
-        project.running[worker].finish()
+        project.running[worker].expect("child.held")
     assert [line["region"] for line in project.events("relay-asia", "client.joined")][:1] == ["asia"]
     output = project.wait(ASIA="1").finish()
     summary = json.loads((project.folder / "results/summary.json").read_text())
@@ -71,7 +71,7 @@ def test_flags_reach_every_service_a_region_joins_live_and_the_run_is_extended(p
     assert (list(project.running), read_record(project.volume("store"))) == (["keys", "prepare"], first)
 
     assert project.up("worker-us", EPOCHS="2", FLAGS=f"{flags} --lr 0.001 --require-learners 0") is None
-    project.running["worker-us"].finish()
+    project.running["worker-us"].expect("child.held")
     assert project.events("broker", "round.committed")
     project.down()
     second = read_record(project.volume("store"))
@@ -94,7 +94,7 @@ def test_a_run_stops_early_and_its_results_follow_a_rollback_and_its_undo(projec
     project.running["evaluator"].until(lambda: len(project.events("evaluator", "loss.evaluated")) >= 3)
     change = ["change", "--broker=tcp://broker:7700", "--learning-rate=10"]
     project.run("follower", project.services()["follower"], change).finish()
-    project.running["worker-us"].finish()
+    project.running["worker-us"].expect("child.held")
     output = project.wait().finish()
     assert "did not improve in 3 validations" in " ".join(output.split())
     assert "docker compose run --rm rollback --to best" in output
@@ -123,7 +123,7 @@ def test_bad_data_fails_the_waiting_command_with_its_cause(project):
     (project.folder / "bad.jsonl").write_text('{"text": "cut off')
     assert project.up("worker-us", "follower", DATA="./bad.jsonl") is None
     assert "bad.jsonl" in project.wait().finish(1).rpartition("isles: no worker is left")[2]
-    project.running["worker-us"].finish()  # so that Docker does not restart it
+    assert project.running["worker-us"].poll() is None  # since Docker would restart it
 
 
 def test_the_volumes_of_a_release_resume(project, deploy, tmp_path):
@@ -143,7 +143,7 @@ def test_the_volumes_of_a_release_resume(project, deploy, tmp_path):
     project.use(deploy.parent)
     override.write_text(text % 0)
     assert project.up("worker-us") is None
-    project.running["worker-us"].finish()
+    project.running["worker-us"].expect("child.held")
     assert project.events("worker-us", "learner.joined")[0]["learner"] == joined["learner"]
     assert project.events("keys", "settings.ignored")[0]["keys"] == ["SEED"]
     project.running["broker"].expect("model.final")

@@ -1,6 +1,6 @@
 """What the broker keeps of supervisors' reports and of an evaluator's news."""
 
-from isles.brokers.monitoring.processes import Processes
+from isles.brokers.monitoring.processes import ABSENT_SECONDS, TAKEOVER_SECONDS, Processes
 from isles.proto.messages import PROCESSES_MAX, AskHeads, AskStatus, ProcessReport, SavedModel
 from support.broker_harness import BrokerHarness
 
@@ -41,3 +41,16 @@ def test_only_an_evaluator_announces_models_and_a_repeated_request_counts_once()
     broker.advance(0.1)
     news = [one for one in status_of(broker).telemetry.events if one.event.startswith("evaluator.")]
     assert [one.fields for one in news] == [{"path": "evaluator", "tokens": 5, "round": 1}, {"round": 1}]
+
+
+def test_an_outer_that_was_given_up_fails_the_run_until_another_starts():
+    broker, outer = BrokerHarness(), ProcessReport(role="outer", state="abandoned", text="too little memory")
+    client = broker.client("operator", "supervisor")
+    assert client.ask(AskStatus(supervisor="ab", process=outer)).outer_failure is None
+    broker.advance(TAKEOVER_SECONDS)
+    assert client.ask(AskStatus(supervisor="cd", process=FAILED)).outer_failure.report == outer
+    status = status_of(broker)
+    assert (status.outer_failure.report, [one.report for one in status.processes]) == (outer, [FAILED])
+    client.ask(AskStatus(supervisor="ef", process=outer.changed(state="running")))
+    broker.advance(ABSENT_SECONDS)
+    assert status_of(broker).outer_failure is None  # without a run, it has nothing to lease

@@ -18,7 +18,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.constants import default_pg_timeout
 
-from isles.proto.errors import ConfigError, UnreachableError
+from isles.proto.errors import ConfigError, HangError
 from isles.workers.distributed.calls import Calls
 from isles.workers.distributed.channel import Channel
 from isles.workers.distributed.connection import RANK_SECONDS, Tag
@@ -111,7 +111,7 @@ def store_prefix() -> str:
 
 @contextmanager
 def join_ranks(size: int, device: torch.device) -> Iterator[Ranks]:
-    """Create the training's process group and connect the ranks. Its failure in the block is an UnreachableError."""
+    """Create the training's process group and connect the ranks. Its failure in the block is a HangError."""
     if size == 1:
         yield SINGLE
         return
@@ -126,7 +126,7 @@ def join_ranks(size: int, device: torch.device) -> Iterator[Ranks]:
     except RuntimeError as error:
         if not isinstance(error, dist.DistError) and "gloo/transport" not in str(error):
             raise
-        raise UnreachableError(
+        raise HangError(
             f"Rank {os.environ['RANK']} cannot reach another rank of its worker ({str(error).splitlines()[0]}). See "
             "the output of the other ranks, and restart all of them."
         ) from error

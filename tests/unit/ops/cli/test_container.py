@@ -7,7 +7,9 @@ import sys
 import pytest
 
 from isles.ops.cli import container
+from isles.ops.cli.compose_share import Share
 from isles.ops.cli.container import Slots, main
+from support.wait import WAIT_SECONDS, until
 
 
 @pytest.fixture(autouse=True)
@@ -54,19 +56,20 @@ def test_the_evaluator_is_ranked_after_the_workers():
     assert os.environ["LOCAL_RANK"] == "2"
 
 
-@pytest.mark.parametrize(("command", "code"), [("worker", 0), ("evaluate", 0), ("export", 2)])
-def test_only_a_service_that_is_given_up_prevents_its_restart(command, code, tmp_path):
+@pytest.mark.parametrize("command", ["worker", "evaluate", "outer"])
+def test_a_service_that_is_given_up_stays_until_the_next_up_retries_it(command, tmp_path):
     entry = [sys.executable, "-P", "-m", "isles.ops.cli.container", "isles", command, "--no-such-flag"]
-    no_broker = dict.fromkeys(("ISLES_WORKER__KEY", "ISLES_EVALUATOR__KEY"), "missing.key")
-    done = subprocess.run(
-        entry,
-        env={"CONTAINER_ROOT": str(tmp_path), "ISLES_TASK__DATA": "./absent", **no_broker},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert done.returncode == code
-    assert ("child.abandoned" in done.stderr) == (code == 0)
+    no_broker = {f"ISLES_{role}__KEY": "missing.key" for role in ("WORKER", "EVALUATOR", "OUTER")}
+    (tmp_path / "keys").mkdir()
+    with (log := tmp_path / "log").open("wb") as file:
+        process = subprocess.Popen(entry, env={"CONTAINER_ROOT": str(tmp_path), **no_broker}, stderr=file)
+    try:
+        until(lambda: log.read_text().count("child.abandoned") == 1, "the failure", [process])
+        Share().write(tmp_path / "keys")
+        until(lambda: log.read_text().count("child.abandoned") == 2, "another try", [process])
+    finally:
+        process.terminate()
+    assert process.wait(WAIT_SECONDS) == 0
 
 
 @pytest.mark.parametrize(

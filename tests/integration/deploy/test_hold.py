@@ -1,0 +1,60 @@
+"""`isles supervise --hold`, as in a container, with a real broker."""
+
+import json
+
+import pytest
+
+from support.ports import HOST, free_ports
+
+pytestmark = pytest.mark.long
+
+TINY = "--task.corpus=corpus --task.layers=1 --task.width=8 --task.heads=1 --context=8 --sync.interval-steps=8"
+
+
+class Held:
+    def __init__(self, start, folder):
+        self.start, self.folder, self.port = start, folder, free_ports(3)[0]
+        self.address = f"--broker={HOST}:{self.port}"
+
+    def broker(self):
+        broker = self.start("isles", "broker", "--store=store", f"--port={self.port}")
+        broker.expect("broker.started")
+        return broker
+
+    def held(self, *words):
+        return self.start("isles", "supervise", "--hold", *words, self.address)
+
+    def failing(self, error, code):
+        """Hold a stand-in for a worker that always fails with this error."""
+        line = json.dumps({"event": "process.failed", "error": error, "text": "The Hub does not answer."})
+        (program := self.folder / "isles").write_text(f"#!/bin/sh\necho '{line}'; exit {code}\n")
+        program.chmod(0o755)
+        return self.held(program, "worker")
+
+
+@pytest.fixture
+def run(start, tmp_path):
+    return Held(start, tmp_path)
+
+
+@pytest.mark.parametrize(("error", "code"), [("UnreachableError", 5), ("OfflineError", 2)])
+def test_an_outage_is_outlasted_and_named(run, error, code):
+    run.broker()
+    worker = run.failing(error, code)
+    worker.until(lambda: worker.output.count("child.died") > 3)
+    assert "child.abandoned" not in worker.output
+
+
+def test_a_hang_is_given_up(run):
+    run.broker()
+    run.failing("HangError", 5).expect("failed 3 times with the same error")
+
+
+def test_a_refused_worker_is_tried_again_when_the_broker_has_restarted(run):
+    broker = run.broker()
+    worker = run.failing("RefusedError", 3)
+    broker.expect("child.abandoned")
+    assert worker.output.count("process.failed") == 1
+    broker.close()
+    run.broker().expect("child.abandoned")
+    assert worker.output.count("process.failed") == 2
