@@ -1,4 +1,4 @@
-"""Decide from a broker's status alone whether a run has ended. Performs no I/O."""
+"""Find a run's ending from its broker's status alone. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from isles.ops.follow.outcome import End
+from isles.ops.follow.outcome import End, Failure, Finishing, Situation, decide
 from isles.ops.monitor.processes import abandoned, running
 from isles.ops.monitor.view import RunView, TimelineEvent
 from isles.proto.messages import ProcessInfo, Status
 
 SETTLE_SECONDS: Final = 15.0
-"""All workers must stay failed for this long. Workers that were started together report within it."""
+"""A failure must last this long. Workers that were started together report within it."""
 LEAVE_SECONDS: Final = 60.0
 """Longest wait for the learners of a final model to leave."""
 VALIDATION_SECONDS: Final = 900.0
@@ -40,23 +40,26 @@ class EndingWatch:
         status = view.status
         if status is None:
             return None
-        finished = _finished_key(status)
-        failure = None if finished else _fatal_failure(status)
-        key = finished or (f"failed at {failure[0].seen_unix}" if failure else "")
-        if key != self._key:
-            self._key, self._since = key, now
-        if not key:
+        if (finished := _finished_key(status)) and finished != self._key:
+            self._key, self._since = finished, now
+        situation = Situation(_finishing(view, status, now - self._since)) if finished else _unfinished(status)
+        if (verdict := decide(situation)) is None:
+            self._key = ""
             return None
-        warnings = tuple(f"{_text(one)}." for one in abandoned(status) if failure is None or one != failure[0])
-        if failure is None:
-            end = End("finished", "the budget is reached", warnings, not _is_validated(view.events, status))
-            return Ending(f"{view.store} {key}", end, _awaited(view, status, now - self._since))
-        end = End("failed", f"{failure[1]}: {_text(failure[0])}", warnings)
-        return Ending(f"{view.store} {key}", end, "other workers" if now - self._since < SETTLE_SECONDS else "")
+        culprit = verdict.culprit.name if verdict.culprit else ""
+        if (key := finished or culprit) != self._key:
+            self._key, self._since = key, now
+        warnings = tuple(f"{_failure(one).text}." for one in abandoned(status) if _failure(one).name != culprit)
+        has_lost_evaluator = bool(finished) and not _is_validated(view.events, status)
+        awaited = verdict.awaited
+        if culprit and now - self._since < SETTLE_SECONDS:
+            awaited = "another outer" if status.outer_failure else "other workers"
+        return Ending(f"{view.store} {key}", End(verdict.status, verdict.text, warnings, has_lost_evaluator), awaited)
 
 
-def _text(process: ProcessInfo) -> str:
-    return process.report.text.rstrip(". ")
+def _failure(process: ProcessInfo, prefix: str = "") -> Failure:
+    """Name a failure by its time, which tells it from the next one of the same process."""
+    return Failure(f"failed at {process.seen_unix}", prefix + process.report.text.rstrip(". "))
 
 
 def _final_round(status: Status) -> int:
@@ -69,33 +72,35 @@ def _finished_key(status: Status) -> str:
     return f"finished in round {_final_round(status)}" if is_final else ""
 
 
-def _fatal_failure(status: Status) -> tuple[ProcessInfo, str] | None:
-    """Return the given-up worker without which the run cannot go on, and what the run lacks."""
+def _unfinished(status: Status) -> Situation:
+    """Describe a run whose model is not final."""
+    if status.outer_failure is not None:
+        return Situation(vital_failure=_failure(status.outer_failure))
     failures = [one for one in abandoned(status) if one.report.role == "worker"]
     if not failures or (status.run_state is not None and status.run_state.is_finished):
-        return None
+        return Situation()
     workers = [one for one in running(status) if one.report.role == "worker"]
-    if workers and all(one.report.is_waiting for one in workers):
-        regions = {one.report.region for one in workers}
-        for failure in (one for one in failures if one.report.region not in regions):
-            return failure, f"the other workers wait for region {failure.report.region}"
+    regions = {one.report.region for one in workers}
+    is_waiting = bool(workers) and all(one.report.is_waiting for one in workers)
+    site = next((one for one in failures if is_waiting and one.report.region not in regions), None)
     known = {one.report.learner for one in (*workers, *failures)}
     others = [one for one in status.learners if one.learner not in known]
-    num_left = len(workers) + sum(one.is_live for one in others)
     ended = [one.seen_unix for one in status.processes if one.report.role == "worker" and one not in workers]
     ended += [one.last_seen_unix for one in others if not one.is_live]
-    # If the last worker to end was stopped instead, as in scaling to zero, more may come.
-    if num_left >= max(1, status.num_required) or max(ended) > failures[-1].seen_unix:
-        return None
-    return failures[-1], f"--require-learners {status.num_required} cannot be met" if num_left else "no worker is left"
+    return Situation(
+        # If the last worker to end was stopped instead, as in scaling to zero, more may come.
+        worker_failure=None if max(ended) > failures[-1].seen_unix else _failure(failures[-1]),
+        num_workers=len(workers) + sum(one.is_live for one in others),
+        num_required=status.num_required,
+        site_failure=site and _failure(site, f"the other workers wait for region {site.report.region}: "),
+    )
 
 
-def _awaited(view: RunView, status: Status, seconds: float) -> str:
-    if seconds < LEAVE_SECONDS and any(one.is_live for one in status.learners):
-        return "the workers to leave"
+def _finishing(view: RunView, status: Status, seconds: float) -> Finishing:
     is_validating = any(site.num_live and site.validation and not site.is_final for site in view.sites)
     is_validating |= _has_evaluator(view.events, status) and not _is_validated(view.events, status)
-    return "the last validation" if is_validating and seconds < VALIDATION_SECONDS else ""
+    has_workers = any(one.is_live for one in status.learners)
+    return Finishing(seconds, has_workers, LEAVE_SECONDS, is_validating, VALIDATION_SECONDS)
 
 
 def _has_evaluator(events: Sequence[TimelineEvent], status: Status) -> bool:

@@ -1,9 +1,9 @@
-"""How a run has ended. Performs no I/O."""
+"""Decide whether and how a run has ended, for `isles up` and `isles follow` alike. Performs no I/O."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 Status = Literal["finished", "interrupted", "failed"]
 
@@ -30,3 +30,72 @@ class End:
     @property
     def exit_code(self) -> int:
         return EXIT_CODES[self.status]
+
+
+class Failure(NamedTuple):
+    """A process that was given up, and why."""
+
+    name: str
+    text: str
+
+
+class Verdict(NamedTuple):
+    status: Status
+    text: str
+    culprit: Failure | None = None
+    awaited: str = ""
+    """The step that comes before the results of a finished run, such as the last validation."""
+
+
+@dataclass(frozen=True, slots=True)
+class Finishing:
+    """What a run that has spent its budget may still wait for, and for how long."""
+
+    seconds: float
+    """Time since the budget was spent."""
+    has_workers: bool
+    leave_seconds: float
+    is_validating: bool
+    validation_seconds: float
+
+
+@dataclass(frozen=True, slots=True)
+class Situation:
+    """What is known about a run. A launcher knows its children, and a follower what their supervisors report."""
+
+    finishing: Finishing | None = None
+    vital_failure: Failure | None = None
+    """A broker, relay or outer that cannot run, and has no replacement."""
+    worker_failure: Failure | None = None
+    """The last worker that was given up, unless further ones are expected."""
+    is_only_worker: bool = False
+    num_workers: int = 0
+    """Those that can still train."""
+    num_required: int = 0
+    site_failure: Failure | None = None
+    """The last worker of a site for which all others wait."""
+    has_script_ended: bool = False
+    stall: str = ""
+    """Why the run counts as stalled. Only a launcher has that timeout: elsewhere, more workers may come."""
+
+
+def decide(run: Situation) -> Verdict | None:
+    """Return the run's end, or None while it may still train. Too few workers fail it only if one was given up."""
+    if run.vital_failure is not None:
+        return Verdict("failed", run.vital_failure.text, run.vital_failure)
+    if (finishing := run.finishing) is not None:
+        awaited = ""
+        if finishing.has_workers and finishing.seconds < finishing.leave_seconds:
+            awaited = "the workers to leave"
+        elif finishing.is_validating and finishing.seconds < finishing.validation_seconds:
+            awaited = "the last validation"
+        if not (awaited and run.stall):
+            return Verdict("finished", "the budget is reached", awaited=awaited)
+    elif (failure := run.worker_failure) is not None and run.num_workers < max(1, run.num_required):
+        lack = f"--require-learners {run.num_required} cannot be met" if run.num_workers else "no worker is left"
+        return Verdict("failed", failure.text if run.is_only_worker else f"{lack}: {failure.text}", failure)
+    elif run.site_failure is not None:
+        return Verdict("failed", run.site_failure.text, run.site_failure)
+    elif run.has_script_ended:
+        return Verdict("finished", "the script has ended")
+    return Verdict("failed", run.stall) if run.stall else None

@@ -3,10 +3,9 @@
 Events: ChildExited, Busy, Observed, HostChanged, Interrupted, Misconfigured, Finalized, Tick.
 Instructions: Start, Terminate, Kill, Finalize, End.
 
-`Child.plan_restart` decides when a child that died starts again, or that it is given up. The run continues without the
-evaluator, and without a worker while others can train. Giving up any other child fails it. Two waits are unbounded: for
-a script that has left a finished run, and may be evaluating or saving its model, and for another machine while no
-learner is live.
+`Child.plan_restart` decides when a child that died starts again, or that it is given up, and `outcome.decide` whether
+the run has ended. Two waits are unbounded: for a script that has left a finished run, and may be evaluating or saving
+its model, and for another machine while no learner is live.
 
 A worker on a host starts only while the host is connected. While it is not, the worker is taken to train on, and no
 shutdown waits for it.
@@ -18,11 +17,12 @@ its broker.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
-from isles.ops.follow.outcome import End, Finalized, Status
+from isles.ops.follow.outcome import End, Failure, Finalized, Finishing, Situation, Status, decide
 from isles.ops.processes.child import DISPENSABLE, Child, HostState, Role, describe_exit
 from isles.ops.processes.pauses import PauseDetector
 from isles.proto.errors import QuarantinedError, RestartError
@@ -344,35 +344,7 @@ class RestartPolicy:
         elif code == RestartError.exit_code and child.role == "worker" and not self.has_script:
             child.restart_at = now
         else:
-            self._plan_restart(child, code, message, now)
-
-    def _plan_restart(self, child: Child, code: int, message: str, now: float) -> None:
-        child.plan_restart(code, message, now)
-        if child.failure and child.role not in DISPENSABLE:
-            self.culprit = self.culprit or child.name
-            self._close("failed", child.failure, now)
-
-    def _check_workers_left(self, now: float) -> None:
-        """Fail an unfinished run if the workers that were given up, and unusable hosts, leave too few learners."""
-        workers = [child for child in self.children.values() if child.role == "worker" and child.host != "removed"]
-        failed = [child for child in workers if child.failure or (child.is_absent and child.host == "unusable")]
-        unseen = [child for child in workers if child.host == "unreachable" and not child.has_started]
-        num_left = len(workers) - len(failed) - len(unseen) + len(self._invited)
-        if not failed or num_left >= max(1, self.num_required) or self._expects_invited:
-            return
-        last = max(failed, key=lambda child: child.ended_at)
-        shortage = f"--require-learners {self.num_required} cannot be met" if num_left else "no worker is left"
-        self.culprit = last.name if last.failure else ""
-        reason = last.failure or f"cannot use the host {last.name}: {last.host_error}"
-        self._close("failed", f"{shortage}: {reason}" if len(workers) > 1 else reason, now)
-
-    def _check_awaited_sites(self, now: float) -> None:
-        """Fail a run that would wait for ever for a site whose workers were all given up."""
-        for site, workers in self.awaited_sites.items():
-            if self.status is None and all(self.children[name].failure for name in workers):
-                self.culprit = workers[0]
-                reason = self.children[self.culprit].failure
-                self._close("failed", f"site {site} cannot join (--min-sites 1 starts without it): {reason}", now)
+            child.plan_restart(code, message, now)
 
     def _restart(self, child: Child, now: float) -> list[Instruction]:
         child.num_restarts += child.has_started
@@ -408,7 +380,7 @@ class RestartPolicy:
             for child in (one for one in self.children.values() if one.host != "removed"):
                 if child.is_done and child.ended_at < observed.asked_at and not self.has_script:
                     child.is_done = False
-                    self._plan_restart(child, 0, "", now)
+                    child.plan_restart(0, "", now)
         elif self._completed_at is None:
             self._completed_at = now
 
@@ -428,8 +400,6 @@ class RestartPolicy:
         self._empty_at = now if is_empty else None
 
     def _tick(self, now: float) -> list[Instruction]:
-        if self.rounds < 0 and self.awaited_learner:  # there is no status before the first worker
-            self._progressed_at = now
         instructions: list[Instruction] = []
         for child in self.children.values():
             is_due = child.restart_at is not None and now >= child.restart_at
@@ -439,9 +409,6 @@ class RestartPolicy:
                 child.killed_at = None
                 child.is_running = child.host is None or not child.is_reachable  # a host may never confirm the kill
                 instructions.append(Kill(child.name))
-        if self.status is None and (text := self._stall(now)):
-            self._close("failed", text, now)
-            instructions += self._advance(now)
         return instructions
 
     def _handle_busy(self, busy: Child, has_grown: bool, now: float) -> None:
@@ -501,14 +468,15 @@ class RestartPolicy:
                 child.killed_at = min(child.killed_at, now + FAILED_DRAIN_SECONDS)
 
     def _advance(self, now: float) -> list[Instruction]:
-        """Advance through the shutdown stages as far as possible."""
-        if self.status is None and self._completed_at is None:
-            self._check_workers_left(now)
-            self._check_awaited_sites(now)
-        if self.status is None and self._is_complete(now):
-            self._close("finished", "the budget is reached", now)
-        elif self.has_script and self._completed_at is None and self._have_workers_ended() and self._is_current(now):
-            self._close("finished", "the script has ended", now)
+        """Begin the shutdown if the run has ended, and advance through its stages as far as possible."""
+        if self.rounds < 0 and self.awaited_learner:  # there is no status before the first worker
+            self._progressed_at = now
+        situation = self._situation(now)
+        if self.status is not None:  # a shutdown still needs the broker and the outer
+            situation = Situation(vital_failure=situation.vital_failure)
+        if (verdict := decide(situation)) is not None and not verdict.awaited:
+            self.culprit = self.culprit or (verdict.culprit.name if verdict.culprit else "")
+            self._close(verdict.status, verdict.text, now)
         instructions: list[Instruction] = []
         while self._stages:
             stage = self._stages[0]
@@ -543,17 +511,48 @@ class RestartPolicy:
         evaluators = (child for child in self.children.values() if child.role == "evaluator")
         return any(child.failure or child.restart_at is not None for child in evaluators)
 
-    def _is_complete(self, now: float) -> bool:
+    def _situation(self, now: float) -> Situation:
+        """Describe the run for `decide`. A host that cannot be used counts like a worker that was given up."""
+        vital = next((one for one in self.children.values() if one.failure and one.role not in DISPENSABLE), None)
+        workers = [child for child in self.children.values() if child.role == "worker" and child.host != "removed"]
+        failed = [child for child in workers if child.failure or (child.is_absent and child.host == "unusable")]
+        unseen = [child for child in workers if child.host == "unreachable" and not child.has_started]
+        worker_failure = site_failure = None
+        if failed and not self._expects_invited:
+            last = max(failed, key=lambda child: child.ended_at)
+            unusable = Failure("", f"cannot use the host {last.name}: {last.host_error}")
+            worker_failure = Failure(last.name, last.failure) if last.failure else unusable
+        for site, names in self.awaited_sites.items():
+            if site_failure is None and all(self.children[name].failure for name in names):
+                text = f"site {site} cannot join (--min-sites 1 starts without it): {self.children[names[0]].failure}"
+                site_failure = Failure(names[0], text)
+        return Situation(
+            finishing=self._finishing(now),
+            vital_failure=None if vital is None else Failure(vital.name, vital.failure),
+            worker_failure=worker_failure,
+            is_only_worker=len(workers) <= 1,
+            num_workers=len(workers) - len(failed) - len(unseen) + len(self._invited),
+            num_required=self.num_required,
+            site_failure=site_failure,
+            has_script_ended=self.has_script and self._have_workers_ended() and self._is_current(now),
+            stall=self._stall(now),
+        )
+
+    def _finishing(self, now: float) -> Finishing | None:
         if self._completed_at is None:
-            return False
+            return None
         workers = [child for child in self.children.values() if child.role == "worker" and not child.is_absent]
         # Later restarts are not awaited: a script that always fails at its end would restart for ever.
         deadline = self._completed_at + self.drain_seconds
-        if self.has_script and any(_is_saving(one) and one.started_at <= deadline for one in workers):
-            return False
+        is_saving = self.has_script and any(_is_saving(one) and one.started_at <= deadline for one in workers)
         is_over = not self._invited and all(one.is_done or one.failure or _is_quarantined(one) for one in workers)
-        seconds = max(self.drain_seconds, self.stall_seconds if self._is_validating else 0.0)  # as for the evaluator
-        return is_over or now - self._completed_at >= seconds
+        return Finishing(
+            seconds=now - self._completed_at,
+            has_workers=is_saving or not is_over,
+            leave_seconds=math.inf if is_saving else self.drain_seconds,
+            is_validating=self._is_validating and not is_over,  # the evaluator has its own stage
+            validation_seconds=self.stall_seconds,
+        )
 
     def _terminate(self, members: Sequence[Child], now: float) -> list[Instruction]:
         seconds = FAILED_DRAIN_SECONDS if self.status == "failed" else self.drain_seconds
