@@ -570,7 +570,8 @@ class Learner:
         """Whether to enter `validation` now, so that all sites validate about the same versions.
 
         It becomes true at the start, after each quarter of the budget, and in between as often as 5% of the time
-        allows. It is false while another worker of this site validates for it.
+        allows. With patience or `--save-best`, it also does so after each epoch or tenth of the budget.
+        It is false while another worker of this site validates for it.
         """
         return self._session.view.is_validation_due
 

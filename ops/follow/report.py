@@ -39,7 +39,8 @@ def print_summary(folder: RunFolder, summary: Summary, budget: Budget | None, hi
     console.print(render_summary(summary, counts_examples=counts_examples, kept=best.description if best else None))
     hints = hints or Hints()
     steps = dict(hints.next_steps(folder, summary.status, summary.task, budget, best))
-    if summary.early_stop is not None and steps.pop("train longer", None):
+    if summary.early_stop is not None and "train longer" in steps:
+        del steps["train longer"]
         steps["train on"] = hints.after_early_stop(folder, summary.task, summary.early_stop.patience)
     if summary.sites and all(site.is_privacy_spent for site in summary.sites):  # more tokens would not help
         steps.pop("train longer", None)

@@ -81,8 +81,8 @@ def _summary_grid(summary: Summary, counts_examples: bool, kept: BestModel | Non
         text = f"about {counted(summary.examples_missed, 'example')} of an epoch; others were repeated instead"
         grid.add_row("  not trained on", Text(text, style="yellow"))
     if summary.tokens_undone:
-        kept = amount(summary.tokens_merged - summary.tokens_undone)
-        grid.add_row("  rolled back", f"{amount(summary.tokens_undone)} of those merged; the model has {kept}")
+        remaining = amount(summary.tokens_merged - summary.tokens_undone)
+        grid.add_row("  rolled back", f"{amount(summary.tokens_undone)} of those merged; the model has {remaining}")
     outcomes = summary.contributions
     if outcomes.rejected or outcomes.expired:
         grid.add_row(

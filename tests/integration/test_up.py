@@ -133,9 +133,12 @@ def test_run_finishes_and_can_be_extended_sampled_and_exported(up: Up, tmp_path:
     code, out, err = finish(up("--json"))
     assert (code, json.loads(out)) == (0, summary), err
 
+    first_model = (run_dir / "model.safetensors").read_bytes()
     code, out, err = finish(up("--workers=us=1", "--rounds=48", "--json"))
     longer = json.loads(out)
     assert code == 0, err
+    earlier = run_dir / f"finished-{summary['rounds_committed']}"
+    assert ((earlier / "model.safetensors").read_bytes(), summary_of(earlier)) == (first_model, summary)
     assert longer["rounds_committed"] >= 48
     assert longer["tokens_merged"] > summary["tokens_merged"]
     assert longer["wall_seconds"] > summary["wall_seconds"]
