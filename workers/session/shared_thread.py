@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import threading
 from typing import Final
-from weakref import WeakKeyDictionary
 
-_THREADS: Final[WeakKeyDictionary[ThreadUse, threading.Thread]] = WeakKeyDictionary()
-_LOCK: Final = threading.Lock()
+from isles.workers.tensors.fork_safety import abandon_after_fork
+
+_THREADS: Final[dict[ThreadUse, threading.Thread]] = {}
+"""The learners of this process that are in a run."""
 
 
 class ThreadUse:
@@ -16,15 +17,17 @@ class ThreadUse:
     def __init__(self) -> None:
         self.is_shared = False
         """Whether another learner used the same thread at the last `claim`. Any thread may read it."""
+        abandon_after_fork(self)
 
     def claim(self) -> None:
         """Record that the learner runs on the calling thread."""
-        thread = threading.current_thread()
-        with _LOCK:
-            _THREADS[self] = thread
-            self.is_shared = len(_THREADS) > 1 and list(_THREADS.values()).count(thread) > 1
+        thread = _THREADS[self] = threading.current_thread()
+        self.is_shared = len(_THREADS) > 1 and list(_THREADS.copy().values()).count(thread) > 1
 
     def release(self) -> None:
         """Record that the learner has left its run."""
-        with _LOCK:
-            _THREADS.pop(self, None)
+        _THREADS.pop(self, None)
+
+    def abandon(self) -> None:
+        """Forget the parent's learner in a forked child."""
+        self.release()
