@@ -1,25 +1,29 @@
-"""The Compose service `prepare`: check the inputs, and apply changed settings to the stored run."""
+"""The Compose service `prepare`: check the inputs, and change the stored run, or create one if no worker here will."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 from functools import cache
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Final
 
 from isles.brokers.core.ledger import run_record
+from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.places import Place, read_store
 from isles.brokers.store.store import INDEX_NAME
 from isles.ops.admin.change import resumed_record
 from isles.ops.admin.reconfigure import differences, format_changes, write_record
-from isles.ops.cli.compose_flags import SECTIONS
+from isles.ops.cli.compose_flags import NEW_RUN, SECTIONS
 from isles.ops.cli.compose_inputs import check_local, check_on_hub, inputs_of
 from isles.ops.cli.compose_owner import compose_command, project_name
-from isles.ops.cli.compose_share import Share
+from isles.ops.cli.compose_share import Setting, Share
 from isles.ops.cli.options import load_config
 from isles.ops.format import percent
+from isles.ops.launcher.init_run import init_broker
+from isles.ops.launcher.temporary_broker import broker_in_thread
 from isles.ops.monitor.stored_run import view_of_index
 from isles.proto.config.credentials import without_secrets
 from isles.proto.config.loader import Config, Override, variable_name
@@ -37,6 +41,8 @@ from isles.workers.training.run_task import explicit_settings, make_task, own_ta
 
 RUN_VOLUMES: Final = ("store", "checkpoints", "results", "relay-us", "relay-eu", "relay-asia", "relay-au")
 """The volumes that belong to one run. The others hold keys and downloads."""
+CREATE_SECONDS: Final = 300.0
+"""Longest time without progress while a new run is stored."""
 
 
 def prepare_run(share: Share, store: Place, last_file: Path, logger: Logger, input_dir: Path = Path()) -> None:
@@ -52,20 +58,21 @@ def prepare_run(share: Share, store: Place, last_file: Path, logger: Logger, inp
     Raises:
         UsageError: If an input cannot be read, or the run cannot have these settings. It is then unchanged.
     """
-    flags = [Override(one.key, one.value, one.source) for one in share.settings]
-    config = load_config(SECTIONS["prepare"], file=None, stated=flags)
+    config = _load(SECTIONS["prepare"], share.settings)
     settings = {key: without_secrets(str(one.value)) for key, one in config.stated.items()}
     last = json.loads(last_file.read_bytes()) if last_file.exists() else None
     record, progress = _read_run(store)
     if settings != last or progress < 1:  # a finished run needs no data to give its results
         _check_inputs(share, config, record, input_dir)
-    if settings == last:
+    if settings == last and (record is not None or share.new_run is None):
         return
     check_task(config.section("run", RunSettings).task)
     if record is None:
         check_streaming_budget(config)
         if task_kind(config).is_built_in and not task_kind(config).needs_model:
             config.section("task", TaskSettings).refuse(MODEL_ONLY, "needs --model.")
+        if share.new_run is not None:
+            _create_run(_load(NEW_RUN, share.new_run), store, logger)
     else:
         has_other_inputs = last is not None and any(last.get(f"task.{n}") != settings.get(f"task.{n}") for n in LOCAL)
         try:
@@ -80,6 +87,25 @@ def prepare_run(share: Share, store: Place, last_file: Path, logger: Logger, inp
                 raise StoreLockedError(text) from error
             logger.info("run.changed", settings_epoch=len(new.past_sync), changes=changes)
     atomic_write(last_file, json.dumps(settings))
+
+
+def _load(sections: Sequence[str], settings: Sequence[Setting]) -> Config:
+    return load_config(sections, file=None, stated=[Override(one.key, one.value, one.source) for one in settings])
+
+
+def _create_run(config: Config, store: Place, logger: Logger) -> None:
+    """Store version 0 as a first worker would, so that the workers of other machines take their settings from it."""
+    with TemporaryDirectory() as cache_dir:
+        folder = store if isinstance(store, Path) else Path(cache_dir)
+        settings = config.section("broker", BrokerSettings).model_copy(update={"store": folder})
+        try:
+            with broker_in_thread(settings, CREATE_SECONDS) as endpoint:
+                manifest = init_broker(endpoint, config, None, CREATE_SECONDS)
+        except StoreLockedError as error:
+            text = "Cannot create the run without workers while the broker runs. Run `docker compose stop` first."
+            raise StoreLockedError(text) from error
+    sizes = {"num_fragments": len(manifest.fragments), "num_parameters": manifest.num_values}
+    logger.info("run.initialised", run=config.section("run", RunSettings).id, learner="prepare", **sizes)
 
 
 def _check_inputs(share: Share, config: Config, record: RunRecord | None, folder: Path) -> None:

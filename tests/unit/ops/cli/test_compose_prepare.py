@@ -1,6 +1,7 @@
 """How the Compose service `prepare` changes a stored run."""
 
 import os
+import shlex
 from contextlib import closing
 from unittest.mock import Mock
 
@@ -14,7 +15,10 @@ from isles.ops.cli.compose_flags import parse_flags
 from isles.ops.cli.compose_prepare import prepare_run
 from isles.ops.cli.main import run
 from isles.proto.errors import ConfigError, StoreLockedError, UsageError
+from isles.proto.manifest import Manifest
 from isles.proto.run_record import Budget
+from isles.workers.tensors.inspection import describe
+from isles.workers.training.run_task import make_task
 from support.releases import ROOT, unpack
 
 CORPUS = "--task.corpus corpus"
@@ -30,8 +34,8 @@ def store(tmp_path, monkeypatch):
 
 @pytest.fixture
 def prepare(tmp_path):
-    def start(store, text):
-        share = parse_flags(text, {"us": 1}).share_of("prepare")
+    def start(store, text, workers=1):
+        share = parse_flags(text, {"us": workers}).share_of("prepare")
         prepare_run(share, store, tmp_path / "last.json", Mock())
 
     return start
@@ -156,3 +160,20 @@ def test_isles_up_treats_repeated_values_as_compose_does(store, monkeypatch, cap
     assert "the learning rate stays at 0.001" in capsys.readouterr().err
     assert up("--tokens=9500", "--lr=0.002") == (9500, 0.002)
     assert run(["up", "run", "--tokens=7000"]) == 2
+
+
+@pytest.mark.slow
+def test_a_home_without_workers_creates_the_run_that_a_worker_builds(tmp_path, prepare, tiny_model, chat_file):
+    store, own = tmp_path / "new", {"model": str(tiny_model()), "data": str(chat_file())}
+    flags = shlex.join([f"--{name}={path}" for name, path in own.items()]) + " --lora-rank 2 --epochs 3 --seed 5"
+    prepare(store, flags)
+    assert not store.exists()  # its first worker will
+    prepare(store, flags, workers=0)
+    record = read_record(store)
+    task = make_task(record, "gpt", own)
+    assert (record.task, record.seed, record.task_settings["lora_rank"]) == ("hf", 5, 2)
+    assert record.budget.tokens == 3 * task.tokens_per_epoch
+    tensors = describe(task.build_model(record.seed))
+    assert Manifest.build(tensors.specs, tensors.aliases, record.sync.num_fragments).digest == record.manifest_digest
+    prepare(store, flags, workers=0)
+    assert read_record(store) == record
