@@ -51,8 +51,8 @@ class ComposeHints(BrokerHints):
     project: str = DEFAULT_PROJECT
 
     follower_remedy = (
-        "With the variables of the last start, such as RESULT_DIR, run `docker compose up --detach --no-recreate` and "
-        "`docker compose restart follower`."
+        "With the variables of the last start, such as RESULT_DIR, run "
+        "`docker compose up --detach --no-deps --force-recreate follower`."
     )
 
     @property
@@ -77,14 +77,14 @@ class ComposeHints(BrokerHints):
         logs = f"{self._compose} logs | {self._compose} exec -T broker isles tail --level warning"
         return [
             ("logs", logs),
-            ("resume", f"{self._compose} up --detach  # with your -f files and variables, once the cause is fixed"),
+            ("resume", f"{self._compose} up --detach  # with your -f files, variables and --scale, after the fix"),
         ]
 
     def _longer(self, folder: RunFolder, task: str, flag: str) -> str:
-        return f"{self._isles} change {self._source(folder)} {flag} && {self._compose} start"
+        return f"{self._isles} change {self._source(folder)} {flag}"
 
     def _more_patience(self, folder: RunFolder, task: str, flag: str) -> str:
-        return f"{self._compose} up --detach  # with your -f files and variables, and {flag} in FLAGS"
+        return f"{self._compose} up --detach  # with your -f files, variables and --scale, and {flag} in FLAGS"
 
     def _start_over(self, folder: RunFolder, task: str) -> list[Step]:
         return [

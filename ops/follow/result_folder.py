@@ -34,6 +34,9 @@ class Memory(BaseModel):
     end_event: dict[str, Any] | None = None
     """The fields of a `run.finished` that waits for the other events."""
     backlog: Backlog = Backlog()
+    incarnations: dict[str, str] = {}
+    restarts: dict[str, int] = {}
+    """Of the broker and the relays, which have no supervisor: how often their incarnation has changed."""
 
 
 class ResultFolder(RunFolder):

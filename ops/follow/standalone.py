@@ -21,7 +21,7 @@ from isles.ops.follow.result_folder import ResultFolder
 from isles.ops.follow.summary import Summary
 from isles.ops.monitor.client import BrokerEndpoint
 from isles.ops.monitor.health import unreachable
-from isles.ops.monitor.processes import abandoned, running
+from isles.ops.monitor.processes import abandoned, restarts, running
 from isles.ops.monitor.status_poller import StatusPoller
 from isles.ops.monitor.view import RunView
 from isles.ops.processes.child import Child
@@ -110,6 +110,7 @@ class StandaloneFollower:
             poller.raise_failure(self._request.endpoint.address)
         if (run := poller.view) is not None and run.status is not None and run.store == self._memory.store:
             ending = self._watch.judge(run, now)
+            self._count_restarts(run.status)
             self._describe(run, run.status, ending)
             if self._sort_results(run.status):
                 self._advance(ending)
@@ -141,8 +142,16 @@ class StandaloneFollower:
             self._poller.record = None
             self._follower = self._new_follower()
         self._memory.store, self._memory.ending, self._memory.end_event = store, "", None
-        self._memory.backlog.timeline_seq = 0
+        self._memory.backlog.timeline_seq, self._memory.incarnations, self._memory.restarts = 0, {}, {}
         self._exporting = self._summary = self._sorted_for = None
+
+    def _count_restarts(self, status: Status) -> None:
+        memory = self._memory
+        present = {"broker": status.broker_incarnation} | {one.relay: one.incarnation for one in status.relays}
+        for name, incarnation in present.items():
+            if memory.incarnations.get(name, incarnation) != incarnation:
+                memory.restarts[name] = memory.restarts.get(name, 0) + 1
+        memory.incarnations |= present
 
     def _describe(self, run: RunView, status: Status, ending: Ending | None) -> None:
         """Fill in what a launcher would know about the processes."""
@@ -222,11 +231,9 @@ class StandaloneFollower:
         if fault and end.status == "finished":
             end, self._retry_at = replace(end, status="failed", text=fault), self._clock.now() + RETRY_SECONDS
         before = self._folder.summary_model() if memory.ending else None
-        restarts = Counter[str]()
-        for process in run.status.processes:
-            restarts[process.report.name] += process.report.num_restarts
+        counts = restarts(run.status) + Counter(memory.restarts)
         summary = self._follower.write_summary(
-            end, wall_seconds=_wall_seconds(run, run.status), starts=1, restarts=restarts, num_fragments=0
+            end, wall_seconds=_wall_seconds(run, run.status), starts=1, restarts=counts, num_fragments=0
         )
         if not memory.ending or (before is not None and before.status != summary.status):
             if not fault:

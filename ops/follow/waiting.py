@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+import click
+
 from isles.ops.follow.ending import EndingWatch
 from isles.ops.follow.hints import Hints
 from isles.ops.follow.result_folder import ResultFolder
@@ -13,18 +15,21 @@ from isles.proto.errors import UsageError
 from isles.proto.runtime.clock import Clock
 
 POLL_SECONDS: Final = 1.0
+TOLD: Final = ("child.abandoned", "child.retrying")
+"""Alerts that are printed although they are not critical."""
 
 
 def wait_for_end(
     folder: ResultFolder, poller: StatusPoller, address: str, *, hints: Hints, absent_seconds: float, clock: Clock
 ) -> Summary:
-    """Wait until a follower has written the summary of the run's present ending.
+    """Wait until a follower has written the summary of the run's present ending. Print what holds the run up.
 
     Raises:
         RefusedError: If the broker refuses the key.
         UsageError: If the run has ended, and for `absent_seconds` no follower has been at work on its summary.
     """
     watch, hopeful_at = EndingWatch(), clock.now()
+    told: set[tuple[str, tuple[str, ...]]] = set()
     while True:
         is_new = poller.poll(POLL_SECONDS)
         if poller.refusal is not None:
@@ -32,6 +37,11 @@ def wait_for_end(
         if not is_new or poller.view is None:
             continue
         ending = watch.judge(poller.view, clock.now())
+        findings = poller.view.health.findings if ending is None else ()
+        obstacles = {(one.name, one.subjects): one for one in findings if one.level == "critical" or one.name in TOLD}
+        for one in (one for key, one in obstacles.items() if key not in told):
+            click.echo(f"warning: {one.text} {one.remedy}", err=True)
+        told = set(obstacles)
         if ending is None or (ending.end.status == "failed" and ending.awaited):
             hopeful_at = clock.now()
         elif folder.read_memory().ending != ending.key:

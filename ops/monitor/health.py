@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Final
 
 from isles.ops.format import counted, percent, seconds_text
-from isles.ops.monitor.processes import abandoned
+from isles.ops.monitor.processes import abandoned, running
 from isles.ops.monitor.series import Trends
 from isles.ops.monitor.view import WORKING_STATES, Finding, Health, RunView
 from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL
@@ -231,6 +231,9 @@ def _alerts(view: RunView, status: Status) -> Iterator[Finding]:
         report, remedy = process.report, "It stays stopped. Fix the cause, and start it again."
         text = f"{report.text.rstrip('. ')}."
         yield Finding("child.abandoned", "warning", text, remedy, (report.name,), process.seen_unix)
+    for report in (one.report for one in running(status) if one.report.obstacle):
+        text, remedy = f"{report.name} cannot start yet: {report.obstacle}", "It keeps trying."
+        yield Finding("child.retrying", "warning", text, remedy, (report.name,))
     for alert in status.warnings:
         text, stop, remedy = alert.text.partition(". ")
         is_expected = alert.name == "learner.alone" and sum(region.num_working for region in view.regions) <= 1

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
@@ -26,6 +27,21 @@ def abandoned(status: Status) -> list[ProcessInfo]:
     known = (*status.processes, *status.outers)
     found = (one for one in known if one.report.state == "abandoned" and not _is_replaced(one, known))
     return sorted(found, key=lambda one: one.seen_unix)
+
+
+def restarts(status: Status) -> Counter[str]:
+    """Count each process's restarts by its supervisor, and those of the supervisor itself, as after a reboot."""
+    counts = Counter[str]()
+    latest: list[ProcessInfo] = []
+    for one in sorted((*status.processes, *status.outers), key=lambda one: one.started_unix):
+        name = one.report.name
+        counts[name] += one.report.num_restarts
+        if before := next((old for old in latest if old.report.name == name and old.seen_unix < one.started_unix), None):
+            latest.remove(before)
+            was_held = before.report.state == "stopped" and not before.report.code
+            counts[name] += not was_held
+        latest.append(one)
+    return counts
 
 
 def _is_replaced(failed: ProcessInfo, known: Sequence[ProcessInfo]) -> bool:

@@ -126,3 +126,9 @@ def test_without_variables_the_shared_settings_are_unset(compose):
     assert {"ISLES_TASK__DTYPE", "ISLES_TASK__GRADIENT_CHECKPOINTING", "ISLES_TASK__LOAD_IN_4BIT"} <= set(names)
     assert {"ISLES_TASK__MODEL", "ISLES_WORKER__MEMORY_LIMIT"} <= set(names)
     assert resolve(section_models(), environment=dict.fromkeys(names, "")).stated == {}
+
+
+def test_every_lasting_service_comes_back_after_a_reboot_unless_it_was_stopped(compose):
+    policies = {name: service["restart"] for name, service in yaml.safe_load(compose)["services"].items()}
+    assert set(policies.values()) == {"unless-stopped", "no"}
+    assert all(policies[name] == "unless-stopped" for name in ("worker-us", "worker", "evaluator", "outer", "broker"))

@@ -96,7 +96,7 @@ def test_a_run_ends_with_its_model_through_a_broken_worker_and_kills(run):
     assert round(summary["losses"][-1]["tokens"]) == summary["tokens_merged"]
     (warning,) = summary["warnings"]
     assert warning.startswith("bad failed 3 times with the same error")
-    assert summary["restarts_by_process"] == {"bad": 2}
+    assert summary["restarts_by_process"] == {"bad": 2, "good": 1, "broker": 1}
     with safe_open(run.folder / "out/model.safetensors", "numpy") as file:
         assert round(json.loads(file.metadata()["isles"])["tokens"]) == summary["tokens_merged"]
 

@@ -8,8 +8,6 @@ from support.ports import HOST, free_ports
 
 pytestmark = pytest.mark.long
 
-TINY = "--task.corpus=corpus --task.layers=1 --task.width=8 --task.heads=1 --context=8 --sync.interval-steps=8"
-
 
 class Held:
     def __init__(self, start, folder):
@@ -43,6 +41,7 @@ def test_an_outage_is_outlasted_and_named(run, error, code):
     worker = run.failing(error, code)
     worker.until(lambda: worker.output.count("child.died") > 3)
     assert "child.abandoned" not in worker.output
+    run.start("isles", "wait", run.address, "--output=out").expect("cannot start yet: The Hub does not answer.")
 
 
 def test_a_hang_is_given_up(run):

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from isles.ops.follow.ending import SETTLE_SECONDS, VALIDATION_SECONDS, EndingWatch
-from isles.ops.monitor.processes import SILENT_SECONDS, abandoned
+from isles.ops.monitor.processes import SILENT_SECONDS, abandoned, restarts
 from isles.ops.monitor.view_builder import ViewBuilder
 from isles.proto.messages import (
     LearnerInfo,
@@ -127,6 +127,37 @@ def test_the_results_wait_for_a_working_evaluator_but_not_for_ever(processes, ev
     assert bool(watch.judge(view, 0.0).awaited) == waits
     ending = watch.judge(view, VALIDATION_SECONDS)
     assert (ending.end.status, ending.awaited) == ("finished", "")
+
+
+def test_an_outer_that_cannot_run_fails_the_run_although_workers_train():
+    outer = process("abandoned", 20, role="outer")
+    watch, view = EndingWatch(), view_of(process("running", NOW), outers=(outer,), outer_failure=outer)
+    assert watch.judge(view, 0.0).awaited == "another outer"
+    ending = watch.judge(view, SETTLE_SECONDS)
+    assert (ending.end.status, ending.end.text, ending.end.warnings, ending.awaited) == ("failed", "it broke", (), "")
+
+
+def test_an_outer_that_another_covers_for_is_only_a_warning():
+    outers = process("abandoned", 20, role="outer"), process("running", NOW, role="outer")
+    assert EndingWatch().judge(view_of(outers=outers), 0.0) is None
+    assert EndingWatch().judge(view_of(outers=outers, run_state=FINAL), 0.0).end.warnings == ("it broke.",)
+
+
+def test_restarts_include_kills_and_reboots_but_no_replica_or_reopening():
+    view = view_of(
+        process("running", 10, learner="a", num_restarts=2),  # its container was killed
+        process("stopped", 30, started=20, learner="a", code=-15),
+        process("stopped", 50, started=40, learner="a", code=0),  # the run had finished
+        process("running", NOW, started=60, learner="a"),
+        outers=(process("running", NOW, role="outer"), process("running", NOW, started=1, role="outer")),
+    )
+    assert +restarts(view.status) == {"a": 4}
+
+
+def test_a_worker_that_waits_out_an_outage_is_an_alert_and_no_ending():
+    view = view_of(process("running", NOW, region="eu", obstacle="The Hub does not answer."))
+    assert [one.text for one in view.health.findings] == ["worker-eu cannot start yet: The Hub does not answer."]
+    assert EndingWatch().judge(view, 0.0) is None
 
 
 def test_another_run_with_as_many_rounds_has_another_ending():
