@@ -90,7 +90,7 @@ def inject_into_project(
     runner.run(lambda: True)
     ended_unix, workers = time.time(), [one.name for one in before if one.role == "worker"]
     has_recovered = warmup_check(lambda: normalize_logs(found.logs()).get("broker", []), workers, ended_unix)
-    if not wait_for_recovery(has_recovered, found.has_workers):
+    if not wait_for_recovery(has_recovered, lambda: found.has_workers() and not _are_held(found, workers)):
         on_message(f"some workers did not contribute again within {RECOVERY_SECONDS:g} s; the run may have finished")
     records = runner.records()
     measures = measure(normalize_logs(found.logs()), records)
@@ -117,3 +117,9 @@ def wait_for_recovery(has_recovered: Callable[[], bool], is_running: Callable[[]
             return False
         time.sleep(RECOVERY_POLL_SECONDS)
     return True
+
+
+def _are_held(project: Project, workers: Sequence[str]) -> bool:
+    """Return whether these containers all wait without a worker in them, as at the end of the run."""
+    logs = project.logs()
+    return all(logs.get(name) and logs[name][-1]["event"] in ("child.held", "child.abandoned") for name in workers)

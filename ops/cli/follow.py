@@ -37,8 +37,8 @@ EXPORT_OPTIONS: Final = ("model", "base_model", "chat_template", "trust_remote_c
 
 FOLLOW_TEXT: Final = """Show a run's progress and alerts, and at its end write the model and the summary.
 
-It exits with 0 if the run has finished, and with 1 if its workers or its outer were given up. Stopping it does not stop the run,
-and after a restart it repeats no event. `isles up` needs no follower, because it includes one.
+It exits with 0 if the run has finished, and with 1 if its workers or its outer were given up. Stopping it does not
+stop the run, and after a restart it repeats no event. `isles up` needs no follower, because it includes one.
 """
 WAIT_TEXT: Final = """Wait for the results of `isles follow`, print the summary, and exit with the run's status.
 

@@ -36,7 +36,9 @@ def restarts(status: Status) -> Counter[str]:
     for one in sorted((*status.processes, *status.outers), key=lambda one: one.started_unix):
         name = one.report.name
         counts[name] += one.report.num_restarts
-        if before := next((old for old in latest if old.report.name == name and old.seen_unix < one.started_unix), None):
+        if before := next(
+            (old for old in latest if old.report.name == name and old.seen_unix < one.started_unix), None
+        ):
             latest.remove(before)
             was_held = before.report.state == "stopped" and not before.report.code
             counts[name] += not was_held

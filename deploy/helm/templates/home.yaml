@@ -14,7 +14,7 @@
 
 {{- include "isles.workload" (list . (dict
   "name" "outer" "image" "train" "replicas" .Values.outer.replicas "hasBudget" true
-  "command" (print "isles outer --id $(POD) --scratch-dir /data --key /keys/outer.key --broker " $brokers)
+  "command" (print "isles supervise --hold isles outer --id $(POD) --scratch-dir /data --key /keys/outer.key --broker " $brokers)
   "keys" (list "outer.key")
 ) .Values.outer) }}
 

@@ -4,9 +4,12 @@ import json
 
 import pytest
 
+from support.compose import LocalProject
 from support.ports import HOST, free_ports
 
 pytestmark = pytest.mark.long
+
+TINY = "--task.corpus corpus --task.layers 1 --task.width 8 --task.heads 1 --context 8 --batch-size 16"
 
 
 class Held:
@@ -57,3 +60,32 @@ def test_a_refused_worker_is_tried_again_when_the_broker_has_restarted(run):
     broker.close()
     run.broker().expect("child.abandoned")
     assert worker.output.count("process.failed") == 2
+
+
+def test_workers_rest_without_an_outer_and_after_the_end_until_the_run_needs_them(start, deploy, tmp_path):
+    project = LocalProject(start, tmp_path, deploy.parent)
+    (project.folder / "corpus").mkdir()
+    (project.folder / "corpus/lines.txt").write_text("".join(f"line {number}\n" for number in range(1200)))
+    (project.folder / ".env").write_text(f'FLAGS="{TINY} --sync.interval-steps 8"\nEU=0\nTOKENS=4k\n')
+    override = project.folder / "docker-compose.override.yml"
+    override.write_text("services: {outer: {environment: {ISLES_OUTER__RUN: another}}}")
+    assert project.up("worker-us", "follower") is None
+    worker = project.running["worker-us"]
+    assert "outer cannot run (exit code 3)" in " ".join(project.wait().finish(1).split())
+    worker.expect("stopped until an outer runs again")
+
+    override.unlink()
+    project.running["outer"].close()
+    assert project.up("outer") is None
+    worker.expect("The run has finished")
+    assert "(outer 1)" in project.wait().finish()
+
+    worker.close()  # as in a reboot
+    assert project.up("worker-us") is None
+    worker = project.running["worker-us"]
+    worker.expect("The run has finished")
+    assert "process.started" not in worker.output
+    change = ["change", "--broker=tcp://broker:7700", "--tokens=8k"]
+    project.run("follower", project.services()["follower"], change).finish()
+    worker.expect("learner.joined")
+    project.down()
