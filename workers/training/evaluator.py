@@ -281,7 +281,7 @@ class Evaluator:
         return int(stretches_done(self._record, self._tokens_merged, self._record.round_of(self._heads)))
 
     def _is_due(self, now: float, progress: float) -> bool:
-        is_new = self._seeks_best and progress < 1.0 and self._newest_stretch > (self._stretch or 0)
+        is_new = self._seeks_best and progress < 1.0 and self._newest_stretch != (self._stretch or 0)
         return self._schedule.is_due(now, is_finished=progress >= 1.0, is_new_stretch=is_new)
 
     def _follow_patience(self, state: RunState | None) -> None:

@@ -53,7 +53,7 @@ def test_flags_reach_every_service_a_region_joins_live_and_the_run_is_extended(p
     assert (summary["status"], summary["warnings"]) == ("finished", [])
     assert summary["val_loss_last"] < summary["val_loss_first"]
     assert " results/model.safetensors\n" in output
-    assert "docker compose cp follower:" in output  # the best model
+    assert " results/models/best\n" in output
     hint = shlex.split(re.search(r"docker compose exec follower isles (sample .*)", output)[1])
     assert (
         project.run("follower", project.services()["follower"], [*hint, "--num-tokens=3"]).finish().startswith("def ")
@@ -85,7 +85,7 @@ def test_a_run_stops_early_and_its_results_follow_a_rollback_and_its_undo(projec
         return project.run("rollback", service, ["--to", to]).finish()
 
     flags = (
-        f"{TINY} --lr 0.01 --sync.interval-steps 8 --step-seconds 0.03 --save-best --early-stopping-patience 3 "
+        f"{TINY} --lr 0.01 --sync.interval-steps 8 --step-seconds 0.03 --early-stopping-patience 3 "
         "--set evaluator.every_seconds_min=0.5 --set evaluator.time_fraction_max=1 --set evaluator.quiet_seconds=1"
     )
     (project.folder / ".env").write_text(f'FLAGS="{flags}"\nEU=0\nTOKENS=2M\n')
@@ -96,13 +96,14 @@ def test_a_run_stops_early_and_its_results_follow_a_rollback_and_its_undo(projec
     project.run("follower", project.services()["follower"], change).finish()
     project.running["worker-us"].expect("child.held")
     output = project.wait().finish()
-    assert "did not improve in 3 validations" in " ".join(output.split())
-    assert "docker compose run --rm rollback --to best" in output
+    assert "did not improve in 3 epochs" in " ".join(output.split())
     summary, model = (results / "summary.json").read_text(), (results / "model.safetensors").read_bytes()
     best = (models / "best/validation.json").read_text()
+    assert (results / "models/best/validation.json").read_text() == best
 
     undo = re.search(r"docker compose -p \S+ run --rm rollback --to (\d+)", roll_back("0"))[1]
-    assert not [path for path in (*results.glob("model*"), results / "summary.json", models / "best") if path.exists()]
+    saved = (results / "model.safetensors", results / "summary.json", results / "models/best", models / "best")
+    assert not [path for path in saved if path.exists()]
     roll_back(undo)
     assert ((results / "summary.json").read_text(), (models / "best/validation.json").read_text()) == (summary, best)
 

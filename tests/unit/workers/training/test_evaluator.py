@@ -19,6 +19,7 @@ from isles.proto.messages import (
     RunState,
 )
 from isles.proto.observability.logs import ListLogger, Logger, SilentLogger
+from isles.proto.run_record import PRIVATE_SITES, Budget
 from isles.workers.settings import EvaluatorSettings
 from isles.workers.tasks.base import BaseTask
 from isles.workers.tensors.inspection import describe
@@ -355,3 +356,24 @@ def test_an_evaluator_says_once_that_it_skips_stretches_with_versions(
     broker.record, logger = broker.record.model_copy(update={"stretch_tokens": epoch}), ListLogger()
     train_under(broker, start(broker, None, logger, save_best=True, save_dir=tmp_path), cycles_per_poll)
     assert logger.events().count("validation.behind") == num_warnings
+
+
+def test_stretches_are_still_validated_after_the_budget_is_raised(broker, tmp_path):
+    evaluator = start(broker, SlowTask(broker.clock), save_best=True, save_dir=tmp_path)
+    train_under(broker, evaluator)
+    broker.state = RunState(budget=Budget(tokens=10_000))
+    broker.publish(0, torch.zeros(15), tokens=2000)
+    broker.publish(1, torch.zeros(12), tokens=2000)
+    evaluator.poll()
+    assert broker.reports[-1].tokens == 2000
+
+
+def test_the_evaluators_loss_chooses_the_best_model_only_until_sites_do(broker, tmp_path):
+    broker.record = broker.record.model_copy(update={"features": (PRIVATE_SITES,)})
+    evaluate_script(broker, 3.0, save_best=True, save_dir=tmp_path)
+    file = tmp_path / "best/validation.json"
+    best = json.loads(file.read_text())
+    assert best["validation_loss"] == 3
+    file.write_text(json.dumps(best | {"site_losses": {"us": 3.0}}))
+    start(broker, ScriptedTask(1.0), save_best=True, save_dir=tmp_path).finish()
+    assert (broker.reports[-1].value, json.loads(file.read_text())["validation_loss"]) == (1, 3)

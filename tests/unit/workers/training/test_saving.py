@@ -12,6 +12,7 @@ from safetensors.torch import load_file
 from torch import nn
 
 from isles.ops.admin.export import read_description
+from isles.ops.cli.main import run as run_command
 from isles.proto.errors import UnreachableError, UsageError
 from isles.proto.messages import ReportInfo
 from isles.proto.run_record import Budget, SyncSettings
@@ -21,6 +22,7 @@ from isles.workers.tasks.discovery import load_task
 from isles.workers.tensors.flat import FlatModel
 from isles.workers.tensors.inspection import describe
 from isles.workers.training import saving
+from isles.workers.training.saved_models import BestModel
 
 
 def streamed(model, fails_at=None):
@@ -92,6 +94,28 @@ def test_a_streamed_folder_equals_that_of_the_model_in_memory(
     torch.testing.assert_close(found, expected, rtol=0, atol=0)
     for name in names - shards - {"model.safetensors.index.json"}:
         assert (tmp_path / "streamed" / name).read_bytes() == (tmp_path / "plain" / name).read_bytes(), name
+
+
+@pytest.mark.parametrize(("kind", "rank"), [("mixtral", 0), ("llama", 2)])
+def test_the_best_model_is_exported_and_sampled_without_its_run(
+    tiny_model, chat_file, tmp_path, monkeypatch, kind, rank
+):
+    monkeypatch.setenv("ISLES_TASK__MODEL", base := str(tiny_model(kind)))
+    task = load_task("hf", {"model": base, "data": str(chat_file()), "lora_rank": rank})
+    model, best = task.build_model(1), tmp_path / "results/models/best"
+    for parameter in (one for one in model.parameters() if one.requires_grad):
+        nn.init.normal_(parameter)
+    parameters = streamed(model)
+    parameters.record = parameters.record.model_copy(update={"task": "hf", "task_settings": task.shared_settings})
+    saving.save_folder(task, model, parameters, best, BestModel(run="run", validation_loss=1.0))
+    task.save(model, tmp_path / "plain", merge=True)
+
+    for source in ([str(best)], [str(tmp_path / "results"), "--best"]):
+        assert run_command(["export", *source, "--merge", "--output", str(tmp_path / "out")]) == 0
+        found, expected = (load_file(tmp_path / name / "model.safetensors") for name in ("out", "plain"))
+        torch.testing.assert_close(found, expected, rtol=0, atol=0)
+    assert run_command(["sample", "--model", str(best), "--num-tokens=1"]) == 0
+    assert run_command(["export", str(best), "--merge", "--output", str(best)]) == 2
 
 
 @pytest.mark.parametrize("is_from_hub", [False, True])
