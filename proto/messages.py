@@ -662,6 +662,8 @@ class Workload(Part):
     """Other live learners that are not draining."""
     cursor_min: Count = 0
     """Lowest cursor of all data shards once every live learner is draining; 0 until then."""
+    num_waiting: Count = 0
+    """Other live learners whose last report showed a wait for a round."""
 
 
 class Scaling(Part):

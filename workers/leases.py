@@ -195,7 +195,7 @@ class ShardLeases:
 
 
 class PeerStallWatch:
-    """Tells a waiting learner when no learner of the run has made progress for `STALL_SECONDS`."""
+    """Tells an idle learner when no learner has made progress, or waited for a round, for `STALL_SECONDS`."""
 
     def __init__(self, learner: Learner) -> None:
         self.progressed_at = -math.inf
@@ -205,6 +205,7 @@ class PeerStallWatch:
 
     def is_stalled(self, now: float) -> bool:
         workload = self._learner.workload
-        if (seen := (self._learner.merged_progress, workload.tokens_peers if workload else 0)) != self._seen:
+        seen = self._learner.merged_progress, workload.tokens_peers if workload else 0
+        if seen != self._seen or (workload and workload.num_waiting and self._learner.is_connected):
             self._seen, self.progressed_at = seen, now
         return now - self.progressed_at >= STALL_SECONDS

@@ -301,6 +301,7 @@ class Membership:
             tokens_peers=min(COUNT_MAX, self.work.unmerged(peers)),
             num_peers=len(peers),
             num_training=num_training,
+            num_waiting=sum(_is_waiting(self._learners[name]) for name in peers),
             cursor_min=self._index.cursor_min(num_shards) if is_idle else 0,
         )
 
@@ -588,6 +589,10 @@ class Membership:
         self._index.put_work([(name, one.incarnation, one.tokens, one.steps) for name, one in learners.items()])
         for known in learners.values():
             known.is_changed = False
+
+
+def _is_waiting(known: _Learner) -> bool:
+    return known.waited_at == known.stepped_at and not known.stepless_seconds
 
 
 def _has_waited(known: _Learner) -> bool:

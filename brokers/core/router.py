@@ -362,6 +362,9 @@ class Router:
             live=state.membership.live,
             unix=state.unix,
         )
+        learners = state.membership.infos_of(state.membership.live)
+        costs = [one.costs for one in learners if one.costs]
+        logs += state.alerts.record_waits(state.membership.timings, costs, state.unix)
         if state.sites.is_in_use and state.record is not None:
             logs += state.alerts.record_sites(state.sites, state.record, state.index.head_version(0) or 0, state.unix)
         return logs

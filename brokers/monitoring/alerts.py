@@ -7,7 +7,7 @@ persisted; a restarted broker detects them again.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
@@ -15,11 +15,12 @@ from isles.brokers.core.events import Log
 from isles.brokers.core.limits import RoutingSettings
 from isles.brokers.core.replies import log
 from isles.brokers.core.sites import Sites
+from isles.brokers.monitoring import slow_rounds
 from isles.brokers.monitoring.site_alerts import SITE_ALERTS, site_alerts
 from isles.brokers.store.condition import SharedCondition, Standbys
 from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL
 from isles.proto.ids import ContributionId
-from isles.proto.messages import WarningInfo
+from isles.proto.messages import SyncCosts, Timing, WarningInfo
 from isles.proto.run_record import RunRecord, SyncSettings
 
 ALONE_CYCLES: Final = 10
@@ -145,6 +146,16 @@ class Alerts:
             )
             logs += self._begin(name, learner, text, unix, learner=learner)
         return logs
+
+    def record_waits(self, timings: Sequence[Timing], costs: Sequence[SyncCosts], unix: float) -> list[Log]:
+        """Keep an alert while the learners with these reports spend much of their time waiting for rounds."""
+        times = slow_rounds.round_times(timings)
+        if times is None or times.num_learners == 1 or times.waiting_fraction < slow_rounds.RESOLVED_FRACTION:
+            return self._end("rounds.slow", "", "rounds.slow_ended")
+        if not times.is_waiting_long:
+            return []
+        fields = {"round_steps": round(times.round_steps), "waiting_fraction": round(times.waiting_fraction, 2)}
+        return self._show("rounds.slow", slow_rounds.advice(times, costs), unix, **fields)
 
     def _end_others(self, name: str, ending: str, affected: Collection[str], present: Collection[str]) -> list[Log]:
         """End this alert for the learners that are no longer affected."""

@@ -30,6 +30,7 @@ TEMPLATES: Final = {
     "contribution.rejected": "A contribution of {learner} to fragment {fragment} was rejected: {reason}",
     "contribution.expired": "A contribution of {learner} to fragment {fragment} came too late.",
     "round.shared": "Rounds have several contributors again.",
+    "rounds.slow_ended": "Workers no longer wait much for rounds.",
     "outer.leased": "Outer {outer} merges fragments {fragments}.",
     "outer.fenced": "Outer {outer} no longer holds fragment {fragment}.",
     "relay.silent": "Relay {relay} stopped sending heartbeats.",

@@ -79,6 +79,8 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "store.filling": ("limit", "bytes", "limit_bytes", "text"),
     "store.relieved": ("limit", "bytes", "limit_bytes"),
     "round.alone": ("fragment", "version", "learner", "num_others", "text"),
+    "rounds.slow": ("round_steps", "waiting_fraction", "text"),
+    "rounds.slow_ended": (),
     "round.shared": ("fragment", "version", "num_rounds"),
     "learner.alone": ("learner", "num_cycles", "text"),
     "learner.accompanied": ("learner",),

@@ -5,7 +5,7 @@ import pytest
 from isles.brokers.core.lead import OUTER_START_SECONDS
 from isles.brokers.core.limits import RoutingSettings
 from isles.proto.automatic import AUTO_INTERVAL, AUTOMATIC
-from isles.proto.messages import AskStatus, Lease, Leave, List, Progress, Timing
+from isles.proto.messages import AskStatus, Lease, Leave, List, Progress, SyncCosts, Timing
 from isles.proto.run_record import FEATURES, Budget
 from support.broker_harness import BrokerHarness
 
@@ -140,7 +140,27 @@ def test_a_waiting_learner_is_neither_stalled_nor_slow_until_its_thread_hangs(ma
     assert "learner.stalled" not in run.broker.events()
     assert alive.scaling.num_learners == 2
     assert [round(one.tokens_per_second) for one in run.listing.learners if one.is_live] == [100, 100]
+    idle = {"is_draining": True, "unmerged": ((0, 0), (0, 0))}
+    assert run.beat("c", fields=idle).workload.num_waiting == 1
     for _ in range(12):
         run.broker.advance(1)
         run.beat("b", waited_seconds=30)
+        assert run.beat("c", fields=idle).workload.num_waiting == 0
     assert "learner.stalled" in run.broker.events()
+
+
+@pytest.mark.parametrize(
+    ("waited_seconds", "upload_seconds", "words"),
+    [
+        (20, 0.1, ["50% of the time", "a round takes 30 steps", "more cores", "2 workers would be about as quick"]),
+        (180, 2.0, ["90% of the time", "faster link", "One worker alone would be as quick"]),
+        (8, 0.1, []),
+    ],
+)
+def test_one_message_explains_a_large_share_of_waiting(make_run, waited_seconds, upload_seconds, words):
+    run, costs = make_run(), {"costs": SyncCosts(upload_seconds=upload_seconds)}
+    for _ in range(20):
+        run.leads(0.1, 0.1, 0.1, fields=costs, round_seconds=3, trained_seconds=20, waited_seconds=waited_seconds)
+        run.broker.advance(0.4)
+    assert run.broker.events().count("rounds.slow") == bool(words)
+    assert all(one in run.alerts["rounds.slow"] for one in words)
