@@ -10,8 +10,9 @@
 #   docker compose down [--volumes]                               with --volumes the run is gone for good
 #
 # Two services run once at each start. `keys` checks FLAGS, and gives each service its own key and its share of FLAGS.
-# `prepare` applies changed settings to a stored run. No variable must be set. TORCH_SOURCE and PYTHON_IMAGE are the
-# Dockerfile's build arguments.
+# `prepare` checks the inputs, and applies changed settings to a stored run. If `up` fails, `docker compose logs keys
+# prepare` says why. No variable must be set. TORCH_SOURCE and PYTHON_IMAGE are the Dockerfile's build arguments. This
+# file needs Docker Compose 2.13 or newer.
 name: isles
 
 x-build-args: &build-args
@@ -27,6 +28,7 @@ x-labels: &labels
 
 x-process: &process
   image: isles-train # built once, by the service outer
+  pull_policy: never # no registry has the images
   entrypoint: *entrypoint
   labels: *labels
   networks: [isles]
@@ -55,6 +57,7 @@ x-relay: &relay
 # An empty variable leaves its setting at the default. Local paths are relative to INPUT_DIR.
 x-task-environment: &task-environment
   HF_TOKEN: ${HF_TOKEN:-}
+  HOST_INPUT_DIR: ${INPUT_DIR:-.} # an adapter names its base model as the host does
   REPLICAS: ${US:-1} ${EU:-1} ${ASIA:-0} ${AU:-0}
   ISLES_RUN__TASK: ${TASK:-}
   ISLES_TASK__MODEL: ${MODEL:-}
@@ -108,7 +111,7 @@ x-results: &results
   type: bind
   source: ${RESULT_DIR:-./results}
   target: /results
-  bind: {create_host_path: true}
+  bind: {create_host_path: true, selinux: z}
 
 x-result-environment: &result-environment
   COMPOSE_PROJECT_NAME: ${COMPOSE_PROJECT_NAME:-}
@@ -127,6 +130,7 @@ x-worker: &worker
 
 x-keys: &keys
   image: isles-broker
+  pull_policy: never
   entrypoint: *entrypoint
   user: root # volumes begin as root's; this gives them away
   network_mode: none
@@ -142,7 +146,8 @@ x-keys-environment: &keys-environment
   HF_TOKEN: ""
   FLAGS: ${FLAGS:-}
 
-x-project: &project .:/project:ro # to name the variables in .env that have no effect
+# For `keys`, which reads .env. Under SELinux, `z` labels the clone for all containers. Another INPUT_DIR keeps its labels.
+x-project: &project .:/project:ro,z
 
 services:
   keys:
@@ -167,6 +172,7 @@ services:
       - dashboard=operator:/keys/dashboard
     environment:
       <<: *keys-environment
+      COMPOSE_PROJECT_NAME: ${COMPOSE_PROJECT_NAME:-}
       RESULT_DIR: ${RESULT_DIR:-./results}
       REGIONS: us=${US:-1} eu=${EU:-1} asia=${ASIA:-0} au=${AU:-0}
       ISLES_EVALUATOR__DEVICE: ${EVAL_DEVICE:-}
@@ -186,6 +192,7 @@ services:
       - keys-follower:/keys/follower
       - keys-dashboard:/keys/dashboard
       - keys-prepare:/keys/prepare
+      - checkpoints:/checkpoints # names the clone that owns the run
       - *project
       - *input
       - *masks
@@ -194,7 +201,9 @@ services:
   prepare:
     <<: *process
     command: [prepare]
-    environment: *worker-environment # a budget in epochs needs the data
+    environment:
+      <<: *worker-environment # a budget in epochs needs the data
+      COMPOSE_PROJECT_NAME: ${COMPOSE_PROJECT_NAME:-}
     volumes: ["store:/data", "checkpoints:/checkpoints", "keys-prepare:/keys:ro", "cache:/cache", *input, *masks, *mask]
     depends_on:
       keys:
@@ -204,6 +213,7 @@ services:
 
   broker:
     image: isles-broker
+    pull_policy: never
     entrypoint: *entrypoint
     labels: *labels
     build:
@@ -273,7 +283,7 @@ services:
   relay-asia:
     <<: *relay
     deploy:
-      replicas: 0${ASIA:+1} # one, if the variable is set
+      replicas: 0${ASIA:+1} # one, if the variable is set; at 0 it only waits
     environment:
       ISLES_BROKER__UPSTREAM: tcp://broker:7700
       ISLES_BROKER__UPSTREAM_KEY: /keys/relay-asia.key
@@ -283,7 +293,7 @@ services:
   relay-au:
     <<: *relay
     deploy:
-      replicas: 0${AU:+1} # one, if the variable is set
+      replicas: 0${AU:+1} # one, if the variable is set; at 0 it only waits
     environment:
       ISLES_BROKER__UPSTREAM: tcp://broker:7700
       ISLES_BROKER__UPSTREAM_KEY: /keys/relay-au.key

@@ -28,7 +28,7 @@ from isles.ops.monitor.stored_run import view_of_index
 from isles.proto.config.credentials import without_secrets
 from isles.proto.config.loader import Config, Override, variable_name
 from isles.proto.config.settings import RunSettings
-from isles.proto.errors import ConfigError, StoreLockedError, UsageError
+from isles.proto.errors import ConfigError, OfflineError, StoreLockedError, UsageError
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import RunRecord
 from isles.proto.runtime.atomic_files import atomic_write
@@ -77,6 +77,8 @@ def prepare_run(share: Share, store: Place, last_file: Path, logger: Logger, inp
         has_other_inputs = last is not None and any(last.get(f"task.{n}") != settings.get(f"task.{n}") for n in LOCAL)
         try:
             new = _with_settings(record, config, last, has_other_inputs=has_other_inputs)
+        except OfflineError:
+            raise
         except UsageError as error:
             raise ConfigError(_other_run_text(str(error), progress, store)) from error
         if changes := differences(record, new):

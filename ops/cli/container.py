@@ -11,6 +11,7 @@ import importlib
 import itertools
 import os
 import signal
+import socket
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -21,16 +22,17 @@ from typing import Final
 import click
 
 from isles.ops.cli import container_log
+from isles.ops.cli.compose_inputs import PLACE, SELINUX_REMEDY, USER, check_local, inputs_of
+from isles.ops.cli.compose_owner import Clone, project_name
 from isles.ops.cli.compose_share import FILE_NAME, Share
 from isles.ops.cli.main import CONTAINER_ENTRY, EXIT_USAGE, RESULT_VARIABLE, run
 from isles.ops.processes.child_process import threads_per_process
 from isles.proto.config.credentials import redact
 from isles.proto.config.loader import variable_name
-from isles.proto.errors import IslesError
+from isles.proto.errors import IslesError, UsageError
 from isles.proto.observability.logs import Logger, make_logger
 from isles.proto.runtime.file_locks import try_lock, wait_for_lock
 from isles.workers.settings import RANK_VARIABLE
-from isles.workers.tasks.sharing import INPUT_PATHS
 
 ROOT: Final = Path(os.environ.get("CONTAINER_ROOT", "/"))
 """The folder with the mount points. Tests set it to run the services as local processes."""
@@ -43,6 +45,8 @@ ENV_MASK: Final = ROOT / "masks/env"
 STORE_DIR: Final = ROOT / "data"
 LAST_SETTINGS: Final = ROOT / "checkpoints/_settings.json"
 """In the service `prepare`. The store's own volume may hold no other file."""
+OWNER_FILE: Final = ROOT / "checkpoints/_owner.json"
+"""In the services `keys` and `prepare`: the clone whose run the volumes hold."""
 INPUT_DIR: Final = ROOT / "input"
 """Mount point of the host folder with local models, data and tasks."""
 SLOTS_DIR: Final = ROOT / "data/_slots"
@@ -53,8 +57,6 @@ MODELS_DIR: Final = ROOT / "data/models"
 """The evaluator's models, which the follower mounts at the same path."""
 FINISHED_FILE: Final = ROOT / "tmp/run-finished"
 """In no volume, so that it belongs to one container. It survives a reboot."""
-USER: Final = 10001
-"""The user of the images."""
 SUPERVISED_VARIABLE: Final = "SUPERVISED"
 """Set for the child in which a worker, the evaluator or an outer runs."""
 
@@ -99,6 +101,8 @@ def main(arguments: Sequence[str]) -> int:
     command = arguments[0] if arguments else ""
     if command == "keys" and "REGIONS" in os.environ:
         return _logging_errors("keys", _deliver_flags) or run(arguments)
+    if command == "claim":
+        return _logging_errors("keys", _claim)
     if command == "prepare":
         return _logging_errors("prepare", _prepare)
     is_supervised = command in ("worker", "evaluate", "outer") and {"-h", "--help", "--help-all"}.isdisjoint(arguments)
@@ -111,14 +115,14 @@ def main(arguments: Sequence[str]) -> int:
         make_logger("container", command).warning("settings.ignored", keys=kept, text=text)
     if RESULT_VARIABLE in os.environ:
         return _run_with_results([command, *share.words, *arguments[1:]] if command == "follow" else arguments)
+    if command == "broker" and share.is_unused and "--bind" in arguments:
+        _await_client(arguments[arguments.index("--bind") + 1].removeprefix("tcp://"))
     if not computes:
         return run(arguments)
-    if (path := _unmounted_input()) is not None:
-        click.echo(
-            f"isles: {path} is not visible in the container. Give a path relative to INPUT_DIR (default: the folder "
-            f"of docker-compose.yml), inside that folder and readable by user {os.getuid()}.",
-            err=True,
-        )
+    try:
+        check_local(inputs_of(os.environ), INPUT_DIR)
+    except UsageError as error:
+        click.echo(f"isles: {error}", err=True)
         return EXIT_USAGE
     if command == "worker":
         return _run_worker(arguments)
@@ -144,7 +148,7 @@ def _run_with_results(arguments: Sequence[str]) -> int:
     from isles.ops.cli.compose_results import SHARED_UMASK, ComposeHints
 
     os.umask(SHARED_UMASK)
-    host_folder, project = Path(os.environ[RESULT_VARIABLE]), os.environ.get("COMPOSE_PROJECT_NAME") or "isles"
+    host_folder, project = Path(os.environ[RESULT_VARIABLE]), project_name()
     hints = partial(ComposeHints, mount=RESULT_DIR, host_folder=host_folder, models=MODELS_DIR, project=project)
     return run(arguments, hints)
 
@@ -158,25 +162,39 @@ def _logging_errors(service: str, work: Callable[[Logger], None]) -> int:
         text = f"FLAGS: {error.format_message()}" if isinstance(error, click.ClickException) else str(error)
         logger.error("process.failed", error=type(error).__name__, text=redact(text))
         return error.exit_code
+    except PermissionError as error:
+        text = f"The container has no access to {error.filename}. {SELINUX_REMEDY}"
+        logger.error("process.failed", error=type(error).__name__, text=text)
+        return EXIT_USAGE
     return 0
 
 
 def _deliver_flags(logger: Logger) -> None:
     """Check `.env` and FLAGS before any other service starts, and write each service's share."""
-    from isles.ops.cli.compose_env import hide_env_file, unused_variables
+    from isles.ops.cli.compose_env import dropped_text, hide_env_file, unused_variables
     from isles.ops.cli.compose_flags import parse_flags
     from isles.ops.cli.compose_results import share_folder
 
+    clone = Clone.at(PROJECT_DIR)
+    clone.check_owns(OWNER_FILE)
     hide_env_file(INPUT_DIR, ENV_MASK)
+    for name, text in dropped_text(PROJECT_DIR):
+        logger.warning("settings.ignored", keys=[name], text=text)
     for name, remedy in unused_variables(PROJECT_DIR).items():
         logger.warning("settings.ignored", keys=[name], text=f"{name} in .env has no effect. {remedy}.")
     counts = (entry.partition("=") for entry in os.environ["REGIONS"].split())
     flags = parse_flags(os.environ.get("FLAGS", ""), {region: int(count) for region, _, count in counts})
     shares = {folder: flags.share_of(folder.name) for folder in KEYS_DIR.iterdir()}
     for folder, share in shares.items():
+        share.clone = clone if folder.name == "prepare" else None
         share.write(folder)
     if os.geteuid() == 0 and RESULT_DIR.is_dir():
         share_folder(RESULT_DIR, PROJECT_DIR, USER, os.environ.get("RESULT_DIR", "RESULT_DIR"))
+
+
+def _claim(_logger: Logger) -> None:
+    Clone.at(PROJECT_DIR).claim(OWNER_FILE)
+    click.echo("The run now belongs to this clone. Resume it with its settings and `docker compose up --detach`.")
 
 
 def _prepare(logger: Logger) -> None:
@@ -184,10 +202,31 @@ def _prepare(logger: Logger) -> None:
     from isles.ops.cli.compose_prepare import prepare_run
     from isles.ops.follow.event_command import parse_command
 
-    for program in Share.read(KEYS_DIR).words:  # here, because a follower that refused it would only restart
-        parse_command(program)
+    share = Share.read(KEYS_DIR)
     store = parse_place(os.environ.get(variable_name("broker.index")) or str(STORE_DIR))
-    prepare_run(Share.read(KEYS_DIR), store, LAST_SETTINGS, logger)
+    try:
+        for program in share.words:  # here, because a follower that refused it would only restart
+            parse_command(program)
+        prepare_run(share, store, LAST_SETTINGS, logger, INPUT_DIR)
+    except UsageError as error:
+        if os.access(INPUT_DIR, os.X_OK) or PLACE in str(error):
+            raise
+        cause = f"User {USER} cannot enter {PLACE}, and so finds no local file. Run `chmod o+x .` there"
+        raise UsageError(f"{cause}. {SELINUX_REMEDY} The start failed with: {error}") from error
+    if share.clone is not None:
+        share.clone.claim(OWNER_FILE)
+
+
+def _await_client(host: str) -> None:
+    """Keep a relay out of the run until something connects to it, which then connects again.
+
+    A compose file cannot tell ASIA=0 from ASIA=2, so it has the container in both cases.
+    """
+    from isles.brokers.settings import BrokerSettings
+
+    port = int(os.environ.get(variable_name("broker.port")) or BrokerSettings().port)
+    with socket.create_server((host, port)) as listener:
+        listener.accept()[0].close()
 
 
 def _run_worker(arguments: Sequence[str]) -> int:
@@ -205,16 +244,6 @@ def _run_worker(arguments: Sequence[str]) -> int:
 def _declared_workers() -> int:
     """Add up the replica counts that the compose file lists in REPLICAS."""
     return sum(int(count) for count in os.environ.get("REPLICAS", "").split())
-
-
-def _unmounted_input() -> str | None:
-    """Find a model, data or template setting that is clearly a local path, but does not exist in the container."""
-    for name in INPUT_PATHS:
-        for path in os.environ.get(variable_name(f"task.{name}"), "").split("\n"):
-            is_glob = any(character in path for character in "*?[")
-            if path.startswith(("/", ".", "~")) and not is_glob and not os.access(path, os.R_OK):
-                return path
-    return None
 
 
 def _set_default(variable: str, value: int) -> None:

@@ -79,3 +79,14 @@ def test_a_region_gets_gpus_opens_no_port_and_keeps_its_keys_apart(merged):
     for name in ("relay", "worker"):
         assert [one["source"] for one in services[name]["volumes"] if "keys" in one["target"]] == [f"keys-{name}"]
         assert services[name]["restart"] == home[f"{name}-eu"]["restart"]
+
+
+def test_no_image_of_isles_is_looked_up_in_a_registry(merged):
+    own = [one for one in merged("cluster").values() if one["image"].startswith("isles-")]
+    assert {one.get("pull_policy") for one in own} == {"never"}
+
+
+def test_selinux_relabels_the_clone_and_the_results_but_no_other_input_folder(merged):
+    binds = [mount for mount in merged("public")["keys"]["volumes"] if mount["type"] == "bind"]
+    labels = {mount["target"]: mount.get("bind", {}).get("selinux") for mount in binds}
+    assert labels == {"/project": "z", "/results": "z", "/input": None}

@@ -73,7 +73,7 @@ def test_a_service_that_is_given_up_stays_until_the_next_up_retries_it(command, 
 
 
 @pytest.mark.parametrize(
-    ("data", "is_rejected"), [("./absent", True), ("./present", False), ("./*.txt", False), ("owner/name", False)]
+    ("data", "is_rejected"), [("./absent", True), ("./present", False), ("./pre*", False), ("owner/name", False)]
 )
 def test_a_path_outside_the_mount_names_input_dir(data, is_rejected, tmp_path, capsys):
     (tmp_path / "present").touch()
