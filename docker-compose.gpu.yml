@@ -1,6 +1,6 @@
 # Train on NVIDIA GPUs, one per worker. Needs the NVIDIA Container Toolkit and an image with a CUDA build of torch.
 #
-#   US=2 EU=2 docker compose -f docker-compose.yml -f docker-compose.gpu.yml up --build
+#   docker compose -f docker-compose.yml -f docker-compose.gpu.yml up --build
 #
 # Compose gives all replicas of a service the same devices. So each container sees every GPU, and worker N uses GPU N.
 x-gpus: &gpus
