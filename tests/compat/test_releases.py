@@ -21,6 +21,7 @@ from support.releases import (
     ISLES,
     NUM_PRIVATE_STEPS,
     ROLLED_BACK,
+    STOPPED_EARLY,
     check_out,
     parameter_names,
     train_private_site,
@@ -29,7 +30,7 @@ from support.releases import (
 from support.wait import until
 
 pytestmark = pytest.mark.timeout(400)
-FIRST, SECOND, THIRD, FOURTH, FIFTH = "2d94610", "a192928", "f0f8e32c", "94fe3828", "c59699b6"
+FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = "2d94610", "a192928", "f0f8e32c", "94fe3828", "c59699b6", "2b818bff"
 
 
 def of_releases(*commits):
@@ -64,7 +65,7 @@ def isles(*arguments):
     return result.stdout
 
 
-@of_releases(FIRST, long(SECOND), long(THIRD), long(FOURTH), long(FIFTH))  # the callbacks import their frameworks
+@of_releases(FIRST, long(SECOND), long(THIRD), long(FOURTH), long(FIFTH), long(SIXTH))  # these import frameworks
 def test_released_names_resolve_and_take_their_arguments(interface):
     assert len(interface["names"]) > 200
     lost = {
@@ -73,7 +74,7 @@ def test_released_names_resolve_and_take_their_arguments(interface):
     assert {name: arguments for name, arguments in lost.items() if arguments} == {}
 
 
-@of_releases(FIRST, SECOND, THIRD, FOURTH, FIFTH)
+@of_releases(FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH)
 def test_released_commands_take_their_flags(interface):
     for words, flags in interface["flags"].items():
         command = top_command
@@ -83,7 +84,7 @@ def test_released_commands_take_their_flags(interface):
         assert set(flags) - known == set(), words
 
 
-@of_releases(FIRST, SECOND, THIRD, FOURTH, FIFTH)
+@of_releases(FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH)
 def test_released_settings_and_events_keep_their_fields(interface):
     for section, names in interface["settings"].items():
         assert set(names) <= section_models()[section].model_fields.keys()
@@ -155,7 +156,7 @@ def flat_weights(folder):
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("release", "name"),
-    [(THIRD, "streamed"), (THIRD, "qlora"), (FOURTH, "classifier"), (FIFTH, "t5")],
+    [(THIRD, "streamed"), (THIRD, "qlora"), (FOURTH, "classifier"), (FIFTH, "t5"), (SIXTH, "classifier")],
     indirect=["release"],
 )
 def test_a_stored_run_ends_with_the_weights_that_its_release_reached(release, tmp_path, name):
@@ -194,6 +195,29 @@ def test_a_stored_rollback_keeps_its_points_can_be_undone_and_ends_as_in_its_rel
     assert error <= 0.1 * np.linalg.norm(flat_weights(finished) - before_rollback)
     isles("check", ROLLED_BACK)
     isles("replay", ROLLED_BACK)
+
+
+@pytest.mark.long
+@of_releases(SIXTH)
+def test_a_stored_early_stop_holds_with_its_best_model_until_patience_is_turned_off(release, tmp_path):
+    folder = tmp_path / STOPPED_EARLY
+    stored, last = json.loads((folder / "summary.json").read_text()), flat_weights(folder)
+    best = flat_weights(folder / "models/best")
+    assert stored["early_stop"]["patience"] == 2
+    for report in (isles("status", STOPPED_EARLY, "--json"), isles("up", STOPPED_EARLY, "--json")):
+        for key in ("best", "early_stop"):
+            assert stored[key].items() <= json.loads(report)[key].items(), key
+    (tmp_path / "export").mkdir()
+    isles("export", STOPPED_EARLY, "--output=export/model.safetensors")
+    assert np.array_equal(flat_weights(tmp_path / "export"), last)
+    assert np.array_equal(flat_weights(folder / "models/best"), best)
+
+    longer = ("--early-stopping-patience=0", f"--tokens={int(stored['tokens_merged']) + 2000}", "--step-seconds=0")
+    summary = json.loads(isles("up", STOPPED_EARLY, *longer, "--json"))
+    assert (summary["status"], summary["progress"], summary["early_stop"]) == ("finished", 1, None)
+    assert summary["best"]["loss"] <= stored["best"]["loss"]
+    isles("check", STOPPED_EARLY)
+    isles("replay", STOPPED_EARLY)
 
 
 @pytest.mark.long

@@ -3,7 +3,7 @@
     PYTHONPATH=tests python -P -m support.releases COMMIT
 
 writes tests/compat/releases/COMMIT.tar.xz: the release's examples, a list of its names, flags, settings and events, and
-the small runs in `RUNS`, which it stopped half-way. Their data and base model are generated here, and their keys
+the small runs in `RUNS`, which it stopped half-way or early. Their data and base model are generated here, and their keys
 protect nothing. The archive of a release is written once: keys and timing differ each time.
 
 From 0.3.0 on, the archive also has the results with which the release finished its deterministic runs, in `finished/`,
@@ -48,6 +48,7 @@ PUBLIC = {
     "f0f8e32c": f"{FIRST_MODULES} {SECOND_MODULES} workers.optim.lr_schedule",
     "94fe3828": f"{FIRST_MODULES} {SECOND_MODULES} {FOURTH_MODULES}",
     "c59699b6": f"{FIRST_MODULES} {SECOND_MODULES} {FOURTH_MODULES}",
+    "2b818bff": f"{FIRST_MODULES} {SECOND_MODULES} {FOURTH_MODULES}",
 }
 EVENT_MODULES = {
     "2d94610": "isles.proto.events",
@@ -55,6 +56,7 @@ EVENT_MODULES = {
     "f0f8e32c": "isles.proto.observability.events",
     "94fe3828": "isles.proto.observability.events",
     "c59699b6": "isles.proto.observability.events",
+    "2b818bff": "isles.proto.observability.events",
 }
 
 GPT = "--tokens=6000 --task.corpus=corpus --task.layers=1 --task.width=8 --task.heads=1 --task.context=8"
@@ -62,6 +64,9 @@ FIXED = "--sync.interval-steps=8 --sync.num-fragments=2"
 DETERMINISTIC = "--deterministic"
 ROLLED_BACK = "rolled-back"
 """The run that is stopped twice, and then taken back to its first stop."""
+STOPPED_EARLY = "stopped-early"
+"""The run that ends by itself, because its learning rate is too high for the validation loss to keep falling."""
+OFTEN = "--set=evaluator.every_seconds_min=0.2 --set=evaluator.time_fraction_max=1 --set=evaluator.niceness=0"
 REPEATABLE = f"--workers=us=1 --no-evaluator --model=base --data=chats.jsonl {FIXED} {DETERMINISTIC}"
 RUNS = {
     "2d94610": {"run": f"--workers=us=2 --relays {GPT} {FIXED}"},
@@ -83,6 +88,12 @@ RUNS = {
     "c59699b6": {
         ROLLED_BACK: f"--workers=us=1 --no-evaluator {GPT} --tokens=12000 {FIXED} {DETERMINISTIC}",
         "t5": f"--workers=us=1 --no-evaluator --model=seq2seq --data=pairs.jsonl --epochs=1 --batch-size=4 "
+        f"--learning-rate=0.003 {FIXED} {DETERMINISTIC}",
+    },
+    "2b818bff": {
+        STOPPED_EARLY: f"--workers=us=1 {GPT} --tokens=60000 --learning-rate=0.2 {FIXED} {OFTEN} --save-best "
+        "--early-stopping-patience=2",
+        "classifier": f"--workers=us=1 --no-evaluator --model=encoder --data=repeated.csv --epochs=1 --batch-size=4 "
         f"--learning-rate=0.003 {FIXED} {DETERMINISTIC}",
     },
 }
@@ -184,6 +195,7 @@ def write_inputs(folder):
 
     rows = [f"w{number % 40} w{number % 7} w{number % 31},{('even', 'odd')[number % 2]}\n" for number in range(400)]
     (folder / "labelled.csv").write_text("text,label\n" + "".join(rows))
+    (folder / "repeated.csv").write_text("text,label\n" + "".join(rows[:200] * 2))
     tokenizer.pad_token = "<unk>"
     tokenizer.save_pretrained(folder / "encoder")
     config = transformers.BertConfig(vocab_size=len(vocabulary), max_position_embeddings=32, **sizes)
@@ -207,7 +219,10 @@ def run_half_way(folder, name, flags, environment):
     num_rounds = count_rounds(log) + NUM_ROUNDS
     with subprocess.Popen(command, cwd=folder, env=environment) as process:
         try:
-            until(lambda: count_rounds(log) >= num_rounds, f"the rounds of {name}", [process])
+            if name == STOPPED_EARLY:
+                process.wait(10 * WAIT_SECONDS)
+            else:
+                until(lambda: count_rounds(log) >= num_rounds, f"the rounds of {name}", [process])
         finally:
             process.terminate()
     assert 0 < json.loads((folder / name / "summary.json").read_text())["progress"] < 1, name
