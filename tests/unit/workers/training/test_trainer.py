@@ -26,7 +26,7 @@ from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import ManualClock
 from isles.workers.data.shards import ShardPlan, ShardReader
 from isles.workers.identity import IdentityLock, learner_seed
-from isles.workers.leases import STALL_SECONDS
+from isles.workers.leases import STALL_SECONDS, PeerStallWatch
 from isles.workers.optim.lr_schedule import LearningRateSchedule
 from isles.workers.settings import WorkerSettings
 from isles.workers.tasks.settings import TaskSettings
@@ -44,6 +44,7 @@ class FakeLearner:
     merged_progress = 0.0
     workload = None
     is_connected = True
+    seconds_waited = 0.0
 
     def __init__(self, num_steps_max: int = 10, num_unmerged: int = 0) -> None:
         self.record = record()
@@ -205,6 +206,13 @@ def test_a_slow_peer_is_awaited_past_the_drain_timeout_and_a_hung_one_is_replace
     assert harness.trainer.train()
     assert harness.learner.num_steps == 10
     assert harness.clock.now() == pytest.approx(STALL_SECONDS, abs=0.2)
+
+
+def test_a_peer_that_waits_for_a_very_slow_round_is_not_replaced():
+    harness = Harness(FakeLearner(num_unmerged=3), drain_timeout_seconds=7.0)
+    harness.learner.workload = Workload(num_training=1, num_waiting=1)
+    stall = PeerStallWatch(harness.learner)
+    assert not any(stall.is_stalled(now) for now in (0, 2 * STALL_SECONDS))
 
 
 def test_a_stop_request_ends_training_after_the_current_step() -> None:
