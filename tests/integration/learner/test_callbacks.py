@@ -21,7 +21,7 @@ from safetensors.torch import load_file
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, WeightedRandomSampler
 
-from isles import Budget
+from isles import Budget, SyncSettings
 from isles.proto.errors import BrokerLostError, UsageError
 from isles.proto.messages import AskStatus, RaiseBudget
 from isles.proto.observability.logs import ListLogger
@@ -163,8 +163,11 @@ def final_weight(cluster, script):
     return next(value for name, value in tensors.items() if name.endswith("layers.0.weight"))
 
 
-def test_two_learners_at_once_read_different_examples(script, make_cluster):
+@pytest.mark.parametrize("waits", [False, True])
+def test_two_learners_at_once_read_different_examples(script, make_cluster, waits):
     cluster, both_train = make_cluster(), threading.Barrier(2, timeout=WAIT_SECONDS)
+    if waits:
+        cluster.sync = SyncSettings(num_fragments=2, min_rounds=30)
     pair = [script(cluster, name, size=2000) for name in ("us-0", "eu-0")]
     is_training = threading.Event()
 
@@ -184,6 +187,7 @@ def test_two_learners_at_once_read_different_examples(script, make_cluster):
     seen = pair[0].net.seen + pair[1].net.seen
     assert len(set(seen)) == len(seen) >= 120
     assert all(one.learner.is_finished for one in pair)
+    assert any(one.learner.seconds_waited for one in pair) == waits
     assert_final(cluster, pair[0], pair[1].values)
 
 

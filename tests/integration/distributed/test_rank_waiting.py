@@ -1,0 +1,56 @@
+"""The ranks of a learner wait for a round together, inside `Learner.step`."""
+
+import threading
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from integration.distributed.forms import BATCH, Job
+from integration.learner.conftest import Cluster
+from torch import distributed as dist
+
+from isles import Budget, SyncSettings
+from support.wait import WAIT_SECONDS
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+
+
+def train(folder, form):
+    """Train beside a peer that never takes a second step, so that every round lasts a whole grace window."""
+    cluster, job = Cluster(Path(folder, "store")), Job(form)
+    sync = SyncSettings(num_fragments=2, min_rounds=10**6, grace_min_seconds=0.2)
+    arguments = {"run": "toy", "sync": sync, "budget": Budget(tokens=10**6), "connect": cluster.transport.connect}
+    has_stepped, is_done = threading.Event(), threading.Event()
+
+    def run_peer():
+        with cluster.make("peer", model=Job("plain").net, **arguments) as peer:
+            peer.learner.step(tokens=BATCH)
+            has_stepped.set()
+            is_done.wait(WAIT_SECONDS)
+
+    with ExitStack() as stack:
+        stack.callback(cluster.close)
+        if dist.get_rank() == 0:
+            cluster.lease_seconds = 100.0
+            cluster.start_broker()
+            cluster.start_outer()
+        learner = stack.enter_context(job.join(learner="node", **arguments))
+        if dist.get_rank() == 0:
+            thread = threading.Thread(target=run_peer)
+            thread.start()
+            stack.callback(thread.join, WAIT_SECONDS)
+            stack.callback(is_done.set)
+            has_stepped.wait(WAIT_SECONDS)
+        while not learner.seconds_waited:
+            job.train()
+        before = min(learner.versions.values())
+        job.train(6)
+        rounds = min(learner.versions.values()) - before
+        return {"rounds": rounds, "waited": learner.seconds_waited, "steps": learner.num_steps, "values": job.values()}
+
+
+@pytest.mark.parametrize("form", ["ddp", "fsdp"])
+def test_all_ranks_wait_and_stay_equal(ranks, tmp_path, form):
+    leader, follower = ranks(2).run(train, tmp_path, form)
+    assert leader == follower
+    assert leader["rounds"] >= 5
