@@ -197,6 +197,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "validation.not_finite": ("text",),
     "validation.rising": ("text",),
     "validation.recovered": (),
+    "validation.behind": ("text",),
     "validation.retried": ("text",),
     "loss.evaluated": ("value", "versions", "tokens"),
     # keys, dashboard
