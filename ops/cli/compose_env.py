@@ -64,17 +64,17 @@ def dropped_text(project: Path) -> list[tuple[str, str]]:
     return [(name, warning) for warning, name in found.items()]
 
 
-def hide_env_file(input_dir: Path, link: Path) -> None:
-    """Point `link` at the `.env` in the input folder, or remove it if there is no such file.
+def hide_file(target: Path, link: Path) -> None:
+    """Point `link` at a file in the input folder, or remove it if there is no such file.
 
     The compose file mounts /dev/null on the link, and so on its target. It cannot name the target itself, because a
     container fails to start if a mount point is missing in a read-only folder.
     """
-    target = input_dir / ENV_FILE
-    if os.path.isfile(target) != link.is_symlink():
+    wanted = target if os.path.isfile(target) else None
+    if wanted != (link.readlink() if link.is_symlink() else None):
         link.unlink(missing_ok=True)
-        if os.path.isfile(target):
-            link.symlink_to(target)
+        if wanted:
+            link.symlink_to(wanted)
 
 
 def _variable(name: str) -> str:

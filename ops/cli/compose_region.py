@@ -42,12 +42,13 @@ class Region:
         assert worker.invite is not None
         return cls(names[0], worker.invite, {"worker": worker, "relay": relay})
 
-    def deliver(self, keys_dir: Path, user: int) -> None:
-        """Write each service's key into its folder below `keys_dir`. Root also gives the folders to `user`."""
-        for service, key in self.keys.items():
-            copy_key(key, client_file(keys_dir / service, service))
+    def deliver(self, keys_dir: Path, user: int) -> list[str]:
+        """Write each service's key below `keys_dir`, and return one line per new file. Root gives them to `user`."""
+        paths = {client_file(keys_dir / service, service): key for service, key in self.keys.items()}
+        done = [f"wrote {path}" for path, key in paths.items() if copy_key(key, path)]
         if os.geteuid() == 0:
             change_owner((keys_dir / service for service in self.keys), user)
+        return done
 
     def complete(self, service: str, share: Share) -> None:
         """Add what the invite says to a service's share of FLAGS. A worker reads that from its key file."""

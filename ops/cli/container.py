@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -27,12 +27,16 @@ from isles.ops.cli.compose_owner import Clone, project_name
 from isles.ops.cli.compose_share import FILE_NAME, Share
 from isles.ops.cli.main import CONTAINER_ENTRY, EXIT_USAGE, RESULT_VARIABLE, run
 from isles.ops.processes.child_process import threads_per_process
+from isles.proto.auth.key_files import read_client_key
 from isles.proto.config.credentials import redact
 from isles.proto.config.loader import variable_name
-from isles.proto.errors import IslesError, UsageError
+from isles.proto.errors import ConfigError, IslesError, UsageError
 from isles.proto.observability.logs import Logger, make_logger
 from isles.proto.runtime.file_locks import try_lock, wait_for_lock
 from isles.workers.settings import RANK_VARIABLE
+
+if TYPE_CHECKING:
+    from isles.ops.cli.compose_region import Region
 
 ROOT: Final = Path(os.environ.get("CONTAINER_ROOT", "/"))
 """The folder with the mount points. Tests set it to run the services as local processes."""
@@ -42,6 +46,8 @@ PROJECT_DIR: Final = ROOT / "project"
 """In the service `keys`: the host folder with the compose files and `.env`."""
 ENV_MASK: Final = ROOT / "masks/env"
 """The link on which the compose file mounts /dev/null."""
+INVITE_MASK: Final = ROOT / "masks/invite"
+"""The same for the invite of a region on its own machine."""
 STORE_DIR: Final = ROOT / "data"
 LAST_SETTINGS: Final = ROOT / "checkpoints/_settings.json"
 """In the service `prepare`. The store's own volume may hold no other file."""
@@ -101,8 +107,8 @@ def main(arguments: Sequence[str]) -> int:
     command = arguments[0] if arguments else ""
     if command == "keys" and "REGIONS" in os.environ:
         return _logging_errors("keys", _deliver_flags) or run(arguments)
-    if command == "claim":
-        return _logging_errors("keys", _claim)
+    if command in ("claim", "region"):
+        return _logging_errors("keys", _claim if command == "claim" else _deliver_region)
     if command == "prepare":
         return _logging_errors("prepare", _prepare)
     is_supervised = command in ("worker", "evaluate", "outer") and {"-h", "--help", "--help-all"}.isdisjoint(arguments)
@@ -169,15 +175,27 @@ def _logging_errors(service: str, work: Callable[[Logger], None]) -> int:
     return 0
 
 
-def _deliver_flags(logger: Logger) -> None:
+def _deliver_region(logger: Logger) -> None:
+    """Do the work of the service `keys` on a region's own machine."""
+    from isles.ops.cli.compose_env import hide_file
+    from isles.ops.cli.compose_region import Region
+
+    region = Region.read(PROJECT_DIR)
+    hide_file(INPUT_DIR / region.file_name, INVITE_MASK)
+    logger.info("keys.delivered", num_keys=len(region.keys), actions=region.deliver(KEYS_DIR, USER))
+    os.environ["REGIONS"] = f"{region.invite.region}={_declared_workers()}"
+    _deliver_flags(logger, region)
+
+
+def _deliver_flags(logger: Logger, own_region: Region | None = None) -> None:
     """Check `.env` and FLAGS before any other service starts, and write each service's share."""
-    from isles.ops.cli.compose_env import dropped_text, hide_env_file, unused_variables
+    from isles.ops.cli.compose_env import ENV_FILE, dropped_text, hide_file, unused_variables
     from isles.ops.cli.compose_flags import parse_flags
     from isles.ops.cli.compose_results import share_folder
 
     clone = Clone.at(PROJECT_DIR)
     clone.check_owns(OWNER_FILE)
-    hide_env_file(INPUT_DIR, ENV_MASK)
+    hide_file(INPUT_DIR / ENV_FILE, ENV_MASK)
     for name, text in dropped_text(PROJECT_DIR):
         logger.warning("settings.ignored", keys=[name], text=text)
     for name, remedy in unused_variables(PROJECT_DIR).items():
@@ -187,6 +205,8 @@ def _deliver_flags(logger: Logger) -> None:
     shares = {folder: flags.share_of(folder.name) for folder in KEYS_DIR.iterdir()}
     for folder, share in shares.items():
         share.clone = clone if folder.name == "prepare" else None
+        if own_region is not None:
+            own_region.complete(folder.name, share)
         share.write(folder)
     if os.geteuid() == 0 and RESULT_DIR.is_dir():
         share_folder(RESULT_DIR, PROJECT_DIR, USER, os.environ.get("RESULT_DIR", "RESULT_DIR"))
@@ -236,6 +256,9 @@ def _run_worker(arguments: Sequence[str]) -> int:
         importlib.import_module("torch._dynamo")
         num_workers = max(_declared_workers(), slots.count())
         _set_default(RANK_VARIABLE, rank)
+        if invite := os.environ.get(variable_name("worker.invite")):
+            with suppress(ConfigError):  # a learner's ID belongs to its key, so a new invite starts afresh
+                _set_default(variable_name("worker.checkpoint_dir"), STORE_DIR / read_client_key(Path(invite)).name)
         _set_default(variable_name("run.learners"), num_workers)
         _set_default(variable_name("worker.threads"), threads_per_process(num_workers))
         return run(arguments)
@@ -246,7 +269,7 @@ def _declared_workers() -> int:
     return sum(int(count) for count in os.environ.get("REPLICAS", "").split())
 
 
-def _set_default(variable: str, value: int) -> None:
+def _set_default(variable: str, value: int | Path) -> None:
     os.environ[variable] = os.environ.get(variable) or str(value)
 
 

@@ -30,6 +30,7 @@ SERVICES: Final = {
     "keys deliver": "keys",
     "outer": "outer",
     "prepare": "prepare",
+    "region": "keys",
     "worker": "worker",
 }
 """The commands that run as a container's service, and their roles."""

@@ -7,7 +7,7 @@ import click
 import pytest
 
 from isles.ops.cli import compose_flags, container, up
-from isles.ops.cli.compose_env import dropped_text, hide_env_file, unused_variables
+from isles.ops.cli.compose_env import dropped_text, hide_file, unused_variables
 from isles.ops.cli.compose_flags import parse_flags
 from isles.ops.cli.main import run
 from isles.ops.cli.options import SettingOption, load_config
@@ -223,8 +223,8 @@ def test_the_mask_points_to_the_env_file_only_while_there_is_one(tmp_path):
     link, env_file = tmp_path / "mask", tmp_path / ".env"
     link.touch()  # the mount point that Docker creates
     env_file.touch()
-    hide_env_file(tmp_path, link)
+    hide_file(env_file, link)
     assert link.readlink() == env_file
     env_file.unlink()
-    hide_env_file(tmp_path, link)
+    hide_file(env_file, link)
     assert not link.is_symlink()
