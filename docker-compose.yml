@@ -3,8 +3,8 @@
 #   docker compose up --build                                     the demo
 #   MODEL=distilbert/distilgpt2 DATA=./my-data docker compose up  fine-tune a model; see docs/guides/compose.md
 #   FLAGS="--seed 3 --save-best" docker compose up                any training flag of `isles up`
-#   US=2 EU=1 ASIA=1 docker compose up                            workers per region; ASIA and AU have none by default
-#   docker compose up --scale worker-us=3 --scale worker-eu=2     at the start or while it runs
+#   echo US=3 >> .env; docker compose up --no-recreate            workers per region: US, EU, ASIA and AU
+#   docker compose up --scale worker-us=3 --scale worker-eu=2     the same, but only until the next `up`
 #   docker compose run --rm wait                                  wait until the model and summary are in ./results
 #   docker compose logs dashboard                                 the dashboard's address, with its token
 #   docker compose down [--volumes]                               with --volumes the run is gone for good

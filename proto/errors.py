@@ -56,7 +56,7 @@ class ConfigError(UsageError):
 
 
 class OfflineError(ConfigError):
-    """A setting may be wrong, or may name something on the Hub, which is out of reach."""
+    """A setting may be wrong, or may name something on the Hub or another server that is out of reach."""
 
 
 class ManifestError(UsageError):

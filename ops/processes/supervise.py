@@ -27,7 +27,15 @@ from isles.ops.processes.repeated_errors import RepeatedErrors
 from isles.proto.client.connection import Connection
 from isles.proto.client.protocol import Answered
 from isles.proto.client.route import Route
-from isles.proto.errors import ConfigError, HangError, IslesError, OfflineError, RefusedError, UnreachableError
+from isles.proto.errors import (
+    ConfigError,
+    HangError,
+    IslesError,
+    OfflineError,
+    PayloadError,
+    RefusedError,
+    UnreachableError,
+)
 from isles.proto.exit_codes import RESTARTS
 from isles.proto.messages import COUNT_MAX, PROCESS_TEXT_MAX, AskStatus, ProcessReport, ProcessRole, Status
 from isles.proto.observability.logs import Logger, identify
@@ -147,7 +155,7 @@ class ProcessSupervisor:
             child.name, child.restart_at = self._report.name, child.ended_at
             if not self._has_seen_work and child.ended_at - child.started_at >= PROGRESS_SECONDS:
                 child.errors = RepeatedErrors()
-            may_pass = self._holds and (_is_outage(code, error) or self._is_refusal_outdated(code))
+            may_pass = self._holds and (_is_outage(self._process.role, code, error) or self._is_refusal_outdated(code))
             if RESTARTS.get(code) != "at once":
                 child.plan_restart(
                     code, message, child.ended_at, refusals_max=1, had_link=self._had_link, may_pass=may_pass
@@ -303,9 +311,10 @@ class ProcessSupervisor:
             errors.observe(max(work), has_new_round=False)
 
 
-def _is_outage(code: int, error: str) -> bool:
-    """Return whether a process failed because another machine, or the run, is not there."""
-    return error == OfflineError.__name__ or (code == UnreachableError.exit_code and error != HangError.__name__)
+def _is_outage(role: ProcessRole, code: int, error: str) -> bool:
+    """Return whether a process failed because another machine, or the run, is not there or sends damaged data."""
+    is_remote = error == OfflineError.__name__ or (error == PayloadError.__name__ and role != "outer")
+    return is_remote or (code == UnreachableError.exit_code and error != HangError.__name__)
 
 
 def _stamp(path: Path | None) -> int:

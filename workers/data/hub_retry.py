@@ -5,9 +5,11 @@ huggingface_hub retries some requests of a download, but not the lookups before 
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from email.utils import parsedate_to_datetime
+from socket import gaierror
 from time import sleep, time
 from typing import Final, TypeVar
 
@@ -79,6 +81,15 @@ def is_cut_off(error: BaseException) -> bool:
     from isles.workers.private_names import httpx
 
     return any(isinstance(cause, httpx.TransportError) for cause in _causes(error))
+
+
+def is_network_error(error: BaseException) -> bool:
+    """Return whether a connection failed, in whatever library a custom task uses."""
+    return any(
+        isinstance(cause, ConnectionError | TimeoutError | gaierror)
+        or (isinstance(cause, OSError) and cause.errno in (errno.ENETUNREACH, errno.EHOSTUNREACH))
+        for cause in _causes(error)
+    )
 
 
 def _causes(error: BaseException | None) -> Iterator[BaseException]:

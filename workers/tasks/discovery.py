@@ -10,8 +10,9 @@ from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import module_from_spec
 from pathlib import Path
 
-from isles.proto.errors import ConfigError, UsageError
+from isles.proto.errors import ConfigError, OfflineError, UsageError
 from isles.proto.run_record import Scalar
+from isles.workers.data.hub_retry import is_network_error
 from isles.workers.hf_versions import check_hf_versions
 from isles.workers.tasks.adapter import as_task
 from isles.workers.tasks.base import BUILT_IN, BUILT_IN_TASKS, PRETRAINED, REQUIRED, BaseTask, defines, is_task_name
@@ -170,4 +171,5 @@ def _call(name: str, settings: Mapping[str, Scalar]) -> object:
     except UsageError:
         raise
     except Exception as error:
-        raise UsageError(f"task {name}: the function failed with {type(error).__name__}: {error}") from error
+        kind = OfflineError if is_network_error(error) else UsageError
+        raise kind(f"task {name}: the function failed with {type(error).__name__}: {error}") from error

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from huggingface_hub import constants, snapshot_download
 
-from isles.proto.errors import UnreachableError, UsageError
+from isles.proto.errors import OfflineError, UnreachableError, UsageError
 from isles.workers.data import hub_retry
 from isles.workers.data.hub import HubDataset
 
@@ -153,6 +153,16 @@ def test_an_offline_machine_fails_at_once(hub, go_offline, name, error):
     with pytest.raises(error, match="could not be found on the Hub"):
         dataset(name)
     assert hub.sleeps == []
+
+
+def test_only_a_failed_connection_makes_a_name_worth_another_try(hub, go_offline):
+    hub.faults += [(404, {})]
+    with pytest.raises(UsageError) as wrong:
+        dataset("owner/name")
+    assert not isinstance(wrong.value, OfflineError)
+    go_offline()
+    with pytest.raises(OfflineError):
+        dataset("dta/b")
 
 
 @pytest.mark.parametrize("load", [dataset, model])

@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from isles.proto.errors import ConfigError, UsageError
+from isles.proto.errors import ConfigError, OfflineError, UsageError
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.workers.tasks.base import BUILT_IN, REQUIRED, Task, is_task_name
 from isles.workers.tasks.discovery import load_task
@@ -173,6 +173,12 @@ def test_a_custom_task_is_made_by_its_function(own_module: Path) -> None:
 def test_an_error_in_a_custom_task_is_reported(own_module: Path, name: str, message: str) -> None:
     with pytest.raises(UsageError, match=message):
         load_task(name)
+
+
+def test_a_custom_task_that_cannot_reach_its_data_is_worth_another_try(own_module: Path) -> None:
+    own_module.write_text("def make(_):\n    raise RuntimeError('no data') from ConnectionRefusedError()\n")
+    with pytest.raises(OfflineError, match="no data"):
+        load_task("own_task_of_a_test:make")
 
 
 def test_a_module_that_does_not_parse_is_named(own_module: Path) -> None:
