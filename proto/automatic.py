@@ -26,6 +26,8 @@ STEP_SCALING: Final = "step-scaling"
 """Feature: learners multiply a low inner learning rate by their number. An older worker trains without the factor."""
 SHARED_SCALING: Final = "shared-scaling"
 """Feature: the broker keeps the peak rate and counts learners by their work, and the outer allows for the factor."""
+TIMELY_WHITENING: Final = "timely-whitening"
+"""Feature: the outer does not whiten if the run has too few rounds for it, or would have because of it."""
 
 FIXED_BY: Final[Mapping[str, frozenset[str]]] = MappingProxyType(
     {
@@ -55,10 +57,11 @@ REQUIRES: Final[Mapping[str, str]] = MappingProxyType(
         WIDE_WHITENING: AUTO_OUTER_STEP,
         STEP_SCALING: AUTO_OUTER_STEP,
         SHARED_SCALING: AUTO_OUTER_STEP,
+        TIMELY_WHITENING: AUTO_OUTER_STEP,
     }
 )
 """Feature -> the feature without which it is switched off."""
-AUTOMATIC: Final = (*FIXED_BY, ADAPTIVE_WHITENING, STEP_SCALING, WIDE_WHITENING, SHARED_SCALING)
+AUTOMATIC: Final = (*FIXED_BY, ADAPTIVE_WHITENING, STEP_SCALING, WIDE_WHITENING, SHARED_SCALING, TIMELY_WHITENING)
 """The features of a new run without sync settings."""
 
 AUTO: Final = "auto"

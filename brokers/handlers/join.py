@@ -26,6 +26,7 @@ from isles.proto.automatic import (
     AUTO_OUTER_STEP,
     SHARED_SCALING,
     STEP_SCALING,
+    TIMELY_WHITENING,
     WIDE_WHITENING,
 )
 from isles.proto.errors import KEEP_LEDGER
@@ -79,6 +80,7 @@ FEATURE_ROLES: Final = {
     STEP_SCALING: ("outer",),
     SHARED_SCALING: ("outer",),  # an older worker scales by its own peak and the number of learners
     WIDE_WHITENING: ("outer",),
+    TIMELY_WHITENING: ("outer",),
     LOCAL_TENSORS: ("outer", "worker", "evaluator"),
     LR_SCHEDULER: ("outer", "worker"),  # an outer refuses merge records with a feature that it does not know
     DATA_SOURCES: ("outer", "worker", "evaluator", "relay"),  # an older relay would drop the groups of SHARDS

@@ -25,6 +25,7 @@ from isles.proto.automatic import (
     INTERVAL_MIN,
     ROUNDS_MIN,
     SHARED_SCALING,
+    TIMELY_WHITENING,
     TRANSFER_ROUND_TRIPS,
     WHITENED,
     effective_learners,
@@ -63,10 +64,14 @@ LOW_RATE_GAIN: Final = 1.2
 """How far such a run moves, relative to one machine. It is above 1 because few long steps gain less than many short."""
 WHITENING_DISTANCE: Final = 0.004
 """Movement per weight after which whitening begins: a fifth of the usual initial standard deviation."""
-SHORT_RUN_ROUNDS: Final = 20
-"""A run of so few rounds cannot afford to whiten its first."""
 EARLY_ROUNDS_MAX: Final = 50
 """Rounds after which it begins anyway, since a fragment of sparse embeddings moves little on average."""
+SHORT_RUN_ROUNDS: Final = 20
+"""A run of so few rounds cannot afford to whiten its first."""
+WHITENING_ROUNDS_MIN: Final = 8
+"""Rounds that a run needs to correct whitening. With four, it lost 20 to 30 % of the gain from scratch."""
+WHITENING_COST: Final = 3.0
+"""An outer's time with whitening, relative to that without. This is the upper end, so the choice does not alternate."""
 
 
 def grace_seconds(learners: Sequence[LearnerInfo], averages: Averages, sync: SyncSettings) -> float:
@@ -153,6 +158,10 @@ class RoundInputs:
         if not times:
             return math.inf
         return max(1e-6, statistics.median(times) if self.sync.has_dynamic_interval else min(times))
+
+    @property
+    def _was_whitened(self) -> bool:
+        return self.head.recipe is not None and self.head.recipe.merge_rule == WHITENED
 
     @property
     def _busiest_link_seconds(self) -> float:
@@ -283,7 +292,20 @@ class RoundInputs:
     def _should_whiten(self, rounds: float, features: Collection[str]) -> bool:
         if ADAPTIVE_WHITENING in features and self._is_first_of_few(rounds):
             return False
+        if TIMELY_WHITENING in features and (self._has_too_few_rounds() or self._would_cost_rounds()):
+            return False
         return not self._has_barely_moved()
+
+    def _has_too_few_rounds(self) -> bool:
+        """Whether this round holds so much of the run that too few others could correct it."""
+        return WHITENING_ROUNDS_MIN * median_of_known(one.steps for one in self.contributions) > self._run_steps
+
+    def _would_cost_rounds(self) -> bool:
+        """Whether an outer that whitens could not make ROUNDS_MIN rounds in the time of the run's steps."""
+        if self.outer_seconds is None:
+            return False
+        seconds = self.outer_seconds * (1.0 if self._was_whitened else WHITENING_COST)
+        return ROUNDS_MIN * seconds > self._run_steps * self._step_seconds
 
     def _is_first_of_few(self, rounds: float) -> bool:
         """Whether this is the first round of a short run, which has no momentum to test the whitening against."""
@@ -291,7 +313,7 @@ class RoundInputs:
 
     def _has_barely_moved(self) -> bool:
         """Whether the weights are near their start, where the directions that whitening slows matter most."""
-        if self.head.version >= EARLY_ROUNDS_MAX or (self.head.recipe and self.head.recipe.merge_rule == WHITENED):
+        if self.head.version >= EARLY_ROUNDS_MAX or self._was_whitened:
             return False
         return (self.head.version + 1) * self.delta_rms < WHITENING_DISTANCE
 

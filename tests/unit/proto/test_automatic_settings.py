@@ -15,6 +15,7 @@ from isles.proto.automatic import (
     FIXED_BY,
     SHARED_SCALING,
     STEP_SCALING,
+    TIMELY_WHITENING,
     WIDE_WHITENING,
 )
 from isles.proto.config.loader import resolve
@@ -96,6 +97,7 @@ def test_a_change_fixes_only_its_part():
         ADAPTIVE_WHITENING,
         STEP_SCALING,
         SHARED_SCALING,
+        TIMELY_WHITENING,
         WIDE_WHITENING,
     }
 

@@ -5,7 +5,7 @@ import pytest
 from isles.outer.rounds.events import LeaseGranted, Merge, Merged, PayloadScreened
 from isles.outer.rounds.merge_record import merge_record_error
 from isles.outer.rounds.state_machine import RoundStateMachine
-from isles.proto.automatic import AUTO_CODEC, AUTO_OUTER_STEP, AUTOMATIC, FIXED_BY
+from isles.proto.automatic import AUTO_CODEC, AUTO_OUTER_STEP, AUTOMATIC, FIXED_BY, TIMELY_WHITENING
 from isles.proto.messages import Committed, SyncCosts
 from isles.proto.run_record import Budget, SyncSettings
 from isles.proto.sizing import bits_of
@@ -183,6 +183,38 @@ def test_whitening_begins_once_the_weights_have_moved(start, choose, rows, learn
     record = harness.one(Merge).plan.recipe
     assert (record.merge_rule, record.momentum) == (rule, 0.7)
     assert merge_record_error(record, SYNC) is None
+
+
+STORED = tuple(feature for feature in AUTOMATIC if feature != TIMELY_WHITENING)
+
+
+@pytest.mark.parametrize(
+    ("steps", "features", "rule"), [(80, AUTOMATIC, "whitened"), (79, AUTOMATIC, "rda"), (79, STORED, "whitened")]
+)
+def test_a_round_with_over_an_eighth_of_a_new_run_is_not_whitened(start, rows, learners, steps, features, rule):
+    harness = start(100 * steps * len(learners), features=features)  # each contribution has ten steps
+    assert harness.merge_all(rows, learners, version=3).recipe.merge_rule == rule
+
+
+@pytest.mark.parametrize(
+    ("last_rule", "seconds", "features", "rule"),
+    [
+        ("whitened", 9.9, AUTOMATIC, "whitened"),
+        ("whitened", 10.1, AUTOMATIC, "rda"),
+        ("rda", 10.1 / 2.2, AUTOMATIC, "rda"),
+        ("rda", 9.9 / 3, AUTOMATIC, "whitened"),
+        ("whitened", 10.1, STORED, "whitened"),
+    ],
+    ids=["quick", "slow", "quicker only without whitening", "quick again", "stored run"],
+)
+def test_a_new_run_is_not_whitened_if_that_would_leave_no_time_for_ten_rounds(
+    start, choose, rows, learners, last_rule, seconds, features, rule
+):
+    harness = start(100 * 1000 * len(learners), features=features)  # the steps take 100 s
+    commit(harness, rows, learners, seconds)
+    harness.deliver_listing(rows, learners, 2, recipe=choose().changed(merge_rule=last_rule))
+    harness.pass_screen(*rows)
+    assert harness.one(Merge).plan.recipe.merge_rule == rule
 
 
 def test_a_fixed_run_records_no_choice_and_refuses_a_whitened_record(choose):

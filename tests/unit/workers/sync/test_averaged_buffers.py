@@ -192,4 +192,5 @@ def test_a_new_run_uses_absolute_buffers_only_if_it_has_some(model, features):
         "step-scaling",
         "wide-whitening",
         "shared-scaling",
+        "timely-whitening",
     )
