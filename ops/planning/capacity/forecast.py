@@ -1,14 +1,16 @@
-"""Predict the interval and codec of a default run, by giving the outer's own rule the planned costs. No I/O."""
+"""Predict the choices and the rounds of a default run, by giving the outer's own rules the planned costs. No I/O."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import math
+from dataclasses import dataclass, replace
 
-from isles.ops.planning.capacity.model import DAY_SECONDS, GIGA, merge_seconds, site_gbit
+from isles.ops.planning.capacity.model import GIGA, merge_seconds, site_gbit
 from isles.ops.planning.capacity.settings import PlanSettings
 from isles.outer.rounds.automatic import RoundInputs
-from isles.proto.automatic import CODECS, TRANSFER_ROUND_TRIPS
+from isles.proto.automatic import AUTOMATIC, CODECS, TRANSFER_ROUND_TRIPS, WHITENED
 from isles.proto.digests import digest_of
+from isles.proto.lead import allowed_lead, rounds_wanted
 from isles.proto.messages import LearnerInfo, SyncCosts, VersionInfo
 from isles.proto.run_record import Budget
 from isles.proto.sizing import bits_of
@@ -24,34 +26,95 @@ class Forecast:
     codec: str
     limits: dict[str, float]
     """The smallest H that each limit allows."""
+    is_whitened: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Duration:
+    """The rounds and the time of a whole run, if all of it were like its middle."""
+
+    steps: int
+    """Inner steps of each site."""
+    is_whitened: bool
+    round_seconds: float
+    rounds: int
+    """Per fragment."""
+    waiting_seconds: float
+    """Of each site, including the wait for the last version."""
+    seconds: float
+    alone_seconds: float
+    """The time of one site for the steps of all."""
 
 
 def forecast(settings: PlanSettings, progress: float) -> Forecast:
-    """Follow a run, which measures its links with the coarsest codec and then with each one that it chooses."""
-    codec = CODECS[0]
-    forecasts = []
+    """Follow a run, which measures its costs with the coarsest codec and no whitening, and then with its choices."""
+    found = Forecast(progress, 1, "", CODECS[0], {}, is_whitened=False)
     for _ in CODECS:  # enough rounds to reach any of them
-        inputs = planned_round(settings, progress, codec)
+        inputs = planned_round(settings, progress, found.codec, is_whitened=found.is_whitened)
         interval, limit = inputs.interval()
-        codec = inputs.codec(interval)
-        forecasts.append(Forecast(progress, interval, limit, codec, inputs.bounds()))
-    return forecasts[-1]
+        is_whitened = _whitens(settings, progress, found.codec, interval)
+        found = Forecast(progress, interval, limit, inputs.codec(interval), inputs.bounds(), is_whitened)
+    return found
 
 
-def planned_round(settings: PlanSettings, progress: float, codec: str) -> RoundInputs:
-    """Describe a round of equal sites. One stands for all, and a step counts as one token."""
-    num_steps = max(1, round(settings.days * DAY_SECONDS / settings.step_seconds))
+def duration(settings: PlanSettings) -> Duration:
+    """Predict how long the run takes if its sites wait for rounds, as they do by default."""
+    found, steps, step_seconds = forecast(settings, 0.5), settings.run_steps, settings.step_seconds
+    seconds = round_seconds(settings, found.codec, is_whitened=found.is_whitened)
+    lead = allowed_lead(steps, _rounds_wanted(settings, seconds)) or math.inf
+    steps_per_round = max(found.interval_steps, min(lead, seconds / step_seconds))
+    rounds = math.ceil(steps / steps_per_round)
+    waiting = rounds * max(0.0, seconds - lead * step_seconds) + seconds
+    training = steps * step_seconds
+    return Duration(steps, found.is_whitened, seconds, rounds, waiting, training + waiting, settings.sites * training)
+
+
+def round_seconds(settings: PlanSettings, codec: str, *, is_whitened: bool) -> float:
+    """Return the shortest time between two versions of a fragment. All fragments share the outers and the links."""
+    costs, merging = _costs(settings, codec), merge_seconds(settings, is_whitened=is_whitened)
+    share = settings.size.largest_values / settings.parameters
+    unqueued = costs.upload_seconds + share * merging + costs.download_seconds
+    return max(unqueued, merging, costs.link_seconds or 0.0)
+
+
+def planned_round(settings: PlanSettings, progress: float, codec: str, *, is_whitened: bool = True) -> RoundInputs:
+    """Describe a round of equal sites. A step counts as one token."""
+    num_tokens = settings.sites * settings.run_steps
     site = LearnerInfo(learner="site", region="site", incarnation="ab" * 8, is_live=True, last_seen_unix=0.0, steps=1)
+    site = site.changed(
+        step_seconds=settings.step_seconds,
+        tokens_per_second=1 / settings.step_seconds,
+        costs=_costs(settings, codec),
+        scale_max=_scale_max(settings),
+    )
     head = VersionInfo(fragment=0, version=0, parameters_digest=digest_of(b""))
     return RoundInputs(
         settings.sync,
-        Budget.model_construct(tokens=num_steps),
-        head.changed(tokens_total=round(progress * num_steps)),
+        Budget.model_construct(tokens=num_tokens),
+        head.changed(tokens_total=round(progress * num_tokens)),
         contributions=(),
-        learners=[site.changed(step_seconds=settings.step_seconds, costs=_costs(settings, codec))],
+        learners=[site.changed(learner=f"site-{number}") for number in range(settings.sites)],
         num_model_values=settings.parameters,
-        outer_seconds=merge_seconds(settings),
+        outer_seconds=merge_seconds(settings, is_whitened=is_whitened),
+        rounds_wanted=_rounds_wanted(settings, round_seconds(settings, codec, is_whitened=is_whitened)),
     )
+
+
+def _whitens(settings: PlanSettings, progress: float, codec: str, interval: int) -> bool:
+    """Return whether the outer begins to whiten. The weights count as moving by the whole rate in every step."""
+    inputs = planned_round(settings, progress, codec, is_whitened=False)
+    rate = settings.learning_rate * min(settings.sites, _scale_max(settings)) or math.inf
+    head = inputs.head.changed(version=max(1, int(progress * settings.run_steps / interval)))
+    rule, _, _ = replace(inputs, head=head, delta_rms=rate * interval).outer_step(interval, AUTOMATIC)
+    return rule == WHITENED
+
+
+def _scale_max(settings: PlanSettings) -> float:
+    return max(1.0, settings.rate_limit / settings.learning_rate) if settings.learning_rate else 1.0
+
+
+def _rounds_wanted(settings: PlanSettings, seconds: float) -> int:
+    return rounds_wanted("auto", seconds) if settings.sites > 1 else 0
 
 
 def _costs(settings: PlanSettings, codec: str) -> SyncCosts:

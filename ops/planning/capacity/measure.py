@@ -55,7 +55,8 @@ class _Fragment:
         with self._timing("send"):
             payload = encode_contribution(self._sync.codec_up, self._live.copy(), self._anchor, None).payload
             blob = BlobRef(digest=digest_of(payload), size_bytes=len(payload))
-        update = self._merge(payload, blob)
+        self._merge(payload, blob, "rda")
+        update = self._merge(payload, blob, WHITENED)
         with self._timing("checkpoint"):
             for name in PARTS:
                 if (part := getattr(self._state, name)) is not None:
@@ -70,7 +71,7 @@ class _Fragment:
             vector_digest(values)
             add_decoded(payload, np.subtract(self._anchor, values, out=values), sign=-1)
 
-    def _merge(self, payload: bytes, blob: BlobRef) -> bytes:
+    def _merge(self, payload: bytes, blob: BlobRef, rule: str) -> bytes:
         sync, ids = self._sync, [ContributionId(f"site-{n}", 0, "ab" * 8, 1) for n in range(NUM_CONTRIBUTIONS)]
         inputs = tuple(
             MergeInput(id=one, digest=digest_of(payload), base_version=0, tokens=1, steps=1, weight=1.0) for one in ids
@@ -78,7 +79,7 @@ class _Fragment:
         record = MergeRecord(
             ingredients=inputs,
             fraction=1.0,
-            merge_rule=WHITENED,
+            merge_rule=rule,
             settings_digest=sync.digest,
             features=(FIXED_ORDER_SUMS, *AUTOMATIC),
         )
@@ -89,7 +90,7 @@ class _Fragment:
                 screening = self._merger.screen(offer, payload)
                 assert not screening.reason, screening.reason
                 merge.add(screening.decoded or payload)
-        with self._timing("version"):
+        with self._timing(rule):
             result = merge.finish(self._state)
         assert not isinstance(result, str), result
         self._pool.give_back(*(getattr(self._state, name) for name in PARTS))
@@ -112,7 +113,8 @@ def measure_rates(fragment_values: int, sync: SyncSettings) -> Rates:
     seconds = {name: statistics.median(times) for name, times in fragment.seconds.items()}
     return Rates(
         contribution=seconds["contributions"] / NUM_CONTRIBUTIONS,
-        version=PROCESS_FACTOR * seconds["version"],
+        version=PROCESS_FACTOR * seconds[WHITENED],
+        unwhitened_version=PROCESS_FACTOR * seconds["rda"],
         checkpoint=seconds["checkpoint"],
         learner=seconds["send"] + seconds["receive"],
         load=seconds["load"],

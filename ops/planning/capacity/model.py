@@ -21,13 +21,12 @@ from dataclasses import dataclass
 
 from isles.brokers.core.limits import RoutingSettings
 from isles.brokers.core.rollback_points import NUM_POINTS, SPACE_SHARE
-from isles.ops.planning.capacity.settings import PUBLISHED_BITS, Direction, PlanSettings
+from isles.ops.planning.capacity.settings import DAY_SECONDS, PUBLISHED_BITS, Direction, PlanSettings
 from isles.outer.rounds.load import CORES_PER_MERGE, unhindered_merges
 from isles.proto.quantities import bytes_text
 from isles.proto.sizing import CHECKPOINT_VERSIONS_MIN, REPLAY_SECONDS_MIN, STATE_PARTS, VALUE_BYTES, bits_of
 
 GIGA = 1e9
-DAY_SECONDS = 86_400.0
 BROKER_BYTES = 100 << 20
 """Broker memory, which does not depend on the model."""
 BROKER_GBIT = 3.5
@@ -233,9 +232,10 @@ def site_gbit(settings: PlanSettings, link_gbit: float, num_sites: int) -> float
     return min(link_gbit, window_gbit, min(settings.broker_gbit, BROKER_GBIT) / num_sites)
 
 
-def merge_seconds(settings: PlanSettings) -> float:
+def merge_seconds(settings: PlanSettings, *, is_whitened: bool = True) -> float:
     """Return the time for one version of every fragment, with the states in memory."""
-    return _outer_seconds(settings, settings.sites * settings.rates.contribution + settings.rates.version)
+    version = settings.rates.version if is_whitened else settings.rates.unwhitened_version
+    return _outer_seconds(settings, settings.sites * settings.rates.contribution + version)
 
 
 def _outer_seconds(settings: PlanSettings, rate: float) -> float:

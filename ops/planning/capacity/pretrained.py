@@ -12,6 +12,7 @@ from isles.workers.tasks.base import PRETRAINED
 from isles.workers.tasks.configured import MicroBatchTask
 from isles.workers.tasks.discovery import load_task
 from isles.workers.tensors.inspection import describe
+from isles.workers.tensors.step_scaling import rate_limit
 
 
 def planned_task(settings: Mapping[str, Scalar]) -> MicroBatchTask:
@@ -22,16 +23,19 @@ def planned_task(settings: Mapping[str, Scalar]) -> MicroBatchTask:
 
 
 def with_model(settings: PlanSettings, task: MicroBatchTask) -> PlanSettings:
-    """Fill in the sizes of the trained tensors, and the H and P of a new run unless they were given."""
+    """Fill in the trained tensors' sizes and rate, and the H and P of a new run unless they were given."""
     tensors = describe(task.build_meta_model(), allow_meta=True)
     given, sync, count = settings.model_fields_set, SyncSettings(), settings.num_fragments
     if "num_fragments" not in given:
         count = choose_num_fragments([spec.num_values for spec in tensors.specs if spec.is_synchronised], sync)
-    size = ModelSize.of(Manifest.build(tensors.specs, tensors.aliases, count))
+    manifest = Manifest.build(tensors.specs, tensors.aliases, count)
+    size = ModelSize.of(manifest)
     return settings.model_copy(
         update={
             "parameters": size.num_values,
             "largest_fragment": size.largest_values,
+            "learning_rate": task.schedule.peak,
+            "rate_limit": rate_limit(manifest),
             "num_fragments": count,
             "interval_steps": settings.interval_steps if "interval_steps" in given else sync.interval_steps,
         }

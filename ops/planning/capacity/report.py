@@ -8,7 +8,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, Final
 
 from isles.ops.format import amount, bytes_text, counted, make_table, seconds_text
-from isles.ops.planning.capacity.forecast import forecast
+from isles.ops.planning.capacity.forecast import Duration, duration, forecast
 from isles.ops.planning.capacity.model import (
     BROKER_GBIT,
     Load,
@@ -23,7 +23,7 @@ from isles.ops.planning.capacity.model import (
     processes,
     value_bits,
 )
-from isles.ops.planning.capacity.settings import PUBLISHED_GBIT, PUBLISHED_PARAMETERS, PlanSettings
+from isles.ops.planning.capacity.settings import DAY_SECONDS, PUBLISHED_GBIT, PUBLISHED_PARAMETERS, PlanSettings
 from isles.proto.sizing import bits_of
 
 if TYPE_CHECKING:
@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
 STAGES: Final = {"at the start": 0.0, "halfway": 0.5, "at the end": 1.0}
 """The progress at which the automatic choices are shown."""
+SHORTER_RUNS: Final = (100, 1000, 10_000)
+"""Steps of each site in the runs that are shown beside the planned one."""
 
 
 def as_json(settings: PlanSettings, **more: Any) -> str:
@@ -51,6 +53,7 @@ def as_json(settings: PlanSettings, **more: Any) -> str:
             "outer_cores": round(needed.outer_cores, 4),
         },
         "automatic": [asdict(forecast(settings, progress)) for progress in STAGES.values()],
+        "durations": [asdict(found) for found in _durations(settings)],
         "processes": [
             {
                 "process": one.name,
@@ -95,7 +98,29 @@ def render(settings: PlanSettings) -> list[RenderableType]:
         _process_table(settings),
         Text(f"Without sync settings, a run with {_outers_text(settings)} chooses:"),
         _automatic_table(settings),
+        Text(f"By its length, such a run takes (the last row is --days {settings.days:g}):"),
+        _duration_table(settings),
     ]
+
+
+def _durations(settings: PlanSettings) -> list[Duration]:
+    days = [steps * settings.step_seconds / DAY_SECONDS for steps in SHORTER_RUNS if steps < settings.run_steps]
+    return [duration(settings.model_copy(update={"days": length})) for length in (*days, settings.days)]
+
+
+def _duration_table(settings: PlanSettings) -> Table:
+    table = make_table((), ("steps a site", "whitened", "a round", "rounds", "waiting", "in all", "one site alone"))
+    for found in _durations(settings):
+        table.add_row(
+            f"{found.steps:,}",
+            "yes" if found.is_whitened else "no",
+            seconds_text(found.round_seconds),
+            f"{found.rounds:,}",
+            f"{100 * found.waiting_seconds / found.seconds:.0f} %",
+            seconds_text(found.seconds),
+            seconds_text(found.alone_seconds),
+        )
+    return table
 
 
 def _outers_text(settings: PlanSettings) -> str:

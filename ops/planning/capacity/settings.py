@@ -10,6 +10,7 @@ from isles.proto.codec_names import CodecName
 from isles.proto.run_record import ApplyRule, NotNegative, Positive, Share, SyncSettings
 from isles.proto.sizing import ModelSize
 
+DAY_SECONDS: Final = 86_400.0
 SITES_MAX: Final = 1024
 """Four times the largest learner count measured on one broker."""
 PARAMETERS_MAX: Final = 10**14
@@ -34,6 +35,8 @@ class Rates(BaseModel):
     """The outer screens and adds one contribution."""
     version: float = 31.0
     """The outer whitens, steps, encodes and hashes a version."""
+    unwhitened_version: float = 9.4
+    """The same without whitening."""
     checkpoint: float = 41.0
     """The outer encodes its state."""
     learner: float = 8.4
@@ -57,6 +60,8 @@ class PlanSettings(BaseModel):
     largest_fragment: Annotated[int, Field(ge=0)] = Field(
         default=0, description="Parameters in the largest fragment. 0 assumes equal fragments."
     )
+    learning_rate: NotNegative = Field(default=0.0, description="Peak inner learning rate. 0 assumes a high one.")
+    rate_limit: NotNegative = Field(default=0.0, description="The highest rate that step scaling gives the model.")
     rates: Rates = Field(default=Rates(), description="CPU time of the outer and the learners.")
     dtype: Literal["fp32", "bf16"] = Field(
         default="fp32", description="Type in which the parameters are stored; fp32 with mixed precision."
@@ -125,6 +130,11 @@ class PlanSettings(BaseModel):
     def sync(self) -> SyncSettings:
         """The sync settings that affect sizes and CPU time."""
         return SyncSettings(codec_up=self.codec_up, codec_down=self.codec_down, apply_rule=self.apply_rule)
+
+    @property
+    def run_steps(self) -> int:
+        """The inner steps of each site."""
+        return max(1, round(self.days * DAY_SECONDS / self.step_seconds))
 
     @property
     def interval_seconds(self) -> float:

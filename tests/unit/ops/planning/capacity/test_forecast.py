@@ -2,7 +2,7 @@
 
 import pytest
 
-from isles.ops.planning.capacity.forecast import forecast
+from isles.ops.planning.capacity.forecast import duration, forecast
 from isles.ops.planning.capacity.model import join_seconds, restart_seconds, site_gbit
 from isles.ops.planning.capacity.settings import PlanSettings
 
@@ -35,6 +35,37 @@ def test_one_outer_and_the_links_carry_the_sizing_example(progress):
     model = {"parameters": 12_247_782_400, "largest_fragment": 671_088_640, "num_fragments": 154}
     limits = forecast(PlanSettings(**model, sites=4, step_seconds=8, cores_per_outer=32), progress).limits
     assert max(limits["outer"], limits["link"]) <= 48
+
+
+def lasting(steps, **given):
+    """A version of every fragment takes 48 s with whitening and 16 s without, and a step takes 1 s."""
+    return duration(plan(days=steps / 86_400, rates=RATES | {"unwhitened_version": 8}, **given))
+
+
+def test_a_short_run_is_not_whitened_and_waits_for_ten_rounds():
+    found = lasting(100)
+    assert (found.is_whitened, found.round_seconds, found.rounds) == (False, 16, 10)
+    assert (found.waiting_seconds, found.seconds, found.alone_seconds) == (10 * 6 + 16, 176, 800)
+
+
+def test_quick_rounds_are_twenty_and_can_take_longer_than_one_site_alone():
+    found = lasting(20, sites=2, parameters=5 * 10**8)
+    assert (found.rounds, found.seconds, found.alone_seconds) == (20, 21 * 5, 40)
+
+
+def test_a_long_run_is_whitened_and_waits_only_for_its_last_version():
+    found = lasting(9600)
+    assert (found.is_whitened, found.rounds, found.waiting_seconds) == (True, 100, 48)
+
+
+@pytest.mark.parametrize("given", [{"sites": 1}, {"learning_rate": 1e-6, "rate_limit": 1e-4}])
+def test_one_site_and_a_low_rate_are_never_whitened(given):
+    assert not lasting(9600, **given).is_whitened
+
+
+def test_one_site_does_not_wait_for_rounds():
+    found = lasting(20, sites=1)
+    assert found.seconds == 20 + found.round_seconds
 
 
 def test_the_bytes_in_flight_limit_a_long_link():

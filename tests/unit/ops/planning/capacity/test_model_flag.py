@@ -46,6 +46,13 @@ def test_a_config_alone_gives_the_sizes_of_a_new_run(plan, folder, is_tied):
     assert found["needs"]["device_bytes"] == 2 * 4 * VOCABULARY * WIDTH
 
 
+@pytest.mark.parametrize(("flags", "is_whitened"), [((), True), (("--learning-rate", 5e-7), False)])
+def test_the_learning_rate_decides_whether_a_long_run_is_whitened(plan, folder, flags, is_whitened):
+    *shorter, planned = plan("--model", folder, "--days", 1, *flags)["durations"]
+    assert [found["steps"] for found in shorter] == [100, 1000, 10_000]
+    assert (planned["steps"], planned["is_whitened"]) == (86_400, is_whitened)
+
+
 def test_given_settings_win_even_if_they_equal_the_defaults(plan, folder):
     found = plan("--model", folder, "--num-fragments", 24, "--interval-steps", 24)["settings"]
     assert (found["num_fragments"], found["interval_steps"]) == (24, 24)
