@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sqlite3
+import weakref
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -20,10 +21,14 @@ IN_MEMORY: Final = ":memory:"
 def connect(path: Path | str) -> sqlite3.Connection:
     """Open the database in autocommit mode, with durable commits."""
     database = sqlite3.connect(path, isolation_level=None, check_same_thread=False, cached_statements=256)
-    database.execute("PRAGMA fullfsync=ON")  # macOS; also applies to WAL checkpoints
-    database.execute("PRAGMA journal_mode=WAL")
-    database.execute("PRAGMA synchronous=FULL")
-    database.execute("PRAGMA temp_store=MEMORY")
+    try:
+        database.execute("PRAGMA fullfsync=ON")  # macOS; also applies to WAL checkpoints
+        database.execute("PRAGMA journal_mode=WAL")
+        database.execute("PRAGMA synchronous=FULL")
+        database.execute("PRAGMA temp_store=MEMORY")
+    except sqlite3.Error:
+        database.close()
+        raise
     return database
 
 
@@ -34,6 +39,8 @@ class SqliteIndex(SqlIndex):
         """Open or create the file, which errors call `shown`. Raises StoreError if its format is unknown."""
         try:
             self._db = connect(path)
+            # Nobody closes an index in memory, or one that failed to open. At the exit, a thread may still use it.
+            weakref.finalize(self, self._db.close).atexit = False
             super().__init__(self._db)
             check_format(self._format(), shown or path)
             self._db.executescript(SCHEMA)
