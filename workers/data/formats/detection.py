@@ -22,6 +22,9 @@ IMAGE_SUFFIXES: Final = "jpg jpeg jfif png bmp gif tif tiff webp ppm pgm avif"
 HEAD_BYTES: Final = 8192
 """How much of a file is inspected to tell text from binary data."""
 
+BUFFER_BYTES: Final = 8192
+"""A damaged file loses the buffer that holds the damage. Python's default size depends on its version."""
+
 ACCIDENTAL_RATIO: Final = 50
 """Windows-1252 text forms valid UTF-8 only by accident, in less than one of this many bytes outside ASCII."""
 
@@ -43,9 +46,9 @@ def decompressed(file: BinaryIO) -> Iterator[Any]:
     file.seek(0)
     stream: Any = file
     if magic.startswith(b"\x1f\x8b\x08"):
-        stream = io.BufferedReader(gzip.GzipFile(fileobj=file))
+        stream = io.BufferedReader(gzip.GzipFile(fileobj=file), BUFFER_BYTES)
     elif magic.startswith((b"\x28\xb5\x2f\xfd", b"\x50\x2a\x4d\x18")):
-        stream = io.BufferedReader(_ZstdReader(file))
+        stream = io.BufferedReader(_ZstdReader(file), BUFFER_BYTES)
     elif magic.startswith(b"BZh") and magic.endswith(b"1AY&SY"):
         stream = bz2.BZ2File(file)
     elif magic.startswith(b"\xfd7zXZ\0"):
