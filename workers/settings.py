@@ -121,7 +121,7 @@ class _ClientSettings(BaseModel):
         default=RELAY_TIMEOUT_SECONDS,
         description="seconds of relay silence before falling back to the broker; allow several heartbeats",
     )
-    device: DeviceName = Field(default="auto", description="compute device; auto tries cuda, then mps, then cpu")
+    device: DeviceName = Field(default="auto", description="compute device; auto is cuda if available, else cpu")
 
     @property
     def route(self) -> Route:

@@ -58,7 +58,7 @@ def _workers(config: Config, worker_settings: Mapping[str, str]) -> Iterator[tup
         kind, _, index = settings.device.partition(":")
         if kind in ("auto", "cuda") and int(index or 0) < num_gpus and torch.cuda.is_available():
             yield settings, torch.device("cuda", int(index) if index else number * up.ranks % num_gpus)
-        elif kind in ("auto", "mps") and torch.backends.mps.is_available():
+        elif kind == "mps" and torch.backends.mps.is_available():
             yield settings, torch.device("mps")
         elif kind in ("auto", "cpu"):
             yield settings, torch.device("cpu")

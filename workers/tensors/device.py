@@ -45,8 +45,8 @@ def find_device(name: str) -> torch.device:
     """Resolve a device name, without creating a CUDA context.
 
     Args:
-        name: `auto`, `cpu`, `mps`, `cuda` or `cuda:N`, in any case. `auto` is the first available of cuda, mps and
-            cpu. Without an index, the GPU is `LOCAL_RANK` (or `SLURM_LOCALID`) modulo the number of GPUs.
+        name: `auto`, `cpu`, `mps`, `cuda` or `cuda:N`, in any case. `auto` is cuda if available, else cpu: MPS is
+            untested. Without an index, the GPU is `LOCAL_RANK` (or `SLURM_LOCALID`) modulo the number of GPUs.
 
     Raises:
         ConfigError: If the name is invalid or torch cannot use the device.
@@ -56,7 +56,7 @@ def find_device(name: str) -> torch.device:
     except ValueError as error:
         raise ConfigError(f"device = {name}: {error}") from error
     if kind == "auto":
-        kind = next(one for one in ("cuda", "mps", "cpu") if _is_available(one))
+        kind = "cuda" if torch.cuda.is_available() else "cpu"
     if not _is_available(kind):
         others = ", ".join(one for one in ("cpu", "cuda", "mps") if _is_available(one))
         raise ConfigError(

@@ -92,7 +92,7 @@ def neighbours(device: torch.device, environment: Mapping[str, str]) -> tuple[in
     def is_here(name: str, local_rank: int) -> bool:
         kind, _, index = parse_device(name).partition(":")
         if kind == "auto":
-            kind = "cuda" if torch.cuda.is_available() else "mps" if torch.backends.mps.is_available() else "cpu"
+            kind = "cuda" if torch.cuda.is_available() else "cpu"
         if kind != "cuda" or device.type != "cuda":
             return kind == device.type
         return device.index == (int(index) if index else local_rank % torch.cuda.device_count())

@@ -13,8 +13,9 @@ from pydantic import ValidationError
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.transport.address import DEFAULT_BROKER
 from isles.workers.identity import host_name, lock_learner_id
-from isles.workers.settings import RANK_VARIABLE, EvaluatorSettings, WorkerSettings
+from isles.workers.settings import RANK_VARIABLE, WORKER_DEVICES_VARIABLE, EvaluatorSettings, WorkerSettings
 from isles.workers.tensors.device import choose_device
+from isles.workers.training.device_memory import neighbours
 from support.wait import WAIT_SECONDS
 
 
@@ -57,7 +58,14 @@ def test_an_evaluator_needs_a_name() -> None:
 
 def test_cpu_and_auto_always_give_a_device() -> None:
     assert choose_device("cpu") == torch.device("cpu")
-    assert choose_device("auto").type in {"cpu", "cuda", "mps"}
+    assert choose_device("auto").type in {"cpu", "cuda"}
+
+
+def test_mps_is_used_only_on_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    monkeypatch.setattr(torch.backends.mps, "is_available", lambda: True)
+    assert [choose_device(name).type for name in ("auto", "mps")] == ["cpu", "mps"]
+    assert neighbours(torch.device("cpu"), {WORKER_DEVICES_VARIABLE: "auto,mps,auto"}) == (2, False)
 
 
 @pytest.mark.parametrize(("rank", "index"), [("", 0), ("0", 0), ("6", 2), ("x", 0)])
