@@ -1,11 +1,11 @@
-# One command per chore; `make` alone lists them. Needs nothing but Python 3.11 or newer and its venv module.
+# One command per chore; `make` alone lists them. Needs nothing but Python 3.11 to 3.15 and its venv module.
 #
 #   TORCH_SOURCE   where pip finds a build of torch for the CPU or an older
 #                  driver: the address of a package index, or a folder of
 #                  wheels. Without it pip's own settings decide, and on Linux
-#                  a plain package index brings 5 GB of CUDA 13.
+#                  a plain package index brings a download of 3 GB with CUDA 13.
 #   PYTHON         the interpreter that makes .venv; without it the first
-#                  python3* that is new enough
+#                  python3* that is supported
 #   RUN_DIR        run folder of `make demo`
 #   UP_FLAGS       its further flags
 #   TEST_FLAGS     further flags of pytest for test, long, gpu, check and soak
@@ -22,14 +22,15 @@ export PATH := $(PATH):$(CURDIR)/.tools/bin
 VENV := .venv
 BIN := $(VENV)/bin
 RUN_DIR ?= runs/demo
-CANDIDATES := python3 python3.11 python3.12 python3.13 python3.14
+CANDIDATES := python3 python3.11 python3.12 python3.13 python3.14 python3.15
 PACKAGES := brokers ops outer proto workers
 BENCHMARKS = $(sort $(filter-out %/__init__.py,$(wildcard benchmarks/*.py benchmarks/*/run.py)))
 
 # A URL is an index beside the configured one, anything else a folder of wheels. Its build wins either way: pip ranks
 # 2.13.0+cpu and 2.13.0+cu126 above 2.13.0.
 TORCH_FLAGS = $(if $(TORCH_SOURCE),$(if $(findstring ://,$(TORCH_SOURCE)),--extra-index-url,--find-links) "$(TORCH_SOURCE)")
-PIP_INSTALL = $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt $(TORCH_FLAGS)
+# Only wheels: compiling numpy or pyarrow would take an hour, and then probably fail.
+PIP_INSTALL = $(BIN)/python -m pip install --only-binary :all: --disable-pip-version-check -c constraints.txt $(TORCH_FLAGS)
 
 PYTEST = OMP_NUM_THREADS=$${OMP_NUM_THREADS:-1} $(BIN)/pytest
 # Each file goes to one process, which makes its shared fixtures once, in the order of tests/support/speed.py.
@@ -73,7 +74,7 @@ lint: setup types ## ruff on all code, mypy on the source
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy -p isles
-	$(BIN)/mypy $(wildcard benchmarks examples docs/build_site.py)
+	$(BIN)/mypy $(wildcard benchmarks examples docs/build_site.py scripts/*.py)
 
 check: lint ## lint, import contracts and the fast tests
 	@$(PYTEST) -q -n 2 -m "not slow and not long and not soak" \
@@ -106,23 +107,26 @@ clean: ## remove .venv and everything that tools leave behind; runs/ stays
 # Each stamp is newer than what it was made from, so that a second `make setup` does nothing at once.
 $(VENV)/.installed-train: pyproject.toml constraints.txt | $(VENV)/bin/python
 	@echo "installing isles and what training needs into $(VENV)"
+	@$(BIN)/python scripts/check_platform.py announce
 	@$(PIP_INSTALL) -e '.[dashboard,relay,train]'
 	@touch $@
 
 $(VENV)/.installed-dev: pyproject.toml constraints.txt | $(VENV)/bin/python
 	@echo "installing isles, what training needs, and the tools into $(VENV)"
+	@$(BIN)/python scripts/check_platform.py announce
 	@$(PIP_INSTALL) -e '.[bitsandbytes,cluster,dashboard,hf,lightning,opacus,plot,relay,tensorboard,train,trl,wandb,websocket,dev]'
 	@touch $(VENV)/.installed-train $@
 
 $(VENV)/bin/python:
-	@for python in $(or $(PYTHON),$(CANDIDATES)); do \
-	  if "$$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then \
+	@for python in $(if $(PYTHON),"$(PYTHON)",$(CANDIDATES)); do \
+	  command -v "$$python" >/dev/null || continue; \
+	  if reason=$$("$$python" scripts/check_platform.py 2>&1); then \
 	    "$$python" -m venv $(VENV) && exit 0; \
 	    rm -rf $(VENV); \
 	    echo "$$python cannot make $(VENV): on Debian and Ubuntu install the package python3-venv and try again" >&2; \
 	    exit 2; \
 	  fi; \
+	  first_reason=$${first_reason:-$$reason}; \
 	done; \
-	echo "isles needs Python 3.11 or newer, and none of these is: $(or $(PYTHON),$(CANDIDATES))." >&2; \
-	echo "Install one, or name it: make $(MAKECMDGOALS) PYTHON=/path/to/python3" >&2; \
+	echo "$${first_reason:-isles needs Python 3.11 to 3.15, and found none of: $(or $(PYTHON),$(CANDIDATES)).}" >&2; \
 	exit 2

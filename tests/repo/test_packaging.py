@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from packaging.requirements import Requirement
 
 import isles
 
@@ -65,7 +66,11 @@ def test_the_integrations_load_no_framework_until_one_is_used():
 def test_every_requirement_is_pinned(project: dict[str, Any], root: Path) -> None:
     lines = (root / "constraints.txt").read_text(encoding="utf-8").splitlines()
     pins = [line for line in lines if line and not line.startswith("#")]
-    assert all(re.fullmatch(r"[A-Za-z0-9._-]+==[0-9][A-Za-z0-9.]*", pin) for pin in pins)
+    assert all(re.fullmatch(r"[A-Za-z0-9._-]+==[0-9][A-Za-z0-9.]*(; python_version .*)?", pin) for pin in pins)
+    for minor in range(11, 16):
+        python = {"python_version": f"3.{minor}"}
+        names = [pin.name for pin in map(Requirement, pins) if pin.marker is None or pin.marker.evaluate(python)]
+        assert sorted(names) == sorted({Requirement(pin).name for pin in pins}), f"one pin for each on {python}"
     extras = project["project"]["optional-dependencies"]
     wanted = project["project"]["dependencies"] + extras["plot"] + extras["relay"] + extras["train"] + extras["dev"]
     wanted += [line for line in extras["hf"] + extras["lightning"] + extras["trl"] if requirement_name(line) != "isles"]
