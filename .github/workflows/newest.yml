@@ -1,7 +1,8 @@
 name: Newest releases
 
 # CI tests the pins of constraints.txt. This tests what a plain `pip install` would bring, and goes past the caps of the
-# `hf` extra, so that a breaking release is known before the pins and caps are raised.
+# `hf` extra, so that a breaking release is known before the pins and caps are raised. It also runs the README's two
+# commands on the Pythons after 3.11.
 on:
   schedule:
     - cron: "17 4 * * 1"
@@ -11,6 +12,31 @@ permissions:
   contents: read
 
 jobs:
+  readme: # as a new user: not root, in a path with a space, with PyPI's build of torch
+    name: make demo and make test on Python ${{ matrix.python }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 75
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.12", "3.13", "3.14", "3.15"]
+    defaults:
+      run:
+        working-directory: my projects/isles
+    env:
+      PIP_NO_CACHE_DIR: 1 # the runner's disk is small
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          path: my projects/isles
+          fetch-depth: 0 # some tests run the released commits
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - run: make demo
+      - run: make test
+
   newest:
     name: ${{ matrix.name }}
     runs-on: ubuntu-24.04
@@ -20,15 +46,17 @@ jobs:
       matrix:
         include:
           - name: newest torch
+            python: "3.15"
             torch: torch
             tests: >-
               tests/unit/workers tests/integration/learner tests/integration/distributed tests/integration/parallel
               tests/integration/test_fine_tuning.py
           - name: emulated GPUs, which need the pinned torch
+            python: "3.11"
             torch: --constraint constraints.txt torch
             tests: tests/gpu
     container:
-      image: python:3.11-bookworm
+      image: python:${{ matrix.python }}-bookworm
       options: --init --shm-size 2g
     env:
       OMP_NUM_THREADS: 1
@@ -42,7 +70,7 @@ jobs:
         run: |
           python -m venv .venv
           .venv/bin/pip install --index-url https://download.pytorch.org/whl/cpu --no-deps ${{ matrix.torch }}
-          .venv/bin/pip install -e '.[bitsandbytes,cluster,dashboard,hf,lightning,relay,trl,websocket,dev]'
+          .venv/bin/pip install -e '.[bitsandbytes,cluster,dashboard,hf,lightning,opacus,plot,relay,tensorboard,train,trl,wandb,websocket,dev]'
           .venv/bin/pip install --upgrade transformers peft trl
           .venv/bin/pip freeze
       - name: Test

@@ -5,21 +5,26 @@ The smallest job of its page follows, with a tiny model. `make setup` is left ou
 
 import json
 import os
+import pwd
 import re
 import shlex
 import shutil
 import subprocess
+import tempfile
 import urllib.request
 import venv
 from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 
 from support.manual import ROOT, block_with
 from support.ports import free_address, free_ports
+from support.servers import find_program
 from support.wait import WAIT_SECONDS, until
 
 PINNED = "pip install -c constraints.txt"
+NEWEST_PYTHON = "3.15"
 TINY_GPT = "--workers=1 --tokens=5k --task.layers=1 --task.width=16 --no-evaluator"
 
 
@@ -167,3 +172,26 @@ def test_a_command_installs_what_the_job_of_its_page_needs(tmp_path, request, co
         JOBS[command](clone)
     finally:
         shutil.rmtree(clone.folder / ".venv", ignore_errors=True)  # up to 6 GB each
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(7200)
+def test_the_readmes_commands_pass_for_an_ordinary_user_on_the_newest_python():
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as home:  # only root could enter root's tmp_path
+        clone, python = Path(home, "my projects/isles"), f"{home}/python"
+        subprocess.run(["git", "clone", "--quiet", "--no-hardlinks", ROOT, clone], check=True)
+        conda = ["--yes", "--quiet", "--override-channels", "--channel=conda-forge", f"python={NEWEST_PYTHON}"]
+        subprocess.run([find_program("micromamba"), "create", f"--prefix={python}", *conda], check=True)
+        passed = ("PIP_", "SSL_", "TORCH_SOURCE", "TEST_TIME_SCALE")
+        environment = {name: value for name, value in os.environ.items() if name.startswith(passed)}
+        environment |= {"HOME": home, "LANG": "C.UTF-8", "PATH": f"{python}/bin:{os.defpath}"}
+        options = {"cwd": clone, "env": environment, "stdin": subprocess.DEVNULL}
+        if os.geteuid() == 0:
+            user = pwd.getpwnam("nobody")
+            options |= {"user": user.pw_uid, "group": user.pw_gid, "extra_groups": []}
+            for path in (Path(home), clone.parent, clone, *clone.rglob("*")):
+                os.lchown(path, user.pw_uid, user.pw_gid)
+        subprocess.run(["make", "demo"], check=True, **options)
+        assert (clone / f".venv/lib/python{NEWEST_PYTHON}").is_dir()
+        assert json.loads((clone / "runs/demo/summary.json").read_text())["status"] == "finished"
+        subprocess.run(["make", "test"], check=True, **options)
