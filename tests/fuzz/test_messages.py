@@ -108,7 +108,7 @@ for tag, fields in ((2, {"rows": [wrong] * 14 + [{}] * 4000}), (10, {"contributi
         unpack(msgpack.packb([tag, fields]))
     except MessageError:
         pass
-print((resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) << 10)
+print((resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) << (0 if sys.platform == "darwin" else 10))
 """
 
 

@@ -27,6 +27,7 @@ from isles.proto.transport.address import Address
 from isles.proto.transport.curve_auth import configure_curve_client
 from isles.proto.transport.zmq_transport import ZmqClient
 from support.connections import next_event
+from support.platforms import HAS_PROC, needs_linux
 from support.wait import WAIT_SECONDS, until
 
 if TYPE_CHECKING:
@@ -126,7 +127,8 @@ class Target:
         """Check that the broker serves the honest client, stays within its memory limit and logs no internal error."""
         self.check_honest()
         assert self.process.poll() is None
-        assert self.peak_bytes() <= BROKER_BYTES_MAX
+        if HAS_PROC:
+            assert self.peak_bytes() <= BROKER_BYTES_MAX
         assert [line for line in self.logs if '"internal"' in line or "Traceback" in line] == []
 
     def peak_bytes(self) -> int:
@@ -184,6 +186,7 @@ def test_unauthenticated_random_bytes_are_harmless(target: Target, seed: int) ->
     target.check()
 
 
+@needs_linux
 def test_silent_connections_use_little_memory(target: Target) -> None:
     before = target.peak_bytes()
     silent = [connect_raw(port, b"") for port in target.ports for _ in range(200)]

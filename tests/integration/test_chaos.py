@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from isles.ops.chaos.plan import KINDS, MOMENTARY_KINDS
+from support.platforms import needs_linux
 from support.wait import WAIT_SECONDS
 
 if TYPE_CHECKING:
@@ -23,7 +24,7 @@ LEASES = (
 FLAGS = ("--workers=us=1,eu=1", "--rounds=100000", "--no-has-evaluator", "--step-seconds=0.05", *LEASES)
 BEYOND_THE_LEASE = 4.0
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [needs_linux, pytest.mark.long, pytest.mark.timeout(600)]
 
 
 def write_plan(path: Path, *faults: dict[str, Any]) -> Path:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import pytest
 
+from support.platforms import needs_linux
 from support.wait import WAIT_SECONDS
 
 if TYPE_CHECKING:
@@ -24,7 +25,7 @@ FAULTS: Final = (
 )
 """No fault targets a process that an earlier one killed, since a restart is slow on a loaded machine."""
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [needs_linux, pytest.mark.long, pytest.mark.timeout(600)]
 
 
 def has_recovered(run: SmallRun, seen: int) -> bool:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from support.platforms import needs_linux
 from support.wait import WAIT_SECONDS
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -21,6 +22,7 @@ def run(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
+@needs_linux
 def test_synthetic_model_completes_a_cycle(tmp_path: Path) -> None:
     result = run("--only", "model", "--scratch", str(tmp_path))
     assert result.returncode == 0, result.stderr
@@ -30,6 +32,7 @@ def test_synthetic_model_completes_a_cycle(tmp_path: Path) -> None:
 
 @pytest.mark.soak
 @pytest.mark.timeout(300)
+@needs_linux
 def test_synthetic_learners_run_on_one_broker(tmp_path: Path) -> None:
     result = run("--only", "learners", "--scratch", str(tmp_path))
     assert result.returncode == 0, result.stderr
@@ -38,6 +41,7 @@ def test_synthetic_learners_run_on_one_broker(tmp_path: Path) -> None:
 
 @pytest.mark.soak
 @pytest.mark.timeout(1800)
+@needs_linux
 def test_a_billion_parameters_go_through_a_cycle_with_default_settings(tmp_path: Path) -> None:
     command = [sys.executable, "-P", PROGRAM, "--only", "model", "--contributions-each", "2", "--scratch", tmp_path]
     result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=6 * WAIT_SECONDS, cwd=ROOT)

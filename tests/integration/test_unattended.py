@@ -23,6 +23,7 @@ from isles.proto.messages import Accepted, AskHeads, Hello, Leave, Offer, Progre
 from isles.proto.observability.rotation import PART_BYTES, PARTS_KEPT, part_numbers
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.dial import dial
+from support.platforms import needs_linux
 from support.wait import TIME_SCALE, WAIT_SECONDS, until
 
 with pytest.MonkeyPatch.context() as patch:
@@ -30,7 +31,7 @@ with pytest.MonkeyPatch.context() as patch:
     from benchmarks.scale.processes import folder_bytes, read_cost
     from benchmarks.scale.synthetic import contribution, delta, make_manifest, start_run
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
+pytestmark = [needs_linux, pytest.mark.long, pytest.mark.timeout(1800)]
 
 ISLES = Path(sys.executable).with_name("isles")
 MANIFEST = make_manifest(1024, 4)

@@ -23,10 +23,13 @@ from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address
 from isles.proto.transport.curve_auth import configure_curve_client
 from isles.proto.transport.zmq_transport import ZmqClient
+from support.platforms import needs_linux
 from support.wait import WAIT_SECONDS
 
 if TYPE_CHECKING:
     from tests.integration.auth.conftest import BrokerProcess, JsonLines
+
+pytestmark = needs_linux
 
 MIB = 1 << 20
 WAITING_BYTES_MAX = 64 * MIB

@@ -9,6 +9,7 @@ from torch import nn, optim
 
 from isles.proto.errors import ConfigError, ManifestError
 from isles.workers.tensors.optimizer_state import load_state, save_state
+from support.platforms import needs_linux
 
 BUILT_IN = {
     name: kind
@@ -101,6 +102,7 @@ def test_a_restart_fills_the_existing_rate_group_and_state(make):
         assert torch.equal(total, first.optimizer.state[first.model[0].bias]["sum"])
 
 
+@needs_linux
 def test_a_restart_does_not_keep_the_checkpoint_mapped(make, tmp_path):
     with make() as first:
         first.train(2)

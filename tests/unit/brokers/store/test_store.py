@@ -236,6 +236,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", "--lazy", str(folder)], check=True)
 
 
+@pytest.mark.long
 def test_a_store_resumes_after_a_full_disk(small_disk: Path) -> None:
     store = Store.open(small_disk / "store")
     (ballast := small_disk / "ballast").write_bytes(bytes(1 << 20))

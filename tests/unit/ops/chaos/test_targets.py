@@ -18,6 +18,9 @@ from isles.ops.chaos.scheduler import Process
 from isles.ops.chaos.targets import FolderTargets, birth_of, send_signal
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import UsageError
+from support.platforms import needs_linux
+
+pytestmark = needs_linux
 
 
 @pytest.fixture

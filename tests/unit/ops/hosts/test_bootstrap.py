@@ -20,7 +20,7 @@ from isles.ops.hosts.uploads import FileUpload, find_uploads, remote_name
 UV = """
 case "$*" in --version) echo uv 0.9.0; exit;; esac
 echo "$* index $UV_DEFAULT_INDEX" >>"$HOME/calls"; env >"$HOME/variables"
-case "$*" in {failing}) echo "error: {error}"; exit 2;; venv*) mkdir "$5/bin"; ln -s {python} "$5/bin/python";; esac
+case "$*" in {failing}) echo "error: {error}"; exit 2;; venv*) mkdir "$5/bin"; ln -s "{python}" "$5/bin/python";; esac
 """
 
 

@@ -5,7 +5,6 @@ import shutil
 import socket
 import sys
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 
@@ -78,7 +77,11 @@ def launcher(fake_host, tmp_path):
 
 
 def is_gone(pid):
-    return not Path(f"/proc/{pid}").exists()
+    try:
+        os.kill(int(pid), 0)
+    except ProcessLookupError:
+        return True
+    return False
 
 
 def abandon(link):

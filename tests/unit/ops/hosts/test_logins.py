@@ -77,7 +77,7 @@ def test_variables_of_interactive_shells_get_a_hint(fake_host, capsys, monkeypat
 
 
 def test_a_folder_keeps_its_name_in_an_ascii_locale(fake_host):
-    fake_host.add_program("python", f"LC_ALL=C exec {sys.executable} -X utf8=0 -I {bootstrap.__file__}")
+    fake_host.add_program("python", f'LC_ALL=C exec "{sys.executable}" -X utf8=0 -I "{bootstrap.__file__}"')
     fake_host.add_ssh(f"read -r command; exec {fake_host.programs}/python")
     fake_host.open(str(fake_host.home / "données"))
     assert os.listdir(os.fsencode(fake_host.home)) == ["données".encode()]

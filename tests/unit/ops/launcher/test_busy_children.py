@@ -9,6 +9,7 @@ import pytest
 
 from isles.ops.launcher.restart_policy import Busy, Interrupted, Kill, Observed, RestartPolicy, Tick
 from isles.ops.monitor.activity import ActivityMonitor
+from support.platforms import needs_linux
 
 
 @pytest.fixture
@@ -37,6 +38,7 @@ def test_stopping_worker_is_killed_once_idle(policy, busy, until, killed_at):
     assert [now for event, now in events if Kill("us-0") in policy.handle(event, now)] == [killed_at]
 
 
+@needs_linux
 def test_a_real_process_is_busy_only_while_it_moves_many_bytes():
     code = "import sys\nfor line in sys.stdin: print(len(open('/dev/zero', 'rb').read(int(line))), flush=True)"
     monitor, found = ActivityMonitor(), []
@@ -49,6 +51,7 @@ def test_a_real_process_is_busy_only_while_it_moves_many_bytes():
     assert found == [{}, {"child": True}, {}, {"child": False}]
 
 
+@needs_linux
 def test_cpu_time_counts_only_for_children_that_are_expected_to_compute():
     code = "import time\nprint(flush=True); input(); end = time.process_time() + 0.6\n"
     code += "while time.process_time() < end: pass\nprint(flush=True); input()"

@@ -3,7 +3,6 @@
 import errno
 import os
 import shutil
-from pathlib import Path
 
 import pytest
 
@@ -22,7 +21,7 @@ def volume(request, tmp_path, monkeypatch):
     folder, chmod = tmp_path / "volume", os.chmod
 
     def change(file, mode):
-        is_inside = Path(f"/proc/self/fd/{file}" if isinstance(file, int) else file).resolve().is_relative_to(folder)
+        is_inside = any(os.path.samestat(os.stat(file), path.lstat()) for path in (folder, *folder.rglob("*")))
         chmod(file, 0o666 if is_inside else mode)
         if is_inside and request.param == "refuses":
             raise OSError(errno.EPERM, "Operation not permitted")

@@ -13,6 +13,7 @@ from isles.proto.transport import connection_limits, connection_monitor, sockets
 from isles.proto.transport.address import Address
 from isles.proto.transport.connection_limits import BULK_SEND_BYTES_MAX, BULK_SEND_HIGH_WATER_MIN
 from isles.proto.transport.zmq_transport import ZmqBroker, ZmqClient
+from support.platforms import needs_linux
 from support.wait import WAIT_SECONDS
 
 CHUNK = 1 << 20
@@ -98,6 +99,7 @@ def test_a_broker_sends_no_transport_heartbeats(broker: ZmqBroker) -> None:
     assert {socket.heartbeat_ivl for socket in broker._channels.values()} == {0}
 
 
+@needs_linux
 def test_total_socket_buffers_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("SERVICE_SECONDS", "SCAN_SECONDS"):
         monkeypatch.setattr(connection_monitor, name, 0.0)
@@ -130,6 +132,7 @@ def test_total_socket_buffers_are_bounded(monkeypatch: pytest.MonkeyPatch) -> No
         broker.close()
 
 
+@needs_linux
 def test_byte_counts_match_the_kernel(broker: ZmqBroker, peer: zmq.Socket[bytes]) -> None:
     """Otherwise the error would accumulate on long-lived connections."""
     for size in (0, 1, 200, 253, 254, 255, 256, 300, 70_000):

@@ -38,6 +38,7 @@ from isles.proto.transport.websocket_options import WebSocketOptions
 from isles.proto.transport.websocket_tunnel import MESSAGE_BYTES_MAX, SUBPROTOCOL, LoopThread
 from isles.proto.transport.zmq_transport import ZmqBroker
 from support.keyed_broker import echo, echo_broker, make_keys, receive
+from support.platforms import needs_linux
 from support.ports import free_ports
 from support.wait import WAIT_SECONDS, stay_busy, until
 
@@ -103,7 +104,7 @@ def receive_to_end(raw):
     return closed.value
 
 
-@pytest.mark.parametrize("is_abstract", [True, False])
+@pytest.mark.parametrize("is_abstract", [pytest.param(True, marks=needs_linux), False])
 def test_all_channels_pass_under_any_prefix_and_nothing_is_left(keys, monkeypatch, leak_watch, is_abstract):
     monkeypatch.setattr(websocket_bridge, "HAS_ABSTRACT_SOCKETS", is_abstract)
     payload = os.urandom(2 << 20)
@@ -234,6 +235,7 @@ def test_a_forked_child_neither_breaks_the_tunnels_nor_keeps_them_open(served, d
         os.close(is_ready)
 
 
+@needs_linux
 def test_the_local_end_serves_only_its_own_user(served, dial, monkeypatch):
     client = dial(served.address)
 

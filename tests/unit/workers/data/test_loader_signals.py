@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader
 
 from isles.workers.data.sampling import loader_signals
 from isles.workers.data.sampling.loader_signals import STOP_SIGNALS, protect_loader_workers, shield_spawned_workers
+from support.platforms import needs_linux
 from support.wait import WAIT_SECONDS
 
 pytestmark = pytest.mark.filterwarnings("ignore:This (DataLoader will create|process .* is multi-threaded)")
@@ -33,6 +34,7 @@ def blocked_signals():
 
 
 @pytest.mark.parametrize("number", STOP_SIGNALS)
+@needs_linux
 def test_a_worker_survives_a_handled_signal_but_obeys_its_parent(number):
     signal.signal(number, lambda *_: None)
     batches = iter(loader_of(os.getpid))
@@ -45,6 +47,7 @@ def test_a_worker_survives_a_handled_signal_but_obeys_its_parent(number):
     assert worker.exitcode == 0
 
 
+@needs_linux
 def test_only_handled_signals_are_filtered():
     signal.signal(signal.SIGINT, signal.default_int_handler)
     assert next(iter(loader_of(blocked_signals))) == set()
@@ -55,7 +58,7 @@ def test_only_handled_signals_are_filtered():
 
 
 def test_a_worker_that_cannot_filter_signals_leaves_the_process_group(monkeypatch):
-    monkeypatch.delattr(signal, "sigtimedwait")
+    monkeypatch.delattr(signal, "sigtimedwait", raising=False)
     signal.signal(signal.SIGTERM, lambda *_: None)
     calls = []
     loader = loader_of(lambda: (os.getpgrp() == os.getpid(), calls), worker_init_fn=calls.append)

@@ -93,6 +93,11 @@ def steps_of(index: SqliteIndex, act: Callable[[], object]) -> int:
     return len(steps)
 
 
+def grown(before: dict[str, int], after: dict[str, int]) -> dict[str, tuple[int, int]]:
+    """Return the costs that have grown. Some may fall: SQLite 3.45 also counts steps while it prepares a statement."""
+    return {name: (steps, after[name]) for name, steps in before.items() if after[name] > steps}
+
+
 def test_an_old_run_costs_no_more_than_a_young_one(
     broker: BrokerHarness,
     worker: FakeClient,
@@ -122,7 +127,7 @@ def test_an_old_run_costs_no_more_than_a_young_one(
     young = costs(60)
     advance(61, 64)
     grow(64, 480)
-    assert costs(480) == young
+    assert grown(young, costs(480)) == {}
 
 
 def test_archived_learners_cost_nothing(
@@ -170,7 +175,7 @@ def test_archived_learners_cost_nothing(
         client.join()
     outer.ask(Lease(fragments=(0, 1)))
     come_and_go(5, 60)
-    assert costs() == few
+    assert grown(few, costs()) == {}
 
 
 def test_heads_are_the_newest_version_of_each_fragment() -> None:
