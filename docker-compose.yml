@@ -174,7 +174,7 @@ services:
       <<: *keys-environment
       COMPOSE_PROJECT_NAME: ${COMPOSE_PROJECT_NAME:-}
       RESULT_DIR: ${RESULT_DIR:-./results}
-      REGIONS: us=${US:-1} eu=${EU:-1} asia=${ASIA:-0} au=${AU:-0}
+      REGIONS: us=${US:-1} eu=${EU:-1} asia=${ASIA:-} au=${AU:-}
       ISLES_EVALUATOR__DEVICE: ${EVAL_DEVICE:-}
       ISLES_EVALUATOR__SAVE_EVERY: ${SAVE_EVERY:-}
     volumes:
@@ -423,6 +423,7 @@ services:
   region-keys:
     <<: *keys
     deploy: &elsewhere {replicas: 0}
+    cap_add: [CHOWN, DAC_OVERRIDE, FOWNER, SETGID, SETUID] # it tries the inputs as the workers' user
     environment: *keys-environment
     volumes: [*project, *input, *masks]
 

@@ -108,7 +108,6 @@ class Flags:
                 shared = (one for key, one in self._shared().items() if not key.startswith(HOME_BROKER_ONLY))
                 share.new_run = [one for one in shared if one.key.partition(".")[0] in NEW_RUN]
         if kind == "relay":
-            share.is_unused = self.regions.get(region) == 0
             given = {key: one for key, one in given.items() if not key.startswith(HOME_BROKER_ONLY)}
         if kind == "worker":
             given |= self._own(f"{region}-0")

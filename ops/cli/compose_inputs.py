@@ -5,7 +5,7 @@ from __future__ import annotations
 import glob
 import os
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from shlex import quote
 from typing import Final
@@ -34,17 +34,21 @@ def inputs_of(environment: Mapping[str, str]) -> list[Input]:
     return [(name, source) for name, source in found if source and not is_url(source)]
 
 
-def check_local(inputs: list[Input], folder: Path, *, is_thorough: bool = False) -> list[Input]:
+def check_local(
+    inputs: list[Input], folder: Path, *, is_thorough: bool = False, is_built_in: bool = False
+) -> list[Input]:
     """Raise UsageError for a path that is missing or unreadable. Return the inputs that may be Hub names instead.
 
     Args:
         inputs: What to check, as the process's effective user.
         folder: The mount point of INPUT_DIR.
         is_thorough: Also check the files in folders. A run that has started may well skip some.
+        is_built_in: Whether a built-in task reads the data. It takes no name in an existing folder for a Hub name.
     """
     others = []
     for name, source in inputs:
         is_path = source.startswith(("/", ".", "~")) or name not in SOURCES
+        is_path |= is_built_in and name in DataSettings.model_fields and os.path.isdir((folder / source).parent)
         try:
             paths = [] if source.startswith(HUB_PREFIX) else _matches(source, folder)
         except PermissionError:
@@ -81,6 +85,22 @@ def check_on_hub(inputs: list[Input], settings: TaskSettings) -> None:
                 from isles.workers.models.pretrained import ModelSource
 
                 _ = ModelSource(source, revision).published_folder
+
+
+@contextmanager
+def as_user() -> Iterator[None]:
+    """Have the file permissions of the images' user, if this is root in a container."""
+    if os.geteuid() != 0 or "CONTAINER_ROOT" in os.environ:
+        yield
+        return
+    os.setgroups([])
+    os.setegid(USER)
+    os.seteuid(USER)
+    try:
+        yield
+    finally:
+        os.seteuid(0)
+        os.setegid(0)
 
 
 def _matches(source: str, folder: Path) -> list[Path]:

@@ -112,8 +112,9 @@ def _create_run(config: Config, store: Place, logger: Logger) -> None:
 
 def _check_inputs(share: Share, config: Config, record: RunRecord | None, folder: Path) -> None:
     inputs = inputs_of({variable_name(f"task.{name}"): str(one) for name, one in config.stated_in("task").items()})
-    names = check_local([*inputs, *share.inputs], folder, is_thorough=record is None)
-    if task_kind(config).is_built_in:  # a custom task may mean anything by a name
+    is_built_in = task_kind(config).is_built_in
+    names = check_local([*inputs, *share.inputs], folder, is_thorough=record is None, is_built_in=is_built_in)
+    if is_built_in:  # a custom task may mean anything by a name
         pinned = record.task_settings if record else {}
         unknown = [(name, source) for name, source in names if source not in str(pinned.get(name, ""))]
         check_on_hub(unknown, config.section("task", TaskSettings))

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from isles.ops.cli import container_log
-from isles.ops.cli.compose_inputs import PLACE, SELINUX_REMEDY, USER, check_local, inputs_of
+from isles.ops.cli.compose_inputs import PLACE, SELINUX_REMEDY, USER, as_user, check_local, inputs_of
 from isles.ops.cli.compose_owner import Clone, project_name
 from isles.ops.cli.compose_share import FILE_NAME, Share
 from isles.ops.cli.main import CONTAINER_ENTRY, EXIT_USAGE, RESULT_VARIABLE, run
@@ -192,6 +192,7 @@ def _deliver_flags(logger: Logger, own_region: Region | None = None) -> None:
     from isles.ops.cli.compose_env import ENV_FILE, dropped_text, hide_file, unused_variables
     from isles.ops.cli.compose_flags import parse_flags
     from isles.ops.cli.compose_results import share_folder
+    from isles.workers.training.run_task import task_kind
 
     clone = Clone.at(PROJECT_DIR)
     clone.check_owns(OWNER_FILE)
@@ -200,11 +201,19 @@ def _deliver_flags(logger: Logger, own_region: Region | None = None) -> None:
         logger.warning("settings.ignored", keys=[name], text=text)
     for name, remedy in unused_variables(PROJECT_DIR).items():
         logger.warning("settings.ignored", keys=[name], text=f"{name} in .env has no effect. {remedy}.")
-    counts = (entry.partition("=") for entry in os.environ["REGIONS"].split())
-    flags = parse_flags(os.environ.get("FLAGS", ""), {region: int(count) for region, _, count in counts})
+    counts = dict(entry.split("=") for entry in os.environ["REGIONS"].split())
+    flags = parse_flags(os.environ.get("FLAGS", ""), {region: int(count or 0) for region, count in counts.items()})
+    if own_region is not None:  # which has no service `prepare`
+        variables = dict(os.environ)
+        flags.share_of(f"worker-{own_region.invite.region}").apply(variables)
+        with as_user():
+            check_local(
+                inputs_of(variables), INPUT_DIR, is_thorough=True, is_built_in=task_kind(flags.config).is_built_in
+            )
     shares = {folder: flags.share_of(folder.name) for folder in KEYS_DIR.iterdir()}
     for folder, share in shares.items():
         share.clone = clone if folder.name == "prepare" else None
+        share.is_unused = counts.get(folder.name.removeprefix("relay-")) == "0"
         if own_region is not None:
             own_region.complete(folder.name, share)
         share.write(folder)

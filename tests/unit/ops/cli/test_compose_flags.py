@@ -199,11 +199,10 @@ def test_text_that_compose_drops_from_the_env_file_is_named(tmp_path, text, warn
     assert [warning in found for _, found in dropped_text(tmp_path)] == ([True] if warning else [])
 
 
-def test_a_region_without_workers_needs_neither_its_data_nor_its_relay():
+def test_a_region_without_workers_needs_no_data():
     text = "--private-data --data ./a --set worker.eu.data=./b --set worker.asia.data=./c"
     flags = parse_flags(text, {"us": 1, "eu": 1, "asia": 0})
     assert flags.share_of("prepare").inputs == [("data", "./b")]
-    assert [flags.share_of(f"relay-{region}").is_unused for region in ("eu", "asia")] == [False, True]
 
 
 def test_keys_reports_without_values_and_delivers_nothing_after_an_error(monkeypatch, tmp_path, capsys):

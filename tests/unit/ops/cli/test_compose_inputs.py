@@ -55,6 +55,8 @@ def test_missing_data_that_is_no_hub_name_is_named(folder, monkeypatch, name):
     monkeypatch.chdir(folder)
     with pytest.raises(UsageError, match=f"--data {name} does not exist"):
         check_on_hub(check_local([("data", name)], folder), TaskSettings())
+    with pytest.raises(UsageError, match=f"^{name} does not exist"):
+        check_local([("data", name)], folder, is_built_in=True)
 
 
 @pytest.mark.parametrize(
