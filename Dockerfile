@@ -68,7 +68,8 @@ FROM process AS train
 USER root
 RUN apt-get update && apt-get install --yes --no-install-recommends gcc libc6-dev && rm -rf /var/lib/apt/lists/*
 USER isles
-ENV HF_HOME=/cache
+# An adapter names a base model below /input by its path in this folder of the host.
+ENV HF_HOME=/cache HOST_INPUT_DIR=.
 COPY --from=build-train /srv/isles /srv/isles
 COPY --from=package /srv/isles /srv/isles
 # A process that ended has ended its container, so what is left to notice is one that is stopped or a zombie.

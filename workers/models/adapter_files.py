@@ -16,6 +16,16 @@ CLASSES_CONFIG: Final = "base_config/config.json"
 """Where the adapter of an image classifier names its classes."""
 ADAPTER_FILES: Final = (ADAPTER_CONFIG, ADAPTER_WEIGHTS, CLASSES_CONFIG)
 
+ALWAYS_WRITTEN: Final = frozenset(
+    {
+        "peft_type", "task_type", "base_model_name_or_path", "inference_mode", "r", "lora_alpha", "lora_dropout",
+        "bias", "fan_in_fan_out", "target_modules", "modules_to_save",
+    }
+)  # fmt: skip
+"""The entries that peft has had from the start. Inference servers read some of them without a default."""
+HOST_INPUT_VARIABLE: Final = "HOST_INPUT_DIR"
+"""Set in a container: the host's path of the folder that is mounted at /input."""
+
 TAKEN_OVER: Final = frozenset(
     {
         "r", "lora_alpha", "lora_dropout", "use_rslora", "rank_pattern", "alpha_pattern", "fan_in_fan_out",
@@ -57,6 +67,14 @@ def read_adapter_config(folder: Path, name: str) -> dict[str, Any]:
         if not isinstance(entries[key], int | float) or not entries[key] > 0:
             raise UsageError(f"--model {name} has {key} = {entries[key]!r} in its config. It must be above 0.")
     return entries
+
+
+def path_on_host(name: str | None) -> str | None:
+    """Return the name of a base model as it is outside the container, if this process runs in one."""
+    mount = Path(os.environ.get("CONTAINER_ROOT", "/"), "input").resolve()
+    if name and (host := os.environ.get(HOST_INPUT_VARIABLE)) and Path(name).is_relative_to(mount):
+        return os.path.join(host, Path(name).relative_to(mount))  # keeps "./", so that it is no name on the Hub
+    return name
 
 
 def local_base(folder: Path, entries: Mapping[str, Any]) -> str:

@@ -16,6 +16,7 @@ from isles.proto.errors import ConfigError
 from isles.workers import private_names
 from isles.workers.bitsandbytes_import import import_bitsandbytes
 from isles.workers.models import structure
+from isles.workers.models.adapter_files import ALWAYS_WRITTEN, path_on_host
 from isles.workers.models.expert_adapters import keep_expert_adapters_apart
 from isles.workers.models.heads import output_embeddings, outside_body
 from isles.workers.models.lora_targets import checked_names, named_modules, short_names, target_options
@@ -102,11 +103,24 @@ def wrap_with_lora(
 
 
 def save_adapter(wrapped: Any, folder: Path) -> None:
-    """Write the adapter in peft's format, with the same bytes each time."""
+    """Write the adapter in peft's format, with the same bytes each time.
+
+    Options that it does not use are left out, because older releases of peft refuse any that they do not know.
+    """
+    import peft
+
     wrapped.save_pretrained(folder, save_embedding_layers=False)
     (folder / "README.md").unlink(missing_ok=True)  # peft's card is empty, and may name a local path
     path = folder / "adapter_config.json"
-    entries = json.loads(path.read_bytes())
+    unused = peft.LoraConfig().to_dict()
+    if any(_is_adapter(one) and isinstance(one.get_base_layer(), nn.MultiheadAttention) for one in wrapped.modules()):
+        del unused["peft_version"]  # without it, peft takes such an adapter for an old one and doubles a weight
+    entries = {
+        key: value
+        for key, value in json.loads(path.read_bytes()).items()
+        if key in ALWAYS_WRITTEN or key not in unused or value != unused[key]
+    }
+    entries["base_model_name_or_path"] = path_on_host(entries["base_model_name_or_path"])
     for key in ("target_modules", "target_parameters", "exclude_modules", "modules_to_save"):
         if isinstance(entries.get(key), list):
             entries[key].sort()  # peft writes sets, whose order differs between processes
