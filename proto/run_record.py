@@ -137,6 +137,8 @@ EARLY_STOPPING: Final = "early-stopping"
 """Feature: the broker may end the run short of its budget, after which an older worker would train on for ever."""
 DATA_VERSION_5: Final = "data-version-5"
 """Feature: the task reads its data by the rules of `data_version` 5."""
+DATA_VERSION_6: Final = "data-version-6"
+"""Feature: the task reads its data by the rules of `data_version` 6."""
 MODEL_KIND: Final = "meta_model_kind"
 """The task setting that names this kind of model."""
 STREAM_SOURCES: Final = "script_stream_sources"
@@ -160,6 +162,7 @@ FEATURES: Final = (
     *AUTOMATIC,
     EARLY_STOPPING,
     DATA_VERSION_5,
+    DATA_VERSION_6,
 )
 """The features that this release implements. Add new ones at the end. Protocol 3.0 has none."""
 LISTED_FEATURES_MAX: Final = 32

@@ -9,12 +9,11 @@ from __future__ import annotations
 
 import json
 import sys
-from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -22,7 +21,7 @@ from isles.proto.digests import digest_of
 from isles.proto.errors import UsageError, shown
 from isles.workers.data import labelled_text, seq2seq, tables, text
 from isles.workers.data.chats.template import read_chat_template
-from isles.workers.data.classes import Classes, hold_out_by_class, missing_classes, stored_classes
+from isles.workers.data.classes import Classes, missing_classes, stored_classes
 from isles.workers.data.encoder import tokenizer_fingerprint
 from isles.workers.data.formats.readers import image_columns, reading, table_batches
 from isles.workers.data.formats.table import format_of
@@ -30,22 +29,18 @@ from isles.workers.data.notes import Notes, counted
 from isles.workers.data.prepared import PreparedData as PreparedData  # noqa: PLC0414 - part of this module's API
 from isles.workers.data.records.layouts import Layouts
 from isles.workers.data.sampling.mixture import combine
-from isles.workers.data.sampling.sampler import sampled_row
 from isles.workers.data.settings import CLASSIFICATION, DataSettings, split_sources
 from isles.workers.data.sources import (
-    COPY_REMEDY,
     NoFilesError,
     Sources,
     check_disjoint_files,
     find_sources,
     suggest_streaming_files,
 )
+from isles.workers.data.splits import REPEATED_SHARE, Split, StoredSource, split_stored
 from isles.workers.data.storage.cache import cached, fingerprint
 from isles.workers.data.storage.preparation import Builder, write_splits
-from isles.workers.data.storage.store import HELD_OUT_MAX, Examples, validation_rows
-
-REPEATED_SHARE: Final = 0.1
-"""A smaller overlap of training and validation examples is usual in data with duplicates."""
+from isles.workers.data.storage.store import Examples
 
 
 def load_text(
@@ -99,15 +94,15 @@ def load_text(
     notes = [Notes() for _ in each]
     found = [find_sources(one, own, images=False) for one, own in zip(each, notes, strict=True)]
     check_disjoint_files(settings, found)
-    parts = []
+    entries = []
     for source, files, own_notes in zip(each, found, notes, strict=True):
         if settings.eval_data and source.reading() != each[0].reading():
             own_key, make_builder = [*key, each[0].reading()], builder(source, files.validation)
         else:
             own_key, make_builder = key, builder(source)
-        parts.append(
-            _load(source, files, own_notes, own_key, make_builder, lambda _: text.decode_example, counts_examples=False)
-        )
+        entries.append(_prepare(source, files, own_notes, own_key, make_builder))
+    splits = split_stored([entry.stored for entry in entries], settings.data_version)
+    parts = [_open(*pair, text.decode_example, counts_examples=False) for pair in zip(entries, splits, strict=True)]
     if len(parts) == 1:
         return parts[0]
     names = [source.data for source in each]
@@ -129,12 +124,10 @@ def load_images(settings: DataSettings) -> PreparedData:
         raise UsageError("Sources of images share their classes and columns. Pass each column flag once.")
     settings = settings.model_copy(update=first)
 
-    def decoder(labels: list[str]) -> Callable[[bytes], Any]:
-        return partial(decode_example, {label: index for index, label in enumerate(labels)})
-
     sources = find_sources(settings, notes := Notes(), images=True)
-    builder = partial(ImageBuilder, settings)
-    return _load(settings, sources, notes, "images", builder, decoder, counts_examples=True, label_of=label_of)
+    entry = _prepare(settings, sources, notes, "images", partial(ImageBuilder, settings), label_of)
+    indices = {label: index for index, label in enumerate(entry.metadata["labels"])}
+    return _open_rows(entry, partial(decode_example, indices))
 
 
 def load_labelled_text(
@@ -147,8 +140,8 @@ def load_labelled_text(
     sources = find_sources(settings, notes := Notes(), images=False)
     key = [CLASSIFICATION, tokenizer_fingerprint(tokenizer), context, vocab_size]
     builder = partial(labelled_text.LabelledTextBuilder, settings, tokenizer, context, vocab_size)
-    decode, label_of = labelled_text.decode_example, labelled_text.label_of
-    return _load(settings, sources, notes, key, builder, lambda _: decode, counts_examples=True, label_of=label_of)
+    entry = _prepare(settings, sources, notes, key, builder, labelled_text.label_of)
+    return _open_rows(entry, labelled_text.decode_example)
 
 
 def load_records(settings: DataSettings) -> PreparedData:
@@ -156,7 +149,7 @@ def load_records(settings: DataSettings) -> PreparedData:
     settings = _as_one_source(settings, "records")
     sources = find_sources(settings, notes := Notes(), images=False)
     builder = partial(tables.RecordBuilder, settings)
-    return _load(settings, sources, notes, "records", builder, lambda _: tables.decode_record, counts_examples=True)
+    return _open_rows(_prepare(settings, sources, notes, "records", builder), tables.decode_record)
 
 
 def _as_one_source(settings: DataSettings, what: str) -> DataSettings:
@@ -185,17 +178,32 @@ def holds_images(settings: DataSettings) -> bool:
     return 2 * sum(format_of(path).holds == "image" for path in files) > len(files)
 
 
-def _load(
+class _Entry(NamedTuple):
+    """One prepared source. `notes` are those from finding its files."""
+
+    settings: DataSettings
+    sources: Sources
+    notes: Notes
+    stored: StoredSource
+    metadata: dict[str, Any]
+    classes: dict[str, Classes]
+    """For a classifier, those of each stored split."""
+
+
+def _open_rows(entry: _Entry, decode: Callable[[bytes], Any]) -> PreparedData:
+    """Open the only source of a task that counts examples."""
+    [split] = split_stored([entry.stored], entry.settings.data_version)
+    return _open(entry, split, decode, counts_examples=True)
+
+
+def _prepare(
     settings: DataSettings,
     sources: Sources,
     notes: Notes,
     key: object,
     make_builder: Callable[[Notes], Builder],
-    make_decoder: Callable[[list[str]], Callable[[bytes], Any]],
-    *,
-    counts_examples: bool,
     label_of: Callable[[bytes], str] | None = None,
-) -> PreparedData:
+) -> _Entry:
     # `settings` may be a subclass with training options, and the files and `key` stand for names and revisions.
     names = set(DataSettings.model_fields) - {
         "data",
@@ -210,24 +218,37 @@ def _load(
         [key, settings.model_dump(include=names), fingerprint(sources.train), fingerprint(sources.validation)],
         partial(_build, settings, sources, make_builder),
     )
-    decode = make_decoder(metadata["labels"])
-    warnings = [*notes.sentences(), *metadata["warnings"]]
-    labels, classes = metadata["labels"], dict[str, Classes]()
+    classes = {}
     if label_of:
-        splits = ["train", "validation"] if sources.validation else ["train"]
-        classes = {name: stored_classes(folder / name, metadata["digest"], labels, label_of) for name in splits}
-    train = Examples(folder / "train", decode)
-    if sources.validation:
-        validation = Examples(folder / "validation", decode)
-        origin = "from --eval-data" if settings.eval_data else "supplied"
-    elif not (rows := _held_out(folder / "train", classes.get("train"), settings)):
+        for name in ["train", "validation"] if sources.validation else ["train"]:
+            classes[name] = stored_classes(folder / name, metadata["digest"], metadata["labels"], label_of)
+    stored = StoredSource(folder, bool(sources.validation), classes.get("train"), metadata.get("window", 0))
+    return _Entry(settings, sources, notes, stored, metadata, classes)
+
+
+def _open(entry: _Entry, split: Split, decode: Callable[[bytes], Any], *, counts_examples: bool) -> PreparedData:
+    settings, sources, notes, _, metadata, classes = entry
+    warnings = [*notes.sentences(), *metadata["warnings"]]
+    labels = metadata["labels"]
+    train = Examples(split.train, decode, without=split.held_out)
+    origin = "from --eval-data" if settings.eval_data else "supplied" if sources.validation else "held out"
+    if split.validation:
+        validation = Examples(split.validation, decode)
+    elif rows := split.held_out:
+        validation = Examples(split.train, decode, only=rows)
+        classes = classes and {"train": np.delete(classes["train"], rows), "validation": classes["train"][rows]}
+    else:
         validation, origin, classes = train, "reused", {}
         warnings.append("The only example is used for both training and validation. Add data or pass --eval-data.")
-    else:
-        origin = "held out"
-        train = Examples(folder / "train", decode, without=rows)
-        validation = Examples(folder / "train", decode, only=rows)
-        classes = classes and {"train": np.delete(classes["train"], rows), "validation": classes["train"][rows]}
+    totals = notes.totals.copy()
+    totals.update(metadata["totals"])
+    # A file on both sides has its own warning, and an entry of a release before 0.7.0 may hold this one.
+    has_warned = totals["Validating on training file"] or totals["Validating on training source"]
+    if split.repeated_share >= REPEATED_SHARE and not has_warned:
+        warnings.append(
+            f"{split.repeated_share:.0%} of the validation data of {settings.eval_data or settings.data} is also "
+            "trained on. The validation loss will not show overfitting. Remove the copies, or pass other --eval-data."
+        )
     used = labels
     if classes:
         warnings += missing_classes(labels, classes["train"], classes["validation"], is_held_out=not sources.validation)
@@ -236,8 +257,6 @@ def _load(
     size = "" if counts_examples else f" with {counted(num_tokens, 'token')}"
     size += f" with {len(metadata['labels']):,} classes" if metadata["labels"] else ""
     layout = metadata["layout"] + (f" in {', '.join(map(shown, metadata['columns']))}" if "columns" in metadata else "")
-    totals = notes.totals.copy()
-    totals.update(metadata["totals"])
     return PreparedData(
         train=train,
         validation=validation,
@@ -247,7 +266,8 @@ def _load(
         labels=tuple(metadata["labels"]),
         warnings=tuple(warnings),
         summary=f"{counted(metadata['num_records'], 'record')} ({layout}): "
-        f"{counted(len(train), 'training example')}{size}, {len(validation):,} {origin} for validation",
+        f"{counted(len(train), 'training example')}{size}, {len(validation):,} {origin} for validation"
+        + metadata.get("tallies", ""),
         pinned=sources.pinned,
         counts={
             "num_examples": metadata["num_records"],
@@ -262,11 +282,8 @@ def _load(
         chat_template=metadata.get("chat_template", ""),
         validation_classes=classes.get("validation"),
         used_labels=tuple(used),
+        system_prompt=metadata.get("system_prompt", ""),
     )
-
-
-def _held_out(path: Path, classes: Classes | None, settings: DataSettings) -> list[int]:
-    return validation_rows(path) if classes is None or settings.data_version < 5 else hold_out_by_class(classes)
 
 
 def _build(
@@ -284,20 +301,7 @@ def _build(
                 failure = f"{name} has no usable {split} examples."
                 raise UsageError(" ".join([failure, *notes.sentences(), "Fix the data or pass other files."]))
             digests.append(digest)
-    are_other_files = set(map(Path.resolve, sources.train)).isdisjoint(map(Path.resolve, sources.validation))
-    if settings.eval_data and settings.data_version > 2 and are_other_files:  # the same files have their own warning
-        _note_repeated_examples(folder, settings, notes)
     metadata = builder.describe()
     digest = digest_of(json.dumps([digests, metadata["labels"]]).encode())
-    return {**metadata, "digest": digest, "warnings": notes.sentences(), "totals": dict(notes.totals)}
-
-
-def _note_repeated_examples(folder: Path, settings: DataSettings, notes: Notes) -> None:
-    """Warn if much of `--eval-data` is also trained on, whatever the names and formats of the files."""
-    validation = Examples(folder / "validation", hash)
-    count = min(len(validation), HELD_OUT_MAX)
-    probed = Counter(validation[sampled_row(number, count, len(validation), is_random=True)] for number in range(count))
-    repeated = probed.keys() & filter(probed.__contains__, Examples(folder / "train", hash))
-    if (share := sum(probed[example] for example in repeated) / probed.total()) >= REPEATED_SHARE:
-        reason = f"{share:.0%} of the examples of --eval-data are also trained on"
-        notes.add("Validating on", "training source", reason, settings.data, COPY_REMEDY)
+    counted_items = {"warnings": notes.sentences(), "totals": dict(notes.totals), "tallies": notes.tallies()}
+    return {**metadata, "digest": digest, **counted_items}

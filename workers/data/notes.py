@@ -17,6 +17,10 @@ FIELDS_MAX: Final = 200
 """Fields named in one warning. Only data that uses its values as field names has more."""
 
 
+TALLIED: Final = "Tallied"
+"""The verb of items that are usual. They are counted by `tallies`, and give no warning."""
+
+
 class RecordError(Exception):
     """A record cannot be trained on. It is skipped and reported, with this message as the reason."""
 
@@ -50,6 +54,13 @@ class Notes:
         if name not in names and len(names) <= FIELDS_MAX:
             names[name] = str(place)
 
+    def tallies(self) -> str:
+        """Return the counts of the `TALLIED` items as the end of a summary, such as "; empty input in 2 rows"."""
+        items = self._counts.items()
+        return "".join(
+            f"; {reason} in {counted(count, noun)}" for (verb, noun, reason), count in items if verb == TALLIED
+        )
+
     def state(self) -> dict[str, Any]:
         """Return everything collected so far, as JSON values."""
         return {
@@ -69,6 +80,8 @@ class Notes:
         """Return the warnings in order of first occurrence, followed by those about ignored fields."""
         sentences = []
         for (verb, noun, reason), count in self._counts.items():
+            if verb == TALLIED:
+                continue
             places = "; ".join(self._places[verb, noun, reason])
             more = f"; and {count - PLACES_MAX:,} more" if count > PLACES_MAX else ""
             remedy = self._remedies[verb, noun, reason]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -57,6 +57,8 @@ class PreparedData:
         longest: The tokens of the longest labelled text.
         validation_classes: For a classifier, the index in `labels` of each validation example.
         used_labels: The labels that have examples, in either split. A table may declare others.
+        system_prompt: The system prompt that all training examples have, from the data or the chat template. Empty if
+            they have none, or several.
     """
 
     train: ExampleSet
@@ -77,3 +79,10 @@ class PreparedData:
     longest: int = 0
     validation_classes: Any = None
     used_labels: tuple[str, ...] = ()
+    system_prompt: str = ""
+
+
+def shared_prompt(prompts: Iterable[str]) -> str:
+    """Return the system prompt if all are the same, and else an empty text."""
+    distinct = set(prompts)
+    return distinct.pop() if len(distinct) == 1 and any(map(str.strip, distinct)) else ""

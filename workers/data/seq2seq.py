@@ -65,7 +65,8 @@ class Seq2SeqBuilder(TextBuilder):
                 f"{layout}. Pass --prompt-column and --completion-column or, for a classifier, --layout classification."
             )
         make = partial(self._example, content, place)
-        yield Step(partial(self._store, make, layout, place), size=len(content.prompt) + len(content.completion))
+        store = partial(self._store, make, content.details, layout, place)
+        yield Step(store, size=len(content.prompt) + len(content.completion))
 
     def _example(self, content: Completion, place: str, _: object) -> list[Ids]:
         if not content.prompt.strip():
@@ -110,4 +111,4 @@ def _single_exchange(chat: Chat) -> Completion:
     roles = [message["role"] for message in request]
     if roles not in (["user"], ["system", "user"]) or chat.tools or reply.get("tool_calls"):
         raise RecordError("an encoder-decoder model takes one request and one reply, without tools")
-    return Completion("\n\n".join(message["content"] for message in request), reply["content"])
+    return Completion("\n\n".join(message["content"] for message in request), reply["content"], chat.details)

@@ -16,7 +16,7 @@ HUB_PREFIX: Final = "hf://"
 """Marks the name of a repository on the Hugging Face Hub, so that it is never read as a local path."""
 HUB_DATA_PREFIX: Final = f"{HUB_PREFIX}datasets/"
 
-DATA_VERSION: Final = 5
+DATA_VERSION: Final = 6
 """The rules of new runs. A change to the examples, their order or the validation sample needs a new version."""
 
 SOURCES_MAX: Final = 30

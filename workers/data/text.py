@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import copy
 import sys
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
@@ -24,11 +25,13 @@ from isles.workers.data.encoder import PIECE_CHARS, Encoded, Encoder, Ids, Mask
 from isles.workers.data.formats.readers import reading
 from isles.workers.data.formats.table import read_records
 from isles.workers.data.lookahead import Position, Step, encode_ahead
-from isles.workers.data.notes import DeferredNotes, Notes, RecordError
+from isles.workers.data.notes import TALLIED, DeferredNotes, Notes, RecordError
+from isles.workers.data.prepared import shared_prompt
+from isles.workers.data.records.content import Details
 from isles.workers.data.records.layouts import IGNORED_LABEL, Chat, Completion, Content, Document, Layouts
 from isles.workers.data.settings import DataSettings
 from isles.workers.data.storage.progress import ReadProgress
-from isles.workers.data.storage.store import Continuation
+from isles.workers.data.storage.store import Continuation, Window
 from isles.workers.data.token_checks import TokenChecks
 
 TOKEN_TYPE: Final = np.dtype("<i4")
@@ -88,6 +91,9 @@ class TextBuilder:
         self._limit = context if truncate else sys.maxsize
         self._pending: list[Ids] = []
         self._num_pending = 0
+        self._starts: list[int] = []  # of the documents among the pending tokens
+        self._is_all_packed = self._is_training_split = True
+        self._system_prompts: set[str] = set()
         self._position = Position()
         self._has_tokens = False
         self._total_before_file = 0
@@ -118,8 +124,8 @@ class TextBuilder:
                         yield examples
                         if step.position.files > index:
                             break
-        last = list(map(self._stored, self._last_windows()))
-        self._total_before_file = self._total()
+        last = self._last_windows()
+        self._total_before_file, self._is_training_split = self._total(), False
         yield last
         self._position = Position()
 
@@ -138,13 +144,17 @@ class TextBuilder:
         with closing(encode_ahead(steps, self._encoder)) as ready:
             for step, known in ready:
                 yield from self._run(step, known)
-        yield from map(self._stored, self._last_windows())
+        yield from self._last_windows()
 
     def state(self) -> dict[str, Any]:
         """Return, as JSON values, what a new builder needs to continue after the last group."""
         return {
             "position": self._position,
             "pending": [token for ids in self._pending for token in ids.tolist()],
+            "starts": self._starts,
+            "is_all_packed": self._is_all_packed,
+            "is_training_split": self._is_training_split,
+            "system_prompts": sorted(self._system_prompts),
             "has_tokens": self._has_tokens,
             "total_before_file": self._total_before_file,
             "counts": self._counts,
@@ -160,6 +170,8 @@ class TextBuilder:
         """Make the next call of `groups` continue from a `state`."""
         self._position = Position(*state["position"])
         self._pending, self._num_pending = [np.array(state["pending"], np.int64)], len(state["pending"])
+        self._starts, self._is_all_packed = state["starts"], state["is_all_packed"]
+        self._is_training_split, self._system_prompts = state["is_training_split"], set(state["system_prompts"])
         self._has_tokens, self._total_before_file = state["has_tokens"], state["total_before_file"]
         self._counts, self._first_places = Counter(state["counts"]), state["first_places"]
         self._previews, self._template, self._stops = state["previews"], state["template"], set(state["stops"])
@@ -188,6 +200,8 @@ class TextBuilder:
             "stop_token_ids": sorted({special[token] for token in self._stops if token in special}),
             "special_token_ids": sorted({index for index in special.values() if self._is_seen[index]}),
             "chat_template": self._template,
+            "window": self._context if self._is_all_packed else 0,
+            "system_prompt": shared_prompt(self._system_prompts),
         }
 
     def _stored(self, example: Ids) -> bytes:
@@ -251,9 +265,8 @@ class TextBuilder:
                 yield Step(partial(self._pack_tokens, ids, place), size=len(ids))
         else:
             whole = (next(iter(content.blocks)), content.mask, False)
-            yield Step(
-                partial(self._store, lambda _: self._truncate([whole], place), layout, place), size=len(whole[0])
-            )
+            store = partial(self._store, lambda _: self._truncate([whole], place), Details(), layout, place)
+            yield Step(store, size=len(whole[0]))
             return
         yield Step(partial(self._end_document, layout, noun, place))
 
@@ -268,7 +281,8 @@ class TextBuilder:
         def make(known: Encoded | None) -> list[Ids]:
             return self._truncate([self._tokenise(example, known, place, is_chat=False)], place)
 
-        return Step(partial(self._store, make, layout, place), self._start(example), with_offsets=True, size=len(text))
+        store = partial(self._store, make, content.details, layout, place)
+        return Step(store, self._start(example), with_offsets=True, size=len(text))
 
     def _plan_chat(self, chat: Chat, layout: str, place: str) -> Step:
         """Render only the first example ahead. The others can be many, and may not be needed."""
@@ -291,7 +305,12 @@ class TextBuilder:
             return examples
 
         size = max(len(first.text), sum(len(message["content"]) for message in chat.messages))
-        return Step(partial(self._store, make, layout, place), self._start(first), with_offsets=True, size=size)
+        details = chat.details
+        if chat.messages[0]["role"] != "system" and not self._is_version_1:
+            default = self._chats.default_system_prompt
+            details = details._replace(system_prompt=default if default in first.text else "")
+        store = partial(self._store, make, details, layout, place)
+        return Step(store, self._start(first), with_offsets=True, size=size)
 
     def _start(self, example: Example) -> str:
         """Return the part of an example's text that is tokenised."""
@@ -308,7 +327,12 @@ class TextBuilder:
             raise _not_unicode(error, step.place) from error
 
     def _store(
-        self, make: Callable[[Encoded | None], list[Ids]], layout: str, place: str, known: Encoded | None
+        self,
+        make: Callable[[Encoded | None], list[Ids]],
+        details: Details,
+        layout: str,
+        place: str,
+        known: Encoded | None,
     ) -> list[bytes]:
         """Return the examples of a record that is not packed."""
         try:
@@ -316,7 +340,12 @@ class TextBuilder:
         except RecordError as error:
             self._notes.skip("row", str(error), place)
             return []
-        self._count(layout, place)
+        self._is_all_packed = False
+        self._count(layout, place, details.system_prompt)
+        for name in details.empty_fields:
+            self._notes.add("Kept", "row", f"empty {name}", place, "Fill in or remove such rows, unless that is meant.")
+        for name in details.empty_options:
+            self._notes.add(TALLIED, "row", f"empty {name}", place)
         return [first, *map(Continuation, others)]
 
     def _end_document(self, layout: str, noun: str, place: str, _: object) -> list[bytes]:
@@ -336,7 +365,9 @@ class TextBuilder:
     def _total(self) -> int:
         return self._counts.total() + self._notes.totals.total()
 
-    def _count(self, layout: str, place: str) -> None:
+    def _count(self, layout: str, place: str, system_prompt: str = "") -> None:
+        if self._is_training_split and len(self._system_prompts) < 2:
+            self._system_prompts.add(system_prompt)
         self._counts[layout] += 1
         self._source_layouts.setdefault(self._source_name, layout)
         self._first_places.setdefault(layout, place)
@@ -383,22 +414,34 @@ class TextBuilder:
             shown = ids[:PREVIEW_DOCUMENT_TOKENS]
             self._preview(shown, np.ones(len(shown), bool))
             self._has_tokens = True
+            self._starts.append(self._num_pending)
         self._pending.append(ids.astype(np.int64, copy=False))
         self._num_pending += len(ids)
         if (size := (self._num_pending - 2) // self._context * self._context) <= 0:
             return []
         tokens = np.concatenate(self._pending)
         self._pending, self._num_pending = [tokens[size:]], len(tokens) - size
-        return list(map(self._stored, tokens[:size].reshape(-1, self._context)))
+        return self._windows(tokens[:size].reshape(-1, self._context))
 
-    def _last_windows(self) -> list[Ids]:
+    def _last_windows(self) -> list[bytes]:
         tokens = np.concatenate([np.empty(0, np.int64), *self._pending])
         self._pending, self._num_pending = [], 0
         if len(tokens) > self._context:
-            return [tokens[: max(2, self._context - 1)], tokens[-2:]]
+            return self._windows([tokens[: max(2, self._context - 1)], tokens[-2:]])
         if len(tokens) == 1:
             self._notes.skip("token", "an example needs at least two", tokens[0])
-        return [tokens] if len(tokens) > 1 else []
+            self._starts = []
+        return self._windows([tokens] if len(tokens) > 1 else [])
+
+    def _windows(self, rows: Iterable[Ids]) -> list[bytes]:
+        """Store the first pending tokens, each row with the documents that begin in it."""
+        windows: list[bytes] = []
+        for row in rows:
+            windows.append(window := Window(self._stored(row)))
+            count = bisect_left(self._starts, len(row))
+            window.starts = [start * TOKEN_TYPE.itemsize for start in self._starts[:count]]
+            self._starts = [start - len(row) for start in self._starts[count:]]
+        return windows
 
     def _preview(self, ids: Ids, mask: Mask) -> None:
         if len(self._previews) < PREVIEW_RECORDS:

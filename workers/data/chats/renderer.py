@@ -66,13 +66,24 @@ class ChatExamples:
             remedy = "Fix the file." if path else "Pass another with --chat-template."
             raise UsageError(f"{subject} cannot render a user message and a reply ({error}). {remedy}") from error
         system = {"role": "system", "content": MARK}
-        self._has_system = MARK in template.probe([system, USER], [], is_prompt=True)
+        before, found, after = template.probe([system, USER], [], is_prompt=True).partition(MARK)
+        self._has_system = bool(found)
+        plain = template.probe([USER], [], is_prompt=True)
+        has_default = found and plain.startswith(before) and plain[len(before) :].endswith(after)
+        self.default_system_prompt = plain[len(before) :].removesuffix(after).strip() if has_default else ""
+        """What the template puts in the place of a missing system message."""
         self._has_later_system = MARK in template.probe([USER, REPLY, system, USER], [], is_prompt=True)
 
     @property
     def end_of_turn(self) -> str:
         """The token that ends a reply without tool calls; empty if there is none."""
         return self._format.stop.token
+
+    def with_system_prompt(self, text: str, messages: list[Message]) -> list[Message]:
+        """Put a system prompt before messages, where training would have put it."""
+        if text == self.default_system_prompt:  # a template may lay out its own in another way
+            return messages
+        return self._adapt(Chat([{"role": "system", "content": text}, *messages], []), lambda *_: None)[0]
 
     def render(self, chat: Chat, warn: Warn) -> Iterator[Example]:
         """Yield the examples of a chat, which together train each reply once.

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
-from typing import Any, Final
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
@@ -13,6 +13,16 @@ from isles.workers.data.records.messages import Message
 from isles.workers.data.records.values import as_list
 
 IGNORED_LABEL: Final = -100
+
+
+class Details(NamedTuple):
+    """What is reported about a record, if it is trained on."""
+
+    system_prompt: str = ""
+    empty_fields: tuple[str, ...] = ()
+    """The prompt or the messages, if they have no text."""
+    empty_options: tuple[str, ...] = ()
+    """The same for fields that many data sets fill only in some rows."""
 
 
 @dataclass(frozen=True)
@@ -36,6 +46,7 @@ class Completion:
 
     prompt: str
     completion: str
+    details: Details = field(default=Details(), compare=False)
 
 
 @dataclass(frozen=True)
@@ -44,6 +55,7 @@ class Chat:
 
     messages: list[Message]
     tools: list[Any]
+    details: Details = field(default=Details(), compare=False)
 
 
 Content = Document | Tokens | Completion | Chat

@@ -7,13 +7,23 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from functools import cache
 from itertools import islice
 from typing import Any, Final
 
 from isles.proto.errors import UsageError, shown
 from isles.workers.data.notes import Notes, RecordError
-from isles.workers.data.records.content import IGNORED_LABEL, Chat, Completion, Content, Document, Tokens, to_tokens
+from isles.workers.data.records.content import (
+    IGNORED_LABEL,
+    Chat,
+    Completion,
+    Content,
+    Details,
+    Document,
+    Tokens,
+    to_tokens,
+)
 from isles.workers.data.records.dialects import (
     is_chat,
     is_parts,
@@ -42,6 +52,7 @@ from isles.workers.data.records.values import (
     as_object,
     as_text,
     column_key,
+    is_empty,
     parsed_cell,
     take,
 )
@@ -73,6 +84,13 @@ OPTIONAL: Final = (
     "file_name",
 )  # fmt: skip
 """Further columns that a conversion looks at. Streaming may not fetch a column that no list here names."""
+ADDED_TEXT: Final = {
+    "prompt_completion": ("system", "system_prompt", "input"),
+    "instruction": ("system", "system_prompt", "input", "context"),
+    "messages": ("system", "system_prompt"),
+    "sharegpt": ("system", "system_prompt"),
+}
+"""The optional columns whose text each layout adds to a prompt."""
 UNSUPPORTED: Final = {
     ("completions", "labels"): "stepwise labels are for reward models. Join the good steps into one completion",
     ("segments",): "labelled segments are not supported. Tokenise them, and pass input_ids and labels",
@@ -200,12 +218,14 @@ class Layouts:
             (layout, values), is_rated = self._select(record, row, report), False
         else:
             layout, values, is_rated = self._read(record, row, report)
-        converted = self._content(layout, values, row, report)
-        if is_rated and isinstance(converted[1], Chat):
-            _keep_last_answer(converted[1].messages)
+        found, content = self._content(layout, values, row, report)
+        if is_rated and isinstance(content, Chat):
+            _keep_last_answer(content.messages)
+        if isinstance(content, Chat | Completion):
+            content = replace(content, details=_details(content, found, values, record))
         kept = " This run keeps the rules that it started with; `isles data` shows what a new run would read."
         report.ignored("column", row, OTHER_COLUMNS + kept * self._is_version_1)
-        return converted
+        return found, content
 
     def _select(self, record: Row, row: Row, report: Report) -> tuple[str, list[Any]]:
         """Return the layout, and the values of its required columns."""
@@ -348,8 +368,8 @@ class Layouts:
             history = [{**as_object(turn, "message"), "weight": 0} for turn in prompt]
             return "messages", self._chat([*history, *reply], row, report)
         if layout == "prompt_completion":
-            parts = (take(row, "system"), first, take(row, "input"))
-            return layout, Completion("\n\n".join(filter(None, map(as_text, parts))), as_text(last))
+            parts = list(map(as_text, (take(row, "system"), first, take(row, "input"))))
+            return layout, Completion("\n\n".join(filter(None, parts)), as_text(last), Details(parts[0]))
         request = "\n\n".join(text for text in (as_text(first), as_text(take(row, "input", "context"))) if text.strip())
         turns = []
         for pair in [*as_list(take(row, "history"), "history"), [request, last]]:
@@ -378,6 +398,22 @@ def _first_records(records: Iterable[Any]) -> Iterator[Any]:
     """Yield the start of a file, up to a malformed record. That is reported when its turn comes."""
     with suppress(UsageError):
         yield from islice(records, PROBED_RECORDS)
+
+
+def _details(content: Chat | Completion, layout: str, values: list[Any], record: Row) -> Details:
+    """Find the system prompt of a converted record, and its fields that are empty."""
+    system_prompt, fields = content.details.system_prompt, list[str]()
+    options = [
+        key for name, value in record.items() if (key := column_key(name)) in ADDED_TEXT[layout] and is_empty(value)
+    ]
+    if isinstance(content, Chat):
+        system_prompt = content.messages[0]["content"] if content.messages[0]["role"] == "system" else ""
+        for message in content.messages:
+            if not (message["content"].strip() or message.get("tool_calls") or message.get("reasoning_content")):
+                (fields if message["role"] in ("user", "assistant") else options).append(f"{message['role']} message")
+    if len(values) == 2 and is_empty(values[0]):
+        fields = ["instruction" if layout == "instruction" else "prompt"]
+    return Details(system_prompt, tuple(dict.fromkeys(fields)), tuple(dict.fromkeys(options)))
 
 
 def _keep_last_answer(messages: list[Message]) -> None:

@@ -17,7 +17,7 @@ from isles.proto.config.credentials import without_secrets
 from isles.proto.digests import digest_of
 from isles.proto.messages import SHARDS_MAX
 from isles.proto.observability.data_metrics import source_metrics
-from isles.workers.data.prepared import ExampleSet, PreparedData
+from isles.workers.data.prepared import ExampleSet, PreparedData, shared_prompt
 from isles.workers.data.sampling.blocks import Block, BlockSource
 from isles.workers.data.sampling.mixed_stream import MixedStream
 from isles.workers.data.sampling.sampler import ExampleSampler, sampled_row, shuffled_index
@@ -168,6 +168,7 @@ def combine(
         stop_token_ids=tuple(sorted({token for part in parts for token in part.stop_token_ids})),
         special_token_ids=tuple(sorted({token for part in parts for token in part.special_token_ids})),
         chat_template=max(part.chat_template for part in parts),
+        system_prompt=shared_prompt(part.system_prompt for part in parts),
         mixture=WeightedSources(sources, labels, weights) if weights else JoinedSources(train, labels),
     )
 

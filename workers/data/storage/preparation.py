@@ -16,7 +16,7 @@ from isles.workers.data.storage.store import ExampleWriter, holds_examples
 
 CHECKPOINT_SECONDS: Final = 10.0
 """Most work that an interruption loses. Data that is prepared sooner never waits for the disk in between."""
-CHECKPOINT_FORMAT: Final = 1
+CHECKPOINT_FORMAT: Final = 2
 """Increase this when a checkpoint's fields or positions change their meaning."""
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 import numpy as np
+from numpy.typing import NDArray
 
 from isles.proto.digests import begin_digest, digest_of
 from isles.proto.runtime.atomic_files import sync_descriptor
@@ -20,6 +21,12 @@ HELD_OUT_MAX: Final = 1000
 
 class Continuation(bytes):
     """An example that repeats text of the one before it, so that validation must take both or neither."""
+
+
+class Window(bytes):
+    """An example of packed text. `starts` are the offsets in it at which documents begin."""
+
+    starts: Sequence[int] = ()
 
 
 def _file_sizes(path: Path, count: int, size: int) -> dict[Path, int]:
@@ -50,6 +57,10 @@ class ExampleWriter:
             for file, length in zip(self._files, sizes.values(), strict=True):
                 file.truncate(length)  # also writes the first offset, 0
                 file.seek(length)
+            self._starts = stack.enter_context(path.with_suffix(".starts").open("ab"))
+            starts = document_starts(path)  # a power failure may have left zeros after those that are kept
+            is_kept = (starts < size) & (np.diff(starts, prepend=-1) > 0)
+            self._starts.truncate(8 * int(np.logical_and.accumulate(is_kept).sum()))
             self._stack = stack.pop_all()
 
     def __enter__(self) -> Self:
@@ -67,6 +78,8 @@ class ExampleWriter:
         """Append examples."""
         for example in examples:
             self._continued.write(b"\1" if isinstance(example, Continuation) else b"\0")
+            for start in example.starts if isinstance(example, Window) else ():
+                self._starts.write((self._size + start).to_bytes(8, "little"))
             self.count += 1
             self._size += self._data.write(example)
             end = self._size.to_bytes(8, "little")
@@ -75,7 +88,7 @@ class ExampleWriter:
 
     def sync(self) -> tuple[int, int]:
         """Make the examples so far survive a power failure, and return the `count` and `size` that keep them."""
-        for file in self._files:
+        for file in (*self._files, self._starts):
             file.flush()
             sync_descriptor(file.fileno())
         return self.count, self._size
@@ -101,12 +114,20 @@ def hold_out(count: int, size: int = 0) -> list[int]:
     return [rows[int(digest_of(b"%d" % rows.start), 16) % len(rows)] for rows in ranges]
 
 
-def validation_rows(path: Path) -> list[int]:
-    """Hold out stored examples together with their continuations. Return no rows if that would leave none to train."""
+def stored_bytes(path: Path) -> tuple[NDArray[np.uint8], NDArray[np.int64]]:
+    """Map the concatenated examples, and their offsets followed by the end of the last."""
+    return np.memmap(path.with_suffix(".data"), np.uint8, "r"), np.memmap(path.with_suffix(".offsets"), "<i8", "r")
+
+
+def record_starts(path: Path) -> NDArray[np.int64]:
+    """Return the rows that are no continuations, followed by the number of rows."""
     continued = np.frombuffer(path.with_suffix(".continued").read_bytes(), bool)
-    starts = np.flatnonzero(np.append(~continued, True))
-    groups = hold_out(len(starts) - 1) if len(starts) > 2 else []
-    return [row for group in groups for row in range(starts[group], starts[group + 1])]
+    return np.flatnonzero(np.append(~continued, True))
+
+
+def document_starts(path: Path) -> NDArray[np.int64]:
+    """Return the offsets at which packed documents begin."""
+    return np.fromfile(path.with_suffix(".starts"), "<i8")
 
 
 class Examples:
@@ -122,8 +143,7 @@ class Examples:
     def __init__(
         self, path: Path, decode: Callable[[bytes], Any], *, only: Sequence[int] = (), without: Sequence[int] = ()
     ) -> None:
-        self._data = np.memmap(path.with_suffix(".data"), np.uint8, "r")
-        self._offsets = np.memmap(path.with_suffix(".offsets"), "<i8", "r")
+        self._data, self._offsets = stored_bytes(path)
         self._decode = decode
         self._rows = only or range(len(self._offsets) - 1 - len(without))
         self._gaps = [row - rank for rank, row in enumerate(without)]

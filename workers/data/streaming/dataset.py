@@ -98,6 +98,7 @@ def open_streams(settings: DataSettings, make_builder: Callable[[Notes], TextBui
     digests += [digest_of(b"".join(one.examples)) for one in (*samples, *validation)]  # covers tokenizer and layout
     described = "; ".join(map(_describe, labels, weights, listings, sources))
     warnings = [*notes.sentences(), *map(_few_shards_warning, labels, listings, sources), *sample_warnings]
+    tallies = notes.tallies() and f"{notes.tallies()} of the sample"
     filled = [source.count_filled_shards() for source in sources]
     return PreparedData(
         train=Selection(samples),
@@ -107,7 +108,7 @@ def open_streams(settings: DataSettings, make_builder: Callable[[Notes], TextBui
         layout=metadata["layout"],
         labels=(),
         warnings=tuple(filter(None, warnings)),
-        summary=f"streaming {described}; {counted(len(held_out), 'example')} for validation",
+        summary=f"streaming {described}; {counted(len(held_out), 'example')} for validation{tallies}",
         pinned=joined_pins([one.pinned for one in listings]) | (evaluation.pinned if evaluation else {}),
         counts={
             "num_examples": metadata["num_records"],
@@ -121,6 +122,7 @@ def open_streams(settings: DataSettings, make_builder: Callable[[Notes], TextBui
         stop_token_ids=tuple(metadata["stop_token_ids"]),
         special_token_ids=tuple(metadata["special_token_ids"]),
         chat_template=metadata["chat_template"],
+        system_prompt=metadata["system_prompt"],
         mixture=WeightedSources(sources, labels, weights, filled, mixes_files=settings.data_version >= 3),
     )
 

@@ -129,7 +129,7 @@ def test_a_tokenizer_without_eos_is_reported(tokenizer, write, load):
 
 
 def test_the_byte_level_gpt_trains_replies_without_a_stop_token(write, load):
-    data = load(write("a.jsonl", [{"messages": [user("Q"), reply("A"), user("R"), reply("B")]}] * 2))
+    data = load(write("a.jsonl", [{"messages": [user(one), reply("A"), user("R"), reply("B")]} for one in "PQ"]))
     assert [part["text"] for part in data.previews[0]["parts"] if part["trained"]] == ["A\n\n", "B\n\n"]
     assert (data.stop_token_ids, data.warnings) == ((), ())
 

@@ -44,7 +44,7 @@ def test_the_cache_follows_the_content_and_not_the_path(tokenizer, write, load, 
     name = write("a.jsonl", RECORDS)
     first = load(name, tokenizer, chat_template=write("t.jinja", TEMPLATE))
     assert load(name, tokenizer, chat_template=write("u.jinja", TEMPLATE)).digest == first.digest
-    assert len(list(tmp_path.glob("hf/isles/*/entry.json"))) == 1
+    assert len(list(tmp_path.glob("hf/isles/*/train.data"))) == 1
     assert load(name, tokenizer, chat_template=write("t.jinja", TEMPLATE.replace("»", "«"))).digest != first.digest
 
 

@@ -62,8 +62,8 @@ def test_few_shot_data_holds_out_the_usual_share(sizes, expected):
 
 
 def test_images_are_held_out_by_class(write):
-    Image.new("RGB", (2, 2)).save(file := io.BytesIO(), "PNG")
     for number, label in enumerate(["cat"] * 30 + ["dog"] * 5 + ["eel"]):
+        Image.new("RGB", (2, 2), number).save(file := io.BytesIO(), "PNG")
         write(f"pets/{label}/{number}.png", file.getvalue())
     data = load_images(DataSettings(data="pets"))
     assert counts(data.validation) == {0: 1, 1: 1}

@@ -78,11 +78,13 @@ def test_a_classifier_reads_nested_texts_and_declared_classes(write):
 
 @pytest.mark.parametrize("source", ["pets", "a.parquet"])
 def test_images_take_a_nested_label(write, source):
-    Image.new("RGB", (2, 2)).save(file := io.BytesIO(), "PNG")
     rows = [{"file_name": f"{number}.png", "meta": {"kind": kind}} for number, kind in enumerate(["cat", "dog"] * 5)]
     write("pets/metadata.jsonl", rows)
-    for row in rows:
+    table = []
+    for number, row in enumerate(rows):
+        Image.new("RGB", (2, 2), number).save(file := io.BytesIO(), "PNG")
         write(f"pets/{row['file_name']}", file.getvalue())
-    pd.DataFrame([{"image": file.getvalue(), "meta": row["meta"]} for row in rows]).to_parquet("a.parquet")
+        table.append({"image": file.getvalue(), "meta": row["meta"]})
+    pd.DataFrame(table).to_parquet("a.parquet")
     data = load_images(DataSettings(data=source, label_column="meta.kind"))
     assert (data.labels, data.warnings) == (("cat", "dog"), ())

@@ -100,6 +100,7 @@ def test_any_batch_size_gives_the_recorded_result(
 ):
     monkeypatch.setattr(lookahead, "BATCH_CHARS", batch_chars)
     found = outcome(load(**corpus, tokenizer=tokenizer if has_tokenizer else None, data_version=version))
+    assert "is also trained on" in found["warnings"].pop()  # the recorded implementation did not compare the splits
     assert digest_of(json.dumps(found, sort_keys=True).encode())[:16] == RECORDED[version, has_tokenizer]
 
 

@@ -12,7 +12,15 @@ from isles.ops.monitor.view import LearnerView, Point, SourceView
 from isles.proto.config.credentials import redact, redact_sources
 from isles.proto.errors import ConfigError
 from isles.proto.observability.data_metrics import source_metrics
-from isles.proto.run_record import DATA_SOURCES, DATA_VERSION_3, DATA_VERSION_4, DATA_VERSION_5, Budget, SyncSettings
+from isles.proto.run_record import (
+    DATA_SOURCES,
+    DATA_VERSION_3,
+    DATA_VERSION_4,
+    DATA_VERSION_5,
+    DATA_VERSION_6,
+    Budget,
+    SyncSettings,
+)
 from isles.workers.comm.join import NewRun
 from isles.workers.tasks.discovery import load_task
 from isles.workers.tasks.sharing import adopt
@@ -136,12 +144,13 @@ def test_only_a_run_that_streams_or_mixes_has_the_feature(sources):
             record_of(settings, broker_protocol=(3, 1))
 
 
-def test_a_new_run_has_data_version_5_and_a_stored_run_keeps_its_own(sources):
+def test_a_new_run_has_data_version_6_and_a_stored_run_keeps_its_own(sources):
     own = {"data": sources[0]}
-    records = [record_of(own), *(record_of(own | {"data_version": version}) for version in (4, 3, 2))]
-    features = [{DATA_VERSION_3, DATA_VERSION_4, DATA_VERSION_5}.intersection(record.features) for record in records]
-    assert features == [{DATA_VERSION_5}, {DATA_VERSION_4}, {DATA_VERSION_3}, set()]
-    assert [make_task(record, "gpt", own).settings["data_version"] for record in records] == [5, 4, 3, 2]
+    records = [record_of(own), *(record_of(own | {"data_version": version}) for version in (5, 4, 3, 2))]
+    versions = {DATA_VERSION_3, DATA_VERSION_4, DATA_VERSION_5, DATA_VERSION_6}
+    features = [versions.intersection(record.features) for record in records]
+    assert features == [{DATA_VERSION_6}, {DATA_VERSION_5}, {DATA_VERSION_4}, {DATA_VERSION_3}, set()]
+    assert [make_task(record, "gpt", own).settings["data_version"] for record in records] == [6, 5, 4, 3, 2]
 
 
 def test_a_joining_worker_needs_the_same_listing(sources):

@@ -1,0 +1,188 @@
+"""Divide prepared sources into training and validation examples, and measure how much the two have in common.
+
+The rules decide what a stored run validates on, so changing them needs a new `data_version`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from itertools import pairwise
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+
+from isles.proto.digests import digest_of
+from isles.workers.data.classes import Classes, hold_out_by_class
+from isles.workers.data.storage.cache import cached
+from isles.workers.data.storage.store import (
+    HELD_OUT_SHARE,
+    ExampleWriter,
+    document_starts,
+    held_out_size,
+    hold_out,
+    record_starts,
+    stored_bytes,
+)
+from isles.workers.data.text import TOKEN_TYPE
+
+REPEATED_SHARE: Final = 0.1
+"""A smaller overlap of training and validation examples is usual in data with duplicates."""
+SHORTEST: Final = 2 * TOKEN_TYPE.itemsize
+"""Bytes of the shortest example: a lone token has no target."""
+
+
+@dataclass(frozen=True)
+class StoredSource:
+    """The cache entry of one source."""
+
+    folder: Path
+    has_validation: bool
+    classes: Classes | None
+    """Those of the training rows, for a classifier."""
+    window: int
+    """The tokens of a window, if all examples are packed documents; otherwise 0."""
+
+
+class Split(NamedTuple):
+    """Where the examples of one source are."""
+
+    train: Path
+    validation: Path | None
+    """Set if the validation examples were supplied or packed apart."""
+    held_out: list[int]
+    """The rows of `train` that are validation examples."""
+    repeated_share: float
+    """The share of its validation data that any source trains on."""
+
+
+def split_stored(sources: Sequence[StoredSource], data_version: int) -> list[Split]:
+    """Split the sources of one run. The result is cached, since finding it reads every example."""
+    key = ["splits", data_version, [source.folder.name for source in sources]]
+    folder, metadata = cached(key, partial(_build, sources, data_version))
+    splits = []
+    for number, source in enumerate(sources):
+        train, validation = _packed_paths(folder, number)
+        if not (is_apart := train.with_suffix(".data").exists()):
+            train, validation = source.folder / "train", source.folder / "validation"
+        supplied = validation if is_apart or source.has_validation else None
+        splits.append(Split(train, supplied, metadata["rows"][number], metadata["shares"][number]))
+    return splits
+
+
+def _packed_paths(folder: Path, number: int) -> tuple[Path, Path]:
+    return folder / f"train-{number}", folder / f"validation-{number}"
+
+
+class _Items:
+    """The records or documents of one file of examples.
+
+    Attributes:
+        bounds: The offset of each item in `data`, and the end of the last.
+        keys: A digest of each item.
+        validated: The share of each item that is validation data.
+    """
+
+    def __init__(self, path: Path, *, are_documents: bool) -> None:
+        self.data, offsets = stored_bytes(path)
+        self.bounds = np.append(document_starts(path), offsets[-1]) if are_documents else offsets[record_starts(path)]
+        view = self.data.data
+        digests = (int(digest_of(view[start:end])[:16], 16) for start, end in pairwise(self.bounds))
+        self.keys = np.fromiter(digests, np.uint64, len(self.bounds) - 1)
+        self.validated = np.full(len(self.keys), float(path.name == "validation"))
+
+    def validate_like(self, other: _Items) -> None:
+        """Take over the validation data of other items in the same file."""
+        totals = np.append(0, np.cumsum(other.validated * np.diff(other.bounds)))
+        self.validated = np.diff(np.interp(self.bounds, other.bounds, totals)) / np.diff(self.bounds)
+
+
+def _build(sources: Sequence[StoredSource], data_version: int, folder: Path) -> dict[str, Any]:
+    def read(source: StoredSource, *, are_documents: bool) -> list[_Items]:
+        names = ["train", "validation"] if source.has_validation else ["train"]
+        return [_Items(source.folder / name, are_documents=are_documents) for name in names]
+
+    records = [read(source, are_documents=False) for source in sources]
+    open_sources = [number for number, source in enumerate(sources) if not source.has_validation]
+    _hold_out([(records[n][0], sources[n].classes) for n in open_sources], data_version)
+    shares = _repeated_shares(records, by_size=False)
+
+    # Equal documents are packed into unequal windows, so they are compared too.
+    documents = {number: read(source, are_documents=True) for number, source in enumerate(sources) if source.window}
+    for number, (train, *_) in documents.items():
+        train.validate_like(records[number][0])
+    overlaps = dict(zip(documents, _repeated_shares([*documents.values()], by_size=True), strict=True))
+    if data_version >= 6 and any(overlaps.get(number, 0) >= REPEATED_SHARE for number in open_sources):
+        apart = [number for number in open_sources if number in documents and _can_pack_apart(documents[number][0])]
+        _hold_out([(documents[number][0], None) for number in apart], data_version)
+        for number in apart:
+            _pack_apart(documents[number][0], sources[number].window, _packed_paths(folder, number))
+            records[number][0].validated[:] = shares[number] = 0
+        overlaps = dict(zip(documents, _repeated_shares([*documents.values()], by_size=True), strict=True))
+
+    rows = [
+        np.flatnonzero(np.repeat(train.validated, np.diff(record_starts(source.folder / "train")))).tolist()
+        for source, (train, *_) in zip(sources, records, strict=True)
+    ]
+    return {"rows": rows, "shares": [max(share, overlaps.get(number, 0)) for number, share in enumerate(shares)]}
+
+
+def _hold_out(sources: Sequence[tuple[_Items, Classes | None]], data_version: int) -> None:
+    """Mark validation items. From version 6 on, their copies in every source go with them if others remain."""
+    chosen = []
+    for items, classes in sources:
+        candidates, can_spare = np.arange(len(items.keys)), False
+        if data_version >= 6:
+            _, firsts, counts = np.unique(items.keys, return_index=True, return_counts=True)
+            # A row that fills much of the data would be missed in training, and would be all that is validated.
+            distinct = np.sort(firsts[counts <= max(held_out_size(len(items.keys)), np.median(counts))])
+            can_spare = len(distinct) > 1 if classes is None else np.bincount(classes[distinct]).max() > 1
+            candidates = distinct if can_spare else candidates
+        if classes is not None and data_version >= 5:
+            picked = candidates[hold_out_by_class(classes[candidates])]
+        else:
+            picked = candidates[hold_out(len(candidates)) if len(candidates) > 1 else []]
+        items.validated = np.zeros(len(items.keys))
+        items.validated[picked] = 1
+        if can_spare:
+            chosen.append((items, items.keys[picked]))
+    for items, own in chosen:
+        is_copy = np.isin(items.keys, np.concatenate([keys for _, keys in chosen]))
+        items.validated = (np.isin(items.keys, own) if is_copy.all() else is_copy).astype(float)
+
+
+def _repeated_shares(sources: Sequence[Sequence[_Items]], *, by_size: bool) -> list[float]:
+    """Return the share of each source's validation items of which another copy is trained on."""
+    if not sources:
+        return []
+    trained = np.sort(np.concatenate([items.keys[items.validated < 1] for source in sources for items in source]))
+    shares = []
+    for *_, items in sources:
+        used = np.flatnonzero(items.validated)
+        keys, validated = items.keys[used], items.validated[used]
+        copies = np.searchsorted(trained, keys, "right") - np.searchsorted(trained, keys) - (validated < 1)
+        weights = validated * (np.diff(items.bounds)[used] if by_size else 1)
+        shares.append(float(weights[copies > 0].sum() / weights.sum()) if len(used) else 0.0)
+    return shares
+
+
+def _can_pack_apart(documents: _Items) -> bool:
+    """Return whether any documents that are held out fill an example, and take no more than the usual share."""
+    return bool(len(np.unique(documents.keys)) * HELD_OUT_SHARE >= 1 and np.diff(documents.bounds).min() >= SHORTEST)
+
+
+def _pack_apart(documents: _Items, window: int, paths: Sequence[Path]) -> None:
+    """Write the training documents and the validation documents into windows of their own."""
+    size = window * TOKEN_TYPE.itemsize
+    for side, path in enumerate(paths):
+        with ExampleWriter(path) as writer:
+            pending = bytearray()
+            for index in np.flatnonzero(documents.validated == side):
+                pending += documents.data[documents.bounds[index] : documents.bounds[index + 1]].data
+                while len(pending) >= size:
+                    writer.write([bytes(pending[:size])])
+                    del pending[:size]
+            writer.write([bytes(pending)] if len(pending) >= SHORTEST else [])
+            writer.sync()
