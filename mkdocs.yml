@@ -30,6 +30,7 @@ nav:
       - platforms.md
   - Train:
       - guides/fine-tuning.md
+      - guides/serving.md
       - guides/text-classification.md
       - guides/seq2seq.md
       - guides/data.md

@@ -27,11 +27,13 @@ def continuation(
     task: str,
     trust_remote_code: bool = False,
     chat_template: str = "",
+    system: str | None = None,
     run_dir: Path | None = None,
 ) -> Iterator[str]:
     """Stream the prompt and its continuation. Raises UsageError for an invalid file or the wrong task.
 
     `run_dir` is the run folder that knows the model's local files, if that is not the file's own folder.
+    `system` replaces the system prompt that the run has recorded.
     """
     run_dir = run_dir or path.parent
     description, tensors = read_parameters(path)
@@ -56,6 +58,10 @@ def continuation(
     from isles.workers.tensors.device import choose_device
 
     loaded_task = load_task(task, settings)
+    if system is not None:
+        if (pretrained := loaded_task.pretrained) is None or not pretrained.takes_system_prompt:
+            raise UsageError("--system needs a language model that was trained with --model. Leave it out.")
+        pretrained.system_prompt = system
     model = loaded_task.build_model(int(description["seed"]))
     load_parameters(model, tensors, path)
     model = model.to(choose_device(device)).eval()

@@ -49,6 +49,7 @@ def build(name: str) -> click.Command:
         metavar="TEXT",
         help="The beginning of the text, the user's message after training on chats, or an image file to classify.",
     )
+    @click.option("--system", metavar="TEXT", help="System prompt.  [default: the one that all training examples had]")
     @click.option("--chat-template", default="", metavar="FILE", help="Copy of the run's chat template, with --model.")
     @click.option("--trust-remote-code", is_flag=True, help="Run Python code that comes with the base model.")
     @click.option(
@@ -86,10 +87,11 @@ def build(name: str) -> click.Command:
             raise click.UsageError("give either --run-dir or --model")
         if not options["temperature"] >= 0:
             raise click.UsageError("--temperature must be at least 0")
-        try:
-            options["prompt"].encode()
-        except UnicodeEncodeError:
-            raise click.UsageError("--prompt must be text in UTF-8") from None
+        for flag in ("prompt", "system"):
+            try:
+                (options[flag] or "").encode()
+            except UnicodeEncodeError:
+                raise click.UsageError(f"--{flag} must be text in UTF-8") from None
         run_dir = None if options["model"] else options["run_dir"] or DEFAULT_RUN_DIR
         path = options["model"] if run_dir is None else run_dir / MODEL_FILE
         if best := chosen_best(run_dir or path, is_wanted=options["wants_best"]):
@@ -124,6 +126,7 @@ def _current_model(folder: RunFolder) -> Iterator[Path]:
 
 SAMPLING: Final = (
     "prompt",
+    "system",
     "num_tokens",
     "temperature",
     "seed",

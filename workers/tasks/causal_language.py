@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from isles.proto.digests import digest_of
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.run_record import Scalar
-from isles.workers.data.chats.renderer import CHAT_LAYOUTS, DEFAULT_CHAT_TEMPLATE, ChatRenderer
+from isles.workers.data.chats.renderer import CHAT_LAYOUTS, DEFAULT_CHAT_TEMPLATE, ChatExamples, ChatRenderer
 from isles.workers.data.chats.template import read_chat_template
 from isles.workers.data.dataset import PreparedData, load_text
 from isles.workers.data.notes import Notes
@@ -40,6 +40,7 @@ class CausalLanguageTask(PretrainedTask, TextTask):
     """Next-token prediction with a dense or mixture-of-experts model."""
 
     can_quantise = True
+    takes_system_prompt = True
 
     def __init__(self, settings: TaskSettings, source: ModelSource, metadata: Mapping[str, Scalar]) -> None:
         """Set up the task. Raises ConfigError if `--chat-template` is not the file of the run."""
@@ -262,10 +263,12 @@ class CausalLanguageTask(PretrainedTask, TextTask):
             cast_on_use(model)
         tokenizer = self._tokenizer
         if self._is_chat:
-            turn = [{"role": "user", "content": prompt}]
-            ids = tokenizer.apply_chat_template(turn, add_generation_prompt=True, return_dict=True)["input_ids"]
+            turns = [{"role": "user", "content": prompt}]
+            if self.system_prompt:
+                turns = ChatExamples(tokenizer).with_system_prompt(self.system_prompt, turns)
+            ids = tokenizer.apply_chat_template(turns, add_generation_prompt=True, return_dict=True)["input_ids"]
         else:
-            ids = tokenizer(prompt)["input_ids"] or [tokenizer.eos_token_id]
+            ids = tokenizer(self._joined_prompt(prompt))["input_ids"] or [tokenizer.eos_token_id]
         limit = self._source.positions_max
         if len(ids) >= limit:
             raise UsageError(f"The prompt has {len(ids)} tokens, but the model takes {limit}. Shorten --prompt.")

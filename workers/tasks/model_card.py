@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Mapping
 from itertools import chain, repeat
 from typing import Final
 
@@ -12,7 +13,7 @@ from isles.proto.run_record import MODEL_KIND, SEQ2SEQ, RunRecord, Scalar
 from isles.workers.data.settings import split_sources
 from isles.workers.tasks.base import EXPORTS_FOLDER
 from isles.workers.tasks.settings import TaskSettings
-from isles.workers.tasks.sharing import CONTINUES_ADAPTER, HUB_PREFIXES, SOURCES, implied
+from isles.workers.tasks.sharing import CONTINUES_ADAPTER, HUB_PREFIXES, SOURCES, implied, recorded_system_prompt
 
 CARD_FILE: Final = "README.md"
 HUB_NAME: Final = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*", re.ASCII)
@@ -87,7 +88,28 @@ def model_card(
     kind = with_lora if settings.get("lora_rank") else "A new model" if is_new else "A fully fine-tuned model"
     lines = ["---", *(f"{key}: {json.dumps(value)}" for key, value in header.items() if value), "---", ""]
     lines += ["# Model card", "", f"{kind}, trained with isles.{loading * is_text}", "", "| | |", "|---|---|"]
-    return "\n".join([*lines, *(f"| {name} | {value} |" for name, value in rows.items()), ""])
+    lines += [f"| {name} | {value} |" for name, value in rows.items()]
+    return "\n".join([*lines, *_system_prompt_section(settings), ""])
+
+
+def _system_prompt_section(settings: Mapping[str, Scalar]) -> list[str]:
+    if not (prompt := recorded_system_prompt(settings)):
+        return []
+    examples = "sampled" if settings.get("streaming") else "training"
+    usage = "Send it with every request: a server may not add the chat template's default."
+    if not settings.get("meta_is_chat"):
+        usage = "Put it and an empty line before every prompt."
+    fence = "`" * max([3, *(len(run) + 1 for run in re.findall("`+", prompt))])
+    return [
+        "",
+        "## System prompt",
+        "",
+        f"Every {examples} example had this one. {usage}",
+        "",
+        f"{fence}text",
+        prompt,
+        fence,
+    ]
 
 
 def _hub_name(setting: Scalar, source: str) -> str:

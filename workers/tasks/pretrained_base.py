@@ -43,11 +43,20 @@ from isles.workers.tasks.base import SHARD_BYTES
 from isles.workers.tasks.configured import DataTask
 from isles.workers.tasks.micro_batches import MicroBatchLimit
 from isles.workers.tasks.settings import TaskSettings
-from isles.workers.tasks.sharing import CONTINUES_ADAPTER, GPT_ONLY, SOURCES
+from isles.workers.tasks.sharing import (
+    CONTINUES_ADAPTER,
+    GPT_ONLY,
+    SOURCES,
+    SYSTEM_PROMPT,
+    from_pieces,
+    recorded_system_prompt,
+)
 from isles.workers.tensors.names import renamer
 
 SCALAR_LENGTH_MAX: Final = 4096
 """Longest text in the run record."""
+SYSTEM_PROMPT_CHARS_MAX: Final = 1 << 16
+"""A longer system prompt is not recorded, since every process gets the record when it joins."""
 DTYPES: Final = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
 HOST: Final = torch.device("cpu")
 ADAPTER_FOLDER: Final = "adapter"
@@ -67,6 +76,7 @@ class PretrainedTask(DataTask):
     default_epochs = 1.0
     recorded_kind = ""
     """The name of its row in `MODEL_KINDS`, if the run records it."""
+    takes_system_prompt = False
 
     def __init__(self, settings: TaskSettings, source: ModelSource, metadata: Mapping[str, Scalar]) -> None:
         super().__init__(settings)
@@ -74,6 +84,8 @@ class PretrainedTask(DataTask):
         source.has_former_heads = settings.model_version < 3
         self._adapter = source.adapter if isinstance(source, AdaptedSource) else None
         self._metadata = metadata
+        self.system_prompt = recorded_system_prompt(metadata)
+        """What `sample` puts before its prompt."""
 
     @classmethod
     def read_data(cls, settings: Any, source: ModelSource, context: int | None) -> PreparedData:
@@ -114,8 +126,7 @@ class PretrainedTask(DataTask):
 
     def _recorded_list(self, name: str) -> list[Any]:
         """Read a list that `in_pieces` has put into the run record; empty if it is not there."""
-        pieces = sorted(key for key in self._metadata if key.startswith(f"{name}_"))
-        return list(json.loads("".join(str(self._metadata[key]) for key in pieces) or "[]"))
+        return from_pieces(name, self._metadata)
 
     def _config(self) -> Any:
         return copy.deepcopy(self._source.config)
@@ -169,7 +180,20 @@ class PretrainedTask(DataTask):
             shared[AUTOCAST_EXPERTS] = True
         if self.recorded_kind:
             shared[MODEL_KIND] = self.recorded_kind
-        return {**shared, **self._data_metadata(), "meta_model_digest": self._model_digest}
+        return {**shared, **self._data_metadata(), **self._prompt_metadata(), "meta_model_digest": self._model_digest}
+
+    def _prompt_metadata(self) -> dict[str, Scalar]:
+        """Return the examples' system prompt for the run record, unless it is part of a site's private data."""
+        if self._metadata:
+            return {name: value for name, value in self._metadata.items() if name.startswith(SYSTEM_PROMPT)}
+        if not self.takes_system_prompt or self.private_data or self._settings.data_version < 6:
+            return {}
+        prompt = self.data.system_prompt
+        return in_pieces(SYSTEM_PROMPT, [prompt]) if 0 < len(prompt) <= SYSTEM_PROMPT_CHARS_MAX else {}
+
+    def _joined_prompt(self, prompt: str) -> str:
+        """Put the system prompt before a prompt, as in examples that are no chats."""
+        return "\n\n".join(filter(None, (self.system_prompt, prompt)))
 
     @property
     def _autocasts_experts(self) -> bool:

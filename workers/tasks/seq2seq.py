@@ -37,6 +37,8 @@ def is_seq2seq(config: Any) -> bool:
 class Seq2SeqTask(PretrainedTask, TextTask):
     """A batch has the prompts as `input_ids` and the completions as `labels`. The tokens of both count in budgets."""
 
+    takes_system_prompt = True
+
     @classmethod
     def defaults(cls, settings: TaskSettings, source: ModelSource) -> dict[str, Scalar]:
         return {"context": source.context(settings.context if "context" in settings.model_fields_set else None)}
@@ -154,7 +156,7 @@ class Seq2SeqTask(PretrainedTask, TextTask):
         tokenizer, limit = self._source.tokenizer, self._source.positions_max
         if not prompt.strip():
             raise UsageError("An encoder-decoder model cannot write without a prompt. Pass --prompt.")
-        ids = tokenizer(prompt)["input_ids"]
+        ids = tokenizer(self._joined_prompt(prompt))["input_ids"]
         if len(ids) > limit:
             raise UsageError(f"The prompt has {len(ids)} tokens, but the model takes {limit}. Shorten --prompt.")
         inputs = torch.tensor([ids], device=model.device)

@@ -6,11 +6,12 @@ to run remote code, and a process ignores both if it finds them there.
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Mapping
 from itertools import chain, repeat, zip_longest
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from isles.proto.config.traits import HubSource, Trait, marks_of, names_with
 from isles.proto.errors import ConfigError, RefusedError
@@ -43,6 +44,8 @@ DEFAULT_BATCH_SIZE: Final = "meta_batch_size"
 """In the record of a custom task: the batch size of workers that are given none."""
 CONTINUES_ADAPTER: Final = "meta_continues_adapter"
 """In the record of a run whose `--model` is a LoRA adapter."""
+SYSTEM_PROMPT: Final = "meta_system_prompt"
+"""In the record, in pieces: the system prompt that all training examples have. Never with private data."""
 
 # These two describe what releases stored. They are written out so that no change to a field can alter them.
 ALWAYS_RECORDED: Final = frozenset(
@@ -61,6 +64,17 @@ COMMIT: Final = re.compile(r"[0-9a-f]{40}")
 def implied(name: str) -> Scalar:
     """Return the value of a setting in a run whose record does not list it."""
     return FORMER_DEFAULTS.get(name, TaskSettings.model_fields[name].default)
+
+
+def from_pieces(name: str, record: Mapping[str, Scalar]) -> list[Any]:
+    """Read a list that `in_pieces` has put into a run's task settings; empty if it is not there."""
+    pieces = sorted(key for key in record if key.startswith(f"{name}_"))
+    return list(json.loads("".join(str(record[key]) for key in pieces) or "[]"))
+
+
+def recorded_system_prompt(record: Mapping[str, Scalar]) -> str:
+    """Return the system prompt in a run's task settings; empty if there is none."""
+    return "".join(from_pieces(SYSTEM_PROMPT, record))
 
 
 def recorded(settings: TaskSettings) -> dict[str, Scalar]:
