@@ -62,5 +62,5 @@ def test_a_record_holds_resolved_values(preset: Preset) -> None:
     init = Init(run_record=record, versions=())
     assert unpack(pack(init)) == init
     assert RunRecord.model_validate_json(record.model_dump_json()) == record
-    omitted = {"bandwidth_mbit", "bounded_influence", "step_scaling"}
+    omitted = {"bandwidth_mbit", "min_rounds", "bounded_influence", "step_scaling"}
     assert sync.model_dump(exclude_defaults=True).keys() == SyncSettings.model_fields.keys() - omitted
