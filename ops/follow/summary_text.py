@@ -46,8 +46,10 @@ def _summary_grid(summary: Summary, counts_examples: bool, kept: BestModel | Non
     grid = Table.grid(padding=(0, 2))
     grid.add_column(style="dim", no_wrap=True, min_width=len("  validation loss"))
     grid.add_column()
+    is_classifier = summary.val_accuracy_last is not None and kind_of(summary.task).needs_model
+    unit = "examples" if counts_examples or is_classifier else "tokens"
     if kept is not None:
-        where = f"at round {kept.round} of {summary.rounds_committed}" if kept.round else "before training"
+        where = f"at {amount(kept.tokens)} {unit}" if kept.round else "before training"
         best_loss = (f"{kept.validation_loss:.3f}", "bold")
         grid.add_row("  best loss", Text.assemble(best_loss, f" {where}; that model was kept, and the last is worse"))
     if summary.val_loss_last is not None:
@@ -68,13 +70,12 @@ def _summary_grid(summary: Summary, counts_examples: bool, kept: BestModel | Non
         text = f"unknown for the final model; it was {last.value:.3f} at {amount(last.tokens)} tokens"
         grid.add_row("  validation loss", Text(text, style="yellow"))
     if kept is None and (best := summary.best) is not None and summary.early_stop is not None:
-        grid.add_row("  best loss", f"{best.loss:.3f} at round {best.round}")
+        grid.add_row("  best loss", f"{best.loss:.3f} at {amount(best.tokens)} {unit}")
     if summary.train_loss_last is not None:
         grid.add_row("  training loss", f"{summary.train_loss_last:.3f}")
     fraction = summary.tokens_merged / summary.tokens_produced if summary.tokens_produced else 0.0
-    is_classifier = summary.val_accuracy_last is not None and kind_of(summary.task).needs_model
     grid.add_row(
-        "  examples" if counts_examples or is_classifier else "  tokens",
+        f"  {unit}",
         f"{amount(summary.tokens_merged)} merged of {amount(summary.tokens_produced)} produced ({percent(fraction)})",
     )
     if summary.examples_missed:

@@ -425,7 +425,7 @@ class Evaluator:
         if self._schedule.has_skipped_cycle(parameters.versions):
             self._has_warned = True
             text = (
-                f"The evaluator cannot keep up: it skipped {num_skipped} of the epochs, or tenths of the budget, in "
+                f"The evaluator has fallen behind: it skipped {num_skipped} of the epochs, or tenths of the budget, in "
                 f"which it should validate, and one validation takes {seconds:.1f} s. So it may miss the best model, "
                 "and early stopping's patience lasts longer. Give it a faster device, lower "
                 "--task.validation-windows, or remove any limit that you set on its schedule."

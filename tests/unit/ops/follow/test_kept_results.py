@@ -24,7 +24,10 @@ def write(path, text=""):
 
 
 def save_best(models, **fields):
-    write(models / "best/validation.json", json.dumps({"run": "main", "validation_loss": 2.0, "round": 4} | fields))
+    write(
+        models / "best/validation.json",
+        json.dumps({"run": "main", "validation_loss": 2.0, "round": 4, "tokens": 40} | fields),
+    )
     write(models / "best/trained/run.json")
 
 
@@ -66,7 +69,7 @@ def test_the_commands_use_the_best_model_only_if_the_last_is_worse(folder, print
     save_best(folder.intermediate_models, **best)
     text = printed(summary)
     assert text.count(" --best ") == 2 * leads
-    assert ("best loss 2.000 at round 4 of 9" in text.partition("validation loss")[0]) == leads
+    assert ("best loss 2.000 at 40 tokens" in text.partition("validation loss")[0]) == leads
     assert "rollback" not in text
 
 
@@ -90,12 +93,12 @@ def test_best_never_falls_back_to_the_last_model(folder, command, capsys, monkey
 def test_under_compose_the_best_model_is_on_the_host(folder, printed, tmp_path):
     for number in (2, 4):
         with staged_folder(tmp_path / "volume/best", ["validation.json", "trained"]) as partial:
-            save_best(tmp_path / "new", round=number)
+            save_best(tmp_path / "new", round=number, tokens=number)
             for entry in (tmp_path / "new/best").iterdir():
                 entry.rename(partial / entry.name)
         collect_best(tmp_path / "volume", folder)
     text = printed(ended(), ComposeHints(BrokerEndpoint("broker:7700"), folder.path, Path("out"), tmp_path / "volume"))
-    assert "at round 4 of 9" in text
+    assert "at 4 tokens" in text
     assert "best adapter out/models/best last adapter out/model " in text
     assert f"exec follower isles export --run-dir {folder.path} --best --merge" in text
 
