@@ -16,8 +16,8 @@
 MAKEFLAGS += --no-print-directory
 # The tests start hundreds of processes, which need not compile the same modules each.
 unexport PYTHONDONTWRITEBYTECODE
-# The programs that .ci/install-programs puts there.
-export PATH := $(PATH):$(CURDIR)/.tools/bin
+# The programs that .ci/install-programs and .ci/install-soak-programs put there.
+export PATH := $(PATH):$(CURDIR)/.tools/bin:$(CURDIR)/.soak-tools/bin
 
 VENV := .venv
 BIN := $(VENV)/bin
@@ -92,7 +92,8 @@ site: setup ## build the manual into site/; a broken link fails the build
 	@$(BIN)/python -P docs/build_site.py
 
 soak: setup ## the full-size tests: minutes each, and hours in all
-	@status=0; for folder in "" tests/gpu; do \
+	@status=0; .ci/install-soak-programs || status=1; \
+	for folder in "" tests/gpu; do \
 	  $(PYTEST) $$folder -m soak --timeout 3600 $(TEST_FLAGS) || $(NONE_SELECTED) || status=1; \
 	done; exit $$status
 
@@ -102,7 +103,7 @@ bench: $(VENV)/.installed-train ## run the programs in benchmarks/ (ONLY=..., BE
 	for program; do echo "== $$program"; $(BIN)/python -P "$$program" $(BENCH_FLAGS) || exit; done
 
 clean: ## remove .venv and everything that tools leave behind; runs/ stays
-	rm -rf $(VENV) .cache .tools .types .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis build dist site *.egg-info
+	rm -rf $(VENV) .cache .tools .soak-tools .types .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis build dist site *.egg-info
 
 # Each stamp is newer than what it was made from, so that a second `make setup` does nothing at once.
 $(VENV)/.installed-train: pyproject.toml constraints.txt | $(VENV)/bin/python

@@ -51,6 +51,7 @@ jobs:
         run: | # the quality benchmark's ceilings hold for the text of Debian's standard library
           .ci/install-debian python3-dev python3-venv
           .ci/install-programs
+          .ci/install-soak-programs
           make setup PYTHON=/usr/bin/python3
       - name: Test
-        run: PATH="$PATH:$PWD/.tools/bin" .venv/bin/pytest -m soak --timeout 3600 ${{ matrix.tests }}
+        run: PATH="$PATH:$PWD/.tools/bin:$PWD/.soak-tools/bin" .venv/bin/pytest -m soak --timeout 3600 ${{ matrix.tests }}
