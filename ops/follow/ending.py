@@ -92,7 +92,7 @@ def _unfinished(status: Status) -> Situation:
         worker_failure=None if max(ended) > failures[-1].seen_unix else _failure(failures[-1]),
         num_workers=len(workers) + sum(one.is_live for one in others),
         num_required=status.num_required,
-        site_failure=site and _failure(site, f"the other workers wait for region {site.report.region}: "),
+        site_failure=_failure(site, f"the other workers wait for region {site.report.region}: ") if site else None,
     )
 
 
