@@ -62,7 +62,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "contribution.damaged": ("learner", "fragment", "number", "incarnation", "text"),
     "learner.quarantined": ("learner", "num_rejected", "seconds", "reason"),
     "learner.pardoned": ("learner", "operator"),
-    "round.committed": ("fragment", "version", "participants", "fraction", "tokens", "epoch"),
+    "round.committed": ("fragment", "version", "participants", "fraction", "tokens", "epoch", "progress"),
     "rollback.point_dropped": ("round",),
     "rollback.points_limited": ("text",),
     "rollback.points_fit": (),
