@@ -17,7 +17,7 @@ from isles.proto.lead import allowed_lead, rounds_wanted
 from isles.proto.messages import COUNT_MAX
 
 OUTER_START_SECONDS: Final = 30.0
-"""Time that a connected outer may take for the run's first lease. It loads its libraries once the run exists."""
+"""Time that a connected outer may take for its first lease. It loads its libraries once it has the run record."""
 
 
 def planned_rounds(state: State) -> int:
@@ -62,7 +62,13 @@ def _can_merge(state: State) -> bool:
     assert state.record is not None
     if state.ending.is_finished or len(state.membership.productive) < state.num_required:
         return False
+    leases, trained = state.leases, range(state.record.sync.num_fragments)
+    return (leases.were_granted and leases.are_held(trained, state.now)) or is_outer_starting(state)
+
+
+def is_outer_starting(state: State) -> bool:
+    """Return whether an outer has joined this broker process, which has yet to grant its first lease."""
     if state.leases.were_granted:
-        return state.leases.are_held(range(state.record.sync.num_fragments), state.now)
+        return False
     recently = state.now - OUTER_START_SECONDS
     return any(one.role == "outer" and not one.has_left and one.heard_at > recently for one in state.sessions)

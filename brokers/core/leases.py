@@ -22,6 +22,8 @@ class Leases:
         self._expires_at = dict.fromkeys(index.leases(), now + lease_seconds)
         self.granted_at = now
         """When an outer last got or renewed a lease, or else when the broker started."""
+        self.were_granted = False
+        """Whether this broker process has granted or renewed a lease. The holders of older ones may be gone."""
         self._sharing: dict[Holder, float] = {}
         """The outers that divide the fragments, with the time until which each counts as live."""
 
@@ -60,16 +62,11 @@ class Leases:
                 epoch = epoch if is_mine else epoch + 1
                 self._index.put_lease(fragment, StoredLease(holder, incarnation, epoch))
             self._expires_at[fragment], self.granted_at = now + self._lease_seconds, now
-            epochs[fragment] = epoch
+            epochs[fragment], self.were_granted = epoch, True
         return epochs, is_new
 
     def _is_free(self, fragment: int, lease: StoredLease, now: float) -> bool:
         return lease.is_released or now >= self._expires_at.get(fragment, now)
-
-    @property
-    def were_granted(self) -> bool:
-        """Whether an outer has ever held a lease in this run."""
-        return bool(self._expires_at)
 
     def are_held(self, fragments: Iterable[int], now: float) -> bool:
         """Return whether each fragment has been leased within a lease period, which also bridges a handover."""

@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from typing import Any, Final, cast
 
 from isles.brokers.core.events import Instruction
+from isles.brokers.core.lead import is_outer_starting
 from isles.brokers.core.rollback_points import all_points
 from isles.ops.simulation.delivery import Delivery
 from isles.ops.simulation.ending_scenario import BUDGETS, EndingChecker, OperatorActor, is_ending_seed
@@ -601,7 +602,7 @@ class Simulator:
         if actor.session.is_draining:
             actor.boundary(now)
         else:
-            self.waits.on_turn(process.name, self.timeline.now, self.outers(), is_waiting=actor.is_waiting)
+            self.waits.on_turn(slot, self.timeline.now, has_outer=self._has_outer(), is_waiting=actor.is_waiting)
             self.invariants.rollbacks.on_step(item_id_of(slot.index, actor.session.cursor.get(slot.index, 0)), bases)
             actor.step(now)
         self.invariants.check_bases(bases, actor.session.fragments)
@@ -663,6 +664,11 @@ class Simulator:
     def outers(self) -> list[Process[OuterActor]]:
         """Return the live outers, excluding zombies."""
         return [one for one in self.processes if isinstance(one.actor, OuterActor) and not one.is_zombie]
+
+    def _has_outer(self) -> bool:
+        """Return whether an outer runs, or has died too soon after joining for the broker to know."""
+        broker = self.machine.broker
+        return bool(self.outers()) or (broker.is_up and is_outer_starting(broker.router.state))
 
     def _start_outer(self, name: str, region: str) -> None:
         self.timeline.trace(f"{name} starts")

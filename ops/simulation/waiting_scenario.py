@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Sequence
+from collections import defaultdict
 from typing import Final
 
 from isles.ops.simulation.automatic_scenario import NUM_FRAGMENTS
 from isles.ops.simulation.ending_scenario import is_ending_seed
+from isles.ops.simulation.nodes.process import LearnerSlot
 from isles.proto.automatic import AUTOMATIC
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
 
@@ -22,7 +23,7 @@ OUTERS_AWAY_SECONDS: Final = 45.0
 DISK_FULL_SECONDS: Final = 180.0
 """Length of an outage that no learner is told of, so that only the bound ends its wait."""
 NOTICE_SECONDS: Final = 20.0
-"""Time in which learners must hear that the outers are away: a lease, a heartbeat and a network fault."""
+"""Longest wait of a learner while the outers are away: a lease, a heartbeat and a network fault."""
 STANDSTILL_SECONDS_MAX: Final = 150.0
 """Longest time for which every learner may wait. Rounds that other faults have slowed lengthen the bound."""
 
@@ -54,15 +55,17 @@ class WaitChecker:
     def __init__(self) -> None:
         self.num_waits = 0
         """Turns in which a learner took no step."""
-        self._stepped_at = self._outer_seen_at = 0.0
+        self._stepped_at = 0.0
+        self._seconds_in_vain: dict[str, float] = defaultdict(float)
 
-    def on_turn(self, learner: str, now: float, outers: Sequence[object], *, is_waiting: bool) -> None:
+    def on_turn(self, slot: LearnerSlot, now: float, *, has_outer: bool, is_waiting: bool) -> None:
         """Check a turn of a learner that is training."""
-        if outers:
-            self._outer_seen_at = now
+        if has_outer:
+            self._seconds_in_vain.clear()
         if not is_waiting:
             self._stepped_at = now
             return
         self.num_waits += 1
         assert now - self._stepped_at <= STANDSTILL_SECONDS_MAX, "every learner waits for a round that does not come"
-        assert now - self._outer_seen_at <= NOTICE_SECONDS, f"{learner} waits for a round although no outer runs"
+        self._seconds_in_vain[slot.name] += slot.step_seconds
+        assert self._seconds_in_vain[slot.name] <= NOTICE_SECONDS, f"{slot.name} waits although no outer runs"

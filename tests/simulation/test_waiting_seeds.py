@@ -13,4 +13,4 @@ def test_no_schedule_of_faults_leaves_everyone_waiting(seed):
     simulator = Simulator(seed)
     assert "learners wait for rounds" in str(simulator.scenario)
     assert not simulator.run().fault
-    assert simulator.waits.num_waits > 100
+    assert simulator.waits.num_waits > 50

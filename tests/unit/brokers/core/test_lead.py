@@ -119,6 +119,15 @@ def test_learners_wait_for_an_outer_that_is_still_starting(make_run):
     assert run.leads(0.1, 0.1) == [0, 0]
 
 
+def test_a_restarted_broker_does_not_trust_the_lease_of_an_outer_that_it_has_not_heard(make_run):
+    run = make_run()
+    run.broker.restart()
+    run.workers = {name: run.join("worker", name) for name in "ab"}
+    assert run.leads(0.1, 0.1) == [0, 0]
+    run.join("outer", "outer")
+    assert run.leads(0.1, 0.1) == [50, 50]
+
+
 @pytest.mark.parametrize("leaves", [True, False])
 def test_a_lost_peer_counts_for_its_lease_at_most(make_run, leaves):
     run = make_run()
