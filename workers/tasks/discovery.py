@@ -6,6 +6,7 @@ import ast
 import importlib
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import module_from_spec
 from pathlib import Path
@@ -94,6 +95,15 @@ def _may_bind(tree: ast.Module, wanted: str) -> bool:
             case ast.Call(func=ast.Name(id="globals" | "setattr" | "exec")):
                 return True
     return False
+
+
+def import_libraries(name: str) -> None:
+    """Do the slow imports of a task ahead of `load_task`, which reports any that fail. Touches no device."""
+    if name == PRETRAINED:
+        with suppress(ImportError, UsageError):
+            check_hf_versions()
+            importlib.import_module("isles.workers.tasks.pretrained")
+            importlib.import_module("transformers.modeling_utils")
 
 
 def load_task(name: str, settings: Mapping[str, Scalar] | None = None) -> BaseTask:

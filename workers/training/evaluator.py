@@ -46,6 +46,7 @@ from isles.workers.comm.run_record import connect, say_hello
 from isles.workers.settings import EvaluatorSettings
 from isles.workers.tasks.adapter import as_task
 from isles.workers.tasks.base import Task
+from isles.workers.tasks.discovery import import_libraries
 from isles.workers.tensors.device import find_device, log_device
 from isles.workers.tensors.inspection import check_frozen
 from isles.workers.tensors.memory import explain_out_of_memory, is_out_of_memory
@@ -517,6 +518,7 @@ def serve(config: Config, *, logger: Logger, should_stop: Event) -> int:
     find_device(settings.device)  # report a wrong device before waiting for the run
     if settings.threads:
         torch.set_num_threads(settings.threads)
+    import_libraries(task_name(config))  # while the workers start, so that a short run is validated from its beginning
     connection = connect(settings.route, "evaluator", settings.id, stated=explicit_settings(config))
     try:
         record = _await_record(connection, settings, should_stop.is_set)
