@@ -18,7 +18,10 @@ from isles.ops.chaos.scheduler import Process
 from isles.ops.chaos.targets import birth_of
 from isles.ops.cli.main import run
 from isles.proto.errors import UsageError
+from support.platforms import needs_linux
 from support.wait import until
+
+pytestmark = needs_linux
 
 DOCKER = """#!/bin/sh
 echo "$@" >> "$FAKE/calls"

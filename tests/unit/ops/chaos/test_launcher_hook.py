@@ -6,9 +6,11 @@ from isles.ops.chaos.launcher_hook import ChaosSession
 from isles.ops.chaos.plan import Plan
 from isles.ops.run_dir import RunFolder
 from isles.ops.settings import UpSettings
+from support.platforms import needs_linux
 from support.ports import free_address
 
 
+@needs_linux
 def test_a_plan_begins_once_every_worker_of_this_start_has_contributed(tmp_path):
     def log(event, **fields):
         with folder.log("broker").open("a") as file:

@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from isles.proto.observability.events import EVENTS
+from support.platforms import needs_linux
 from support.ports import free_address
 
 AS_FIRST_PROCESS = """
@@ -33,7 +34,7 @@ logging.getLogger("own").warning("first\nsecond")
 print("unfinished", end="")
 """
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="containers run Linux")
+pytestmark = needs_linux
 
 
 def command(code, *arguments):
