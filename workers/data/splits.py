@@ -30,6 +30,8 @@ from isles.workers.data.text import TOKEN_TYPE
 
 REPEATED_SHARE: Final = 0.1
 """A smaller overlap of training and validation examples is usual in data with duplicates."""
+DISTINCT_MIN: Final = 5
+"""With fewer different rows, the copies of one are too much of the data to hold out."""
 SHORTEST: Final = 2 * TOKEN_TYPE.itemsize
 """Bytes of the shortest example: a lone token has no target."""
 
@@ -138,7 +140,7 @@ def _hold_out(sources: Sequence[tuple[_Items, Classes | None]], data_version: in
             _, firsts, counts = np.unique(items.keys, return_index=True, return_counts=True)
             # A row that fills much of the data would be missed in training, and would be all that is validated.
             distinct = np.sort(firsts[counts <= max(held_out_size(len(items.keys)), np.median(counts))])
-            can_spare = len(distinct) > 1 if classes is None else np.bincount(classes[distinct]).max() > 1
+            can_spare = (len(distinct) if classes is None else np.bincount(classes[distinct]).max()) >= DISTINCT_MIN
             candidates = distinct if can_spare else candidates
         if classes is not None and data_version >= 5:
             picked = candidates[hold_out_by_class(classes[candidates])]

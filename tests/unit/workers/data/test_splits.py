@@ -71,8 +71,9 @@ def test_a_row_that_fills_the_data_is_trained_on(write, load):
     assert len(data.validation) == 5
 
 
-def test_rows_that_are_all_equal_still_train(write, load):
-    data = load(write("a.jsonl", rows([7] * 40)))
+@pytest.mark.parametrize("num_different", [1, 4])
+def test_very_few_different_rows_all_train_with_a_warning(write, load, num_different):
+    data = load(write("a.jsonl", rows(number % num_different for number in range(40))))
     assert (len(data.train), len(data.validation), overlaps(data)) == (38, 2, ["100%"])
 
 
