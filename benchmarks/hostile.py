@@ -222,6 +222,7 @@ class HostileSimulator(Simulator):
             false_tokens = sum(merged.tokens - self.true_tokens[merged.id] for merged in one.recipe.ingredients)
             self.num_done += false_tokens / self.task.tokens_per_batch / len(self.fragments)
         self.dismissed.clear()
+        self.wake(now)  # a rejection ends a wait
 
     def screened(self, fragment: int) -> list[Candidate]:
         known, slices = by_name(list(map(self.info_of, self.learners))), self.manifest.slices(fragment)

@@ -1,7 +1,8 @@
 """Simulate learners and an outer in one process, on a virtual clock that counts inner steps.
 
-Step times vary between learners and between steps, and a message takes half a step. Pending deltas, codecs, merge
-records, merges, outer steps, quorum and grace windows use production code. Transport and storage are omitted.
+Step times vary between learners and between steps. A round takes one step, unless `RoundTime` says otherwise. Pending
+deltas, codecs, merge records, merges, outer steps, quorum, grace windows and the allowed lead use production code.
+Transport and storage are omitted.
 
 A run ends after a fixed total of inner steps, so runs of one size train on equal tokens regardless of speed. Learning
 rates follow the completed fraction of that total.
@@ -10,7 +11,10 @@ rates follow the completed fraction of that total.
 from __future__ import annotations
 
 import heapq
+import math
 import random
+import statistics
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import count
@@ -25,12 +29,14 @@ from isles.outer.optim.nesterov import FragmentState, make_version
 from isles.outer.optim.schedule import outer_rate
 from isles.outer.rounds import automatic
 from isles.outer.rounds.grace_window import grace_seconds
+from isles.outer.rounds.load import OuterLoad
 from isles.outer.rounds.merge_record import ACCEPT_ALL, make_merge_record
 from isles.outer.rounds.quorum import has_everyone, has_quorum, live_learners
 from isles.outer.screening.outliers import OutlierDecision
-from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL, STEP_SCALING, effective_learners
+from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL, STEP_SCALING, WHITENED, effective_learners
 from isles.proto.codec import decode, encode
 from isles.proto.ids import ContributionId
+from isles.proto.lead import allowed_lead, rounds_wanted
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import Averages, BlobRef, Contribution, LearnerInfo, MergeRecord, SyncCosts, VersionInfo
 from isles.proto.run_record import Budget, Features, SyncSettings
@@ -45,19 +51,40 @@ from isles.workers.tensors.step_scaling import StepScaler, rate_limit
 Vector = npt.NDArray[np.float32]
 
 JITTER: Final = 0.10
-LATENCY: Final = 0.5
-"""One-way message latency, in inner steps of an average learner."""
 LEASE: Final = 8.0
-"""Time for which a dead learner still counts as live, in the same unit."""
+"""Time for which a dead learner still counts as live, in inner steps of an average learner."""
 SHARDS_EACH: Final = 32
-COSTS: Final = SyncCosts(round_trip_seconds=2 * LATENCY, upload_seconds=LATENCY, download_seconds=LATENCY)
-AVERAGES: Final = Averages(step_seconds=1.0)
-"""With COSTS, the measurements that automatic synchronisation gets. Coding and merging take no time."""
+UNWHITENED_SHARE: Final = 0.45
+"""The outer's time without whitening, as a fraction of that with it. `isles plan` has this for eight learners."""
 
 
 def shards_of(number: int, shards_each: int) -> dict[int, int]:
     """Return the unread data shards of one learner."""
     return dict.fromkeys(range(shards_each * number, shards_each * (number + 1)), 0)
+
+
+@dataclass(frozen=True)
+class RoundTime:
+    """The time of a round in inner steps of an average learner. The production rules get it as their measurements."""
+
+    link_steps: float = 1.0
+    """An upload and a download. Every message takes half of it."""
+    outer_steps: float = 0.0
+    """A whitened version of every fragment. The outer makes one at a time."""
+    step_seconds: float = 1.0
+    """The length of a step, for the rules that count in seconds."""
+
+    @property
+    def latency(self) -> float:
+        return self.link_steps / 2
+
+    @property
+    def costs(self) -> SyncCosts:
+        seconds = self.latency * self.step_seconds
+        return SyncCosts(round_trip_seconds=2 * seconds, upload_seconds=seconds, download_seconds=seconds)
+
+
+ONE_STEP: Final = RoundTime()
 
 
 @dataclass(frozen=True)
@@ -75,6 +102,7 @@ class Open:
 
     contribution: Contribution
     decoded: Vector
+    taken_at: float = 0.0
 
 
 @dataclass
@@ -102,6 +130,8 @@ class Learner:
     """Fragment -> the codec that its newest version announced."""
     requested: set[int] = field(default_factory=set)
     num_drawn: int = 0
+    is_waiting: bool = False
+    """Whether it has used up its lead."""
     incarnation: int = 0
     """Incarnation number. Steps of earlier incarnations are discarded."""
     is_up: bool = True
@@ -157,7 +187,9 @@ class Simulator:
         outage: Outage | None = None,
         features: Features = (),
         shards_each: int = SHARDS_EACH,
+        round_time: RoundTime = ONE_STEP,
     ) -> None:
+        self.round_time = round_time
         self.task, self.sync, self.seed = task, sync, seed
         self.features, self.shards_each = features, shards_each
         self.num_steps_all = num_learners * num_steps
@@ -167,6 +199,7 @@ class Simulator:
         """Inner steps of all learners, less those whose work was lost."""
         self.duration = 0.0
         """Time of the latest inner step."""
+        self.now = self.outer_free_at = 0.0
         model = task.build_model(seed)
         specs = [
             TensorSpec(name, tuple(p.shape), "float32", "embedding" if name.startswith("embedding") else "parameter")
@@ -185,11 +218,18 @@ class Simulator:
         self.up, self.down = Traffic(), Traffic()
         self.events: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
         self.numbers = count()
-        self.grace = grace_seconds(Averages(step_seconds=1.0, sync_seconds=2 * LATENCY), sync)
+        self.load = OuterLoad([state.parameters.size for state in self.states])
+        self.load.leased.update(self.fragments)
+        self.recent_rounds = deque([0.0], maxlen=num_learners * sync.num_fragments)
+        """Times from taking a delta to applying its version."""
+        step_seconds = round_time.step_seconds
+        self.averages = Averages(step_seconds=step_seconds)
+        grace = grace_seconds(self.averages.changed(sync_seconds=round_time.link_steps * step_seconds), sync)
         times = [1 + spread * (number / max(1, num_learners - 1) - 0.5) for number in range(num_learners)]
         self.learners = [self.make_learner(number, step_time) for number, step_time in enumerate(times)]
         if AUTO_GRACE in features:
-            self.grace = automatic.grace_seconds(list(map(self.info_of, self.learners)), AVERAGES, sync)
+            grace = automatic.grace_seconds(list(map(self.info_of, self.learners)), self.averages, sync)
+        self.grace = grace / step_seconds
         for learner in self.learners:
             self.begin_step(0.0, learner)
         if outage is not None:
@@ -235,13 +275,31 @@ class Simulator:
         checksums = [watch.checksum for watch in self.batch_watches if watch.checksum is not None]
         return len(set(checksums)) < len(checksums)
 
+    @property
+    def rounds_wanted(self) -> int:
+        """The rounds that a broker would have the learners wait for."""
+        if not self.interval.is_automatic or sum(learner.is_live for learner in self.learners) < 2:
+            return 0
+        seconds = statistics.median(self.recent_rounds) * self.round_time.step_seconds
+        return rounds_wanted("auto" if self.sync.min_rounds is None else self.sync.min_rounds, seconds)
+
+    def lead_of(self, learner: Learner) -> float:
+        """Return the steps that a learner may take while a contribution is open."""
+        speed = sum(1 / peer.step_time for peer in self.learners if peer.is_live)
+        return allowed_lead(self.num_steps_all / learner.step_time / speed, self.rounds_wanted) or math.inf
+
+    @property
+    def finished_at(self) -> float:
+        """After `run`, the time at which the learners have the last version."""
+        return self.outer_free_at + self.round_time.latency
+
     def run(self) -> float:
         """Train, drain all learners and return the final loss of the global parameters."""
-        now = 0.0
         while self.events:
-            now, _, what, details = heapq.heappop(self.events)
-            what(now, *details)
-        self.drain(now)
+            self.now, _, what, details = heapq.heappop(self.events)
+            what(self.now, *details)
+        # A learner sends the rest of its work once its open contribution is merged.
+        self.drain(max(self.duration, self.finished_at) + self.round_time.latency)
         model = self.fleet.models[0]
         parameters = dict(model.named_parameters())
         for fragment, state in enumerate(self.states):
@@ -272,13 +330,26 @@ class Simulator:
         for fragment in self.fragments:
             learner.clocks[fragment] += 1
             learner.steps[fragment] += 1
+        self.between_steps(now, learner)
+
+    def between_steps(self, now: float, learner: Learner) -> None:
+        """Apply versions, send what is due, and then begin a step or wait."""
         for fragment in sorted(learner.arrived):
             self.apply(learner, fragment)
+        lead = self.lead_of(learner)
         for fragment in self.fragments:
-            is_due = learner.clocks[fragment] >= learner.interval_steps or fragment in learner.requested
-            if is_due and fragment not in learner.opened:
-                self.at(now + LATENCY, self.on_arrival, self.contribute(learner, fragment))
-        self.begin_step(now, learner)
+            is_due = learner.clocks[fragment] >= min(learner.interval_steps, lead) or fragment in learner.requested
+            if is_due and fragment not in learner.opened and learner.steps[fragment]:
+                self.at(now + self.round_time.latency, self.on_arrival, self.contribute(learner, fragment))
+        learner.is_waiting = any(learner.clocks[fragment] >= lead for fragment in learner.opened)
+        if not learner.is_waiting:
+            self.begin_step(now, learner)
+
+    def wake(self, now: float) -> None:
+        """Let the waiting learners handle what has arrived."""
+        for learner in self.learners:
+            if learner.is_waiting and self.num_done < self.num_steps_all:
+                self.between_steps(now, learner)
 
     def apply(self, learner: Learner, fragment: int) -> None:
         version, values, is_in = learner.arrived.pop(fragment)
@@ -290,6 +361,7 @@ class Simulator:
         learner.bases[fragment] = version
         if opened is not None:
             learner.steps[fragment] -= opened.contribution.steps
+            self.recent_rounds.append(self.now - opened.taken_at)
 
     def contribute(self, learner: Learner, fragment: int) -> Open:
         unmerged = learner.deltas[fragment].contribution(learner.theta[fragment])
@@ -304,9 +376,9 @@ class Simulator:
             codec=codec,
             tokens=learner.steps[fragment] * self.task.tokens_per_batch,
             steps=learner.steps[fragment],
-            seconds=learner.steps[fragment] * learner.step_time,
+            seconds=learner.steps[fragment] * learner.step_time * self.round_time.step_seconds,
         )
-        learner.opened[fragment] = Open(contribution, decode(payload, num_values=unmerged.size))
+        learner.opened[fragment] = Open(contribution, decode(payload, num_values=unmerged.size), self.now)
         learner.clocks[fragment] = 0
         learner.requested.discard(fragment)
         return learner.opened[fragment]
@@ -315,6 +387,7 @@ class Simulator:
         for learner in self.learners:
             if learner.is_up and learner.bases[fragment] <= version and fragment not in learner.opened:
                 learner.requested.add(fragment)
+        self.wake(now)
 
     def on_version(
         self, now: float, fragment: int, version: int, values: Vector, ids: frozenset[ContributionId]
@@ -330,6 +403,7 @@ class Simulator:
             learner.codecs[fragment] = record.codec if (record := self.rounds[fragment].recipe) else ""
             if self.interval.is_automatic:
                 learner.interval_steps = self.interval.steps
+        self.wake(now)
 
     # -------------------------------------------------------------------------------------------------------- failure
 
@@ -339,7 +413,7 @@ class Simulator:
         sent = [learner.opened[one].contribution.steps if one in learner.opened else 0 for one in self.fragments]
         self.num_done -= sum(had - out for had, out in zip(learner.steps, sent, strict=True)) / len(self.fragments)
         learner.incarnation += 1
-        learner.is_up = False
+        learner.is_up = learner.is_waiting = False
         self.at(now + LEASE, self.on_lease_end, learner, learner.incarnation)
 
     def on_lease_end(self, now: float, learner: Learner, incarnation: int) -> None:
@@ -374,7 +448,7 @@ class Simulator:
         one.opened_at = one.opened_at if one.pending else now
         one.pending[contribution.id.learner] = opened
         if self.sync.has_cues and len(one.pending) == 1:
-            self.at(now + LATENCY, self.on_sync_request, fragment, one.version)
+            self.at(now + self.round_time.latency, self.on_sync_request, fragment, one.version)
         self.consider(now, fragment)
 
     def consider(self, now: float, fragment: int) -> None:
@@ -402,8 +476,8 @@ class Simulator:
             head_version=one.version,
             learning_rate=outer_rate(self.sync, self.progress),
             features=self.features,
-            averages=AVERAGES,
-            grace_seconds=self.grace,
+            averages=self.averages,
+            grace_seconds=self.grace * self.round_time.step_seconds,
             waited_seconds=0.0,
             decision=decision,
         )
@@ -416,7 +490,15 @@ class Simulator:
         )
         rms = automatic.delta_rms((float(np.linalg.norm(opened.decoded)) for opened in merged), merged[0].decoded.size)
         inputs = automatic.RoundInputs(
-            self.sync, self.budget, head, contributions, infos, None, rms, self.manifest.num_values
+            self.sync,
+            self.budget,
+            head,
+            contributions,
+            infos,
+            delta_rms=rms,
+            num_model_values=self.manifest.num_values,
+            outer_seconds=self.load.cycle_seconds,
+            rounds_wanted=self.rounds_wanted,
         )
         record = one.recipe = inputs.complete(record)
         self.interval.follow(fragment, record.interval_steps)
@@ -429,10 +511,19 @@ class Simulator:
         self.participants.append(len(merged))
         self.waits.append(now - one.opened_at)
         ids = frozenset(opened.contribution.id for opened in merged)
-        self.at(now + LATENCY, self.on_version, fragment, one.version, made.state.parameters, ids)
+        self.occupy_outer(now, fragment, record)
+        self.at(self.finished_at, self.on_version, fragment, one.version, made.state.parameters, ids)
+
+    def occupy_outer(self, now: float, fragment: int, record: MergeRecord) -> None:
+        """Queue a merge behind the earlier ones."""
+        steps = self.round_time.outer_steps * self.states[fragment].parameters.size / self.manifest.num_values
+        if record.merge_rule != WHITENED:
+            steps *= UNWHITENED_SHARE
+        self.outer_free_at = max(now, self.outer_free_at) + steps
+        self.load.merges.add(fragment, steps * self.round_time.step_seconds)
 
     def info_of(self, learner: Learner) -> LearnerInfo:
-        rate = self.task.tokens_per_batch / learner.step_time
+        step_seconds = learner.step_time * self.round_time.step_seconds
         return LearnerInfo(
             learner=learner.name,
             region="eu",
@@ -441,11 +532,11 @@ class Simulator:
             last_seen_unix=0.0,
             tokens=1,
             steps=1,
-            costs=COSTS.changed(cycle_bytes=self.manifest.num_values // 4),
+            costs=self.round_time.costs.changed(cycle_bytes=self.manifest.num_values // 4),
             uses_muon=uses_muon([learner.optimizer]),
             scale_max=learner.scaler.factor_max,
-            tokens_per_second=rate,
-            step_seconds=learner.step_time,
+            tokens_per_second=self.task.tokens_per_batch / step_seconds,
+            step_seconds=step_seconds,
         )
 
     def drain(self, now: float) -> None:

@@ -62,7 +62,8 @@ def final_loss(model: str, method: str, seed: int) -> float:
     options["features"] = tuple({*without_fixed((FIXED_ORDER_SUMS, *AUTOMATIC), fixed), STEP_SCALING})
     if "staleness" not in method:
         return simulator.Simulator(task, SyncSettings(**fixed), spread=EVEN, **options).run()
-    with patch.multiple(simulator, LATENCY=0.0, JITTER=0.0):
+    options["round_time"] = simulator.RoundTime(link_steps=0.0)
+    with patch.object(simulator, "JITTER", 0.0):
         return LockstepSimulator(task, SyncSettings(**fixed), spread=0.0, **options).run()
 
 

@@ -11,6 +11,7 @@ import pytest
 import torch
 
 from isles import SyncSettings
+from support.ports import free_ports
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -197,6 +198,56 @@ def test_at_a_high_rate_step_scaling_does_no_harm(data, rate):
 
     scaled, unscaled = (loss_of(data, rate, method, 4, 600) for method in (ISLES, UNSCALED))
     assert scaled < 1.05 * unscaled < math.inf
+
+
+def with_slow_rounds(num_steps, round_time, **sync):
+    """Return a finished simulation of four learners."""
+    from benchmarks.convergence.simulator import Simulator
+    from benchmarks.quality.cases import ISLES, Trial, Workload
+    from benchmarks.quality.training import features_of, make_task
+
+    task = make_task(Trial(Workload("sine", 0.02), ISLES, 0.02), None)
+    sizes = {"num_learners": 4, "num_steps": num_steps, "seed": 2, "spread": 0.0}
+    simulator = Simulator(task, SyncSettings(**sync), features=features_of(ISLES), round_time=round_time, **sizes)
+    simulator.run()
+    return simulator
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("step_seconds", "sync", "rounds"), [(0.04, {}, 20), (1.0, {}, 10), (0.04, {"min_rounds": 0}, 3)]
+)
+def test_the_rules_see_the_round_time_of_the_virtual_clock(step_seconds, sync, rounds):
+    from benchmarks.convergence.simulator import RoundTime
+
+    simulator = with_slow_rounds(60, RoundTime(1, 60, step_seconds), **sync)
+    assert all(rounds <= fragment.version <= rounds + 4 for fragment in simulator.rounds)
+    assert {fragment.recipe.merge_rule for fragment in simulator.rounds} == {"rda"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("num_steps", [60, 400])
+def test_the_plan_predicts_the_time_on_the_virtual_clock(num_steps):
+    from benchmarks.convergence.simulator import UNWHITENED_SHARE, RoundTime
+    from isles.ops.planning.capacity.forecast import duration
+    from isles.ops.planning.capacity.settings import PlanSettings
+
+    simulator = with_slow_rounds(num_steps, RoundTime(0, 12, 0.1))
+    rates = {"contribution": 0, "version": 1200, "unwhitened_version": 1200 * UNWHITENED_SHARE, "blocking": 0}
+    job = {"parameters": 10**6, "sites": 4, "step_seconds": 0.1, "round_trip_seconds": 0, "cores_per_outer": 1}
+    planned = duration(PlanSettings(**job, days=0.1 * num_steps / 86_400, rates=rates))
+    assert planned.is_whitened == (simulator.rounds[0].recipe.merge_rule == "whitened") == (num_steps == 400)
+    assert planned.seconds == pytest.approx(0.1 * simulator.finished_at, rel=0.2)
+
+
+@pytest.mark.parametrize(
+    ("workers", "steps"), [pytest.param(2, 30, marks=pytest.mark.long), pytest.param(8, 60, marks=pytest.mark.soak)]
+)
+def test_real_workers_that_outrun_the_outer_get_their_rounds_and_most_of_the_gain(workers, steps):
+    flags = f"--workers={workers}", f"--steps={steps}", f"--port={free_ports(3)[0]}", "--only=default"
+    row = cells(run("quality/real_rounds.py", *flags), "default")
+    assert float(row[2].removesuffix(" %")) >= 85, row
+    assert float(row[3]) >= 10, row
 
 
 @pytest.mark.soak
