@@ -263,14 +263,22 @@ class RoundInputs:
             return "mean", 1.0, 0.0
         rounds = self._run_steps / interval
         momentum_min = MOMENTUM_MIN if ADAPTIVE_WHITENING in features else 0.0
-        if self._is_mostly_muon():
-            rate, momentum = 1 - momentum_min, momentum_min
-        else:
-            momentum = _momentum(rounds, momentum_min)
-            rate = _rate(len(self._active), momentum)
+        momentum = momentum_min if self._is_mostly_muon() else _momentum(rounds, momentum_min)
         if SHARED_SCALING in features and (gain := self._low_rate_gain()) is not None:
             return "mean", round(min(LOW_RATE_GAIN, gain * (1 - momentum)), 2), momentum
-        return WHITENED if self._should_whiten(rounds, features) else "rda", rate, momentum
+        if self._has_barely_moved():
+            return "rda", self._rate(momentum), momentum
+        if TIMELY_WHITENING in features and (self._has_too_few_rounds() or self._would_cost_rounds()):
+            return "rda", self._rate(momentum_min), momentum_min  # more would overshoot in the dominant directions
+        is_untested = ADAPTIVE_WHITENING in features and self._is_first_of_few(rounds)
+        return "rda" if is_untested else WHITENED, self._rate(momentum), momentum
+
+    def _rate(self, momentum: float) -> float:
+        """Return the outer rate at which the total effect of a delta, rate / (1 - momentum), stays within its limit."""
+        if self._is_mostly_muon():
+            return 1 - momentum
+        gain = min(GAIN_MAX, math.sqrt(len(self._active)))
+        return round(min(1.0, gain * (1 - momentum)), 2)
 
     def _is_mostly_muon(self) -> bool:
         return 2 * sum(one.uses_muon for one in self.learners if one.learner in self._active) >= len(self._active)
@@ -288,13 +296,6 @@ class RoundInputs:
         return min(GAIN_MAX, LOW_RATE_GAIN * shortfall) if shortfall <= GAIN_MAX else None
 
     # ------------------------------------------------------------------------------------------------------- whitening
-
-    def _should_whiten(self, rounds: float, features: Collection[str]) -> bool:
-        if ADAPTIVE_WHITENING in features and self._is_first_of_few(rounds):
-            return False
-        if TIMELY_WHITENING in features and (self._has_too_few_rounds() or self._would_cost_rounds()):
-            return False
-        return not self._has_barely_moved()
 
     def _has_too_few_rounds(self) -> bool:
         """Whether this round holds so much of the run that too few others could correct it."""
@@ -322,12 +323,6 @@ def _momentum(rounds: float, momentum_min: float) -> float:
     """Return the outer momentum for a run of `rounds` per fragment."""
     momentum = 1 - math.sqrt(MOMENTUM_ROUNDS_MIN / max(MOMENTUM_ROUNDS_MIN, rounds))
     return round(min(MOMENTUM_MAX, max(momentum_min, momentum)), 2)
-
-
-def _rate(num_learners: int, momentum: float) -> float:
-    """Return the outer rate at which the total effect of a delta, rate / (1 - momentum), stays within its limit."""
-    gain = min(GAIN_MAX, math.sqrt(num_learners))
-    return round(min(1.0, gain * (1 - momentum)), 2)
 
 
 def _mean_scheduled(run_steps: float) -> float:

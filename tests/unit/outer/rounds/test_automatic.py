@@ -193,7 +193,8 @@ STORED = tuple(feature for feature in AUTOMATIC if feature != TIMELY_WHITENING)
 )
 def test_a_round_with_over_an_eighth_of_a_new_run_is_not_whitened(start, rows, learners, steps, features, rule):
     harness = start(100 * steps * len(learners), features=features)  # each contribution has ten steps
-    assert harness.merge_all(rows, learners, version=3).recipe.merge_rule == rule
+    record = harness.merge_all(rows, learners, version=3).recipe
+    assert (record.merge_rule, record.momentum) == (rule, 0.25 if rule == "whitened" else 0.05)
 
 
 @pytest.mark.parametrize(
