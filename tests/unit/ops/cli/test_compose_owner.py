@@ -13,7 +13,7 @@ OWNER = Clone(path="/a/isles", file_system=1, inode=2)
     ("mount", "path"),
     [
         (r"/my\040work/isles {} ro master:1 - ext4 /dev/sda1 rw", "/my work/isles"),
-        ("/isles {} ro - nfs4 server:/home/a rw", "server:/home/a/isles"),
+        ("/isles {} ro - nfs4 server:/export rw", "server:/export/isles"),
     ],
 )
 def test_the_hosts_path_comes_from_the_mount_table(tmp_path, monkeypatch, mount, path):
