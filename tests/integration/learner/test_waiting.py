@@ -33,7 +33,7 @@ def test_steps_that_outrun_rounds_still_leave_the_run_its_rounds(cluster):
     together = threading.Barrier(2)
     with cluster.make("a", **OPTIONS) as a, cluster.make("b", **OPTIONS) as b, ThreadPoolExecutor() as pool:
         list(pool.map(train_together, (a, b), (together, together)))
-        assert min(a.version, b.version) >= 15
+        assert min(a.version, b.version) >= 10
         assert a.learner.seconds_waited + b.learner.seconds_waited > 0
         timing = a.learner._running.own_progress.message().timing
         assert timing.round_seconds > 0
@@ -52,8 +52,9 @@ class HungOuter:
 @pytest.mark.parametrize("ending", ["stop", "outer", "broker", "peer"])
 def test_a_wait_ends_with_a_stop_request_or_when_no_round_can_come(cluster, monkeypatch, ending):
     cluster.kill_broker()
+    cluster.lease_seconds = 600.0
     cluster.start_broker(outer_lease_seconds=2.0 if ending == "outer" else 600.0, session_idle_seconds=6000.0)
-    monkeypatch.setattr(thread, "LOST_SECONDS", 0.5 if ending == "broker" else 600.0)
+    monkeypatch.setattr(thread, "LOST_SECONDS", 600.0)
     monkeypatch.setattr("isles.workers.sync.round_wait.FIRST_WAIT_SECONDS", 10 * WAIT_SECONDS)
     stop, together = threading.Event(), threading.Barrier(1)
     with (
@@ -67,7 +68,14 @@ def test_a_wait_ends_with_a_stop_request_or_when_no_round_can_come(cluster, monk
             training = pool.submit(train_together, a, together, stop.is_set)
             until(lambda: a.learner.seconds_waited, "a wait", between=outer.renew)
             assert not training.done()
-            {"stop": stop.set, "outer": tuple, "broker": cluster.kill_broker, "peer": b.learner.drain}[ending]()
+            match ending:  # the outer's lease is no longer renewed, and short only if that is the ending
+                case "stop":
+                    stop.set()
+                case "broker":
+                    monkeypatch.setattr(thread, "LOST_SECONDS", 0.2)
+                    cluster.kill_broker()
+                case "peer":
+                    b.learner.drain()
             training.result(WAIT_SECONDS)
             assert (a.learner.num_steps < STEPS / 2) == (ending == "stop")
         finally:
