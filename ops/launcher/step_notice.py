@@ -6,7 +6,8 @@ Only a worker knows its size: a host has as many ranks as GPUs, and a task may c
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from statistics import fmean
+from dataclasses import replace
+from statistics import fmean, median
 from types import MappingProxyType
 
 from isles.ops.format import amount, counted
@@ -24,6 +25,8 @@ class StepNotice:
         self.tokens_per_epoch = tokens_per_epoch
         self._num_announced: int | None = None
         self._num_workers_checked = 0
+        self._unchecked: StepCount | None = None
+        """A count whose warning waits for the first steps, which show how far step scaling helps."""
 
     def poll(
         self,
@@ -42,6 +45,16 @@ class StepNotice:
             status: The broker's status, or None if there is no run yet.
             batching: Worker -> the flags that set that size.
         """
+        return self._announce(budget, workers, tokens_per_step, status, batching) + self._warn(status)
+
+    def _announce(
+        self,
+        budget: Budget,
+        workers: Collection[str],
+        tokens_per_step: Mapping[str, int],
+        status: Status | None,
+        batching: Mapping[str, Batching],
+    ) -> list[str]:
         sizes = [tokens_per_step[name] for name in workers if name in tokens_per_step]
         progress = status.progress if status else 0.0
         # A slow host must not delay the first notice beyond the start of training.
@@ -61,8 +74,18 @@ class StepNotice:
         if count.num_steps == self._num_announced and not (has_grown and count.warning):
             return []
         self._num_announced, self._num_workers_checked = count.num_steps, len(workers)
-        line = _describe(count.num_steps, progress, len(workers), sizes, self.unit)
-        return [line, f"warning: {count.warning}"] if count.warning else [line]
+        self._unchecked = count
+        return [_describe(count.num_steps, progress, len(workers), sizes, self.unit)]
+
+    def _warn(self, status: Status | None) -> list[str]:
+        learners = status.learners if status else ()
+        scales = [one.scale_max for one in learners if one.scale_max or one.steps >= MEASURED_STEPS_MIN]
+        count = self._unchecked
+        if count is None or (count.num_workers > 1 and not scales):
+            return []
+        self._unchecked = None
+        warning = replace(count, scale_max=median(scales or [1.0])).warning
+        return [f"warning: {warning}"] if warning else []
 
     def poll_script(self, budget: Budget, workers: Collection[str], status: Status | None) -> list[str]:
         """Warn if copies of a script get too few steps. They report no size, so the broker's counts give it."""
@@ -74,8 +97,8 @@ class StepNotice:
         if not measured:
             return []
         self._num_workers_checked = len(workers)
-        count = StepCount(budget, fmean(one.tokens / one.steps for one in measured), num_workers=len(workers))
-        return [f"warning: {count.warning}"] if count.warning else []
+        self._unchecked = StepCount(budget, fmean(one.tokens / one.steps for one in measured), num_workers=len(workers))
+        return self._warn(status)
 
 
 def _is_training(status: Status | None) -> bool:

@@ -97,7 +97,7 @@ class RunProgress:
         num_reports = REPORTS_PER_BUDGET * (1 + (estimate.workload.num_peers if estimate else 0))
         return (self.record.budget.tokens or math.inf) / num_reports
 
-    def warn_if_short(self, watch: ShortRunWatch) -> None:
+    def warn_if_short(self, watch: ShortRunWatch, scale_max: float) -> None:
         """Log a warning if the live learners get too few steps each.
 
         Sites are left out: their budget may grow as they join, and their batch size may be part of a privacy budget.
@@ -105,7 +105,7 @@ class RunProgress:
         estimate = self._comm_thread.estimate
         if estimate is None or PRIVATE_SITES in self._record.features:
             return
-        if count := watch.poll(self.record.budget, self._counters, 1 + estimate.workload.num_peers):
+        if count := watch.poll(self.record.budget, self._counters, 1 + estimate.workload.num_peers, scale_max):
             self._log.warning("steps.few", num_steps=count.num_steps, text=count.warning)
 
     def _estimate(self) -> float:

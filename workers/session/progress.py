@@ -124,7 +124,7 @@ class OwnProgress:
         self._report_at_tokens = self.tokens + run.tokens_between_reports
         self._has_reported_failure = self._faults.non_finite.is_failing
         comm_thread.submit(ReportProgress())
-        run.warn_if_short(self._short_run)
+        run.warn_if_short(self._short_run, self.scale_max)
 
     def message(self) -> Progress:
         """Build the PROGRESS message. Runs on the communication thread."""

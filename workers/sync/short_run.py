@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from isles.proto.run_record import Budget
@@ -11,7 +11,7 @@ from isles.workers.sync.counters import Counters
 
 STEPS_MIN: Final = 50
 """A rule of thumb. At the default rate, LoRA needs about this many for the loss on `examples/chats.jsonl` to settle.
-It applies to each worker, because the workers' steps are averaged and do not follow each other."""
+It applies to each worker, because the workers' steps are averaged, unless step scaling makes up for that."""
 MEASURED_STEPS_MIN: Final = 3
 """Steps that a script takes before their mean size is used."""
 
@@ -53,6 +53,7 @@ class StepCount:
         tokens_per_epoch: The size of an epoch if the user counts in epochs, otherwise 0.
         num_workers: The workers that share the steps.
         batching: The built-in trainer's, or None for a script.
+        scale_max: The largest factor that step scaling can give the learning rate.
     """
 
     budget: Budget
@@ -60,6 +61,7 @@ class StepCount:
     tokens_per_epoch: float = 0.0
     num_workers: int = 1
     batching: Batching | None = None
+    scale_max: float = 1.0
 
     @property
     def num_steps(self) -> int:
@@ -73,6 +75,8 @@ class StepCount:
     @property
     def warning(self) -> str:
         """The advice for a run that is too short, or an empty string."""
+        if self.scale_max >= self.num_workers > 1:  # they learn as much as one worker, without a smaller batch
+            return replace(self, num_workers=1).warning
         if (num_steps := max(1, round(self.steps_each))) >= STEPS_MIN:
             return ""
         steps = "1 optimizer step" if num_steps == 1 else f"{num_steps} optimizer steps"
@@ -106,7 +110,7 @@ class StepCount:
             epochs = needed / self.tokens_per_epoch
             return f"use --epochs {math.ceil(epochs) if epochs > 1 else _round_up(epochs):.10g} or more, or add data"
         amount = math.ceil(_round_up(needed))
-        if self.batching is None and self.num_workers > 1:
+        if self.batching is None and max(self.num_workers, self.scale_max) > 1:
             return f"raise the budget to {amount:,} {self.budget.unit}"
         return f"use --{self.budget.unit} {amount} or more"
 
@@ -125,14 +129,14 @@ class ShortRunWatch:
         self._planned = planned
         self._num_workers_told = 1
 
-    def poll(self, budget: Budget, counters: Counters, num_workers: int) -> StepCount | None:
+    def poll(self, budget: Budget, counters: Counters, num_workers: int, scale_max: float) -> StepCount | None:
         """Return a count that deserves a warning: the first, and again whenever the workers have doubled."""
         if num_workers < 2 * self._num_workers_told or not budget.tokens:
             return None
         if (planned := self._planned) is not None:
-            count = StepCount(budget, planned.budget_per_step, planned.tokens_per_epoch, num_workers, planned.batching)
+            count = replace(planned, budget=budget, num_workers=num_workers, scale_max=scale_max)
         elif counters.steps >= MEASURED_STEPS_MIN and counters.tokens:
-            count = StepCount(budget, counters.tokens / counters.steps, num_workers=num_workers)
+            count = StepCount(budget, counters.tokens / counters.steps, num_workers=num_workers, scale_max=scale_max)
         else:
             return None
         if not count.warning:

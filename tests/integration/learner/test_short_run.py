@@ -1,23 +1,28 @@
 """A learner warns of too few steps once it knows its peers, however it was started."""
 
 import pytest
+import torch
 
-from isles import Budget
+from isles import Budget, SyncSettings
 from isles.proto.observability.logs import ListLogger
 from support.wait import until
 
 
-@pytest.mark.parametrize(("num_steps", "num_warnings"), [(80, 1), (100, 0)])
-def test_a_peer_makes_a_run_too_short_that_was_long_enough_for_one(make_cluster, num_steps, num_warnings):
+@pytest.mark.parametrize(("num_steps", "rate", "num_warnings"), [(80, 0.01, 1), (100, 0.01, 0), (80, 1e-4, 0)])
+def test_a_peer_makes_a_run_too_short_unless_its_steps_are_scaled(make_cluster, num_steps, rate, num_warnings):
     cluster, log, budget = make_cluster(), ListLogger(), Budget(tokens=10 * num_steps)
 
     def warnings():
         return [fields["text"] for _, event, fields in log.records if event == "steps.few"]
 
-    with cluster.make("a", budget=budget, log=log) as first:
+    def optimizer(parameters, **_):
+        return torch.optim.AdamW(parameters, lr=rate)
+
+    options = {"budget": budget, "optimizer": optimizer, "sync": SyncSettings()}
+    with cluster.make("a", log=log, **options) as first:
         first.train(5)
         assert warnings() == []
-        with cluster.make("b", budget=budget):
+        with cluster.make("b", **options):
             until(lambda: (workload := first.learner.workload) and workload.num_peers, "news of the peer")
             first.train(5)
     expected = (

@@ -16,8 +16,8 @@ from isles.workers.training.step_count import log_steps
 BUDGET = Budget(tokens=60_000)
 
 
-def status(progress=0.0, steps=0):
-    learners = [SimpleNamespace(is_live=True, steps=steps, tokens=500 * steps)]
+def status(progress=0.0, steps=0, scale_max=1.0):
+    learners = [SimpleNamespace(is_live=True, steps=steps, tokens=500 * steps, scale_max=scale_max if steps else 0.0)]
     sync = SimpleNamespace(interval_steps=30)
     return SimpleNamespace(progress=progress, learners=learners, sync=sync, fragments=range(4), sites=())
 
@@ -100,7 +100,7 @@ def test_a_budget_in_rounds_is_counted_from_the_sync_interval():
 def test_few_steps_for_each_worker_get_the_flags_to_paste(num_steps, batching, advice):
     workers = "abcdefgh"
     sizes, flags = dict.fromkeys(workers, BUDGET.tokens // num_steps), dict.fromkeys(workers, batching)
-    _, warning = StepNotice(BUDGET.tokens).poll(BUDGET, workers, sizes, None, flags)
+    _, warning = StepNotice(BUDGET.tokens).poll(BUDGET, workers, sizes, status(steps=1), flags)
     problem = f"{num_steps // 8} optimizer steps for each of 8 workers are too few to learn much."
     assert warning == f"warning: {problem} {advice}"
 
@@ -109,6 +109,31 @@ def test_a_smaller_batch_is_not_advised_where_it_adds_no_steps_or_no_worker_shar
     for count in (StepCount(Budget(rounds=8), 0.5, 0, 2, Batching(4)), StepCount(BUDGET, 6000, 0, 1, Batching(4))):
         assert "too few" in count.warning
         assert "--batch-size" not in count.warning
+
+
+@pytest.mark.parametrize(
+    ("tokens_per_step", "scale_max", "advice"),
+    [
+        (500, 3.9, "For 60 on the same data, use --batch-size 2."),
+        (500, 4.0, None),
+        (2000, 4.0, "30 optimizer steps are too few to learn much. For at least 50, use --tokens 100000 or more."),
+    ],
+)
+def test_a_smaller_batch_is_advised_only_if_step_scaling_falls_short(tokens_per_step, scale_max, advice):
+    notice = StepNotice(0)
+    sizes, flags = dict.fromkeys("abcd", tokens_per_step), dict.fromkeys("abcd", Batching(4))
+    [line] = notice.poll(BUDGET, "abcd", sizes, status(), flags)
+    assert line.startswith("the run has about")
+    trained = status(steps=1, scale_max=scale_max)
+    warnings = notice.poll(BUDGET, "abcd", sizes, trained, flags)
+    assert [warning.endswith(advice) for warning in warnings] == ([True] if advice else [])
+    assert notice.poll(BUDGET, "abcd", sizes, trained, flags) == []
+
+
+def test_a_script_whose_steps_are_scaled_keeps_its_batch():
+    assert StepNotice(0).poll_script(BUDGET, "abcd", status(steps=3, scale_max=13)) == []
+    [warning] = StepNotice(0).poll_script(Budget(tokens=10_000), "abcd", status(steps=3, scale_max=13))
+    assert warning.endswith("are too few to learn much. For at least 50, raise the budget to 25,000 tokens.")
 
 
 def test_copies_of_a_script_are_told_once_what_to_lower():
@@ -122,7 +147,7 @@ def test_copies_of_a_script_are_told_once_what_to_lower():
 def test_a_run_that_added_workers_make_short_is_warned_then():
     built_in, script, sizes = StepNotice(0), StepNotice(0), dict.fromkeys("abcd", 500)
     assert len(built_in.poll(BUDGET, "ab", sizes, None)) == 1
-    assert "30 optimizer steps for each of 4 workers" in built_in.poll(BUDGET, "abcd", sizes, None)[1]
+    assert "30 optimizer steps for each of 4 workers" in built_in.poll(BUDGET, "abcd", sizes, status(steps=1))[1]
     assert script.poll_script(BUDGET, "ab", status(steps=3)) == []
     assert script.poll_script(BUDGET, "abcd", status(progress=1.0, steps=3)) == []
     assert "30 optimizer steps for each of 4 workers" in script.poll_script(BUDGET, "abcd", status(steps=3))[0]
