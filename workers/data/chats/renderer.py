@@ -66,11 +66,9 @@ class ChatExamples:
             remedy = "Fix the file." if path else "Pass another with --chat-template."
             raise UsageError(f"{subject} cannot render a user message and a reply ({error}). {remedy}") from error
         system = {"role": "system", "content": MARK}
-        before, found, after = template.probe([system, USER], [], is_prompt=True).partition(MARK)
-        self._has_system = bool(found)
-        plain = template.probe([USER], [], is_prompt=True)
-        has_default = found and plain.startswith(before) and plain[len(before) :].endswith(after)
-        self.default_system_prompt = plain[len(before) :].removesuffix(after).strip() if has_default else ""
+        with_system = template.probe([system, USER], [], is_prompt=True)
+        self._has_system = MARK in with_system
+        self.default_system_prompt = _default_prompt(with_system, template.probe([USER], [], is_prompt=True), tokenizer)
         """What the template puts in the place of a missing system message."""
         self._has_later_system = MARK in template.probe([USER, REPLY, system, USER], [], is_prompt=True)
 
@@ -184,6 +182,19 @@ class ChatExamples:
             warn("Added EOS to the replies of", "the template ends them with no special token of this tokenizer")
         if stop.token and any(token in reasoning + answer for token in {stop.token, self._markup.eos} - {""}):
             warn("Found a stop token inside a reply of", "generation will end there; remove it from the data")
+
+
+def _default_prompt(with_system: str, without: str, tokenizer: Any) -> str:
+    """Compare a probe whose system message is `MARK` with one that has none."""
+    before, found, after = with_system.partition(MARK)
+    if not found or not without.startswith(before):
+        return ""
+    rest = without[len(before) :]
+    if rest.endswith(after):
+        return rest.removesuffix(after).strip()
+    # Some templates add text only to a given system message. The default then ends at the next special token.
+    text = rest[: min((rest.index(token) for token in special_tokens(tokenizer) if token in rest), default=0)].strip()
+    return "" if USER["content"] in text or text in with_system else text
 
 
 def _has(rendered: str, text: str) -> bool:

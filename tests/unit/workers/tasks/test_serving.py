@@ -51,6 +51,7 @@ def stated_prompt(task):
     ("prompts", "template", "expected"),
     [
         ([None], WITH_DEFAULT, "Be the clerk."),
+        ([None], WITH_DEFAULT.replace("}}</s>", "}}{{ ' No tools.' if turn.role == 'system' }}</s>"), "Be the clerk."),
         ([None, "Be the clerk."], WITH_DEFAULT, "Be the clerk."),
         (["Say:\n```\nné | x\n```"], WITH_DEFAULT, "Say:\n```\nné | x\n```"),
         (["Be brief."], WITHOUT_SYSTEM, "Be brief."),
