@@ -7,7 +7,10 @@ import pytest
 import torch
 from huggingface_hub import ModelCard
 from torch import nn
+from transformers import LlamaForCausalLM
 
+from isles.ops.admin import sampling
+from isles.ops.cli import main
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.workers.models.adapter_files import ALWAYS_WRITTEN
 from isles.workers.models.lora import save_adapter
@@ -95,6 +98,22 @@ def test_a_sample_is_prompted_as_the_examples_were(task_with, prompt, template, 
     task.sample(model, "Crate 0?", 1, temperature=0, seed=1)
     ids, labels = trained.data.train[0]
     assert sent[0] == ids[labels < 0].tolist()
+
+
+def test_the_flag_of_isles_sample_replaces_the_recorded_prompt(task_with, monkeypatch, capsys):
+    task, sent = task_with(["Be brief."]), []
+    description = {"task": "hf", "task_settings": shared_task_settings(task), "seed": 1}
+    monkeypatch.setattr(sampling, "read_parameters", lambda _: (description, task.build_model(1).state_dict()))
+    monkeypatch.setattr(LlamaForCausalLM, "generate", lambda _, input_ids, **__: sent.append(input_ids[0]) or input_ids)
+    monkeypatch.setenv("ISLES_TASK__MODEL", task.config.model)
+    for flags in ([], ["--system", "Be loud."], ["--system", ""]):
+        assert main.run(["sample", "--model", "model.safetensors", "--prompt", "Hi", *flags]) == 0
+    starts = [task._tokenizer.decode(ids).partition("user: Hi")[0] for ids in sent]
+    assert starts == ["system: Be brief.</s>", "system: Be loud.</s>", ""]
+
+    description |= {"task": "gpt", "task_settings": {}}
+    assert main.run(["sample", "--model", "model.safetensors", "--system", "Be loud."]) == 2
+    assert "--system needs a language model" in capsys.readouterr().err
 
 
 def saved_config(task, folder):
