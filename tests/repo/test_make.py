@@ -3,7 +3,6 @@
 import importlib.util
 import platform
 import re
-import runpy
 import shutil
 import subprocess
 import sys
@@ -18,10 +17,11 @@ MAC = {"system": "Darwin", "machine": "arm64", "mac_ver": ("14.0",), "libc_ver":
 @pytest.fixture
 def check(root, monkeypatch, capsys):
     """Run the check on a described machine without torch. Return its error or its notice."""
+    monkeypatch.syspath_prepend(root / "scripts")
+    from check_platform import main
 
     def run(python=(3, 11, 2), is_free_threaded=False, **answers):
         with monkeypatch.context() as patch:
-            main = runpy.run_path(str(root / "scripts/check_platform.py"))["main"]
             for name, answer in (LINUX | answers | {"python_version": ".".join(map(str, python))}).items():
                 patch.setattr(platform, name, lambda answer=answer: answer)
             patch.setattr(sys, "version_info", python)
