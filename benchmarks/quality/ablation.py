@@ -2,8 +2,8 @@
 
     .venv/bin/python -P benchmarks/quality/ablation.py [--model M] [--only METHOD] [--seeds 2 3 4] [--json PATH]
 
-The learners run on the virtual clock. The *share* is the fall in validation loss as a fraction of one process's, on
-equal examples. With --json, each run is saved as it ends and saved runs are skipped.
+The learners run on the virtual clock, and never wait for rounds. The *share* is the fall in validation loss as a
+fraction of one process's, on equal examples. With --json, each run is saved as it ends and saved runs are skipped.
 """
 
 from __future__ import annotations
@@ -60,11 +60,12 @@ def final_loss(model: str, method: str, seed: int) -> float:
         return task.validation_loss(data_parallel(task, **options)[0])
     fixed = {key: value for part, settings in REMOVED.items() if part in method for key, value in settings.items()}
     options["features"] = tuple({*without_fixed((FIXED_ORDER_SUMS, *AUTOMATIC), fixed), STEP_SCALING})
+    sync = SyncSettings(**fixed, min_rounds=0)
     if "staleness" not in method:
-        return simulator.Simulator(task, SyncSettings(**fixed), spread=EVEN, **options).run()
+        return simulator.Simulator(task, sync, spread=EVEN, **options).run()
     options["round_time"] = simulator.RoundTime(link_steps=0.0)
     with patch.object(simulator, "JITTER", 0.0):
-        return LockstepSimulator(task, SyncSettings(**fixed), spread=0.0, **options).run()
+        return LockstepSimulator(task, sync, spread=0.0, **options).run()
 
 
 def main() -> int:

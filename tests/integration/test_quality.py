@@ -240,6 +240,32 @@ def test_the_plan_predicts_the_time_on_the_virtual_clock(num_steps):
     assert planned.seconds == pytest.approx(0.1 * simulator.finished_at, rel=0.2)
 
 
+@pytest.mark.long
+def test_a_gpt_keeps_its_gain_through_very_slow_rounds_only_by_waiting():
+    from benchmarks.convergence.results import Results
+    from benchmarks.quality.ceilings import SHARES
+    from benchmarks.quality.rounds import Cell, Study, round_time
+
+    study, time = Study(None, Results({})), round_time(128, "outer", 0.04)
+    waiting, hurried = (study.measure(Cell("scratch", 4, 100, time, min_rounds), 4)[0] for min_rounds in (None, 0))
+    assert waiting >= SHARES["scratch", 100]
+    assert waiting > hurried + 3
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(3600)
+def test_every_cell_of_the_table_of_slow_rounds_keeps_its_share():
+    import pydoc_data.topics
+
+    from benchmarks.quality.ceilings import SHARES
+    from benchmarks.quality.rounds import ROUND_STEPS, WORKLOADS
+
+    table = run("quality/rounds.py", f"--text={pydoc_data.topics.__file__}")
+    for workload, (num_steps, times) in product(WORKLOADS, ROUND_STEPS.items()):
+        for row in (cells(table, f"{workload} | {num_steps} | {time:g}") for time in times):
+            assert min(map(int, row[3].split(" / "))) >= SHARES[workload, num_steps], row
+
+
 @pytest.mark.parametrize(
     ("workers", "steps"), [pytest.param(2, 30, marks=pytest.mark.long), pytest.param(8, 60, marks=pytest.mark.soak)]
 )
