@@ -71,7 +71,7 @@ def check_local(
 def check_on_hub(inputs: list[Input], settings: TaskSettings) -> None:
     """Raise UsageError for a name that the built-in tasks would not find. Workers wait for an unreachable Hub."""
     for name, source in inputs:
-        revisions = split_sources(getattr(settings, SOURCES[name]))
+        revisions = split_sources(settings.model_dump()[SOURCES[name]])
         revision = revisions[0] if len(revisions) == 1 else ""
         with suppress(UnreachableError):
             if name in DataSettings.model_fields:
