@@ -145,6 +145,19 @@ def test_a_shared_store_may_be_empty_and_can_change(store, prepare, postgres, s3
     assert read_record(parse_place(index)).budget.tokens == 9000
 
 
+@pytest.mark.long
+@pytest.mark.usefixtures("store", "s3")
+def test_a_cluster_without_workers_creates_the_run_and_frees_the_lease(tmp_path, postgres, monkeypatch):
+    flags = f"{CORPUS} --context 8 --task.width 8 --task.heads 1 --tokens"
+    shares = [parse_flags(f"{flags} {tokens}", {"us": 0}).share_of("prepare") for tokens in (6000, 9000)]
+    place = parse_place(index := postgres.url("new"))
+    monkeypatch.setenv("ISLES_BROKER__INDEX", index)
+    monkeypatch.setenv("ISLES_BROKER__BLOBS", "s3://runs/new")
+    for share in shares:  # a broker's lease would prevent the second
+        prepare_run(share, place, tmp_path / "last.json", Mock())
+    assert read_record(place).budget.tokens == 9000
+
+
 def test_isles_up_treats_repeated_values_as_compose_does(store, monkeypatch, capsys):
     monkeypatch.setattr("isles.ops.launcher.launch.Launch", Mock(return_value=Mock(run=lambda: 0)))
     store.with_name("summary.json").unlink(missing_ok=True)
