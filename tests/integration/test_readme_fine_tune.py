@@ -128,7 +128,7 @@ def test_llama_cpp_and_ollama_reply_as_transformers_does(folder):
         answers = [json.loads(server.run(request.replace(QUESTIONS[0], question))) for question in QUESTIONS]
     assert_alike([answer["choices"][0]["message"]["content"] for answer in answers], expected)
 
-    [modelfile] = re.findall(r"```dockerfile\n(.*?)```", (ROOT / GUIDE).read_text(encoding="utf-8"), re.DOTALL)
+    [modelfile] = re.findall(r"```text\n(FROM .*?)```", (ROOT / GUIDE).read_text(encoding="utf-8"), re.DOTALL)
     [system_prompt] = re.findall(r'SYSTEM """(.*)"""', modelfile)
     assert (folder / "merged/README.md").read_text(encoding="utf-8").endswith(f"\n{system_prompt}\n```\n")
     (folder / "Modelfile").write_text(modelfile, encoding="utf-8")

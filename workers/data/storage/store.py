@@ -127,7 +127,8 @@ def record_starts(path: Path) -> NDArray[np.int64]:
 
 def document_starts(path: Path) -> NDArray[np.int64]:
     """Return the offsets at which packed documents begin."""
-    return np.fromfile(path.with_suffix(".starts"), "<i8")
+    content = path.with_suffix(".starts").read_bytes()
+    return np.frombuffer(content, "<i8", len(content) // 8)  # an interruption may have cut the last
 
 
 class Examples:
