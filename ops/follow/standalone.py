@@ -167,7 +167,9 @@ class StandaloneFollower:
         for one in (*abandoned(status), *running(status)):
             report, is_running = one.report, one.report.state == "running"
             is_worker = is_running and report.role == "worker"
-            name = f"a worker in {report.region}" if is_worker and not report.learner else report.name  # no ID yet
+            name = (
+                f"a worker of region {report.region}" if is_worker and not report.learner else report.name
+            )  # no ID yet
             if is_worker and name not in self._follower.live and ending is None:
                 view.activities[name] = "starting"
             children[name] = Child(name, report.role, is_running, num_restarts=report.num_restarts, failure=report.text)
