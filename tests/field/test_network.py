@@ -68,6 +68,7 @@ STARTERS = {
     "ops/chaos/compose.py": "docker commands",
     "ops/hosts/agent.py": "detaches itself from the ssh session",
     "ops/hosts/bootstrap.py": "uv, pip and nvidia-smi on an SSH host",
+    "workers/tensors/device.py": "nvidia-smi, for the compute mode",
     "ops/hosts/ssh.py": "the ssh client",
     "ops/hosts/wheel.py": "pip, to download uv for a host that has neither",
     "ops/chaos/targets.py": "a watchdog that resumes frozen processes if the injector dies",

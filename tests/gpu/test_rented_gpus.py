@@ -1,7 +1,6 @@
 """GPUs that admit one process, and virtual GPUs that refuse expandable segments."""
 
 import os
-import subprocess
 
 import pytest
 import torch
@@ -10,27 +9,19 @@ from integration.conftest import small_run, small_runs  # noqa: F401 - fixtures
 from isles.proto.observability.logs import ListLogger
 from isles.workers import private_names
 from isles.workers.settings import EVALUATOR_DEVICE_VARIABLE, WORKER_DEVICES_VARIABLE
-from isles.workers.tensors.device import CUDA_DRIVER, choose_device
+from isles.workers.tensors.device import choose_device
 from isles.workers.training.device_memory import measure_device
 from isles.workers.training.evaluator_model import choose_evaluator_device
-
-EXCLUSIVE_DRIVER = """
-extern "C" {
-int cuInit(unsigned) { return 0; }
-int cuDeviceGet(int* handle, int ordinal) { *handle = 100 + ordinal; return 0; }
-int cuDeviceGetAttribute(int* value, int attribute, int handle) { *value = 3; return attribute != 20 || handle < 100; }
-}
-"""
 
 
 @pytest.fixture
 def exclusive_driver(emulator, tmp_path, monkeypatch):
-    """A driver that reports the mode EXCLUSIVE_PROCESS for all GPUs, to this process and its children."""
-    (library := tmp_path / "driver" / CUDA_DRIVER).parent.mkdir()
-    command = ["g++", "-shared", "-fPIC", "-xc++", "-", "-o", library]
-    subprocess.run(command, input=EXCLUSIVE_DRIVER, text=True, check=True)
-    monkeypatch.setattr("isles.workers.tensors.device.CUDA_DRIVER", str(library))
-    monkeypatch.setenv("LD_LIBRARY_PATH", str(library.parent), prepend=os.pathsep)
+    """An nvidia-smi that reports the mode EXCLUSIVE_PROCESS for both GPUs, to this process and its children."""
+    (program := tmp_path / "driver" / "nvidia-smi").parent.mkdir()
+    program.write_text("#!/bin/sh\necho GPU-e0-1, Exclusive_Process\necho GPU-e0-0, Exclusive_Process\n")
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", str(program.parent), prepend=os.pathsep)
+    return program
 
 
 @pytest.mark.parametrize(
@@ -57,6 +48,8 @@ def test_the_evaluator_takes_an_exclusive_gpu_only_if_no_worker_is_expected(
 def test_a_worker_leaves_no_room_for_the_evaluator_on_an_exclusive_gpu(exclusive_driver):
     variables = {WORKER_DEVICES_VARIABLE: "cuda:0", EVALUATOR_DEVICE_VARIABLE: "cuda:0"}
     assert not measure_device(torch.device("cuda:0"), variables).has_evaluator
+    exclusive_driver.write_text("#!/bin/sh\necho GPU-e0-1, Exclusive_Process\necho GPU-e0-0, Default\n")
+    assert measure_device(torch.device("cuda:0"), variables).has_evaluator
 
 
 @pytest.mark.parametrize(("owner", "function"), [(torch.cuda, "set_device"), (torch, "ones")])

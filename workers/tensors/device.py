@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import platform
+import subprocess
 from pathlib import Path
 from typing import Final
 
@@ -23,9 +23,9 @@ NO_KERNEL_MARKERS: Final = ("no kernel image", "invalid device function")
 """How CUDA and ROCm say that a program was built for other cards."""
 BUSY_MARKER: Final = "busy or unavailable"
 """How CUDA refuses a second process on a GPU that admits one."""
-CUDA_DRIVER: Final = "libcuda.so.1"
-COMPUTE_MODE, EXCLUSIVE_PROCESS = 20, 3
-"""CU_DEVICE_ATTRIBUTE_COMPUTE_MODE and CU_COMPUTEMODE_EXCLUSIVE_PROCESS of the driver's API."""
+MODE_QUERY: Final = ("nvidia-smi", "--query-gpu=uuid,compute_mode", "--format=csv,noheader")
+QUERY_SECONDS: Final = 30.0
+"""nvidia-smi takes seconds on a machine with many idle GPUs."""
 
 
 def choose_device(name: str) -> torch.device:
@@ -76,20 +76,15 @@ def find_device(name: str) -> torch.device:
 
 
 def admits_one_process(device: torch.device) -> bool:
-    """Ask NVIDIA's driver whether a GPU is in the compute mode EXCLUSIVE_PROCESS. This creates no CUDA context."""
+    """Ask nvidia-smi whether a GPU is in the compute mode EXCLUSIVE_PROCESS. This creates no CUDA context."""
     if device.type != "cuda":
         return False
     try:
-        driver = ctypes.CDLL(CUDA_DRIVER)
-    except OSError:
+        modes = subprocess.check_output(MODE_QUERY, text=True, stderr=subprocess.DEVNULL, timeout=QUERY_SECONDS)
+    except (OSError, subprocess.SubprocessError):
         return False
-    handle, mode = ctypes.c_int(), ctypes.c_int()
-    has_failed = (
-        driver.cuInit(0)
-        or driver.cuDeviceGet(ctypes.byref(handle), device.index or 0)
-        or driver.cuDeviceGetAttribute(ctypes.byref(mode), COMPUTE_MODE, handle)
-    )
-    return not has_failed and mode.value == EXCLUSIVE_PROCESS
+    # Its numbers for the GPUs may differ from CUDA's.
+    return f"{torch.cuda.get_device_properties(device).uuid}, Exclusive_Process" in modes
 
 
 def check_kernels(device: torch.device) -> None:

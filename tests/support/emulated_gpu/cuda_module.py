@@ -53,9 +53,9 @@ class Stream(torch.Stream):
 
 
 def _properties(device=None):
-    _index(device)
+    identity = {"name": "Emulated GPU", "uuid": f"e0-{_index(device)}"}
     major, minor = card.capability()
-    return SimpleNamespace(name="Emulated GPU", total_memory=card.total_bytes(), major=major, minor=minor, **A100_CHIP)
+    return SimpleNamespace(**identity, total_memory=card.total_bytes(), major=major, minor=minor, **A100_CHIP)
 
 
 def _limit(fraction, device=None):
