@@ -3,8 +3,8 @@
     PYTHONPATH=tests python -P -m support.releases COMMIT
 
 writes tests/compat/releases/COMMIT.tar.xz: the release's examples, a list of its names, flags, settings and events, and
-the small runs in `RUNS`, which it stopped half-way or early. Their data and base model are generated here, and their keys
-protect nothing. The archive of a release is written once: keys and timing differ each time.
+the small runs in `RUNS`, which it stopped half-way or early. Their data and base model are generated here, and their
+keys protect nothing. The archive of a release is written once: keys and timing differ each time.
 
 From 0.3.0 on, the archive also has the results with which the release finished its deterministic runs, in `finished/`,
 and that of 0.3.0 has a store in PostgreSQL and S3, in `shared/`. Recording it needs the servers of `make long`.
@@ -341,6 +341,8 @@ def record(commit, temporary):
     if commit in PRIVACY_LEDGERS:
         train_private_site(folder, NUM_PRIVATE_STEPS, environment)
     replace_in_texts(folder, bytes(folder), PLACEHOLDER)
+    for index in folder.rglob("index.sqlite"):  # it names saved models; a text of equal length keeps it valid
+        index.write_bytes(index.read_bytes().replace(bytes(folder), PLACEHOLDER.ljust(len(bytes(folder)), b"_")))
     local = (bytes(temporary), bytes(ROOT), os.fsencode(sys.prefix))
     leaks = [path for path in folder.rglob("*") if path.is_file() and any(one in path.read_bytes() for one in local)]
     assert not leaks, f"These files contain a path of this machine: {leaks}"
