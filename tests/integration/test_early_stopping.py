@@ -56,7 +56,7 @@ def diverge_and_recover(run, flags, after_rollback=lambda: None):
     assert losses(run)[-1] > stopped["best"]["loss"] + 0.2
     for part in ("did not improve in 2 tenths of the budget", str(folder / "models/best"), f"{folder} --best"):
         assert part in output, part
-    assert "--to best" not in output
+    assert "rollback" not in output.partition("Finished after")[2]
     assert json.loads(events.read_text().splitlines()[-1])["summary"] == stopped
     assert run.ask("up", folder) == stopped
 

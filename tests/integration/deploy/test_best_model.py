@@ -47,6 +47,8 @@ def loss_of(folder, held):
 
 def check_hints(output, results, run_isles):
     """Run the summary's commands with `run_isles`, and compare the merged model with the reported losses."""
+    from transformers import AutoConfig
+
     print(output)
     summary = json.loads((results / "summary.json").read_text())
     best = min(point["value"] for point in summary["losses"])
@@ -57,9 +59,10 @@ def check_hints(output, results, run_isles):
     assert "--best" in sample
     run_isles(*sample, "--num-tokens=3")
     run_isles(*merge)
-    merged = loss_of(results / Path(merge[-1]).name, results.parent / "held.jsonl")
+    merged = loss_of(folder := results / Path(merge[-1]).name, results.parent / "held.jsonl")
     print(f"merged: {merged:.4f}, best: {best:.4f}, last: {summary['val_loss_last']:.4f}")
-    assert merged == pytest.approx(best, abs=1e-3)
+    is_rounded = AutoConfig.from_pretrained(folder).dtype != torch.float32  # a merge takes the base model's type
+    assert merged == pytest.approx(best, abs=0.02 if is_rounded else 1e-3)
 
 
 @pytest.fixture
