@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
-from os.path import commonprefix
 from typing import Any, Final
 
 from jinja2.sandbox import ImmutableSandboxedEnvironment
@@ -18,6 +17,7 @@ from isles.workers.data.chats.template import DEFAULT_CHAT_TEMPLATE, TEMPLATE_DA
 from isles.workers.data.chats.tools import as_user, tool_use_as_text
 from isles.workers.data.notes import Notes, RecordError
 from isles.workers.data.records.layouts import Chat, Message, is_trained
+from isles.workers.data.records.values import common_prefix
 
 _MARK: Final = "islesplaceholder7f3a9c"
 _USER: Final = {"role": "user", "content": "Hello"}
@@ -167,7 +167,7 @@ class ChatRenderer:
 
     def _turn_end(self, after: str) -> int:
         """Return how many characters of the text after a reply belong to its end of turn."""
-        shared = commonprefix([after, self._ending])  # noqa: RUF071 - these are not paths
+        shared = common_prefix(after, self._ending)
         end = 0
         for token in self._special.finditer(shared):
             end = token.end()

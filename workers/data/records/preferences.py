@@ -5,13 +5,12 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
-from os.path import commonprefix
 from typing import Any, Final
 
 from isles.proto.errors import UsageError
 from isles.workers.data.notes import RecordError
 from isles.workers.data.records.dialects import is_chat, role_of
-from isles.workers.data.records.values import as_flag, as_object, as_text, column_key, take
+from isles.workers.data.records.values import as_flag, as_object, as_text, column_key, common_prefix, take
 
 CHOSEN: Final = ("chosen", "chosen_response", "response_chosen", "preferred_output")
 REJECTED: Final = ("rejected", "rejected_response", "response_rejected", "non_preferred_output")
@@ -29,7 +28,7 @@ def split_text_pair(chosen: str, rejected: str) -> tuple[str, str]:
     """Return the prompt that two texts start with, and the rest of the chosen one."""
     if chosen == rejected:
         raise RecordError("the chosen and rejected texts are the same")
-    shared = commonprefix([chosen, rejected])  # noqa: RUF071 - these are not paths
+    shared = common_prefix(chosen, rejected)
     # The answers may start alike too, so cut after the last speaker of a transcript, or else before a whole word.
     speakers = [match.end() for match in re.finditer(r"\n\nAssistant:", shared)]
     word = re.match(r"(?s).*\S(?=\s)", shared)

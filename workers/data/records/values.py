@@ -135,3 +135,9 @@ def take(fields: dict[str, Any], *names: str, default: Any = None) -> Any:
         if fields[name] is value or fields[name] == value:
             del fields[name]
     return value
+
+
+def common_prefix(*texts: str) -> str:
+    """Return the longest start that the texts share. Python 3.15 deprecates `os.path.commonprefix`."""
+    first, last = min(texts), max(texts)
+    return first[: next((index for index, letter in enumerate(first) if letter != last[index]), len(first))]

@@ -21,6 +21,7 @@ from isles.workers.data.formats.detection import is_compressed
 from isles.workers.data.formats.table import format_of
 from isles.workers.data.hub import HubDataset
 from isles.workers.data.notes import Notes
+from isles.workers.data.records.values import common_prefix
 from isles.workers.data.settings import DataSettings, is_url
 from isles.workers.data.sources import NoFilesError, choose_splits, local_text_splits, text_splits_by_name
 from isles.workers.data.streaming.stores import BucketStore, File, FolderStore, Store, WebStore
@@ -198,7 +199,7 @@ def _list_web(url: str, label: str) -> tuple[Store, list[File]]:
         paths = [unquote(urlsplit(one).path) for one in urls]
     except ValueError:
         raise UsageError(f"{label} is not a valid URL. Correct it.") from None
-    start = os.path.commonprefix(paths).rfind("/") + 1  # noqa: RUF071 - cut back to a whole folder
+    start = common_prefix(*paths).rfind("/") + 1  # cut back to a whole folder
     by_name = {path[start:]: one for path, one in zip(paths, urls, strict=True)}
     if "" in by_name or len(by_name) < len(urls):
         raise UsageError(f"{label} names no file, and a web folder cannot be listed. Use .../part-{{000..127}}.jsonl.")
