@@ -68,7 +68,7 @@ def advice(times: RoundTimes, costs: Sequence[SyncCosts]) -> str:
     else:
         fewer = "Fewer workers would be slower."
     return (
-        f"Workers wait for rounds {times.waiting_fraction:.0%} of the time: a round takes {times.round_steps:.0f} "
-        f"steps ({times.round_seconds:.1f} s), and the run would otherwise get too few. {remedy} {fewer} A lower "
-        "sync.min_rounds saves time, but gives a worse model."
+        f"Workers wait for rounds {100 * times.waiting_fraction:.0f} % of the time: a round takes "
+        f"{times.round_steps:.0f} steps ({times.round_seconds:.1f} s), and the run would otherwise get too few. "
+        f"{remedy} {fewer} A lower sync.min_rounds saves time, but gives a worse model."
     )

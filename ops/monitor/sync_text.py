@@ -36,7 +36,7 @@ def describe_rounds(rounds: RoundsView | None) -> tuple[SyncPart, ...]:
     if rounds.steps is None or rounds.seconds is None:
         return (SyncPart("rounds", count, "length not measured"),)
     length = f"{counted(max(1, round(rounds.steps)), 'step')} or {brief(rounds.seconds)} each"
-    waiting = f"waiting {rounds.waiting_fraction:.0%} of the time" if rounds.waiting_fraction else "no waiting"
+    waiting = f"{100 * rounds.waiting_fraction:.0f} % of time waiting" if rounds.waiting_fraction else "no waiting"
     return (SyncPart("rounds", f"{count}, {length}", waiting),)
 
 
