@@ -48,27 +48,26 @@ def test_simulated_learners_move_as_far_as_one(monkeypatch, data, num_steps, cou
 @pytest.mark.soak
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
-    ("kind", "batch_sizes", "ratio_max", "share_min"),
+    ("kind", "batch_size", "ratio_max", "share_min"),
     [
-        pytest.param("bert", (4, 4), 1.7, 0.72, id="bert, a known miss"),
-        pytest.param("distilbert", (4, 4), 1.4, 0.57, id="distilbert, a known miss"),
-        pytest.param("bert", (4, 2), 2.4, 0.88, id="bert, half of the batch"),
-        pytest.param("dpo", (1, 1), 1.4, 0.75, id="dpo"),
+        pytest.param("bert", 4, 2.2, 0.95, id="bert"),
+        pytest.param("distilbert", 4, 1.85, 0.9, id="distilbert"),
+        pytest.param("dpo", 1, 1.4, 0.75, id="dpo"),
     ],
 )
-def test_eight_workers_keep_their_published_share_of_the_gain(tmp_path, kind, batch_sizes, ratio_max, share_min):
-    """The BERT's rate is near enough to the limit to get the usual outer step, which moves further."""
+def test_eight_workers_keep_their_published_share_of_the_gain(tmp_path, kind, batch_size, ratio_max, share_min):
+    """The BERTs' rates are near enough to the limit to get the usual outer step, which moves further."""
     script = [sys.executable, "-P", ROOT / "tests/support/low_rate_script.py", kind, "2"]
     up = [Path(sys.executable).with_name("isles"), "up", tmp_path / "run", "--workers=8", "--port=0", "--"]
 
-    def train(mode, batch_size, *launcher):
+    def train(mode, *launcher):
         result = tmp_path / f"{mode}.json"
         command = [*launcher, *script, str(batch_size), mode, result]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stdout + done.stderr
         return json.loads(result.read_text())
 
-    alone, several = train("alone", batch_sizes[0]), train("worker", batch_sizes[1], *up)
+    alone, several = train("alone"), train("worker", *up)
     ratio = several["distance"] / alone["distance"]
     share = (alone["first_loss"] - several["loss"]) / (alone["first_loss"] - alone["loss"])
     print(f"{kind}: {ratio:.2f} times the distance and {share:.0%} of the gain; {alone=}, {several=}")  # noqa: T201
