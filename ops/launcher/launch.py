@@ -51,13 +51,7 @@ from isles.proto.observability.logs import Logger, identify, make_logger
 from isles.proto.run_record import PRIVATE_SITES, Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address, is_loopback
-from isles.workers.settings import (
-    EVALUATOR_DEVICE_VARIABLE,
-    FOLLOW_THE_RUN,
-    WORKER_DEVICES_VARIABLE,
-    EvaluatorSettings,
-    WorkerSettings,
-)
+from isles.workers.settings import EVALUATOR_DEVICE_VARIABLE, WORKER_DEVICES_VARIABLE, EvaluatorSettings, WorkerSettings
 from isles.workers.tasks.kinds import kind_of
 from isles.workers.training.saved_models import sort_results
 
@@ -128,7 +122,6 @@ class Launch:
     def _unset(self) -> set[str]:
         """The settings that processes derive or take from the run, and that their settings file must not fix."""
         unset = unset_keys(self.config) if self.script else derived_keys(self.config)
-        unset |= {f"evaluator.{name}" for name in FOLLOW_THE_RUN} - self.config.stated.keys()
         return unset | automatic_keys(self.record.features if self.record else ())
 
     def _begin(self) -> Logger:

@@ -19,6 +19,7 @@ from isles.proto.errors import ConfigError
 from isles.proto.run_record import Budget, RunRecord
 from isles.workers.data.settings import split_sources
 from isles.workers.models.adapter_files import local_base_of
+from isles.workers.settings import FOLLOW_THE_RUN
 from isles.workers.tasks.base import BaseTask
 from isles.workers.tasks.settings import TaskSettings
 from isles.workers.tasks.sharing import ALWAYS_RECORDED, INPUT_PATHS, MODEL_ONLY, SOURCES
@@ -131,9 +132,10 @@ def with_absolute_paths(config: Config) -> Config:
 
 
 def derived_keys(config: Config) -> set[str]:
-    """Return the settings that workers derive or take from the run record, which config.toml must leave unset."""
+    """Return the settings that processes derive or take from the run record, which config.toml must leave unset."""
     kind = task_kind(config)
     keys = {"sync.num_fragments", "evaluator.offload", *automatic_keys(FIXED_BY)}
+    keys |= {f"evaluator.{name}" for name in FOLLOW_THE_RUN}
     if kind.is_built_in:
         keys |= {f"task.{key}" for key in TaskSettings.model_fields if kind.needs_model or key not in ALWAYS_RECORDED}
         if config.section("task", TaskSettings).optimizer == "muon":

@@ -45,3 +45,10 @@ def test_a_local_relay_does_not_take_the_brokers_websocket_port(tmp_path):
     config = config_of("up.relays=true up.workers=us=1 broker.keys=keys broker.websocket_port=8080")
     write_relay_settings(folder, state, bind_to_folder(folder, state, config, has_port=False))
     assert "websocket_port" not in tomllib.loads(folder.relay_config("relay-us").read_text())["broker"]
+
+
+def test_the_settings_of_a_new_folder_leave_the_best_model_and_the_schedule_to_a_later_patience(tmp_path):
+    config, folder = config_of("evaluator.every_cycles=2"), RunFolder(tmp_path)
+    folder.config.write_text(config.to_toml(derived_keys(config)))  # as `isles init` does
+    stated = resolve(section_models(), file=folder.config).sections["evaluator"].model_fields_set
+    assert stated & {"every_cycles", "every_seconds_min", "time_fraction_max", "save_best"} == {"every_cycles"}
