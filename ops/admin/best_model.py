@@ -56,7 +56,7 @@ class KeptBest:
         if (file := trained_file(self.folder)) is None:
             raise UsageError(
                 f"{self.folder} lacks {TRAINED_FOLDER}/, which isles writes since 0.7.0. Load the folder with "
-                "transformers or safetensors instead."
+                "transformers, peft or safetensors instead."
             )
         return file
 
@@ -96,7 +96,7 @@ def chosen_best(path: object, *, is_wanted: bool) -> KeptBest | None:
         if is_wanted:
             raise UsageError("--best needs the folder that has the evaluator's models/best. Give it as --run-dir.")
         return None
-    if not is_wanted and read_best(path) is None:
+    if not is_wanted and trained_file(path) is None:
         return None
     if (best := KeptBest.find(path)) is not None:
         return best

@@ -63,6 +63,8 @@ class Hints:
         if best is not None and trained_file(best.folder) is not None:
             saved = source = f"{saved} --best"
             merged = MERGED_BEST
+        elif best is not None:
+            results.append(("note", "the commands use the last one, because the best was saved before 0.7.0"))
         merge = f"{self._isles} export {source}{named} --merge --output {quote(str(folder.path / merged))}"
         return [
             *results,
