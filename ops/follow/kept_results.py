@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from isles.ops.admin.best_model import KeptBest
@@ -12,7 +14,7 @@ from isles.ops.follow.summary import Summary
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import UsageError
 from isles.proto.runtime.staging import staged_folder
-from isles.workers.training.saved_models import BEST_FOLDER, FINISHED_PREFIX, read_best
+from isles.workers.training.saved_models import BEST_FOLDER, FINISHED_PREFIX, FOLDER_DESCRIPTION, read_best
 
 
 def keep_finished(folder: RunFolder) -> None:
@@ -22,7 +24,8 @@ def keep_finished(folder: RunFolder) -> None:
         return
     target = folder.path / f"{FINISHED_PREFIX}{summary.rounds_committed}"
     if not target.exists():
-        _copy([path for path in (folder.model_dir, folder.model, folder.summary) if path.exists()], target)
+        with _replacing(target) as partial:
+            _copy((folder.model_dir, folder.model, folder.summary), partial)
 
 
 def earlier_results(folder: RunFolder, present: Summary) -> list[tuple[RunFolder, Summary]]:
@@ -36,8 +39,16 @@ def earlier_results(folder: RunFolder, present: Summary) -> list[tuple[RunFolder
 def collect_best(models: Path, folder: RunFolder) -> None:
     """Copy the best model from the evaluator's folder to the results, unless it is there. Raises UsageError."""
     source, target = models / BEST_FOLDER, folder.intermediate_models / BEST_FOLDER
-    if (best := read_best(source)) is not None and best != read_best(target):
-        _copy(list(source.iterdir()), target)
+    while (best := read_best(source)) is not None and best != read_best(target):
+        try:
+            with _replacing(target) as partial:
+                _copy(source.iterdir(), partial)
+                if read_best(source) != best:  # the copy may mix two models
+                    raise UsageError(f"The evaluator has replaced {source}.")
+            return
+        except UsageError:
+            if read_best(source) == best:
+                raise
 
 
 def better_than_last(folder: RunFolder, summary: Summary) -> KeptBest | None:
@@ -63,18 +74,28 @@ def _read_summary(folder: RunFolder) -> Summary | None:
         return None
 
 
-def _copy(entries: Sequence[Path], target: Path) -> None:
-    """Make `target` a folder with these entries, in one step."""
+@contextmanager
+def _replacing(target: Path) -> Iterator[Path]:
+    """Yield a folder that replaces the model in `target` in one step. Files that the user has added there stay."""
     try:
-        with staged_folder(target, [path.name for path in target.glob("*")]) as partial:
-            for entry in entries:
-                for file in filter(Path.is_file, (entry, *entry.rglob("*"))):
-                    (copy := partial / file.relative_to(entry.parent)).parent.mkdir(parents=True, exist_ok=True)
-                    try:
-                        os.link(file, copy)  # isles replaces a saved file, and never changes it
-                    except OSError:
-                        shutil.copyfile(file, copy)
+        outdated = json.loads((target / FOLDER_DESCRIPTION).read_bytes())["files"]
+    except (OSError, ValueError, KeyError, TypeError):
+        outdated = []
+    try:
+        with staged_folder(target, [path.name for path in target.glob("*") if path.name in outdated]) as partial:
+            yield partial
     except OSError as error:
         raise UsageError(
             f"Cannot keep a model in {target}: {error.strerror or error}. Check its owner and disk."
         ) from error
+
+
+def _copy(entries: Iterable[Path], folder: Path) -> None:
+    """Copy those of the files and folders that exist."""
+    for entry in entries:
+        for file in filter(Path.is_file, (entry, *entry.rglob("*"))):
+            (copy := folder / file.relative_to(entry.parent)).parent.mkdir(parents=True, exist_ok=True)
+            try:
+                os.link(file, copy)  # isles replaces a saved file, and never changes it
+            except OSError:
+                shutil.copyfile(file, copy)

@@ -212,7 +212,9 @@ class StandaloneFollower:
         is_unwritten = stored is not None and stored.status != ending.end.status
         if stored is not None and not (is_unwritten and self._clock.now() >= self._retry_at):
             if self._summary is None and (stored.status == "finished" or not ending.awaited):
-                self._show(stored)
+                # An earlier release, or a follower that failed to, has not copied the best model.
+                missing = [text for text in self._collect_best() if text not in stored.warnings]
+                self._show(stored.model_copy(update={"warnings": (*stored.warnings, *missing)}))
         elif not ending.awaited and (self._poller.record is not None or not self._follower.view.status):
             self._exporting = ending
             flags = ["--model-output", str(self._folder.model_dir), *self._request.export_flags]
@@ -223,13 +225,7 @@ class StandaloneFollower:
         end, run, memory = ending.end, self._poller.view, self._memory
         assert run is not None
         assert run.status is not None
-        if (models := self._request.hints.evaluator_folder) is not None:
-            try:
-                collect_best(models, self._folder)
-            except UsageError as error:
-                end = replace(
-                    end, warnings=(*end.warnings, f"{error} The best model is still in the follower's {models}.")
-                )
+        end = replace(end, warnings=(*end.warnings, *self._collect_best()))
         if fault and end.status == "finished":
             end, self._retry_at = replace(end, status="failed", text=fault), self._clock.now() + RETRY_SECONDS
         before = self._folder.summary_model() if memory.ending else None
@@ -246,6 +242,15 @@ class StandaloneFollower:
         self._save()
         self._folder.tidy()
         self._show(summary)
+
+    def _collect_best(self) -> list[str]:
+        """Copy the evaluator's best model to the results. Return a warning if that fails."""
+        if (models := self._request.hints.evaluator_folder) is not None:
+            try:
+                collect_best(models, self._folder)
+            except UsageError as error:
+                return [f"{error} The best model is still in the follower's {models}."]
+        return []
 
     def _show(self, summary: Summary) -> None:
         self._summary, folder, hints = summary, self._folder, self._request.hints

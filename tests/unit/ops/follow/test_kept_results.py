@@ -1,10 +1,12 @@
 """The summary leads with a better kept model, and a finished run's result outlives further training."""
 
 import json
+import os
 from pathlib import Path
 
 import pytest
 
+from isles.ops.admin.best_model import chosen_best
 from isles.ops.cli.compose_results import ComposeHints
 from isles.ops.cli.main import run as run_command
 from isles.ops.follow.kept_results import collect_best, keep_finished
@@ -77,6 +79,8 @@ def test_a_releases_best_model_is_named_but_refused_by_the_commands(folder, prin
     write(folder.intermediate_models / "best/validation.json", '{"run": "main", "validation_loss": 2}')
     text = printed(ended())
     assert ("best adapter" in text, "--best" in text) == (True, False)
+    assert "the commands use the last one" in text
+    assert chosen_best(folder.intermediate_models / "best", is_wanted=False) is None  # `sample` reads it as before
     assert run_command(["export", str(folder.path), "--best", "--output", str(folder.path / "out")]) == 2
     assert "since 0.7.0" in capsys.readouterr().err
 
@@ -101,6 +105,34 @@ def test_under_compose_the_best_model_is_on_the_host(folder, printed, tmp_path):
     assert "at 4 tokens" in text
     assert "best adapter out/models/best last adapter out/model " in text
     assert f"exec follower isles export --run-dir {folder.path} --best --merge" in text
+
+
+def test_a_best_model_that_is_replaced_during_the_copy_is_copied_again(folder, tmp_path, monkeypatch):
+    def save(number):
+        with staged_folder(tmp_path / "volume/best", []) as partial:
+            write(partial / "validation.json", json.dumps({"run": "main", "validation_loss": 1, "round": number}))
+            write(partial / "weights", str(number))
+
+    def link_and_replace(source, target):
+        monkeypatch.undo()
+        os.link(source, target)
+        save(2)
+
+    save(1)
+    monkeypatch.setattr(os, "link", link_and_replace)
+    collect_best(tmp_path / "volume", folder)
+    best = folder.intermediate_models / "best"
+    assert (json.loads((best / "validation.json").read_text())["round"], (best / "weights").read_text()) == (2, "2")
+
+
+def test_a_newer_best_model_replaces_only_the_files_of_the_earlier_one(folder, tmp_path):
+    best = folder.intermediate_models / "best"
+    write(best / "isles.json", '{"files": ["old-shard"]}')
+    write(best / "old-shard")
+    write(best / "notes.txt")
+    save_best(tmp_path / "volume")
+    collect_best(tmp_path / "volume", folder)
+    assert [(best / name).exists() for name in ("validation.json", "old-shard", "notes.txt")] == [True, False, True]
 
 
 @pytest.mark.parametrize("status", ["finished", "interrupted"])
