@@ -70,7 +70,7 @@ COMPOSE_WAYS: Final[Mapping[tuple[str, ...], str]] = {
     ("is_json",): "Read results/summary.json",
     ("has_dashboard",): "The service dashboard always runs, at DASHBOARD_ADDRESS",
     ("chaos",): "Use `isles chaos --compose PROJECT` on the host",
-    ("script",): "Give a worker service your own image and command, or use --task MODULE:FUNCTION",
+    ("script",): "Use --task MODULE:FUNCTION, or give a worker your own image, command and `restart: on-failure`",
 }
 """Settings and options that only concern the processes of `isles up` -> what to do under Compose."""
 WIRING: Final = frozenset(

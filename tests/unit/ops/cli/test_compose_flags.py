@@ -124,7 +124,7 @@ def test_errors_are_those_of_up(text, capsys):
         ("--time-limit 1h", "docker compose stop"),
         ("--chaos-seed 1", "isles chaos --compose"),
         ("runs/demo", "--project-name"),
-        ("-- python train.py", "your own image"),
+        ("-- python train.py", "your own image.*restart: on-failure"),
         ("--set broker.store=elsewhere", "override"),
         ("--set worker.eu.key=other", "override"),
         ("--set worker.us-0.data=one", "worker.REGION.data"),
