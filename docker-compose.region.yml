@@ -1,7 +1,7 @@
 # One region on its own machine: a relay and its workers, for a run whose broker is elsewhere. It opens no port.
 #
 #   echo COMPOSE_FILE=docker-compose.region.yml >> .env           add :docker-compose.gpu.yml for GPUs
-#   WORKERS=4 docker compose up --build --detach
+#   echo WORKERS=4 >> .env; docker compose up --build --detach
 #
 # This folder needs one file *.invite from `isles invite --with-relay`. See docs/guides/regions.md.
 name: isles-region
