@@ -76,6 +76,8 @@ class LocalProject:
         for process in reversed(self.running.values()):
             process.close()
         self.running.clear()
+        for folder in self._base.glob("containers/*/tmp"):  # in no volume, so it goes with its container
+            shutil.rmtree(folder)
 
     def volume(self, name):
         (path := self._base / "volumes" / name).mkdir(parents=True, exist_ok=True)
