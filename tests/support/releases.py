@@ -315,7 +315,8 @@ def train_private_site(folder, num_steps, environment=None):
 
 
 def without_owner(entry):
-    return entry.replace(uid=0, gid=0, uname="", gname="", mtime=0, deep=False)
+    entry.uid, entry.gid, entry.uname, entry.gname, entry.mtime = 0, 0, "", "", 0
+    return entry
 
 
 def record(commit, temporary):
