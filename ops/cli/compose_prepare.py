@@ -127,8 +127,9 @@ def _other_run_text(cause: str, progress: float, store: Place) -> str:
     removal = f" && docker volume rm --force {volumes}" if isinstance(store, Path) else " --volumes"
     run = "a finished run" if progress >= 1 else f"an unfinished run, at {percent(progress)},"
     return (
-        f"The volumes hold {run} with other settings: {cause.rstrip('.')}. To start a new run, delete that one for "
-        f"good and repeat your `up`. The host's results stay: {compose_command(project)} down{removal}"
+        f"The volumes hold {run} with other settings: {cause.rstrip('.')}. To keep that run, correct the settings. "
+        "For a new one, delete that run for good and repeat your `up`. "
+        f"The host's results stay: {compose_command(project)} down{removal}"
     )
 
 

@@ -239,7 +239,7 @@ def _report(
         yield "          if other machines cannot resolve this name, invite them with --host ADDRESS"
     if with_relay:
         yield "next      copy it into a clone on the region's machine, with mode 600 and a name that ends in .invite"
-        yield "          there: docker compose -f docker-compose.region.yml up --build --detach"
+        yield "          there: echo COMPOSE_FILE=docker-compose.region.yml >> .env && docker compose up --build -d"
     else:
         yield f"next      copy it to the new machine and run: isles worker --invite {file}"
     shared = f" --index {quote(str(IndexUrl.parse(index)))}" if index else ""  # without its password
