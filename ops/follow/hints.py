@@ -15,6 +15,8 @@ from isles.ops.monitor.client import BrokerEndpoint
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import UsageError
 from isles.proto.local_tensors import missing_tensors
+from isles.proto.messages import EarlyStop
+from isles.proto.observability.validation_marks import STRETCHES_MIN
 from isles.proto.run_record import Budget
 from isles.workers.tasks.kinds import kind_of
 from isles.workers.training.saved_models import BEST_FOLDER, MERGED_BEST, trained_file
@@ -75,9 +77,9 @@ class Hints:
             *self._start_over(folder, task),
         ]
 
-    def after_early_stop(self, folder: RunFolder, task: str, patience: int) -> str:
+    def after_early_stop(self, folder: RunFolder, task: str, stop: EarlyStop) -> str:
         """Return the way to train on, which takes the place of a larger budget."""
-        return self._more_patience(folder, task, f"--early-stopping-patience {2 * patience}")
+        return self._more_patience(folder, task, f"--early-stopping-patience {_raised_patience(stop)}")
 
     @property
     def _isles(self) -> str:
@@ -149,6 +151,17 @@ def _doubled(budget: Budget, tokens_per_epoch: float) -> str:
     tokens = 2 * budget.tokens
     short = (f"{tokens // size}{suffix}" for suffix, size in TOKEN_UNITS.items() if tokens % size == 0)
     return f"--tokens {next(short, tokens)}"
+
+
+def _raised_patience(stop: EarlyStop) -> int:
+    """Return up to twice the patience, but less than the budget's stretches. Return 0, for off, if none is left."""
+    if not stop.stretch:  # the run counts validations
+        return 2 * stop.patience
+    num_stretches = STRETCHES_MIN
+    if stop.stretch == "epoch" and stop.progress:  # at least `patience` epochs fit into the part that is done
+        num_stretches = max(num_stretches, int(stop.patience / stop.progress))
+    patience = min(2 * stop.patience, num_stretches - 1)
+    return patience if patience > stop.patience else 0
 
 
 def typed_command() -> str:

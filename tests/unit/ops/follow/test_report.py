@@ -10,9 +10,10 @@ import pytest
 
 from isles.ops.follow.hints import Hints
 from isles.ops.follow.report import print_summary
-from isles.ops.follow.summary import summarise
+from isles.ops.follow.summary import Summary, summarise
 from isles.ops.monitor.loss_curve import LossCurve
 from isles.ops.run_dir import RunFolder
+from isles.proto.messages import EarlyStop
 from isles.proto.run_record import Budget
 
 
@@ -53,6 +54,23 @@ def test_a_longer_run_is_suggested_in_the_unit_of_the_budget(budget, tokens_per_
     folder.write_epoch_size(1000)  # of an earlier start
     folder.write_epoch_size(tokens_per_epoch)
     assert dict(Hints().next_steps(folder, "finished", "hf", budget))["train longer"].endswith(flag)
+
+
+@pytest.mark.parametrize(
+    ("patience", "stretch", "progress", "suggested"),
+    [
+        (2, "tenth", 0.4, 4),
+        (5, "tenth", 0.6, 9),
+        (9, "tenth", 0.95, 0),
+        (8, "epoch", 0.1, 16),
+        (8, "epoch", 0.75, 9),  # of 12 epochs
+        (8, "", 0.75, 16),
+    ],
+)
+def test_the_suggested_patience_can_still_end_the_run(patience, stretch, progress, suggested, tmp_path, capsys):
+    stop = EarlyStop(patience=patience, stretch=stretch, progress=progress)
+    print_summary(RunFolder(tmp_path), Summary(status="finished", task="gpt", early_stop=stop), Budget(tokens=100))
+    assert f"--early-stopping-patience {suggested}\n" in capsys.readouterr().out
 
 
 def test_only_an_adapter_gets_the_merge_command(tmp_path):
