@@ -18,6 +18,8 @@ TAIL_BYTES: Final = 1 << 16
 """Searched at the end of a file. Reports of leaks at the exit take a few kilobytes."""
 RANK_PREFIX: Final = re.compile(r"^\[rank\d+\]: ?")
 """torch.distributed puts this before each line of a traceback."""
+TORCHRUN_ERROR: Final = "torch.distributed.elastic.multiprocessing.errors.ChildFailedError"
+"""torchrun raises this after the traceback of the rank that failed."""
 
 
 def read_last_lines(path: Path) -> list[str]:
@@ -36,15 +38,22 @@ def read_last_lines(path: Path) -> list[str]:
 def find_error(lines: Iterable[str]) -> str:
     """Return the last error of isles, or else the exception of the last traceback, or else an empty string.
 
-    Tracebacks of exceptions that Python ignored, as it does at the exit, do not count.
+    Tracebacks of exceptions that Python ignored, as it does at the exit, do not count. Those of other threads and of
+    torchrun count only if there is no other.
     """
-    own, exception, previous, is_in_traceback = "", "", "", False
+    own = exception = secondary = previous = ""
+    is_in_traceback = is_in_thread = False
     for line in (RANK_PREFIX.sub("", one) for one in lines):
         if line.startswith(ERROR_PREFIX):
             own = line.removeprefix(ERROR_PREFIX)
         elif line.startswith("Traceback (most recent call last)"):
             is_in_traceback = not previous.startswith("Exception ignored")
+            is_in_thread = previous.startswith("Exception in thread")
         elif is_in_traceback and line[:1].strip():
-            exception, is_in_traceback = line, False
+            is_in_traceback = False
+            if is_in_thread or line.startswith(TORCHRUN_ERROR):
+                secondary = line
+            else:
+                exception = line
         previous = line
-    return (own or exception).strip()
+    return (own or exception or secondary).strip()

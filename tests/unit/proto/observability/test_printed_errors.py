@@ -17,6 +17,13 @@ import atexit, sys
 atexit.register(print, "nanobind: leaked 1 types!\\n - leaked type\\n" * 400, file=sys.stderr)
 atexit.register(lambda: 1 / 0)
 """
+UNDER_TORCHRUN = """Traceback (most recent call last):
+  File "train.py"
+OSError: bad row
+Traceback (most recent call last):
+  File "torchrun"
+torch.distributed.elastic.multiprocessing.errors.ChildFailedError:
+============"""
 ERRORS = [
     ("sys.exit('isles: no column price')", "no column price"),
     ("raise ValueError('no column price\\nThe columns are a and b.')", "ValueError: no column price"),
@@ -25,6 +32,12 @@ ERRORS = [
         "print('[rank1]: Traceback (most recent call last):\\n[rank1]:   File a\\n[rank1]: Bad: x', flush=True)",
         "Bad: x",
     ),
+    (
+        "import threading as t\nt.Thread(target=lambda: (t.main_thread().join(), [][0])).start()\nraise OSError('own')",
+        "OSError: own",
+    ),
+    ("import threading\nthreading.Thread(target=lambda: {}['price']).start()", "KeyError: 'price'"),
+    (f"print({UNDER_TORCHRUN!r}, flush=True)", "OSError: bad row"),
 ]
 
 
