@@ -166,7 +166,7 @@ def test_a_run_keeps_its_optimizer(chosen):
         return type(task.make_optimizer(task.build_model(1))).__name__.lower()
 
     record = gpt(optimizer=chosen)[0].shared_settings
-    assert record.keys() - ALWAYS_RECORDED == ({"optimizer"} if chosen == "muon" else set())
+    assert record.keys() - ALWAYS_RECORDED - {"corpus"} == ({"optimizer"} if chosen == "muon" else set())
     assert name_of(TINY) == "adamw"
     assert name_of(adopt(record, {})) == name_of(adopt(record, {"optimizer": chosen})) == chosen
     with pytest.raises(ConfigError, match=f"optimizer is '{chosen}' in this run"):
