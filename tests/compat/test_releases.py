@@ -199,7 +199,7 @@ def test_a_stored_rollback_keeps_its_points_can_be_undone_and_ends_as_in_its_rel
 
 @pytest.mark.long
 @of_releases(SIXTH)
-def test_a_stored_early_stop_holds_with_its_best_model_until_patience_is_turned_off(release, tmp_path):
+def test_a_stored_early_stop_holds_with_its_best_model_until_the_patience_is_raised(release, tmp_path):
     folder = tmp_path / STOPPED_EARLY
     stored, last = json.loads((folder / "summary.json").read_text()), flat_weights(folder)
     best = flat_weights(folder / "models/best")
@@ -212,9 +212,9 @@ def test_a_stored_early_stop_holds_with_its_best_model_until_patience_is_turned_
     assert np.array_equal(flat_weights(tmp_path / "export"), last)
     assert np.array_equal(flat_weights(folder / "models/best"), best)
 
-    longer = ("--early-stopping-patience=0", f"--tokens={int(stored['tokens_merged']) + 2000}", "--step-seconds=0")
-    summary = json.loads(isles("up", STOPPED_EARLY, *longer, "--json"))
-    assert (summary["status"], summary["progress"], summary["early_stop"]) == ("finished", 1, None)
+    summary = json.loads(isles("up", STOPPED_EARLY, "--early-stopping-patience=4", "--json"))
+    assert (summary["status"], summary["early_stop"]["patience"]) == ("finished", 4)
+    assert summary["tokens_merged"] > stored["tokens_merged"]
     assert summary["best"]["loss"] <= stored["best"]["loss"]
     isles("check", STOPPED_EARLY)
     isles("replay", STOPPED_EARLY)

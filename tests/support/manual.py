@@ -15,6 +15,6 @@ def block_with(page, text):
 
 def readme_commands():
     """Return the arguments of the `isles` commands in the README's fine-tune, by the command's name."""
-    lines = block_with("README.md", "examples/chats.jsonl")
+    lines = block_with("README.md", "isles up runs/chat")
     commands = [shlex.split(line, comments=True) for line in lines if line.startswith("isles ")]
     return {words[1]: words[1:] for words in commands}
