@@ -294,9 +294,9 @@ def test_fine_tunes_match_one_worker_at_the_default_rate_but_only_data_parallel_
 
 
 @pytest.mark.long
-def test_the_defaults_beat_plain_averaging_in_a_short_run():
+def test_the_defaults_beat_plain_averaging_in_a_short_run(monkeypatch):
     from benchmarks.quality.cases import AVERAGING, DATA_PARALLEL, ISLES, Trial, Workload
-    from benchmarks.quality.training import Sources, train
+    from benchmarks.quality.training import SYNC, Sources, train
 
     sources = Sources(None, None, "", Path("/usr/share/datasets/fashion-mnist"))
     workload = Workload("images", 0.004, num_steps=100)
@@ -304,7 +304,11 @@ def test_the_defaults_beat_plain_averaging_in_a_short_run():
         train(Trial(workload, one, 0.004), sources) for one in (DATA_PARALLEL, ISLES, AVERAGING)
     )
     assert isles.loss < (parallel.loss + averaging.loss) / 2 < averaging.loss
-    assert isles.bits_up + isles.bits_down < 64 / 100
+    assert isles.num_rounds >= 20
+    assert isles.bits_up + isles.bits_down < 64 / 90  # the rounds that a short run waits for come before the bytes
+    monkeypatch.setitem(SYNC, ISLES, SYNC[ISLES].model_copy(update={"min_rounds": 0}))
+    unwaited = train(Trial(workload, ISLES, 0.004), sources)
+    assert unwaited.bits_up + unwaited.bits_down < 64 / 100
 
 
 @pytest.mark.long
