@@ -14,7 +14,9 @@ from torch import distributed as dist
 from isles.workers.tasks.discovery import load_task
 from isles.workers.training.parallel.model import ShardedModel
 from isles.workers.training.parallel.ranks import Ranks
-from support.platforms import needs_linux
+
+# This file also runs as a script, which cannot import the mark from `support`.
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 
 CONFIG = {"hidden_size": 5120, "intermediate_size": 14336, "num_hidden_layers": 40, "head_dim": 128}
 VOCABULARY = 131072
@@ -77,7 +79,6 @@ def measure(settings):
         pytest.param(True, EMBEDDING_BYTES, 0.02, marks=[pytest.mark.soak, pytest.mark.timeout(3600)]),
     ],
 )
-@needs_linux
 def test_a_rank_allocates_only_its_shard_and_one_layer(
     tmp_path, monkeypatch, chat_file, from_scratch, layer_bytes, std
 ):
@@ -94,7 +95,6 @@ def test_a_rank_allocates_only_its_shard_and_one_layer(
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-@needs_linux
 def test_drawing_many_small_tensors_takes_the_memory_of_one(tmp_path, monkeypatch, chat_file):
     monkeypatch.setenv("HF_HOME", str(tmp_path / "hf-home"))
     write_checkpoint(
