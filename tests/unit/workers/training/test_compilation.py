@@ -98,7 +98,8 @@ NO_DROPOUT = {"attn_pdrop": 0, "embd_pdrop": 0, "resid_pdrop": 0}
 )
 def test_chats_of_any_length_need_few_graphs(tiny_model, chats, graphs, kind, changes, settings, checkpointing):
     model = str(tiny_model(kind, **changes))
-    task = load_task("hf", {"model": model, "data": chats, "batch_size": 6, **settings})
+    # With this version's split and order, every kind of batch occurs in the first half of the steps.
+    task = load_task("hf", {"model": model, "data": chats, "data_version": 5, "batch_size": 6, **settings})
     counts = compare(task, MemoryPlan(2, task.example_tokens_max, checkpointing), graphs)
     assert 1 < counts[NUM_STEPS // 2] == counts[-1] < compilation.VARIANTS_MAX
 
