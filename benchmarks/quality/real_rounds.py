@@ -56,7 +56,7 @@ ROWS: Final = {
 
 
 class Outcome(NamedTuple):
-    """What one worker saw. Only the first computes the loss."""
+    """One worker's measurements. Only the first worker computes the loss."""
 
     loss: float
     num_steps: int

@@ -323,7 +323,7 @@ class Membership:
 
     @property
     def timings(self) -> list[Timing]:
-        """What the live learners last reported about their time."""
+        """The step, round and waiting times that each live learner last reported."""
         return [known.timing for known in self._learners.values() if known.is_live]
 
     def keep(self, learner: str) -> None:

@@ -49,7 +49,7 @@ class Verdict(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Finishing:
-    """What a run that has spent its budget may still wait for, and for how long."""
+    """The remaining waits of a run that has spent its budget, with their timeouts."""
 
     seconds: float
     """Time since the budget was spent."""
@@ -61,7 +61,7 @@ class Finishing:
 
 @dataclass(frozen=True, slots=True)
 class Situation:
-    """What is known about a run. A launcher knows its children, and a follower what their supervisors report."""
+    """The input of `decide`. A launcher fills it from its children, and a follower from the supervisors' reports."""
 
     finishing: Finishing | None = None
     vital_failure: Failure | None = None
@@ -70,7 +70,7 @@ class Situation:
     """The last worker that was given up, unless further ones are expected."""
     is_only_worker: bool = False
     num_workers: int = 0
-    """Those that can still train."""
+    """Workers that can still train."""
     num_required: int = 0
     site_failure: Failure | None = None
     """The last worker of a site for which all others wait."""

@@ -36,7 +36,7 @@ class Memory(BaseModel):
     backlog: Backlog = Backlog()
     incarnations: dict[str, str] = {}
     restarts: dict[str, int] = {}
-    """Of the broker and the relays, which have no supervisor: how often their incarnation has changed."""
+    """Restarts of the broker and each relay. They have no supervisor, so a new incarnation counts as one."""
 
 
 class ResultFolder(RunFolder):

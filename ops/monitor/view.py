@@ -211,7 +211,7 @@ class RoundsView:
     waiting_fraction: float | None = None
     """Share of the learners' time, since their last starts, in which they have waited for rounds."""
     advice: str = ""
-    """What would help, if that share is large."""
+    """Advice on how to wait less, if the waiting share is large."""
 
 
 @dataclass(frozen=True)

@@ -40,7 +40,7 @@ class Duration:
     rounds: int
     """Per fragment."""
     waiting_seconds: float
-    """Of each site, including the wait for the last version."""
+    """Time that each site waits for rounds, including the wait for the last version."""
     seconds: float
     alone_seconds: float
     """The time of one site for the steps of all."""
