@@ -110,13 +110,17 @@ def test_the_event_loops_of_an_async_map_end_with_their_files(make_cluster):
         loops.add(asyncio.get_running_loop())
         return row
 
+    def num_loops():
+        gc.collect()  # does nothing while another thread collects, so one call is not enough
+        return len(loops)
+
     with make_cluster().make() as toy:
         stream = leased(toy, rows(8).map(note_loop))
         train(stream, SIZE)
-        gc.collect()
-        assert len(loops) == 1
+        until(lambda: num_loops() == 1, "all loops but that of the open file to end")
         del stream
-        gc.collect()
+        until(lambda: num_loops() == 0, "the last loop to end")
+    gc.collect()  # their warnings belong to this test
 
 
 def test_shuffled_parquet_files_end_without_the_pause_of_the_library(make_cluster, tmp_path, monkeypatch):
