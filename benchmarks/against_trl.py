@@ -21,14 +21,14 @@ import torch
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.measure.host import announce
-from isles.workers.data.sampling.sampler import ExampleSampler
-from isles.workers.settings import WorkerSettings
-from isles.workers.tasks.discovery import load_task
-from isles.workers.tasks.micro_batches import MicroBatchLimit, group_by_length, pack
-from isles.workers.training.device_memory import measure_device
-from isles.workers.training.memory_estimate import StepShape
-from isles.workers.training.memory_plan import MemoryPlanner
-from isles.workers.training.step import InnerStep
+from isles.workers.learner.settings import WorkerSettings
+from isles.workers.sampling.sampler import ExampleSampler
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.tasks.micro_batches import MicroBatchLimit, group_by_length, pack
+from isles.workers.trainer.training.device_memory import measure_device
+from isles.workers.trainer.training.memory_estimate import StepShape
+from isles.workers.trainer.training.memory_plan import MemoryPlanner
+from isles.workers.trainer.training.step import InnerStep
 
 TRAINERS: dict[str, dict[str, Any]] = {
     "trl": {},

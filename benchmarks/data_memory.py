@@ -24,8 +24,8 @@ from pathlib import Path
 from typing import Any
 
 from isles.proto.runtime.cores import available_cores
-from isles.workers.data.dataset import load_text
-from isles.workers.data.settings import DataSettings
+from isles.workers.trainer.data.dataset import load_text
+from isles.workers.trainer.data.settings import DataSettings
 
 GROWTH_MAX = 0.05
 BASELINE_DOCUMENTS = 1000

@@ -39,7 +39,7 @@ COLUMNS: Final = ("model", "waits, 1", "waits, 4", "grouped products", "uploads"
 
 
 def make_task(kind: str, folder: Path) -> Any:
-    from isles.workers.tasks.discovery import load_task
+    from isles.workers.trainer.tasks.discovery import load_task
     from support.architectures import byte_tokenizer, tiny_architecture
 
     model, data, lengths = folder / kind, folder / "pairs.jsonl", random.Random(0)
@@ -53,8 +53,8 @@ def make_task(kind: str, folder: Path) -> Any:
 
 def train(task: Any, device: Any, num_parts: int) -> tuple[float, float, float]:
     """Return the waits per step, the grouped products per layer and step, and the last loss."""
-    from isles.workers.settings import WorkerSettings
-    from isles.workers.training.step import InnerStep
+    from isles.workers.learner.settings import WorkerSettings
+    from isles.workers.trainer.training.step import InnerStep
 
     model = task.build_on(1, device).train()
     step = InnerStep(task, model, task.make_optimizer(model), WorkerSettings(micro_batch_size=BATCH_SIZE // num_parts))
@@ -69,8 +69,8 @@ def train(task: Any, device: Any, num_parts: int) -> tuple[float, float, float]:
 def count_uploads(task: Any, device: Any) -> float:
     import torch
 
-    from isles.workers.models.blocks import find_blocks, offload_blocks
-    from isles.workers.training.precision import autocast
+    from isles.workers.trainer.models.blocks import find_blocks, offload_blocks
+    from isles.workers.trainer.training.precision import autocast
 
     model = task.build_model(1).eval()
     size = sum(parameter.nbytes for block in find_blocks(model) for parameter in block.parameters())
@@ -86,7 +86,7 @@ def measure(folder: Path) -> None:
     os.environ |= {"HF_HOME": str(folder), "XDG_CACHE_HOME": str(folder), "HF_HUB_OFFLINE": "1", "USE_HUB_KERNELS": "0"}
     emulated_gpu.start()
     emulated_gpu.configure(capability="9.0")
-    from isles.workers.tensors.device import choose_device
+    from isles.workers.learner.tensors.device import choose_device
 
     device = choose_device("cuda")
     print(*(f"{name:>16}" for name in COLUMNS))

@@ -16,9 +16,9 @@ from typing import Any, Final
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from isles.workers.settings import WorkerSettings
-from isles.workers.tasks.discovery import load_task
-from isles.workers.training.step import InnerStep
+from isles.workers.learner.settings import WorkerSettings
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.training.step import InnerStep
 
 CHATS: Final = Path(__file__).resolve().parents[1] / "examples" / "chats.jsonl"
 MODES: Final[dict[str, dict[str, Any]]] = {

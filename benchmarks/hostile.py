@@ -73,8 +73,8 @@ from isles.proto.errors import NonFiniteError, RangeError
 from isles.proto.ids import ContributionId
 from isles.proto.messages import LearnerInfo, VersionInfo
 from isles.proto.run_record import FIXED_ORDER_SUMS, SyncSettings
-from isles.workers.tasks.base import Task
-from isles.workers.tasks.discovery import load_task
+from isles.workers.trainer.tasks.base import Task
+from isles.workers.trainer.tasks.discovery import load_task
 
 Vector = npt.NDArray[np.float32]
 

@@ -57,8 +57,8 @@ if TYPE_CHECKING:
     import torch
 
     from isles.proto.run_record import SyncSettings
-    from isles.workers.comm.delta_encoding import Encode, Encoded
-    from isles.workers.tensors.flat import FlatModel
+    from isles.workers.learner.comm.delta_encoding import Encode, Encoded
+    from isles.workers.learner.tensors.flat import FlatModel
 
 HONEST: Final = "none"
 ABSENT: Final = "absent"
@@ -112,11 +112,11 @@ class Attacker:
         """Digest of a payload that was sent -> the honest one."""
 
     def encode_delta(self, command: Encode, flat: FlatModel, sync: SyncSettings) -> Encoded | None:
-        """Encode a forged delta. Has the signature of the encoder in `isles.workers.comm.delta_encoding`."""
+        """Encode a forged delta. Has the signature of the encoder in `isles.workers.learner.comm.delta_encoding`."""
         import torch
 
-        from isles.workers.comm.delta_encoding import Encoded, encode_delta
-        from isles.workers.sync.delta import PendingDelta
+        from isles.workers.learner.comm.delta_encoding import Encoded, encode_delta
+        from isles.workers.learner.sync.delta import PendingDelta
 
         unmerged = command.delta.contribution(command.theta)  # before `command.theta` is overwritten with it
         honest = encode_delta(command, flat, sync)
@@ -149,8 +149,8 @@ class Attacker:
     def installed(self) -> Iterator[None]:
         """Patch the learners of this process."""
         with (
-            patch("isles.workers.comm.thread.encode_delta", self.encode_delta),
-            patch("isles.workers.sync.delta_buffers.add_decoded", self.add_decoded),
+            patch("isles.workers.learner.comm.thread.encode_delta", self.encode_delta),
+            patch("isles.workers.learner.sync.delta_buffers.add_decoded", self.add_decoded),
         ):
             yield
 

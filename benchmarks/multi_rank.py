@@ -159,7 +159,7 @@ def run_rank(arguments: argparse.Namespace) -> None:
 
     if arguments.blocking:
         for name in ("background_reader", "prefetch"):
-            mock.patch(f"isles.workers.distributed.flat.GroupFlatModel.{name}", return_value=None).start()
+            mock.patch(f"isles.workers.learner.distributed.flat.GroupFlatModel.{name}", return_value=None).start()
     path = arguments.scratch / arguments.measure
     dist.init_process_group("gloo", f"file://{path}", world_size=NUM_RANKS, rank=arguments.rank)
     measure = memory if arguments.measure == "memory" else throughput

@@ -21,8 +21,8 @@ import torch
 from peft import LoraConfig, get_peft_model
 from transformers import AutoModelForSeq2SeqLM, AutoTokenizer
 
-from isles.workers.tasks.configured import ConfiguredTask
-from isles.workers.tasks.settings import TaskSettings
+from isles.workers.trainer.tasks.configured import ConfiguredTask
+from isles.workers.trainer.tasks.settings import TaskSettings
 
 HELD_OUT: Final = 32
 NAMES: Final = ("Anna", "Ben", "Maria", "David", "Emma", "Frank", "Laura", "Henry")

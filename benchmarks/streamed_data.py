@@ -26,8 +26,8 @@ from typing import Any
 
 import torch
 
-from isles.workers.data.dataset import load_text
-from isles.workers.data.settings import DataSettings
+from isles.workers.trainer.data.dataset import load_text
+from isles.workers.trainer.data.settings import DataSettings
 
 CONTEXT, BATCH_SIZE = 1024, 32
 FILE_BYTES = 100_000_000

@@ -422,11 +422,12 @@ def commands_page() -> str:
 
 PYTHON_TEXT: Final = """
 ```python
-from isles import BaseTask, Budget, IslesError, Learner, PrivacyBudget, SyncSettings, Task, TransformersTask
+from isles import BaseTask, Budget, IslesError, Learner, LearningRateSchedule, PrivacyBudget
+from isles import SyncSettings, Task, TransformersTask
 from isles.integrations import IslesCallback, IslesLightningCallback, LeasedSampler
 ```
 
-The public API consists of these names, `LearningRateSchedule`, `Route`, the [errors](errors.md) in
+The public API consists of these names, `Route`, the [errors](errors.md) in
 `isles.proto.errors`, and the [released import paths](#released-import-paths). Everything else is internal and may
 change. See [Training loop](../guides/training-loop.md) for a complete example.
 """
@@ -435,7 +436,6 @@ PUBLIC_CLASSES: Final = {
     "Learner": "isles",  # listed first
     **{name: "isles" for name in package.__all__ if name != "__version__"},
     **dict.fromkeys(integrations.__all__, "isles.integrations"),
-    "LearningRateSchedule": "isles.workers.optim.lr_schedule",
     "Route": "isles.proto.client.route",
 }
 UNMOVED_MODULES: Final = (
@@ -446,10 +446,7 @@ UNMOVED_MODULES: Final = (
     "isles.proto.transport.interface",
     "isles.proto.transport.memory",
     "isles.workers",
-    "isles.workers.data.corpus",
-    "isles.workers.data.shards",
     "isles.workers.learner",
-    "isles.workers.models.gpt",
 )
 """Released modules that are still at their original path. `MOVED` lists the others."""
 
@@ -558,7 +555,8 @@ def python_page() -> str:
         cls = getattr(importlib.import_module(module), name)
         lines += [f"## {name}", "", code(f"from {module} import {name}"), ""]
         lines += [*docstring_lines(cls), *constructor_lines(cls), *member_lines(cls), *advanced_lines(cls)]
-    lines += ["## Released import paths", "", "Names that were released in these modules remain importable there.", ""]
+    text = "Names that were released in these modules remain importable there. A package's row covers its modules."
+    lines += ["## Released import paths", "", text, ""]
     rows = [
         (code(path), ", ".join(map(code, MOVED.get(path, ()))) or "unchanged")
         for path in sorted({*MOVED, *UNMOVED_MODULES})

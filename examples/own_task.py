@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from isles.workers.optim.lr_schedule import LearningRateSchedule
+from isles import LearningRateSchedule
 
 BATCH_SIZE = 64
 VALIDATION_POINTS = 2048

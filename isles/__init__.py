@@ -15,9 +15,10 @@ if TYPE_CHECKING:
     from isles.proto.errors import IslesError
     from isles.proto.run_record import Budget, SyncSettings
     from isles.workers.learner import Learner
-    from isles.workers.privacy.budget import PrivacyBudget
-    from isles.workers.tasks.base import BaseTask, Task
-    from isles.workers.tasks.transformers_task import TransformersTask
+    from isles.workers.learner.privacy.budget import PrivacyBudget
+    from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
+    from isles.workers.trainer.tasks.base import BaseTask, Task
+    from isles.workers.trainer.tasks.transformers_task import TransformersTask
 
 __version__ = "0.7.0"
 __all__ = [
@@ -25,6 +26,7 @@ __all__ = [
     "Budget",
     "IslesError",
     "Learner",
+    "LearningRateSchedule",
     "PrivacyBudget",
     "SyncSettings",
     "Task",
@@ -36,14 +38,15 @@ __all__ = [
 __path__ = pkgutil.extend_path(__path__, __name__)
 
 _MODULES: Final = {
-    "BaseTask": "isles.workers.tasks.base",
+    "BaseTask": "isles.workers.trainer.tasks.base",
     "Budget": "isles.proto.run_record",
     "IslesError": "isles.proto.errors",
     "Learner": "isles.workers.learner",
-    "PrivacyBudget": "isles.workers.privacy.budget",
+    "LearningRateSchedule": "isles.workers.trainer.optim.lr_schedule",
+    "PrivacyBudget": "isles.workers.learner.privacy.budget",
     "SyncSettings": "isles.proto.run_record",
-    "Task": "isles.workers.tasks.base",
-    "TransformersTask": "isles.workers.tasks.transformers_task",
+    "Task": "isles.workers.trainer.tasks.base",
+    "TransformersTask": "isles.workers.trainer.tasks.transformers_task",
 }
 
 _moved.install()

@@ -24,9 +24,9 @@ OUTERS_MAX: Final = 16
 SECTIONS: Final[Mapping[str, tuple[str, str]]] = {
     "run": ("isles.proto.config.settings", "RunSettings"),
     "sync": ("isles.proto.run_record", "SyncSettings"),
-    "task": ("isles.workers.tasks.settings", "TaskSettings"),
-    "worker": ("isles.workers.settings", "WorkerSettings"),
-    "evaluator": ("isles.workers.settings", "EvaluatorSettings"),
+    "task": ("isles.workers.trainer.tasks.settings", "TaskSettings"),
+    "worker": ("isles.workers.learner.settings", "WorkerSettings"),
+    "evaluator": ("isles.workers.learner.settings", "EvaluatorSettings"),
     "outer": ("isles.outer.settings", "OuterSettings"),
     "broker": ("isles.brokers.settings", "BrokerSettings"),
     "operator": ("isles.ops.settings", "OperatorSettings"),

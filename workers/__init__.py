@@ -1,11 +1,10 @@
-"""The `Learner` library, and the built-in trainer that uses it.
+"""What runs on a training machine.
 
-- The library connects any training loop to a run. Start at `learner.py`. Its folders are `session`, `sync`, `comm`,
-  `tensors`, `distributed`, `privacy` and `integrations`.
-- The trainer is the loop that `isles worker` runs. Start at `training/worker.py`. Its folders are `training`, `tasks`,
-  `data`, `models` and `optim`. The library shares the samplers in `data/sampling`.
+- `learner` is the algorithm: it connects any training loop to a run. Start at `learner/learner.py`.
+- `integrations` drive a learner from transformers, Lightning and torchtitan.
+- `trainer` is the built-in training loop that `isles worker` runs. Start at `trainer/training/worker.py`.
 
-`Learner` is imported on first use, so that the pure modules of this package load no tensor library.
+The first two never import the trainer. The integrations and the trainer both draw their examples with `sampling`.
 """
 
 from __future__ import annotations

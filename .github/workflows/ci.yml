@@ -71,6 +71,6 @@ jobs:
         shell: bash
         run: >-
           OMP_NUM_THREADS=1 .venv/bin/pytest -n 3
-          tests/unit/workers/tensors/test_{flat,inspection,snapshots,step_scaling}.py
-          tests/unit/workers/test_{checkpoint,learner}.py tests/unit/workers/training/test_trainer.py
+          tests/unit/workers/learner/tensors/test_{flat,inspection,snapshots,step_scaling}.py
+          tests/unit/workers/learner/test_{checkpoint,learner}.py tests/unit/workers/trainer/training/test_trainer.py
           tests/integration/learner/test_{training,restart}.py

@@ -10,7 +10,7 @@ import numpy.typing as npt
 import torch
 
 from isles.proto.manifest import Manifest
-from isles.workers.tasks.base import Task
+from isles.workers.trainer.tasks.base import Task
 
 Vector = npt.NDArray[np.float32]
 

@@ -16,8 +16,8 @@ from benchmarks.convergence.cases import Case, Size
 from benchmarks.convergence.results import Run
 from benchmarks.convergence.simulator import Outage, Simulator
 from isles.proto.errors import NonFiniteError, RangeError
-from isles.workers.tasks.base import Task
-from isles.workers.tasks.discovery import load_task
+from isles.workers.trainer.tasks.base import Task
+from isles.workers.trainer.tasks.discovery import load_task
 
 NICENESS: Final = 10
 """Minimum niceness. The benchmark takes hours and should yield to other work."""

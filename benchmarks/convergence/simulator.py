@@ -40,13 +40,13 @@ from isles.proto.lead import allowed_lead, rounds_wanted
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import Averages, BlobRef, Contribution, LearnerInfo, MergeRecord, SyncCosts, VersionInfo
 from isles.proto.run_record import Budget, Features, SyncSettings
-from isles.workers.sync.delta import PendingDelta
-from isles.workers.sync.dynamic_interval import SyncInterval, scaled_interval
-from isles.workers.sync.fragment_state import first_clock
-from isles.workers.tasks.base import Task
-from isles.workers.tensors.batch_watch import BatchWatch
-from isles.workers.tensors.optimizers import uses_muon
-from isles.workers.tensors.step_scaling import StepScaler, rate_limit
+from isles.workers.learner.sync.delta import PendingDelta
+from isles.workers.learner.sync.dynamic_interval import SyncInterval, scaled_interval
+from isles.workers.learner.sync.fragment_state import first_clock
+from isles.workers.learner.tensors.batch_watch import BatchWatch
+from isles.workers.learner.tensors.optimizers import uses_muon
+from isles.workers.learner.tensors.step_scaling import StepScaler, rate_limit
+from isles.workers.trainer.tasks.base import Task
 
 Vector = npt.NDArray[np.float32]
 

@@ -26,7 +26,7 @@ from benchmarks.quality.encoders import BATCH_SIZE, NUM_TRAINED, EncoderTask
 from benchmarks.quality.training import data_parallel
 from isles.proto.automatic import AUTOMATIC, STEP_SCALING, without_fixed
 from isles.proto.run_record import FIXED_ORDER_SUMS, SyncSettings
-from isles.workers.tasks.base import Task
+from isles.workers.trainer.tasks.base import Task
 
 RATE: Final = 2e-5
 NUM_WORKERS: Final = 8

@@ -9,7 +9,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 
-from isles.workers.tasks.base import Task
+from isles.workers.trainer.tasks.base import Task
 
 RANK: Final = 8
 

@@ -17,7 +17,7 @@ import torch
 import transformers
 from torch import Tensor, nn
 
-from isles.workers.optim.lr_schedule import LearningRateSchedule
+from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 
 BATCH_SIZE: Final = 4
 NUM_HELD_OUT: Final = 512

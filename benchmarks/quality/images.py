@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from isles.workers.optim.lr_schedule import LearningRateSchedule
+from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 
 SIDE: Final = 28
 BATCH_SIZE: Final = 16

@@ -13,7 +13,7 @@ import torch
 from torch import Generator, Tensor, nn
 from torch.nn import functional
 
-from isles.workers.optim.lr_schedule import LearningRateSchedule
+from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 
 BATCH_SIZE: Final = 32
 VALIDATION_SIZE: Final = 4096

@@ -28,7 +28,7 @@ from benchmarks.quality.training import (
 )
 from isles.outer.rounds import automatic
 from isles.proto.digests import digest_of
-from isles.workers.tensors import step_scaling
+from isles.workers.learner.tensors import step_scaling
 
 
 @cache

@@ -33,10 +33,10 @@ from benchmarks.quality.training import data_parallel
 from benchmarks.short_runs import ISLES, services
 from isles.proto.automatic import TIMELY_WHITENING, WHITENED
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
-from isles.workers.comm.join import NewRun
 from isles.workers.learner import Learner
-from isles.workers.optim.lr_schedule import LearningRateSchedule
-from isles.workers.tasks.base import Task
+from isles.workers.learner.comm.join import NewRun
+from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
+from isles.workers.trainer.tasks.base import Task
 
 WIDTH: Final = 768
 RATE: Final = 0.001

@@ -31,8 +31,8 @@ from benchmarks.quality.adapters import AdapterTask
 from benchmarks.quality.cases import ISLES
 from benchmarks.quality.training import data_parallel, features_of, gpt_task, pretrained_gpt
 from isles.proto.run_record import SyncSettings
-from isles.workers.data.shards import NUM_SHARDS
-from isles.workers.tasks.base import Task
+from isles.workers.sampling.shards import NUM_SHARDS
+from isles.workers.trainer.tasks.base import Task
 
 WORKLOADS: Final = ("scratch", "lora")
 ROUND_STEPS: Final = {25: (0.5, 8, 32), 100: (0.5, 8, 32, 128), 400: (2, 32, 128)}

@@ -36,9 +36,9 @@ from benchmarks.quality.training import SYNC, features_of, gpt_task, timing_of
 from benchmarks.quality.weighted_sites import WeightedSimulator
 from isles.outer.rounds.merge_record import ACCEPT_ALL
 from isles.outer.screening.outliers import OutlierDecision
-from isles.workers.data.shards import NUM_SHARDS
-from isles.workers.optim.lr_schedule import LearningRateSchedule
-from isles.workers.tasks.base import Task
+from isles.workers.sampling.shards import NUM_SHARDS
+from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
+from isles.workers.trainer.tasks.base import Task
 
 CASES: Final = {
     "MLP, skewed labels": Workload("mlp", 0.002),

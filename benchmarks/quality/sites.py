@@ -26,8 +26,8 @@ from isles.brokers.core.pacing import plan_paces
 from isles.proto.automatic import AUTOMATIC
 from isles.proto.messages import LearnerInfo
 from isles.proto.run_record import FIXED_ORDER_SUMS, PRIVATE_SITES, SyncSettings
-from isles.workers.optim.lr_schedule import LearningRateSchedule
-from isles.workers.tasks.base import Task
+from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
+from isles.workers.trainer.tasks.base import Task
 
 CLASSES: Final = 8
 WIDTH: Final = 16

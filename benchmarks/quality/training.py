@@ -42,10 +42,10 @@ from benchmarks.quality.weighted_sites import WeightedSimulator
 from isles.proto.automatic import AUTOMATIC, STEP_SCALING, WIDE_WHITENING, without_fixed
 from isles.proto.errors import NonFiniteError, RangeError
 from isles.proto.run_record import FIXED_ORDER_SUMS, PRIVATE_SITES, SyncSettings
-from isles.workers.data.shards import NUM_SHARDS
-from isles.workers.optim.lr_schedule import LearningRateSchedule
-from isles.workers.tasks.base import Task
-from isles.workers.tasks.discovery import load_task
+from isles.workers.sampling.shards import NUM_SHARDS
+from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
+from isles.workers.trainer.tasks.base import Task
+from isles.workers.trainer.tasks.discovery import load_task
 
 SYNC: Final = {
     ISLES: SyncSettings(),

@@ -47,7 +47,7 @@ from isles.proto.run_record import SyncSettings
 from isles.proto.runtime.cores import available_cores
 from isles.proto.sizing import STATE_PARTS, ModelSize, choose_num_fragments
 from isles.proto.transport.address import Address
-from isles.workers.tensors.inspection import describe
+from isles.workers.learner.tensors.inspection import describe
 
 ROUND_TRIP_SECONDS: Final = 0.08
 LINK_GBIT: Final = 8e-9 * PIECE_BYTES * PIECES_MAX / (ROUND_TRIP_SECONDS / 2)

@@ -26,7 +26,7 @@ from isles.proto.automatic import CODECS, INTERVAL_MIN, TRANSFER_ROUND_TRIPS
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.run_record import SyncSettings
 from isles.proto.sizing import bits_of, choose_num_fragments
-from isles.workers.sync.costs import CostMeter, Measure
+from isles.workers.learner.sync.costs import CostMeter, Measure
 
 NUM_CYCLES: Final = 6
 COLD_SECONDS: Final = 30.0

@@ -177,8 +177,8 @@ def _compare(learner: Any, arguments: argparse.Namespace) -> dict[str, Any]:
     import torch
 
     from isles.proto.client.route import Route
-    from isles.workers.comm.global_parameters import parameters_digest
-    from isles.workers.comm.run_record import connect
+    from isles.workers.learner.comm.global_parameters import parameters_digest
+    from isles.workers.learner.comm.run_record import connect
 
     connection = connect(Route(arguments.broker), "operator", "scale")
     try:

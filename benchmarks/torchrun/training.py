@@ -26,9 +26,9 @@ from benchmarks.quality.training import gpt_task
 from benchmarks.torchrun.accounting import Journal
 from benchmarks.torchrun.plan import Plan
 from isles.proto.run_record import Budget
-from isles.workers.data.shards import NUM_SHARDS
 from isles.workers.learner import Learner
-from isles.workers.tasks.base import Task
+from isles.workers.sampling.shards import NUM_SHARDS
+from isles.workers.trainer.tasks.base import Task
 
 POINTS: Final = 25
 """Points of a loss curve, unless that leaves fewer than ten steps between them."""

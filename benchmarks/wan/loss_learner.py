@@ -21,8 +21,8 @@ from benchmarks.convergence.simulator import shards_of
 from benchmarks.quality.training import gpt_task
 from benchmarks.wan.learner import Alone, DataParallel, DiLoCo, Method
 from isles.proto.run_record import Budget
-from isles.workers.data.shards import NUM_SHARDS
 from isles.workers.learner import Learner
+from isles.workers.sampling.shards import NUM_SHARDS
 
 POINTS: Final = 25
 

@@ -16,8 +16,8 @@ from isles.proto.manifest import Manifest
 from isles.proto.messages import ReportInfo
 from isles.proto.observability.validation import LOSS_NAME
 from isles.proto.run_record import RunRecord
-from isles.workers.tasks.base import METADATA_KEY
-from isles.workers.training.saved_models import (
+from isles.workers.trainer.tasks.base import METADATA_KEY
+from isles.workers.trainer.training.saved_models import (
     BEST_FOLDER,
     RECORD_FILE,
     TRAINED_FOLDER,
@@ -27,7 +27,7 @@ from isles.workers.training.saved_models import (
 )
 
 if TYPE_CHECKING:
-    from isles.workers.comm.global_parameters import GlobalParameters
+    from isles.workers.learner.comm.global_parameters import GlobalParameters
 
 
 @dataclass(frozen=True)
@@ -68,7 +68,7 @@ class KeptBest:
         import torch
         from safetensors import SafetensorError, safe_open
 
-        from isles.workers.comm.global_parameters import FragmentValues, StreamedParameters
+        from isles.workers.learner.comm.global_parameters import FragmentValues, StreamedParameters
 
         try:
             record = RunRecord.model_validate_json((self.folder / TRAINED_FOLDER / RECORD_FILE).read_bytes())

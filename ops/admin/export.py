@@ -20,15 +20,15 @@ from isles.proto.errors import IslesError, UsageError
 from isles.proto.local_tensors import missing_tensors
 from isles.proto.messages import AskStatus, ReportInfo, Status
 from isles.proto.run_record import Scalar
-from isles.workers.models.adapter_files import ADAPTER_CONFIG
-from isles.workers.tasks.discovery import load_task
-from isles.workers.tasks.kinds import kind_of
-from isles.workers.tasks.sharing import adopt, adopt_custom
-from isles.workers.training.saved_models import read_metadata
+from isles.workers.trainer.models.adapter_files import ADAPTER_CONFIG
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.tasks.kinds import kind_of
+from isles.workers.trainer.tasks.sharing import adopt, adopt_custom
+from isles.workers.trainer.training.saved_models import read_metadata
 
 if TYPE_CHECKING:
     from isles.brokers.store.places import Place
-    from isles.workers.comm.global_parameters import FragmentValues, GlobalParameters
+    from isles.workers.learner.comm.global_parameters import FragmentValues, GlobalParameters
 
 PROGRESS_SECONDS: Final = 30.0
 """Interval between progress lines."""
@@ -53,7 +53,7 @@ def open_parameters(
 
 def _ask_reports(endpoint: BrokerEndpoint, timeout: float) -> Sequence[ReportInfo]:
     """Return the newest reports, or none: a model card without a loss is no reason to fail."""
-    from isles.workers.comm.global_parameters import ASK_SECONDS, ask
+    from isles.workers.learner.comm.global_parameters import ASK_SECONDS, ask
 
     with closing(endpoint.connect()) as connection, suppress(IslesError):
         request = AskStatus(wants_newest=True)
@@ -93,7 +93,7 @@ def stream_parameters(
     endpoint: BrokerEndpoint, timeout: float, on_progress: Callable[[str], None] | None = None
 ) -> Iterator[GlobalParameters]:
     """Yield the newest parameters, whose fragments are fetched one at a time while they are read."""
-    from isles.workers.comm.global_parameters import ParameterFetcher, StreamedParameters
+    from isles.workers.learner.comm.global_parameters import ParameterFetcher, StreamedParameters
 
     address, connection = endpoint.address, endpoint.connect()
     try:
@@ -117,7 +117,7 @@ def stream_parameters(
 
 def write_parameters(parameters: GlobalParameters, output: Path, shard_bytes: int | None = None) -> str:
     """Write a safetensors file, or a folder of shards of `shard_bytes`, and return a message for the user."""
-    from isles.workers.training.saving import save_shards, save_tensors
+    from isles.workers.trainer.training.saving import save_shards, save_tensors
 
     if shard_bytes:
         save_shards(parameters, output, shard_bytes)
@@ -152,7 +152,7 @@ def write_model(
     `own` holds this machine's task settings, and `file` is where `parameters` were just written, if anywhere.
     `task_name` is the custom task that the user allows to run.
     """
-    from isles.workers.training.saving import save_folder, save_pretrained
+    from isles.workers.trainer.training.saving import save_folder, save_pretrained
 
     record = parameters.record
     if missing := missing_tensors(record.task_settings):

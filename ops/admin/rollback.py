@@ -39,7 +39,7 @@ from isles.proto.observability.site_mean import mean_loss, site_weights
 from isles.proto.observability.validation import EVALUATOR, losses_in
 from isles.proto.quantities import bytes_text
 from isles.proto.run_record import ROLLBACKS_MAX, RunRecord
-from isles.workers.training.saved_models import saved_round, sort_results
+from isles.workers.trainer.training.saved_models import saved_round, sort_results
 
 BEST: Final = "best"
 """Stands for the round of the last point before the best validation loss."""

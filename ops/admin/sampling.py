@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 from isles.ops.admin.export import local_settings, read_description
 from isles.proto.errors import UsageError
 from isles.proto.local_tensors import missing_tensors
-from isles.workers.tasks.kinds import kind_of
-from isles.workers.tasks.sharing import adopt, adopt_custom
+from isles.workers.trainer.tasks.kinds import kind_of
+from isles.workers.trainer.tasks.sharing import adopt, adopt_custom
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -54,8 +54,8 @@ def continuation(
             f"{path} was trained on the task {trained_on!r}: pass --task {trained_on} if you trust that code"
         )
 
-    from isles.workers.tasks.discovery import load_task
-    from isles.workers.tensors.device import choose_device
+    from isles.workers.learner.tensors.device import choose_device
+    from isles.workers.trainer.tasks.discovery import load_task
 
     loaded_task = load_task(task, settings)
     if system is not None:
@@ -90,7 +90,7 @@ def load_parameters(model: nn.Module, tensors: Mapping[str, Tensor], path: Path)
 
     Raises UsageError if the tensors do not match the model.
     """
-    from isles.workers.tensors.names import renamer
+    from isles.workers.learner.tensors.names import renamer
 
     rename = renamer(model, tensors)
     keys = {rename(key): key for key in model.state_dict()}

@@ -10,7 +10,12 @@ from isles.proto.codec.torch_codec import decode
 from isles.proto.errors import PayloadError, UsageError
 from isles.proto.manifest import Manifest
 from isles.proto.messages import VersionReply
-from isles.workers.comm.global_parameters import FETCHES_MAX, FragmentValues, StreamedParameters, parameters_digest
+from isles.workers.learner.comm.global_parameters import (
+    FETCHES_MAX,
+    FragmentValues,
+    StreamedParameters,
+    parameters_digest,
+)
 
 
 def read_parameters(place: Place) -> StreamedParameters:

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from isles.ops.cli import container_log
 from isles.ops.cli.extras import require
 from isles.ops.cli.options import Number
 from isles.ops.cli.run_source import open_source, source_parameters
 from isles.ops.dashboard import DEFAULT_HOST, DEFAULT_PORT, LIBRARIES
+from isles.ops.processes import container_log
 from isles.proto.transport.address import PORT_MAX
 
 if TYPE_CHECKING:

@@ -12,10 +12,10 @@ from pydantic import ValidationError
 from isles.ops.cli.options import Number
 from isles.proto.config.loader import property_schema
 from isles.proto.errors import UsageError
-from isles.workers.data.settings import CLASSIFICATION, READING_SETTINGS, DataSettings
+from isles.workers.trainer.data.settings import CLASSIFICATION, READING_SETTINGS, DataSettings
 
 if TYPE_CHECKING:
-    from isles.workers.data.dataset import PreparedData
+    from isles.workers.trainer.data.dataset import PreparedData
 
 BYTE_WINDOW: Final = 128
 """Window size for packed text when neither a model nor a context is given."""
@@ -80,7 +80,7 @@ def build(name: str) -> click.Command:
 def _load(
     settings: DataSettings, model: str | None, revision: str, trust_remote_code: bool, context: int | None
 ) -> PreparedData:
-    from isles.workers.data.dataset import holds_images, load_images, load_labelled_text, load_text
+    from isles.workers.trainer.data.dataset import holds_images, load_images, load_labelled_text, load_text
 
     if not model:
         if settings.layout == CLASSIFICATION:
@@ -89,8 +89,8 @@ def _load(
             return load_images(settings)
         # Token files are shown for any vocabulary, and records are shown whole unless a context was asked for.
         return load_text(settings, None, context or BYTE_WINDOW, vocab_size=1 << 31, truncate=context is not None)
-    from isles.workers.models.adapter_source import open_model
-    from isles.workers.tasks.model_kinds import choose_kind
+    from isles.workers.trainer.models.adapter_source import open_model
+    from isles.workers.trainer.tasks.model_kinds import choose_kind
 
     source = open_model(model, revision, trust_remote_code)
     return choose_kind(source, settings.layout).task.read_data(settings, source, context)

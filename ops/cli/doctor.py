@@ -130,7 +130,7 @@ def examine_active(
 
 
 def _check_device(name: str, *, is_json: bool) -> int:
-    from isles.workers.settings import parse_device
+    from isles.workers.learner.settings import parse_device
 
     try:
         name = parse_device(name)
@@ -140,7 +140,7 @@ def _check_device(name: str, *, is_json: bool) -> int:
     from isles.ops.doctor.device import examine_device
     from isles.ops.doctor.findings import Finding, is_healthy
     from isles.ops.doctor.training import examine_training
-    from isles.workers.tensors.device import choose_device
+    from isles.workers.learner.tensors.device import choose_device
 
     try:
         device = choose_device(name)

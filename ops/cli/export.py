@@ -23,8 +23,8 @@ from isles.ops.cli.store_options import PLACE
 from isles.ops.launcher.temporary_broker import broker_of
 from isles.ops.monitor.client import BrokerEndpoint, key_option
 from isles.proto.config.loader import variable_name
-from isles.workers.tasks.base import SHARD_BYTES
-from isles.workers.tasks.kinds import kind_of
+from isles.workers.trainer.tasks.base import SHARD_BYTES
+from isles.workers.trainer.tasks.kinds import kind_of
 
 DTYPE_NAMES: Final = {
     "auto": "auto",

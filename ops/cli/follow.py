@@ -29,8 +29,8 @@ from isles.proto.config.loader import variable_name
 from isles.proto.observability.logs import SilentLogger, make_logger
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import DEFAULT_BROKER
-from isles.workers.tasks.base import BUILT_IN
-from isles.workers.tasks.kinds import kind_of
+from isles.workers.trainer.tasks.base import BUILT_IN
+from isles.workers.trainer.tasks.kinds import kind_of
 
 EXPORT_OPTIONS: Final = ("model", "base_model", "chat_template", "trust_remote_code", "task", "data")
 """The options of `isles export` that say where this machine has the run's files."""

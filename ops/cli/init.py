@@ -22,7 +22,7 @@ from isles.ops.monitor.client import BrokerEndpoint, key_option
 from isles.ops.settings import section_models
 from isles.proto.config.loader import Config, Override
 from isles.proto.config.settings import RunSettings
-from isles.workers.training.run_task import task_kind
+from isles.workers.trainer.training.run_task import task_kind
 
 if TYPE_CHECKING:
     from isles.proto.manifest import Manifest

@@ -13,8 +13,8 @@ import click
 
 from isles.ops.admin.key_delivery import Delivery, change_owner, deliver
 from isles.ops.admin.key_dir import KeyFolder
-from isles.ops.cli import container_log
 from isles.ops.cli.options import Number
+from isles.ops.processes import container_log
 from isles.proto.auth.keys import KEY_ROLES, RELAYED_ROLES
 
 UID_MAX: Final = 2**32 - 2

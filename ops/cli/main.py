@@ -32,9 +32,9 @@ from typing import Final, NamedTuple
 import click
 
 from isles import __version__
-from isles.ops.cli import container_log
 from isles.ops.cli.help import add_help
 from isles.ops.cli.spellings import add_spellings, current_command
+from isles.ops.processes import container_log
 from isles.proto.runtime.exit_collection import skip_last_collection
 
 EXIT_FAILED: Final = 1
@@ -42,7 +42,7 @@ EXIT_USAGE: Final = 2
 EXIT_INTERNAL_ERROR: Final = 70
 """EX_SOFTWARE of sysexits.h."""
 EXIT_INTERRUPTED: Final = 130
-CONTAINER_ENTRY: Final = (sys.executable, "-P", "-m", "isles.ops.cli.container", "isles")
+CONTAINER_ENTRY: Final = (sys.executable, "-P", "-m", "isles.ops.compose.container", "isles")
 RESULT_VARIABLE: Final = "COMPOSE_RESULT_DIR"
 """Set in the Compose services that mount the result folder, to its path on the host."""
 

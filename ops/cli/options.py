@@ -33,8 +33,8 @@ from isles.proto.config.loader import (
 from isles.proto.config.settings import RunSettings
 from isles.proto.config.traits import Flag, Trait, marks_of
 from isles.proto.errors import ConfigError
-from isles.workers.data.settings import READING_SETTINGS, DataSettings, split_sources
-from isles.workers.tasks.kinds import kind_of
+from isles.workers.trainer.data.settings import READING_SETTINGS, DataSettings, split_sources
+from isles.workers.trainer.tasks.kinds import kind_of
 
 SOURCES_TEXT: Final = (
     "Settings can also come from a TOML file (`key = value` under [section]) or from variables "

@@ -17,8 +17,8 @@ from isles.proto.config.loader import Override, parse_count, resolve
 from isles.proto.config.traits import Trait, names_with
 from isles.proto.errors import UsageError
 from isles.proto.run_record import Scalar
-from isles.workers.settings import WorkerSettings, parse_memory
-from isles.workers.tasks.settings import TaskSettings
+from isles.workers.learner.settings import WorkerSettings, parse_memory
+from isles.workers.trainer.tasks.settings import TaskSettings
 
 if TYPE_CHECKING:
     from isles.ops.planning.capacity.gpu import GpuPlan

@@ -17,7 +17,7 @@ from isles.ops.admin.sampling import continuation
 from isles.ops.cli.options import Number
 from isles.ops.launcher.temporary_broker import broker_of
 from isles.ops.run_dir import RunFolder
-from isles.workers.training.saved_models import MODEL_FILE
+from isles.workers.trainer.training.saved_models import MODEL_FILE
 
 DEFAULT_RUN_DIR: Final = Path("runs/demo")
 FETCH_SECONDS: Final = 120.0

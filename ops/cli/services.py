@@ -35,11 +35,11 @@ from isles.proto.errors import ConfigError, IslesError
 from isles.proto.observability.logs import Logger, identify, make_logger
 from isles.proto.runtime.exit_collection import skip_last_collection
 from isles.proto.transport.hop_failures import HOP_FAILURES
-from isles.workers.data.streaming.retry import PATIENCE, Patience
-from isles.workers.hf_versions import check_hf_versions
-from isles.workers.tasks.discovery import check_task
-from isles.workers.tasks.settings import TaskSettings
-from isles.workers.tensors.allocator import use_expandable_segments
+from isles.workers.learner.tensors.allocator import use_expandable_segments
+from isles.workers.trainer.data.streaming.retry import PATIENCE, Patience
+from isles.workers.trainer.tasks.discovery import check_task
+from isles.workers.trainer.tasks.hf_versions import check_hf_versions
+from isles.workers.trainer.tasks.settings import TaskSettings
 
 PARENT_GRACE_SECONDS: Final = 5.0
 """Time to shut down after the supervisor dies. The process then exits itself, since nothing else would kill it."""
@@ -77,7 +77,7 @@ def _serve_worker(config: Config, logger: Logger, should_stop: threading.Event) 
     use_expandable_segments()
     check_task(config.section("run", RunSettings).task)
     with _without_garbage_collection():
-        from isles.workers.training.worker import serve
+        from isles.workers.trainer.training.worker import serve
 
         # Every torch optimizer imports this, which takes as long as torch itself. Count it as import time.
         importlib.import_module("torch._dynamo")
@@ -89,7 +89,7 @@ def _serve_evaluator(config: Config, logger: Logger, should_stop: threading.Even
     use_expandable_segments()
     check_task(config.section("run", RunSettings).task)
     with _without_garbage_collection():
-        from isles.workers.training.evaluator import serve
+        from isles.workers.trainer.training.evaluator import serve
     _log_loaded(logger)
     return serve(config, logger=logger, should_stop=should_stop)
 

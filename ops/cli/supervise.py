@@ -17,7 +17,7 @@ from isles.proto.config.loader import variable_name
 from isles.proto.messages import ProcessRole
 from isles.proto.observability.logs import identify, make_logger
 from isles.proto.transport.address import DEFAULT_BROKER
-from isles.workers.settings import EvaluatorSettings, WorkerSettings
+from isles.workers.learner.settings import EvaluatorSettings, WorkerSettings
 
 ROLES: Final[dict[str, ProcessRole]] = {"worker": "worker", "evaluate": "evaluator", "outer": "outer"}
 ROUTE_SETTINGS: Final = ("broker", "relay", "key", "invite", "region")

@@ -39,9 +39,9 @@ from isles.ops.run_dir import RunFolder
 from isles.ops.settings import HOST_SETTINGS, UpSettings, section_models
 from isles.proto.config.loader import Config, Override
 from isles.proto.config.settings import RunSettings
-from isles.workers.tasks.discovery import check_task
-from isles.workers.tasks.settings import TaskSettings
-from isles.workers.training.run_task import task_kind
+from isles.workers.trainer.tasks.discovery import check_task
+from isles.workers.trainer.tasks.settings import TaskSettings
+from isles.workers.trainer.training.run_task import task_kind
 
 TEXT: Final = """Train here or on SSH hosts, with a broker, an outer optimizer, workers and an evaluator.
 

@@ -1,4 +1,4 @@
-"""Entry point of the Compose services: `python -m isles.ops.cli.container isles COMMAND ...`.
+"""Entry point of the Compose services: `python -m isles.ops.compose.container isles COMMAND ...`.
 
 It does what a compose file cannot express: hand FLAGS to the services, number the replicas, divide the cores between
 them, and prevent restarts that cannot succeed. A worker, the evaluator or an outer runs as a supervised child, and
@@ -21,11 +21,11 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from isles.ops.cli import container_log
-from isles.ops.cli.compose_inputs import PLACE, SELINUX_REMEDY, USER, as_user, check_local, inputs_of
-from isles.ops.cli.compose_owner import Clone, project_name
-from isles.ops.cli.compose_share import FILE_NAME, Share
 from isles.ops.cli.main import CONTAINER_ENTRY, EXIT_USAGE, RESULT_VARIABLE, run
+from isles.ops.compose.inputs import PLACE, SELINUX_REMEDY, USER, as_user, check_local, inputs_of
+from isles.ops.compose.owner import Clone, project_name
+from isles.ops.compose.share import FILE_NAME, Share
+from isles.ops.processes import container_log
 from isles.ops.processes.child_process import threads_per_process
 from isles.proto.auth.key_files import read_client_key
 from isles.proto.config.credentials import redact
@@ -33,10 +33,10 @@ from isles.proto.config.loader import variable_name
 from isles.proto.errors import ConfigError, IslesError, UsageError
 from isles.proto.observability.logs import Logger, make_logger
 from isles.proto.runtime.file_locks import try_lock, wait_for_lock
-from isles.workers.settings import RANK_VARIABLE
+from isles.workers.learner.settings import RANK_VARIABLE
 
 if TYPE_CHECKING:
-    from isles.ops.cli.compose_region import Region
+    from isles.ops.compose.region import Region
 
 ROOT: Final = Path(os.environ.get("CONTAINER_ROOT", "/"))
 """The folder with the mount points. Tests set it to run the services as local processes."""
@@ -151,7 +151,7 @@ def _supervise(arguments: Sequence[str]) -> int:
 
 def _run_with_results(arguments: Sequence[str]) -> int:
     """Run a command in a container that has the host's result folder."""
-    from isles.ops.cli.compose_results import SHARED_UMASK, ComposeHints
+    from isles.ops.compose.results import SHARED_UMASK, ComposeHints
 
     os.umask(SHARED_UMASK)
     host_folder, project = Path(os.environ[RESULT_VARIABLE]), project_name()
@@ -177,8 +177,8 @@ def _logging_errors(service: str, work: Callable[[Logger], None]) -> int:
 
 def _deliver_region(logger: Logger) -> None:
     """Do the work of the service `keys` on a region's own machine."""
-    from isles.ops.cli.compose_env import hide_file
-    from isles.ops.cli.compose_region import Region
+    from isles.ops.compose.env import hide_file
+    from isles.ops.compose.region import Region
 
     region = Region.read(PROJECT_DIR)
     hide_file(INPUT_DIR / region.file_name, INVITE_MASK)
@@ -189,10 +189,10 @@ def _deliver_region(logger: Logger) -> None:
 
 def _deliver_flags(logger: Logger, own_region: Region | None = None) -> None:
     """Check `.env` and FLAGS before any other service starts, and write each service's share."""
-    from isles.ops.cli.compose_env import ENV_FILE, dropped_text, hide_file, unused_variables
-    from isles.ops.cli.compose_flags import parse_flags
-    from isles.ops.cli.compose_results import share_folder
-    from isles.workers.training.run_task import task_kind
+    from isles.ops.compose.env import ENV_FILE, dropped_text, hide_file, unused_variables
+    from isles.ops.compose.flags import parse_flags
+    from isles.ops.compose.results import share_folder
+    from isles.workers.trainer.training.run_task import task_kind
 
     clone = Clone.at(PROJECT_DIR)
     clone.check_owns(OWNER_FILE)
@@ -228,7 +228,7 @@ def _claim(_logger: Logger) -> None:
 
 def _prepare(logger: Logger) -> None:
     from isles.brokers.store.places import parse_place
-    from isles.ops.cli.compose_prepare import prepare_run
+    from isles.ops.compose.prepare import prepare_run
     from isles.ops.follow.event_command import parse_command
 
     share = Share.read(KEYS_DIR)

@@ -8,7 +8,7 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import Final
 
-from isles.ops.cli.compose_flags import options
+from isles.ops.compose.flags import options
 from isles.proto.config.loader import VARIABLE_PREFIX
 
 ENV_FILE: Final = ".env"

@@ -12,12 +12,12 @@ from typing import Any, Final
 import click
 
 from isles.ops.cli import up
-from isles.ops.cli.compose_inputs import inputs_of
-from isles.ops.cli.compose_share import Setting, Share
 from isles.ops.cli.main import isles
 from isles.ops.cli.options import SettingOption, flag_overrides, load_config
 from isles.ops.cli.services import PROCESSES
 from isles.ops.cli.spellings import ALIAS, add_spellings
+from isles.ops.compose.inputs import inputs_of
+from isles.ops.compose.share import Setting, Share
 from isles.ops.follow.event_command import split_command
 from isles.ops.launcher.defining_site import awaited_sites, defining_data, has_private_data, waiting_flags
 from isles.ops.launcher.run_config import (
@@ -35,7 +35,7 @@ from isles.proto.config.loader import Config, Override, property_schema, toml_va
 from isles.proto.config.timeouts import check_times
 from isles.proto.errors import ConfigError
 from isles.proto.sites import parse_site_weights
-from isles.workers.training.step_count import counts_in_epochs
+from isles.workers.trainer.training.step_count import counts_in_epochs
 
 SECTIONS: Final[Mapping[str, Sequence[str]]] = {
     **{one.role: (one.section, *(section for section, _ in one.others)) for one in PROCESSES.values()},

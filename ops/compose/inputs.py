@@ -13,9 +13,9 @@ from typing import Final
 from isles.proto.config.loader import variable_name
 from isles.proto.config.traits import Trait, names_with
 from isles.proto.errors import UnreachableError, UsageError
-from isles.workers.data.settings import HUB_PREFIX, DataSettings, is_url, split_sources
-from isles.workers.tasks.settings import TaskSettings
-from isles.workers.tasks.sharing import SOURCES
+from isles.workers.trainer.data.settings import HUB_PREFIX, DataSettings, is_url, split_sources
+from isles.workers.trainer.tasks.settings import TaskSettings
+from isles.workers.trainer.tasks.sharing import SOURCES
 
 USER: Final = 10001
 """The user of the images."""
@@ -75,14 +75,14 @@ def check_on_hub(inputs: list[Input], settings: TaskSettings) -> None:
         revision = revisions[0] if len(revisions) == 1 else ""
         with suppress(UnreachableError):
             if name in DataSettings.model_fields:
-                from isles.workers.data.hub import HubDataset
-                from isles.workers.data.notes import Notes
-                from isles.workers.data.sources import local_text_splits
+                from isles.workers.trainer.data.hub import HubDataset
+                from isles.workers.trainer.data.notes import Notes
+                from isles.workers.trainer.data.sources import local_text_splits
 
                 local_text_splits(source, "--" + name.replace("_", "-"), Notes(), settings.data_version)
                 HubDataset(source, revision)
             else:
-                from isles.workers.models.pretrained import ModelSource
+                from isles.workers.trainer.models.pretrained import ModelSource
 
                 _ = ModelSource(source, revision).published_folder
 

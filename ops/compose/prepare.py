@@ -16,11 +16,11 @@ from isles.brokers.store.places import Place, read_store
 from isles.brokers.store.store import INDEX_NAME
 from isles.ops.admin.change import resumed_record
 from isles.ops.admin.reconfigure import differences, format_changes, write_record
-from isles.ops.cli.compose_flags import NEW_RUN, SECTIONS
-from isles.ops.cli.compose_inputs import check_local, check_on_hub, inputs_of
-from isles.ops.cli.compose_owner import compose_command, project_name
-from isles.ops.cli.compose_share import Setting, Share
 from isles.ops.cli.options import load_config
+from isles.ops.compose.flags import NEW_RUN, SECTIONS
+from isles.ops.compose.inputs import check_local, check_on_hub, inputs_of
+from isles.ops.compose.owner import compose_command, project_name
+from isles.ops.compose.share import Setting, Share
 from isles.ops.format import percent
 from isles.ops.launcher.init_run import init_broker
 from isles.ops.launcher.temporary_broker import broker_in_thread
@@ -32,12 +32,18 @@ from isles.proto.errors import ConfigError, OfflineError, StoreLockedError, Usag
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import RunRecord
 from isles.proto.runtime.atomic_files import atomic_write
-from isles.workers.tasks.discovery import check_task
-from isles.workers.tasks.kinds import kind_of
-from isles.workers.tasks.settings import TaskSettings
-from isles.workers.tasks.sharing import LOCAL, MODEL_ONLY, adopt
-from isles.workers.training.run_plan import check_streaming_budget, plan_budget
-from isles.workers.training.run_task import explicit_settings, make_task, own_task_settings, task_kind, task_name
+from isles.workers.trainer.tasks.discovery import check_task
+from isles.workers.trainer.tasks.kinds import kind_of
+from isles.workers.trainer.tasks.settings import TaskSettings
+from isles.workers.trainer.tasks.sharing import LOCAL, MODEL_ONLY, adopt
+from isles.workers.trainer.training.run_plan import check_streaming_budget, plan_budget
+from isles.workers.trainer.training.run_task import (
+    explicit_settings,
+    make_task,
+    own_task_settings,
+    task_kind,
+    task_name,
+)
 
 RUN_VOLUMES: Final = ("store", "checkpoints", "results", "relay-us", "relay-eu", "relay-asia", "relay-au")
 """The volumes that belong to one run. The others hold keys and downloads."""

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final, Self
 
 from isles.ops.admin.key_delivery import change_owner, copy_key
-from isles.ops.cli.compose_share import Setting, Share
+from isles.ops.compose.share import Setting, Share
 from isles.proto.auth.key_files import client_file, read_client_key
 from isles.proto.auth.keys import ClientKey, Invite
 from isles.proto.errors import UsageError

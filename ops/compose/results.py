@@ -9,7 +9,7 @@ from pathlib import Path
 from shlex import quote
 from typing import Final
 
-from isles.ops.cli.compose_owner import DEFAULT_PROJECT, compose_command
+from isles.ops.compose.owner import DEFAULT_PROJECT, compose_command
 from isles.ops.follow.hints import BrokerHints, Step
 from isles.ops.follow.result_folder import LOCK_FILE
 from isles.ops.run_dir import RunFolder

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from pydantic import BaseModel
 
-from isles.ops.cli.compose_owner import Clone
+from isles.ops.compose.owner import Clone
 from isles.proto.config.loader import variable_name
 from isles.proto.runtime.atomic_files import atomic_write
 

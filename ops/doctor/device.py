@@ -20,12 +20,12 @@ from isles.proto.errors import IslesError
 from isles.proto.manifest import Manifest
 from isles.proto.run_record import SyncSettings
 from isles.proto.runtime.clock import SystemClock
-from isles.workers.sync.delta_buffers import DeltaBuffers
-from isles.workers.tensors.copier import WAIT_SECONDS, Copier
-from isles.workers.tensors.flat import FlatModel
-from isles.workers.tensors.inspection import describe
-from isles.workers.tensors.memory import is_out_of_memory
-from isles.workers.tensors.snapshots import Snapshotter
+from isles.workers.learner.sync.delta_buffers import DeltaBuffers
+from isles.workers.learner.tensors.copier import WAIT_SECONDS, Copier
+from isles.workers.learner.tensors.flat import FlatModel
+from isles.workers.learner.tensors.inspection import describe
+from isles.workers.learner.tensors.memory import is_out_of_memory
+from isles.workers.learner.tensors.snapshots import Snapshotter
 
 WIDTH: Final = 3072
 """Side of a fragment's matrix. Even in bfloat16 it fills a pinned buffer three times, so buffers are reused."""

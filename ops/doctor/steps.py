@@ -12,14 +12,14 @@ from torch import nn
 from isles.ops.doctor.findings import Finding
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.run_record import Scalar
-from isles.workers.models.blocks import offload_blocks
-from isles.workers.settings import Precision, WorkerSettings
-from isles.workers.tasks.base import PRETRAINED
-from isles.workers.tasks.configured import MicroBatchTask
-from isles.workers.tasks.discovery import load_task
-from isles.workers.training.memory_plan import initial_plan
-from isles.workers.training.precision import autocast
-from isles.workers.training.step import InnerStep
+from isles.workers.learner.settings import Precision, WorkerSettings
+from isles.workers.trainer.models.blocks import offload_blocks
+from isles.workers.trainer.tasks.base import PRETRAINED
+from isles.workers.trainer.tasks.configured import MicroBatchTask
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.training.memory_plan import initial_plan
+from isles.workers.trainer.training.precision import autocast
+from isles.workers.trainer.training.step import InnerStep
 
 NUM_STEPS: Final = 8
 TOLERANCE: Final = 0.05

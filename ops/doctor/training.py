@@ -12,7 +12,7 @@ import torch
 
 from isles.ops.doctor.findings import Finding
 from isles.ops.doctor.runs import REPORT, check_forked_loader, check_ranks, check_restart
-from isles.workers.settings import Precision
+from isles.workers.learner.settings import Precision
 
 
 def examine_training(device: torch.device, announce: Callable[[str], None] = lambda _: None) -> list[Finding]:

@@ -18,8 +18,8 @@ from isles.proto.local_tensors import missing_tensors
 from isles.proto.messages import EarlyStop
 from isles.proto.observability.validation_marks import STRETCHES_MIN
 from isles.proto.run_record import Budget
-from isles.workers.tasks.kinds import kind_of
-from isles.workers.training.saved_models import BEST_FOLDER, MERGED_BEST, trained_file
+from isles.workers.trainer.tasks.kinds import kind_of
+from isles.workers.trainer.training.saved_models import BEST_FOLDER, MERGED_BEST, trained_file
 
 TOKEN_UNITS: Final = {"B": 10**9, "M": 10**6, "k": 10**3}
 

@@ -14,7 +14,7 @@ from isles.ops.follow.summary import Summary
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import UsageError
 from isles.proto.runtime.staging import staged_folder
-from isles.workers.training.saved_models import BEST_FOLDER, FINISHED_PREFIX, FOLDER_DESCRIPTION, read_best
+from isles.workers.trainer.training.saved_models import BEST_FOLDER, FINISHED_PREFIX, FOLDER_DESCRIPTION, read_best
 
 
 def keep_finished(folder: RunFolder) -> None:

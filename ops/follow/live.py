@@ -41,7 +41,7 @@ from isles.ops.terminal.faults import ActiveFault, FaultProgress
 from isles.ops.terminal.status import COLUMNS, STYLES
 from isles.proto.messages import RelayInfo, Status
 from isles.proto.run_record import Budget
-from isles.workers.tasks.base import BUILT_IN
+from isles.workers.trainer.tasks.base import BUILT_IN
 
 REDRAW_SECONDS: Final = 0.25
 LINE_SECONDS: Final = 10.0

@@ -16,7 +16,7 @@ from isles.ops.follow.summary import Summary
 from isles.ops.run_dir import RunFolder, atomic_write
 from isles.proto.errors import UsageError
 from isles.proto.runtime.file_locks import is_locked, try_lock
-from isles.workers.training.saved_models import is_result
+from isles.workers.trainer.training.saved_models import is_result
 
 MEMORY_FILE: Final = ".follower.json"
 LOCK_FILE: Final = ".follower.lock"

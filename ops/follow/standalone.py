@@ -30,7 +30,7 @@ from isles.proto.messages import Status
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import Budget, Rollback
 from isles.proto.runtime.clock import Clock
-from isles.workers.training.saved_models import sort_results
+from isles.workers.trainer.training.saved_models import sort_results
 
 POLL_SECONDS: Final = 0.1
 UNREACHABLE_SECONDS: Final = 120.0

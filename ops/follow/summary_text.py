@@ -15,8 +15,8 @@ from isles.ops.monitor.sync_text import describe_rounds
 from isles.ops.monitor.view import RoundsView
 from isles.ops.terminal.sites import render_sites
 from isles.proto.observability.validation import coverage_text
-from isles.workers.tasks.kinds import kind_of
-from isles.workers.training.saved_models import BestModel
+from isles.workers.trainer.tasks.kinds import kind_of
+from isles.workers.trainer.training.saved_models import BestModel
 
 SPARK_WIDTH: Final = 24
 

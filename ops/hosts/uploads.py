@@ -17,8 +17,8 @@ from typing import BinaryIO, Final
 
 from isles.proto.auth.key_files import BROKER_FILE
 from isles.proto.digests import digest_of
-from isles.workers.data.storage.cache import fingerprint
-from isles.workers.identity import host_name
+from isles.workers.learner.identity import host_name
+from isles.workers.trainer.data.storage.cache import fingerprint
 
 SECRET_SUFFIXES: Final = (".key", ".invite")
 FOLDER_MARKS: Final = (BROKER_FILE, f"keys/{BROKER_FILE}", "pyvenv.cfg")

@@ -16,9 +16,9 @@ from isles.ops.settings import UpSettings
 from isles.proto.config.loader import Config
 from isles.proto.config.settings import RunSettings
 from isles.proto.config.timeouts import check_times
-from isles.workers.hf_versions import check_hf_versions
-from isles.workers.tasks.discovery import check_task
-from isles.workers.training.run_task import task_kind
+from isles.workers.trainer.tasks.discovery import check_task
+from isles.workers.trainer.tasks.hf_versions import check_hf_versions
+from isles.workers.trainer.training.run_task import task_kind
 
 
 def check_machine(config: Config, worker_settings: Mapping[str, str]) -> None:

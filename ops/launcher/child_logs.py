@@ -11,7 +11,7 @@ from isles.ops.format import counted, printable
 from isles.ops.monitor.logs import Line, LogReader
 from isles.ops.processes.activities import START_EVENTS
 from isles.proto.run_record import BUDGET_MAX
-from isles.workers.sync.short_run import Batching
+from isles.workers.learner.sync.short_run import Batching
 
 READ_BYTES_MAX: Final = 1 << 20
 """Maximum bytes read from one log per poll. A healthy process logs less in the second between polls."""

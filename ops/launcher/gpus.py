@@ -13,7 +13,7 @@ from isles.outer.screening.influence import required_learners
 from isles.outer.settings import OuterSettings
 from isles.proto.config.loader import Config
 from isles.proto.run_record import SyncSettings
-from isles.workers.settings import WorkerSettings, parse_device
+from isles.workers.learner.settings import WorkerSettings, parse_device
 
 GPU_VARIABLE: Final = "CUDA_VISIBLE_DEVICES"
 GPU_DRIVER_FILES: Final = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")

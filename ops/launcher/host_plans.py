@@ -30,11 +30,11 @@ from isles.proto.auth.secret_files import locate_secret
 from isles.proto.config.loader import Config, variable_name
 from isles.proto.config.traits import Trait, names_with
 from isles.proto.digests import digest_of
-from isles.workers.data.settings import split_sources
-from isles.workers.data.sources import SPLIT_WORDS
-from isles.workers.settings import EVALUATOR_DEVICE_VARIABLE, WORKER_DEVICES_VARIABLE, WorkerSettings
-from isles.workers.tasks.settings import TaskSettings
-from isles.workers.training.run_task import task_kind
+from isles.workers.learner.settings import EVALUATOR_DEVICE_VARIABLE, WORKER_DEVICES_VARIABLE, WorkerSettings
+from isles.workers.trainer.data.settings import split_sources
+from isles.workers.trainer.data.sources import SPLIT_WORDS
+from isles.workers.trainer.tasks.settings import TaskSettings
+from isles.workers.trainer.training.run_task import task_kind
 
 BROKER_TIMEOUT_SECONDS: Final = 1800.0
 """Default of `worker.broker_timeout_seconds` on a host, where no supervisor would stop a worker without a launcher."""
@@ -188,7 +188,7 @@ class HostPlanner:
         folder = source.rpartition(":")[0]  # FOLDER:CONFIG selects one config of a dataset
         patterns = _local_patterns(source) or (_local_patterns(folder) if os.path.isdir(folder) else [])
         if os.path.isdir(source) and any(Path(source).name.lower() in words for words in SPLIT_WORDS.values()):
-            from isles.workers.data.formats.label_tables import TABLE_NAMES
+            from isles.workers.trainer.data.formats.label_tables import TABLE_NAMES
 
             patterns += [glob.escape(str(Path(source).absolute().with_name(name))) for name in TABLE_NAMES]
         return patterns

@@ -24,7 +24,7 @@ from isles.proto.config.credentials import without_secrets
 from isles.proto.config.loader import VARIABLE_PREFIX, Config, Override, resolve
 from isles.proto.config.traits import Trait, names_with
 from isles.proto.errors import ConfigError, UnreachableError
-from isles.workers.settings import WorkerSettings
+from isles.workers.learner.settings import WorkerSettings
 
 TOKEN_VARIABLE: Final = "HF_TOKEN"
 PATH_SETTINGS: Final = set(names_with(UpSettings, Trait.PATH))

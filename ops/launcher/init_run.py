@@ -16,8 +16,8 @@ from isles.ops.settings import section_models
 from isles.proto.config.loader import Config, Override, resolve
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import UsageError
-from isles.workers.tasks.kinds import kind_of
-from isles.workers.tasks.sharing import ALWAYS_RECORDED
+from isles.workers.trainer.tasks.kinds import kind_of
+from isles.workers.trainer.tasks.sharing import ALWAYS_RECORDED
 
 if TYPE_CHECKING:
     from isles.proto.manifest import Manifest
@@ -41,7 +41,7 @@ def init_folder(run_dir: Path, config: Config, weights: Path, timeout: float, *,
 
 def init_broker(endpoint: BrokerEndpoint, config: Config, weights: Path | None, timeout: float) -> Manifest:
     """Create a run on a broker that has none."""
-    from isles.workers.training.initial_weights import start_run
+    from isles.workers.trainer.training.initial_weights import start_run
 
     connection = endpoint.connect("init")
     try:

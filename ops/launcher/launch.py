@@ -51,9 +51,14 @@ from isles.proto.observability.logs import Logger, identify, make_logger
 from isles.proto.run_record import PRIVATE_SITES, Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address, is_loopback
-from isles.workers.settings import EVALUATOR_DEVICE_VARIABLE, WORKER_DEVICES_VARIABLE, EvaluatorSettings, WorkerSettings
-from isles.workers.tasks.kinds import kind_of
-from isles.workers.training.saved_models import sort_results
+from isles.workers.learner.settings import (
+    EVALUATOR_DEVICE_VARIABLE,
+    WORKER_DEVICES_VARIABLE,
+    EvaluatorSettings,
+    WorkerSettings,
+)
+from isles.workers.trainer.tasks.kinds import kind_of
+from isles.workers.trainer.training.saved_models import sort_results
 
 if TYPE_CHECKING:
     from isles.ops.chaos.launcher_hook import ChaosSession

@@ -10,12 +10,12 @@ from isles.ops.launcher.gpus import count_gpus
 from isles.ops.settings import UpSettings
 from isles.proto.config.loader import Config, Override, resolve
 from isles.proto.errors import OutOfMemoryError
-from isles.workers.settings import WorkerSettings
-from isles.workers.tasks.base import BaseTask
-from isles.workers.training.device_memory import DeviceMemory, measure_device
-from isles.workers.training.memory_estimate import StepShape
-from isles.workers.training.memory_fit import make_planner
-from isles.workers.training.precision import choose_precision
+from isles.workers.learner.settings import WorkerSettings
+from isles.workers.trainer.tasks.base import BaseTask
+from isles.workers.trainer.training.device_memory import DeviceMemory, measure_device
+from isles.workers.trainer.training.memory_estimate import StepShape
+from isles.workers.trainer.training.memory_fit import make_planner
+from isles.workers.trainer.training.precision import choose_precision
 
 
 def check_memory(task: BaseTask, config: Config, worker_settings: Mapping[str, str]) -> None:

@@ -17,14 +17,14 @@ from isles.proto.config.loader import Config
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import Budget, RunRecord
-from isles.workers.data.settings import split_sources
-from isles.workers.models.adapter_files import local_base_of
-from isles.workers.settings import FOLLOW_THE_RUN
-from isles.workers.tasks.base import BaseTask
-from isles.workers.tasks.settings import TaskSettings
-from isles.workers.tasks.sharing import ALWAYS_RECORDED, INPUT_PATHS, MODEL_ONLY, SOURCES
-from isles.workers.training.run_plan import check_streaming_budget, plan_budget
-from isles.workers.training.run_task import (
+from isles.workers.learner.settings import FOLLOW_THE_RUN
+from isles.workers.trainer.data.settings import split_sources
+from isles.workers.trainer.models.adapter_files import local_base_of
+from isles.workers.trainer.tasks.base import BaseTask
+from isles.workers.trainer.tasks.settings import TaskSettings
+from isles.workers.trainer.tasks.sharing import ALWAYS_RECORDED, INPUT_PATHS, MODEL_ONLY, SOURCES
+from isles.workers.trainer.training.run_plan import check_streaming_budget, plan_budget
+from isles.workers.trainer.training.run_task import (
     data_messages,
     joining_task,
     make_task,
@@ -33,7 +33,7 @@ from isles.workers.training.run_task import (
     task_kind,
     task_name,
 )
-from isles.workers.training.step_count import token_unit
+from isles.workers.trainer.training.step_count import token_unit
 
 WORKER_SOURCES: Final = ("data", "eval_data")
 """Settings with which `--set worker.NAME.KEY=PATH` gives one worker files of its own."""

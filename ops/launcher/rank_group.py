@@ -22,7 +22,7 @@ from isles.ops.run_dir import RunFolder
 from isles.proto.errors import OutOfMemoryError, RestartError, UnreachableError
 from isles.proto.exit_codes import RESTARTS
 from isles.proto.observability.printed_errors import ERROR_PREFIX
-from isles.workers.settings import RANK_VARIABLE
+from isles.workers.learner.settings import RANK_VARIABLE
 
 CAUSE_SECONDS: Final = 5.0
 """Time for the other ranks to exit after an unspecific error. The rank that caused it may be slower to exit."""

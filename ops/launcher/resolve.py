@@ -37,8 +37,8 @@ from isles.proto.config.loader import Config
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import Budget, RunRecord
-from isles.workers.tasks.sharing import SOURCES
-from isles.workers.training.step_count import counts_in_epochs
+from isles.workers.trainer.tasks.sharing import SOURCES
+from isles.workers.trainer.training.step_count import counts_in_epochs
 
 SOURCE_KEYS: Final = frozenset(f"task.{name}" for pair in SOURCES.items() for name in pair)
 """Settings that name the model and the data."""

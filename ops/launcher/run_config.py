@@ -31,11 +31,11 @@ from isles.proto.config.timeouts import times_of
 from isles.proto.config.traits import Trait, names_with
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import RunRecord
-from isles.workers.settings import EvaluatorSettings, WorkerSettings
-from isles.workers.tasks.kinds import kind_of
-from isles.workers.tasks.settings import TaskSettings
-from isles.workers.tasks.sharing import CUSTOM_PER_WORKER, FORMER_DEFAULTS, PER_WORKER
-from isles.workers.training.run_task import task_kind
+from isles.workers.learner.settings import EvaluatorSettings, WorkerSettings
+from isles.workers.trainer.tasks.kinds import kind_of
+from isles.workers.trainer.tasks.settings import TaskSettings
+from isles.workers.trainer.tasks.sharing import CUSTOM_PER_WORKER, FORMER_DEFAULTS, PER_WORKER
+from isles.workers.trainer.training.run_task import task_kind
 
 FIXED_SECTIONS: Final = ("run", "task")
 """Sections that are fixed once the run has started, except that the budget may grow."""

@@ -18,7 +18,7 @@ from isles.proto.automatic import automatic_keys
 from isles.proto.config.loader import Config, variable_name
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import PRIVATE_SITES, RunRecord
-from isles.workers.training.run_task import RECORD_KEYS
+from isles.workers.trainer.training.run_task import RECORD_KEYS
 
 RUN_KEYS: Final = ("run.id", "run.seed", "run.tokens", "run.rounds")
 """The `run` settings that `Learner` reads from the environment. It also reads all of `sync`."""

@@ -50,7 +50,7 @@ from isles.proto.messages import Status
 from isles.proto.observability.logs import Logger
 from isles.proto.observability.rotation import rotate_output
 from isles.proto.runtime.clock import Clock
-from isles.workers.settings import RANK_VARIABLE
+from isles.workers.learner.settings import RANK_VARIABLE
 
 POLL_SECONDS: Final = 0.1
 """Poll interval. It bounds the time to detect a crash, which adds to a learner's recovery time."""

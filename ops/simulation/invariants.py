@@ -54,7 +54,7 @@ from isles.proto.messages import (
     Message,
     VersionInfo,
 )
-from isles.workers.sync.fragment_state import FragmentSyncState
+from isles.workers.learner.sync.fragment_state import FragmentSyncState
 
 BINDING_REPLIES: Final = frozenset({Accepted, Leased})
 """Reply types that carry a guarantee from the broker."""

@@ -31,9 +31,9 @@ from isles.outer.state.head import HeadState
 from isles.proto.client.transfers import Download as Receiving
 from isles.proto.client.transfers import Upload
 from isles.proto.messages import Accepted
-from isles.workers.sync import state_machine
-from isles.workers.sync.round_wait import RoundWait
-from isles.workers.sync.state_machine import SyncStateMachine
+from isles.workers.learner.sync import state_machine
+from isles.workers.learner.sync.round_wait import RoundWait
+from isles.workers.learner.sync.state_machine import SyncStateMachine
 
 Patch = Callable[[object, str, Any], None]
 """A function with the signature of `setattr`."""

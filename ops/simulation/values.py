@@ -69,7 +69,7 @@ def missing(wanted: int, counters: int) -> list[ItemId]:
 
 @value
 class Pair:
-    """An exact vector for `isles.workers.sync.delta`."""
+    """An exact vector for `isles.workers.learner.sync.delta`."""
 
     x: int
     counters: int = 0

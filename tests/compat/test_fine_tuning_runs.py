@@ -10,10 +10,10 @@ import transformers
 from safetensors.torch import load_file
 
 from isles.proto.run_record import RunRecord
-from isles.workers.comm.join import NewRun
-from isles.workers.tasks.discovery import load_task
-from isles.workers.tensors.inspection import describe
-from isles.workers.training.run_task import make_task, shared_task_settings
+from isles.workers.learner.comm.join import NewRun
+from isles.workers.learner.tensors.inspection import describe
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.training.run_task import make_task, shared_task_settings
 from support.architectures import byte_tokenizer, tiny_architecture
 from support.releases import check_out
 

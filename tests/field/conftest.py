@@ -15,7 +15,7 @@ from isles.outer import service as outer
 from isles.outer.settings import OuterSettings
 from isles.proto.config.loader import Config, Override, resolve
 from isles.proto.observability.logs import ListLogger
-from isles.workers.training import evaluator, worker
+from isles.workers.trainer.training import evaluator, worker
 
 
 class StopAfter(threading.Event):

@@ -16,7 +16,7 @@ from isles.proto.errors import UnreachableError
 from isles.proto.messages import AskStatus, Channel, Hello, Hint, Status, pack, unpack
 from isles.proto.runtime.clock import ManualClock
 from isles.proto.transport.interface import Arrival, Bytes, ClientTransport
-from isles.workers.comm.run_record import read_run_record
+from isles.workers.learner.comm.run_record import read_run_record
 from support.broker_harness import BrokerHarness
 
 NOTIFICATION = pack(Hint(broker_incarnation="ee" * 8, seq=1, kind="beat"))

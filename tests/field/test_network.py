@@ -39,8 +39,8 @@ from isles.proto.transport.connection_limits import ARRIVALS_MAX, SEND_HIGH_WATE
 from isles.proto.transport.interface import Arrival
 from isles.proto.transport.memory import MemoryBroker
 from isles.proto.transport.zmq_transport import ZmqBroker, ZmqClient
-from isles.workers.comm.global_parameters import ask
-from isles.workers.comm.run_record import say_hello
+from isles.workers.learner.comm.global_parameters import ask
+from isles.workers.learner.comm.run_record import say_hello
 from support.wait import WAIT_SECONDS, until
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -50,11 +50,11 @@ ADVICE = "Check that it is running and that its three ports"
 
 LISTENERS = {
     "ops/dashboard/service.py": "the dashboard's HTTP port, which no training process needs",
-    "ops/cli/container.py": "the port of a relay that waits for its region's first worker",
+    "ops/compose/container.py": "the port of a relay that waits for its region's first worker",
     "ops/chaos/proxy.py": "proxies that emulate a bad network",
     "ops/launcher/rank_group.py": "reserves a loopback port for the rendezvous of one worker's ranks",
     "workers/integrations/session.py": "binds arguments to a signature, not a socket",
-    "workers/session/startup.py": "binds a model to the run, not a socket",
+    "workers/learner/session/startup.py": "binds a model to the run, not a socket",
     "ops/run_dir.py": "checks whether a port is free",
     "ops/hosts/agent.py": "the broker's ports on an SSH host's loopback, and a Unix socket for the launcher's sessions",
     "proto/transport/websocket_bridge.py": "Unix sockets, for the same user only, that connect libzmq to WebSockets",
@@ -68,7 +68,7 @@ STARTERS = {
     "ops/chaos/compose.py": "docker commands",
     "ops/hosts/agent.py": "detaches itself from the ssh session",
     "ops/hosts/bootstrap.py": "uv, pip and nvidia-smi on an SSH host",
-    "workers/tensors/device.py": "nvidia-smi, for the compute mode",
+    "workers/learner/tensors/device.py": "nvidia-smi, for the compute mode",
     "ops/hosts/ssh.py": "the ssh client",
     "ops/hosts/wheel.py": "pip, to download uv for a host that has neither",
     "ops/chaos/targets.py": "a watchdog that resumes frozen processes if the injector dies",
@@ -78,7 +78,7 @@ STARTERS = {
     "proto/runtime/staging.py": "two renames, between which a kill of the writer must not fall",
     "ops/cli/simulate.py": "git, for the current commit",
     "ops/simulation/seeds.py": "a pool that runs seeds in parallel",
-    "workers/data/sampling/loader_signals.py": "starts none; sets the signal mask of the DataLoader workers",
+    "workers/learner/loader_signals.py": "starts none; sets the signal mask of the DataLoader workers",
 }
 """Files that may start processes, with the reason. No training process has a hidden helper process."""
 

@@ -9,7 +9,7 @@ from isles.ops.settings import section_models
 from isles.proto.config.loader import Override, resolve
 from isles.proto.errors import ConfigError
 from isles.proto.observability.logs import ListLogger
-from isles.workers.training import worker
+from isles.workers.trainer.training import worker
 from support.text_classifiers import save_classifier, write_table
 
 

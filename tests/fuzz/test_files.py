@@ -34,8 +34,8 @@ from isles.proto.manifest import Manifest
 from isles.proto.messages import Contribution, Message, Offer, VersionInfo, VersionReply
 from isles.proto.observability.logs import ListLogger
 from isles.proto.run_record import RunRecord, SyncSettings
-from isles.workers.checkpoint import INDEX_NAME, Checkpoint, read_checkpoint, write_checkpoint
-from isles.workers.sync.fragment_state import FragmentSyncState, OpenContribution
+from isles.workers.learner.checkpoint import INDEX_NAME, Checkpoint, read_checkpoint, write_checkpoint
+from isles.workers.learner.sync.fragment_state import FragmentSyncState, OpenContribution
 
 if TYPE_CHECKING:
     from tests.fuzz.conftest import Mutator

@@ -6,11 +6,11 @@ from dataclasses import replace
 import pytest
 import torch
 
-from isles.workers.models.blocks import offload_blocks
-from isles.workers.settings import WorkerSettings
-from isles.workers.training.memory_plan import initial_plan
-from isles.workers.training.precision import autocast
-from isles.workers.training.step import InnerStep
+from isles.workers.learner.settings import WorkerSettings
+from isles.workers.trainer.models.blocks import offload_blocks
+from isles.workers.trainer.training.memory_plan import initial_plan
+from isles.workers.trainer.training.precision import autocast
+from isles.workers.trainer.training.step import InnerStep
 from support.architecture_sweep import TRAINED, load, make_task, next_token_loss, own_loss
 
 MODES = {

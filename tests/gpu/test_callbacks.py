@@ -6,7 +6,7 @@ import pytest
 import torch
 from integration.learner.conftest import make_cluster  # noqa: F401 - fixture
 
-from isles.workers.bitsandbytes_import import import_bitsandbytes
+from isles.workers.trainer.models.bitsandbytes_import import import_bitsandbytes
 
 pytestmark = pytest.mark.filterwarnings("ignore:::(lightning|torch|transformers|accelerate|trl|datasets).*")
 

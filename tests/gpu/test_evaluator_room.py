@@ -6,13 +6,13 @@ import pytest
 import torch
 
 from isles.proto.observability.logs import ListLogger
-from isles.workers.settings import EvaluatorSettings, WorkerSettings
-from isles.workers.tasks.discovery import load_task
-from isles.workers.tensors.device import choose_device
-from isles.workers.training import evaluator_model
-from isles.workers.training.memory_fit import MemoryFit
-from isles.workers.training.parallel.ranks import SINGLE
-from isles.workers.training.step import InnerStep
+from isles.workers.learner.settings import EvaluatorSettings, WorkerSettings
+from isles.workers.learner.tensors.device import choose_device
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.training import evaluator_model
+from isles.workers.trainer.training.memory_fit import MemoryFit
+from isles.workers.trainer.training.parallel.ranks import SINGLE
+from isles.workers.trainer.training.step import InnerStep
 
 
 @pytest.fixture

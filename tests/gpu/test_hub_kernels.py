@@ -9,10 +9,10 @@ import torch
 from torch import nn
 
 from isles.proto.errors import ConfigError
-from isles.workers.models.hub_kernels import without_hub_kernels
-from isles.workers.settings import WorkerSettings
-from isles.workers.tasks.discovery import load_task
-from isles.workers.training.step import InnerStep
+from isles.workers.learner.settings import WorkerSettings
+from isles.workers.trainer.models.hub_kernels import without_hub_kernels
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.training.step import InnerStep
 
 calls = Counter()
 

@@ -7,11 +7,11 @@ import torch
 from integration.conftest import small_run, small_runs  # noqa: F401 - fixtures
 
 from isles.proto.observability.logs import ListLogger
-from isles.workers import private_names
-from isles.workers.settings import EVALUATOR_DEVICE_VARIABLE, WORKER_DEVICES_VARIABLE
-from isles.workers.tensors.device import choose_device
-from isles.workers.training.device_memory import measure_device
-from isles.workers.training.evaluator_model import choose_evaluator_device
+from isles.workers.learner import private_names
+from isles.workers.learner.settings import EVALUATOR_DEVICE_VARIABLE, WORKER_DEVICES_VARIABLE
+from isles.workers.learner.tensors.device import choose_device
+from isles.workers.trainer.training.device_memory import measure_device
+from isles.workers.trainer.training.evaluator_model import choose_evaluator_device
 
 
 @pytest.fixture

@@ -4,11 +4,11 @@ import pytest
 import torch
 from torch.nn import functional
 
-from isles.workers.settings import WorkerSettings
-from isles.workers.tasks.discovery import load_task
-from isles.workers.tasks.sharing import adopt
-from isles.workers.tensors.device import choose_device
-from isles.workers.training.step import InnerStep
+from isles.workers.learner.settings import WorkerSettings
+from isles.workers.learner.tensors.device import choose_device
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.tasks.sharing import adopt
+from isles.workers.trainer.training.step import InnerStep
 from support.architectures import byte_tokenizer, tiny_architecture
 
 

@@ -3,11 +3,11 @@
 import pytest
 import torch
 
-from isles.workers.settings import WorkerSettings
-from isles.workers.tasks.discovery import load_task
-from isles.workers.training.memory_plan import initial_plan
-from isles.workers.training.precision import autocast
-from isles.workers.training.step import InnerStep
+from isles.workers.learner.settings import WorkerSettings
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.training.memory_plan import initial_plan
+from isles.workers.trainer.training.precision import autocast
+from isles.workers.trainer.training.step import InnerStep
 from support.text_classifiers import WORDS, pipeline_loss, save_classifier, write_table
 
 

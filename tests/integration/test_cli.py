@@ -17,7 +17,7 @@ from safetensors.torch import save_file
 from isles.ops.cli.main import COMMANDS
 from isles.ops.cli.options import setting_flag
 from isles.ops.settings import section_models
-from isles.workers.tasks.discovery import load_task
+from isles.workers.trainer.tasks.discovery import load_task
 from support.wait import WAIT_SECONDS, until
 
 ISLES = Path(sys.executable).with_name("isles")

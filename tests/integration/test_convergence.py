@@ -74,7 +74,7 @@ def test_batched_gradients_match_per_learner_gradients() -> None:
 
     from benchmarks.convergence.fleet import Fleet
     from isles.proto.manifest import Manifest, TensorSpec
-    from isles.workers.tasks.discovery import load_task
+    from isles.workers.trainer.tasks.discovery import load_task
 
     task = load_task("gpt", {"layers": 1, "width": 16, "heads": 2, "context": 16, "batch_size": 2})
     shapes = {name: tuple(one.shape) for name, one in task.build_model(1).named_parameters()}

@@ -154,8 +154,8 @@ def test_running_out_of_memory_names_the_flags_and_restarts_nothing(small_run):
 
 @pytest.mark.long
 def test_a_hub_model_is_pinned_to_a_commit(chat_file):
-    from isles.workers.tasks.discovery import load_task
-    from isles.workers.training.run_task import shared_task_settings
+    from isles.workers.trainer.tasks.discovery import load_task
+    from isles.workers.trainer.training.run_task import shared_task_settings
 
     name, data = "HuggingFaceTB/SmolLM2-135M-Instruct", chat_file(range(3))
     task = load_task("hf", {"model": name, "data": str(data), "eval_data": str(data), "lora_rank": 8})
@@ -179,7 +179,7 @@ def test_distilgpt2_fully_fine_tuned_survives_kills(small_run):
     """Trains on the text file in SOAK_TEXT, such as WikiText-2, or else on the licence."""
     from transformers import AutoModelForCausalLM
 
-    from isles.workers.tasks.discovery import load_task
+    from isles.workers.trainer.tasks.discovery import load_task
 
     data = os.environ.get("SOAK_TEXT") or shutil.copy(
         Path(__file__).parents[2] / "LICENSE", small_run.run_dir.parent / "a.txt"

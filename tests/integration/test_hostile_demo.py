@@ -16,12 +16,12 @@ from isles.proto.codec.torch_codec import decode
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest
 from isles.proto.run_record import SyncSettings
-from isles.workers.comm.delta_encoding import Encode
-from isles.workers.sync import delta_buffers
-from isles.workers.sync.delta import PendingDelta
-from isles.workers.sync.events import SubmitDelta
-from isles.workers.tensors.flat import FlatModel
-from isles.workers.tensors.inspection import describe
+from isles.workers.learner.comm.delta_encoding import Encode
+from isles.workers.learner.sync import delta_buffers
+from isles.workers.learner.sync.delta import PendingDelta
+from isles.workers.learner.sync.events import SubmitDelta
+from isles.workers.learner.tensors.flat import FlatModel
+from isles.workers.learner.tensors.inspection import describe
 from support.wait import WAIT_SECONDS
 
 ROOT = Path(__file__).resolve().parents[2]

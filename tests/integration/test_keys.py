@@ -23,9 +23,9 @@ from isles.proto.messages import AskHeads, Hello, Role
 from isles.proto.observability.logs import ListLogger
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.dial import dial
-from isles.workers.comm.learner_id import acquire_identity
-from isles.workers.comm.run_record import requesting_id
-from isles.workers.identity import IDENTITY_NAME, LEDGER_NAME, OWNER_NAME, IdentityLock, Owner, lock_assigned_id
+from isles.workers.learner.comm.learner_id import acquire_identity
+from isles.workers.learner.comm.run_record import requesting_id
+from isles.workers.learner.identity import IDENTITY_NAME, LEDGER_NAME, OWNER_NAME, IdentityLock, Owner, lock_assigned_id
 from support.connections import next_event
 from support.wait import WAIT_SECONDS
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from isles.workers.models.quantisation import FORMAT
-from isles.workers.tasks.discovery import load_task
+from isles.workers.trainer.models.quantisation import FORMAT
+from isles.workers.trainer.tasks.discovery import load_task
 from support.wait import WAIT_SECONDS, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(900)]
@@ -19,7 +19,7 @@ import os, sys
 
 if "worker" in sys.argv:
     from isles.proto import sizing
-    from isles.workers.tasks.causal_language import CausalLanguageTask
+    from isles.workers.trainer.tasks.causal_language import CausalLanguageTask
     from torch._subclasses.fake_tensor import is_fake
 
     sizing.FRAGMENT_VALUES = 256  # a tiny model is then divided as a large one is

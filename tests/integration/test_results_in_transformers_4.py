@@ -13,7 +13,7 @@ import torch
 import transformers
 from safetensors.torch import load_file
 
-from isles.workers.tasks.discovery import load_task
+from isles.workers.trainer.tasks.discovery import load_task
 
 pytestmark = [pytest.mark.slow, pytest.mark.soak, pytest.mark.timeout(900)]
 OLD = ["transformers==4.57.*", "tokenizers==0.22.*", "huggingface_hub==0.36.*", "peft==0.17.*"]

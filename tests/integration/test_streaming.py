@@ -18,9 +18,9 @@ import pytest
 import transformers
 
 from isles.proto.errors import UsageError
-from isles.workers.data.dataset import load_text
-from isles.workers.data.formats.readers import BLOCK_SIZE
-from isles.workers.data.settings import DataSettings
+from isles.workers.trainer.data.dataset import load_text
+from isles.workers.trainer.data.formats.readers import BLOCK_SIZE
+from isles.workers.trainer.data.settings import DataSettings
 from support.architectures import byte_tokenizer
 from support.data_server import COMMIT, DATASET, DataServer
 from support.ports import free_address
@@ -33,8 +33,8 @@ WEB_FILES, WEB_ROWS, CODE_FILES, CODE_ROWS = 8, 40_000, 4, 150
 COUNTING_WORKER = """
 import sys
 from isles.ops.cli.main import main
-from isles.workers.comm import thread
-from isles.workers.training.step import InnerStep
+from isles.workers.learner.comm import thread
+from isles.workers.trainer.training.step import InnerStep
 
 thread.LOST_SECONDS = 300  # a worker that takes its broker for lost repeats documents
 record, train_on = open(sys.argv.pop(1), "a", buffering=1), InnerStep.train_on

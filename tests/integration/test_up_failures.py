@@ -10,7 +10,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(600)]
 
 TASK = """
 import os, sys, threading, time, torch
-from isles.workers.training import watchdog
+from isles.workers.trainer.training import watchdog
 
 class Task:
     dataset = torch.arange(100.0).unsqueeze(1)

@@ -15,7 +15,7 @@ from isles.ops.launcher.restart_policy import BUSY_SECONDS_MAX
 from isles.ops.settings import section_models
 from isles.outer.settings import OuterSettings
 from isles.proto.config.loader import resolve
-from isles.workers.settings import EvaluatorSettings, WorkerSettings
+from isles.workers.learner.settings import EvaluatorSettings, WorkerSettings
 
 REGIONS = ("us", "eu", "asia", "au")
 

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from isles.proto.errors import ManifestError
-from isles.workers.tensors.inspection import describe
+from isles.workers.learner.tensors.inspection import describe
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/reference/tensors.md"
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from isles.workers.tasks.base import Task
-from isles.workers.tasks.discovery import load_task
+from isles.workers.trainer.tasks.base import Task
+from isles.workers.trainer.tasks.discovery import load_task
 
 
 @pytest.fixture

@@ -32,9 +32,9 @@ PURE_MODULES = (
     "proto.ids",
     "proto.manifest",
     "proto.messages",
-    "workers.sync.fragment_state",
-    "workers.sync.events",
-    "workers.sync.state_machine",
+    "workers.learner.sync.fragment_state",
+    "workers.learner.sync.events",
+    "workers.learner.sync.state_machine",
 )
 
 
@@ -69,10 +69,9 @@ def test_the_import_contracts_hold(root: Path, linked: Path) -> None:
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-def test_every_pure_module_is_under_the_contract(project: dict[str, Any], root: Path) -> None:
-    present = [name for name in PURE_MODULES if (root / name.replace(".", "/")).with_suffix(".py").is_file()]
+def test_every_pure_module_is_under_the_contract(project: dict[str, Any]) -> None:
     contracted = pure_contract(project)["source_modules"]
-    missing = sorted({f"isles.{name}" for name in present} - set(contracted))
+    missing = sorted({f"isles.{name}" for name in PURE_MODULES} - set(contracted))
     assert missing == [], "add them to source_modules of the contract on state machines in pyproject.toml"
 
 
@@ -86,4 +85,4 @@ print(json.dumps({name: list(graph.find_modules_directly_imported_by(name)) for 
 def test_there_is_no_import_cycle(project, linked):
     command = [sys.executable, "-c", LIST_IMPORTS, *project["tool"]["importlinter"]["root_packages"]]
     order = list(TopologicalSorter(json.loads(subprocess.check_output(command, cwd=linked))).static_order())
-    assert order.index("isles.proto.errors") < order.index("isles.workers.learner")
+    assert order.index("isles.proto.errors") < order.index("isles.workers.learner.learner")

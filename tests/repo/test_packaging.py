@@ -50,6 +50,7 @@ def test_the_top_level_package_imports_its_public_names_lazily(root: Path) -> No
         "Budget",
         "IslesError",
         "Learner",
+        "LearningRateSchedule",
         "PrivacyBudget",
         "SyncSettings",
         "Task",

@@ -58,6 +58,8 @@ def test_missing_training_library_is_named(tmp_path: Path, command: str, library
 
 @pytest.mark.slow
 def test_the_built_in_gpt_loads_no_library_of_the_hf_extra():
-    modules = "isles.workers.training.worker, isles.workers.training.evaluator, isles.workers.tasks.gpt"
+    modules = ", ".join(
+        f"isles.workers.trainer.{name}" for name in ("training.worker", "training.evaluator", "tasks.gpt")
+    )
     program = f"import sys, {modules}; print(*sorted({{'transformers', 'peft', 'pyarrow'}} & sys.modules.keys()))"
     assert subprocess.check_output([sys.executable, "-P", "-c", program], text=True).split() == []

@@ -1,7 +1,7 @@
 """The invariants hold across rollbacks, and catch a learner that ignores one."""
 
 from isles.ops.simulation.simulator import Simulator
-from isles.workers.sync.state_machine import SyncStateMachine
+from isles.workers.learner.sync.state_machine import SyncStateMachine
 
 SEED = 17
 

@@ -31,8 +31,8 @@ from isles.proto.messages import (
 )
 from isles.proto.presets import QUORUM_MAX, Preset
 from isles.proto.run_record import Budget, SyncSettings
-from isles.workers.sync import events
-from isles.workers.sync.state_machine import SyncStateMachine
+from isles.workers.learner.sync import events
+from isles.workers.learner.sync.state_machine import SyncStateMachine
 
 INCARNATION: Final = "ab" * 8
 STEP_SECONDS: Final = 1.0

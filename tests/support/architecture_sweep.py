@@ -5,8 +5,8 @@ from contextlib import suppress
 
 import torch
 
-from isles.workers.models.hub_kernels import without_hub_kernels
-from isles.workers.tasks.discovery import load_task
+from isles.workers.trainer.models.hub_kernels import without_hub_kernels
+from isles.workers.trainer.tasks.discovery import load_task
 from support.architectures import CAUSAL, auto_class, byte_tokenizer, tiny_architecture
 
 ONLY_MULTIMODAL = ["glm4v", "llava", "mistral3", "mistral4", "qwen2_5_vl", "qwen2_vl", "qwen3_vl", "qwen3_vl_moe"]

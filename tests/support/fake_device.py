@@ -283,7 +283,7 @@ def pytest_configure(config):
 
 def enable_streams():
     """Make isles treat the device like CUDA. A CPU build of torch can neither pin memory nor reach the driver."""
-    from isles.workers.tensors import copier
+    from isles.workers.learner.tensors import copier
 
     copier.STREAM_DEVICES.add("fake")
     copier.allocate_pinned = allocate_pinned

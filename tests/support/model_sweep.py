@@ -11,7 +11,7 @@ import transformers
 from PIL import Image
 
 import isles
-from isles.workers.tasks.discovery import load_task
+from isles.workers.trainer.tasks.discovery import load_task
 from support.architectures import PARAMETERS_MAX, byte_tokenizer, tiny_fields
 
 LABELS = {0: "animal", 1: "colour", 2: "tool"}

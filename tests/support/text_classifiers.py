@@ -3,7 +3,7 @@
 import torch
 import transformers
 
-from isles.workers.models.hub_kernels import without_hub_kernels
+from isles.workers.trainer.models.hub_kernels import without_hub_kernels
 from support.architectures import PARAMETERS_MAX, byte_tokenizer, tiny_fields
 
 WORDS = {"animal": "cat", "colour": "red", "tool": "saw"}

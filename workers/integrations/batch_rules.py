@@ -13,8 +13,8 @@ from collections.abc import Callable, Hashable, Sequence
 from functools import lru_cache
 from typing import Final
 
-from isles.workers.data.sampling.sampler import ExampleSampler
 from isles.workers.integrations.held_shards import HeldShards, Lease, Slot, put_back
+from isles.workers.sampling.sampler import ExampleSampler
 
 BLOCKED_SHARDS_MAX: Final = 128
 """Shards that may wait for a later batch before a learner leases no more, because its peers need shards too."""

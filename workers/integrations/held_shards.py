@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from isles.proto.messages import COUNT_MAX
-from isles.workers.data.sampling.sampler import ExampleSampler
+from isles.workers.sampling.sampler import ExampleSampler
 
 
 @dataclass(eq=False)

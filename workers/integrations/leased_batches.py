@@ -19,11 +19,11 @@ from itertools import chain
 from typing import Any, Final
 
 from isles.proto.messages import COUNT_MAX
-from isles.workers.data.sampling.sampler import ExampleSampler, shuffled_index
 from isles.workers.integrations.batch_rules import BatchRule
 from isles.workers.integrations.held_shards import HeldShards, Lease, Slot, put_back
 from isles.workers.learner import Learner
-from isles.workers.leases import STEPS_AHEAD, PeerStallWatch, ShardLeases
+from isles.workers.learner.leases import STEPS_AHEAD, PeerStallWatch, ShardLeases
+from isles.workers.sampling.sampler import ExampleSampler, shuffled_index
 
 POLL_SECONDS: Final = 0.002
 """Poll interval while waiting for shard leases."""

@@ -15,7 +15,7 @@ from isles.proto.messages import ShardGroup
 from isles.workers.integrations.leased_batches import POLL_SECONDS
 from isles.workers.integrations.stream_shards import Example, SourceShards, StreamSource
 from isles.workers.learner import Learner
-from isles.workers.leases import ASK_SHARDS_SECONDS, ShardLeases
+from isles.workers.learner.leases import ASK_SHARDS_SECONDS, ShardLeases
 
 HANDOVER_SECONDS: Final = 60.0
 """Time that a new learner waits for shards. A peer that holds them all needs a heartbeat and a step to return some."""

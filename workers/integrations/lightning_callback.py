@@ -18,7 +18,6 @@ from lightning.pytorch.utilities.exceptions import SIGTERMException
 from lightning.pytorch.utilities.model_helpers import is_overridden
 
 from isles.proto.errors import UsageError
-from isles.workers.data.sampling.loader_signals import protect_loader_workers
 from isles.workers.integrations.loaders import batch_rule, count_text_tokens, indivisible
 from isles.workers.integrations.schedulers import DrivenScheduler
 from isles.workers.integrations.script import Script, ScriptData
@@ -26,7 +25,8 @@ from isles.workers.integrations.session import FrameworkSession, check_options, 
 from isles.workers.integrations.sigterm import DeferredSigterm
 from isles.workers.integrations.site_size import describe_site
 from isles.workers.learner import Learner
-from isles.workers.private_names import LIGHTNING_CHECKPOINT, LIGHTNING_TRAINER, member
+from isles.workers.learner.loader_signals import protect_loader_workers
+from isles.workers.learner.private_names import LIGHTNING_CHECKPOINT, LIGHTNING_TRAINER, member
 
 STRATEGIES: Final = (strategies.SingleDeviceStrategy, strategies.DDPStrategy, strategies.ModelParallelStrategy)
 """Matched exactly, because the DeepSpeed and XLA strategies are subclasses."""

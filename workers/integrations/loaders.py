@@ -10,10 +10,10 @@ from typing import Any, Final, cast
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, SequentialSampler
 
 from isles.proto.errors import UsageError
-from isles.workers.data.sampling.sampler import shuffled_index
 from isles.workers.integrations.batch_rules import BatchRule
 from isles.workers.integrations.own_samplers import UnknownSamplerError, rule_for
 from isles.workers.learner import Learner
+from isles.workers.sampling.sampler import shuffled_index
 
 SAMPLE_EXAMPLES: Final = 256
 """Examples read to estimate the mean length. The estimate scales the token counts, but not the length of the run."""

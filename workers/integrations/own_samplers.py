@@ -8,8 +8,8 @@ from typing import Any
 
 from torch.utils.data import BatchSampler, DistributedSampler, RandomSampler, SequentialSampler
 
-from isles.workers import private_names
 from isles.workers.integrations.batch_rules import BatchRule, NoDuplicates, SimilarLengths
+from isles.workers.learner import private_names
 
 
 class UnknownSamplerError(Exception):

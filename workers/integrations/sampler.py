@@ -8,12 +8,12 @@ from typing import Any
 from torch.utils.data import DataLoader, IterableDataset, Sampler
 
 from isles.proto.errors import UsageError
-from isles.workers.data.sampling.loader_signals import shield_spawned_workers
 from isles.workers.integrations.batch_rules import BatchRule
 from isles.workers.integrations.leased_batches import LeasedBatches
 from isles.workers.integrations.loaders import check_prefetching
 from isles.workers.integrations.own_samplers import UnknownSamplerError, rule_for
 from isles.workers.learner import Learner
+from isles.workers.learner.loader_signals import shield_spawned_workers
 
 
 class LeasedSampler(Sampler[list[int]]):

@@ -15,9 +15,6 @@ from torch.utils.data import DataLoader
 
 from isles.proto.errors import UsageError
 from isles.proto.run_record import PRIVATE_SITES, STREAM_SOURCES, Budget, RunRecord, Scalar
-from isles.workers.comm.run_end import PEER_STEP_SECONDS_MAX
-from isles.workers.data.sampling.loader_signals import shield_spawned_workers
-from isles.workers.environment import default_budget, worker_settings
 from isles.workers.integrations.epoch_sampler import EpochSampler
 from isles.workers.integrations.leased_batches import FLUSH_SECONDS, LeasedBatches
 from isles.workers.integrations.leased_stream import LeasedStream
@@ -34,7 +31,10 @@ from isles.workers.integrations.script_stream import ScriptStream
 from isles.workers.integrations.site_validation import CallbackValidation
 from isles.workers.integrations.stream_files import RULES
 from isles.workers.learner import Learner
-from isles.workers.seeding import generator_digest, script_seed
+from isles.workers.learner.comm.run_end import PEER_STEP_SECONDS_MAX
+from isles.workers.learner.environment import default_budget, worker_settings
+from isles.workers.learner.loader_signals import shield_spawned_workers
+from isles.workers.learner.seeding import generator_digest, script_seed
 
 # Keys of the run record's task settings.
 NUM_EXAMPLES: Final = "script_examples"

@@ -12,11 +12,11 @@ from typing import Any, Final
 from isles.proto.digests import digest_of
 from isles.proto.errors import UsageError
 from isles.proto.messages import SHARDS_MAX
-from isles.workers import private_names
 from isles.workers.integrations import stream_stages
 from isles.workers.integrations.leased_stream import StreamFiles
 from isles.workers.integrations.stream_shards import SHARDS_MIN, FileExamples, StreamSource
 from isles.workers.integrations.stream_stages import File, Source, Tally, kind_of
+from isles.workers.learner import private_names
 
 RULES: Final = "divided by the rules of isles 0.6"
 """Part of a run's layout. Release 0.5 gives the cursors another meaning, and refuses a layout that is not its own."""

@@ -17,13 +17,13 @@ from torchtitan.tools.logging import init_logger
 from torchtitan.trainer import Trainer
 
 from isles.proto.errors import BrokerLostError, UsageError
-from isles.workers import private_names
 from isles.workers.integrations.packed_stream import PackedStream, RankDocuments
 from isles.workers.integrations.schedulers import DrivenScheduler
 from isles.workers.integrations.script import Script
 from isles.workers.integrations.session import FrameworkSession, own_folder
 from isles.workers.integrations.sigterm import SIGTERM_EXIT_CODE, DeferredSigterm
-from isles.workers.tensors.dtensors import local
+from isles.workers.learner import private_names
+from isles.workers.learner.tensors.dtensors import local
 
 MAP_STYLE_SHARDS: Final = 256
 """Parts of a data set that is not streamed. It gives cursors their meaning, so stored runs depend on it."""

@@ -15,7 +15,6 @@ from torch.utils.data import IterableDataset
 from transformers import EarlyStoppingCallback, Trainer, TrainerCallback
 
 from isles.proto.errors import BrokerLostError, UsageError
-from isles.workers import private_names
 from isles.workers.integrations.batch_rules import BatchRule
 from isles.workers.integrations.loaders import batch_rule, check_replaceable, indivisible, warn_if_sequential
 from isles.workers.integrations.loss_parameters import with_loss_parameters
@@ -26,7 +25,7 @@ from isles.workers.integrations.script_stream import ScriptStream
 from isles.workers.integrations.session import FrameworkSession, check_options, own_folder
 from isles.workers.integrations.sigterm import SIGTERM_EXIT_CODE, DeferredSigterm
 from isles.workers.integrations.site_size import describe_site
-from isles.workers.learner import Learner
+from isles.workers.learner import Learner, private_names
 
 UNREPORTED_SUFFIXES: Final = (
     "epoch",

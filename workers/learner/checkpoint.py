@@ -32,7 +32,7 @@ from isles.proto.ids import ContributionId
 from isles.proto.observability.logs import Logger
 from isles.proto.runtime.atomic_files import atomic_write, replacing, sync_descriptor
 from isles.proto.runtime.clock import Clock
-from isles.workers.sync.fragment_state import FragmentSyncState
+from isles.workers.learner.sync.fragment_state import FragmentSyncState
 
 FORMAT: Final = 2
 INDEX_NAME: Final = "checkpoint.json"

@@ -33,8 +33,7 @@ from isles.proto.run_record import Budget, RunRecord, Scalar, SyncSettings
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.proto.sites import InferredSize
 from isles.proto.transport.interface import ClientTransport
-from isles.workers.data.sampling.loader_signals import protect_loader_workers
-from isles.workers.environment import (
+from isles.workers.learner.environment import (
     FROM_ENV,
     FromEnv,
     default_run,
@@ -42,14 +41,15 @@ from isles.workers.environment import (
     resolve_connection,
     worker_settings,
 )
-from isles.workers.identity import new_incarnation
-from isles.workers.privacy.budget import PrivacyBudget
-from isles.workers.privacy.guard import PrivacyGuard
-from isles.workers.seeding import DATA_SEEDS
-from isles.workers.session.components import Components
-from isles.workers.session.interface import LearnerSession
-from isles.workers.session.local import LocalSession
-from isles.workers.session.options import (
+from isles.workers.learner.identity import new_incarnation
+from isles.workers.learner.loader_signals import protect_loader_workers
+from isles.workers.learner.privacy.budget import PrivacyBudget
+from isles.workers.learner.privacy.guard import PrivacyGuard
+from isles.workers.learner.seeding import DATA_SEEDS
+from isles.workers.learner.session.components import Components
+from isles.workers.learner.session.interface import LearnerSession
+from isles.workers.learner.session.local import LocalSession
+from isles.workers.learner.session.options import (
     Options,
     check_names,
     resolve_checkpoint_dir,
@@ -57,12 +57,12 @@ from isles.workers.session.options import (
     resolve_new_run,
     site_size,
 )
-from isles.workers.session.ranks import RankSession
-from isles.workers.session.saved_state import parse_state
-from isles.workers.telemetry import read_metrics
-from isles.workers.tensors.local_tensors import find_local_tensors
-from isles.workers.tensors.optimizers import as_optimizers
-from isles.workers.tensors.step_scaling import StepScaler, rate_limit
+from isles.workers.learner.session.ranks import RankSession
+from isles.workers.learner.session.saved_state import parse_state
+from isles.workers.learner.telemetry import read_metrics
+from isles.workers.learner.tensors.local_tensors import find_local_tensors
+from isles.workers.learner.tensors.optimizers import as_optimizers
+from isles.workers.learner.tensors.step_scaling import StepScaler, rate_limit
 
 
 class Learner:

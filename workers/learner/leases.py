@@ -18,7 +18,7 @@ from typing import Final, Protocol
 
 from isles.proto.messages import COUNT_MAX, ShardGroup
 from isles.proto.run_record import Budget
-from isles.workers.learner import Learner
+from isles.workers.learner.learner import Learner
 
 ASK_SHARDS_SECONDS: Final = 1.0
 """Time from the broker's answer until a learner that still lacks shards asks again."""

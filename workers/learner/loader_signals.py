@@ -21,7 +21,7 @@ from weakref import WeakValueDictionary
 
 from torch.utils.data import DataLoader
 
-from isles.workers.private_names import loader_worker_loop
+from isles.workers.learner.private_names import loader_worker_loop
 
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 PARENT_POLL_SECONDS: Final = 1.0

@@ -13,7 +13,7 @@ from torch import nn
 
 from isles.proto.digests import digest_of
 from isles.proto.run_record import RunRecord
-from isles.workers.identity import learner_seed
+from isles.workers.learner.identity import learner_seed
 
 SEED_BITS: Final = 63
 """As in `learner_seed`. A rank can be added, and torch still takes the sum."""

@@ -25,8 +25,8 @@ from isles.proto.messages import (
     LearnerReport,
 )
 from isles.proto.observability.logs import Logger
-from isles.workers.tensors.dtensors import is_dtensor, local
-from isles.workers.tensors.fork_safety import keep_after_fork
+from isles.workers.learner.tensors.dtensors import is_dtensor, local
+from isles.workers.learner.tensors.fork_safety import keep_after_fork
 
 WINDOW_SECONDS: Final = 1.0
 """Shortest time over which metrics are averaged: one default heartbeat."""

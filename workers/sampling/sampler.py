@@ -19,8 +19,8 @@ from typing import Any, Final
 
 from isles.proto.errors import UsageError
 from isles.proto.messages import COUNT_MAX
-from isles.workers.data.sampling.stream import DataStream
-from isles.workers.data.shards import NUM_SHARDS
+from isles.workers.sampling.shards import NUM_SHARDS
+from isles.workers.sampling.stream import DataStream
 
 FEISTEL_ROUNDS: Final = 6
 """Four rounds give a pseudo-random permutation of a large range; ranges of a few bits mix more slowly."""

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from isles.proto.errors import UsageError
-from isles.workers.data.shards import NUM_SHARDS, ShardReader
+from isles.workers.sampling.shards import NUM_SHARDS, ShardReader
 
 
 class DataStream(ABC):

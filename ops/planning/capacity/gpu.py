@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Any
 
 from isles.ops.format import make_table
 from isles.proto.errors import OutOfMemoryError
-from isles.workers.settings import WorkerSettings
-from isles.workers.tasks.configured import MicroBatchTask
-from isles.workers.training.device_memory import CONTEXT_BYTES, DeviceMemory
-from isles.workers.training.memory_estimate import StepShape
-from isles.workers.training.memory_fit import make_planner
-from isles.workers.training.memory_plan import gibibytes
+from isles.workers.learner.settings import WorkerSettings
+from isles.workers.trainer.tasks.configured import MicroBatchTask
+from isles.workers.trainer.training.device_memory import CONTEXT_BYTES, DeviceMemory
+from isles.workers.trainer.training.memory_estimate import StepShape
+from isles.workers.trainer.training.memory_fit import make_planner
+from isles.workers.trainer.training.memory_plan import gibibytes
 
 if TYPE_CHECKING:
     from rich.console import RenderableType

@@ -8,11 +8,11 @@ from isles.ops.planning.capacity.settings import PlanSettings
 from isles.proto.manifest import Manifest
 from isles.proto.run_record import Scalar, SyncSettings
 from isles.proto.sizing import ModelSize, choose_num_fragments
-from isles.workers.tasks.base import PRETRAINED
-from isles.workers.tasks.configured import MicroBatchTask
-from isles.workers.tasks.discovery import load_task
-from isles.workers.tensors.inspection import describe
-from isles.workers.tensors.step_scaling import rate_limit
+from isles.workers.learner.tensors.inspection import describe
+from isles.workers.learner.tensors.step_scaling import rate_limit
+from isles.workers.trainer.tasks.base import PRETRAINED
+from isles.workers.trainer.tasks.configured import MicroBatchTask
+from isles.workers.trainer.tasks.discovery import load_task
 
 
 def planned_task(settings: Mapping[str, Scalar]) -> MicroBatchTask:

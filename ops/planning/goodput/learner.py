@@ -1,7 +1,7 @@
 """Learner model of the event-driven goodput simulator. No I/O.
 
 It models the timing of pauses, submissions and new versions at step boundaries, but no computation. Submission rules
-follow `isles.workers.sync.state_machine`.
+follow `isles.workers.learner.sync.state_machine`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Final
 from isles.ops.planning.goodput.chip_group import Group
 from isles.ops.planning.goodput.scenario import Scenario
 from isles.ops.simulation.event_queue import Timeline
-from isles.workers.sync.fragment_state import first_clock
+from isles.workers.learner.sync.fragment_state import first_clock
 
 BOUNDARY_TOLERANCE: Final = 1e-6
 """Tolerance for rounding errors at step boundaries, as a fraction of a step."""

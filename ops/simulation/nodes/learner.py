@@ -40,10 +40,10 @@ from isles.proto.messages import (
     VersionReply,
 )
 from isles.proto.run_record import SyncSettings
-from isles.workers.sync import events
-from isles.workers.sync.delta import PendingDelta
-from isles.workers.sync.fragment_state import FragmentSyncState
-from isles.workers.sync.state_machine import SyncStateMachine
+from isles.workers.learner.sync import events
+from isles.workers.learner.sync.delta import PendingDelta
+from isles.workers.learner.sync.fragment_state import FragmentSyncState
+from isles.workers.learner.sync.state_machine import SyncStateMachine
 
 BYTES_MAX = 1 << 20
 """Download size limit, far above the size of any simulated value."""

@@ -22,8 +22,8 @@ from isles.proto.client.route import Route
 from isles.proto.errors import IslesError
 from isles.proto.messages import Welcome
 from isles.proto.transport.zmq_transport import ZmqClient
-from isles.workers import identity
-from isles.workers.comm import run_record
+from isles.workers.learner import identity
+from isles.workers.learner.comm import run_record
 from support.wait import WAIT_SECONDS
 
 

@@ -19,8 +19,8 @@ from isles.ops.settings import section_models
 from isles.proto.config.loader import Override, resolve
 from isles.proto.errors import RefusedError
 from isles.proto.observability.logs import SilentLogger
-from isles.workers.identity import IDENTITY_NAME
-from isles.workers.training.worker import serve
+from isles.workers.learner.identity import IDENTITY_NAME
+from isles.workers.trainer.training.worker import serve
 
 if TYPE_CHECKING:
     from tests.integration.auth.conftest import BrokerProcess, JsonLines

@@ -14,16 +14,16 @@ from integration.distributed.test_ranks import run, train
 from torch import distributed as dist
 
 from isles.proto.errors import UnreachableError
-from isles.workers.distributed import connection
-from isles.workers.distributed.calls import Calls
-from isles.workers.distributed.channel import Channel
-from isles.workers.distributed.flat import GroupFlatModel
-from isles.workers.distributed.rank_model import RankModel
-from isles.workers.distributed.transfer import Transfer
-from isles.workers.tensors.dtensors import local
-from isles.workers.tensors.snapshots import BackgroundCopies
-from isles.workers.training.parallel.model import LocalModel
-from isles.workers.training.parallel.ranks import Ranks
+from isles.workers.learner.distributed import connection
+from isles.workers.learner.distributed.calls import Calls
+from isles.workers.learner.distributed.channel import Channel
+from isles.workers.learner.distributed.flat import GroupFlatModel
+from isles.workers.learner.distributed.rank_model import RankModel
+from isles.workers.learner.distributed.transfer import Transfer
+from isles.workers.learner.tensors.dtensors import local
+from isles.workers.learner.tensors.snapshots import BackgroundCopies
+from isles.workers.trainer.training.parallel.model import LocalModel
+from isles.workers.trainer.training.parallel.ranks import Ranks
 from support.wait import stay_busy
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
@@ -109,8 +109,8 @@ def wait_for_busy_ranks():
 
     with (
         mock.patch.multiple(connection, RANK_SECONDS=8.0, KEEP_ALIVE_SECONDS=0.1),
-        mock.patch("isles.workers.distributed.calls.RANK_SECONDS", 8.0),
-        mock.patch("isles.workers.distributed.channel.RANK_SECONDS", 8.0),
+        mock.patch("isles.workers.learner.distributed.calls.RANK_SECONDS", 8.0),
+        mock.patch("isles.workers.learner.distributed.channel.RANK_SECONDS", 8.0),
     ):
         calls = Calls(Channel([0, 1], COLLECTIVE_SECONDS))
         results = [calls.call("hash", tuple, lambda _: work())]
@@ -150,7 +150,7 @@ def test_a_frozen_leader_is_noticed(ranks, num_interfaces):
 
 
 def hang_within_a_step(hung):
-    with mock.patch("isles.workers.training.parallel.ranks.RANK_SECONDS", 0.1):
+    with mock.patch("isles.workers.trainer.training.parallel.ranks.RANK_SECONDS", 0.1):
         model = LocalModel(torch.nn.Identity(), Ranks(dist.get_rank(), 2, Calls(Channel([0, 1], COLLECTIVE_SECONDS))))
     dist.barrier()
     if dist.get_rank() != hung:
@@ -165,7 +165,7 @@ def test_a_rank_that_hangs_within_a_step_of_the_worker_is_noticed(ranks, hung):
 
 
 def wait_for_a_hung_follower():
-    with mock.patch("isles.workers.distributed.calls.RANK_SECONDS", 0.1):
+    with mock.patch("isles.workers.learner.distributed.calls.RANK_SECONDS", 0.1):
         calls = Calls(Channel([0, 1], COLLECTIVE_SECONDS))
     dist.barrier()
     if dist.get_rank() == 0:

@@ -9,9 +9,9 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
-from isles.workers.distributed.shard_files import _assemble, _pack_part
-from isles.workers.optim.muon import Muon, parameter_groups
-from isles.workers.tensors.optimizer_state import load_state
+from isles.workers.learner.distributed.shard_files import _assemble, _pack_part
+from isles.workers.learner.tensors.optimizer_state import load_state
+from isles.workers.trainer.optim.muon import Muon, parameter_groups
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 

@@ -22,9 +22,9 @@ from isles import Budget, Learner, SyncSettings
 from isles.proto.errors import BrokerLostError, ConfigError, FencedError, ManifestError, UnreachableError, UsageError
 from isles.proto.messages import ChangeRate, Fenced, RaiseBudget
 from isles.proto.runtime.clock import SystemClock
-from isles.workers import checkpoint
-from isles.workers.distributed.channel import Channel
-from isles.workers.tensors.dtensors import local
+from isles.workers.learner import checkpoint
+from isles.workers.learner.distributed.channel import Channel
+from isles.workers.learner.tensors.dtensors import local
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -49,7 +49,7 @@ def run(folder, cluster=None, **settings):
             cluster.start_broker()
             cluster.start_outer()
         budget = Budget(tokens=STEPS * BATCH)
-        with mock.patch("isles.workers.tensors.flat.BUCKET_VALUES", 50):
+        with mock.patch("isles.workers.learner.tensors.flat.BUCKET_VALUES", 50):
             yield {"learner": "node", "sync": sync, "budget": budget, "connect": cluster.transport.connect}
     finally:
         cluster.close()
@@ -149,7 +149,7 @@ def fill_the_disk_of_one_rank(folder):
         with job.join(**arguments, checkpoint_dir=Path(folder, "checkpoint"), log=log) as learner:
             job.train()
             if dist.get_rank() == 1:
-                with mock.patch("isles.workers.checkpoint.save_file", side_effect=OSError("disk full")):
+                with mock.patch("isles.workers.learner.checkpoint.save_file", side_effect=OSError("disk full")):
                     learner.drain()
     return [call.args[0] for call in log.warning.call_args_list]
 
@@ -435,7 +435,7 @@ def read_the_checkpoint_slowly(folder):
     clock = SkippingClock()
     with (
         run(folder) as arguments,
-        mock.patch("isles.workers.session.startup.read_checkpoint", clock.skip),
+        mock.patch("isles.workers.learner.session.startup.read_checkpoint", clock.skip),
         Job("ddp").join(**arguments, checkpoint_dir=Path(folder, "checkpoint"), clock=clock),
     ):
         return clock.skipped

@@ -9,7 +9,7 @@ import pytest
 import torch
 import transformers
 
-from isles.workers.tasks.discovery import load_task
+from isles.workers.trainer.tasks.discovery import load_task
 
 pytestmark = [pytest.mark.slow, pytest.mark.soak, pytest.mark.timeout(900)]
 

@@ -41,7 +41,7 @@ from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.memory import MemoryBroker
 from isles.workers import Learner
-from isles.workers.comm.global_parameters import GlobalParameters, ParameterFetcher
+from isles.workers.learner.comm.global_parameters import GlobalParameters, ParameterFetcher
 from support.wait import WAIT_SECONDS, until
 
 SYNC = SyncSettings(

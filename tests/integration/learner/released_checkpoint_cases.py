@@ -7,7 +7,7 @@ from copy import deepcopy
 import torch
 
 from isles import Learner
-from isles.workers.checkpoint import read_verified
+from isles.workers.learner.checkpoint import read_verified
 from support.fake_device import DEVICE
 from support.releases import check_out
 

@@ -13,12 +13,12 @@ from torch import nn
 from isles.ops.cli.main import run
 from isles.proto.manifest import Manifest
 from isles.proto.runtime.clock import ManualClock
-from isles.workers.tensors import copier
-from isles.workers.tensors.flat import FlatModel
-from isles.workers.tensors.inspection import describe
-from isles.workers.tensors.slots import TensorSlot, read_exact, subtract_exact, write_exact
-from isles.workers.tensors.snapshots import Snapshotter
-from isles.workers.tensors.staging import Staging
+from isles.workers.learner.tensors import copier
+from isles.workers.learner.tensors.flat import FlatModel
+from isles.workers.learner.tensors.inspection import describe
+from isles.workers.learner.tensors.slots import TensorSlot, read_exact, subtract_exact, write_exact
+from isles.workers.learner.tensors.snapshots import Snapshotter
+from isles.workers.learner.tensors.staging import Staging
 from support import fake_device
 from support.fake_device import DEVICE, usage
 from support.wait import WAIT_SECONDS
@@ -29,7 +29,7 @@ BUFFER_BYTES = 256
 @pytest.fixture(autouse=True)
 def small_buffers(monkeypatch):
     monkeypatch.setattr(copier, "BUFFER_BYTES", BUFFER_BYTES)
-    monkeypatch.setattr("isles.workers.tensors.slots.BATCH_BYTES", 2 * BUFFER_BYTES)
+    monkeypatch.setattr("isles.workers.learner.tensors.slots.BATCH_BYTES", 2 * BUFFER_BYTES)
     copier._pool.cache_clear()
     usage.pinned = 0
     yield
@@ -162,7 +162,7 @@ def test_failed_copies_return_their_stream_idle():
 
 @pytest.fixture
 def doctor(monkeypatch, capsys):
-    monkeypatch.setattr("isles.workers.tensors.device.choose_device", lambda name: torch.device(DEVICE))
+    monkeypatch.setattr("isles.workers.learner.tensors.device.choose_device", lambda name: torch.device(DEVICE))
     monkeypatch.setattr("isles.ops.doctor.training.examine_training", lambda *_: [])  # no other process has this device
     for name, value in {"WIDTH": 18, "BUSY_KERNELS": 1, "SLACK_BYTES": 0}.items():
         monkeypatch.setattr(f"isles.ops.doctor.device.{name}", value)

@@ -15,9 +15,9 @@ from isles.ops.cli import history
 from isles.proto.messages import Done, Report
 from isles.proto.observability.logs import ListLogger, SilentLogger
 from isles.proto.runtime.clock import SystemClock
-from isles.workers.comm.global_parameters import ask
-from isles.workers.settings import EvaluatorSettings
-from isles.workers.training.evaluator import Evaluator
+from isles.workers.learner.comm.global_parameters import ask
+from isles.workers.learner.settings import EvaluatorSettings
+from isles.workers.trainer.training.evaluator import Evaluator
 from support.wait import WAIT_SECONDS
 
 

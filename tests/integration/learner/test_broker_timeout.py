@@ -9,8 +9,8 @@ import torch
 
 from isles.proto.errors import BrokerLostError, ConfigError, UsageError
 from isles.proto.observability.logs import ListLogger
-from isles.workers.environment import FROM_ENV, resolve_broker_timeout
-from isles.workers.session import local
+from isles.workers.learner.environment import FROM_ENV, resolve_broker_timeout
+from isles.workers.learner.session import local
 
 
 @pytest.mark.parametrize("activity", ["training", "idle", "deterministic"])

@@ -13,7 +13,7 @@ import pytest
 from isles.proto.errors import RefusedError
 from isles.proto.observability.logs import ListLogger
 from isles.proto.run_record import Budget
-from isles.workers.optim.lr_schedule import LearningRateSchedule
+from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 from support.wait import WAIT_SECONDS
 
 SHARD = 3
@@ -112,8 +112,8 @@ def test_a_failing_checkpoint_is_an_alert_until_one_is_written(cluster, tmp_path
     def alerts():
         return [alert.text for alert in cluster.status().warnings if alert.name == "checkpoint.failing"]
 
-    monkeypatch.setattr("isles.workers.checkpoint.write_checkpoint", fill_disk)
-    monkeypatch.setattr("isles.workers.session.checkpoint_schedule.TIME_FRACTION_MAX", 1.0)
+    monkeypatch.setattr("isles.workers.learner.checkpoint.write_checkpoint", fill_disk)
+    monkeypatch.setattr("isles.workers.learner.session.checkpoint_schedule.TIME_FRACTION_MAX", 1.0)
     with cluster.make(checkpoint_dir=tmp_path / "checkpoint", checkpoint_seconds=0.01) as toy:
         toy.train_until(alerts)
         assert "No space left" in alerts()[0]

@@ -4,8 +4,8 @@ from isles import SyncSettings
 from isles.outer.rounds.automatic import RoundInputs
 from isles.proto.automatic import CODECS
 from isles.proto.messages import AskHistory
-from isles.workers.comm import thread
-from isles.workers.comm.delta_encoding import encode_delta
+from isles.workers.learner.comm import thread
+from isles.workers.learner.comm.delta_encoding import encode_delta
 
 
 def test_the_codec_may_change_with_every_version(cluster, monkeypatch):

@@ -17,10 +17,10 @@ from torch.optim import SGD, Optimizer
 from isles.proto.errors import ConfigError, FencedError, ManifestError, UsageError
 from isles.proto.messages import Channel, Fenced
 from isles.proto.transport.memory import MemoryClient
-from isles.workers.comm.thread import CommThread
-from isles.workers.session import checkpoint_schedule, startup
-from isles.workers.session.local import LocalSession
-from isles.workers.tensors.snapshots import Snapshotter
+from isles.workers.learner.comm.thread import CommThread
+from isles.workers.learner.session import checkpoint_schedule, startup
+from isles.workers.learner.session.local import LocalSession
+from isles.workers.learner.tensors.snapshots import Snapshotter
 
 
 def raise_once(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str, error: BaseException) -> None:

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from isles.workers.tensors.batch_watch import WATCHED_STEPS
+from isles.workers.learner.tensors.batch_watch import WATCHED_STEPS
 from support.wait import until
 
 STEPS = WATCHED_STEPS + 1

@@ -12,13 +12,13 @@ from isles.proto.errors import NonFiniteError
 from isles.proto.messages import Progress, Shards
 from isles.proto.observability.logs import SilentLogger
 from isles.proto.run_record import Budget
-from isles.workers.comm import thread
-from isles.workers.data.sampling.sampler import ExampleSampler
-from isles.workers.data.shards import ShardPlan, ShardReader
-from isles.workers.optim.lr_schedule import LearningRateSchedule
-from isles.workers.settings import WorkerSettings
-from isles.workers.sync.non_finite import SKIPPED_MAX
-from isles.workers.training.trainer import Trainer, TrainerRuntime, TrainerSettings
+from isles.workers.learner.comm import thread
+from isles.workers.learner.settings import WorkerSettings
+from isles.workers.learner.sync.non_finite import SKIPPED_MAX
+from isles.workers.sampling.sampler import ExampleSampler
+from isles.workers.sampling.shards import ShardPlan, ShardReader
+from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
+from isles.workers.trainer.training.trainer import Trainer, TrainerRuntime, TrainerSettings
 from support.wait import WAIT_SECONDS, time_limit, until
 
 

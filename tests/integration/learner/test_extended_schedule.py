@@ -5,7 +5,7 @@ from integration.learner.test_epochs import Worker, flush_until
 
 from isles.proto.messages import BudgetRaised, RaiseBudget
 from isles.proto.run_record import Budget
-from isles.workers.optim.lr_schedule import LearningRateSchedule
+from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 
 
 def test_the_first_worker_and_a_later_one_keep_the_warm_up_of_the_first_budget(make_cluster, monkeypatch):

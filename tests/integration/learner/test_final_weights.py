@@ -13,8 +13,8 @@ from isles.proto.errors import UsageError
 from isles.proto.messages import RaiseBudget
 from isles.proto.observability.logs import ListLogger
 from isles.proto.runtime.clock import SystemClock
-from isles.workers.comm import run_end
-from isles.workers.session import local
+from isles.workers.learner.comm import run_end
+from isles.workers.learner.session import local
 from support.wait import WAIT_SECONDS
 
 BUDGET = Budget(tokens=200)

@@ -13,7 +13,7 @@ from isles.proto.errors import ManifestError, ManifestMismatchError, RefusedErro
 from isles.proto.observability.logs import SilentLogger
 from isles.proto.run_record import Budget, SyncSettings
 from isles.proto.runtime.clock import SystemClock
-from isles.workers.comm import join
+from isles.workers.learner.comm import join
 from support.wait import WAIT_SECONDS
 
 

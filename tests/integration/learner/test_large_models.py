@@ -27,9 +27,9 @@ from isles.proto.observability.logs import SilentLogger
 from isles.proto.run_record import Budget, SyncSettings
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.sizing import ModelSize
-from isles.workers.comm import version_builder
-from isles.workers.comm.global_parameters import ParameterFetcher
-from isles.workers.comm.join import NewRun
+from isles.workers.learner.comm import version_builder
+from isles.workers.learner.comm.global_parameters import ParameterFetcher
+from isles.workers.learner.comm.join import NewRun
 from support.wait import WAIT_SECONDS
 
 WIDTH, NUM_LAYERS = 160, 10

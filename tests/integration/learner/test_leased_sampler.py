@@ -13,7 +13,7 @@ from torch.utils.data import ChainDataset, DataLoader
 from isles import Budget, Learner
 from isles.integrations import LeasedSampler
 from isles.proto.errors import NonFiniteError, UsageError
-from isles.workers.data.sampling.sampler import ExampleSampler
+from isles.workers.sampling.sampler import ExampleSampler
 from support.wait import WAIT_SECONDS, until
 
 pytestmark = pytest.mark.filterwarnings("ignore:This (DataLoader will create|process .* is multi-threaded)")

@@ -10,7 +10,7 @@ from integration.learner import site_script
 from repo.test_docs_own_loop import address  # noqa: F401 - fixture
 from safetensors.torch import load_file
 
-from isles.workers.checkpoint import read_verified
+from isles.workers.learner.checkpoint import read_verified
 from support.wait import WAIT_SECONDS, until
 
 NUM_CLASSES = {"north": 3, "south": 5}

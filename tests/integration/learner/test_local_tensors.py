@@ -22,7 +22,7 @@ from isles.proto.manifest import Manifest
 from isles.proto.messages import Hello
 from isles.proto.observability.logs import ListLogger
 from isles.proto.run_record import FEATURES
-from isles.workers.training.run_task import make_task
+from isles.workers.trainer.training.run_task import make_task
 
 PATTERNS = ["head", "*.norm"]
 SHARED = {"body.0.weight", "body.0.bias"}

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from isles.workers.comm import join
-from isles.workers.comm import thread as comm_thread
+from isles.workers.learner.comm import join
+from isles.workers.learner.comm import thread as comm_thread
 
 
 @pytest.fixture

@@ -12,13 +12,13 @@ import torch
 from isles.proto.errors import UsageError
 from isles.proto.observability.logs import ListLogger
 from isles.proto.run_record import Budget
-from isles.workers.comm import thread
-from isles.workers.data.dataset import load_text
-from isles.workers.data.settings import DataSettings
-from isles.workers.data.streaming import parts, retry
-from isles.workers.optim.lr_schedule import LearningRateSchedule
-from isles.workers.settings import WorkerSettings
-from isles.workers.training.trainer import Trainer, TrainerRuntime, TrainerSettings
+from isles.workers.learner.comm import thread
+from isles.workers.learner.settings import WorkerSettings
+from isles.workers.trainer.data.dataset import load_text
+from isles.workers.trainer.data.settings import DataSettings
+from isles.workers.trainer.data.streaming import parts, retry
+from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
+from isles.workers.trainer.training.trainer import Trainer, TrainerRuntime, TrainerSettings
 from support.data_server import DataServer
 from support.wait import WAIT_SECONDS, time_limit, until
 
@@ -225,7 +225,7 @@ def test_a_disconnected_learner_goes_on(make_cluster, load, monkeypatch):
 def test_a_learner_that_waits_for_its_source_is_idle_and_can_stop(
     make_cluster, load, tmp_path, monkeypatch, leak_watch
 ):
-    monkeypatch.setattr("isles.workers.training.data_supply.LOADING_SECONDS", 0.1)
+    monkeypatch.setattr("isles.workers.trainer.training.data_supply.LOADING_SECONDS", 0.1)
     monkeypatch.setattr(retry, "FIRST_DELAY_SECONDS", 1000.0)
     with DataServer(tmp_path) as server:
         cluster = make_cluster(interval_steps=1000)

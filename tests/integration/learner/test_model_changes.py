@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from isles.proto.errors import ManifestError, UsageError
-from isles.workers.tensors import flat, inspection, model_watch
+from isles.workers.learner.tensors import flat, inspection, model_watch
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from torch.nn import functional
 from isles.proto.manifest import Manifest, Role
 from isles.proto.messages import AskHistory, History, MergeRecord
 from isles.proto.observability.logs import ListLogger
-from isles.workers.comm.global_parameters import GlobalParameters
+from isles.workers.learner.comm.global_parameters import GlobalParameters
 
 NUM_STEPS = 3
 MOMENTUM, RATE = 0.5, 0.7

@@ -8,9 +8,9 @@ from unittest.mock import MagicMock
 import pytest
 
 from isles.proto.errors import ConfigError, RefusedError
-from isles.workers.identity import IdentityLock
-from isles.workers.privacy.ledger import count_steps
-from isles.workers.privacy.ledger_places import ledger_places
+from isles.workers.learner.identity import IdentityLock
+from isles.workers.learner.privacy.ledger import count_steps
+from isles.workers.learner.privacy.ledger_places import ledger_places
 from support.private_site import IGNORED_WARNINGS, NOISE, SAMPLE_RATE, Site, epsilon_for
 
 pytestmark = [pytest.mark.filterwarnings(f"ignore:{text}") for text in IGNORED_WARNINGS]

@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from isles import Budget, Learner, PrivacyBudget
 from isles.proto.errors import ConfigError, UsageError
-from isles.workers.privacy.draws import DrawTracker
+from isles.workers.learner.privacy.draws import DrawTracker
 from support.private_site import DELTA, IGNORED_WARNINGS, ORDERS, SYNC, epsilon_of
 
 pytestmark = [pytest.mark.filterwarnings(f"ignore:{text}") for text in IGNORED_WARNINGS]

@@ -9,11 +9,11 @@ from isles.ops.monitor.status_json import view_as_json
 from isles.ops.monitor.stored_run import read_stored_run
 from isles.ops.terminal import status as terminal
 from isles.proto.observability.logs import ListLogger
-from isles.workers.settings import WorkerSettings
-from isles.workers.tasks.discovery import load_task
-from isles.workers.training.parallel.model import LocalModel
-from isles.workers.training.site_validation import SiteValidator
-from isles.workers.training.trainer import Trainer, TrainerRuntime, TrainerSettings
+from isles.workers.learner.settings import WorkerSettings
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.training.parallel.model import LocalModel
+from isles.workers.trainer.training.site_validation import SiteValidator
+from isles.workers.trainer.training.trainer import Trainer, TrainerRuntime, TrainerSettings
 from support.wait import until
 
 

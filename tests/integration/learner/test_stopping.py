@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from isles.proto.errors import UnreachableError
-from isles.workers.comm.queues import Mailbox
+from isles.workers.learner.comm.queues import Mailbox
 from support.wait import until
 
 POLLS_MAX = 200

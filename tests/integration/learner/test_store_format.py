@@ -6,7 +6,7 @@ import pytest
 
 from isles.brokers.store.store import Store
 from isles.proto.run_record import RunRecord
-from isles.workers.comm import join
+from isles.workers.learner.comm import join
 
 
 @pytest.mark.parametrize(

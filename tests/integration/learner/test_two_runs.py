@@ -10,7 +10,7 @@ import pytest
 
 from isles.proto.client.protocol import Refused
 from isles.proto.errors import RefusedError
-from isles.workers.checkpoint import origin_of
+from isles.workers.learner.checkpoint import origin_of
 
 
 def start_run(cluster: Any) -> None:

@@ -8,7 +8,7 @@ import pytest
 from isles import Budget
 from isles.proto.messages import Lease
 from isles.proto.run_record import SyncSettings
-from isles.workers.comm import thread
+from isles.workers.learner.comm import thread
 from support.wait import WAIT_SECONDS, until
 
 STEPS = 400
@@ -55,7 +55,7 @@ def test_a_wait_ends_with_a_stop_request_or_when_no_round_can_come(cluster, monk
     cluster.lease_seconds = 600.0
     cluster.start_broker(outer_lease_seconds=2.0 if ending == "outer" else 600.0, session_idle_seconds=6000.0)
     monkeypatch.setattr(thread, "LOST_SECONDS", 600.0)
-    monkeypatch.setattr("isles.workers.sync.round_wait.FIRST_WAIT_SECONDS", 10 * WAIT_SECONDS)
+    monkeypatch.setattr("isles.workers.learner.sync.round_wait.FIRST_WAIT_SECONDS", 10 * WAIT_SECONDS)
     stop, together = threading.Event(), threading.Barrier(1)
     with (
         cluster.make("a", should_stop=stop.is_set, **OPTIONS) as a,

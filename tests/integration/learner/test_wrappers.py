@@ -9,7 +9,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from isles.proto.errors import ManifestError
 from isles.proto.manifest import Manifest
-from isles.workers.tensors import inspection
+from isles.workers.learner.tensors import inspection
 
 
 @pytest.fixture(scope="module", autouse=True)

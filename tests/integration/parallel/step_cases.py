@@ -13,15 +13,15 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 
 from isles.proto.errors import ConfigError, FencedError, UsageError
-from isles.workers.data.sampling.sampler import ExampleSampler
-from isles.workers.settings import WorkerSettings
-from isles.workers.tasks.discovery import load_task
-from isles.workers.tensors.device import choose_rank_device
-from isles.workers.training.memory_plan import MemoryPlan
-from isles.workers.training.parallel.model import ReplicatedModel, ShardedModel
-from isles.workers.training.parallel.ranks import join_ranks
-from isles.workers.training.precision import AUTOCAST_DTYPES
-from isles.workers.training.step import InnerStep
+from isles.workers.learner.settings import WorkerSettings
+from isles.workers.learner.tensors.device import choose_rank_device
+from isles.workers.sampling.sampler import ExampleSampler
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.training.memory_plan import MemoryPlan
+from isles.workers.trainer.training.parallel.model import ReplicatedModel, ShardedModel
+from isles.workers.trainer.training.parallel.ranks import join_ranks
+from isles.workers.trainer.training.precision import AUTOCAST_DTYPES
+from isles.workers.trainer.training.step import InnerStep
 
 
 class Toy:
@@ -64,7 +64,7 @@ def train_epoch(task, model, module, batch_size, **settings):
 def compare(task, ranks, device, accumulation=2, precision="fp32", tolerance=1e-5):
     reference = task.build_model(1).to(device)
     expected = train_epoch(task, reference, reference, 2 * accumulation * ranks.size)
-    with mock.patch("isles.workers.models.deferred.DEFERRED_VALUES_MIN", 1 if isinstance(task, Toy) else 500):
+    with mock.patch("isles.workers.trainer.models.deferred.DEFERRED_VALUES_MIN", 1 if isinstance(task, Toy) else 500):
         dtype = AUTOCAST_DTYPES.get(precision)
         sharded = ShardedModel(lambda: task.build_model(1), ranks, device, dtype, may_defer=True)
     assert not sharded.notes

@@ -7,12 +7,12 @@ from dataclasses import astuple
 import pytest
 import torch
 
-from isles.workers.settings import WorkerSettings
-from isles.workers.tasks.discovery import load_task
-from isles.workers.training import compilation
-from isles.workers.training.parallel.model import ReplicatedModel, ShardedModel
-from isles.workers.training.parallel.ranks import join_ranks
-from isles.workers.training.step import InnerStep
+from isles.workers.learner.settings import WorkerSettings
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.training import compilation
+from isles.workers.trainer.training.parallel.model import ReplicatedModel, ShardedModel
+from isles.workers.trainer.training.parallel.ranks import join_ranks
+from isles.workers.trainer.training.step import InnerStep
 
 pytestmark = [pytest.mark.slow, pytest.mark.soak, pytest.mark.timeout(900)]
 

@@ -11,9 +11,9 @@ import torch
 import transformers
 from torch import distributed as dist
 
-from isles.workers.tasks.discovery import load_task
-from isles.workers.training.parallel.model import ShardedModel
-from isles.workers.training.parallel.ranks import Ranks
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.training.parallel.model import ShardedModel
+from isles.workers.trainer.training.parallel.ranks import Ranks
 
 # This file also runs as a script, which cannot import the mark from `support`.
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")

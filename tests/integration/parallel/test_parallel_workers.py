@@ -138,7 +138,7 @@ def test_a_sharded_worker_survives_a_dead_rank_and_resumes_with_other_ranks(smal
 def test_lora_under_fsdp_leaves_the_model_that_was_validated(small_run, tiny_model, chat_file):
     from transformers import AutoModelForCausalLM
 
-    from isles.workers.tasks.discovery import load_task
+    from isles.workers.trainer.tasks.discovery import load_task
 
     settings = {"model": str(tiny_model("gpt2")), "data": str(chat_file())}
     flags = (*(f"--{name}={value}" for name, value in settings.items()), "--lora-rank=3", "--gradient-checkpointing")

@@ -30,9 +30,9 @@ from isles.proto.messages import (
 from isles.proto.presets import PRESETS
 from isles.proto.run_record import FEATURES, Budget, SyncSettings
 from isles.proto.sizing import ModelSize, blob_bytes_bound, choose_num_fragments
-from isles.workers.comm.join import NewRun
-from isles.workers.comm.preflight import check_limits
-from isles.workers.tensors.inspection import describe
+from isles.workers.learner.comm.join import NewRun
+from isles.workers.learner.comm.preflight import check_limits
+from isles.workers.learner.tensors.inspection import describe
 from support.broker_harness import BrokerHarness, blob_of
 
 KEYS = ("hidden_size", "intermediate_size", "num_hidden_layers", "num_attention_heads", "num_key_value_heads")

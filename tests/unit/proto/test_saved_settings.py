@@ -22,8 +22,8 @@ from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import Init, pack, unpack
 from isles.proto.presets import PRESETS
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
-from isles.workers.comm.join import NewRun
-from isles.workers.environment import default_sync
+from isles.workers.learner.comm.join import NewRun
+from isles.workers.learner.environment import default_sync
 
 MODELS = {"sync": SyncSettings}
 MANIFEST = Manifest.build([TensorSpec(name, (2,), "float32", "parameter") for name in "abcd"], {}, 4)

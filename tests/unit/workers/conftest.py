@@ -46,8 +46,8 @@ from isles.proto.messages import (
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import ManualClock
 from isles.proto.transport.interface import Arrival, Bytes
-from isles.workers.comm.global_parameters import parameters_digest
-from isles.workers.tensors.inspection import describe
+from isles.workers.learner.comm.global_parameters import parameters_digest
+from isles.workers.learner.tensors.inspection import describe
 
 TOKEN = "ab" * 8
 

@@ -13,9 +13,9 @@ from isles.proto.digests import digest_of
 from isles.proto.manifest import codecs_of
 from isles.proto.messages import BlobRef, Contribution
 from isles.proto.run_record import SyncSettings
-from isles.workers.sync.delta import PendingDelta
-from isles.workers.sync.events import SubmitDelta
-from isles.workers.tensors.flat import FlatModel
+from isles.workers.learner.sync.delta import PendingDelta
+from isles.workers.learner.sync.events import SubmitDelta
+from isles.workers.learner.tensors.flat import FlatModel
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,8 +30,8 @@ from isles.proto.messages import (
 )
 from isles.proto.run_record import RunRecord
 from isles.proto.runtime.clock import Clock, SystemClock
-from isles.workers.tensors.names import named_tensors
-from isles.workers.tensors.slots import fit
+from isles.workers.learner.tensors.names import named_tensors
+from isles.workers.learner.tensors.slots import fit
 
 _Reply = TypeVar("_Reply", bound=Message)
 

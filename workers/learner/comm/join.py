@@ -85,16 +85,16 @@ from isles.proto.run_record import (
 )
 from isles.proto.runtime.clock import Clock
 from isles.proto.sizing import ModelSize, choose_num_fragments
-from isles.workers.checkpoint import origin_of
-from isles.workers.comm.global_parameters import parameters_digest
-from isles.workers.comm.join_progress import JoinProgress
-from isles.workers.comm.labels import check_labels, stated_labels
-from isles.workers.comm.preflight import check_limits, check_machine, check_store
-from isles.workers.comm.run_record import LEAVE_SECONDS, SLICE_SECONDS
-from isles.workers.comm.thread import LOST_SECONDS
-from isles.workers.task_names import BUILT_IN_TASKS
-from isles.workers.tensors.flat import FlatModel
-from isles.workers.tensors.inspection import ModelTensors, describe
+from isles.workers.learner.checkpoint import origin_of
+from isles.workers.learner.comm.global_parameters import parameters_digest
+from isles.workers.learner.comm.join_progress import JoinProgress
+from isles.workers.learner.comm.labels import check_labels, stated_labels
+from isles.workers.learner.comm.preflight import check_limits, check_machine, check_store
+from isles.workers.learner.comm.run_record import LEAVE_SECONDS, SLICE_SECONDS
+from isles.workers.learner.comm.thread import LOST_SECONDS
+from isles.workers.learner.task_names import BUILT_IN_TASKS
+from isles.workers.learner.tensors.flat import FlatModel
+from isles.workers.learner.tensors.inspection import ModelTensors, describe
 
 RUN_POLL_SECONDS: Final = 2.0
 """Poll interval while waiting for a run to start, in case the notification is lost."""

@@ -10,9 +10,9 @@ from isles.proto.errors import UnreachableError
 from isles.proto.observability.logs import Logger
 from isles.proto.runtime.clock import Clock
 from isles.proto.sizing import blob_bytes_bound, bytes_text
-from isles.workers.comm.run_record import LEAVE_SECONDS, SLICE_SECONDS
-from isles.workers.comm.thread import CommThread
-from isles.workers.sync.state_machine import SyncStateMachine
+from isles.workers.learner.comm.run_record import LEAVE_SECONDS, SLICE_SECONDS
+from isles.workers.learner.comm.thread import CommThread
+from isles.workers.learner.sync.state_machine import SyncStateMachine
 
 REPORT_SECONDS: Final = 10.0
 """Interval between progress lines. A shorter join logs none."""

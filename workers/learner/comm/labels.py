@@ -15,8 +15,8 @@ from isles.proto.digests import digest_of
 from isles.proto.errors import ManifestMismatchError, shown
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import LABELS_CHARACTERS_MAX, PACED_SITES, RunRecord
-from isles.workers.task_names import BUILT_IN_TASKS
-from isles.workers.tensors.local_tensors import find_local_tensors
+from isles.workers.learner.task_names import BUILT_IN_TASKS
+from isles.workers.learner.tensors.local_tensors import find_local_tensors
 
 SHOWN_MAX: Final = 10
 """Label names that an error lists."""

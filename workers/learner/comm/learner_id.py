@@ -9,8 +9,8 @@ from pathlib import Path
 
 from isles.proto.auth.key_files import read_client_key
 from isles.proto.client.route import Route
-from isles.workers.comm.run_record import requesting_id
-from isles.workers.identity import Identity, IdentityLock, Owner, lock_assigned_id, lock_learner_id
+from isles.workers.learner.comm.run_record import requesting_id
+from isles.workers.learner.identity import Identity, IdentityLock, Owner, lock_assigned_id, lock_learner_id
 
 
 def acquire_identity(

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from isles.proto.errors import UsageError
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Report, ShardGroup
-from isles.workers.comm.delta_encoding import Encode
-from isles.workers.sync.events import Event, LeadLimited, StepTimesReported, SyncRequested, VersionArrived
-from isles.workers.tensors.fork_safety import abandon_after_fork
+from isles.workers.learner.comm.delta_encoding import Encode
+from isles.workers.learner.sync.events import Event, LeadLimited, StepTimesReported, SyncRequested, VersionArrived
+from isles.workers.learner.tensors.fork_safety import abandon_after_fork
 
 
 class Mailbox:

@@ -10,10 +10,10 @@ from isles.proto.messages import Workload
 from isles.proto.observability.logs import Logger
 from isles.proto.runtime.clock import Clock
 from isles.proto.sizing import blob_bytes_bound
-from isles.workers.comm.queues import PollRun
-from isles.workers.comm.run_progress import RunProgress
-from isles.workers.comm.thread import CommThread
-from isles.workers.sync.state_machine import SyncStateMachine
+from isles.workers.learner.comm.queues import PollRun
+from isles.workers.learner.comm.run_progress import RunProgress
+from isles.workers.learner.comm.thread import CommThread
+from isles.workers.learner.sync.state_machine import SyncStateMachine
 
 POLL_SECONDS: Final = 0.2
 """Interval between questions to the broker, which does not announce that the model is final."""

@@ -8,11 +8,11 @@ from collections.abc import Callable
 from isles.proto.observability.logs import Logger
 from isles.proto.observability.validation_marks import stretches_done
 from isles.proto.run_record import PRIVATE_SITES, Budget, RunRecord, raise_budget_command
-from isles.workers.comm.thread import CommThread
-from isles.workers.sync.counters import Counters
-from isles.workers.sync.progress_estimate import REPORTS_PER_BUDGET
-from isles.workers.sync.short_run import ShortRunWatch
-from isles.workers.sync.state_machine import SyncStateMachine
+from isles.workers.learner.comm.thread import CommThread
+from isles.workers.learner.sync.counters import Counters
+from isles.workers.learner.sync.progress_estimate import REPORTS_PER_BUDGET
+from isles.workers.learner.sync.short_run import ShortRunWatch
+from isles.workers.learner.sync.state_machine import SyncStateMachine
 
 
 class RunProgress:

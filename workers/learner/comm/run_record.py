@@ -13,7 +13,7 @@ from isles.proto.errors import RefusedError, unanswered
 from isles.proto.messages import COUNT_MAX, AskStatus, Hello, Role, Status, Welcome
 from isles.proto.run_record import RunRecord, Scalar
 from isles.proto.runtime.clock import Clock, SystemClock
-from isles.workers.identity import Identity, new_incarnation
+from isles.workers.learner.identity import Identity, new_incarnation
 
 SLICE_SECONDS: Final = 0.25
 """Longest wait between checks for a stop request."""

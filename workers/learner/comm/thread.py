@@ -51,8 +51,8 @@ from isles.proto.messages import (
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import Features, SyncSettings
 from isles.proto.runtime.clock import Clock
-from isles.workers.comm.delta_encoding import Encode, Encoded, encode_delta
-from isles.workers.comm.queues import (
+from isles.workers.learner.comm.delta_encoding import Encode, Encoded, encode_delta
+from isles.workers.learner.comm.queues import (
     Command,
     DropPayload,
     FetchVersion,
@@ -63,11 +63,11 @@ from isles.workers.comm.queues import (
     RequestShards,
     SendReport,
 )
-from isles.workers.comm.run_watch import RunWatch
-from isles.workers.comm.version_builder import BuiltVersion, VersionBuilder
-from isles.workers.sync.costs import CostMeter
-from isles.workers.sync.delta_buffers import DeltaBuffers
-from isles.workers.sync.events import (
+from isles.workers.learner.comm.run_watch import RunWatch
+from isles.workers.learner.comm.version_builder import BuiltVersion, VersionBuilder
+from isles.workers.learner.sync.costs import CostMeter
+from isles.workers.learner.sync.delta_buffers import DeltaBuffers
+from isles.workers.learner.sync.events import (
     LeadLimited,
     PayloadEncoded,
     PayloadFailed,
@@ -76,9 +76,9 @@ from isles.workers.sync.events import (
     SyncRequested,
     VersionArrived,
 )
-from isles.workers.sync.progress_estimate import Estimate
-from isles.workers.sync.state_machine import NOT_FINITE
-from isles.workers.tensors.flat import FlatModel
+from isles.workers.learner.sync.progress_estimate import Estimate
+from isles.workers.learner.sync.state_machine import NOT_FINITE
+from isles.workers.learner.tensors.flat import FlatModel
 
 _Result = TypeVar("_Result")
 

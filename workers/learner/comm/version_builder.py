@@ -23,8 +23,8 @@ from isles.proto.codec.torch_codec import add_decoded, decode
 from isles.proto.errors import PayloadError
 from isles.proto.messages import AskVersion, BlobRef, Row, VersionReply
 from isles.proto.observability.logs import Logger
-from isles.workers.comm.global_parameters import parameters_digest, payload_bytes_max
-from isles.workers.sync.delta_buffers import CachedVersion
+from isles.workers.learner.comm.global_parameters import parameters_digest, payload_bytes_max
+from isles.workers.learner.sync.delta_buffers import CachedVersion
 
 _Result = TypeVar("_Result")
 

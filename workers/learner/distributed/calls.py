@@ -18,8 +18,8 @@ from typing import Any, Final
 
 from isles.proto import errors
 from isles.proto.errors import IslesError, UsageError
-from isles.workers.distributed.channel import Channel
-from isles.workers.distributed.connection import RANK_SECONDS, Tag
+from isles.workers.learner.distributed.channel import Channel
+from isles.workers.learner.distributed.connection import RANK_SECONDS, Tag
 
 ERRORS: Final = {
     name: kind for name, kind in vars(errors).items() if isinstance(kind, type) and issubclass(kind, IslesError)

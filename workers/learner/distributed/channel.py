@@ -23,8 +23,8 @@ from torch import distributed as dist
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.digests import digest_of
 from isles.proto.errors import HangError, UsageError
-from isles.workers import private_names
-from isles.workers.distributed.connection import RANK_SECONDS, Connection, Tag
+from isles.workers.learner import private_names
+from isles.workers.learner.distributed.connection import RANK_SECONDS, Connection, Tag
 
 LEADER: Final = 0
 """The leader's index among the ranks. DDP takes its buffers from the same rank."""

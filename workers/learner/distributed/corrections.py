@@ -17,10 +17,10 @@ from typing import Any, NamedTuple
 import torch
 
 from isles.proto.errors import UnreachableError
-from isles.workers.distributed.channel import Channel
-from isles.workers.distributed.connection import Tag
-from isles.workers.distributed.layout import Part
-from isles.workers.distributed.transfer import Tensors, Transfer
+from isles.workers.learner.distributed.channel import Channel
+from isles.workers.learner.distributed.connection import Tag
+from isles.workers.learner.distributed.layout import Part
+from isles.workers.learner.distributed.transfer import Tensors, Transfer
 
 
 class Sent(NamedTuple):

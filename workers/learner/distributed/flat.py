@@ -10,11 +10,11 @@ from torch import nn
 
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.manifest import Manifest
-from isles.workers.distributed.calls import Calls
-from isles.workers.distributed.layout import Layout
-from isles.workers.distributed.rank_model import RankModel, dtype_named
-from isles.workers.tensors.flat import Bucket, FlatModel, FlatViews
-from isles.workers.tensors.slots import EXACT_DTYPES
+from isles.workers.learner.distributed.calls import Calls
+from isles.workers.learner.distributed.layout import Layout
+from isles.workers.learner.distributed.rank_model import RankModel, dtype_named
+from isles.workers.learner.tensors.flat import Bucket, FlatModel, FlatViews
+from isles.workers.learner.tensors.slots import EXACT_DTYPES
 
 BUCKETS_MIN: Final = 4
 """Splits a small fragment too, so that a rank's temporary tensors stay below the size of one."""

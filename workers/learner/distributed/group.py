@@ -14,14 +14,14 @@ from torch.optim import Optimizer
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import ConfigError
 from isles.proto.manifest import Manifest, TensorSpec
-from isles.workers.distributed.calls import Calls
-from isles.workers.distributed.channel import Channel
-from isles.workers.distributed.flat import GroupFlatModel
-from isles.workers.distributed.layout import Layout, RankReport
-from isles.workers.distributed.rank_model import RankModel, dtype_named
-from isles.workers.distributed.topology import Topology
-from isles.workers.tensors.copier import BLOCKING, Copier
-from isles.workers.tensors.inspection import ModelTensors, values_digest
+from isles.workers.learner.distributed.calls import Calls
+from isles.workers.learner.distributed.channel import Channel
+from isles.workers.learner.distributed.flat import GroupFlatModel
+from isles.workers.learner.distributed.layout import Layout, RankReport
+from isles.workers.learner.distributed.rank_model import RankModel, dtype_named
+from isles.workers.learner.distributed.topology import Topology
+from isles.workers.learner.tensors.copier import BLOCKING, Copier
+from isles.workers.learner.tensors.inspection import ModelTensors, values_digest
 
 
 class RankGroup:

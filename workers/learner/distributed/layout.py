@@ -9,7 +9,7 @@ from pydantic import BaseModel
 
 from isles.proto.errors import ConfigError, ManifestError
 from isles.proto.manifest import TensorSpec
-from isles.workers.tensors.dtensors import Box, box_size
+from isles.workers.learner.tensors.dtensors import Box, box_size
 
 
 class RankReport(BaseModel):

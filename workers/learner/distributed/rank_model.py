@@ -16,25 +16,25 @@ from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import ManifestError, StoreError
 from isles.proto.manifest import Manifest
 from isles.proto.runtime.clock import SystemClock
-from isles.workers.checkpoint import read_verified, write_shard
-from isles.workers.distributed.calls import Calls
-from isles.workers.distributed.connection import Tag
-from isles.workers.distributed.corrections import Corrections
-from isles.workers.distributed.layout import Part, RankReport
-from isles.workers.distributed.shard_files import for_this_rank, shard_entries
-from isles.workers.distributed.topology import Topology, fsdp_modules, is_a
-from isles.workers.distributed.transfer import Tensors, Transfer
-from isles.workers.tensors.copier import Copier
-from isles.workers.tensors.dtensors import box_of, box_size, cut, is_dtensor, local
-from isles.workers.tensors.inspection import BufferSlot, ModelTensors, check_optimizer, describe, values_digest
-from isles.workers.tensors.load_watch import LoadWatch, sample
-from isles.workers.tensors.local_tensors import check_finite, check_saved, restore_parameters
-from isles.workers.tensors.model_watch import ModelWatch
-from isles.workers.tensors.names import named_tensors
-from isles.workers.tensors.optimizers import InnerOptimizers
-from isles.workers.tensors.slots import TensorSlot, add_residuals, read_exact, subtract_exact, write_exact
-from isles.workers.tensors.snapshots import BackgroundCopies
-from isles.workers.tensors.swap import WeightSwap
+from isles.workers.learner.checkpoint import read_verified, write_shard
+from isles.workers.learner.distributed.calls import Calls
+from isles.workers.learner.distributed.connection import Tag
+from isles.workers.learner.distributed.corrections import Corrections
+from isles.workers.learner.distributed.layout import Part, RankReport
+from isles.workers.learner.distributed.shard_files import for_this_rank, shard_entries
+from isles.workers.learner.distributed.topology import Topology, fsdp_modules, is_a
+from isles.workers.learner.distributed.transfer import Tensors, Transfer
+from isles.workers.learner.tensors.copier import Copier
+from isles.workers.learner.tensors.dtensors import box_of, box_size, cut, is_dtensor, local
+from isles.workers.learner.tensors.inspection import BufferSlot, ModelTensors, check_optimizer, describe, values_digest
+from isles.workers.learner.tensors.load_watch import LoadWatch, sample
+from isles.workers.learner.tensors.local_tensors import check_finite, check_saved, restore_parameters
+from isles.workers.learner.tensors.model_watch import ModelWatch
+from isles.workers.learner.tensors.names import named_tensors
+from isles.workers.learner.tensors.optimizers import InnerOptimizers
+from isles.workers.learner.tensors.slots import TensorSlot, add_residuals, read_exact, subtract_exact, write_exact
+from isles.workers.learner.tensors.snapshots import BackgroundCopies
+from isles.workers.learner.tensors.swap import WeightSwap
 
 FILE_BYTES_MIN: Final = 1 << 20
 FILE_BYTES_MAX: Final = 256 << 20

@@ -11,8 +11,8 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from isles.proto.errors import ManifestError, UsageError
-from isles.workers.private_names import fsdp_groups_of
-from isles.workers.tensors.dtensors import is_dtensor
+from isles.workers.learner.private_names import fsdp_groups_of
+from isles.workers.learner.tensors.dtensors import is_dtensor
 
 
 @dataclass(frozen=True)

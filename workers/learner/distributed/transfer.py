@@ -11,9 +11,9 @@ import torch
 from torch import distributed as dist
 
 from isles.proto.codec.torch_codec import HOST
-from isles.workers.distributed.channel import LEADER, Channel
-from isles.workers.distributed.layout import Part
-from isles.workers.tensors.dtensors import Box, box_shape, box_size, cut
+from isles.workers.learner.distributed.channel import LEADER, Channel
+from isles.workers.learner.distributed.layout import Part
+from isles.workers.learner.tensors.dtensors import Box, box_shape, box_size, cut
 
 Tensors = Mapping[str, torch.Tensor]
 

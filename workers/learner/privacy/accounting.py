@@ -7,7 +7,7 @@ from copy import copy
 from typing import Any, Final
 
 from isles.proto.runtime.clock import Clock
-from isles.workers.privacy.ledger import History, Ledger, Mechanism, count_steps, extended
+from isles.workers.learner.privacy.ledger import History, Ledger, Mechanism, count_steps, extended
 
 RESERVED_SECONDS: Final = 0.25
 """Training time for which steps are reserved at once. Slower steps are written one by one."""

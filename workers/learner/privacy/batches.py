@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
 from isles.proto.errors import UsageError
-from isles.workers.privacy.step_checks import StepChecks
+from isles.workers.learner.privacy.step_checks import StepChecks
 
 OFFERS_MAX: Final = 10
 """Iterators that may begin with the same batch. A few are peeks; more are a loop that waits for another batch."""

@@ -13,9 +13,9 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from isles.proto.errors import ConfigError, UsageError
-from isles.workers.extras import require_extra
-from isles.workers.privacy.accounting import epsilon_of
-from isles.workers.privacy.batches import BatchStream
+from isles.workers.learner.extras import require_extra
+from isles.workers.learner.privacy.accounting import epsilon_of
+from isles.workers.learner.privacy.batches import BatchStream
 
 SHAREABLE: Final = ("buffers", "metrics", "validation")
 ACCOUNTANTS: Final = ("prv", "rdp")

@@ -14,7 +14,7 @@ from typing import Any, Final
 from torch import Tensor
 
 from isles.proto.errors import UsageError
-from isles.workers import private_names
+from isles.workers.learner import private_names
 
 
 class GhostClippingWatch:

@@ -15,15 +15,15 @@ from torch.optim import Optimizer
 from isles.proto.errors import ConfigError, RefusedError, UsageError
 from isles.proto.messages import PrivacyReport, Welcome
 from isles.proto.runtime.clock import Clock
-from isles.workers.privacy.accounting import Account
-from isles.workers.privacy.batches import BatchStream
-from isles.workers.privacy.budget import PrivacyBudget, private_optimizer
-from isles.workers.privacy.entropy import refresh, refresh_defaults
-from isles.workers.privacy.ledger import Ledger, Mechanism
-from isles.workers.privacy.ledger_places import LedgerPlaces
-from isles.workers.privacy.step_checks import StepChecks
-from isles.workers.privacy.step_permit import StepPermit
-from isles.workers.tensors.inspection import ModelTensors
+from isles.workers.learner.privacy.accounting import Account
+from isles.workers.learner.privacy.batches import BatchStream
+from isles.workers.learner.privacy.budget import PrivacyBudget, private_optimizer
+from isles.workers.learner.privacy.entropy import refresh, refresh_defaults
+from isles.workers.learner.privacy.ledger import Ledger, Mechanism
+from isles.workers.learner.privacy.ledger_places import LedgerPlaces
+from isles.workers.learner.privacy.step_checks import StepChecks
+from isles.workers.learner.privacy.step_permit import StepPermit
+from isles.workers.learner.tensors.inspection import ModelTensors
 
 TIME_LEVELS_PER_DOUBLING: Final = 2
 """Resolution of the reported step time. The sync schedule needs only a rough speed."""

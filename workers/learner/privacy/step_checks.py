@@ -12,8 +12,8 @@ from contextlib import contextmanager
 from typing import Any, Final, NoReturn
 
 from isles.proto.errors import UsageError
-from isles.workers.privacy.draws import Draw, DrawTracker
-from isles.workers.privacy.ghost_clipping import GhostClippingWatch
+from isles.workers.learner.privacy.draws import Draw, DrawTracker
+from isles.workers.learner.privacy.ghost_clipping import GhostClippingWatch
 
 BOUND_TOLERANCE: Final = 1e-6
 """Opacus combines the bounds of the layers in 32 bits."""

@@ -7,7 +7,7 @@ from typing import Final
 
 from isles.proto.errors import ConfigError
 from isles.proto.runtime.clock import Clock
-from isles.workers.checkpoint import Checkpoint, CheckpointWriter
+from isles.workers.learner.checkpoint import Checkpoint, CheckpointWriter
 
 TIME_FRACTION_MAX: Final = 0.01
 """Largest fraction of time spent capturing checkpoints. Large models checkpoint less often than configured."""

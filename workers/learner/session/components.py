@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from isles.workers.comm.queues import RequestShards
-from isles.workers.comm.run_progress import RunProgress
-from isles.workers.comm.thread import CommThread
-from isles.workers.session.checkpoint_schedule import CheckpointSchedule
-from isles.workers.session.executor import SyncExecutor
-from isles.workers.session.faults import FaultDetector
-from isles.workers.session.progress import OwnProgress
-from isles.workers.session.validation import SiteValidation
-from isles.workers.sync.state_machine import SyncStateMachine
-from isles.workers.tensors.swap import WeightSwap
+from isles.workers.learner.comm.queues import RequestShards
+from isles.workers.learner.comm.run_progress import RunProgress
+from isles.workers.learner.comm.thread import CommThread
+from isles.workers.learner.session.checkpoint_schedule import CheckpointSchedule
+from isles.workers.learner.session.executor import SyncExecutor
+from isles.workers.learner.session.faults import FaultDetector
+from isles.workers.learner.session.progress import OwnProgress
+from isles.workers.learner.session.validation import SiteValidation
+from isles.workers.learner.sync.state_machine import SyncStateMachine
+from isles.workers.learner.tensors.swap import WeightSwap
 
 
 @dataclass(kw_only=True)

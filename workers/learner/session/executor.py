@@ -23,13 +23,13 @@ from isles.proto.errors import (
 from isles.proto.ids import ContributionId
 from isles.proto.observability.logs import Logger
 from isles.proto.runtime.clock import Clock
-from isles.workers.checkpoint import Checkpoint
-from isles.workers.comm.delta_encoding import Encode
-from isles.workers.comm.queues import DropPayload, FetchVersion, Mailbox
-from isles.workers.comm.thread import CommThread
-from isles.workers.sync.costs import Measure
-from isles.workers.sync.delta_buffers import DeltaBuffers
-from isles.workers.sync.events import (
+from isles.workers.learner.checkpoint import Checkpoint
+from isles.workers.learner.comm.delta_encoding import Encode
+from isles.workers.learner.comm.queues import DropPayload, FetchVersion, Mailbox
+from isles.workers.learner.comm.thread import CommThread
+from isles.workers.learner.sync.costs import Measure
+from isles.workers.learner.sync.delta_buffers import DeltaBuffers
+from isles.workers.learner.sync.events import (
     ApplyVersion,
     AskVersion,
     Await,
@@ -45,13 +45,13 @@ from isles.workers.sync.events import (
     Stop,
     SubmitDelta,
 )
-from isles.workers.sync.non_finite import NonFiniteWatch
-from isles.workers.sync.state_machine import NOT_FINITE, SyncStateMachine
-from isles.workers.tensors.flat import FlatModel
-from isles.workers.tensors.inspection import BufferSlot
-from isles.workers.tensors.local_tensors import check_finite, check_saved, restore_parameters
-from isles.workers.tensors.optimizers import InnerOptimizers
-from isles.workers.tensors.snapshots import Snapshotter
+from isles.workers.learner.sync.non_finite import NonFiniteWatch
+from isles.workers.learner.sync.state_machine import NOT_FINITE, SyncStateMachine
+from isles.workers.learner.tensors.flat import FlatModel
+from isles.workers.learner.tensors.inspection import BufferSlot
+from isles.workers.learner.tensors.local_tensors import check_finite, check_saved, restore_parameters
+from isles.workers.learner.tensors.optimizers import InnerOptimizers
+from isles.workers.learner.tensors.snapshots import Snapshotter
 
 AWAIT_SECONDS: Final = 120.0
 """Longest wait without progress for a due version or an encoding; far longer than a healthy round."""

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from isles.workers.session.executor import SyncExecutor
-from isles.workers.session.options import Options
-from isles.workers.tensors.batch_watch import BatchWatch
-from isles.workers.tensors.inspection import ModelTensors
-from isles.workers.tensors.load_watch import LoadWatch
-from isles.workers.tensors.model_watch import ModelWatch
-from isles.workers.tensors.overflow_watch import OverflowWatch
+from isles.workers.learner.session.executor import SyncExecutor
+from isles.workers.learner.session.options import Options
+from isles.workers.learner.tensors.batch_watch import BatchWatch
+from isles.workers.learner.tensors.inspection import ModelTensors
+from isles.workers.learner.tensors.load_watch import LoadWatch
+from isles.workers.learner.tensors.model_watch import ModelWatch
+from isles.workers.learner.tensors.overflow_watch import OverflowWatch
 
 
 class FaultDetector:

@@ -8,9 +8,9 @@ from typing import Protocol, SupportsInt
 from isles.proto.errors import UsageError
 from isles.proto.messages import ShardGroup
 from isles.proto.run_record import RunRecord
-from isles.workers.session.startup import WantedBudget
-from isles.workers.session.view import View
-from isles.workers.telemetry import Reading
+from isles.workers.learner.session.startup import WantedBudget
+from isles.workers.learner.session.view import View
+from isles.workers.learner.telemetry import Reading
 
 
 class LearnerSession(Protocol):

@@ -10,24 +10,24 @@ from isles.proto.errors import UsageError
 from isles.proto.messages import Pace, ShardGroup
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import PACED_SITES, RunRecord
-from isles.workers.comm.join_progress import drain_timer
-from isles.workers.comm.queues import RequestShards
-from isles.workers.comm.run_end import RunEnd
-from isles.workers.comm.run_record import SLICE_SECONDS
-from isles.workers.distributed.topology import Topology, find_topology
-from isles.workers.identity import IdentityLock
-from isles.workers.session.components import Components
-from isles.workers.session.interface import LearnerSession, already_left, not_started
-from isles.workers.session.model_access import LocalAccess, ModelAccess
-from isles.workers.session.options import Options
-from isles.workers.session.pacer import Pacer
-from isles.workers.session.saved_state import SavedState
-from isles.workers.session.startup import Startup, WantedBudget, lock_identity
-from isles.workers.session.view import View
-from isles.workers.sync.counters import parse_step
-from isles.workers.sync.events import DrainRequested
-from isles.workers.telemetry import MetricWindow, Reading
-from isles.workers.tensors.step_scaling import StepScaler
+from isles.workers.learner.comm.join_progress import drain_timer
+from isles.workers.learner.comm.queues import RequestShards
+from isles.workers.learner.comm.run_end import RunEnd
+from isles.workers.learner.comm.run_record import SLICE_SECONDS
+from isles.workers.learner.distributed.topology import Topology, find_topology
+from isles.workers.learner.identity import IdentityLock
+from isles.workers.learner.session.components import Components
+from isles.workers.learner.session.interface import LearnerSession, already_left, not_started
+from isles.workers.learner.session.model_access import LocalAccess, ModelAccess
+from isles.workers.learner.session.options import Options
+from isles.workers.learner.session.pacer import Pacer
+from isles.workers.learner.session.saved_state import SavedState
+from isles.workers.learner.session.startup import Startup, WantedBudget, lock_identity
+from isles.workers.learner.session.view import View
+from isles.workers.learner.sync.counters import parse_step
+from isles.workers.learner.sync.events import DrainRequested
+from isles.workers.learner.telemetry import MetricWindow, Reading
+from isles.workers.learner.tensors.step_scaling import StepScaler
 
 LEAVE_SECONDS: Final = 2.0
 """Longest wait to deliver LEAVE. If it is lost, the lease expires instead."""

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 from isles.proto.messages import Row
 from isles.proto.observability.logs import Logger
-from isles.workers.checkpoint import Checkpoint
-from isles.workers.sync.fragment_state import compare_at_restart
+from isles.workers.learner.checkpoint import Checkpoint
+from isles.workers.learner.sync.fragment_state import compare_at_restart
 
 
 def warn_of_lost_training(

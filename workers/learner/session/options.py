@@ -21,8 +21,8 @@ from isles.proto.observability.logs import Logger
 from isles.proto.run_record import Budget, Scalar, SyncSettings
 from isles.proto.runtime.clock import Clock
 from isles.proto.transport.interface import ClientTransport
-from isles.workers.comm.join import NewRun
-from isles.workers.environment import (
+from isles.workers.learner.comm.join import NewRun
+from isles.workers.learner.environment import (
     FromEnv,
     default_budget,
     default_checkpoint_dir,
@@ -30,9 +30,9 @@ from isles.workers.environment import (
     default_sync,
     worker_settings,
 )
-from isles.workers.privacy.guard import PrivacyGuard
-from isles.workers.sync.short_run import StepCount
-from isles.workers.tensors.copier import Copier
+from isles.workers.learner.privacy.guard import PrivacyGuard
+from isles.workers.learner.sync.short_run import StepCount
+from isles.workers.learner.tensors.copier import Copier
 
 NAME_RULE: Final = (
     f"up to {NAME_LENGTH_MAX} lower-case letters, digits, dots, dashes and underscores, starting and ending with a "

@@ -9,7 +9,7 @@ from typing import Final
 from isles.proto.messages import Pace
 from isles.proto.observability.logs import Logger
 from isles.proto.runtime.clock import Clock
-from isles.workers.comm.run_record import SLICE_SECONDS
+from isles.workers.learner.comm.run_record import SLICE_SECONDS
 
 CREDIT_STEPS: Final = 4.0
 """Lateness that later steps may make up for, in paced steps. Step times vary, and a sleep often lasts too long."""

@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from isles.proto.messages import LEARNERS_MAX, LOSS_METRIC, Progress, Timing
-from isles.workers.comm.queues import ReportProgress
-from isles.workers.comm.run_progress import RunProgress
-from isles.workers.comm.thread import CommThread
-from isles.workers.session.faults import FaultDetector
-from isles.workers.session.options import Options
-from isles.workers.session.pacer import Pacer
-from isles.workers.session.shared_thread import ThreadUse
-from isles.workers.sync.counters import Counters
-from isles.workers.sync.short_run import ShortRunWatch
-from isles.workers.sync.state_machine import SyncStateMachine
-from isles.workers.telemetry import Reading, Reporter
-from isles.workers.tensors.optimizers import uses_muon
-from isles.workers.tensors.snapshots import Snapshotter
+from isles.workers.learner.comm.queues import ReportProgress
+from isles.workers.learner.comm.run_progress import RunProgress
+from isles.workers.learner.comm.thread import CommThread
+from isles.workers.learner.session.faults import FaultDetector
+from isles.workers.learner.session.options import Options
+from isles.workers.learner.session.pacer import Pacer
+from isles.workers.learner.session.shared_thread import ThreadUse
+from isles.workers.learner.sync.counters import Counters
+from isles.workers.learner.sync.short_run import ShortRunWatch
+from isles.workers.learner.sync.state_machine import SyncStateMachine
+from isles.workers.learner.telemetry import Reading, Reporter
+from isles.workers.learner.tensors.optimizers import uses_muon
+from isles.workers.learner.tensors.snapshots import Snapshotter
 
 
 class OwnProgress:

@@ -12,16 +12,16 @@ from typing import Any, SupportsInt
 
 from isles.proto.messages import ShardGroup
 from isles.proto.run_record import Budget, RateChange, Rollback, RunRecord
-from isles.workers.distributed.group import RankGroup
-from isles.workers.distributed.topology import Topology
-from isles.workers.session.interface import LearnerSession, already_left, not_started
-from isles.workers.session.local import LocalSession
-from isles.workers.session.model_access import GroupAccess
-from isles.workers.session.options import Options
-from isles.workers.session.startup import WantedBudget
-from isles.workers.session.view import View, pack_view, unpack_view
-from isles.workers.sync.counters import parse_step
-from isles.workers.telemetry import Reading
+from isles.workers.learner.distributed.group import RankGroup
+from isles.workers.learner.distributed.topology import Topology
+from isles.workers.learner.session.interface import LearnerSession, already_left, not_started
+from isles.workers.learner.session.local import LocalSession
+from isles.workers.learner.session.model_access import GroupAccess
+from isles.workers.learner.session.options import Options
+from isles.workers.learner.session.startup import WantedBudget
+from isles.workers.learner.session.view import View, pack_view, unpack_view
+from isles.workers.learner.sync.counters import parse_step
+from isles.workers.learner.telemetry import Reading
 
 Lead = Callable[[list[Any]], Any]
 """The leader's part of a collective call. It receives the arguments of all ranks."""

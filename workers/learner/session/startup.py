@@ -12,32 +12,32 @@ from isles.proto.manifest import summarize_roles
 from isles.proto.observability.logs import identify, make_logger
 from isles.proto.run_record import PRIVATE_SITES, Budget, RunRecord
 from isles.proto.transport.hop_failures import HOP_FAILURES
-from isles.workers.checkpoint import Checkpoint, CheckpointWriter, check_folder, origin_of, read_checkpoint
-from isles.workers.comm.join import Joined, Joiner, check_learner_times, with_origin
-from isles.workers.comm.join_progress import await_heads
-from isles.workers.comm.learner_id import acquire_identity
-from isles.workers.comm.run_progress import RunProgress, warn_if_ignored
-from isles.workers.comm.thread import CommThread
-from isles.workers.identity import IdentityLock
-from isles.workers.privacy.guard import PrivacyGuard
-from isles.workers.privacy.ledger_places import ledger_places
-from isles.workers.seeding import worker_seed
-from isles.workers.session.checkpoint_schedule import CheckpointSchedule
-from isles.workers.session.components import Components
-from isles.workers.session.executor import SyncExecutor
-from isles.workers.session.faults import FaultDetector
-from isles.workers.session.local_notices import warn_of_lost_training
-from isles.workers.session.model_access import ModelAccess
-from isles.workers.session.options import Options
-from isles.workers.session.progress import OwnProgress
-from isles.workers.session.saved_state import SavedState
-from isles.workers.session.validation import SiteValidation
-from isles.workers.sync.events import Instruction, RolledBack, Welcomed, log_rolled_back
-from isles.workers.sync.fragment_state import predates_rollback
-from isles.workers.sync.state_machine import SyncStateMachine
-from isles.workers.telemetry import Reporter
-from isles.workers.tensors.inspection import check_optimizer
-from isles.workers.tensors.local_tensors import check_patterns
+from isles.workers.learner.checkpoint import Checkpoint, CheckpointWriter, check_folder, origin_of, read_checkpoint
+from isles.workers.learner.comm.join import Joined, Joiner, check_learner_times, with_origin
+from isles.workers.learner.comm.join_progress import await_heads
+from isles.workers.learner.comm.learner_id import acquire_identity
+from isles.workers.learner.comm.run_progress import RunProgress, warn_if_ignored
+from isles.workers.learner.comm.thread import CommThread
+from isles.workers.learner.identity import IdentityLock
+from isles.workers.learner.privacy.guard import PrivacyGuard
+from isles.workers.learner.privacy.ledger_places import ledger_places
+from isles.workers.learner.seeding import worker_seed
+from isles.workers.learner.session.checkpoint_schedule import CheckpointSchedule
+from isles.workers.learner.session.components import Components
+from isles.workers.learner.session.executor import SyncExecutor
+from isles.workers.learner.session.faults import FaultDetector
+from isles.workers.learner.session.local_notices import warn_of_lost_training
+from isles.workers.learner.session.model_access import ModelAccess
+from isles.workers.learner.session.options import Options
+from isles.workers.learner.session.progress import OwnProgress
+from isles.workers.learner.session.saved_state import SavedState
+from isles.workers.learner.session.validation import SiteValidation
+from isles.workers.learner.sync.events import Instruction, RolledBack, Welcomed, log_rolled_back
+from isles.workers.learner.sync.fragment_state import predates_rollback
+from isles.workers.learner.sync.state_machine import SyncStateMachine
+from isles.workers.learner.telemetry import Reporter
+from isles.workers.learner.tensors.inspection import check_optimizer
+from isles.workers.learner.tensors.local_tensors import check_patterns
 
 WantedBudget = Callable[[Budget, RunRecord], Budget]
 """Maps a learner's own budget and the run that it has joined to the budget that this run would need."""

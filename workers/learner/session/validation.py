@@ -11,12 +11,12 @@ from isles.proto.observability.logs import Logger
 from isles.proto.observability.validation import SITE_REPORT_NAME
 from isles.proto.observability.validation_marks import ValidationSchedule
 from isles.proto.run_record import PRIVATE_SITES, RunRecord
-from isles.workers.comm.queues import SendReport
-from isles.workers.comm.run_progress import RunProgress
-from isles.workers.comm.run_record import SLICE_SECONDS
-from isles.workers.session.executor import SyncExecutor
-from isles.workers.session.options import Options
-from isles.workers.telemetry import Reading
+from isles.workers.learner.comm.queues import SendReport
+from isles.workers.learner.comm.run_progress import RunProgress
+from isles.workers.learner.comm.run_record import SLICE_SECONDS
+from isles.workers.learner.session.executor import SyncExecutor
+from isles.workers.learner.session.options import Options
+from isles.workers.learner.telemetry import Reading
 
 DELIVERY_SECONDS: Final = 30.0
 """Longest wait for the broker to store the last report. Long enough for a broker restart."""

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any, Final, cast
 
-from isles.workers.session.components import Components
-from isles.workers.session.saved_state import SavedState
+from isles.workers.learner.session.components import Components
+from isles.workers.learner.session.saved_state import SavedState
 
 
 class View:

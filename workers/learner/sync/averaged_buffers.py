@@ -14,8 +14,8 @@ import torch
 
 from isles.proto.codec.torch_codec import HOST, decode
 from isles.proto.manifest import TensorSlice
-from isles.workers.sync.delta import PendingDelta
-from isles.workers.tensors.flat import FlatModel
+from isles.workers.learner.sync.delta import PendingDelta
+from isles.workers.learner.tensors.flat import FlatModel
 
 KEPT_PER_MISSED_VERSION: Final = 0.5
 """Weight that local values keep for each version that a learner skips. After a pause they describe an outdated model,

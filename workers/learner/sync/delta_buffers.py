@@ -26,9 +26,9 @@ from isles.proto.errors import HangError
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest, TensorSlice
 from isles.proto.run_record import ABSOLUTE_BUFFERS, SyncSettings
-from isles.workers.sync.averaged_buffers import AveragedBuffers
-from isles.workers.sync.delta import PendingDelta, Replace
-from isles.workers.tensors.flat import FlatModel, FlatViews
+from isles.workers.learner.sync.averaged_buffers import AveragedBuffers
+from isles.workers.learner.sync.delta import PendingDelta, Replace
+from isles.workers.learner.tensors.flat import FlatModel, FlatViews
 
 WAIT_SECONDS: Final = 60.0
 """Lock timeout. A lock is normally held about as long as decoding a fragment takes."""

@@ -13,7 +13,14 @@ from typing import Literal
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Merged, Row
 from isles.proto.runtime.dataclass import value
-from isles.workers.sync.events import Event, PayloadEncoded, PayloadFailed, SubmitDelta, SyncRequested, VersionArrived
+from isles.workers.learner.sync.events import (
+    Event,
+    PayloadEncoded,
+    PayloadFailed,
+    SubmitDelta,
+    SyncRequested,
+    VersionArrived,
+)
 
 
 @value

@@ -9,7 +9,7 @@ from typing import Final
 
 from isles.proto.ids import ContributionId
 from isles.proto.work_meter import WorkMeter
-from isles.workers.sync.fragment_state import FragmentSyncState
+from isles.workers.learner.sync.fragment_state import FragmentSyncState
 
 WAIT_ROUNDS: Final = 4.0
 """A wait lasts at most this many times the slowest fragment's round, plus SLACK_SECONDS."""

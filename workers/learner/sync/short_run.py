@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from isles.proto.run_record import Budget
-from isles.workers.sync.counters import Counters
+from isles.workers.learner.sync.counters import Counters
 
 STEPS_MIN: Final = 50
 """A rule of thumb. At the default rate, LoRA needs about this many for the loss on `examples/chats.jsonl` to settle.

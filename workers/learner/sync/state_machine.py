@@ -1,6 +1,6 @@
 """A learner's sync state machine: decides what to contribute, apply and discard. Pure.
 
-`handle` takes the events of `isles.workers.sync.events` and returns its instructions.
+`handle` takes the events of `isles.workers.learner.sync.events` and returns its instructions.
 
 Parameters change only in response to StepTaken and Boundary, between inner steps. New versions are applied first, then
 due fragments are contributed. A fragment has at most one open contribution, whose outcome is unknown. Its tokens, steps
@@ -22,8 +22,8 @@ from isles.proto.automatic import RECENT_CHOICES
 from isles.proto.ids import ContributionId
 from isles.proto.messages import UNUSED_REASON, Expired, Fenced, Merged, Rejected, Row
 from isles.proto.run_record import SyncSettings
-from isles.workers.sync.dynamic_interval import SyncInterval
-from isles.workers.sync.events import (
+from isles.workers.learner.sync.dynamic_interval import SyncInterval
+from isles.workers.learner.sync.events import (
     Answer,
     ApplyVersion,
     AskVersion,
@@ -53,7 +53,7 @@ from isles.workers.sync.events import (
     stop_before_newer_incarnation,
     stop_before_older_store,
 )
-from isles.workers.sync.fragment_state import (
+from isles.workers.learner.sync.fragment_state import (
     FragmentSyncState,
     OpenContribution,
     PendingEvents,
@@ -67,7 +67,7 @@ from isles.workers.sync.fragment_state import (
     predates_rollback,
     reason_of_rejection,
 )
-from isles.workers.sync.round_wait import RoundWait
+from isles.workers.learner.sync.round_wait import RoundWait
 
 NOT_FINITE: Final = "not finite"
 """Marks a reason as NaN or infinity, in which case the inner optimizer's state is discarded too."""

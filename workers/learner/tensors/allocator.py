@@ -7,7 +7,7 @@ import platform
 from collections.abc import MutableMapping
 from typing import Final
 
-from isles.workers import private_names
+from isles.workers.learner import private_names
 
 VARIABLES: Final = ("PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_ALLOC_CONF", "PYTORCH_HIP_ALLOC_CONF")
 EXPANDABLE: Final = "expandable_segments:True"

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeGuard
 import torch
 
 from isles.proto.errors import ManifestError
-from isles.workers.private_names import local_tensor_of
+from isles.workers.learner.private_names import local_tensor_of
 
 if TYPE_CHECKING:
     from torch.distributed.tensor import DTensor

@@ -11,12 +11,19 @@ from torch import nn
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.manifest import Manifest, TensorSlice
 from isles.proto.sizing import FRAGMENT_VALUES
-from isles.workers import private_names
-from isles.workers.tensors.copier import BLOCKING, Copier
-from isles.workers.tensors.inspection import BufferSlot, ModelTensors, allows_threads
-from isles.workers.tensors.slots import Parts, TensorSlot, add_residuals, read_exact, subtract_exact, write_exact
-from isles.workers.tensors.staging import Staging
-from isles.workers.tensors.swap import WeightSwap
+from isles.workers.learner import private_names
+from isles.workers.learner.tensors.copier import BLOCKING, Copier
+from isles.workers.learner.tensors.inspection import BufferSlot, ModelTensors, allows_threads
+from isles.workers.learner.tensors.slots import (
+    Parts,
+    TensorSlot,
+    add_residuals,
+    read_exact,
+    subtract_exact,
+    write_exact,
+)
+from isles.workers.learner.tensors.staging import Staging
+from isles.workers.learner.tensors.swap import WeightSwap
 
 BUCKET_VALUES: Final = 1 << 21
 """Target bucket size: 8 MiB, which bounds temporary memory and is worth a round trip."""

@@ -35,9 +35,9 @@ from isles.proto.manifest import (
     Role,
     TensorSpec,
 )
-from isles.workers.tensors.dtensors import is_dtensor, local
-from isles.workers.tensors.local_tensors import check_ties, is_local
-from isles.workers.tensors.names import CHECKPOINT_WRAPPER, named_tensors, renamer
+from isles.workers.learner.tensors.dtensors import is_dtensor, local
+from isles.workers.learner.tensors.local_tensors import check_ties, is_local
+from isles.workers.learner.tensors.names import CHECKPOINT_WRAPPER, named_tensors, renamer
 
 HASH_THREADS: Final = 8
 """Threads that hash frozen tensors. Each handles 0.5 to 2 GB/s, and a frozen model may have tens of GB."""

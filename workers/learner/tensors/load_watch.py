@@ -18,10 +18,10 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from isles.proto.errors import UsageError
-from isles.workers import private_names
-from isles.workers.tensors.dtensors import local
-from isles.workers.tensors.inspection import ModelTensors
-from isles.workers.tensors.module_hook import ModuleHook
+from isles.workers.learner import private_names
+from isles.workers.learner.tensors.dtensors import local
+from isles.workers.learner.tensors.inspection import ModelTensors
+from isles.workers.learner.tensors.module_hook import ModuleHook
 
 SAMPLE_VALUES: Final = 1024
 """Approximate number of values compared per tensor."""

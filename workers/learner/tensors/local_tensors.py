@@ -14,8 +14,8 @@ import torch
 from torch import Tensor, nn
 
 from isles.proto.errors import KEEP_LEDGER, ConfigError, ManifestError, NonFiniteError
-from isles.workers.tensors.dtensors import local
-from isles.workers.tensors.names import named_tensors
+from isles.workers.learner.tensors.dtensors import local
+from isles.workers.learner.tensors.names import named_tensors
 
 EXAMPLES_MAX: Final = 3
 """Tensor names that an error shows."""

@@ -11,9 +11,9 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from isles.proto.errors import ManifestError
-from isles.workers.private_names import version_counter_of
-from isles.workers.tensors.inspection import ModelTensors, allows_threads, check_optimizer, values_digest
-from isles.workers.tensors.names import named_tensors
+from isles.workers.learner.private_names import version_counter_of
+from isles.workers.learner.tensors.inspection import ModelTensors, allows_threads, check_optimizer, values_digest
+from isles.workers.learner.tensors.names import named_tensors
 
 REMEDY: Final = "Unfreeze, replace, resize or cast layers before starting, identically in all learners."
 _FORM: Final = attrgetter("shape", "dtype", "requires_grad")

@@ -22,13 +22,13 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from isles.proto.codec.torch_codec import HOST
-from isles.workers.tensors.dtensors import local
+from isles.workers.learner.tensors.dtensors import local
 
 CONCORDANCE_MIN: Final = 0.9
 """Concordance correlation above which state counts as a copy: 1 is identical, 0 is unrelated."""
 SAMPLE_VALUES: Final = 1024
 """Target sample size per tensor. At most twice as many values are compared."""
-PLAIN: Final = ("torch.optim", "isles.workers.optim.muon")
+PLAIN: Final = ("torch.optim", "isles.workers.trainer.optim.muon")
 """Optimizers of these modules compute with no parameter copies. Wrappers around them are still inspected."""
 _NO_COPIES: Final = nullcontext()
 

@@ -12,8 +12,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from isles.proto.errors import KEEP_LEDGER, ConfigError
-from isles.workers.tensors.dtensors import is_dtensor
-from isles.workers.tensors.inspection import has_memory
+from isles.workers.learner.tensors.dtensors import is_dtensor
+from isles.workers.learner.tensors.inspection import has_memory
 
 KIND: Final = "__isles_kind__"
 """Marks a dict that stands for a value that JSON and safetensors cannot hold."""

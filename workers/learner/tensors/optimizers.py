@@ -10,8 +10,8 @@ from torch import nn
 from torch.optim import Optimizer
 
 from isles.proto.errors import ConfigError
-from isles.workers.tensors.optimizer_copies import OptimizerParamCopies
-from isles.workers.tensors.optimizer_state import load_state, save_state
+from isles.workers.learner.tensors.optimizer_copies import OptimizerParamCopies
+from isles.workers.learner.tensors.optimizer_state import load_state, save_state
 
 
 def as_optimizers(given: Optimizer | Sequence[Optimizer]) -> tuple[Optimizer, ...]:

@@ -21,8 +21,8 @@ from torch import nn
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import ManifestError
 from isles.proto.manifest import TensorSlice
-from isles.workers.tensors.copier import Copier, Group, batches
-from isles.workers.tensors.inspection import BufferSlot
+from isles.workers.learner.tensors.copier import Copier, Group, batches
+from isles.workers.learner.tensors.inspection import BufferSlot
 
 EXACT_DTYPES: Final = frozenset({torch.float32, torch.float64})
 """Dtypes that represent every float32 value."""

@@ -27,10 +27,10 @@ from torch.utils.hooks import RemovableHandle
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import HangError
 from isles.proto.runtime.clock import Clock
-from isles.workers.tensors.copier import Copier
-from isles.workers.tensors.flat import FlatModel
-from isles.workers.tensors.fork_safety import abandon_after_fork, never_free
-from isles.workers.tensors.optimizers import as_optimizers
+from isles.workers.learner.tensors.copier import Copier
+from isles.workers.learner.tensors.flat import FlatModel
+from isles.workers.learner.tensors.fork_safety import abandon_after_fork, never_free
+from isles.workers.learner.tensors.optimizers import as_optimizers
 
 COPY_SECONDS: Final = 60.0
 """Longest wait for a running copy. 10 GB take a few seconds, even on a busy machine."""

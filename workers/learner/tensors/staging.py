@@ -17,9 +17,9 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from isles.workers.tensors.copier import WAIT_SECONDS, Copier, stalled
-from isles.workers.tensors.fork_safety import keep_after_fork
-from isles.workers.tensors.slots import TensorSlot, subtract_rounded
+from isles.workers.learner.tensors.copier import WAIT_SECONDS, Copier, stalled
+from isles.workers.learner.tensors.fork_safety import keep_after_fork
+from isles.workers.learner.tensors.slots import TensorSlot, subtract_rounded
 
 MEMORY_FRACTION_MAX: Final = 1 / 16
 """Largest share of the device's memory for the buffer. In a run with one fragment it would exceed the model."""

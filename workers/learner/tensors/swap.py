@@ -7,7 +7,7 @@ from collections.abc import Iterable
 import torch
 
 from isles.proto.codec.torch_codec import HOST
-from isles.workers.tensors.slots import TensorSlot, fit
+from isles.workers.learner.tensors.slots import TensorSlot, fit
 
 
 class WeightSwap:

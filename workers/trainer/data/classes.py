@@ -13,9 +13,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from isles.proto.errors import shown
-from isles.workers.data.notes import Notes
-from isles.workers.data.storage.cache import cached
-from isles.workers.data.storage.store import Examples, held_out_size, hold_out
+from isles.workers.trainer.data.notes import Notes
+from isles.workers.trainer.data.storage.cache import cached
+from isles.workers.trainer.data.storage.store import Examples, held_out_size, hold_out
 
 CLASS_ROWS_MIN: Final = 5
 """A smaller class would lose more than a fifth of its rows, so it gives one only if the others have too few to give."""

@@ -20,9 +20,9 @@ from torch import Tensor
 
 from isles.proto.digests import begin_digest
 from isles.proto.errors import UsageError
-from isles.workers.data.formats.detection import COMPRESSION_SUFFIXES
-from isles.workers.data.formats.table import format_of
-from isles.workers.data.notes import Notes
+from isles.workers.trainer.data.formats.detection import COMPRESSION_SUFFIXES
+from isles.workers.trainer.data.formats.table import format_of
+from isles.workers.trainer.data.notes import Notes
 
 HELD_OUT_SHARE: Final = 0.05
 """Fraction of the files, and roughly of the bytes, kept for validation."""

@@ -19,28 +19,28 @@ import numpy as np
 
 from isles.proto.digests import digest_of
 from isles.proto.errors import UsageError, shown
-from isles.workers.data import labelled_text, seq2seq, tables, text
-from isles.workers.data.chats.template import read_chat_template
-from isles.workers.data.classes import Classes, missing_classes, stored_classes
-from isles.workers.data.encoder import tokenizer_fingerprint
-from isles.workers.data.formats.readers import image_columns, reading, table_batches
-from isles.workers.data.formats.table import format_of
-from isles.workers.data.notes import Notes, counted
-from isles.workers.data.prepared import PreparedData as PreparedData  # noqa: PLC0414 - part of this module's API
-from isles.workers.data.records.layouts import Layouts
-from isles.workers.data.sampling.mixture import combine
-from isles.workers.data.settings import CLASSIFICATION, DataSettings, split_sources
-from isles.workers.data.sources import (
+from isles.workers.trainer.data import labelled_text, seq2seq, tables, text
+from isles.workers.trainer.data.chats.template import read_chat_template
+from isles.workers.trainer.data.classes import Classes, missing_classes, stored_classes
+from isles.workers.trainer.data.encoder import tokenizer_fingerprint
+from isles.workers.trainer.data.formats.readers import image_columns, reading, table_batches
+from isles.workers.trainer.data.formats.table import format_of
+from isles.workers.trainer.data.mixing.mixture import combine
+from isles.workers.trainer.data.notes import Notes, counted
+from isles.workers.trainer.data.prepared import PreparedData as PreparedData  # noqa: PLC0414 - part of this module's API
+from isles.workers.trainer.data.records.layouts import Layouts
+from isles.workers.trainer.data.settings import CLASSIFICATION, DataSettings, split_sources
+from isles.workers.trainer.data.sources import (
     NoFilesError,
     Sources,
     check_disjoint_files,
     find_sources,
     suggest_streaming_files,
 )
-from isles.workers.data.splits import REPEATED_SHARE, Split, StoredSource, split_stored
-from isles.workers.data.storage.cache import cached, fingerprint
-from isles.workers.data.storage.preparation import Builder, write_splits
-from isles.workers.data.storage.store import Examples
+from isles.workers.trainer.data.splits import REPEATED_SHARE, Split, StoredSource, split_stored
+from isles.workers.trainer.data.storage.cache import cached, fingerprint
+from isles.workers.trainer.data.storage.preparation import Builder, write_splits
+from isles.workers.trainer.data.storage.store import Examples
 
 
 def load_text(
@@ -88,7 +88,7 @@ def load_text(
         return partial(builder_class, *arguments, file_settings=dict.fromkeys(eval_files, each[0]))
 
     if settings.streaming:
-        from isles.workers.data.streaming.dataset import open_streams
+        from isles.workers.trainer.data.streaming.dataset import open_streams
 
         return open_streams(settings, builder(each[0]), 2 * context if is_seq2seq else context)
     notes = [Notes() for _ in each]
@@ -115,7 +115,7 @@ def load_images(settings: DataSettings) -> PreparedData:
     Raises:
         UsageError: If the data is missing or malformed, or has fewer than two classes.
     """
-    from isles.workers.data.images import ImageBuilder, decode_example, label_of
+    from isles.workers.trainer.data.images import ImageBuilder, decode_example, label_of
 
     if settings.streaming or settings.data_weights:
         raise UsageError("--streaming and --data-weights apply only to text. Leave them out for images.")

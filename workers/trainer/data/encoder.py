@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from isles.proto.digests import digest_of
-from isles.workers.private_names import encode_plus_of
+from isles.workers.learner.private_names import encode_plus_of
 
 PIECE_CHARS: Final = 1 << 16
 """Long documents are tokenised in pieces, because a tokenizer needs over 100 bytes of memory per character."""

@@ -12,8 +12,8 @@ from pathlib import Path, PurePosixPath
 from typing import Final, TypeVar
 
 from isles.proto.errors import OfflineError, UnreachableError, UsageError
-from isles.workers.data.hub_retry import is_cut_off, is_offline, temporary_error, with_retries
-from isles.workers.data.storage.cache import cached, fingerprint
+from isles.workers.trainer.data.hub_retry import is_cut_off, is_offline, temporary_error, with_retries
+from isles.workers.trainer.data.storage.cache import cached, fingerprint
 
 HUB_PREFIX: Final = "hf://datasets/"
 HUB_NAME: Final = re.compile(r"(\w[\w.-]*/\w[\w.-]*)(?::(\w[\w.+-]*))?", re.ASCII)

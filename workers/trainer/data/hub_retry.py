@@ -13,7 +13,7 @@ from socket import gaierror
 from time import sleep, time
 from typing import Final, TypeVar
 
-from isles.workers.data.streaming.retry import START_SECONDS, TemporaryError, repeat, retrying
+from isles.workers.trainer.data.streaming.retry import START_SECONDS, TemporaryError, repeat, retrying
 
 BACKOFF_SECONDS: Final = (1.0, 2.0, 4.0, 8.0)
 """Delay before each retry, unless the Hub asks for a longer one."""
@@ -55,7 +55,7 @@ def temporary_error(error: BaseException) -> tuple[str, float] | None:
     """Return what the Hub did and the seconds that it asks to wait, or None if a retry would not help."""
     from huggingface_hub.errors import HfHubHTTPError
 
-    from isles.workers.private_names import httpx
+    from isles.workers.learner.private_names import httpx
 
     for cause in _causes(error):
         if isinstance(cause, HfHubHTTPError | httpx.HTTPStatusError):
@@ -71,14 +71,14 @@ def is_offline(error: BaseException) -> bool:
     """Return whether the Hub could not be reached at all, or HF_HUB_OFFLINE forbids trying."""
     from huggingface_hub.errors import OfflineModeIsEnabled
 
-    from isles.workers.private_names import httpx
+    from isles.workers.learner.private_names import httpx
 
     return any(isinstance(cause, httpx.TransportError | OfflineModeIsEnabled) for cause in _causes(error))
 
 
 def is_cut_off(error: BaseException) -> bool:
     """Return whether a connection to the Hub was tried and failed, so that a later one may succeed."""
-    from isles.workers.private_names import httpx
+    from isles.workers.learner.private_names import httpx
 
     return any(isinstance(cause, httpx.TransportError) for cause in _causes(error))
 

@@ -16,17 +16,17 @@ import numpy as np
 from PIL import Image, ImageOps
 
 from isles.proto.errors import UsageError
-from isles.workers.data.formats.label_tables import OTHER_LABELS, TABLE_NAMES, LabelTables, label_names
-from isles.workers.data.formats.readers import image_columns, reading, table_batches
-from isles.workers.data.formats.table import format_of
-from isles.workers.data.notes import Notes
-from isles.workers.data.records.fields import Report
-from isles.workers.data.records.labels import image_label, note_doubtful_labels
-from isles.workers.data.records.nested import NestedColumns, declared_names
-from isles.workers.data.records.values import column_key
-from isles.workers.data.settings import DataSettings
-from isles.workers.data.storage.progress import ReadProgress
-from isles.workers.data.text import PREVIEW_RECORDS
+from isles.workers.trainer.data.formats.label_tables import OTHER_LABELS, TABLE_NAMES, LabelTables, label_names
+from isles.workers.trainer.data.formats.readers import image_columns, reading, table_batches
+from isles.workers.trainer.data.formats.table import format_of
+from isles.workers.trainer.data.notes import Notes
+from isles.workers.trainer.data.records.fields import Report
+from isles.workers.trainer.data.records.labels import image_label, note_doubtful_labels
+from isles.workers.trainer.data.records.nested import NestedColumns, declared_names
+from isles.workers.trainer.data.records.values import column_key
+from isles.workers.trainer.data.settings import DataSettings
+from isles.workers.trainer.data.storage.progress import ReadProgress
+from isles.workers.trainer.data.text import PREVIEW_RECORDS
 
 IMAGE_FORMATS: Final = ("JPEG", "PNG", "BMP", "GIF", "TIFF", "WEBP", "PPM", "AVIF")
 """The decoders that may be used. Others, such as EPS, start external programs."""

@@ -15,29 +15,29 @@ import msgpack
 import numpy as np
 
 from isles.proto.errors import UsageError, shown
-from isles.workers.data.encoder import special_tokens
-from isles.workers.data.formats.label_tables import label_names
-from isles.workers.data.formats.readers import reading, table_batches
-from isles.workers.data.formats.table import format_of
-from isles.workers.data.notes import Notes, RecordError
-from isles.workers.data.records.column_content import ColumnContent, text_columns
-from isles.workers.data.records.fields import HARMLESS, Report
-from isles.workers.data.records.labels import (
+from isles.workers.trainer.data.encoder import special_tokens
+from isles.workers.trainer.data.formats.label_tables import label_names
+from isles.workers.trainer.data.formats.readers import reading, table_batches
+from isles.workers.trainer.data.formats.table import format_of
+from isles.workers.trainer.data.notes import Notes, RecordError
+from isles.workers.trainer.data.records.column_content import ColumnContent, text_columns
+from isles.workers.trainer.data.records.fields import HARMLESS, Report
+from isles.workers.trainer.data.records.labels import (
     PLACEHOLDER,
     is_written_list,
     label_text,
     note_doubtful_labels,
     placeholder_meaning,
 )
-from isles.workers.data.records.layouts import QUESTIONS
-from isles.workers.data.records.nested import NestedColumns, declared_names
-from isles.workers.data.records.text_column import NUMBER
-from isles.workers.data.records.values import as_text, column_key, is_empty
-from isles.workers.data.settings import DataSettings
-from isles.workers.data.storage.progress import ReadProgress
-from isles.workers.data.tables import table_rows
-from isles.workers.data.text import PREVIEW_RECORDS
-from isles.workers.data.token_checks import TokenChecks
+from isles.workers.trainer.data.records.layouts import QUESTIONS
+from isles.workers.trainer.data.records.nested import NestedColumns, declared_names
+from isles.workers.trainer.data.records.text_column import NUMBER
+from isles.workers.trainer.data.records.values import as_text, column_key, is_empty
+from isles.workers.trainer.data.settings import DataSettings
+from isles.workers.trainer.data.storage.progress import ReadProgress
+from isles.workers.trainer.data.tables import table_rows
+from isles.workers.trainer.data.text import PREVIEW_RECORDS
+from isles.workers.trainer.data.token_checks import TokenChecks
 
 PROBED_ROWS: Final = 100_000
 """The rows of a file that decide its columns. A file that is sorted by label shows one label for a long time."""

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from isles.proto.runtime.cores import available_cores
-from isles.workers.data.encoder import Encoded, Encoder
-from isles.workers.data.notes import Deferred
+from isles.workers.trainer.data.encoder import Encoded, Encoder
+from isles.workers.trainer.data.notes import Deferred
 
 BATCH_CHARS: Final = 1 << 16
 """Characters per batch. A tokenizer needs over 100 bytes of memory for each."""

@@ -10,11 +10,11 @@ from typing import Any
 import numpy as np
 
 from isles.proto.errors import UsageError
-from isles.workers.data.encoder import PIECE_CHARS, Ids
-from isles.workers.data.lookahead import Step
-from isles.workers.data.notes import RecordError
-from isles.workers.data.records.content import Chat, Completion, Content
-from isles.workers.data.text import TOKEN_CHARS_MAX, TextBuilder
+from isles.workers.trainer.data.encoder import PIECE_CHARS, Ids
+from isles.workers.trainer.data.lookahead import Step
+from isles.workers.trainer.data.notes import RecordError
+from isles.workers.trainer.data.records.content import Chat, Completion, Content
+from isles.workers.trainer.data.text import TOKEN_CHARS_MAX, TextBuilder
 
 
 def target_language(tokenizer: Any) -> str:

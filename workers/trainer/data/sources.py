@@ -15,12 +15,12 @@ from typing import Final, TypeVar
 
 from isles.proto.config.credentials import without_secrets
 from isles.proto.errors import UsageError
-from isles.workers.data.formats.label_tables import TABLE_NAMES, label_tables, tables_above
-from isles.workers.data.formats.selection import usable_images, usable_text
-from isles.workers.data.formats.table import OTHER, format_of, names_of
-from isles.workers.data.hub import HUB_NAME, HubDataset, card_splits
-from isles.workers.data.notes import Notes
-from isles.workers.data.settings import DataSettings, is_url, joined_pins, split_sources
+from isles.workers.trainer.data.formats.label_tables import TABLE_NAMES, label_tables, tables_above
+from isles.workers.trainer.data.formats.selection import usable_images, usable_text
+from isles.workers.trainer.data.formats.table import OTHER, format_of, names_of
+from isles.workers.trainer.data.hub import HUB_NAME, HubDataset, card_splits
+from isles.workers.trainer.data.notes import Notes
+from isles.workers.trainer.data.settings import DataSettings, is_url, joined_pins, split_sources
 
 SPLIT_WORDS: Final = {
     "train": {"train", "training"},

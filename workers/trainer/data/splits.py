@@ -15,9 +15,9 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from isles.proto.digests import digest_of
-from isles.workers.data.classes import Classes, hold_out_by_class
-from isles.workers.data.storage.cache import cached
-from isles.workers.data.storage.store import (
+from isles.workers.trainer.data.classes import Classes, hold_out_by_class
+from isles.workers.trainer.data.storage.cache import cached
+from isles.workers.trainer.data.storage.store import (
     HELD_OUT_SHARE,
     ExampleWriter,
     document_starts,
@@ -26,7 +26,7 @@ from isles.workers.data.storage.store import (
     record_starts,
     stored_bytes,
 )
-from isles.workers.data.text import TOKEN_TYPE
+from isles.workers.trainer.data.text import TOKEN_TYPE
 
 REPEATED_SHARE: Final = 0.1
 """A smaller overlap of training and validation examples is usual in data with duplicates."""

@@ -9,13 +9,13 @@ from typing import Any, Final
 import msgpack
 
 from isles.proto.errors import UsageError, shown
-from isles.workers.data.formats.readers import reading
-from isles.workers.data.formats.table import read_records
-from isles.workers.data.notes import Notes, RecordError
-from isles.workers.data.records.layouts import Document, Layouts
-from isles.workers.data.records.values import column_key
-from isles.workers.data.settings import DataSettings
-from isles.workers.data.storage.progress import ReadProgress
+from isles.workers.trainer.data.formats.readers import reading
+from isles.workers.trainer.data.formats.table import read_records
+from isles.workers.trainer.data.notes import Notes, RecordError
+from isles.workers.trainer.data.records.layouts import Document, Layouts
+from isles.workers.trainer.data.records.values import column_key
+from isles.workers.trainer.data.settings import DataSettings
+from isles.workers.trainer.data.storage.progress import ReadProgress
 
 RECORD_LISTS: Final = ("data", "examples", "records", "rows", "train")
 """Names under which a JSON file's outer object holds its records. Any other list is a field of one record."""

@@ -19,20 +19,20 @@ from typing import Any, Final
 import numpy as np
 
 from isles.proto.errors import UsageError
-from isles.workers.data.chats.renderer import ChatExamples, ChatRenderer, Example
-from isles.workers.data.chats.template import template_of
-from isles.workers.data.encoder import PIECE_CHARS, Encoded, Encoder, Ids, Mask
-from isles.workers.data.formats.readers import reading
-from isles.workers.data.formats.table import read_records
-from isles.workers.data.lookahead import Position, Step, encode_ahead
-from isles.workers.data.notes import TALLIED, DeferredNotes, Notes, RecordError
-from isles.workers.data.prepared import shared_prompt
-from isles.workers.data.records.content import Details
-from isles.workers.data.records.layouts import IGNORED_LABEL, Chat, Completion, Content, Document, Layouts
-from isles.workers.data.settings import DataSettings
-from isles.workers.data.storage.progress import ReadProgress
-from isles.workers.data.storage.store import Continuation, Window
-from isles.workers.data.token_checks import TokenChecks
+from isles.workers.trainer.data.chats.renderer import ChatExamples, ChatRenderer, Example
+from isles.workers.trainer.data.chats.template import template_of
+from isles.workers.trainer.data.encoder import PIECE_CHARS, Encoded, Encoder, Ids, Mask
+from isles.workers.trainer.data.formats.readers import reading
+from isles.workers.trainer.data.formats.table import read_records
+from isles.workers.trainer.data.lookahead import Position, Step, encode_ahead
+from isles.workers.trainer.data.notes import TALLIED, DeferredNotes, Notes, RecordError
+from isles.workers.trainer.data.prepared import shared_prompt
+from isles.workers.trainer.data.records.content import Details
+from isles.workers.trainer.data.records.layouts import IGNORED_LABEL, Chat, Completion, Content, Document, Layouts
+from isles.workers.trainer.data.settings import DataSettings
+from isles.workers.trainer.data.storage.progress import ReadProgress
+from isles.workers.trainer.data.storage.store import Continuation, Window
+from isles.workers.trainer.data.token_checks import TokenChecks
 
 TOKEN_TYPE: Final = np.dtype("<i4")
 PREVIEW_RECORDS: Final = 20

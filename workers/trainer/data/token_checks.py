@@ -9,8 +9,8 @@ from typing import Any, Final
 import numpy as np
 
 from isles.proto.errors import UsageError
-from isles.workers.data.encoder import Ids, special_tokens
-from isles.workers.data.notes import Notes
+from isles.workers.trainer.data.encoder import Ids, special_tokens
+from isles.workers.trainer.data.notes import Notes
 
 LOST_SHARE: Final = 1 / 3
 """Share of a text's UTF-8 bytes from which their loss is reported. A known prefix may be longer than what follows it.

@@ -14,8 +14,8 @@ from torch import Tensor
 
 from isles.proto.digests import digest_of
 from isles.proto.errors import ConfigError, UsageError
-from isles.workers.data.settings import HUB_PREFIX
-from isles.workers.models.adapter_files import (
+from isles.workers.trainer.data.settings import HUB_PREFIX
+from isles.workers.trainer.models.adapter_files import (
     ADAPTER_CONFIG,
     ADAPTER_WEIGHTS,
     CLASSES_CONFIG,
@@ -23,8 +23,8 @@ from isles.workers.models.adapter_files import (
     local_base,
     read_adapter_config,
 )
-from isles.workers.models.pretrained import ModelSource
-from isles.workers.models.published_configs import TEMPLATE_FILE, is_tokenizer_file
+from isles.workers.trainer.models.pretrained import ModelSource
+from isles.workers.trainer.models.published_configs import TEMPLATE_FILE, is_tokenizer_file
 
 
 class Adapter(ModelSource):

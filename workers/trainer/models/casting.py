@@ -17,7 +17,7 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor, nn
 
-from isles.workers.models.blocks import find_blocks
+from isles.workers.trainer.models.blocks import find_blocks
 
 HALF_DTYPES: Final = (torch.bfloat16, torch.float16)
 

@@ -18,10 +18,10 @@ from torch import Tensor
 from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 
-from isles.workers.models.casting import HALF_DTYPES, compute_dtype, recast_in_backward
-from isles.workers.models.packing import LENGTHS_ARGUMENT, enable_packed_attention, known_layout
-from isles.workers.tensors.memory import is_out_of_memory
-from isles.workers.tensors.uploads import upload
+from isles.workers.learner.tensors.memory import is_out_of_memory
+from isles.workers.learner.tensors.uploads import upload
+from isles.workers.trainer.models.casting import HALF_DTYPES, compute_dtype, recast_in_backward
+from isles.workers.trainer.models.packing import LENGTHS_ARGUMENT, enable_packed_attention, known_layout
 
 IGNORE_INDEX: Final = -100
 """The label of a token that is not trained; torch's cross-entropy skips it."""
@@ -253,7 +253,9 @@ def probing(model: Any) -> Iterator[None]:
 
 def router_weight(model: Any) -> float:
     """Return the coefficient of the load-balancing loss; 0 for a model without one."""
-    from isles.workers.models.structure import reports_routes  # loads transformers, which the built-in GPT may lack
+    from isles.workers.trainer.models.structure import (
+        reports_routes,  # loads transformers, which the built-in GPT may lack
+    )
 
     weight = stated_router_weight(model.config)
     return weight if weight and reports_routes(model) else 0.0

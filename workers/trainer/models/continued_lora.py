@@ -9,11 +9,11 @@ import torch
 from torch import Tensor
 
 from isles.proto.errors import UsageError
-from isles.workers.models.adapter_files import MERGE_FIRST, TAKEN_OVER
-from isles.workers.models.adapter_source import AdaptedSource, Adapter
-from isles.workers.models.lora import unloadable_layers, wrap_with_lora
-from isles.workers.models.pretrained import classifier_heads
-from isles.workers.models.structure import other_towers
+from isles.workers.trainer.models.adapter_files import MERGE_FIRST, TAKEN_OVER
+from isles.workers.trainer.models.adapter_source import AdaptedSource, Adapter
+from isles.workers.trainer.models.lora import unloadable_layers, wrap_with_lora
+from isles.workers.trainer.models.pretrained import classifier_heads
+from isles.workers.trainer.models.structure import other_towers
 
 
 def continue_lora(

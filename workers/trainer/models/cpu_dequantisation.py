@@ -12,7 +12,7 @@ from functools import cache, partial
 from itertools import product
 from typing import Any
 
-from isles.workers import private_names
+from isles.workers.learner import private_names
 
 
 @cache

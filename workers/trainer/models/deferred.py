@@ -22,10 +22,10 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from isles.proto.codec.torch_codec import HOST
-from isles.workers import private_names
-from isles.workers.models.replay import DeferredStorage, Operation, StorageView, compute, run
-from isles.workers.private_names import TorchDispatchMode, schema_of, tree_leaves, tree_map_only
-from isles.workers.tensors.dtensors import Box, cut
+from isles.workers.learner import private_names
+from isles.workers.learner.private_names import TorchDispatchMode, schema_of, tree_leaves, tree_map_only
+from isles.workers.learner.tensors.dtensors import Box, cut
+from isles.workers.trainer.models.replay import DeferredStorage, Operation, StorageView, compute, run
 
 DEFERRED_VALUES_MIN: Final = 1 << 16
 """Smaller tensors are computed at once. A large model has a few thousand, which take less memory than one layer."""

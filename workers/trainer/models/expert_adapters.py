@@ -15,9 +15,9 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 
-from isles.workers import private_names
-from isles.workers.models.casting import compute_dtype
-from isles.workers.private_names import is_fake, tree_map_only
+from isles.workers.learner import private_names
+from isles.workers.learner.private_names import is_fake, tree_map_only
+from isles.workers.trainer.models.casting import compute_dtype
 
 FACTORS: Final = "isles_factors"
 """An attribute of a stack while its experts run: (left, right, scale), whose product is the update."""
@@ -32,7 +32,9 @@ grouped product as a wait and a kernel for each expert."""
 
 def autocast_experts(model: nn.Module) -> None:
     """Make fp32 stacks of experts follow autocast, which does not cover grouped products."""
-    from isles.workers.models.structure import expert_stacks  # loads transformers, which the built-in GPT may lack
+    from isles.workers.trainer.models.structure import (
+        expert_stacks,  # loads transformers, which the built-in GPT may lack
+    )
 
     for module in model.modules():
         for stack in expert_stacks(module).values():
@@ -43,7 +45,7 @@ def autocast_experts(model: nn.Module) -> None:
 
 def keep_expert_adapters_apart(model: nn.Module) -> None:
     """Replace the forward pass of each peft wrapper around stacked experts."""
-    from isles.workers.private_names import ParamWrapper
+    from isles.workers.learner.private_names import ParamWrapper
 
     uncompiled = torch.compiler.disable(_forward)  # type: ignore[no-untyped-call]
     wrappers = [one for one in model.modules() if isinstance(one, ParamWrapper) and one.get_param().dim() == 3]
@@ -59,7 +61,7 @@ def extend_grouped_products() -> None:
 
 
 def _forward(wrappers: list[Any], *inputs: Any, **options: Any) -> Any:
-    from isles.workers.private_names import get_delta_factors, grouped_mm_experts_forward
+    from isles.workers.learner.private_names import get_delta_factors, grouped_mm_experts_forward
 
     experts = wrappers[0].get_base_layer()
     if getattr(getattr(experts, "config", None), "_experts_implementation", None) not in ("auto", "grouped_mm"):

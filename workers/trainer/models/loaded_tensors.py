@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from isles.proto.errors import ConfigError
-from isles.workers.private_names import version_counter_of
+from isles.workers.learner.private_names import version_counter_of
 
 SAMPLED_VALUES: Final = 16
 """Values compared in each tensor. Reading all of them would load the whole of a memory-mapped checkpoint."""

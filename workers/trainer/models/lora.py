@@ -13,16 +13,16 @@ import torch
 from torch import Tensor, nn
 
 from isles.proto.errors import ConfigError
-from isles.workers import private_names
-from isles.workers.bitsandbytes_import import import_bitsandbytes
-from isles.workers.models import structure
-from isles.workers.models.adapter_files import ALWAYS_WRITTEN, path_on_host
-from isles.workers.models.expert_adapters import keep_expert_adapters_apart
-from isles.workers.models.heads import output_embeddings, outside_body
-from isles.workers.models.lora_targets import checked_names, named_modules, short_names, target_options
-from isles.workers.models.pretrained import ModelSource, classifier_heads
-from isles.workers.models.token_rows import can_train_rows, keep_rows_apart
-from isles.workers.tensors.names import named_tensors
+from isles.workers.learner import private_names
+from isles.workers.learner.tensors.names import named_tensors
+from isles.workers.trainer.models import structure
+from isles.workers.trainer.models.adapter_files import ALWAYS_WRITTEN, path_on_host
+from isles.workers.trainer.models.bitsandbytes_import import import_bitsandbytes
+from isles.workers.trainer.models.expert_adapters import keep_expert_adapters_apart
+from isles.workers.trainer.models.heads import output_embeddings, outside_body
+from isles.workers.trainer.models.lora_targets import checked_names, named_modules, short_names, target_options
+from isles.workers.trainer.models.pretrained import ModelSource, classifier_heads
+from isles.workers.trainer.models.token_rows import can_train_rows, keep_rows_apart
 
 
 class LoraSettings(Protocol):

@@ -9,7 +9,7 @@ from typing import Any
 from torch import nn
 
 from isles.proto.errors import ConfigError
-from isles.workers.models import structure
+from isles.workers.trainer.models import structure
 
 
 def target_options(model: Any, rank: int, alpha: float, names: Sequence[str]) -> dict[str, Any]:

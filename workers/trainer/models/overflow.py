@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from isles.proto.errors import ConfigError
-from isles.workers.models.casting import compute_dtype
+from isles.workers.trainer.models.casting import compute_dtype
 
 
 class Fp16OverflowError(ConfigError):

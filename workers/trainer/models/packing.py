@@ -20,9 +20,9 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from isles.workers import private_names
-from isles.workers.models.casting import HALF_DTYPES, compute_dtype
-from isles.workers.private_names import is_fake
+from isles.workers.learner import private_names
+from isles.workers.learner.private_names import is_fake
+from isles.workers.trainer.models.casting import HALF_DTYPES, compute_dtype
 
 FLASH_CAPABILITY_MIN: Final = 8
 LENGTHS_ARGUMENT: Final = "example_lengths"

@@ -22,17 +22,17 @@ from transformers.models.auto import modeling_auto
 
 from isles.proto.digests import begin_digest
 from isles.proto.errors import IslesError, UnreachableError, UsageError
-from isles.workers.data.chats.template import read_chat_template
-from isles.workers.data.hub_retry import with_retries
-from isles.workers.data.settings import HUB_PREFIX
-from isles.workers.models.adapter_files import ADAPTER_CONFIG
-from isles.workers.models.heads import beside_largest_child, outside_body, trained_heads
-from isles.workers.models.hub_kernels import without_hub_kernels
-from isles.workers.models.published_configs import TOKENIZER_FILES, VOCABULARY_FILES, write_tokenizer
-from isles.workers.models.quantisation import is_4bit, loading_options, stored_format, unquantised
-from isles.workers.models.structure import is_multimodal
-from isles.workers.models.token_rows import untrained_tokens
-from isles.workers.tensors.memory import is_out_of_memory
+from isles.workers.learner.tensors.memory import is_out_of_memory
+from isles.workers.trainer.data.chats.template import read_chat_template
+from isles.workers.trainer.data.hub_retry import with_retries
+from isles.workers.trainer.data.settings import HUB_PREFIX
+from isles.workers.trainer.models.adapter_files import ADAPTER_CONFIG
+from isles.workers.trainer.models.heads import beside_largest_child, outside_body, trained_heads
+from isles.workers.trainer.models.hub_kernels import without_hub_kernels
+from isles.workers.trainer.models.published_configs import TOKENIZER_FILES, VOCABULARY_FILES, write_tokenizer
+from isles.workers.trainer.models.quantisation import is_4bit, loading_options, stored_format, unquantised
+from isles.workers.trainer.models.structure import is_multimodal
+from isles.workers.trainer.models.token_rows import untrained_tokens
 
 CONFIG_FILES: Final = (
     "config.json",

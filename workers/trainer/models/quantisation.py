@@ -15,11 +15,11 @@ from torch.nn import functional
 
 from isles.proto.digests import digest_of
 from isles.proto.sizing import bytes_text
-from isles.workers.bitsandbytes_import import import_bitsandbytes
-from isles.workers.extras import require_extra
-from isles.workers.models.casting import compute_dtype
-from isles.workers.models.cpu_dequantisation import correct_cpu_dequantisation
-from isles.workers.tensors.inspection import declare_digest
+from isles.workers.learner.extras import require_extra
+from isles.workers.learner.tensors.inspection import declare_digest
+from isles.workers.trainer.models.bitsandbytes_import import import_bitsandbytes
+from isles.workers.trainer.models.casting import compute_dtype
+from isles.workers.trainer.models.cpu_dequantisation import correct_cpu_dequantisation
 
 FORMAT: Final = {"load_in_4bit": True, "bnb_4bit_quant_type": "nf4", "bnb_4bit_use_double_quant": True}
 """The format of the QLoRA paper. Stored runs depend on it."""
@@ -152,7 +152,7 @@ def use_stand_ins(model: Any, config: Any) -> None:
     """Replace the layers of a model on the meta device that transformers would load in 4 bits."""
     from transformers.pytorch_utils import Conv1D
 
-    from isles.workers.private_names import modules_to_not_convert, should_convert_module
+    from isles.workers.learner.private_names import modules_to_not_convert, should_convert_module
 
     skipped = modules_to_not_convert(model, _unpacked_layers(config), getattr(model, "_keep_in_fp32_modules", None))
     for name, layer in list(model.named_modules()):

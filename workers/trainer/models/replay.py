@@ -16,8 +16,8 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
-from isles.workers.private_names import to_copy_operator, tree_leaves, tree_map_only
-from isles.workers.tensors.dtensors import Box, cut
+from isles.workers.learner.private_names import to_copy_operator, tree_leaves, tree_map_only
+from isles.workers.learner.tensors.dtensors import Box, cut
 
 _NUMBERS: Final = itertools.count()
 

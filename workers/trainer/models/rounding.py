@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from isles.proto.errors import UsageError
-from isles.workers.models.heads import output_embeddings, tied_parameters
+from isles.workers.trainer.models.heads import output_embeddings, tied_parameters
 
 VALUES_AT_A_TIME: Final = 1 << 18
 """Few enough for the temporaries to stay in the CPU's cache."""

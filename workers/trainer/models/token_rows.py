@@ -92,7 +92,7 @@ def can_train_rows(table: nn.Module | None) -> bool:
 
 def keep_rows_apart(model: nn.Module) -> None:
     """Replace peft's forward pass for trained rows, which copies the whole table and computes a gradient for it."""
-    from isles.workers.private_names import TrainableTokensLayer
+    from isles.workers.learner.private_names import TrainableTokensLayer
 
     for wrapper in model.modules():
         if isinstance(layer := dict(wrapper.named_children()).get("token_adapter"), TrainableTokensLayer):

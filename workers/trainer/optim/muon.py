@@ -17,8 +17,8 @@ from torch.optim import Optimizer
 from torch.optim.adamw import adamw
 
 from isles.proto.errors import ConfigError
-from isles.workers.private_names import foreach_add, foreach_lerp, foreach_mul
-from isles.workers.tensors.dtensors import box_of, cut, is_dtensor, local
+from isles.workers.learner.private_names import foreach_add, foreach_lerp, foreach_mul
+from isles.workers.learner.tensors.dtensors import box_of, cut, is_dtensor, local
 
 Rule = Literal["matrix", "stack", "adamw"]
 """Muon with all dimensions after the first flattened, Muon on each matrix in the last two dimensions, or AdamW."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from isles.workers.tasks.base import MEMBERS, REQUIRED, BaseTask, defines
+from isles.workers.trainer.tasks.base import MEMBERS, REQUIRED, BaseTask, defines
 
 PROTOCOL_MEMBERS: Final = frozenset(
     {

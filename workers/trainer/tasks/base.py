@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from isles.proto.errors import UsageError
 from isles.proto.run_record import Scalar
-from isles.workers import task_names
+from isles.workers.learner import task_names
 
 if TYPE_CHECKING:
     from builtins import property as default
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
     from torch.optim import Optimizer
 
-    from isles.workers.optim.lr_schedule import LearningRateSchedule
+    from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 else:
 
     class default(cached_property):  # noqa: N801 - a decorator
@@ -48,7 +48,7 @@ TASK_PATTERN: Final = r"^[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*$"
 
 
 class Batches(Protocol):
-    """A stream of training batches out of leased data shards; `isles.workers.data.shards.ShardReader` is one."""
+    """A stream of training batches out of leased data shards; `ShardReader` is one."""
 
     @property
     def cursors(self) -> dict[int, int]:

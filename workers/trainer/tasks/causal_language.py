@@ -15,19 +15,19 @@ from torch import Tensor, nn
 from isles.proto.digests import digest_of
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.run_record import Scalar
-from isles.workers.data.chats.renderer import CHAT_LAYOUTS, DEFAULT_CHAT_TEMPLATE, ChatExamples, ChatRenderer
-from isles.workers.data.chats.template import read_chat_template
-from isles.workers.data.dataset import PreparedData, load_text
-from isles.workers.data.notes import Notes
-from isles.workers.models.casting import cast_on_use
-from isles.workers.models.causal_loss import CausalLoss, MicroBatch, router_weight, stated_router_weight
-from isles.workers.models.packing import LENGTHS_ARGUMENT
-from isles.workers.models.pretrained import ModelSource
-from isles.workers.tasks.causal_step import CausalStep, leave_packed_attention_uncompiled
-from isles.workers.tasks.configured import Batch, TextTask
-from isles.workers.tasks.micro_batches import MicroBatchLimit, WeightedBatch
-from isles.workers.tasks.pretrained_base import PretrainedTask, in_pieces
-from isles.workers.tasks.settings import TaskSettings
+from isles.workers.trainer.data.chats.renderer import CHAT_LAYOUTS, DEFAULT_CHAT_TEMPLATE, ChatExamples, ChatRenderer
+from isles.workers.trainer.data.chats.template import read_chat_template
+from isles.workers.trainer.data.dataset import PreparedData, load_text
+from isles.workers.trainer.data.notes import Notes
+from isles.workers.trainer.models.casting import cast_on_use
+from isles.workers.trainer.models.causal_loss import CausalLoss, MicroBatch, router_weight, stated_router_weight
+from isles.workers.trainer.models.packing import LENGTHS_ARGUMENT
+from isles.workers.trainer.models.pretrained import ModelSource
+from isles.workers.trainer.tasks.causal_step import CausalStep, leave_packed_attention_uncompiled
+from isles.workers.trainer.tasks.configured import Batch, TextTask
+from isles.workers.trainer.tasks.micro_batches import MicroBatchLimit, WeightedBatch
+from isles.workers.trainer.tasks.pretrained_base import PretrainedTask, in_pieces
+from isles.workers.trainer.tasks.settings import TaskSettings
 
 TEMPLATE_DIGEST: Final = "meta_chat_template_digest"
 STOP_TOKENS: Final = "meta_stop_tokens"

@@ -11,12 +11,12 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor, nn
 
-from isles.workers.models.causal_loss import Abilities, CausalLoss, MicroBatch
-from isles.workers.models.expert_adapters import extend_grouped_products
-from isles.workers.models.packing import LENGTHS_ARGUMENT, enable_packed_attention
-from isles.workers.private_names import is_fake
-from isles.workers.tasks.configured import Batch, select_rows
-from isles.workers.tasks.micro_batches import MicroBatchLimit, group_by_length, pack
+from isles.workers.learner.private_names import is_fake
+from isles.workers.trainer.models.causal_loss import Abilities, CausalLoss, MicroBatch
+from isles.workers.trainer.models.expert_adapters import extend_grouped_products
+from isles.workers.trainer.models.packing import LENGTHS_ARGUMENT, enable_packed_attention
+from isles.workers.trainer.tasks.configured import Batch, select_rows
+from isles.workers.trainer.tasks.micro_batches import MicroBatchLimit, group_by_length, pack
 
 
 class _HiddenLengths:
@@ -29,7 +29,7 @@ class _HiddenLengths:
 @cache
 def leave_packed_attention_uncompiled() -> None:
     """It calls a fused kernel for each example of a row, so compiled code would depend on their number and lengths."""
-    from isles.workers.private_names import ALL_ATTENTION_FUNCTIONS
+    from isles.workers.learner.private_names import ALL_ATTENTION_FUNCTIONS
 
     enable_packed_attention()
     attend = ALL_ATTENTION_FUNCTIONS["sdpa"]

@@ -11,10 +11,10 @@ from torch.nn import functional
 
 from isles.proto.errors import shown
 from isles.proto.run_record import Scalar
-from isles.workers.data.notes import Notes
-from isles.workers.tasks.configured import Batch
-from isles.workers.tasks.head_fit import fitted_classes, head_warnings
-from isles.workers.tasks.pretrained_base import PretrainedTask, in_pieces
+from isles.workers.trainer.data.notes import Notes
+from isles.workers.trainer.tasks.configured import Batch
+from isles.workers.trainer.tasks.head_fit import fitted_classes, head_warnings
+from isles.workers.trainer.tasks.pretrained_base import PretrainedTask, in_pieces
 
 
 class ClassificationTask(PretrainedTask):

@@ -17,23 +17,23 @@ from torch.optim import AdamW, Optimizer
 from isles.proto.config.credentials import without_secrets
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import Scalar
-from isles.workers.bitsandbytes_import import import_bitsandbytes
-from isles.workers.data.classes import Classes, covering
-from isles.workers.data.sampling.sampler import ExampleSampler, sampled_row
-from isles.workers.data.settings import split_sources
-from isles.workers.extras import require_extra
-from isles.workers.models.causal_loss import IGNORE_INDEX
-from isles.workers.optim.lr_schedule import LearningRateSchedule
-from isles.workers.optim.muon import Muon, parameter_groups
-from isles.workers.private_names import BatchNorm
-from isles.workers.tasks.base import BaseTask, Batches
-from isles.workers.tasks.micro_batches import MicroBatchLimit, WeightedBatch, group_by_length
-from isles.workers.tasks.settings import TaskSettings
-from isles.workers.tasks.sharing import recorded
-from isles.workers.tensors.memory import is_out_of_memory
+from isles.workers.learner.extras import require_extra
+from isles.workers.learner.private_names import BatchNorm
+from isles.workers.learner.tensors.memory import is_out_of_memory
+from isles.workers.sampling.sampler import ExampleSampler, sampled_row
+from isles.workers.trainer.data.classes import Classes, covering
+from isles.workers.trainer.data.settings import split_sources
+from isles.workers.trainer.models.bitsandbytes_import import import_bitsandbytes
+from isles.workers.trainer.models.causal_loss import IGNORE_INDEX
+from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
+from isles.workers.trainer.optim.muon import Muon, parameter_groups
+from isles.workers.trainer.tasks.base import BaseTask, Batches
+from isles.workers.trainer.tasks.micro_batches import MicroBatchLimit, WeightedBatch, group_by_length
+from isles.workers.trainer.tasks.settings import TaskSettings
+from isles.workers.trainer.tasks.sharing import recorded
 
 if TYPE_CHECKING:
-    from isles.workers.data.dataset import PreparedData
+    from isles.workers.trainer.data.dataset import PreparedData
 
 VALIDATION_LIMIT: Final = MicroBatchLimit(tokens=4096)
 """Enough tokens per forward pass for full speed, and few enough to fit beside a worker."""
@@ -87,7 +87,7 @@ class ConfiguredTask(BaseTask):
         if settings.optimizer == "adamw_8bit":
             require_extra("bitsandbytes", "--optimizer adamw_8bit")
             import_bitsandbytes()
-            from isles.workers.optim.adamw_8bit import AdamW8bitWithEmbeddings
+            from isles.workers.trainer.optim.adamw_8bit import AdamW8bitWithEmbeddings
 
             optimizer: Optimizer = AdamW8bitWithEmbeddings(model, groups, lr=settings.learning_rate, betas=betas)
             return optimizer
@@ -296,7 +296,7 @@ class TextTask(DataTask):
     def example_tokens_max(self) -> int:
         if not self._settings.data:
             return self._settings.context
-        from isles.workers.data.text import TOKEN_TYPE
+        from isles.workers.trainer.data.text import TOKEN_TYPE
 
         return self.data.train.longest_bytes // TOKEN_TYPE.itemsize
 

@@ -13,14 +13,14 @@ from torch.utils.data import Subset, default_collate
 
 from isles.proto.errors import UsageError
 from isles.proto.run_record import Scalar
-from isles.workers.data.sampling.sampler import ExampleSampler
-from isles.workers.optim.lr_schedule import LearningRateSchedule
-from isles.workers.tasks.adapter import TaskAdapter
-from isles.workers.tasks.base import Batches, defines
-from isles.workers.tasks.configured import ConfiguredTask, validation_indices, weighted_mean
-from isles.workers.tasks.settings import parse_settings
-from isles.workers.tasks.sharing import ALWAYS_RECORDED, CUSTOM_PER_WORKER, DEFAULT_BATCH_SIZE, GPT_ONLY
-from isles.workers.tensors.optimizers import single_optimizer
+from isles.workers.learner.tensors.optimizers import single_optimizer
+from isles.workers.sampling.sampler import ExampleSampler
+from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
+from isles.workers.trainer.tasks.adapter import TaskAdapter
+from isles.workers.trainer.tasks.base import Batches, defines
+from isles.workers.trainer.tasks.configured import ConfiguredTask, validation_indices, weighted_mean
+from isles.workers.trainer.tasks.settings import parse_settings
+from isles.workers.trainer.tasks.sharing import ALWAYS_RECORDED, CUSTOM_PER_WORKER, DEFAULT_BATCH_SIZE, GPT_ONLY
 
 HELD_OUT_FRACTION: Final = 0.05
 TRAINING_SETTINGS: Final = (ALWAYS_RECORDED - GPT_ONLY - {"context"}) | {"private_data"}

@@ -13,11 +13,19 @@ from pathlib import Path
 
 from isles.proto.errors import ConfigError, OfflineError, UsageError
 from isles.proto.run_record import Scalar
-from isles.workers.data.hub_retry import is_network_error
-from isles.workers.hf_versions import check_hf_versions
-from isles.workers.tasks.adapter import as_task
-from isles.workers.tasks.base import BUILT_IN, BUILT_IN_TASKS, PRETRAINED, REQUIRED, BaseTask, defines, is_task_name
-from isles.workers.tasks.settings import parse_settings
+from isles.workers.trainer.data.hub_retry import is_network_error
+from isles.workers.trainer.tasks.adapter import as_task
+from isles.workers.trainer.tasks.base import (
+    BUILT_IN,
+    BUILT_IN_TASKS,
+    PRETRAINED,
+    REQUIRED,
+    BaseTask,
+    defines,
+    is_task_name,
+)
+from isles.workers.trainer.tasks.hf_versions import check_hf_versions
+from isles.workers.trainer.tasks.settings import parse_settings
 
 
 def check_task(name: str) -> None:
@@ -102,7 +110,7 @@ def import_libraries(name: str) -> None:
     if name == PRETRAINED:
         with suppress(ImportError, UsageError):
             check_hf_versions()
-            importlib.import_module("isles.workers.tasks.pretrained")
+            importlib.import_module("isles.workers.trainer.tasks.pretrained")
             importlib.import_module("transformers.modeling_utils")
 
 
@@ -117,12 +125,12 @@ def load_task(name: str, settings: Mapping[str, Scalar] | None = None) -> BaseTa
         UsageError: the user's module cannot be imported, or its function does not return a task.
     """
     if name == BUILT_IN:
-        from isles.workers.tasks.gpt import make_gpt_task
+        from isles.workers.trainer.tasks.gpt import make_gpt_task
 
         return make_gpt_task(parse_settings(settings or {}))
     if name == PRETRAINED:
         check_hf_versions()
-        from isles.workers.tasks.pretrained import make_pretrained_task
+        from isles.workers.trainer.tasks.pretrained import make_pretrained_task
 
         return make_pretrained_task(settings or {})
     if not is_task_name(name):
@@ -136,7 +144,7 @@ def load_task(name: str, settings: Mapping[str, Scalar] | None = None) -> BaseTa
             f"task {name} returned an object of type {type(task).__name__} that is not a task: it has no "
             f"{', '.join(missing)}. Define build_model(seed), loss(model, batch), and dataset or batches(shards, seed)."
         )
-    from isles.workers.tasks.custom import CustomTask
+    from isles.workers.trainer.tasks.custom import CustomTask
 
     return CustomTask(task, settings or {})
 

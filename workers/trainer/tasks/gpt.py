@@ -1,4 +1,4 @@
-"""The built-in task: trains `isles.workers.models.gpt` on bytes."""
+"""The built-in task: trains `isles.workers.trainer.models.gpt` on bytes."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from torch import Tensor, nn
 
 from isles.proto.errors import UsageError
 from isles.proto.run_record import Scalar
-from isles.workers.data.corpus import Corpus, load_corpus
-from isles.workers.data.shards import ShardPlan, ShardReader, validation_windows
-from isles.workers.models.gpt import GPT, VOCABULARY, GPTConfig
-from isles.workers.tasks.configured import Batch, MicroBatchTask, TextTask
-from isles.workers.tasks.micro_batches import MicroBatchLimit, WeightedBatch, row_ranges
-from isles.workers.tasks.settings import TaskSettings
-from isles.workers.tasks.sharing import MODEL_ONLY, recorded
-from isles.workers.tensors.uploads import upload
+from isles.workers.learner.tensors.uploads import upload
+from isles.workers.sampling.shards import ShardPlan, ShardReader, validation_windows
+from isles.workers.trainer.data.corpus import Corpus, load_corpus
+from isles.workers.trainer.models.gpt import GPT, VOCABULARY, GPTConfig
+from isles.workers.trainer.tasks.configured import Batch, MicroBatchTask, TextTask
+from isles.workers.trainer.tasks.micro_batches import MicroBatchLimit, WeightedBatch, row_ranges
+from isles.workers.trainer.tasks.settings import TaskSettings
+from isles.workers.trainer.tasks.sharing import MODEL_ONLY, recorded
 
 if TYPE_CHECKING:
-    from isles.workers.data.dataset import PreparedData
+    from isles.workers.trainer.data.dataset import PreparedData
 
 VALIDATION_BATCH: Final = 32
 """Rows per forward pass of a validation: enough for full speed, few enough for small memories."""
@@ -63,7 +63,7 @@ class GPTDataTask(_GPTModel, TextTask):
     """A byte-level GPT on the examples of `--data`."""
 
     def _load_data(self) -> PreparedData:
-        from isles.workers.data.dataset import load_text
+        from isles.workers.trainer.data.dataset import load_text
 
         return load_text(self._settings, None, self._settings.context + 1, vocab_size=VOCABULARY)
 

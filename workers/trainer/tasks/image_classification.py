@@ -12,14 +12,14 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from isles.proto.errors import ConfigError, UsageError
-from isles.workers.data.dataset import PreparedData, load_images
-from isles.workers.models.pretrained import ModelSource, classifier_heads
-from isles.workers.models.published_configs import copy_code
-from isles.workers.models.published_files import copy_missing
-from isles.workers.tasks.classification import ClassificationTask
-from isles.workers.tasks.configured import Batch
-from isles.workers.tasks.micro_batches import MicroBatchLimit, WeightedBatch, row_ranges
-from isles.workers.tensors.uploads import upload
+from isles.workers.learner.tensors.uploads import upload
+from isles.workers.trainer.data.dataset import PreparedData, load_images
+from isles.workers.trainer.models.pretrained import ModelSource, classifier_heads
+from isles.workers.trainer.models.published_configs import copy_code
+from isles.workers.trainer.models.published_files import copy_missing
+from isles.workers.trainer.tasks.classification import ClassificationTask
+from isles.workers.trainer.tasks.configured import Batch
+from isles.workers.trainer.tasks.micro_batches import MicroBatchLimit, WeightedBatch, row_ranges
 
 
 class ImageClassificationTask(ClassificationTask):

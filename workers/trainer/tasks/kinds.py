@@ -16,9 +16,9 @@ from typing import Any
 
 from isles.proto.errors import UsageError
 from isles.proto.run_record import Scalar
-from isles.workers.hf_versions import check_hf_versions
-from isles.workers.models.adapter_files import ADAPTER_FILES
-from isles.workers.tasks.base import BUILT_IN, EXPORTS_FOLDER, PRETRAINED
+from isles.workers.trainer.models.adapter_files import ADAPTER_FILES
+from isles.workers.trainer.tasks.base import BUILT_IN, EXPORTS_FOLDER, PRETRAINED
+from isles.workers.trainer.tasks.hf_versions import check_hf_versions
 
 
 class TaskKind:
@@ -132,7 +132,7 @@ class _Pretrained(_BuiltIn):
         """Leave out the rest of a model's folder, which may hold other checkpoints and private notes."""
         if setting not in ("model", "base_model") or not os.path.isdir(source):
             return super().local_files(setting, source, settings)
-        from isles.workers.models.pretrained import COMPANION_FILES, CONFIG_FILES, WEIGHT_FILES
+        from isles.workers.trainer.models.pretrained import COMPANION_FILES, CONFIG_FILES, WEIGHT_FILES
 
         names = [*CONFIG_FILES, *COMPANION_FILES, *ADAPTER_FILES]
         if not settings["from_scratch"]:
@@ -163,7 +163,7 @@ def _bitsandbytes() -> list[str]:
 @cache
 def _default_corpus() -> tuple[str, list[str]]:
     """Return the folder and files of this Python's standard library, since a host's own would have another digest."""
-    from isles.workers.data.corpus import library_paths, standard_library
+    from isles.workers.trainer.data.corpus import library_paths, standard_library
 
     root = standard_library()
     files = (root / name for name in library_paths(root))

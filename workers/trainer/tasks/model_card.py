@@ -10,10 +10,16 @@ from typing import Final
 
 from isles.proto.config.traits import Trait, names_with
 from isles.proto.run_record import MODEL_KIND, SEQ2SEQ, RunRecord, Scalar
-from isles.workers.data.settings import split_sources
-from isles.workers.tasks.base import EXPORTS_FOLDER
-from isles.workers.tasks.settings import TaskSettings
-from isles.workers.tasks.sharing import CONTINUES_ADAPTER, HUB_PREFIXES, SOURCES, implied, recorded_system_prompt
+from isles.workers.trainer.data.settings import split_sources
+from isles.workers.trainer.tasks.base import EXPORTS_FOLDER
+from isles.workers.trainer.tasks.settings import TaskSettings
+from isles.workers.trainer.tasks.sharing import (
+    CONTINUES_ADAPTER,
+    HUB_PREFIXES,
+    SOURCES,
+    implied,
+    recorded_system_prompt,
+)
 
 CARD_FILE: Final = "README.md"
 HUB_NAME: Final = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*", re.ASCII)

@@ -10,9 +10,9 @@ from transformers.models.auto import modeling_auto
 
 from isles.proto.errors import UsageError
 from isles.proto.run_record import SEQ2SEQ
-from isles.workers.data.settings import CLASSIFICATION, split_sources
-from isles.workers.models.adapter_source import AdaptedSource
-from isles.workers.models.pretrained import (
+from isles.workers.trainer.data.settings import CLASSIFICATION, split_sources
+from isles.workers.trainer.models.adapter_source import AdaptedSource
+from isles.workers.trainer.models.pretrained import (
     CAUSAL_HEAD,
     ModelHead,
     ModelSource,
@@ -20,10 +20,10 @@ from isles.workers.models.pretrained import (
     is_causal,
     is_image_classifier,
 )
-from isles.workers.tasks import seq2seq, text_classification
-from isles.workers.tasks.causal_language import CausalLanguageTask
-from isles.workers.tasks.image_classification import ImageClassificationTask
-from isles.workers.tasks.pretrained_base import PretrainedTask
+from isles.workers.trainer.tasks import seq2seq, text_classification
+from isles.workers.trainer.tasks.causal_language import CausalLanguageTask
+from isles.workers.trainer.tasks.image_classification import ImageClassificationTask
+from isles.workers.trainer.tasks.pretrained_base import PretrainedTask
 
 
 @dataclass(frozen=True)

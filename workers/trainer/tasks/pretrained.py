@@ -7,13 +7,13 @@ from typing import Final
 
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import MODEL_KIND, Scalar
-from isles.workers.models.adapter_source import AdaptedSource, Adapter, open_model
-from isles.workers.models.pretrained import ModelSource
-from isles.workers.models.quantisation import is_4bit
-from isles.workers.tasks.model_kinds import choose_kind
-from isles.workers.tasks.pretrained_base import DTYPES, PretrainedTask
-from isles.workers.tasks.settings import TaskSettings, parse_settings
-from isles.workers.tasks.sharing import GPT_ONLY, LORA_ONLY
+from isles.workers.trainer.models.adapter_source import AdaptedSource, Adapter, open_model
+from isles.workers.trainer.models.pretrained import ModelSource
+from isles.workers.trainer.models.quantisation import is_4bit
+from isles.workers.trainer.tasks.model_kinds import choose_kind
+from isles.workers.trainer.tasks.pretrained_base import DTYPES, PretrainedTask
+from isles.workers.trainer.tasks.settings import TaskSettings, parse_settings
+from isles.workers.trainer.tasks.sharing import GPT_ONLY, LORA_ONLY
 
 METADATA_PREFIX: Final = "meta_"
 """Marks entries of the run record that the first worker derived from the model and the data."""

@@ -15,35 +15,42 @@ from torch import nn
 
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.run_record import MODEL_KIND, Scalar
-from isles.workers.data.prepared import PreparedData
-from isles.workers.data.settings import HUB_PREFIX
-from isles.workers.models.adapter_files import CLASSES_CONFIG
-from isles.workers.models.adapter_source import AdaptedSource
-from isles.workers.models.casting import cast_on_use, compute_dtype
-from isles.workers.models.causal_checks import described, find_fault, is_rejected_input
-from isles.workers.models.causal_loss import probing
-from isles.workers.models.continued_lora import continue_lora
-from isles.workers.models.expert_adapters import autocast_experts
-from isles.workers.models.loaded_tensors import LoadedTensors
-from isles.workers.models.lora import add_lora, describe_lora, save_adapter, saved_tensors, unloadable_layers
-from isles.workers.models.overflow import refusing_overflow
-from isles.workers.models.pretrained import SEQ2SEQ_CLASS, ModelSource, classifier_heads
-from isles.workers.models.published_configs import (
+from isles.workers.learner.tensors.names import renamer
+from isles.workers.trainer.data.prepared import PreparedData
+from isles.workers.trainer.data.settings import HUB_PREFIX
+from isles.workers.trainer.models.adapter_files import CLASSES_CONFIG
+from isles.workers.trainer.models.adapter_source import AdaptedSource
+from isles.workers.trainer.models.casting import cast_on_use, compute_dtype
+from isles.workers.trainer.models.causal_checks import described, find_fault, is_rejected_input
+from isles.workers.trainer.models.causal_loss import probing
+from isles.workers.trainer.models.continued_lora import continue_lora
+from isles.workers.trainer.models.expert_adapters import autocast_experts
+from isles.workers.trainer.models.loaded_tensors import LoadedTensors
+from isles.workers.trainer.models.lora import add_lora, describe_lora, save_adapter, saved_tensors, unloadable_layers
+from isles.workers.trainer.models.overflow import refusing_overflow
+from isles.workers.trainer.models.pretrained import SEQ2SEQ_CLASS, ModelSource, classifier_heads
+from isles.workers.trainer.models.published_configs import (
     config_changes,
     copy_code,
     is_tokenizer_file,
     write_config,
     write_generation_config,
 )
-from isles.workers.models.published_files import add_unused_weights, copy_missing
-from isles.workers.models.quantisation import dequantise, describe_quantised, is_4bit, prepare_quantised, use_stand_ins
-from isles.workers.models.rounding import convert_weights, merge_adapters
-from isles.workers.models.structure import freeze_other_towers, other_towers
-from isles.workers.tasks.base import SHARD_BYTES
-from isles.workers.tasks.configured import DataTask
-from isles.workers.tasks.micro_batches import MicroBatchLimit
-from isles.workers.tasks.settings import TaskSettings
-from isles.workers.tasks.sharing import (
+from isles.workers.trainer.models.published_files import add_unused_weights, copy_missing
+from isles.workers.trainer.models.quantisation import (
+    dequantise,
+    describe_quantised,
+    is_4bit,
+    prepare_quantised,
+    use_stand_ins,
+)
+from isles.workers.trainer.models.rounding import convert_weights, merge_adapters
+from isles.workers.trainer.models.structure import freeze_other_towers, other_towers
+from isles.workers.trainer.tasks.base import SHARD_BYTES
+from isles.workers.trainer.tasks.configured import DataTask
+from isles.workers.trainer.tasks.micro_batches import MicroBatchLimit
+from isles.workers.trainer.tasks.settings import TaskSettings
+from isles.workers.trainer.tasks.sharing import (
     CONTINUES_ADAPTER,
     GPT_ONLY,
     SOURCES,
@@ -51,7 +58,6 @@ from isles.workers.tasks.sharing import (
     from_pieces,
     recorded_system_prompt,
 )
-from isles.workers.tensors.names import renamer
 
 SCALAR_LENGTH_MAX: Final = 4096
 """Longest text in the run record."""

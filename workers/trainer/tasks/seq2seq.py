@@ -14,15 +14,15 @@ from transformers.models.auto import modeling_auto
 
 from isles.proto.errors import UsageError
 from isles.proto.run_record import Scalar
-from isles.workers.data.dataset import PreparedData, load_text
-from isles.workers.data.seq2seq import language_warnings
-from isles.workers.models.causal_loss import IGNORE_INDEX
-from isles.workers.models.pretrained import SEQ2SEQ_CLASS, ModelSource
-from isles.workers.tasks.configured import Batch, TextTask
-from isles.workers.tasks.micro_batches import MicroBatchLimit, WeightedBatch, group_by_length
-from isles.workers.tasks.pretrained_base import PretrainedTask
-from isles.workers.tasks.settings import TaskSettings
-from isles.workers.tensors.uploads import upload
+from isles.workers.learner.tensors.uploads import upload
+from isles.workers.trainer.data.dataset import PreparedData, load_text
+from isles.workers.trainer.data.seq2seq import language_warnings
+from isles.workers.trainer.models.causal_loss import IGNORE_INDEX
+from isles.workers.trainer.models.pretrained import SEQ2SEQ_CLASS, ModelSource
+from isles.workers.trainer.tasks.configured import Batch, TextTask
+from isles.workers.trainer.tasks.micro_batches import MicroBatchLimit, WeightedBatch, group_by_length
+from isles.workers.trainer.tasks.pretrained_base import PretrainedTask
+from isles.workers.trainer.tasks.settings import TaskSettings
 
 AUTO_CLASS: Final = SEQ2SEQ_CLASS
 

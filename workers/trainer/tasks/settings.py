@@ -10,8 +10,8 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_valida
 from isles.proto.config.traits import Flag, HubSource, Trait
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import NotNegative, Positive, Scalar, Share
-from isles.workers.data.settings import HUB_PREFIX, DataSettings, Text
-from isles.workers.optim.lr_schedule import SchedulerType
+from isles.workers.trainer.data.settings import HUB_PREFIX, DataSettings, Text
+from isles.workers.trainer.optim.lr_schedule import SchedulerType
 
 
 class _TrainingSettings(BaseModel):

@@ -16,8 +16,8 @@ from typing import Any, Final
 from isles.proto.config.traits import HubSource, Trait, marks_of, names_with
 from isles.proto.errors import ConfigError, RefusedError
 from isles.proto.run_record import Scalar
-from isles.workers.data.settings import split_sources
-from isles.workers.tasks.settings import TaskSettings
+from isles.workers.trainer.data.settings import split_sources
+from isles.workers.trainer.tasks.settings import TaskSettings
 
 _HUB_SOURCES: Final = marks_of(TaskSettings, HubSource)
 SOURCES: Final = {name: source.revision for name, source in _HUB_SOURCES.items()}

@@ -15,13 +15,13 @@ from torch.nn import functional
 
 from isles.proto.errors import ConfigError, shown
 from isles.proto.run_record import MODEL_KIND, Scalar
-from isles.workers.data.dataset import PreparedData, load_labelled_text
-from isles.workers.models.pretrained import ModelSource, classifier_heads
-from isles.workers.tasks.classification import ClassificationTask
-from isles.workers.tasks.configured import Batch
-from isles.workers.tasks.micro_batches import MicroBatchLimit, WeightedBatch, group_by_length
-from isles.workers.tasks.settings import TaskSettings
-from isles.workers.tensors.uploads import upload
+from isles.workers.learner.tensors.uploads import upload
+from isles.workers.trainer.data.dataset import PreparedData, load_labelled_text
+from isles.workers.trainer.models.pretrained import ModelSource, classifier_heads
+from isles.workers.trainer.tasks.classification import ClassificationTask
+from isles.workers.trainer.tasks.configured import Batch
+from isles.workers.trainer.tasks.micro_batches import MicroBatchLimit, WeightedBatch, group_by_length
+from isles.workers.trainer.tasks.settings import TaskSettings
 
 NAME: Final = "text-classification"
 LAYOUT: Final = "meta_layout"

@@ -13,20 +13,20 @@ from torch import nn
 
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import Scalar
-from isles.workers.data.dataset import PreparedData, load_records
-from isles.workers.data.settings import HUB_PREFIX
-from isles.workers.hf_versions import check_hf_versions
-from isles.workers.models.heads import tied_to_heads
-from isles.workers.models.pretrained import ModelHead, ModelSource, classifier_heads
-from isles.workers.models.published_configs import is_tokenizer_file
-from isles.workers.tasks.base import EXPORTS_FOLDER
-from isles.workers.tasks.configured import weighted_mean
-from isles.workers.tasks.head_fit import head_warnings
-from isles.workers.tasks.micro_batches import MicroBatchLimit, WeightedBatch
-from isles.workers.tasks.pretrained import FULL_RATE, LORA_RATE
-from isles.workers.tasks.pretrained_base import AUTOCAST_EXPERTS, PretrainedTask
-from isles.workers.tasks.settings import TaskSettings, parse_settings
-from isles.workers.tasks.sharing import CUSTOM_OWN, DEFAULT_BATCH_SIZE, GPT_ONLY, recorded
+from isles.workers.trainer.data.dataset import PreparedData, load_records
+from isles.workers.trainer.data.settings import HUB_PREFIX
+from isles.workers.trainer.models.heads import tied_to_heads
+from isles.workers.trainer.models.pretrained import ModelHead, ModelSource, classifier_heads
+from isles.workers.trainer.models.published_configs import is_tokenizer_file
+from isles.workers.trainer.tasks.base import EXPORTS_FOLDER
+from isles.workers.trainer.tasks.configured import weighted_mean
+from isles.workers.trainer.tasks.head_fit import head_warnings
+from isles.workers.trainer.tasks.hf_versions import check_hf_versions
+from isles.workers.trainer.tasks.micro_batches import MicroBatchLimit, WeightedBatch
+from isles.workers.trainer.tasks.pretrained import FULL_RATE, LORA_RATE
+from isles.workers.trainer.tasks.pretrained_base import AUTOCAST_EXPERTS, PretrainedTask
+from isles.workers.trainer.tasks.settings import TaskSettings, parse_settings
+from isles.workers.trainer.tasks.sharing import CUSTOM_OWN, DEFAULT_BATCH_SIZE, GPT_ONLY, recorded
 
 HUB_MODEL: Final = "meta_model"
 REVISION: Final = "meta_revision"

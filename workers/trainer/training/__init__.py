@@ -1,1 +1,1 @@
-"""The built-in trainer: worker process, inner step and derived run settings."""
+"""The processes of the trainer: worker and evaluator, their inner step, memory plan and saved models."""

@@ -12,7 +12,7 @@ from isles.proto.errors import UnreachableError
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import RunRecord
 from isles.proto.runtime.clock import SystemClock
-from isles.workers.settings import WorkerSettings
+from isles.workers.learner.settings import WorkerSettings
 
 POLL_SECONDS: Final = 1.0
 

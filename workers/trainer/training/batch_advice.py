@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from isles.workers.tasks.micro_batches import PACKED_TOKENS_MAX
+from isles.workers.trainer.tasks.micro_batches import PACKED_TOKENS_MAX
 
 FULL_PASS_IMAGES: Final = 64
 """A forward pass of more images is no faster for each."""

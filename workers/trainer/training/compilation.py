@@ -16,9 +16,9 @@ import torch
 from torch import Tensor, nn
 
 from isles.proto.errors import ConfigError
-from isles.workers import private_names
-from isles.workers.models.blocks import find_blocks
-from isles.workers.tensors.memory import is_out_of_memory
+from isles.workers.learner import private_names
+from isles.workers.learner.tensors.memory import is_out_of_memory
+from isles.workers.trainer.models.blocks import find_blocks
 
 BACKEND: Final = "inductor"
 VARIANTS_MAX: Final = 32

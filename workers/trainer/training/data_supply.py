@@ -14,15 +14,15 @@ from isles.proto.messages import ShardGroup
 from isles.proto.observability.data_metrics import WAIT_METRIC
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import Budget
-from isles.workers.data.sampling.blocks import BlockLoader
-from isles.workers.data.sampling.mixed_stream import MixedStream
-from isles.workers.data.sampling.sampler import ExampleSampler
-from isles.workers.data.sampling.stream import DataStream
-from isles.workers.data.shards import NUM_SHARDS
 from isles.workers.learner import Learner
-from isles.workers.leases import STEPS_AHEAD, ShardLeases
-from isles.workers.settings import WorkerSettings
-from isles.workers.training.parallel.ranks import Ranks
+from isles.workers.learner.leases import STEPS_AHEAD, ShardLeases
+from isles.workers.learner.settings import WorkerSettings
+from isles.workers.sampling.sampler import ExampleSampler
+from isles.workers.sampling.shards import NUM_SHARDS
+from isles.workers.sampling.stream import DataStream
+from isles.workers.trainer.data.mixing.blocks import BlockLoader
+from isles.workers.trainer.data.mixing.mixed_stream import MixedStream
+from isles.workers.trainer.training.parallel.ranks import Ranks
 
 LOADING_SECONDS: Final = 3.0
 """Wait for a source after which a learner submits its work and counts as idle, so that it is not taken for hung."""

@@ -41,28 +41,34 @@ from isles.proto.observability.validation import EXAMPLES_METRIC, LOSS_NAME, NOT
 from isles.proto.observability.validation_marks import QUARTER, stretches_done
 from isles.proto.run_record import PRIVATE_SITES, RunRecord
 from isles.proto.runtime.clock import Clock, SystemClock
-from isles.workers.comm.global_parameters import ASK_SECONDS, GlobalParameters, ModelParameters, ParameterFetcher, ask
-from isles.workers.comm.run_record import connect, say_hello
-from isles.workers.settings import EvaluatorSettings
-from isles.workers.tasks.adapter import as_task
-from isles.workers.tasks.base import Task
-from isles.workers.tasks.discovery import import_libraries
-from isles.workers.tensors.device import find_device, log_device
-from isles.workers.tensors.inspection import check_frozen
-from isles.workers.tensors.memory import explain_out_of_memory, is_out_of_memory
-from isles.workers.training.best_at_sites import SiteJury
-from isles.workers.training.device_memory import release_cache
-from isles.workers.training.evaluator_model import (
+from isles.workers.learner.comm.global_parameters import (
+    ASK_SECONDS,
+    GlobalParameters,
+    ModelParameters,
+    ParameterFetcher,
+    ask,
+)
+from isles.workers.learner.comm.run_record import connect, say_hello
+from isles.workers.learner.settings import EvaluatorSettings
+from isles.workers.learner.tensors.device import find_device, log_device
+from isles.workers.learner.tensors.inspection import check_frozen
+from isles.workers.learner.tensors.memory import explain_out_of_memory, is_out_of_memory
+from isles.workers.trainer.tasks.adapter import as_task
+from isles.workers.trainer.tasks.base import Task
+from isles.workers.trainer.tasks.discovery import import_libraries
+from isles.workers.trainer.training.best_at_sites import SiteJury
+from isles.workers.trainer.training.device_memory import release_cache
+from isles.workers.trainer.training.evaluator_model import (
     RETRY_SECONDS,
     choose_evaluator_device,
     free_memory,
     load_model,
     postponed_text,
 )
-from isles.workers.training.kept_models import KeptModels
-from isles.workers.training.measurement import measure
-from isles.workers.training.precision import choose_precision
-from isles.workers.training.run_task import explicit_settings, make_task, own_task_settings, task_name
+from isles.workers.trainer.training.kept_models import KeptModels
+from isles.workers.trainer.training.measurement import measure
+from isles.workers.trainer.training.precision import choose_precision
+from isles.workers.trainer.training.run_task import explicit_settings, make_task, own_task_settings, task_name
 
 POLL_SECONDS: Final = 1.0
 """Interval between polls of the heads. A poll is one small message, and a cycle takes much longer."""

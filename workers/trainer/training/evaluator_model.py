@@ -13,15 +13,15 @@ from torch import nn
 
 from isles.proto.errors import OutOfMemoryError
 from isles.proto.observability.logs import Logger
-from isles.workers.models.blocks import offload_blocks
-from isles.workers.settings import WORKER_DEVICES_VARIABLE, EvaluatorSettings
-from isles.workers.tasks.base import BaseTask
-from isles.workers.tensors.device import BUSY_MARKER, admits_one_process, choose_device, find_device
-from isles.workers.tensors.memory import is_out_of_memory
-from isles.workers.training.device_memory import measure_device, neighbours, release_cache
-from isles.workers.training.memory_estimate import StepShape
-from isles.workers.training.memory_plan import MemoryPlanner
-from isles.workers.training.precision import choose_precision
+from isles.workers.learner.settings import WORKER_DEVICES_VARIABLE, EvaluatorSettings
+from isles.workers.learner.tensors.device import BUSY_MARKER, admits_one_process, choose_device, find_device
+from isles.workers.learner.tensors.memory import is_out_of_memory
+from isles.workers.trainer.models.blocks import offload_blocks
+from isles.workers.trainer.tasks.base import BaseTask
+from isles.workers.trainer.training.device_memory import measure_device, neighbours, release_cache
+from isles.workers.trainer.training.memory_estimate import StepShape
+from isles.workers.trainer.training.memory_plan import MemoryPlanner
+from isles.workers.trainer.training.precision import choose_precision
 
 RETRY_SECONDS: Final = 30.0
 """Pause after running out of memory, in which another process may free some."""
@@ -109,6 +109,6 @@ def _build(task: BaseTask, seed: int, device: torch.device, *, is_offloaded: boo
 def _quantising(task: BaseTask, device: torch.device) -> AbstractContextManager[None]:
     if device.type != "cuda" or task.micro_batching is None or not task.micro_batching.config.load_in_4bit:
         return nullcontext()
-    from isles.workers.models.quantisation import quantising_on  # imports transformers
+    from isles.workers.trainer.models.quantisation import quantising_on  # imports transformers
 
     return quantising_on(device)

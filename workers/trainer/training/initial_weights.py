@@ -23,15 +23,15 @@ from isles.proto.manifest import Manifest
 from isles.proto.messages import Message, Stored
 from isles.proto.observability.logs import make_logger
 from isles.proto.runtime.clock import SystemClock
-from isles.workers.comm.join import NewRun, check_new_run, offer_first_version
-from isles.workers.comm.join_progress import JoinProgress
-from isles.workers.comm.labels import stated_labels
-from isles.workers.tensors.flat import FlatModel
-from isles.workers.tensors.inspection import ModelTensors, describe
-from isles.workers.tensors.names import renamer
-from isles.workers.training.run_plan import plan_budget, plan_epochs, plan_sync, shared_tokens, site_tokens
-from isles.workers.training.run_task import make_task, own_task_settings, shared_task_settings, task_name
-from isles.workers.training.tensor_files import TYPES
+from isles.workers.learner.comm.join import NewRun, check_new_run, offer_first_version
+from isles.workers.learner.comm.join_progress import JoinProgress
+from isles.workers.learner.comm.labels import stated_labels
+from isles.workers.learner.tensors.flat import FlatModel
+from isles.workers.learner.tensors.inspection import ModelTensors, describe
+from isles.workers.learner.tensors.names import renamer
+from isles.workers.trainer.training.run_plan import plan_budget, plan_epochs, plan_sync, shared_tokens, site_tokens
+from isles.workers.trainer.training.run_task import make_task, own_task_settings, shared_task_settings, task_name
+from isles.workers.trainer.training.tensor_files import TYPES
 
 WELCOME_SECONDS: Final = 30.0
 """Longest wait for WELCOME, which does not depend on the model's size."""

@@ -15,12 +15,12 @@ from isles.proto.observability.logs import Logger
 from isles.proto.observability.site_mean import is_better
 from isles.proto.observability.validation import EVALUATOR
 from isles.proto.run_record import RunRecord
-from isles.workers.comm.global_parameters import GlobalParameters
-from isles.workers.settings import EvaluatorSettings
-from isles.workers.tasks.base import BaseTask
-from isles.workers.training.best_at_sites import Verdict
-from isles.workers.training.saved_models import BEST_FOLDER, SAVE_PREFIX, BestModel, read_best, sort_folder
-from isles.workers.training.saving import save_folder
+from isles.workers.learner.comm.global_parameters import GlobalParameters
+from isles.workers.learner.settings import EvaluatorSettings
+from isles.workers.trainer.tasks.base import BaseTask
+from isles.workers.trainer.training.best_at_sites import Verdict
+from isles.workers.trainer.training.saved_models import BEST_FOLDER, SAVE_PREFIX, BestModel, read_best, sort_folder
+from isles.workers.trainer.training.saving import save_folder
 
 
 class KeptModels:

@@ -7,11 +7,11 @@ import math
 import torch
 from torch import nn
 
-from isles.workers.models.overflow import noting_overflow
-from isles.workers.settings import Precision
-from isles.workers.tasks.adapter import as_task
-from isles.workers.tasks.base import Task
-from isles.workers.training.precision import autocast
+from isles.workers.learner.settings import Precision
+from isles.workers.trainer.models.overflow import noting_overflow
+from isles.workers.trainer.tasks.adapter import as_task
+from isles.workers.trainer.tasks.base import Task
+from isles.workers.trainer.training.precision import autocast
 
 
 def measure(task: Task, model: nn.Module, precision: Precision) -> tuple[dict[str, float], Precision]:

@@ -16,15 +16,19 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 
-from isles.workers.models.blocks import find_blocks
-from isles.workers.models.causal_loss import CHUNK_LOGITS
-from isles.workers.models.expert_adapters import FOLLOWS_AUTOCAST
-from isles.workers.optim.muon import parameter_groups
-from isles.workers.private_names import DataDependentOutputException, DynamicOutputShapeException, FakeTensorMode
-from isles.workers.settings import Parallel, Precision
-from isles.workers.tasks.configured import MicroBatchTask
-from isles.workers.training.precision import AUTOCAST_DTYPES, autocast
-from isles.workers.training.tensor_memory import TensorMemory, TooManyOperationsError, skipping_repeats
+from isles.workers.learner.private_names import (
+    DataDependentOutputException,
+    DynamicOutputShapeException,
+    FakeTensorMode,
+)
+from isles.workers.learner.settings import Parallel, Precision
+from isles.workers.trainer.models.blocks import find_blocks
+from isles.workers.trainer.models.causal_loss import CHUNK_LOGITS
+from isles.workers.trainer.models.expert_adapters import FOLLOWS_AUTOCAST
+from isles.workers.trainer.optim.muon import parameter_groups
+from isles.workers.trainer.tasks.configured import MicroBatchTask
+from isles.workers.trainer.training.precision import AUTOCAST_DTYPES, autocast
+from isles.workers.trainer.training.tensor_memory import TensorMemory, TooManyOperationsError, skipping_repeats
 
 OPERATIONS_MAX: Final = 50_000
 """Ends a trace that would take minutes, as that of a recurrent layer with a Python loop over the positions."""

@@ -13,15 +13,15 @@ import torch
 from isles.proto.errors import ConfigError, OutOfMemoryError, RestartError
 from isles.proto.observability.logs import Logger
 from isles.proto.runtime.atomic_files import atomic_write
-from isles.workers.extras import require_extra
-from isles.workers.settings import WorkerSettings
-from isles.workers.tasks.base import BaseTask
-from isles.workers.tasks.configured import MicroBatchTask
-from isles.workers.training.device_memory import DeviceMemory, enforce_limit, measure_device
-from isles.workers.training.memory_estimate import StepShape
-from isles.workers.training.memory_plan import MemoryPlan, MemoryPlanner, initial_plan
-from isles.workers.training.parallel.ranks import Ranks
-from isles.workers.training.precision import choose_precision
+from isles.workers.learner.extras import require_extra
+from isles.workers.learner.settings import WorkerSettings
+from isles.workers.trainer.tasks.base import BaseTask
+from isles.workers.trainer.tasks.configured import MicroBatchTask
+from isles.workers.trainer.training.device_memory import DeviceMemory, enforce_limit, measure_device
+from isles.workers.trainer.training.memory_estimate import StepShape
+from isles.workers.trainer.training.memory_plan import MemoryPlan, MemoryPlanner, initial_plan
+from isles.workers.trainer.training.parallel.ranks import Ranks
+from isles.workers.trainer.training.precision import choose_precision
 
 SAVED_PLAN: Final = "memory-plan-{rank}.json"
 """In the checkpoint folder: the plan with which a rank restarts after it ran out of memory."""

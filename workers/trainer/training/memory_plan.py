@@ -10,14 +10,14 @@ from typing import Any, Final
 from isles.proto.errors import ConfigError, IslesError, OutOfMemoryError
 from isles.proto.quantities import gibibytes as gibibytes  # noqa: PLC0414
 from isles.proto.run_record import Scalar
-from isles.workers.models.casting import HALF_DTYPES
-from isles.workers.tasks.base import BUILT_IN, PRETRAINED
-from isles.workers.tasks.configured import VALIDATION_LIMIT, MicroBatchTask
-from isles.workers.tasks.discovery import load_task
-from isles.workers.tasks.micro_batches import MicroBatchLimit
-from isles.workers.tasks.sharing import GPT_ONLY
-from isles.workers.training.device_memory import DeviceMemory
-from isles.workers.training.memory_estimate import MemoryEstimate, MemoryEstimator, StepShape
+from isles.workers.trainer.models.casting import HALF_DTYPES
+from isles.workers.trainer.tasks.base import BUILT_IN, PRETRAINED
+from isles.workers.trainer.tasks.configured import VALIDATION_LIMIT, MicroBatchTask
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.tasks.micro_batches import MicroBatchLimit
+from isles.workers.trainer.tasks.sharing import GPT_ONLY
+from isles.workers.trainer.training.device_memory import DeviceMemory
+from isles.workers.trainer.training.memory_estimate import MemoryEstimate, MemoryEstimator, StepShape
 
 CPU_TOKENS: Final = 1024
 """Tokens per forward pass on a CPU, where large micro-batches mainly cost memory."""

@@ -8,8 +8,8 @@ from typing import Any, Final
 
 import torch
 
-from isles.workers.settings import Precision
-from isles.workers.tasks.base import BaseTask
+from isles.workers.learner.settings import Precision
+from isles.workers.trainer.tasks.base import BaseTask
 
 AUTOCAST_DTYPES: Final = {"bf16": torch.bfloat16, "fp16": torch.float16}
 TF32_CAPABILITY_MIN: Final = 8

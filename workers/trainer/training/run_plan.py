@@ -10,9 +10,9 @@ from isles.proto.config.loader import Config
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
-from isles.workers.data.settings import DataSettings
-from isles.workers.settings import WorkerSettings
-from isles.workers.tasks.base import BaseTask
+from isles.workers.learner.settings import WorkerSettings
+from isles.workers.trainer.data.settings import DataSettings
+from isles.workers.trainer.tasks.base import BaseTask
 
 FINE_TUNING_SYNC: Final = {"outer_learning_rate": 1.0, "outer_momentum": 0.0, "merge_rule": "mean"}
 """Plain averaging. Outer momentum pays off only over many rounds, and overshoots in a short fine-tuning run."""

@@ -15,12 +15,12 @@ from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError
 from isles.proto.local_tensors import missing_tensors
 from isles.proto.run_record import RunRecord, Scalar
-from isles.workers.data.settings import split_sources
-from isles.workers.tasks.base import BUILT_IN, PRETRAINED, BaseTask
-from isles.workers.tasks.discovery import load_task
-from isles.workers.tasks.kinds import TaskKind, kind_of
-from isles.workers.tasks.settings import TaskSettings
-from isles.workers.tasks.sharing import ALWAYS_RECORDED, CUSTOM_OWN, PER_WORKER, adopt, adopt_custom
+from isles.workers.trainer.data.settings import split_sources
+from isles.workers.trainer.tasks.base import BUILT_IN, PRETRAINED, BaseTask
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.tasks.kinds import TaskKind, kind_of
+from isles.workers.trainer.tasks.settings import TaskSettings
+from isles.workers.trainer.tasks.sharing import ALWAYS_RECORDED, CUSTOM_OWN, PER_WORKER, adopt, adopt_custom
 
 LOCAL_TASK_SETTINGS: Final = frozenset({"corpus"})
 """Task settings that are local paths."""
@@ -132,7 +132,7 @@ def _load(record: RunRecord | None, name: str, own: Mapping[str, Scalar]) -> Bas
 
 
 def _adopt_custom(record: RunRecord, name: str, own: Mapping[str, Scalar]) -> BaseTask:
-    from isles.workers.tasks.custom import CustomTask
+    from isles.workers.trainer.tasks.custom import CustomTask
 
     task = load_task(name, adopt_custom(record.task_settings, own))
     if isinstance(task, CustomTask):

@@ -19,7 +19,7 @@ from pydantic import BaseModel
 from isles.proto.run_record import RunRecord
 from isles.proto.runtime.file_locks import open_folder, wait_for_lock
 from isles.proto.runtime.staging import clean_staging
-from isles.workers.tasks.base import METADATA_KEY
+from isles.workers.trainer.tasks.base import METADATA_KEY
 
 MODEL_FILE: Final = "model.safetensors"
 FOLDER_DESCRIPTION: Final = "isles.json"

@@ -23,10 +23,10 @@ from isles.proto.runtime.atomic_files import change_mode
 from isles.proto.runtime.resources import free_disk_bytes
 from isles.proto.runtime.staging import clean_staging, staged_file, staged_folder
 from isles.proto.sizing import bytes_text
-from isles.workers.comm.global_parameters import GlobalParameters
-from isles.workers.tasks.base import METADATA_KEY, SHARD_BYTES, BaseTask
-from isles.workers.tasks.model_card import CARD_FILE, model_card
-from isles.workers.training.saved_models import (
+from isles.workers.learner.comm.global_parameters import GlobalParameters
+from isles.workers.trainer.tasks.base import METADATA_KEY, SHARD_BYTES, BaseTask
+from isles.workers.trainer.tasks.model_card import CARD_FILE, model_card
+from isles.workers.trainer.training.saved_models import (
     BEST_FILE,
     BEST_FOLDER,
     FOLDER_DESCRIPTION,
@@ -36,7 +36,7 @@ from isles.workers.training.saved_models import (
     BestModel,
     read_best,
 )
-from isles.workers.training.tensor_files import Specs, TensorFile, exported_specs, num_bytes, split_into_shards
+from isles.workers.trainer.training.tensor_files import Specs, TensorFile, exported_specs, num_bytes, split_into_shards
 
 LAYOUT: Final = {"format": "pt"}
 """Marks the tensors as PyTorch's; some libraries refuse a file without it."""

@@ -7,11 +7,11 @@ import torch
 from isles.proto.observability.logs import Logger
 from isles.proto.observability.validation import EXAMPLES_METRIC
 from isles.workers.learner import Learner
-from isles.workers.settings import Precision
-from isles.workers.tasks.adapter import as_task
-from isles.workers.tasks.base import Task
-from isles.workers.training.measurement import measure
-from isles.workers.training.parallel.model import LocalModel, ShardedModel
+from isles.workers.learner.settings import Precision
+from isles.workers.trainer.tasks.adapter import as_task
+from isles.workers.trainer.tasks.base import Task
+from isles.workers.trainer.training.measurement import measure
+from isles.workers.trainer.training.parallel.model import LocalModel, ShardedModel
 
 
 class SiteValidator:

@@ -16,19 +16,25 @@ from torch.nn.utils import clip_grads_with_norm_
 from torch.optim import Optimizer
 
 from isles.proto.errors import ConfigError
-from isles.workers.data.sampling.stream import DataStream, as_stream
-from isles.workers.models.hub_kernels import use_hub_kernels
-from isles.workers.settings import WorkerSettings
-from isles.workers.tasks.adapter import as_task
-from isles.workers.tasks.base import Batches, Task
-from isles.workers.tasks.micro_batches import WeightedBatch
-from isles.workers.tensors.memory import is_out_of_memory
-from isles.workers.tensors.uploads import upload
-from isles.workers.training.compilation import check_compiler, compile_blocks, explain_compile_errors
-from isles.workers.training.device_memory import release_cache
-from isles.workers.training.memory_plan import MemoryPlan, initial_plan
-from isles.workers.training.parallel.model import LocalModel, read_together
-from isles.workers.training.precision import autocast, choose_precision, cudnn_attention, has_tf32, tf32_products
+from isles.workers.learner.settings import WorkerSettings
+from isles.workers.learner.tensors.memory import is_out_of_memory
+from isles.workers.learner.tensors.uploads import upload
+from isles.workers.sampling.stream import DataStream, as_stream
+from isles.workers.trainer.models.hub_kernels import use_hub_kernels
+from isles.workers.trainer.tasks.adapter import as_task
+from isles.workers.trainer.tasks.base import Batches, Task
+from isles.workers.trainer.tasks.micro_batches import WeightedBatch
+from isles.workers.trainer.training.compilation import check_compiler, compile_blocks, explain_compile_errors
+from isles.workers.trainer.training.device_memory import release_cache
+from isles.workers.trainer.training.memory_plan import MemoryPlan, initial_plan
+from isles.workers.trainer.training.parallel.model import LocalModel, read_together
+from isles.workers.trainer.training.precision import (
+    autocast,
+    choose_precision,
+    cudnn_attention,
+    has_tf32,
+    tf32_products,
+)
 
 
 @dataclass(frozen=True, slots=True)

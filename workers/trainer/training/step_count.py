@@ -6,11 +6,11 @@ from isles.proto.config.loader import Config
 from isles.proto.config.settings import RunSettings
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import Budget, RunRecord
-from isles.workers.settings import WorkerSettings
-from isles.workers.sync.short_run import Batching, StepCount
-from isles.workers.tasks.base import BaseTask
-from isles.workers.training.run_plan import epoch_size
-from isles.workers.training.run_task import task_kind
+from isles.workers.learner.settings import WorkerSettings
+from isles.workers.learner.sync.short_run import Batching, StepCount
+from isles.workers.trainer.tasks.base import BaseTask
+from isles.workers.trainer.training.run_plan import epoch_size
+from isles.workers.trainer.training.run_task import task_kind
 
 
 def counts_in_epochs(config: Config) -> bool:

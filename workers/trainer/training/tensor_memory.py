@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from isles.workers.private_names import TorchDispatchMode, is_fake, tree_leaves
+from isles.workers.learner.private_names import TorchDispatchMode, is_fake, tree_leaves
 
 
 class TooManyOperationsError(Exception):

@@ -25,16 +25,16 @@ from isles.proto.automatic import SHARED_SCALING
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import Budget
 from isles.proto.runtime.clock import Clock, SystemClock
-from isles.workers.data.sampling.stream import as_stream
 from isles.workers.learner import Learner
-from isles.workers.leases import PeerStallWatch
-from isles.workers.settings import WorkerSettings
-from isles.workers.tasks.base import Batches, Task
-from isles.workers.training.data_supply import SupplyOptions, make_supply
-from isles.workers.training.parallel.model import LocalModel
-from isles.workers.training.site_validation import SiteValidator
-from isles.workers.training.step import InnerStep, InnerStepResult
-from isles.workers.training.watchdog import StepWatchdog
+from isles.workers.learner.leases import PeerStallWatch
+from isles.workers.learner.settings import WorkerSettings
+from isles.workers.sampling.stream import as_stream
+from isles.workers.trainer.tasks.base import Batches, Task
+from isles.workers.trainer.training.data_supply import SupplyOptions, make_supply
+from isles.workers.trainer.training.parallel.model import LocalModel
+from isles.workers.trainer.training.site_validation import SiteValidator
+from isles.workers.trainer.training.step import InnerStep, InnerStepResult
+from isles.workers.trainer.training.watchdog import StepWatchdog
 
 SLICE_SECONDS: Final = 0.05
 """Longest sleep between checks for a stop request."""

@@ -20,27 +20,27 @@ from isles.proto.config.traits import Trait, names_with
 from isles.proto.errors import ConfigError, FencedError, ManifestMismatchError, RefusedError, UnreachableError
 from isles.proto.observability.logs import Logger, identify
 from isles.proto.run_record import KEPT_ELSEWHERE, PRIVATE_SITES, Budget, RunRecord, SyncSettings
-from isles.workers.comm.learner_id import acquire_identity
-from isles.workers.comm.run_record import read_run_record
-from isles.workers.data.sampling.stream import DataStream, as_stream
-from isles.workers.identity import IdentityLock, learner_seed
 from isles.workers.learner import Learner
-from isles.workers.models.overflow import Fp16OverflowError
-from isles.workers.seeding import worker_seed
-from isles.workers.settings import Precision, WorkerSettings
-from isles.workers.sync.short_run import StepCount
-from isles.workers.tasks.base import BaseTask
-from isles.workers.tensors.device import choose_device, choose_rank_device, log_device
-from isles.workers.tensors.memory import explain_out_of_memory
-from isles.workers.tensors.optimizers import single_optimizer
-from isles.workers.training.await_run import read_or_await
-from isles.workers.training.batch_advice import BatchShape, batch_size_advice
-from isles.workers.training.device_memory import release_cache
-from isles.workers.training.memory_fit import MemoryFit
-from isles.workers.training.parallel.model import LocalModel, ReplicatedModel, ShardedModel
-from isles.workers.training.parallel.ranks import SINGLE, Ranks, count_ranks, join_ranks
-from isles.workers.training.precision import AUTOCAST_DTYPES, choose_precision
-from isles.workers.training.run_plan import (
+from isles.workers.learner.comm.learner_id import acquire_identity
+from isles.workers.learner.comm.run_record import read_run_record
+from isles.workers.learner.identity import IdentityLock, learner_seed
+from isles.workers.learner.seeding import worker_seed
+from isles.workers.learner.settings import Precision, WorkerSettings
+from isles.workers.learner.sync.short_run import StepCount
+from isles.workers.learner.tensors.device import choose_device, choose_rank_device, log_device
+from isles.workers.learner.tensors.memory import explain_out_of_memory
+from isles.workers.learner.tensors.optimizers import single_optimizer
+from isles.workers.sampling.stream import DataStream, as_stream
+from isles.workers.trainer.models.overflow import Fp16OverflowError
+from isles.workers.trainer.tasks.base import BaseTask
+from isles.workers.trainer.training.await_run import read_or_await
+from isles.workers.trainer.training.batch_advice import BatchShape, batch_size_advice
+from isles.workers.trainer.training.device_memory import release_cache
+from isles.workers.trainer.training.memory_fit import MemoryFit
+from isles.workers.trainer.training.parallel.model import LocalModel, ReplicatedModel, ShardedModel
+from isles.workers.trainer.training.parallel.ranks import SINGLE, Ranks, count_ranks, join_ranks
+from isles.workers.trainer.training.precision import AUTOCAST_DTYPES, choose_precision
+from isles.workers.trainer.training.run_plan import (
     check_streaming_budget,
     plan_budget,
     plan_epochs,
@@ -48,7 +48,7 @@ from isles.workers.training.run_plan import (
     shared_tokens,
     site_tokens,
 )
-from isles.workers.training.run_task import (
+from isles.workers.trainer.training.run_task import (
     data_messages,
     explicit_settings,
     make_task,
@@ -56,10 +56,10 @@ from isles.workers.training.run_task import (
     shared_task_settings,
     task_name,
 )
-from isles.workers.training.site_validation import SiteValidator
-from isles.workers.training.step import InnerStep
-from isles.workers.training.step_count import log_steps, plan_steps
-from isles.workers.training.trainer import Trainer, TrainerRuntime, TrainerSettings
+from isles.workers.trainer.training.site_validation import SiteValidator
+from isles.workers.trainer.training.step import InnerStep
+from isles.workers.trainer.training.step_count import log_steps, plan_steps
+from isles.workers.trainer.training.trainer import Trainer, TrainerRuntime, TrainerSettings
 
 LOCKSTEP_SETTINGS: Final = set(names_with(WorkerSettings, Trait.LOCKSTEP))
 """Worker settings on which the training loop branches."""

@@ -15,8 +15,8 @@ from isles.proto.auth.keys import Invite
 from isles.proto.client.route import Route
 from isles.proto.errors import ConfigError, UnreachableError
 from isles.proto.observability.logs import ListLogger
-from isles.workers.environment import FROM_ENV, resolve_connection
-from isles.workers.training import await_run
+from isles.workers.learner.environment import FROM_ENV, resolve_connection
+from isles.workers.trainer.training import await_run
 
 FILE = Path("eu.invite")
 BROKERS = "tcp://a.test:7700,tcp://b.test:1,5,9"

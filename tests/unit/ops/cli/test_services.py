@@ -17,7 +17,7 @@ from isles.outer.settings import OuterSettings
 from isles.proto.auth.key_files import client_file
 from isles.proto.config.loader import Override
 from isles.proto.errors import ConfigError
-from isles.workers.settings import WorkerSettings
+from isles.workers.learner.settings import WorkerSettings
 from support.wait import WAIT_SECONDS
 
 

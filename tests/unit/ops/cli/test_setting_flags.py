@@ -20,13 +20,13 @@ CONTRIBUTING = Path(__file__).parents[4] / "CONTRIBUTING.md"
 WITH_NEW_FIELD = """
 import importlib.util, json, sys
 
-spec = importlib.util.find_spec("isles.workers.tasks.settings")
+spec = importlib.util.find_spec("isles.workers.trainer.tasks.settings")
 module = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
 source = spec.loader.get_source(spec.name).replace("    lora_alpha:", sys.argv[1] + "    lora_alpha:", 1)
 exec(source, vars(module))
 
 from isles.ops.cli import options, up
-from isles.workers.tasks import model_card, sharing
+from isles.workers.trainer.tasks import model_card, sharing
 
 command = up.build("up")
 stated = options.flag_overrides(command.params, command.make_context("up", ["--use-dora"]).params)

@@ -6,9 +6,9 @@ import sys
 
 import pytest
 
-from isles.ops.cli import container
-from isles.ops.cli.compose_share import Share
-from isles.ops.cli.container import Slots, main
+from isles.ops.compose import container
+from isles.ops.compose.container import Slots, main
+from isles.ops.compose.share import Share
 from support.wait import WAIT_SECONDS, until
 
 
@@ -58,7 +58,7 @@ def test_the_evaluator_is_ranked_after_the_workers():
 
 @pytest.mark.parametrize("command", ["worker", "evaluate", "outer"])
 def test_a_service_that_is_given_up_stays_until_the_next_up_retries_it(command, tmp_path):
-    entry = [sys.executable, "-P", "-m", "isles.ops.cli.container", "isles", command, "--no-such-flag"]
+    entry = [sys.executable, "-P", "-m", "isles.ops.compose.container", "isles", command, "--no-such-flag"]
     no_broker = {f"ISLES_{role}__KEY": "missing.key" for role in ("WORKER", "EVALUATOR", "OUTER")}
     (tmp_path / "keys").mkdir()
     with (log := tmp_path / "log").open("wb") as file:

@@ -6,11 +6,13 @@ import os
 import click
 import pytest
 
-from isles.ops.cli import compose_flags, container, up
-from isles.ops.cli.compose_env import dropped_text, hide_file, unused_variables
-from isles.ops.cli.compose_flags import parse_flags
+from isles.ops.cli import up
 from isles.ops.cli.main import run
 from isles.ops.cli.options import SettingOption, load_config
+from isles.ops.compose import container
+from isles.ops.compose import flags as compose_flags
+from isles.ops.compose.env import dropped_text, hide_file, unused_variables
+from isles.ops.compose.flags import parse_flags
 from isles.ops.settings import section_models
 from isles.proto.errors import ConfigError
 

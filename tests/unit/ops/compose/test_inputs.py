@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from isles.ops.cli.compose_inputs import USER, check_local, check_on_hub, inputs_of
+from isles.ops.compose.inputs import USER, check_local, check_on_hub, inputs_of
 from isles.proto.errors import UsageError
-from isles.workers.tasks.settings import TaskSettings
+from isles.workers.trainer.tasks.settings import TaskSettings
 
 
 @pytest.fixture

@@ -2,8 +2,8 @@
 
 import pytest
 
-from isles.ops.cli import compose_owner
-from isles.ops.cli.compose_owner import Clone
+from isles.ops.compose import owner as compose_owner
+from isles.ops.compose.owner import Clone
 from isles.proto.errors import UsageError
 
 OWNER = Clone(path="/a/isles", file_system=1, inode=2)

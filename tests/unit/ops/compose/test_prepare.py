@@ -11,14 +11,14 @@ import yaml
 from isles.brokers.store.places import parse_place
 from isles.brokers.store.store import Store
 from isles.ops.admin.reconfigure import read_record, write_record
-from isles.ops.cli.compose_flags import parse_flags
-from isles.ops.cli.compose_prepare import prepare_run
 from isles.ops.cli.main import run
+from isles.ops.compose.flags import parse_flags
+from isles.ops.compose.prepare import prepare_run
 from isles.proto.errors import ConfigError, StoreLockedError, UsageError
 from isles.proto.manifest import Manifest
 from isles.proto.run_record import Budget
-from isles.workers.tensors.inspection import describe
-from isles.workers.training.run_task import make_task
+from isles.workers.learner.tensors.inspection import describe
+from isles.workers.trainer.training.run_task import make_task
 from support.releases import ROOT, unpack
 
 CORPUS = "--task.corpus corpus"

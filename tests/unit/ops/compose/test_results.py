@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from isles.ops.cli.compose_results import SHARED_MODE, ComposeHints, share_folder
+from isles.ops.compose.results import SHARED_MODE, ComposeHints, share_folder
 from isles.ops.monitor.client import BrokerEndpoint
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import UsageError

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from isles.ops.admin.best_model import chosen_best
-from isles.ops.cli.compose_results import ComposeHints
 from isles.ops.cli.main import run as run_command
+from isles.ops.compose.results import ComposeHints
 from isles.ops.follow.kept_results import collect_best, keep_finished
 from isles.ops.follow.report import print_summary
 from isles.ops.follow.result_folder import ResultFolder

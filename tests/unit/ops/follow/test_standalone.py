@@ -2,7 +2,7 @@
 
 from contextlib import closing
 
-from isles.ops.cli.compose_results import ComposeHints
+from isles.ops.compose.results import ComposeHints
 from isles.ops.follow.ending import Ending
 from isles.ops.follow.hints import Hints
 from isles.ops.follow.live import SilentDisplay

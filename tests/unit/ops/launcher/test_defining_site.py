@@ -12,7 +12,7 @@ from isles.ops.settings import section_models
 from isles.proto.config.loader import Override, resolve
 from isles.proto.errors import ConfigError, OutOfMemoryError
 from isles.proto.observability.logs import ListLogger
-from isles.workers.training import await_run
+from isles.workers.trainer.training import await_run
 from support.text_classifiers import save_classifier, write_table
 
 

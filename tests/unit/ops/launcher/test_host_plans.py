@@ -230,7 +230,7 @@ def test_a_custom_task_with_a_model_gets_transformers(folder, settings, extras):
 
 def test_a_custom_task_keeps_an_older_transformers(folder, monkeypatch):
     touch("mine.py")
-    monkeypatch.setattr("isles.workers.hf_versions.version", lambda _: "0.1")
+    monkeypatch.setattr("isles.workers.trainer.tasks.hf_versions.version", lambda _: "0.1")
     assert make_planner(folder, "run.task=mine:make", "task.model=owner/bert").plan(HOST).installation.extras == "train"
 
 

@@ -21,7 +21,7 @@ from isles.ops.launcher.script import default_run_dir, plan_script
 from isles.ops.run_dir import RunFolder, State
 from isles.ops.settings import section_models
 from isles.proto.run_record import PRIVATE_SITES
-from isles.workers import environment
+from isles.workers.learner import environment
 
 
 def variables_of(tmp_path, *assignments):

@@ -9,9 +9,9 @@ from isles.ops.settings import section_models
 from isles.proto.config.loader import Override, resolve
 from isles.proto.observability.logs import ListLogger
 from isles.proto.run_record import Budget
-from isles.workers.sync.short_run import STEPS_MIN, Batching, StepCount
-from isles.workers.tasks.adapter import as_task
-from isles.workers.training.step_count import log_steps
+from isles.workers.learner.sync.short_run import STEPS_MIN, Batching, StepCount
+from isles.workers.trainer.tasks.adapter import as_task
+from isles.workers.trainer.training.step_count import log_steps
 
 BUDGET = Budget(tokens=60_000)
 

@@ -8,7 +8,7 @@ from isles.outer.rounds.state_machine import RoundStateMachine
 from isles.proto.automatic import AUTOMATIC
 from isles.proto.messages import Committed
 from isles.proto.run_record import Budget, SyncSettings
-from isles.workers.sync.costs import CostMeter
+from isles.workers.learner.sync.costs import CostMeter
 
 EMBEDDING = [73] + [1] * 23
 MODELS = [[24] * 4, [4] * 24, [1] * 96, EMBEDDING]

@@ -14,8 +14,8 @@ from isles.proto.transport import broker_group
 from isles.proto.transport.address import Address
 from isles.proto.transport.dial import InviteFollower
 from isles.proto.transport.hop_failures import HOP_FAILURES
-from isles.workers.environment import FROM_ENV, resolve_connection
-from isles.workers.settings import WorkerSettings
+from isles.workers.learner.environment import FROM_ENV, resolve_connection
+from isles.workers.learner.settings import WorkerSettings
 from support.keyed_broker import echo, echo_broker, make_keys, receive
 from support.wait import until
 

@@ -19,7 +19,7 @@ from isles.proto.config.timeouts import (
 from isles.proto.errors import ConfigError
 from isles.proto.messages import Limits
 from isles.proto.observability.logs import ListLogger
-from isles.workers.comm.thread import LOST_SECONDS
+from isles.workers.learner.comm.thread import LOST_SECONDS
 
 MUSTS = [relation for relation in RELATIONS if relation.is_required]
 DOUBTS = [relation for relation in RELATIONS if not relation.is_required]

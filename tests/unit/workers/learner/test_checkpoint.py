@@ -19,9 +19,9 @@ from isles.proto.errors import ConfigError
 from isles.proto.ids import ContributionId
 from isles.proto.observability.logs import ListLogger
 from isles.proto.runtime.clock import ManualClock
-from isles.workers import checkpoint
-from isles.workers.checkpoint import Checkpoint, CheckpointWriter, read_checkpoint, write_checkpoint
-from isles.workers.sync.fragment_state import FragmentSyncState, OpenContribution
+from isles.workers.learner import checkpoint
+from isles.workers.learner.checkpoint import Checkpoint, CheckpointWriter, read_checkpoint, write_checkpoint
+from isles.workers.learner.sync.fragment_state import FragmentSyncState, OpenContribution
 
 OPEN = ContributionId("us-0", 0, "aaaaaaaa", 3)
 LAST = ContributionId("us-0", 1, "bbbbbbbb", 9)
@@ -249,7 +249,7 @@ def test_out_of_memory_during_a_write_is_logged(tmp_path: Path, monkeypatch: pyt
 
     log = ListLogger()
     writer = CheckpointWriter(tmp_path, learner="us-0", clock=ManualClock(), log=log)
-    monkeypatch.setattr("isles.workers.checkpoint.save_file", refuse)
+    monkeypatch.setattr("isles.workers.learner.checkpoint.save_file", refuse)
     writer.start(make_checkpoint())
     writer.wait()
     ((_, event, fields),) = log.records

@@ -28,7 +28,7 @@ from isles.proto.transport.address import DEFAULT_BROKER
 from isles.proto.transport.hop_failures import HOP_FAILURES, HopFailure
 from isles.proto.transport.memory import MemoryBroker
 from isles.workers import Learner
-from isles.workers.identity import Identity
+from isles.workers.learner.identity import Identity
 
 HOME, RELAY = "tcp://home.invalid:7700", "tcp://relay.invalid:7700"
 Make = Callable[..., Learner]
@@ -175,7 +175,7 @@ def test_with_a_key_the_broker_assigns_the_id_once(monkeypatch: pytest.MonkeyPat
     key = KeyFolder(tmp_path / "keys").add("site", "worker", 0)
     identity = Identity(id="site-1", rejoin="a" * 32)
     ask, connect = Mock(return_value=nullcontext(identity)), Mock(side_effect=UnreachableError("mock"))
-    monkeypatch.setattr("isles.workers.comm.learner_id.requesting_id", ask)
+    monkeypatch.setattr("isles.workers.learner.comm.learner_id.requesting_id", ask)
     monkeypatch.setattr(Route, "connect", connect)
     for _ in range(2):
         with pytest.raises(UnreachableError, match="mock"):

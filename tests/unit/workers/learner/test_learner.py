@@ -64,7 +64,7 @@ def test_a_wrong_address_is_refused_when_it_is_used() -> None:
 
 def test_the_pure_parts_of_the_package_load_no_tensor_library() -> None:
     program = (
-        "import isles.workers.sync.state_machine, isles.workers.sync.delta, sys; "
+        "import isles.workers.learner.sync.state_machine, isles.workers.learner.sync.delta, sys; "
         "print({'torch', 'numpy'} & sys.modules.keys())"
     )
     result = subprocess.run([sys.executable, "-P", "-c", program], check=True, capture_output=True, text=True)

@@ -8,8 +8,8 @@ import sys
 import pytest
 from torch.utils.data import DataLoader
 
-from isles.workers.data.sampling import loader_signals
-from isles.workers.data.sampling.loader_signals import STOP_SIGNALS, protect_loader_workers, shield_spawned_workers
+from isles.workers.learner import loader_signals
+from isles.workers.learner.loader_signals import STOP_SIGNALS, protect_loader_workers, shield_spawned_workers
 from support.platforms import needs_linux
 from support.wait import WAIT_SECONDS
 

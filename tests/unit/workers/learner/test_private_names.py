@@ -7,11 +7,11 @@ import pytest
 import torch
 
 from isles.proto.errors import UsageError
-from isles.workers import private_names
-from isles.workers.bitsandbytes_import import import_bitsandbytes
+from isles.workers.learner import private_names
+from isles.workers.trainer.models.bitsandbytes_import import import_bitsandbytes
 
 WITHOUT_ANY = """
-from isles.workers import private_names
+from isles.workers.learner import private_names
 for table in (private_names.GLOBALS, private_names.MEMBERS):
     table |= {name: f"{place}_renamed" for name, place in table.items()}
 from isles import Learner
@@ -27,7 +27,7 @@ def test_the_libraries_have_each_name_that_has_no_fallback(name):
 def test_a_missing_global_is_reported_with_the_library_and_its_version(monkeypatch):
     monkeypatch.delattr(torch, "_foreach_sub_")
     with pytest.raises(UsageError) as raised:
-        from isles.workers.private_names import foreach_sub  # noqa: F401
+        from isles.workers.learner.private_names import foreach_sub  # noqa: F401
     assert f"torch {torch.__version__} has no torch._foreach_sub_" in str(raised.value)
 
 

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from isles.workers.identity import learner_seed
-from isles.workers.seeding import generator_digest, script_seed, worker_seed
+from isles.workers.learner.identity import learner_seed
+from isles.workers.learner.seeding import generator_digest, script_seed, worker_seed
 
 PUBLIC = learner_seed(7, "us-0", 3)
 

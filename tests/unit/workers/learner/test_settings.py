@@ -12,10 +12,10 @@ from pydantic import ValidationError
 
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.transport.address import DEFAULT_BROKER
-from isles.workers.identity import host_name, lock_learner_id
-from isles.workers.settings import RANK_VARIABLE, WORKER_DEVICES_VARIABLE, EvaluatorSettings, WorkerSettings
-from isles.workers.tensors.device import choose_device
-from isles.workers.training.device_memory import neighbours
+from isles.workers.learner.identity import host_name, lock_learner_id
+from isles.workers.learner.settings import RANK_VARIABLE, WORKER_DEVICES_VARIABLE, EvaluatorSettings, WorkerSettings
+from isles.workers.learner.tensors.device import choose_device
+from isles.workers.trainer.training.device_memory import neighbours
 from support.wait import WAIT_SECONDS
 
 
@@ -76,7 +76,7 @@ def test_the_processes_of_a_machine_take_its_gpus_in_turn(
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 4)
     current: list[int] = []
     monkeypatch.setattr(torch.cuda, "set_device", current.append)
-    monkeypatch.setattr("isles.workers.tensors.device.check_kernels", lambda device: None)
+    monkeypatch.setattr("isles.workers.learner.tensors.device.check_kernels", lambda device: None)
     monkeypatch.setenv(RANK_VARIABLE, rank)
     for name in ("auto", "cuda"):
         assert choose_device(name) == torch.device("cuda", index)
@@ -123,7 +123,7 @@ def test_locked_id_is_refused(tmp_path: Path) -> None:
 FORK = """
 import os, sys
 from pathlib import Path
-from isles.workers.identity import lock_learner_id
+from isles.workers.learner.identity import lock_learner_id
 
 lock = lock_learner_id("us-0", Path(sys.argv[1]), host="node7")
 has_begun, may_end = os.pipe(), os.pipe()

@@ -10,8 +10,8 @@ import torch
 from torch.utils._pytree import tree_map_only
 
 from isles.proto.messages import METRICS_MAX, Progress, pack, unpack
-from isles.workers import telemetry
-from isles.workers.telemetry import MetricWindow, Reporter
+from isles.workers.learner import telemetry
+from isles.workers.learner.telemetry import MetricWindow, Reporter
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ import pytest
 
 from isles.proto.errors import UsageError
 from isles.proto.messages import COUNT_MAX
-from isles.workers.data.sampling.sampler import ExampleSampler
+from isles.workers.sampling.sampler import ExampleSampler
 
 
 def holding_all(size, batch_size=4, seed=1):

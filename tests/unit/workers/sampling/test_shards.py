@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from isles.proto.errors import UsageError
-from isles.workers.data.shards import NUM_SHARDS, ShardPlan, ShardReader, validation_windows
+from isles.workers.sampling.shards import NUM_SHARDS, ShardPlan, ShardReader, validation_windows
 
 CONTEXT = 4
 PLAN = ShardPlan(num_bytes=250, context=CONTEXT, seed=7, num_shards=10)

@@ -2,9 +2,9 @@
 
 from types import SimpleNamespace
 
-from isles.workers.data.sampling.sampler import ExampleSampler
-from isles.workers.data.sampling.stream import as_stream
-from isles.workers.data.shards import NUM_SHARDS
+from isles.workers.sampling.sampler import ExampleSampler
+from isles.workers.sampling.shards import NUM_SHARDS
+from isles.workers.sampling.stream import as_stream
 
 
 def test_a_tasks_own_stream_needs_only_the_members_of_batches():

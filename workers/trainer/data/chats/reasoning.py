@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
-from isles.workers.data.chats.markup import Markup
-from isles.workers.data.chats.template import MARK, OTHER_MARK, PLACEHOLDER, USER, Template, Warn, between
-from isles.workers.data.chats.tools import ToolSyntax
-from isles.workers.data.records.layouts import Message
+from isles.workers.trainer.data.chats.markup import Markup
+from isles.workers.trainer.data.chats.template import MARK, OTHER_MARK, PLACEHOLDER, USER, Template, Warn, between
+from isles.workers.trainer.data.chats.tools import ToolSyntax
+from isles.workers.trainer.data.records.layouts import Message
 
 FIELDS: Final = ("reasoning_content", "reasoning")
 """Message keys that templates read. transformers copies the first to `thinking`."""

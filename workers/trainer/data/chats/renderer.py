@@ -9,9 +9,9 @@ from functools import cached_property
 from typing import Any, Final
 
 from isles.proto.errors import UsageError
-from isles.workers.data.chats.markup import Markup
-from isles.workers.data.chats.replies import Generation, ReplyFormat
-from isles.workers.data.chats.template import (
+from isles.workers.trainer.data.chats.markup import Markup
+from isles.workers.trainer.data.chats.replies import Generation, ReplyFormat
+from isles.workers.trainer.data.chats.template import (
     DEFAULT_CHAT_TEMPLATE,
     MARK,
     REPLY,
@@ -21,11 +21,11 @@ from isles.workers.data.chats.template import (
     has_tool_template,
     read_chat_template,
 )
-from isles.workers.data.chats.tools import as_user, is_tool_use
-from isles.workers.data.chats.version_1 import ChatRenderer
-from isles.workers.data.encoder import special_tokens
-from isles.workers.data.notes import RecordError
-from isles.workers.data.records.layouts import Chat, Message, is_trained
+from isles.workers.trainer.data.chats.tools import as_user, is_tool_use
+from isles.workers.trainer.data.chats.version_1 import ChatRenderer
+from isles.workers.trainer.data.encoder import special_tokens
+from isles.workers.trainer.data.notes import RecordError
+from isles.workers.trainer.data.records.layouts import Chat, Message, is_trained
 
 __all__ = ["CHAT_LAYOUTS", "DEFAULT_CHAT_TEMPLATE", "ChatExamples", "ChatRenderer", "Example", "read_chat_template"]
 

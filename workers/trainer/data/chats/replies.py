@@ -11,12 +11,21 @@ from dataclasses import dataclass
 from itertools import combinations, product
 from typing import Any
 
-from isles.workers.data.chats.markup import Markup, Stop, common_length
-from isles.workers.data.chats.reasoning import ReasoningSyntax
-from isles.workers.data.chats.template import MARK, OTHER_MARK, PLACEHOLDER, REPLY, USER, Template, Warn, between
-from isles.workers.data.chats.tools import ToolSyntax
-from isles.workers.data.notes import RecordError
-from isles.workers.data.records.layouts import Message
+from isles.workers.trainer.data.chats.markup import Markup, Stop, common_length
+from isles.workers.trainer.data.chats.reasoning import ReasoningSyntax
+from isles.workers.trainer.data.chats.template import (
+    MARK,
+    OTHER_MARK,
+    PLACEHOLDER,
+    REPLY,
+    USER,
+    Template,
+    Warn,
+    between,
+)
+from isles.workers.trainer.data.chats.tools import ToolSyntax
+from isles.workers.trainer.data.notes import RecordError
+from isles.workers.trainer.data.records.layouts import Message
 
 
 @dataclass(frozen=True)

@@ -14,8 +14,8 @@ from jinja2 import TemplateSyntaxError
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
 from isles.proto.errors import UsageError
-from isles.workers.data.notes import RecordError
-from isles.workers.data.records.layouts import Message
+from isles.workers.trainer.data.notes import RecordError
+from isles.workers.trainer.data.records.layouts import Message
 
 DEFAULT_CHAT_TEMPLATE: Final = (
     "{% if bos_token and bos_token != eos_token %}{{ bos_token }}{% endif %}"
@@ -53,7 +53,7 @@ def read_chat_template(path: str) -> str:
     Raises:
         UsageError: If the file is missing, is not Unicode text, or does not hold a valid template.
     """
-    from isles.workers.private_names import render_jinja_template
+    from isles.workers.learner.private_names import render_jinja_template
 
     content = _read_text(path)
     text: object = content

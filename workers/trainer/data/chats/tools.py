@@ -9,10 +9,10 @@ import json
 from itertools import count, product, takewhile
 from typing import Any, Final
 
-from isles.workers.data.chats.markup import Markup, Stop
-from isles.workers.data.chats.template import MARK, OTHER_MARK, REPLY, USER, Template, Warn, between
-from isles.workers.data.notes import RecordError
-from isles.workers.data.records.layouts import Message
+from isles.workers.trainer.data.chats.markup import Markup, Stop
+from isles.workers.trainer.data.chats.template import MARK, OTHER_MARK, REPLY, USER, Template, Warn, between
+from isles.workers.trainer.data.notes import RecordError
+from isles.workers.trainer.data.records.layouts import Message
 
 _VALUE: Final = "islesvalue7f3a9c"
 _ARGUMENTS: Final = {"key": _VALUE}

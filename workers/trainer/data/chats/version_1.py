@@ -13,11 +13,11 @@ from typing import Any, Final
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
 from isles.proto.errors import UsageError
-from isles.workers.data.chats.template import DEFAULT_CHAT_TEMPLATE, TEMPLATE_DATE
-from isles.workers.data.chats.tools import as_user, tool_use_as_text
-from isles.workers.data.notes import Notes, RecordError
-from isles.workers.data.records.layouts import Chat, Message, is_trained
-from isles.workers.data.records.values import common_prefix
+from isles.workers.trainer.data.chats.template import DEFAULT_CHAT_TEMPLATE, TEMPLATE_DATE
+from isles.workers.trainer.data.chats.tools import as_user, tool_use_as_text
+from isles.workers.trainer.data.notes import Notes, RecordError
+from isles.workers.trainer.data.records.layouts import Chat, Message, is_trained
+from isles.workers.trainer.data.records.values import common_prefix
 
 _MARK: Final = "islesplaceholder7f3a9c"
 _USER: Final = {"role": "user", "content": "Hello"}

@@ -13,15 +13,15 @@ from pathlib import Path
 from typing import Any, Final
 
 from isles.proto.errors import UsageError, shown
-from isles.workers.data.formats.readers import reading
-from isles.workers.data.formats.table import format_of, read_records
-from isles.workers.data.notes import Notes
-from isles.workers.data.records.fields import Report
-from isles.workers.data.records.labels import image_label
-from isles.workers.data.records.layouts import Layouts
-from isles.workers.data.records.nested import NestedColumns
-from isles.workers.data.records.values import column_key, is_empty
-from isles.workers.data.settings import DataSettings
+from isles.workers.trainer.data.formats.readers import reading
+from isles.workers.trainer.data.formats.table import format_of, read_records
+from isles.workers.trainer.data.notes import Notes
+from isles.workers.trainer.data.records.fields import Report
+from isles.workers.trainer.data.records.labels import image_label
+from isles.workers.trainer.data.records.layouts import Layouts
+from isles.workers.trainer.data.records.nested import NestedColumns
+from isles.workers.trainer.data.records.values import column_key, is_empty
+from isles.workers.trainer.data.settings import DataSettings
 
 TABLE_NAMES: Final = ("metadata.csv", "metadata.jsonl")
 FILE_COLUMNS: Final = ("file_name", "image_file_name", "filename", "file", "path", "image")

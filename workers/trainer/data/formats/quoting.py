@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from isles.workers.data.notes import Notes
+from isles.workers.trainer.data.notes import Notes
 
 _ESCAPED_CELL: Final = re.compile(r'"[^"]*+(""[^"]*+)++"')
 """A cell with quotation marks in its text, as a CSV writer stores it."""

@@ -25,21 +25,21 @@ from typing import Any, BinaryIO, Final, TextIO
 import zstandard
 
 from isles.proto.errors import UsageError
-from isles.workers.data.formats.detection import (
+from isles.workers.trainer.data.formats.detection import (
     HEAD_BYTES,
     decompressed,
     encoding_of,
     suffix_of,
     windows_1252_word,
 )
-from isles.workers.data.formats.quoting import JoinedRows, fits, tsv_quoting
-from isles.workers.data.formats.tokens import token_blocks
-from isles.workers.data.formats.workbooks import workbook_records
-from isles.workers.data.notes import Notes
-from isles.workers.data.records.fields import Report
-from isles.workers.data.records.layouts import Document, Layouts, Tokens
-from isles.workers.data.records.messages import MESSAGES_MAX
-from isles.workers.data.records.values import TITLE_ROWS_MAX, column_key, header_names
+from isles.workers.trainer.data.formats.quoting import JoinedRows, fits, tsv_quoting
+from isles.workers.trainer.data.formats.tokens import token_blocks
+from isles.workers.trainer.data.formats.workbooks import workbook_records
+from isles.workers.trainer.data.notes import Notes
+from isles.workers.trainer.data.records.fields import Report
+from isles.workers.trainer.data.records.layouts import Document, Layouts, Tokens
+from isles.workers.trainer.data.records.messages import MESSAGES_MAX
+from isles.workers.trainer.data.records.values import TITLE_ROWS_MAX, column_key, header_names
 
 RECORD_CHARS_MAX: Final = 16_000_000
 """Largest record. A record is held in memory whole; plain text and token files are streamed and have no limit."""

@@ -6,8 +6,8 @@ import re
 from pathlib import Path
 from typing import Final
 
-from isles.workers.data.formats.table import OTHER, Format, format_of, names_of, why_skipped
-from isles.workers.data.notes import Notes
+from isles.workers.trainer.data.formats.table import OTHER, Format, format_of, names_of, why_skipped
+from isles.workers.trainer.data.notes import Notes
 
 METADATA_NAME: Final = re.compile(
     r"(readme|licen[cs]e|copying|notice|citation)(\.(md|txt|rst|cff))?|sources\.md|(dataset_infos?|config)\.json"

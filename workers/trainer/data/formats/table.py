@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final, Literal
 
 from isles.proto.errors import UsageError
-from isles.workers.data.formats import readers
-from isles.workers.data.formats.detection import IMAGE_SUFFIXES, suffix_of
-from isles.workers.data.formats.readers import Records
-from isles.workers.data.notes import Notes
-from isles.workers.data.records.layouts import Layouts
-from isles.workers.data.settings import DATA_VERSION
+from isles.workers.trainer.data.formats import readers
+from isles.workers.trainer.data.formats.detection import IMAGE_SUFFIXES, suffix_of
+from isles.workers.trainer.data.formats.readers import Records
+from isles.workers.trainer.data.notes import Notes
+from isles.workers.trainer.data.records.layouts import Layouts
+from isles.workers.trainer.data.settings import DATA_VERSION
 
 LFS_POINTER: Final = b"version https://git-lfs.github.com/spec/"
 

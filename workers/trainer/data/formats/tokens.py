@@ -10,8 +10,8 @@ from typing import Any, Final
 import numpy as np
 
 from isles.proto.errors import UsageError
-from isles.workers.data.formats.detection import HEAD_BYTES, suffix_of
-from isles.workers.data.settings import DataSettings
+from isles.workers.trainer.data.formats.detection import HEAD_BYTES, suffix_of
+from isles.workers.trainer.data.settings import DataSettings
 
 BLOCK_BYTES: Final = 1 << 16
 LLMC_TYPES: Final = {20240520: "<u2", 20240801: "<u4"}

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final
 
 from isles.proto.errors import UsageError, shown
-from isles.workers.data.notes import Notes, RecordError
-from isles.workers.data.records.layouts import Layouts
-from isles.workers.data.records.values import TITLE_ROWS_MAX, header_names
+from isles.workers.trainer.data.notes import Notes, RecordError
+from isles.workers.trainer.data.records.layouts import Layouts
+from isles.workers.trainer.data.records.values import TITLE_ROWS_MAX, header_names
 
 UNPACKED_BYTES_MAX: Final = 256 << 20
 """Largest workbook after decompression. All of its text is held in memory, and a small file can unpack to gigabytes."""

@@ -1,1 +1,1 @@
-"""Draw batches of examples from leased shards, from one source or a mixture."""
+"""Draw batches from several sources, and load their blocks in the background."""

@@ -8,7 +8,7 @@ from threading import Event, Thread
 from time import monotonic
 from typing import Any, Final, NamedTuple, Protocol
 
-from isles.workers.data.streaming.retry import PATIENCE, TRAINING_SECONDS, Patience
+from isles.workers.trainer.data.streaming.retry import PATIENCE, TRAINING_SECONDS, Patience
 
 LOADER_THREADS: Final = 8
 """Blocks that are fetched at once."""

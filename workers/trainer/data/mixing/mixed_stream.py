@@ -18,9 +18,9 @@ from typing import Any, Final
 from isles.proto.errors import UsageError
 from isles.proto.messages import COUNT_MAX, ShardGroup
 from isles.proto.observability.data_metrics import source_metrics
-from isles.workers.data.notes import counted
-from isles.workers.data.sampling.blocks import Block, BlockLoader, BlockSource
-from isles.workers.data.sampling.stream import DataStream
+from isles.workers.sampling.stream import DataStream
+from isles.workers.trainer.data.mixing.blocks import Block, BlockLoader, BlockSource
+from isles.workers.trainer.data.notes import counted
 
 TOKEN_BYTES: Final = 4
 INTERLEAVED_MAX: Final = 4

@@ -17,12 +17,12 @@ from isles.proto.config.credentials import without_secrets
 from isles.proto.digests import digest_of
 from isles.proto.messages import SHARDS_MAX
 from isles.proto.observability.data_metrics import source_metrics
-from isles.workers.data.prepared import ExampleSet, PreparedData, shared_prompt
-from isles.workers.data.sampling.blocks import Block, BlockSource
-from isles.workers.data.sampling.mixed_stream import MixedStream
-from isles.workers.data.sampling.sampler import ExampleSampler, sampled_row, shuffled_index
-from isles.workers.data.settings import joined_pins
-from isles.workers.data.text import TOKEN_TYPE, decode_example
+from isles.workers.sampling.sampler import ExampleSampler, sampled_row, shuffled_index
+from isles.workers.trainer.data.mixing.blocks import Block, BlockSource
+from isles.workers.trainer.data.mixing.mixed_stream import MixedStream
+from isles.workers.trainer.data.prepared import ExampleSet, PreparedData, shared_prompt
+from isles.workers.trainer.data.settings import joined_pins
+from isles.workers.trainer.data.text import TOKEN_TYPE, decode_example
 
 BLOCK_EXAMPLES: Final = 256
 SHARD_EXAMPLES: Final = 64

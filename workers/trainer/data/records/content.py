@@ -8,9 +8,9 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from isles.workers.data.notes import RecordError
-from isles.workers.data.records.messages import Message
-from isles.workers.data.records.values import as_list
+from isles.workers.trainer.data.notes import RecordError
+from isles.workers.trainer.data.records.messages import Message
+from isles.workers.trainer.data.records.values import as_list
 
 IGNORED_LABEL: Final = -100
 

@@ -8,10 +8,19 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
-from isles.workers.data.notes import RecordError
-from isles.workers.data.records.fields import MEDIA, Report, check_no_media
-from isles.workers.data.records.messages import MOVE_TO_CONTENT, NOT_TEXT, ROLES
-from isles.workers.data.records.values import as_flag, as_json, as_list, as_object, column_key, is_empty, parsed, take
+from isles.workers.trainer.data.notes import RecordError
+from isles.workers.trainer.data.records.fields import MEDIA, Report, check_no_media
+from isles.workers.trainer.data.records.messages import MOVE_TO_CONTENT, NOT_TEXT, ROLES
+from isles.workers.trainer.data.records.values import (
+    as_flag,
+    as_json,
+    as_list,
+    as_object,
+    column_key,
+    is_empty,
+    parsed,
+    take,
+)
 
 MORE_ROLES: Final = {"prompter": "user", "ai": "assistant"}
 CONTENT_FIELDS: Final = ("content", "value", "text")

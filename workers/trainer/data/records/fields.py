@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from isles.workers.data.formats.detection import IMAGE_SUFFIXES, suffix_of
-from isles.workers.data.notes import Notes, RecordError
-from isles.workers.data.records.values import column_key, is_empty
+from isles.workers.trainer.data.formats.detection import IMAGE_SUFFIXES, suffix_of
+from isles.workers.trainer.data.notes import Notes, RecordError
+from isles.workers.trainer.data.records.values import column_key, is_empty
 
 HARMLESS: Final = frozenset(
     {

@@ -8,9 +8,9 @@ from collections.abc import Collection
 from typing import Any, Final, Literal
 
 from isles.proto.errors import shown
-from isles.workers.data.notes import Notes
-from isles.workers.data.records.values import as_text, parsed_cell
-from isles.workers.data.settings import DATA_VERSION
+from isles.workers.trainer.data.notes import Notes
+from isles.workers.trainer.data.records.values import as_text, parsed_cell
+from isles.workers.trainer.data.settings import DATA_VERSION
 
 MISSING: Final = frozenset({"", "nan", "#n/a", "<na>", "null", "\\n"})
 """How tables write a missing value. `None` and `NA` are not listed, since they also occur as labels."""

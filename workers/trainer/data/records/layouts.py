@@ -13,8 +13,8 @@ from itertools import islice
 from typing import Any, Final
 
 from isles.proto.errors import UsageError, shown
-from isles.workers.data.notes import Notes, RecordError
-from isles.workers.data.records.content import (
+from isles.workers.trainer.data.notes import Notes, RecordError
+from isles.workers.trainer.data.records.content import (
     IGNORED_LABEL,
     Chat,
     Completion,
@@ -24,7 +24,7 @@ from isles.workers.data.records.content import (
     Tokens,
     to_tokens,
 )
-from isles.workers.data.records.dialects import (
+from isles.workers.trainer.data.records.dialects import (
     is_chat,
     is_parts,
     report_json,
@@ -32,10 +32,17 @@ from isles.workers.data.records.dialects import (
     standard_messages,
     standard_tools,
 )
-from isles.workers.data.records.fields import HARMLESS, MEDIA, Report, check_no_media
-from isles.workers.data.records.messages import MESSAGES_MAX, Message, is_trained, to_content, to_message, to_tools
-from isles.workers.data.records.nested import NestedColumns, field_names
-from isles.workers.data.records.preferences import (
+from isles.workers.trainer.data.records.fields import HARMLESS, MEDIA, Report, check_no_media
+from isles.workers.trainer.data.records.messages import (
+    MESSAGES_MAX,
+    Message,
+    is_trained,
+    to_content,
+    to_message,
+    to_tools,
+)
+from isles.workers.trainer.data.records.nested import NestedColumns, field_names
+from isles.workers.trainer.data.records.preferences import (
     CHOSEN,
     LABELS,
     REJECTED,
@@ -44,8 +51,8 @@ from isles.workers.data.records.preferences import (
     split_chat_pair,
     split_text_pair,
 )
-from isles.workers.data.records.text_column import lone_text_column
-from isles.workers.data.records.values import (
+from isles.workers.trainer.data.records.text_column import lone_text_column
+from isles.workers.trainer.data.records.values import (
     as_flag,
     as_json,
     as_list,
@@ -56,7 +63,7 @@ from isles.workers.data.records.values import (
     parsed_cell,
     take,
 )
-from isles.workers.data.settings import DataSettings
+from isles.workers.trainer.data.settings import DataSettings
 
 __all__ = ["IGNORED_LABEL", "Chat", "Completion", "Content", "Document", "Layouts", "Message", "Tokens", "is_trained"]
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 from typing import Any, Final
 
-from isles.workers.data.notes import RecordError
-from isles.workers.data.records.fields import Report
-from isles.workers.data.records.values import as_list, as_object, as_text, column_key, parsed, take
+from isles.workers.trainer.data.notes import RecordError
+from isles.workers.trainer.data.records.fields import Report
+from isles.workers.trainer.data.records.values import as_list, as_object, as_text, column_key, parsed, take
 
 ROLES: Final = {
     alias: role

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from isles.workers.data.notes import RecordError
-from isles.workers.data.records.values import column_key, parsed_cell
-from isles.workers.data.settings import DataSettings
+from isles.workers.trainer.data.notes import RecordError
+from isles.workers.trainer.data.records.values import column_key, parsed_cell
+from isles.workers.trainer.data.settings import DataSettings
 
 
 class NestedColumns:

@@ -8,9 +8,9 @@ from itertools import islice
 from typing import Any, Final
 
 from isles.proto.errors import UsageError
-from isles.workers.data.notes import RecordError
-from isles.workers.data.records.dialects import is_chat, role_of
-from isles.workers.data.records.values import as_flag, as_object, as_text, column_key, common_prefix, take
+from isles.workers.trainer.data.notes import RecordError
+from isles.workers.trainer.data.records.dialects import is_chat, role_of
+from isles.workers.trainer.data.records.values import as_flag, as_object, as_text, column_key, common_prefix, take
 
 CHOSEN: Final = ("chosen", "chosen_response", "response_chosen", "preferred_output")
 REJECTED: Final = ("rejected", "rejected_response", "response_rejected", "non_preferred_output")

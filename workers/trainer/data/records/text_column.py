@@ -6,8 +6,8 @@ import re
 from collections.abc import Iterable
 from typing import Any, Final
 
-from isles.workers.data.records.fields import HARMLESS, MEDIA
-from isles.workers.data.records.values import column_key, is_empty
+from isles.workers.trainer.data.records.fields import HARMLESS, MEDIA
+from isles.workers.trainer.data.records.values import column_key, is_empty
 
 CODE_COLUMN: Final = "content"
 """The Stack and the corpora made from it have this column among dozens of other strings."""

@@ -11,7 +11,7 @@ from decimal import Decimal
 from typing import Any, Final
 
 from isles.proto.errors import UsageError
-from isles.workers.data.notes import RecordError
+from isles.workers.trainer.data.notes import RecordError
 
 FLAG_WORDS: Final = {
     **dict.fromkeys(("true", "yes", "y", "good", "desirable", "chosen", "wahr", "vrai", "verdadero"), True),

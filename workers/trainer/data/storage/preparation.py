@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any, Final, Protocol, runtime_checkable
 
 from isles.proto.runtime.atomic_files import atomic_write
-from isles.workers.data.storage.cache import CHECKPOINT_NAME
-from isles.workers.data.storage.progress import ReadProgress
-from isles.workers.data.storage.store import ExampleWriter, holds_examples
+from isles.workers.trainer.data.storage.cache import CHECKPOINT_NAME
+from isles.workers.trainer.data.storage.progress import ReadProgress
+from isles.workers.trainer.data.storage.store import ExampleWriter, holds_examples
 
 CHECKPOINT_SECONDS: Final = 10.0
 """Most work that an interruption loses. Data that is prepared sooner never waits for the disk in between."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any, Final
 
-from isles.workers.data.records.layouts import Layouts
+from isles.workers.trainer.data.records.layouts import Layouts
 
 LARGE_SHARE: Final = 0.05
 """Share of a row group's bytes from which an unused column is left out. Leaving out a smaller one saves less than the

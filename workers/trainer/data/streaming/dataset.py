@@ -10,17 +10,23 @@ from typing import Any
 from isles.proto.digests import digest_of
 from isles.proto.errors import UsageError
 from isles.proto.messages import SHARDS_MAX
-from isles.workers.data.notes import Notes, counted
-from isles.workers.data.prepared import PreparedData
-from isles.workers.data.sampling.mixed_stream import SHARDS_PER_INTERLEAVED
-from isles.workers.data.sampling.mixture import Selection, WeightedSources, interleaved, mixed_validation, short_labels
-from isles.workers.data.settings import DataSettings, joined_pins
-from isles.workers.data.sources import COPY_REMEDY, check_disjoint
-from isles.workers.data.streaming.listing import Listing, list_source
-from isles.workers.data.streaming.parts import PART_BYTES_MAX
-from isles.workers.data.streaming.source import Converter, StreamedSource
-from isles.workers.data.streaming.stores import File
-from isles.workers.data.text import TOKEN_TYPE, TextBuilder, decode_example
+from isles.workers.trainer.data.mixing.mixed_stream import SHARDS_PER_INTERLEAVED
+from isles.workers.trainer.data.mixing.mixture import (
+    Selection,
+    WeightedSources,
+    interleaved,
+    mixed_validation,
+    short_labels,
+)
+from isles.workers.trainer.data.notes import Notes, counted
+from isles.workers.trainer.data.prepared import PreparedData
+from isles.workers.trainer.data.settings import DataSettings, joined_pins
+from isles.workers.trainer.data.sources import COPY_REMEDY, check_disjoint
+from isles.workers.trainer.data.streaming.listing import Listing, list_source
+from isles.workers.trainer.data.streaming.parts import PART_BYTES_MAX
+from isles.workers.trainer.data.streaming.source import Converter, StreamedSource
+from isles.workers.trainer.data.streaming.stores import File
+from isles.workers.trainer.data.text import TOKEN_TYPE, TextBuilder, decode_example
 
 
 @dataclass(frozen=True)

@@ -17,14 +17,14 @@ from urllib.parse import unquote, urlsplit
 from isles.proto.config.credentials import REDACTED, without_secrets
 from isles.proto.digests import begin_digest, digest_of
 from isles.proto.errors import UsageError
-from isles.workers.data.formats.detection import is_compressed
-from isles.workers.data.formats.table import format_of
-from isles.workers.data.hub import HubDataset
-from isles.workers.data.notes import Notes
-from isles.workers.data.records.values import common_prefix
-from isles.workers.data.settings import DataSettings, is_url
-from isles.workers.data.sources import NoFilesError, choose_splits, local_text_splits, text_splits_by_name
-from isles.workers.data.streaming.stores import BucketStore, File, FolderStore, Store, WebStore
+from isles.workers.trainer.data.formats.detection import is_compressed
+from isles.workers.trainer.data.formats.table import format_of
+from isles.workers.trainer.data.hub import HubDataset
+from isles.workers.trainer.data.notes import Notes
+from isles.workers.trainer.data.records.values import common_prefix
+from isles.workers.trainer.data.settings import DataSettings, is_url
+from isles.workers.trainer.data.sources import NoFilesError, choose_splits, local_text_splits, text_splits_by_name
+from isles.workers.trainer.data.streaming.stores import BucketStore, File, FolderStore, Store, WebStore
 
 NUMBER_RANGE: Final = re.compile(r"\{(\d{1,9})\.\.(\d{1,9})\}")
 """Stands for several files in a web address, as in `part-{000..127}.jsonl`."""

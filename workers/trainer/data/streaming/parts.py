@@ -12,9 +12,9 @@ from itertools import accumulate
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from isles.workers.data.formats.detection import is_compressed
-from isles.workers.data.formats.table import format_of
-from isles.workers.data.streaming.stores import File
+from isles.workers.trainer.data.formats.detection import is_compressed
+from isles.workers.trainer.data.formats.table import format_of
+from isles.workers.trainer.data.streaming.stores import File
 
 PART_BYTES_MAX: Final = 2 << 20
 """Large enough to hide the latency of a request, and small enough to tokenise in about a second."""

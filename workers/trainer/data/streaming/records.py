@@ -15,8 +15,8 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from isles.proto.errors import IslesError, UsageError
-from isles.workers.data.formats.detection import HEAD_BYTES, decompressed, encoding_of
-from isles.workers.data.formats.readers import (
+from isles.workers.trainer.data.formats.detection import HEAD_BYTES, decompressed, encoding_of
+from isles.workers.trainer.data.formats.readers import (
     BLOCK_SIZE,
     RECORD_CHARS_MAX,
     TABLE_BATCH_ROWS,
@@ -26,15 +26,15 @@ from isles.workers.data.formats.readers import (
     is_web_archive,
     text_blocks,
 )
-from isles.workers.data.formats.table import file_records, format_of
-from isles.workers.data.formats.tokens import token_header
-from isles.workers.data.notes import Notes
-from isles.workers.data.records.fields import Report
-from isles.workers.data.records.layouts import OTHER_COLUMNS, Document, Layouts, Tokens
-from isles.workers.data.settings import DataSettings
-from isles.workers.data.streaming.columns import unused_columns
-from isles.workers.data.streaming.parts import PART_BYTES_MAX, Span
-from isles.workers.data.streaming.stores import File, Store
+from isles.workers.trainer.data.formats.table import file_records, format_of
+from isles.workers.trainer.data.formats.tokens import token_header
+from isles.workers.trainer.data.notes import Notes
+from isles.workers.trainer.data.records.fields import Report
+from isles.workers.trainer.data.records.layouts import OTHER_COLUMNS, Document, Layouts, Tokens
+from isles.workers.trainer.data.settings import DataSettings
+from isles.workers.trainer.data.streaming.columns import unused_columns
+from isles.workers.trainer.data.streaming.parts import PART_BYTES_MAX, Span
+from isles.workers.trainer.data.streaming.stores import File, Store
 
 REQUEST_BYTES: Final = 2 * PART_BYTES_MAX
 """Largest read-ahead. A part and the rest of its last line usually take one request."""

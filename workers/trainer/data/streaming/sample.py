@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
-from isles.workers.data.records.layouts import Document, Tokens
+from isles.workers.trainer.data.records.layouts import Document, Tokens
 
 TOKEN_CHARS: Final = 2
 """Size of a token ID, in characters."""

@@ -25,17 +25,17 @@ import numpy as np
 from isles.proto.digests import digest_of
 from isles.proto.errors import UsageError
 from isles.proto.messages import COUNT_MAX, SHARDS_MAX
-from isles.workers.data.formats.readers import Records, reading
-from isles.workers.data.notes import Deferred, DeferredNotes, Notes
-from isles.workers.data.records.layouts import Document, Tokens
-from isles.workers.data.records.preferences import class_records
-from isles.workers.data.sampling.blocks import Block
-from isles.workers.data.sampling.sampler import shuffled_index
-from isles.workers.data.settings import DataSettings
-from isles.workers.data.streaming.parts import PART_BYTES_MAX, Parts
-from isles.workers.data.streaming.records import REQUEST_BYTES, Skip, SpanReader
-from isles.workers.data.streaming.retry import SourceError, concurrently
-from isles.workers.data.streaming.sample import (
+from isles.workers.sampling.sampler import shuffled_index
+from isles.workers.trainer.data.formats.readers import Records, reading
+from isles.workers.trainer.data.mixing.blocks import Block
+from isles.workers.trainer.data.notes import Deferred, DeferredNotes, Notes
+from isles.workers.trainer.data.records.layouts import Document, Tokens
+from isles.workers.trainer.data.records.preferences import class_records
+from isles.workers.trainer.data.settings import DataSettings
+from isles.workers.trainer.data.streaming.parts import PART_BYTES_MAX, Parts
+from isles.workers.trainer.data.streaming.records import REQUEST_BYTES, Skip, SpanReader
+from isles.workers.trainer.data.streaming.retry import SourceError, concurrently
+from isles.workers.trainer.data.streaming.sample import (
     CUT_MIN,
     OVERSHOOT_MAX,
     TOKEN_CHARS,
@@ -46,8 +46,8 @@ from isles.workers.data.streaming.sample import (
     record_size,
     size_of,
 )
-from isles.workers.data.streaming.stores import File, Store
-from isles.workers.data.text import TextBuilder
+from isles.workers.trainer.data.streaming.stores import File, Store
+from isles.workers.trainer.data.text import TextBuilder
 
 BLOCK_CHARS: Final = PART_BYTES_MAX * 5 // 4
 """Size of a block. A part of an uncompressed file fits into one, with the rest of its last line."""

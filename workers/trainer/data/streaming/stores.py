@@ -14,8 +14,8 @@ from typing import Any, Final, NamedTuple
 
 from isles.proto.config import s3
 from isles.proto.config.credentials import without_secrets
-from isles.workers.data.hub_retry import asked_seconds
-from isles.workers.data.streaming.retry import SourceError, TemporaryError, changed, retrying
+from isles.workers.trainer.data.hub_retry import asked_seconds
+from isles.workers.trainer.data.streaming.retry import SourceError, TemporaryError, changed, retrying
 
 REQUEST_SECONDS: Final = 60
 TARGETS_MAX: Final = 4096
@@ -209,7 +209,7 @@ class WebStore(Store):
         *,
         is_pinned: bool = False,
     ) -> None:
-        from isles.workers.private_names import httpx
+        from isles.workers.learner.private_names import httpx
 
         super().__init__(label)
         self._url_of, self._remedy, self._is_pinned = url_of, remedy, is_pinned

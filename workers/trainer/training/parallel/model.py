@@ -13,11 +13,11 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from isles.proto.errors import ConfigError
-from isles.workers.models.blocks import find_blocks
-from isles.workers.models.deferred import DeferredModel
-from isles.workers.private_names import BatchNorm, apply_of, base_of, tree_map_only
-from isles.workers.tensors.dtensors import box_of, local
-from isles.workers.training.parallel.ranks import SINGLE, Ranks
+from isles.workers.learner.private_names import BatchNorm, apply_of, base_of, tree_map_only
+from isles.workers.learner.tensors.dtensors import box_of, local
+from isles.workers.trainer.models.blocks import find_blocks
+from isles.workers.trainer.models.deferred import DeferredModel
+from isles.workers.trainer.training.parallel.ranks import SINGLE, Ranks
 
 _Result = TypeVar("_Result")
 

@@ -19,10 +19,10 @@ from torch import Tensor
 from torch.distributed.constants import default_pg_timeout
 
 from isles.proto.errors import ConfigError, HangError
-from isles.workers.distributed.calls import Calls
-from isles.workers.distributed.channel import Channel
-from isles.workers.distributed.connection import RANK_SECONDS, Tag
-from isles.workers.settings import Parallel
+from isles.workers.learner.distributed.calls import Calls
+from isles.workers.learner.distributed.channel import Channel
+from isles.workers.learner.distributed.connection import RANK_SECONDS, Tag
+from isles.workers.learner.settings import Parallel
 
 TORCHRUN_VARIABLES: Final = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 

@@ -26,14 +26,14 @@ from isles.proto.messages import (
 from isles.proto.observability.logs import ListLogger
 from isles.proto.run_record import SyncSettings
 from isles.proto.runtime.clock import ManualClock
-from isles.workers.comm.delta_encoding import Encode
-from isles.workers.comm.global_parameters import parameters_digest
-from isles.workers.comm.thread import CommThread
-from isles.workers.sync.delta import PendingDelta
-from isles.workers.sync.delta_buffers import DeltaBuffers
-from isles.workers.sync.events import SubmitDelta
-from isles.workers.tensors.flat import FlatModel
-from isles.workers.tensors.inspection import describe
+from isles.workers.learner.comm.delta_encoding import Encode
+from isles.workers.learner.comm.global_parameters import parameters_digest
+from isles.workers.learner.comm.thread import CommThread
+from isles.workers.learner.sync.delta import PendingDelta
+from isles.workers.learner.sync.delta_buffers import DeltaBuffers
+from isles.workers.learner.sync.events import SubmitDelta
+from isles.workers.learner.tensors.flat import FlatModel
+from isles.workers.learner.tensors.inspection import describe
 
 ID = ContributionId("us-0", 0, "aaaaaaaa", 1)
 SYNC = SyncSettings(num_fragments=2, codec_up="int8", codec_down="int8")

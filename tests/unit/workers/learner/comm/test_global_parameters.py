@@ -16,7 +16,7 @@ from isles.proto.messages import (
     Fetch,
     VersionReply,
 )
-from isles.workers.comm.global_parameters import GlobalParameters, ModelParameters, ParameterFetcher
+from isles.workers.learner.comm.global_parameters import GlobalParameters, ModelParameters, ParameterFetcher
 
 
 def fetcher(broker: Any, timeout_seconds: float = 60.0) -> ParameterFetcher:

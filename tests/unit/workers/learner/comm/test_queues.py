@@ -8,8 +8,8 @@ import sys
 from isles.proto.errors import RefusedError
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Merged
-from isles.workers.comm.queues import Mailbox
-from isles.workers.sync.events import PayloadEncoded, SyncRequested, VersionArrived
+from isles.workers.learner.comm.queues import Mailbox
+from isles.workers.learner.sync.events import PayloadEncoded, SyncRequested, VersionArrived
 from support.wait import WAIT_SECONDS
 
 ID = ContributionId("us-0", 0, "aaaaaaaa", 1)
@@ -59,7 +59,7 @@ def test_mailbox_keeps_event_order_and_the_first_failure() -> None:
 
 FORK = """
 import os
-from isles.workers.comm.queues import Mailbox
+from isles.workers.learner.comm.queues import Mailbox
 
 mailbox = Mailbox()
 mailbox.wait(0.0)

@@ -2,7 +2,7 @@
 
 from isles.proto.messages import AskHeads, Heads, RunState
 from isles.proto.run_record import Budget
-from isles.workers.comm.run_watch import RunWatch
+from isles.workers.learner.comm.run_watch import RunWatch
 
 TRAINING = RunState(budget=Budget(tokens=100))
 FINAL = RunState(budget=Budget(tokens=100), is_finished=True, final_versions=(3, 4))

@@ -43,9 +43,15 @@ from isles.proto.messages import (
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import ManualClock
 from isles.proto.transport.memory import MemoryBroker
-from isles.workers.comm.global_parameters import parameters_digest
-from isles.workers.comm.queues import DropPayload, FetchVersion, LeaveRun, ReportProgress, RequestShards
-from isles.workers.sync.events import PayloadEncoded, PayloadFailed, StepTimesReported, SyncRequested, VersionArrived
+from isles.workers.learner.comm.global_parameters import parameters_digest
+from isles.workers.learner.comm.queues import DropPayload, FetchVersion, LeaveRun, ReportProgress, RequestShards
+from isles.workers.learner.sync.events import (
+    PayloadEncoded,
+    PayloadFailed,
+    StepTimesReported,
+    SyncRequested,
+    VersionArrived,
+)
 
 ID = ContributionId("us-0", 0, "aaaaaaaa", 1)
 SYNC = SyncSettings(num_fragments=2, codec_up="int8", codec_down="int8")
@@ -269,7 +275,7 @@ def test_progress_reports_the_measured_link_times(harness):
 
 
 def test_the_overhead_includes_the_cpu_time_of_messaging(harness, monkeypatch):
-    monkeypatch.setattr("isles.workers.comm.thread.time.thread_time", lambda: 0.25)  # none passes in the worker
+    monkeypatch.setattr("isles.workers.learner.comm.thread.time.thread_time", lambda: 0.25)  # none passes in the worker
     harness.encode(torch.ones(harness.flat.num_values[0]))
     assert harness.comm_thread.costs.report().cycle_seconds == 0.25
 

@@ -41,15 +41,15 @@ from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.interface import Arrival
 from isles.proto.transport.memory import MemoryBroker
-from isles.workers.comm.delta_encoding import Encode
-from isles.workers.comm.global_parameters import parameters_digest
-from isles.workers.comm.queues import FetchVersion
-from isles.workers.comm.thread import CommThread
-from isles.workers.sync.delta import PendingDelta
-from isles.workers.sync.delta_buffers import DeltaBuffers
-from isles.workers.sync.events import PayloadEncoded, SubmitDelta, VersionArrived
-from isles.workers.tensors.flat import FlatModel
-from isles.workers.tensors.inspection import describe
+from isles.workers.learner.comm.delta_encoding import Encode
+from isles.workers.learner.comm.global_parameters import parameters_digest
+from isles.workers.learner.comm.queues import FetchVersion
+from isles.workers.learner.comm.thread import CommThread
+from isles.workers.learner.sync.delta import PendingDelta
+from isles.workers.learner.sync.delta_buffers import DeltaBuffers
+from isles.workers.learner.sync.events import PayloadEncoded, SubmitDelta, VersionArrived
+from isles.workers.learner.tensors.flat import FlatModel
+from isles.workers.learner.tensors.inspection import describe
 from support.wait import WAIT_SECONDS, until
 
 NUM_HEARTBEATS = 5

@@ -12,9 +12,9 @@ from isles.proto.codec.torch_codec import decode, encode
 from isles.proto.digests import digest_of
 from isles.proto.messages import AskVersion, BlobRef, Error, Message, VersionInfo, VersionReply
 from isles.proto.observability.logs import ListLogger
-from isles.workers.comm.global_parameters import parameters_digest
-from isles.workers.comm.version_builder import FETCHES_AHEAD, BuiltVersion, VersionBuilder
-from isles.workers.sync.delta_buffers import CachedVersion
+from isles.workers.learner.comm.global_parameters import parameters_digest
+from isles.workers.learner.comm.version_builder import FETCHES_AHEAD, BuiltVersion, VersionBuilder
+from isles.workers.learner.sync.delta_buffers import CachedVersion
 
 COUNT = 300
 
@@ -298,7 +298,9 @@ def test_unrelated_events_are_ignored() -> None:
 
 def test_payloads_beyond_the_limit_are_fetched_when_others_have_been_used(monkeypatch: pytest.MonkeyPatch) -> None:
     histories = [History(seed=fragment, fragment=fragment) for fragment in range(3)]
-    monkeypatch.setattr("isles.workers.comm.version_builder.FETCH_BYTES_MAX", 2 * len(histories[0].updates[1]) + 100)
+    monkeypatch.setattr(
+        "isles.workers.learner.comm.version_builder.FETCH_BYTES_MAX", 2 * len(histories[0].updates[1]) + 100
+    )
     builder, connection, _ = make({f: CachedVersion(0, histories[f].values[0]) for f in range(3)}, count=3)
     for fragment in range(3):
         builder.want(fragment)
@@ -312,7 +314,7 @@ def test_fragment_over_the_limit_is_fetched_alone_and_its_failure_starts_the_nex
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     histories = [History(seed=fragment, fragment=fragment) for fragment in range(2)]
-    monkeypatch.setattr("isles.workers.comm.version_builder.FETCH_BYTES_MAX", 1)
+    monkeypatch.setattr("isles.workers.learner.comm.version_builder.FETCH_BYTES_MAX", 1)
     builder, connection, _ = make({f: CachedVersion(0, histories[f].values[0]) for f in range(2)}, count=2)
     for fragment in range(2):
         builder.want(fragment)

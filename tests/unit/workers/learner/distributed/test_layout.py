@@ -8,9 +8,9 @@ from torch.distributed.tensor.placement_types import Partial, Replicate, Shard, 
 
 from isles.proto.errors import ManifestError
 from isles.proto.manifest import TensorSpec
-from isles.workers.distributed.layout import Layout, RankReport
-from isles.workers.tensors.dtensors import cut, shard_box
-from isles.workers.tensors.inspection import values_digest
+from isles.workers.learner.distributed.layout import Layout, RankReport
+from isles.workers.learner.tensors.dtensors import cut, shard_box
+from isles.workers.learner.tensors.inspection import values_digest
 
 
 def chunk(tensor, count, index, dim=0):

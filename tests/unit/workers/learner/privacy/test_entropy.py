@@ -2,7 +2,7 @@
 
 import torch
 
-from isles.workers.privacy.entropy import STATE_WORDS, refresh
+from isles.workers.learner.privacy.entropy import STATE_WORDS, refresh
 
 
 def test_a_seed_gives_the_cpu_generator_only_32_bits():

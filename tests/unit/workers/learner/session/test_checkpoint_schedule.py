@@ -6,7 +6,7 @@ import pytest
 
 from isles.proto.errors import ConfigError
 from isles.proto.runtime.clock import ManualClock
-from isles.workers.session.checkpoint_schedule import CheckpointSchedule
+from isles.workers.learner.session.checkpoint_schedule import CheckpointSchedule
 
 
 def make_schedule(capture):

@@ -16,15 +16,15 @@ from isles.proto.messages import Head, Row
 from isles.proto.observability.logs import SilentLogger
 from isles.proto.run_record import ApplyRule, SyncSettings
 from isles.proto.runtime.clock import ManualClock
-from isles.workers.checkpoint import Checkpoint, read_checkpoint, write_checkpoint
-from isles.workers.comm.delta_encoding import Encode
-from isles.workers.comm.queues import Mailbox
-from isles.workers.session.executor import SyncExecutor, prefetched_first
-from isles.workers.sync.costs import CostMeter
-from isles.workers.sync.events import ApplyVersion, Boundary, Reset, VersionArrived, Welcomed
-from isles.workers.sync.state_machine import SyncStateMachine
-from isles.workers.tensors.flat import FlatModel
-from isles.workers.tensors.inspection import describe
+from isles.workers.learner.checkpoint import Checkpoint, read_checkpoint, write_checkpoint
+from isles.workers.learner.comm.delta_encoding import Encode
+from isles.workers.learner.comm.queues import Mailbox
+from isles.workers.learner.session.executor import SyncExecutor, prefetched_first
+from isles.workers.learner.sync.costs import CostMeter
+from isles.workers.learner.sync.events import ApplyVersion, Boundary, Reset, VersionArrived, Welcomed
+from isles.workers.learner.sync.state_machine import SyncStateMachine
+from isles.workers.learner.tensors.flat import FlatModel
+from isles.workers.learner.tensors.inspection import describe
 
 INTERVAL_STEPS = 4
 

@@ -6,7 +6,7 @@ import pytest
 
 from isles.proto.messages import Pace
 from isles.proto.runtime.clock import ManualClock
-from isles.workers.session.pacer import Pacer
+from isles.workers.learner.session.pacer import Pacer
 
 PACE = Pace(step_seconds=2.0, site="south")
 

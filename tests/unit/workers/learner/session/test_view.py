@@ -3,7 +3,7 @@
 from unittest.mock import MagicMock
 
 from isles.proto.run_record import Budget
-from isles.workers.session.view import View, pack_view, unpack_view
+from isles.workers.learner.session.view import View, pack_view, unpack_view
 
 
 class RaisedMeanwhile:
@@ -27,6 +27,6 @@ class RaisedMeanwhile:
 
 
 def test_all_properties_follow_a_budget_that_is_raised_while_they_are_read(monkeypatch):
-    monkeypatch.setattr("isles.workers.session.view.SavedState", MagicMock())
+    monkeypatch.setattr("isles.workers.learner.session.view.SavedState", MagicMock())
     copy = unpack_view(pack_view(View(MagicMock(run_progress=RaisedMeanwhile()))))
     assert (copy.budget["tokens"], copy.progress, copy.budget_reached) == (20, 0.5, False)

@@ -12,12 +12,12 @@ from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest
 from isles.proto.messages import MergeInput, MergeRecord
 from isles.proto.run_record import FEATURES, FIXED_ORDER_SUMS, Budget, SyncSettings
-from isles.workers.comm.delta_encoding import Encode, encode_delta
-from isles.workers.comm.join import NewRun
-from isles.workers.sync.delta_buffers import DeltaBuffers
-from isles.workers.sync.events import SubmitDelta
-from isles.workers.tensors.flat import FlatModel
-from isles.workers.tensors.inspection import describe
+from isles.workers.learner.comm.delta_encoding import Encode, encode_delta
+from isles.workers.learner.comm.join import NewRun
+from isles.workers.learner.sync.delta_buffers import DeltaBuffers
+from isles.workers.learner.sync.events import SubmitDelta
+from isles.workers.learner.tensors.flat import FlatModel
+from isles.workers.learner.tensors.inspection import describe
 
 SYNC = SyncSettings(num_fragments=1)
 BUFFERS = 1

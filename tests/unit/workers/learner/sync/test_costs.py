@@ -2,7 +2,7 @@
 
 import pytest
 
-from isles.workers.sync.costs import CostMeter
+from isles.workers.learner.sync.costs import CostMeter
 
 
 @pytest.mark.parametrize(("shares_cpu", "seconds"), [(False, 4), (True, 14)])

@@ -5,7 +5,7 @@ import pytest
 import torch
 
 from isles.proto.errors import UsageError
-from isles.workers.sync.counters import parse_step
+from isles.workers.learner.sync.counters import parse_step
 
 
 @pytest.mark.parametrize("three", [3, np.int64(3), np.uint8(3), torch.ones(3).bool().sum(), torch.ones(3).sum()])

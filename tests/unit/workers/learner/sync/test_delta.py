@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from isles.proto.ids import ContributionId
 from isles.proto.run_record import ApplyRule, Books, SyncSettings
-from isles.workers.sync.delta import PendingDelta, Replace, Subtract
+from isles.workers.learner.sync.delta import PendingDelta, Replace, Subtract
 
 RULES: tuple[ApplyRule, ...] = ("rebase", "overwrite", "blend", "hybrid")
 EXACT = st.integers(-1000, 1000).map(Fraction)

@@ -15,10 +15,10 @@ from isles.proto.errors import UnreachableError
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest
 from isles.proto.run_record import ApplyRule, Books, SyncSettings
-from isles.workers.sync.delta import PendingDelta, Subtract
-from isles.workers.sync.delta_buffers import DeltaBuffers
-from isles.workers.tensors.flat import FlatModel
-from isles.workers.tensors.inspection import describe
+from isles.workers.learner.sync.delta import PendingDelta, Subtract
+from isles.workers.learner.sync.delta_buffers import DeltaBuffers
+from isles.workers.learner.tensors.flat import FlatModel
+from isles.workers.learner.tensors.inspection import describe
 from support.wait import WAIT_SECONDS
 
 RULES: tuple[ApplyRule, ...] = ("rebase", "overwrite", "blend", "hybrid")
@@ -82,8 +82,8 @@ def check_equal(one: PendingDelta[torch.Tensor], other: PendingDelta[torch.Tenso
 
 @pytest.fixture(autouse=True)
 def short_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("isles.workers.sync.delta_buffers.CHUNK_VALUES", 8)
-    monkeypatch.setattr("isles.workers.tensors.flat.BUCKET_VALUES", 1)
+    monkeypatch.setattr("isles.workers.learner.sync.delta_buffers.CHUNK_VALUES", 8)
+    monkeypatch.setattr("isles.workers.learner.tensors.flat.BUCKET_VALUES", 1)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
@@ -194,7 +194,7 @@ def test_a_failed_update_marks_the_state_inconsistent(monkeypatch: pytest.Monkey
     def fail(*_: Any, **__: Any) -> None:
         raise MemoryError
 
-    monkeypatch.setattr("isles.workers.sync.delta_buffers.add_decoded", fail)
+    monkeypatch.setattr("isles.workers.learner.sync.delta_buffers.add_decoded", fail)
     harness.deltas.borrow(OWN)
     with pytest.raises(MemoryError):
         harness.advance(4, is_own=True)
@@ -202,7 +202,7 @@ def test_a_failed_update_marks_the_state_inconsistent(monkeypatch: pytest.Monkey
 
 
 def test_a_held_lock_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("isles.workers.sync.delta_buffers.WAIT_SECONDS", 0.01)
+    monkeypatch.setattr("isles.workers.learner.sync.delta_buffers.WAIT_SECONDS", 0.01)
     harness = DeltaHarness()
     has_begun, may_end = threading.Event(), threading.Event()
 

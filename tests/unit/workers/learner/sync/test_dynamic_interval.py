@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.workers.sync.dynamic_interval import INTERVAL_FACTOR_MAX, scaled_interval
+from isles.workers.learner.sync.dynamic_interval import INTERVAL_FACTOR_MAX, scaled_interval
 
 seconds = st.floats(1e-6, 1e6)
 

@@ -1,6 +1,6 @@
 """When a learner counts as staying NaN, and which data it has wasted."""
 
-from isles.workers.sync.non_finite import NonFiniteWatch
+from isles.workers.learner.sync.non_finite import NonFiniteWatch
 
 
 def test_one_bad_batch_in_many_fragments_is_one_failure():

@@ -5,7 +5,7 @@ import torch
 
 from isles.proto.errors import ConfigError
 from isles.proto.observability.logs import ListLogger
-from isles.workers.tensors.device import choose_device, choose_rank_device, log_device
+from isles.workers.learner.tensors.device import choose_device, choose_rank_device, log_device
 
 
 @pytest.fixture
@@ -15,7 +15,7 @@ def current(monkeypatch):
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 4)
     monkeypatch.setattr(torch.cuda, "set_device", indices.append)
-    monkeypatch.setattr("isles.workers.tensors.device.check_kernels", lambda device: None)
+    monkeypatch.setattr("isles.workers.learner.tensors.device.check_kernels", lambda device: None)
     return indices
 
 
@@ -38,7 +38,7 @@ def test_a_wrong_index_is_rejected(name, words, current):
 )
 def test_an_unusable_gpu_is_reported_unless_hidden(file, visible, warnings, tmp_path, monkeypatch):
     (tmp_path / file).touch()
-    monkeypatch.setattr("isles.workers.tensors.device.DEVICE_FILES", tmp_path)
+    monkeypatch.setattr("isles.workers.learner.tensors.device.DEVICE_FILES", tmp_path)
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
     logger = ListLogger()

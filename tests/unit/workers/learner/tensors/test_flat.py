@@ -11,9 +11,9 @@ from torch import nn
 from isles.proto.errors import ManifestError
 from isles.proto.manifest import Manifest
 from isles.proto.run_record import ApplyRule
-from isles.workers.sync.delta import PendingDelta, Subtract
-from isles.workers.tensors.flat import FlatModel
-from isles.workers.tensors.inspection import describe
+from isles.workers.learner.sync.delta import PendingDelta, Subtract
+from isles.workers.learner.tensors.flat import FlatModel
+from isles.workers.learner.tensors.inspection import describe
 
 
 class Odd(nn.Module):

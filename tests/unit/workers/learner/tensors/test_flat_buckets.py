@@ -8,8 +8,8 @@ from torch import nn
 
 from isles.proto.manifest import Manifest
 from isles.proto.run_record import ApplyRule
-from isles.workers.tensors.flat import FlatModel
-from isles.workers.tensors.inspection import describe
+from isles.workers.learner.tensors.flat import FlatModel
+from isles.workers.learner.tensors.inspection import describe
 
 RULES: tuple[ApplyRule, ...] = ("rebase", "overwrite", "blend", "hybrid")
 
@@ -28,7 +28,7 @@ def make_flat(model: nn.Module) -> FlatModel:
 
 @pytest.mark.parametrize("bucket_values", [1, 8, 30])
 def test_buckets_hold_whole_tensors_and_cover_a_fragment(bucket_values: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("isles.workers.tensors.flat.BUCKET_VALUES", bucket_values)
+    monkeypatch.setattr("isles.workers.learner.tensors.flat.BUCKET_VALUES", bucket_values)
     model = make_model(torch.float32)
     flat, tensors = make_flat(model), describe(model)
     manifest = Manifest.build(tensors.specs, tensors.aliases, 1)

@@ -18,10 +18,10 @@ import torch
 from torch.utils.data import DataLoader
 from isles.proto.manifest import Manifest
 from isles.proto.runtime.clock import SystemClock
-from isles.workers.tensors.copier import Copier
-from isles.workers.tensors.flat import FlatModel
-from isles.workers.tensors.inspection import describe
-from isles.workers.tensors.snapshots import Snapshotter
+from isles.workers.learner.tensors.copier import Copier
+from isles.workers.learner.tensors.flat import FlatModel
+from isles.workers.learner.tensors.inspection import describe
+from isles.workers.learner.tensors.snapshots import Snapshotter
 from support import fake_device
 from support.wait import WAIT_SECONDS
 

@@ -11,7 +11,7 @@ from torch import nn
 from torch.nn.utils import parametrizations, parametrize
 
 from isles.proto.errors import ManifestError
-from isles.workers.tensors.inspection import BufferSlot, check_optimizer, describe
+from isles.workers.learner.tensors.inspection import BufferSlot, check_optimizer, describe
 
 
 def roles(model: nn.Module) -> dict[str, str]:

@@ -18,10 +18,10 @@ from torch.optim import SGD, Optimizer
 from isles.proto.errors import UnreachableError
 from isles.proto.manifest import Manifest
 from isles.proto.runtime.clock import ManualClock
-from isles.workers.tensors import snapshots
-from isles.workers.tensors.flat import FlatModel
-from isles.workers.tensors.inspection import describe
-from isles.workers.tensors.snapshots import SnapshotJob, Snapshotter, SnapshotThread
+from isles.workers.learner.tensors import snapshots
+from isles.workers.learner.tensors.flat import FlatModel
+from isles.workers.learner.tensors.inspection import describe
+from isles.workers.learner.tensors.snapshots import SnapshotJob, Snapshotter, SnapshotThread
 from support.wait import WAIT_SECONDS
 
 
@@ -265,7 +265,7 @@ def test_a_hung_snapshot_times_out(make: Callable[..., Kit], monkeypatch: pytest
         begun.set()
         assert may_end.wait(WAIT_SECONDS)
 
-    monkeypatch.setattr("isles.workers.tensors.snapshots.COPY_SECONDS", 0.0)
+    monkeypatch.setattr("isles.workers.learner.tensors.snapshots.COPY_SECONDS", 0.0)
     kit = make()
     kit.step()
     kit.take(then=hang)
@@ -309,8 +309,8 @@ def test_a_signal_during_a_snapshot_causes_no_deadlock(
                 raise interrupts.pop()
             return is_own
 
-    monkeypatch.setattr("isles.workers.tensors.snapshots.SnapshotJob", Interrupted)
-    monkeypatch.setattr("isles.workers.tensors.snapshots.COPY_SECONDS", 0.0)
+    monkeypatch.setattr("isles.workers.learner.tensors.snapshots.SnapshotJob", Interrupted)
+    monkeypatch.setattr("isles.workers.learner.tensors.snapshots.COPY_SECONDS", 0.0)
     kit = make(IdleThread())
     kit.step()
     copies, expected = kit.take()
@@ -328,9 +328,9 @@ import os, threading
 import torch
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.manifest import Manifest
-from isles.workers.tensors.snapshots import Snapshotter
-from isles.workers.tensors.inspection import describe
-from isles.workers.tensors.flat import FlatModel
+from isles.workers.learner.tensors.snapshots import Snapshotter
+from isles.workers.learner.tensors.inspection import describe
+from isles.workers.learner.tensors.flat import FlatModel
 
 model = torch.nn.Linear(3, 3)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.5)

@@ -8,8 +8,8 @@ import torch
 from torch import nn
 
 from isles.proto.manifest import Manifest, TensorSpec
-from isles.workers.optim.muon import Muon, parameter_groups
-from isles.workers.tensors.step_scaling import StepScaler, rate_limit
+from isles.workers.learner.tensors.step_scaling import StepScaler, rate_limit
+from isles.workers.trainer.optim.muon import Muon, parameter_groups
 
 LIMIT = 1e-3
 

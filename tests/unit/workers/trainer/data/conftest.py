@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from isles.workers.data.dataset import load_text
-from isles.workers.data.settings import DataSettings
+from isles.workers.trainer.data.dataset import load_text
+from isles.workers.trainer.data.settings import DataSettings
 
 
 @pytest.fixture(autouse=True)

@@ -3,7 +3,7 @@
 import errno
 import fcntl
 
-from isles.workers.data.storage import cache
+from isles.workers.trainer.data.storage import cache
 
 
 def test_concurrent_builds_without_locks_keep_the_first_complete_entry(tmp_path, monkeypatch):

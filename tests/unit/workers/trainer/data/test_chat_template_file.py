@@ -5,7 +5,7 @@ import json
 import pytest
 
 from isles.proto.errors import UsageError
-from isles.workers.data.chats.renderer import DEFAULT_CHAT_TEMPLATE, read_chat_template
+from isles.workers.trainer.data.chats.renderer import DEFAULT_CHAT_TEMPLATE, read_chat_template
 
 TEMPLATE = "{% for m in messages %}\n{{ m.role }} »\n{{ m.content }}<end>\n{% endfor %}\n"
 RECORDS = [{"instruction": "Q", "output": "A"}]

@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from isles.workers.data.classes import covering, hold_out_by_class
-from isles.workers.data.dataset import load_images, load_labelled_text
-from isles.workers.data.settings import DataSettings
+from isles.workers.trainer.data.classes import covering, hold_out_by_class
+from isles.workers.trainer.data.dataset import load_images, load_labelled_text
+from isles.workers.trainer.data.settings import DataSettings
 
 
 def rows_of(labels):

@@ -2,9 +2,9 @@
 
 import pytest
 
-from isles.workers.data.dataset import load_text
-from isles.workers.data.records.layouts import Layouts
-from isles.workers.data.settings import DataSettings
+from isles.workers.trainer.data.dataset import load_text
+from isles.workers.trainer.data.records.layouts import Layouts
+from isles.workers.trainer.data.settings import DataSettings
 
 
 def converted(**record):

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from isles.proto.errors import UsageError
-from isles.workers.data import corpus as corpus_module
-from isles.workers.data.corpus import is_held_out, library_paths, load_corpus, standard_library, text_paths
+from isles.workers.trainer.data import corpus as corpus_module
+from isles.workers.trainer.data.corpus import is_held_out, library_paths, load_corpus, standard_library, text_paths
 
 
 def write(root: Path, path: str, text: bytes | str) -> None:

@@ -6,8 +6,8 @@ import pyarrow as pa
 import pytest
 from pyarrow import feather
 
-from isles.workers.data.dataset import load_images
-from isles.workers.data.settings import DataSettings
+from isles.workers.trainer.data.dataset import load_images
+from isles.workers.trainer.data.settings import DataSettings
 
 
 def chat(answer="A", **fields):

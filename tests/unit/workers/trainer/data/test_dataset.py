@@ -12,8 +12,8 @@ import pytest
 
 from isles.ops.cli.main import run
 from isles.proto.errors import UsageError
-from isles.workers.data import encoder
-from isles.workers.data.storage.cache import cache_root, cached
+from isles.workers.trainer.data import encoder
+from isles.workers.trainer.data.storage.cache import cache_root, cached
 
 
 @pytest.mark.parametrize("count", [9, 10, 16, 17, 1001, 70_001])
@@ -95,7 +95,7 @@ def test_concurrent_callers_build_once():
 
 
 def test_a_killed_build_is_replaced():
-    code = "import os; from isles.workers.data.storage.cache import cached; "
+    code = "import os; from isles.workers.trainer.data.storage.cache import cached; "
     code += "cached('key', lambda folder: (folder / 'half').touch() or os.kill(os.getpid(), 9))"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == -9
     folder, metadata = cached("key", lambda _: {"a": 1})

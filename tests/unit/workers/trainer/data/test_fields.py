@@ -8,9 +8,9 @@ import pytest
 
 from isles.ops.cli.main import run
 from isles.proto.errors import UsageError
-from isles.workers.data.notes import FIELDS_MAX, Notes, RecordError
-from isles.workers.data.records.layouts import Chat, Completion, Layouts, is_trained
-from isles.workers.data.settings import DataSettings
+from isles.workers.trainer.data.notes import FIELDS_MAX, Notes, RecordError
+from isles.workers.trainer.data.records.layouts import Chat, Completion, Layouts, is_trained
+from isles.workers.trainer.data.settings import DataSettings
 
 
 def user(content, **fields):

@@ -12,8 +12,8 @@ import pytest
 from huggingface_hub import constants, snapshot_download
 
 from isles.proto.errors import OfflineError, UnreachableError, UsageError
-from isles.workers.data import hub_retry
-from isles.workers.data.hub import HubDataset
+from isles.workers.trainer.data import hub_retry
+from isles.workers.trainer.data.hub import HubDataset
 
 COMMIT = "c" * 40
 FILE, TEXT = "train.jsonl", '{"text": "a"}'
@@ -125,7 +125,7 @@ def test_a_lasting_error_ends_the_retries(hub, load, fault, sleeps, text):
 
 
 def test_a_streamed_dataset_outlasts_more_errors_without_the_pauses_of_a_download(hub, monkeypatch):
-    monkeypatch.setattr("isles.workers.data.streaming.retry.FIRST_DELAY_SECONDS", 1e-5)
+    monkeypatch.setattr("isles.workers.trainer.data.streaming.retry.FIRST_DELAY_SECONDS", 1e-5)
     hub.faults += [(503, {})] * 7
     assert (HubDataset("owner/name", "", is_streamed=True).commit, hub.faults, hub.sleeps) == (COMMIT, [], [])
 

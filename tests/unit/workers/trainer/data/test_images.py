@@ -7,8 +7,8 @@ import pytest
 from PIL import Image
 
 from isles.proto.errors import UsageError
-from isles.workers.data.dataset import holds_images, load_images
-from isles.workers.data.settings import DataSettings
+from isles.workers.trainer.data.dataset import holds_images, load_images
+from isles.workers.trainer.data.settings import DataSettings
 
 
 def png(mode="L", colour=0, **options):

@@ -10,11 +10,11 @@ import pyarrow.parquet as pq
 import pytest
 
 from isles.proto.errors import UsageError
-from isles.workers.data.dataset import load_labelled_text
-from isles.workers.data.notes import Notes
-from isles.workers.data.records.labels import image_label
-from isles.workers.data.settings import DataSettings
-from isles.workers.data.tables import table_rows
+from isles.workers.trainer.data.dataset import load_labelled_text
+from isles.workers.trainer.data.notes import Notes
+from isles.workers.trainer.data.records.labels import image_label
+from isles.workers.trainer.data.settings import DataSettings
+from isles.workers.trainer.data.tables import table_rows
 
 REVIEW = "The parcel {} came late and the box was torn"
 STRAY = ["a", '"never closed', "b", 'it measures 15"', "c"]

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from isles.proto.errors import UsageError
-from isles.workers.data.sampling.blocks import Block
-from isles.workers.data.sampling.mixed_stream import MixedStream
+from isles.workers.trainer.data.mixing.blocks import Block
+from isles.workers.trainer.data.mixing.mixed_stream import MixedStream
 
 LENGTH = 10
 

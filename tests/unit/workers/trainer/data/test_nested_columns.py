@@ -9,8 +9,8 @@ import pytest
 from PIL import Image
 
 from isles.proto.errors import UsageError
-from isles.workers.data.dataset import load_images, load_labelled_text, load_text
-from isles.workers.data.settings import DataSettings
+from isles.workers.trainer.data.dataset import load_images, load_labelled_text, load_text
+from isles.workers.trainer.data.settings import DataSettings
 
 PAIRS = [{"id": number, "translation": {"en": f"{number} lamps ", "de": f"{number} Lampen"}} for number in range(200)]
 FLAGS = {"prompt_column": "translation.en", "completion_column": "Translation.DE"}

@@ -12,7 +12,7 @@ import pytest
 from pyarrow import feather
 
 from isles.proto.errors import UsageError
-from isles.workers.data.formats import workbooks
+from isles.workers.trainer.data.formats import workbooks
 
 PAIRS = [("Café, s'il vous plaît?", '£3 “net”\nor "4"'), ("Bay?", "007")]
 CHATS = [[{"role": "user", "content": ask}, {"role": "assistant", "content": answer}] for ask, answer in PAIRS]

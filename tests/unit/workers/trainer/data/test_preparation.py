@@ -16,11 +16,11 @@ import pytest
 
 from isles.proto.digests import digest_of
 from isles.proto.errors import UsageError
-from isles.workers.data import encoder, lookahead, text
-from isles.workers.data.notes import Notes
-from isles.workers.data.settings import DataSettings
-from isles.workers.data.storage import preparation
-from isles.workers.data.storage.cache import CHECKPOINT_NAME, cache_root
+from isles.workers.trainer.data import encoder, lookahead, text
+from isles.workers.trainer.data.notes import Notes
+from isles.workers.trainer.data.settings import DataSettings
+from isles.workers.trainer.data.storage import preparation
+from isles.workers.trainer.data.storage.cache import CHECKPOINT_NAME, cache_root
 from support.wait import WAIT_SECONDS
 
 FIELDS = ("digest", "warnings", "summary", "counts", "previews", "stop_token_ids", "special_token_ids", "chat_template")
@@ -90,7 +90,7 @@ def fail_after(monkeypatch, count, error):
 
     monkeypatch.setattr(preparation, "CHECKPOINT_SECONDS", 0)
     monkeypatch.setattr(preparation, "atomic_write", failing)
-    monkeypatch.setattr("isles.workers.data.storage.store.sync_descriptor", lambda _: None)
+    monkeypatch.setattr("isles.workers.trainer.data.storage.store.sync_descriptor", lambda _: None)
 
 
 @pytest.mark.parametrize("version", [1, 2])
@@ -129,10 +129,10 @@ def test_an_interruption_after_every_step_changes_nothing(
 
 KILLED = """
 import os
-from isles.workers.data import dataset
-from isles.workers.data.storage import preparation
-from isles.workers.data import settings
-from isles.workers.data import text
+from isles.workers.trainer.data import dataset
+from isles.workers.trainer.data.storage import preparation
+from isles.workers.trainer.data import settings
+from isles.workers.trainer.data import text
 preparation.CHECKPOINT_SECONDS, count = 0, text.TextBuilder._count
 def count_or_die(self, layout, place):
     count(self, layout, place)

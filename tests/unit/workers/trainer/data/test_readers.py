@@ -13,7 +13,7 @@ import pytest
 import zstandard
 
 from isles.proto.errors import UsageError
-from isles.workers.data.formats import readers
+from isles.workers.trainer.data.formats import readers
 
 TEXTS = ["café, s'il vous plaît", 'two\n"lines"', "007"]
 EXPECTED = "\n".join([*TEXTS, ""])

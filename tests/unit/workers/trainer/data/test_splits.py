@@ -7,10 +7,10 @@ from contextlib import suppress
 
 import pytest
 
-from isles.workers.data import splits
-from isles.workers.data.dataset import load_labelled_text, load_records
-from isles.workers.data.settings import DataSettings
-from isles.workers.data.storage import preparation
+from isles.workers.trainer.data import splits
+from isles.workers.trainer.data.dataset import load_labelled_text, load_records
+from isles.workers.trainer.data.settings import DataSettings
+from isles.workers.trainer.data.storage import preparation
 
 ROWS = {
     "prompt_completion": lambda name: {"prompt": f"{name}?", "completion": "yes"},

@@ -9,8 +9,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from isles.workers.data.streaming import source as source_module
-from isles.workers.data.streaming.stores import FolderStore
+from isles.workers.trainer.data.streaming import source as source_module
+from isles.workers.trainer.data.streaming.stores import FolderStore
 
 SORTED = ["A" * 250] * 300 + ["W" * 250] * 900
 

@@ -18,11 +18,11 @@ import pytest
 import zstandard
 
 from isles.proto.errors import UnreachableError, UsageError
-from isles.workers.data import sources
-from isles.workers.data.streaming import parts, records, retry
-from isles.workers.data.streaming import source as source_module
-from isles.workers.data.streaming.stores import File, WebStore
-from isles.workers.data.text import decode_example
+from isles.workers.trainer.data import sources
+from isles.workers.trainer.data.streaming import parts, records, retry
+from isles.workers.trainer.data.streaming import source as source_module
+from isles.workers.trainer.data.streaming.stores import File, WebStore
+from isles.workers.trainer.data.text import decode_example
 from support.data_server import COMMIT, DATASET, DataServer
 
 COUNT = 1500
@@ -114,7 +114,7 @@ def test_one_large_file_has_many_shards(stream, write, name):
 
 @pytest.mark.parametrize("name", ["array.json", "wide.jsonl", "one-group.parquet", "groups.parquet", "a.jsonl"])
 def test_a_large_file_that_only_one_learner_can_read_gets_a_warning(stream, write, monkeypatch, name):
-    monkeypatch.setattr("isles.workers.data.streaming.dataset.PART_BYTES_MAX", 50_000)
+    monkeypatch.setattr("isles.workers.trainer.data.streaming.dataset.PART_BYTES_MAX", 50_000)
     is_warned = "Only one learner" in " ".join(stream(write(name, FILES[name])).warnings)
     assert is_warned == (name not in ("groups.parquet", "a.jsonl"))
 
@@ -161,7 +161,7 @@ def test_a_document_without_line_breaks_is_read_in_bounded_blocks(stream, write,
 @pytest.mark.parametrize("name", ["a.jsonl", "a.jsonl.gz", "one-group.parquet", "a.txt.gz"])
 def test_any_cursor_resumes_with_the_same_blocks(stream, write, monkeypatch, name):
     monkeypatch.setattr(source_module, "BLOCK_CHARS", 16_000)
-    monkeypatch.setattr("isles.workers.data.streaming.dataset.SHARDS_MAX", 1)
+    monkeypatch.setattr("isles.workers.trainer.data.streaming.dataset.SHARDS_MAX", 1)
     [source] = stream(write(name, FILES[name]), context=64).mixture.sources
     whole = [block[:3] for block in source.blocks(0, source.pass_length, 1)]
     assert len(whole) > 4
@@ -372,7 +372,7 @@ def test_a_large_unused_column_is_named_and_not_fetched(stream, write, server, m
     ],
 )
 def test_the_columns_that_are_left_out_change_no_example(stream, load, monkeypatch, columns, settings):
-    monkeypatch.setattr("isles.workers.data.streaming.columns.LARGE_SHARE", 0)
+    monkeypatch.setattr("isles.workers.trainer.data.streaming.columns.LARGE_SHARE", 0)
     pq.write_table(with_embeddings({name: [value] * 40 for name, value in columns.items()}, 4), "a.parquet")
     streamed, whole = stream("a.parquet", 256, **settings), load("a.parquet", context=256, **settings)
     np.testing.assert_array_equal(streamed.validation[0], whole.train[0])

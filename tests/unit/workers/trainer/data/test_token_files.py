@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from isles.proto.errors import UsageError
-from isles.workers.data.formats.table import FORMATS
-from isles.workers.data.text import decode_example
+from isles.workers.trainer.data.formats.table import FORMATS
+from isles.workers.trainer.data.text import decode_example
 
 VOCABULARY = 50_000
 IDS = np.random.default_rng(0).permutation(VOCABULARY)[:20_000]

@@ -7,11 +7,11 @@ import pytest
 import torch
 
 from isles.proto.errors import UsageError
-from isles.workers.settings import WorkerSettings
-from isles.workers.tasks.discovery import load_task
-from isles.workers.tensors.inspection import describe
-from isles.workers.training.memory_estimate import MemoryEstimator, StepShape
-from isles.workers.training.step import InnerStep
+from isles.workers.learner.settings import WorkerSettings
+from isles.workers.learner.tensors.inspection import describe
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.training.memory_estimate import MemoryEstimator, StepShape
+from isles.workers.trainer.training.step import InnerStep
 from support.architecture_sweep import REFUSED, TRAINED, load, make_task, next_token_loss, own_loss
 
 pytestmark = pytest.mark.slow

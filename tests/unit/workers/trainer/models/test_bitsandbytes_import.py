@@ -17,7 +17,7 @@ def watch(event, arguments):
         print("kernels hidden:", sys.modules.get("kernels", "absent") is None)
 
 sys.addaudithook(watch)
-from isles.workers.tasks.discovery import load_task
+from isles.workers.trainer.tasks.discovery import load_task
 
 task = load_task("hf", json.loads(sys.argv[1]))
 task.make_optimizer(task.build_model(1))

@@ -5,8 +5,8 @@ import copy
 import torch
 from torch import nn
 
-from isles.workers.models.blocks import find_blocks, offload_blocks
-from isles.workers.models.gpt import GPT, GPTConfig
+from isles.workers.trainer.models.blocks import find_blocks, offload_blocks
+from isles.workers.trainer.models.gpt import GPT, GPTConfig
 
 
 def test_blocks_share_no_parameter_and_are_callable():

@@ -3,7 +3,7 @@
 import pytest
 
 from isles.proto.errors import UsageError
-from isles.workers.tasks.discovery import load_task
+from isles.workers.trainer.tasks.discovery import load_task
 
 ERRORS = [RuntimeError("CUDA error: unspecified launch failure"), ValueError("a library cannot reach its server")]
 

@@ -4,7 +4,7 @@ import pytest
 import torch
 import transformers
 
-from isles.workers.models.quantisation import loading_options
+from isles.workers.trainer.models.quantisation import loading_options
 
 BLOCK_SIZE = 64
 

@@ -9,9 +9,9 @@ import torch
 from torch import nn
 
 from isles.proto.errors import UsageError
-from isles.workers.models.deferred import DeferredModel, NotDeferrableError
-from isles.workers.tasks.discovery import load_task
-from isles.workers.tensors.dtensors import cut, shard_box, whole_box
+from isles.workers.learner.tensors.dtensors import cut, shard_box, whole_box
+from isles.workers.trainer.models.deferred import DeferredModel, NotDeferrableError
+from isles.workers.trainer.tasks.discovery import load_task
 from support.architecture_sweep import ONLY_MULTIMODAL, REFUSED, UNTRIED
 from support.architectures import CAUSAL, byte_tokenizer, tiny_architecture
 
@@ -25,7 +25,7 @@ CATALOGUE = sorted({*CAUSAL, *ONLY_MULTIMODAL} - {*REFUSED, *UNTRIED.split()})
 
 @pytest.fixture(autouse=True)
 def _small_tensors_are_deferred(tmp_path, monkeypatch):
-    monkeypatch.setattr("isles.workers.models.deferred.DEFERRED_VALUES_MIN", 500)
+    monkeypatch.setattr("isles.workers.trainer.models.deferred.DEFERRED_VALUES_MIN", 500)
     monkeypatch.setenv("HF_HOME", str(tmp_path / "hf-home"))
     warnings.filterwarnings("ignore", module="transformers|torch")  # deprecations in the models' own code
 

@@ -7,7 +7,7 @@ import math
 import pytest
 import torch
 
-from isles.workers.models.gpt import GPT, GPTConfig, rotary_tables, rotate
+from isles.workers.trainer.models.gpt import GPT, GPTConfig, rotary_tables, rotate
 
 TINY = GPTConfig(layers=2, width=16, heads=2, context=12)
 

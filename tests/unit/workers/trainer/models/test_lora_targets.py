@@ -8,8 +8,8 @@ import torch
 import transformers
 
 from isles.proto.errors import ConfigError
-from isles.workers.tasks.discovery import load_task
-from isles.workers.training.memory_estimate import MemoryEstimator, StepShape
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.training.memory_estimate import MemoryEstimator, StepShape
 from support.architectures import byte_tokenizer, tiny_architecture
 
 pytestmark = pytest.mark.slow

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from isles.workers.optim.lr_schedule import LearningRateSchedule
+from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 
 
 def test_the_rate_rises_to_its_peak_and_falls_to_its_floor() -> None:

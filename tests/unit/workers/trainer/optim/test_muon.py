@@ -10,15 +10,15 @@ from isles.ops.cli.options import load_config
 from isles.ops.launcher.prepare import derived_keys
 from isles.ops.settings import section_models
 from isles.proto.errors import ConfigError
-from isles.workers.optim import muon
-from isles.workers.optim.muon import Muon, orthogonalise, parameter_groups
-from isles.workers.settings import WorkerSettings
-from isles.workers.tasks.custom import CustomTask
-from isles.workers.tasks.discovery import load_task
-from isles.workers.tasks.sharing import ALWAYS_RECORDED, adopt
-from isles.workers.tensors.optimizers import InnerOptimizers
-from isles.workers.training.run_task import own_task_settings
-from isles.workers.training.step import InnerStep
+from isles.workers.learner.settings import WorkerSettings
+from isles.workers.learner.tensors.optimizers import InnerOptimizers
+from isles.workers.trainer.optim import muon
+from isles.workers.trainer.optim.muon import Muon, orthogonalise, parameter_groups
+from isles.workers.trainer.tasks.custom import CustomTask
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.tasks.sharing import ALWAYS_RECORDED, adopt
+from isles.workers.trainer.training.run_task import own_task_settings
+from isles.workers.trainer.training.step import InnerStep
 
 TINY = {"layers": 2, "width": 8, "heads": 1, "context": 16, "learning_rate": 0.002}
 

@@ -9,12 +9,12 @@ from safetensors.torch import load_file, save_file
 
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
-from isles.workers.models.token_rows import untrained_tokens
-from isles.workers.settings import WorkerSettings
-from isles.workers.tasks.discovery import load_task
-from isles.workers.tasks.sharing import adopt
-from isles.workers.training.run_task import make_task, shared_task_settings
-from isles.workers.training.step import InnerStep
+from isles.workers.learner.settings import WorkerSettings
+from isles.workers.trainer.models.token_rows import untrained_tokens
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.tasks.sharing import adopt
+from isles.workers.trainer.training.run_task import make_task, shared_task_settings
+from isles.workers.trainer.training.step import InnerStep
 from support.architectures import auto_class, byte_tokenizer, tiny_architecture
 
 pytestmark = pytest.mark.slow

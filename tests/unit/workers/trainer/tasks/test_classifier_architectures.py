@@ -5,9 +5,9 @@ import warnings
 import pytest
 from transformers.models.auto.modeling_auto import MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING_NAMES
 
-from isles.workers.settings import WorkerSettings
-from isles.workers.tasks.discovery import load_task
-from isles.workers.training.step import InnerStep
+from isles.workers.learner.settings import WorkerSettings
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.training.step import InnerStep
 from support.architecture_sweep import JAMBA_LAYERS
 from support.text_classifiers import pipeline_loss, save_classifier, write_table
 

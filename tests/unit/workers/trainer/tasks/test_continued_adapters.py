@@ -12,9 +12,9 @@ from safetensors.torch import load_file, save_file
 
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
-from isles.workers.tasks.discovery import load_task
-from isles.workers.tasks.model_card import model_card
-from isles.workers.training.run_task import make_task, shared_task_settings
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.tasks.model_card import model_card
+from isles.workers.trainer.training.run_task import make_task, shared_task_settings
 from support.architectures import auto_class, byte_tokenizer, tiny_architecture
 
 pytestmark = pytest.mark.slow

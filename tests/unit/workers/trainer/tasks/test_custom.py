@@ -6,10 +6,10 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from isles.proto.errors import ConfigError, RefusedError, UsageError
-from isles.workers.tasks.adapter import as_task
-from isles.workers.tasks.base import EXPORTS_FOLDER, BaseTask, Task
-from isles.workers.tasks.custom import CustomTask
-from isles.workers.tasks.sharing import adopt_custom
+from isles.workers.trainer.tasks.adapter import as_task
+from isles.workers.trainer.tasks.base import EXPORTS_FOLDER, BaseTask, Task
+from isles.workers.trainer.tasks.custom import CustomTask
+from isles.workers.trainer.tasks.sharing import adopt_custom
 
 
 class Line(Task):

@@ -21,12 +21,12 @@ from isles.proto.run_record import (
     Budget,
     SyncSettings,
 )
-from isles.workers.comm.join import NewRun
-from isles.workers.tasks.discovery import load_task
-from isles.workers.tasks.sharing import adopt
-from isles.workers.tensors.inspection import describe
-from isles.workers.training.run_plan import check_streaming_budget
-from isles.workers.training.run_task import make_task, shared_task_settings
+from isles.workers.learner.comm.join import NewRun
+from isles.workers.learner.tensors.inspection import describe
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.tasks.sharing import adopt
+from isles.workers.trainer.training.run_plan import check_streaming_budget
+from isles.workers.trainer.training.run_task import make_task, shared_task_settings
 
 COMMIT, HUB = "c" * 40, "hf://datasets/owner/code"
 RECORD = {"data": f"\n{HUB}", "data_revision": f"\n{COMMIT}", "streaming": True, "data_version": 2}

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from isles.proto.errors import ConfigError, UsageError
-from isles.workers.tasks.discovery import check_task, load_task
+from isles.workers.trainer.tasks.discovery import check_task, load_task
 
 SOURCE = """
 raise SystemExit("never run")

@@ -12,10 +12,10 @@ from torch import nn
 
 from isles.proto.errors import ConfigError, OfflineError, UsageError
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
-from isles.workers.tasks.base import BUILT_IN, REQUIRED, Task, is_task_name
-from isles.workers.tasks.discovery import load_task
-from isles.workers.tasks.settings import TaskSettings, parse_settings
-from isles.workers.training.run_task import make_task, shared_task_settings
+from isles.workers.trainer.tasks.base import BUILT_IN, REQUIRED, Task, is_task_name
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.tasks.settings import TaskSettings, parse_settings
+from isles.workers.trainer.training.run_task import make_task, shared_task_settings
 from support.wait import WAIT_SECONDS
 
 SMALL = {"layers": 1, "width": 16, "heads": 1, "context": 8, "batch_size": 2, "validation_windows": 40}
@@ -43,7 +43,7 @@ def own_module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.delitem(sys.modules, "own_task_of_a_test", raising=False)
     path = tmp_path / "own_task_of_a_test.py"
     path.write_text(
-        "from isles.workers.tasks.discovery import load_task\n"
+        "from isles.workers.trainer.tasks.discovery import load_task\n"
         "def make(settings):\n    return load_task('gpt', {'layers': 1, **settings})\n"
         "def broken(settings):\n    return 1 / 0\n"
         "def nothing(settings):\n    return None\n"
@@ -53,7 +53,7 @@ def own_module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_settings_and_built_in_task_need_no_tensor_library_until_a_task_is_made() -> None:
-    program = "import isles.workers.tasks.base, sys; sys.exit('torch' in sys.modules or 'numpy' in sys.modules)"
+    program = "import isles.workers.trainer.tasks.base, sys; sys.exit('torch' in sys.modules or 'numpy' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", program], check=False, timeout=WAIT_SECONDS).returncode == 0
 
 
@@ -200,7 +200,7 @@ def test_the_parts_of_a_task_are_known_by_name() -> None:
 def test_a_demo_takes_the_library_of_another_python_but_no_other_corpus(corpus, tmp_path, monkeypatch):
     def with_library(text):
         (tmp_path / "module.py").write_text(text * 1000)
-        monkeypatch.setattr("isles.workers.data.corpus.standard_library", lambda: tmp_path)
+        monkeypatch.setattr("isles.workers.trainer.data.corpus.standard_library", lambda: tmp_path)
 
     def start(**own):
         task = make_task(None, "gpt", SMALL | own)

@@ -8,12 +8,12 @@ from torch.nn import functional
 
 import isles
 from isles.proto.errors import ConfigError
-from isles.workers.settings import WorkerSettings
-from isles.workers.tasks.custom import CustomTask
-from isles.workers.tasks.discovery import load_task
-from isles.workers.tasks.head_fit import fitted_classes, head_warnings
-from isles.workers.tasks.sharing import adopt
-from isles.workers.training.step import InnerStep
+from isles.workers.learner.settings import WorkerSettings
+from isles.workers.trainer.tasks.custom import CustomTask
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.tasks.head_fit import fitted_classes, head_warnings
+from isles.workers.trainer.tasks.sharing import adopt
+from isles.workers.trainer.training.step import InnerStep
 from support.model_sweep import assert_same, disturb, outputs_of, publish
 from support.text_classifiers import save_classifier, write_table
 

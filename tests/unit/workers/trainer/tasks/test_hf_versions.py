@@ -6,7 +6,7 @@ import pytest
 
 from isles.ops.cli.main import run
 from isles.proto.errors import UsageError
-from isles.workers import hf_versions
+from isles.workers.trainer.tasks import hf_versions
 
 
 @pytest.mark.parametrize("command", ["up", "worker", "evaluate"])

@@ -9,15 +9,15 @@ import transformers
 
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
-from isles.workers.models.blocks import offload_blocks
-from isles.workers.models.quantisation import FORMAT
-from isles.workers.settings import WorkerSettings
-from isles.workers.tasks.discovery import load_task
-from isles.workers.tensors.inspection import describe
-from isles.workers.tensors.optimizer_state import load_state, save_state
-from isles.workers.training.memory_estimate import optimizer_state_bytes
-from isles.workers.training.run_task import make_task, shared_task_settings
-from isles.workers.training.step import InnerStep
+from isles.workers.learner.settings import WorkerSettings
+from isles.workers.learner.tensors.inspection import describe
+from isles.workers.learner.tensors.optimizer_state import load_state, save_state
+from isles.workers.trainer.models.blocks import offload_blocks
+from isles.workers.trainer.models.quantisation import FORMAT
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.training.memory_estimate import optimizer_state_bytes
+from isles.workers.trainer.training.run_task import make_task, shared_task_settings
+from isles.workers.trainer.training.step import InnerStep
 
 pytestmark = pytest.mark.slow
 WIDE = {"hidden_size": 64, "intermediate_size": 128}

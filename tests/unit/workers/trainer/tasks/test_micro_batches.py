@@ -8,14 +8,14 @@ import transformers
 from torch.nn import functional
 
 from isles.proto.errors import ConfigError
-from isles.workers.models import causal_loss
-from isles.workers.models.causal_loss import Abilities
-from isles.workers.settings import WorkerSettings
-from isles.workers.tasks.discovery import load_task
-from isles.workers.tasks.micro_batches import MicroBatchLimit, group_by_length, pack
-from isles.workers.training.memory_plan import MemoryPlan
-from isles.workers.training.step import InnerStep
-from isles.workers.training.tensor_memory import TensorMemory
+from isles.workers.learner.settings import WorkerSettings
+from isles.workers.trainer.models import causal_loss
+from isles.workers.trainer.models.causal_loss import Abilities
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.tasks.micro_batches import MicroBatchLimit, group_by_length, pack
+from isles.workers.trainer.training.memory_plan import MemoryPlan
+from isles.workers.trainer.training.step import InnerStep
+from isles.workers.trainer.training.tensor_memory import TensorMemory
 
 pytestmark = pytest.mark.slow
 
@@ -134,7 +134,7 @@ def test_a_gpu_without_flash_attention_gets_no_grouped_heads(tiny_model, chat_fi
         return attend(query, key, value, **options)
 
     monkeypatch.setattr(functional, "scaled_dot_product_attention", record)
-    monkeypatch.setattr("isles.workers.models.packing.has_fused_grouped_attention", lambda _: False)
+    monkeypatch.setattr("isles.workers.trainer.models.packing.has_fused_grouped_attention", lambda _: False)
     assert_same_step(step_gradient(task, model, batch, micro_batch_size=size), expected)
     assert calls == {(4, False)}
 

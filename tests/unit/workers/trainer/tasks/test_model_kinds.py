@@ -9,14 +9,14 @@ import transformers
 
 from isles.proto.errors import UsageError
 from isles.proto.run_record import MODEL_KIND
-from isles.workers.data.dataset import load_text
-from isles.workers.models.pretrained import ModelHead
-from isles.workers.settings import WorkerSettings
-from isles.workers.tasks import model_kinds
-from isles.workers.tasks.configured import TextTask
-from isles.workers.tasks.discovery import load_task
-from isles.workers.tasks.pretrained_base import PretrainedTask
-from isles.workers.training.step import InnerStep
+from isles.workers.learner.settings import WorkerSettings
+from isles.workers.trainer.data.dataset import load_text
+from isles.workers.trainer.models.pretrained import ModelHead
+from isles.workers.trainer.tasks import model_kinds
+from isles.workers.trainer.tasks.configured import TextTask
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.tasks.pretrained_base import PretrainedTask
+from isles.workers.trainer.training.step import InnerStep
 from support.text_classifiers import save_classifier
 
 
@@ -61,6 +61,6 @@ def test_a_row_at_the_end_is_chosen_recorded_trained_and_exported(tmp_path, monk
 
 
 def test_the_page_names_every_abstract_member():
-    page = (Path(__file__).parents[4] / "CONTRIBUTING.md").read_text()
+    page = (Path(__file__).parents[5] / "CONTRIBUTING.md").read_text()
     section = page.partition("## Add a task")[2].partition("\n## ")[0]
     assert PretrainedTask.__abstractmethods__ <= set(re.findall(r"`(\w+)`", section))

@@ -5,7 +5,7 @@ import warnings
 
 import pytest
 
-from isles.workers.models.hub_kernels import without_hub_kernels
+from isles.workers.trainer.models.hub_kernels import without_hub_kernels
 from support.model_sweep import check_model, publish
 
 ENCODERS = (

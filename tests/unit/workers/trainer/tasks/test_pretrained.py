@@ -8,10 +8,10 @@ import torch
 
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
-from isles.workers.settings import WorkerSettings
-from isles.workers.tasks.discovery import load_task
-from isles.workers.training.run_task import make_task, shared_task_settings
-from isles.workers.training.step import InnerStep
+from isles.workers.learner.settings import WorkerSettings
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.training.run_task import make_task, shared_task_settings
+from isles.workers.trainer.training.step import InnerStep
 
 pytestmark = pytest.mark.slow
 COMMIT = "a" * 40

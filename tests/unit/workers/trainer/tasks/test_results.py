@@ -9,10 +9,10 @@ import transformers
 from safetensors.torch import load_file
 
 from isles.proto.errors import UsageError
-from isles.workers.models.rounding import round_stochastically
-from isles.workers.tasks.discovery import load_task
-from isles.workers.tasks.model_card import model_card
-from isles.workers.tasks.pretrained_base import DTYPES
+from isles.workers.trainer.models.rounding import round_stochastically
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.tasks.model_card import model_card
+from isles.workers.trainer.tasks.pretrained_base import DTYPES
 
 pytestmark = pytest.mark.slow
 IDS = torch.arange(40, 104).view(2, 32)

@@ -9,13 +9,13 @@ from isles.brokers.handlers.join import _hello_fault
 from isles.proto.errors import ConfigError
 from isles.proto.messages import Hello
 from isles.proto.run_record import FEATURES, LR_SCHEDULER, Budget, SyncSettings
-from isles.workers.comm.join import NewRun
-from isles.workers.optim.lr_schedule import LearningRateSchedule
-from isles.workers.tasks.custom import CustomTask
-from isles.workers.tasks.discovery import load_task
-from isles.workers.tasks.sharing import adopt
-from isles.workers.tensors.inspection import describe
-from isles.workers.training.run_task import shared_task_settings
+from isles.workers.learner.comm.join import NewRun
+from isles.workers.learner.tensors.inspection import describe
+from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
+from isles.workers.trainer.tasks.custom import CustomTask
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.tasks.sharing import adopt
+from isles.workers.trainer.training.run_task import shared_task_settings
 
 WSD = {"lr_scheduler_type": "wsd", "decay_fraction": 0.5}
 

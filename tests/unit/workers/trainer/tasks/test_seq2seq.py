@@ -11,17 +11,17 @@ from tokenizers import processors
 
 from isles.proto.errors import UsageError
 from isles.proto.run_record import SEQ2SEQ, Budget, SyncSettings
-from isles.workers.comm.join import NewRun
-from isles.workers.data.seq2seq import target_language
-from isles.workers.settings import WorkerSettings
-from isles.workers.tasks.discovery import load_task
-from isles.workers.tasks.micro_batches import MicroBatchLimit
-from isles.workers.tasks.model_card import model_card
-from isles.workers.tasks.seq2seq import Seq2SeqTask
-from isles.workers.tasks.text_classification import TextClassificationTask
-from isles.workers.tensors.inspection import describe
-from isles.workers.training.run_task import make_task, shared_task_settings
-from isles.workers.training.step import InnerStep
+from isles.workers.learner.comm.join import NewRun
+from isles.workers.learner.settings import WorkerSettings
+from isles.workers.learner.tensors.inspection import describe
+from isles.workers.trainer.data.seq2seq import target_language
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.tasks.micro_batches import MicroBatchLimit
+from isles.workers.trainer.tasks.model_card import model_card
+from isles.workers.trainer.tasks.seq2seq import Seq2SeqTask
+from isles.workers.trainer.tasks.text_classification import TextClassificationTask
+from isles.workers.trainer.training.run_task import make_task, shared_task_settings
+from isles.workers.trainer.training.step import InnerStep
 from support.architectures import byte_tokenizer, tiny_fields
 from support.text_classifiers import save_classifier, write_table
 

@@ -12,12 +12,12 @@ from transformers import LlamaForCausalLM
 from isles.ops.admin import sampling
 from isles.ops.cli import main
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
-from isles.workers.models.adapter_files import ALWAYS_WRITTEN
-from isles.workers.models.lora import save_adapter
-from isles.workers.tasks.discovery import load_task
-from isles.workers.tasks.model_card import model_card
-from isles.workers.tasks.sharing import adopt
-from isles.workers.training.run_task import shared_task_settings
+from isles.workers.trainer.models.adapter_files import ALWAYS_WRITTEN
+from isles.workers.trainer.models.lora import save_adapter
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.tasks.model_card import model_card
+from isles.workers.trainer.tasks.sharing import adopt
+from isles.workers.trainer.training.run_task import shared_task_settings
 
 pytestmark = pytest.mark.slow
 TURNS = "{% for turn in messages %}{{ turn.role }}: {{ turn.content }}</s>{% endfor %}"

@@ -8,11 +8,11 @@ import transformers
 
 import isles
 from isles.proto.errors import UsageError
-from isles.workers.models.overflow import Fp16OverflowError
-from isles.workers.settings import WorkerSettings
-from isles.workers.tasks.discovery import load_task
-from isles.workers.training.measurement import measure
-from isles.workers.training.step import InnerStep
+from isles.workers.learner.settings import WorkerSettings
+from isles.workers.trainer.models.overflow import Fp16OverflowError
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.training.measurement import measure
+from isles.workers.trainer.training.step import InnerStep
 from support.model_sweep import built_in_task, publish
 
 WORDS = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "we", "need", "lamps", "say", "in", "english", ":"]

@@ -13,17 +13,17 @@ from sklearn.metrics import f1_score
 
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.run_record import TEXT_CLASSIFICATION, Budget, SyncSettings
-from isles.workers.comm.join import NewRun
-from isles.workers.data.dataset import load_labelled_text
-from isles.workers.data.settings import DataSettings
-from isles.workers.models.pretrained import ModelSource
-from isles.workers.settings import WorkerSettings
-from isles.workers.tasks.discovery import load_task
-from isles.workers.tasks.settings import TaskSettings
-from isles.workers.tasks.sharing import adopt_custom
-from isles.workers.tensors.inspection import describe
-from isles.workers.training.run_task import make_task, shared_task_settings
-from isles.workers.training.step import InnerStep
+from isles.workers.learner.comm.join import NewRun
+from isles.workers.learner.settings import WorkerSettings
+from isles.workers.learner.tensors.inspection import describe
+from isles.workers.trainer.data.dataset import load_labelled_text
+from isles.workers.trainer.data.settings import DataSettings
+from isles.workers.trainer.models.pretrained import ModelSource
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.tasks.settings import TaskSettings
+from isles.workers.trainer.tasks.sharing import adopt_custom
+from isles.workers.trainer.training.run_task import make_task, shared_task_settings
+from isles.workers.trainer.training.step import InnerStep
 from support.text_classifiers import WORDS, save_classifier, write_table
 
 
@@ -200,7 +200,7 @@ def test_ambiguous_data_is_refused(tmp_path, monkeypatch, text, message):
 
 
 def test_a_custom_task_gets_the_readers_lora_and_the_export(encoder, tmp_path, monkeypatch):
-    monkeypatch.syspath_prepend(str(Path(__file__).parents[4] / "examples"))
+    monkeypatch.syspath_prepend(str(Path(__file__).parents[5] / "examples"))
     (path := tmp_path / "a.csv").write_text("text;score\n" + "cat;0.5\nred;2\n" * 20)
     given = {"model": encoder, "data": str(path), "lora_rank": 4, "learning_rate": 0.01}
     task = load_task("scoring_task:Scores", given)
@@ -223,7 +223,7 @@ def test_a_custom_task_gets_the_readers_lora_and_the_export(encoder, tmp_path, m
 @pytest.fixture
 def scores(encoder, tmp_path, monkeypatch):
     """The settings of the example task."""
-    monkeypatch.syspath_prepend(str(Path(__file__).parents[4] / "examples"))
+    monkeypatch.syspath_prepend(str(Path(__file__).parents[5] / "examples"))
     (path := tmp_path / "a.csv").write_text("text;score\n" + "cat;0.5\nred;2\n" * 20)
     return {"model": encoder, "data": str(path), "lora_rank": 4}
 

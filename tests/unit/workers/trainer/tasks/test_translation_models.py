@@ -13,9 +13,9 @@ import torch
 import transformers
 
 from isles.proto.errors import UsageError
-from isles.workers.models.pretrained import ModelSource
-from isles.workers.models.published_configs import TOKENIZER_FILES, VOCABULARY_FILES
-from isles.workers.tasks.discovery import load_task
+from isles.workers.trainer.models.pretrained import ModelSource
+from isles.workers.trainer.models.published_configs import TOKENIZER_FILES, VOCABULARY_FILES
+from isles.workers.trainer.tasks.discovery import load_task
 from support.architectures import tiny_fields
 from support.data_server import DATASET, DataServer
 

@@ -3,8 +3,8 @@
 import pytest
 import torch
 
-from isles.workers.data.sampling.mixture import Selection
-from isles.workers.tasks.discovery import load_task
+from isles.workers.trainer.data.mixing.mixture import Selection
+from isles.workers.trainer.tasks.discovery import load_task
 from support.text_classifiers import save_classifier
 
 

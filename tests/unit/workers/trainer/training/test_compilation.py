@@ -9,11 +9,11 @@ import torch
 from torch._dynamo.backends.debugging import aot_eager, eager
 
 from isles.proto.errors import ConfigError
-from isles.workers.settings import WorkerSettings
-from isles.workers.tasks.discovery import load_task
-from isles.workers.training import compilation
-from isles.workers.training.memory_plan import MemoryPlan
-from isles.workers.training.step import InnerStep
+from isles.workers.learner.settings import WorkerSettings
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.training import compilation
+from isles.workers.trainer.training.memory_plan import MemoryPlan
+from isles.workers.trainer.training.step import InnerStep
 
 pytestmark = [
     pytest.mark.slow,

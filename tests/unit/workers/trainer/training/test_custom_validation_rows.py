@@ -8,9 +8,9 @@ import torch
 
 from isles import Budget, SyncSettings
 from isles.proto.run_record import RunRecord
-from isles.workers.comm.join import NewRun
-from isles.workers.tensors.inspection import describe
-from isles.workers.training.run_task import make_task
+from isles.workers.learner.comm.join import NewRun
+from isles.workers.learner.tensors.inspection import describe
+from isles.workers.trainer.training.run_task import make_task
 
 
 def test_a_new_run_sees_both_of_two_alternating_labels_and_a_stored_run_keeps_its_rows(monkeypatch):

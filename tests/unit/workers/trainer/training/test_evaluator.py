@@ -20,11 +20,11 @@ from isles.proto.messages import (
 )
 from isles.proto.observability.logs import ListLogger, Logger, SilentLogger
 from isles.proto.run_record import PRIVATE_SITES, Budget
-from isles.workers.settings import EvaluatorSettings
-from isles.workers.tasks.base import BaseTask
-from isles.workers.tensors.inspection import describe
-from isles.workers.training.evaluator import Evaluator
-from isles.workers.training.evaluator_model import RETRY_SECONDS
+from isles.workers.learner.settings import EvaluatorSettings
+from isles.workers.learner.tensors.inspection import describe
+from isles.workers.trainer.tasks.base import BaseTask
+from isles.workers.trainer.training.evaluator import Evaluator
+from isles.workers.trainer.training.evaluator_model import RETRY_SECONDS
 
 
 class SumTask:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from isles.proto.observability.validation_marks import ValidationSchedule
-from isles.workers.training.evaluator import EvalSchedule
+from isles.workers.trainer.training.evaluator import EvalSchedule
 
 
 def schedule(**settings: float) -> EvalSchedule:

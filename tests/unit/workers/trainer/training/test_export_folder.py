@@ -3,7 +3,7 @@
 import pytest
 
 from isles.proto.errors import UsageError
-from isles.workers.training.saving import _earlier_files
+from isles.workers.trainer.training.saving import _earlier_files
 
 
 @pytest.mark.parametrize("name", ["data", "best"])

@@ -2,8 +2,8 @@
 
 import pytest
 
-from isles.workers.tensors.allocator import use_expandable_segments
-from isles.workers.training.batch_advice import BatchShape, batch_size_advice
+from isles.workers.learner.tensors.allocator import use_expandable_segments
+from isles.workers.trainer.training.batch_advice import BatchShape, batch_size_advice
 
 SHORT_CHATS = BatchShape(size=4, mean_tokens=400, example_tokens_max=1024)
 

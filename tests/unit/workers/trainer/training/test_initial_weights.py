@@ -10,7 +10,7 @@ from safetensors.torch import save_file
 from torch import nn
 
 from isles.proto.errors import ManifestMismatchError, UsageError
-from isles.workers.training.initial_weights import load_weights
+from isles.workers.trainer.training.initial_weights import load_weights
 
 
 class Model(nn.Module):

@@ -14,18 +14,18 @@ from isles.ops.cli.main import run
 from isles.proto.errors import ConfigError, OutOfMemoryError, RestartError
 from isles.proto.observability.logs import make_logger
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
-from isles.workers.settings import EvaluatorSettings, WorkerSettings
-from isles.workers.tasks.discovery import load_task
-from isles.workers.training import evaluator_model
-from isles.workers.training.device_memory import CONTEXT_BYTES, DeviceMemory, neighbours
-from isles.workers.training.memory_estimate import MemoryEstimator, StepShape
-from isles.workers.training.memory_fit import MemoryFit, make_planner
-from isles.workers.training.memory_plan import MemoryPlan, MemoryPlanner
-from isles.workers.training.parallel.ranks import SINGLE, Ranks
-from isles.workers.training.precision import autocast
-from isles.workers.training.run_task import make_task, shared_task_settings
-from isles.workers.training.step import InnerStep
-from isles.workers.training.tensor_memory import TensorMemory
+from isles.workers.learner.settings import EvaluatorSettings, WorkerSettings
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.training import evaluator_model
+from isles.workers.trainer.training.device_memory import CONTEXT_BYTES, DeviceMemory, neighbours
+from isles.workers.trainer.training.memory_estimate import MemoryEstimator, StepShape
+from isles.workers.trainer.training.memory_fit import MemoryFit, make_planner
+from isles.workers.trainer.training.memory_plan import MemoryPlan, MemoryPlanner
+from isles.workers.trainer.training.parallel.ranks import SINGLE, Ranks
+from isles.workers.trainer.training.precision import autocast
+from isles.workers.trainer.training.run_task import make_task, shared_task_settings
+from isles.workers.trainer.training.step import InnerStep
+from isles.workers.trainer.training.tensor_memory import TensorMemory
 
 pytestmark = pytest.mark.slow
 GIB = 2**30

@@ -3,7 +3,7 @@
 import pytest
 
 from isles.proto.errors import ConfigError
-from isles.workers.training.parallel.ranks import TORCHRUN_VARIABLES, count_ranks, store_prefix
+from isles.workers.trainer.training.parallel.ranks import TORCHRUN_VARIABLES, count_ranks, store_prefix
 
 
 def test_only_parallel_joins_the_processes_and_it_needs_a_launcher(monkeypatch):

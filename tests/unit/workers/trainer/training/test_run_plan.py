@@ -5,8 +5,8 @@ import pytest
 from isles.ops.settings import section_models
 from isles.proto.config.loader import from_assignment, resolve
 from isles.proto.errors import ConfigError
-from isles.workers.tasks.base import BaseTask
-from isles.workers.training.run_plan import plan_budget, plan_sync
+from isles.workers.trainer.tasks.base import BaseTask
+from isles.workers.trainer.training.run_plan import plan_budget, plan_sync
 
 
 def plan(settings, num_ranks=1, **members):

@@ -6,7 +6,7 @@ import pytest
 
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
-from isles.workers.training.run_task import make_task
+from isles.workers.trainer.training.run_task import make_task
 
 
 def test_worker_cannot_join_the_run_of_a_custom_loop() -> None:

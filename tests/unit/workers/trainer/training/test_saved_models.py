@@ -7,7 +7,7 @@ import numpy as np
 from safetensors.numpy import save_file
 
 from isles.proto.run_record import Rollback, RunRecord
-from isles.workers.training.saved_models import sort_results
+from isles.workers.trainer.training.saved_models import sort_results
 
 
 def record(*jumps):

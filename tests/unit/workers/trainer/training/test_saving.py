@@ -16,13 +16,13 @@ from isles.ops.cli.main import run as run_command
 from isles.proto.errors import UnreachableError, UsageError
 from isles.proto.messages import ReportInfo
 from isles.proto.run_record import Budget, SyncSettings
-from isles.workers.comm.global_parameters import FragmentValues, StreamedParameters
-from isles.workers.comm.join import NewRun
-from isles.workers.tasks.discovery import load_task
-from isles.workers.tensors.flat import FlatModel
-from isles.workers.tensors.inspection import describe
-from isles.workers.training import saving
-from isles.workers.training.saved_models import BestModel
+from isles.workers.learner.comm.global_parameters import FragmentValues, StreamedParameters
+from isles.workers.learner.comm.join import NewRun
+from isles.workers.learner.tensors.flat import FlatModel
+from isles.workers.learner.tensors.inspection import describe
+from isles.workers.trainer.tasks.discovery import load_task
+from isles.workers.trainer.training import saving
+from isles.workers.trainer.training.saved_models import BestModel
 
 
 def streamed(model, fails_at=None):

@@ -24,15 +24,15 @@ from isles.proto.messages import Workload
 from isles.proto.observability.logs import ListLogger
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import ManualClock
-from isles.workers.data.shards import ShardPlan, ShardReader
-from isles.workers.identity import IdentityLock, learner_seed
-from isles.workers.leases import STALL_SECONDS, PeerStallWatch
-from isles.workers.optim.lr_schedule import LearningRateSchedule
-from isles.workers.settings import WorkerSettings
-from isles.workers.tasks.settings import TaskSettings
-from isles.workers.training.run_task import explicit_settings, make_task, shared_task_settings
-from isles.workers.training.trainer import Trainer, TrainerRuntime, TrainerSettings
-from isles.workers.training.worker import _Worker, rate_fractions
+from isles.workers.learner.identity import IdentityLock, learner_seed
+from isles.workers.learner.leases import STALL_SECONDS, PeerStallWatch
+from isles.workers.learner.settings import WorkerSettings
+from isles.workers.sampling.shards import ShardPlan, ShardReader
+from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
+from isles.workers.trainer.tasks.settings import TaskSettings
+from isles.workers.trainer.training.run_task import explicit_settings, make_task, shared_task_settings
+from isles.workers.trainer.training.trainer import Trainer, TrainerRuntime, TrainerSettings
+from isles.workers.trainer.training.worker import _Worker, rate_fractions
 
 
 class FakeLearner:

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from isles.proto.observability.logs import SilentLogger
-from isles.workers.training import watchdog as module
+from isles.workers.trainer.training import watchdog as module
 from support.wait import WAIT_SECONDS
 
 

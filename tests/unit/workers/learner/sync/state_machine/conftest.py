@@ -9,7 +9,7 @@ import pytest
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Head, Row
 from isles.proto.run_record import SyncSettings
-from isles.workers.sync.events import (
+from isles.workers.learner.sync.events import (
     Boundary,
     Instruction,
     Log,
@@ -19,8 +19,8 @@ from isles.workers.sync.events import (
     VersionArrived,
     Welcomed,
 )
-from isles.workers.sync.fragment_state import FragmentSyncState
-from isles.workers.sync.state_machine import SyncStateMachine
+from isles.workers.learner.sync.fragment_state import FragmentSyncState
+from isles.workers.learner.sync.state_machine import SyncStateMachine
 
 INCARNATION = "aaaaaaaa"
 OLDER = ContributionId("us-0", 0, "bbbbbbbb", 7)

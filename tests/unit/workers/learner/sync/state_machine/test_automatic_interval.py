@@ -5,8 +5,8 @@ from itertools import pairwise
 import pytest
 
 from isles.proto.run_record import SyncSettings
-from isles.workers.sync.events import Boundary, SubmitDelta, VersionArrived, Welcomed
-from isles.workers.sync.state_machine import SyncStateMachine
+from isles.workers.learner.sync.events import Boundary, SubmitDelta, VersionArrived, Welcomed
+from isles.workers.learner.sync.state_machine import SyncStateMachine
 
 
 def joined(*intervals, is_automatic=True):

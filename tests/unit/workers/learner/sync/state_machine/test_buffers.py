@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from isles.proto.messages import Head
 from isles.proto.run_record import SyncSettings
-from isles.workers.sync.events import (
+from isles.workers.learner.sync.events import (
     Boundary,
     DrainRequested,
     PayloadEncoded,
@@ -13,7 +13,7 @@ from isles.workers.sync.events import (
     VersionArrived,
     Welcomed,
 )
-from isles.workers.sync.state_machine import SyncStateMachine
+from isles.workers.learner.sync.state_machine import SyncStateMachine
 
 
 def make_started(interval_steps: int = 6) -> SyncStateMachine:

@@ -6,7 +6,7 @@ from typing import Any
 
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Head
-from isles.workers.sync.events import (
+from isles.workers.learner.sync.events import (
     ApplyVersion,
     AskVersion,
     Boundary,

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from isles.workers.sync.events import (
+from isles.workers.learner.sync.events import (
     ApplyVersion,
     Await,
     Boundary,
@@ -15,7 +15,7 @@ from isles.workers.sync.events import (
     SubmitDelta,
     SyncRequested,
 )
-from isles.workers.sync.state_machine import SyncStateMachine
+from isles.workers.learner.sync.state_machine import SyncStateMachine
 
 
 def test_a_drain_submits_all_work_and_ends_when_it_is_merged(kit: Any) -> None:

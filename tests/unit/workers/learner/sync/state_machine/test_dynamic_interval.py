@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from isles.workers.sync.events import PayloadEncoded, StepTimesReported, SubmitDelta
-from isles.workers.sync.state_machine import SyncStateMachine
+from isles.workers.learner.sync.events import PayloadEncoded, StepTimesReported, SubmitDelta
+from isles.workers.learner.sync.state_machine import SyncStateMachine
 
 
 def steps_between_contributions(kit: Any, machine: SyncStateMachine, num_steps: int) -> list[int]:

@@ -9,7 +9,7 @@ import pytest
 
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Expired, Rejected
-from isles.workers.sync.events import (
+from isles.workers.learner.sync.events import (
     Boundary,
     DrainRequested,
     FragmentNonFinite,
@@ -22,7 +22,7 @@ from isles.workers.sync.events import (
     SyncRequested,
     VersionArrived,
 )
-from isles.workers.sync.state_machine import SyncStateMachine
+from isles.workers.learner.sync.state_machine import SyncStateMachine
 
 NUM_EVENTS = 400
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from isles.proto.messages import UNUSED_REASON, Expired, Fenced, Merged, Rejected
-from isles.workers.sync.events import (
+from isles.workers.learner.sync.events import (
     ApplyVersion,
     AskVersion,
     Boundary,

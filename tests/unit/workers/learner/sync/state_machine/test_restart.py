@@ -7,7 +7,7 @@ from typing import Any
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Head, Row
 from isles.proto.run_record import SyncSettings
-from isles.workers.sync.events import (
+from isles.workers.learner.sync.events import (
     ApplyVersion,
     AskVersion,
     ForgetPayload,
@@ -19,8 +19,8 @@ from isles.workers.sync.events import (
     SubmitDelta,
     Welcomed,
 )
-from isles.workers.sync.fragment_state import FragmentSyncState, OpenContribution
-from isles.workers.sync.state_machine import SyncStateMachine
+from isles.workers.learner.sync.fragment_state import FragmentSyncState, OpenContribution
+from isles.workers.learner.sync.state_machine import SyncStateMachine
 
 
 def restart(

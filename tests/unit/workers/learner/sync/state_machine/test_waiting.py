@@ -3,7 +3,7 @@
 import pytest
 
 from isles.proto.messages import Expired
-from isles.workers.sync.events import (
+from isles.workers.learner.sync.events import (
     Boundary,
     DrainRequested,
     LeadLimited,
@@ -12,7 +12,7 @@ from isles.workers.sync.events import (
     SyncRequested,
     VersionArrived,
 )
-from isles.workers.sync.round_wait import FIRST_WAIT_SECONDS, SLACK_SECONDS, WAIT_ROUNDS
+from isles.workers.learner.sync.round_wait import FIRST_WAIT_SECONDS, SLACK_SECONDS, WAIT_ROUNDS
 
 
 def limited(kit, lead, **settings):

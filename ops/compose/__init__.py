@@ -1,0 +1,1 @@
+"""What the services of docker-compose.yml do beyond an isles command. Start at `container.py`."""

@@ -1,0 +1,1 @@
+"""Draw batches of examples from leased shards."""
