@@ -1,10 +1,11 @@
 """Measure the bytes that a client moves per round trip, through the kernel's TCP between two network namespaces.
 
-    sudo .venv/bin/python -P benchmarks/long_link.py [--round-trip 0.6] [--mib 600] [--default-buffers]
+    sudo .venv/bin/python -P benchmarks/long_link.py [--round-trip 0.6] [--mib 600] [--default-buffers] [--short]
 
 A client uploads a payload to a broker with default settings and keys, and downloads it again. The round trip is long,
 so that the bytes in flight set the rate, and not this machine's speed. TCP buffers are raised only in the namespaces,
 with the command that `isles doctor` prints. Exits with 0 if both directions meet the target, otherwise 1.
+A short run is not judged.
 """
 
 from __future__ import annotations
@@ -64,14 +65,15 @@ class Probe(Learner):
         return most / ROUND_TRIPS
 
 
-def run_client(folder: Path, size: int, round_trip: float) -> int:
+def run_client(folder: Path, size: int, round_trip: float) -> bool:
+    """Print both rates, and return whether they meet the target."""
     running = RunningBroker(f"tcp://{address(0)}:{PORT}", KeyFolder(folder / "keys"), 0, folder)
     with closing(Probe(running, "far", manifest_of(MIB, 1), bytearray(MIB))) as probe:
         probe.start_run()
         results = probe.measure(bytes(size), round_trip)
     for direction, num_bytes in results.items():
         print(f"{direction}: {num_bytes / 1e6:.1f} MB per round trip of {round_trip:g} s")
-    return 0 if min(results.values()) >= FLIGHT_BYTES_MIN else 1
+    return min(results.values()) >= FLIGHT_BYTES_MIN
 
 
 def run_sites(round_trip: float, *, raises_buffers: bool) -> int:
@@ -98,9 +100,13 @@ def main() -> int:
     parser.add_argument("--mib", type=int, default=600, help="size of the payload, in MiB")
     parser.add_argument("--default-buffers", action="store_true", help="do not raise the TCP buffers")
     parser.add_argument("--client", type=Path, help=argparse.SUPPRESS)
+    parser.add_argument("--short", action="store_true", help="smoke test: 24 MiB and a round trip of 0.1 s")
     arguments = parser.parse_args()
+    if arguments.short:
+        arguments.mib, arguments.round_trip = 24, 0.1
     if arguments.client is not None:
-        return run_client(arguments.client, arguments.mib * MIB, arguments.round_trip)
+        is_reached = run_client(arguments.client, arguments.mib * MIB, arguments.round_trip)
+        return 0 if is_reached or arguments.short else 1
     if reason := unsupported_reason():
         raise SystemExit(reason)
     announce()

@@ -1,13 +1,13 @@
 """Compare `isles plan` with a run that has no sync settings, on the shapes of Qwen2.5-0.5B.
 
-    .venv/bin/python -P benchmarks/scale/defaults.py [--shrink N]
+    .venv/bin/python -P benchmarks/scale/defaults.py [--shrink N] [--short]
 
 A real broker and a real outer serve two learners with synthetic, padded steps, over links with a round trip of 80 ms.
 The second learner joins late. Then the outer is killed, and its successor is stopped in order. The outer is pinned to
 half of the cores, and the other processes to the rest. The plan gets this machine's rates, and the numbers of
 versions that were really caught up on. It needs Linux, and about 20 GiB of memory at the full size.
 
-Exits with 0 if every prediction is within a factor of 1.5, otherwise 1.
+Exits with 0 if every prediction is within a factor of 1.5, otherwise 1. A short run is not judged.
 """
 
 from __future__ import annotations
@@ -235,8 +235,9 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--shrink", type=int, choices=(1, 2, 4, 8, 16), default=1, help="divisor of every dimension")
     parser.add_argument("--keep", type=Path, help="a new folder in which to keep the store and the logs")
+    parser.add_argument("--short", action="store_true", help="smoke test: the smallest model")
     arguments = parser.parse_args()
-    shrink = arguments.shrink
+    shrink = 16 if arguments.short else arguments.shrink
     announce()
     plan = make_plan(shrink, step_seconds=4 / shrink)
     print(f"{plan.parameters} parameters in {plan.num_fragments} fragments; rates: {plan.rates}", flush=True)
@@ -249,7 +250,8 @@ def main() -> int:
         print(f"{'':<24}{'planned':>10}{'measured':>10}{'ratio':>8}")
         for name, (planned, measured) in rows.items():
             print(f"{name:<24}{planned:>10.1f}{measured:>10.1f}{measured / planned:>8.2f}", flush=True)
-    return int(any(max(pair) > FACTOR_MAX * min(pair) for pair in rows.values()))
+    is_reached = all(max(pair) <= FACTOR_MAX * min(pair) for pair in rows.values())
+    return 0 if is_reached or arguments.short else 1
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The benchmarks of a large default run complete and report. Their times are not judged here."""
+"""The benchmarks of a large default run complete and report. At the full size, they also meet their targets."""
 
 import re
 import subprocess
@@ -13,11 +13,11 @@ ROOT = Path(__file__).resolve().parents[2]
 LONG, SOAK = pytest.mark.long, pytest.mark.soak
 
 
-def output_of(program, *arguments, exit_codes=(0,)):
+def output_of(program, *arguments):
     command = [sys.executable, "-P", ROOT / "benchmarks" / program, *arguments]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     assert "Traceback" not in result.stderr, result.stderr
-    assert result.returncode in exit_codes, result.stdout + result.stderr
+    assert result.returncode == 0, result.stdout + result.stderr
     sys.stdout.write(result.stdout + result.stderr)  # pytest shows the figures with -rP
     return result.stdout
 
@@ -35,9 +35,9 @@ def test_queues_and_a_cold_merge_do_not_lengthen_the_interval(monkeypatch, num_l
 
 
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("shrink", [pytest.param("16", marks=LONG), pytest.param("1", marks=SOAK)])
-def test_a_default_run_replays_after_a_kill_but_not_after_a_stop(shrink):
-    output = output_of("scale/defaults.py", "--shrink", shrink, exit_codes=(0, 1))  # 1 judges the times
+@pytest.mark.parametrize("flag", [pytest.param("--short", marks=LONG), pytest.param("--shrink=1", marks=SOAK)])
+def test_a_default_run_replays_after_a_kill_but_not_after_a_stop(flag):
+    output = output_of("scale/defaults.py", flag)
     replayed = dict(re.findall(r"after-(\w+): .* replayed ([\d.]+) versions", output))
     assert float(replayed["kill"]) > 0
     assert float(replayed["stop"]) == 0
@@ -60,9 +60,7 @@ def test_two_real_outers_are_compared_through_versions_and_restarts(shape):
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(
-    "flags", [pytest.param("--mib 24 --round-trip 0.1", marks=LONG), pytest.param("--mib 600", marks=SOAK)]
-)
-def test_a_payload_crosses_a_long_link_in_both_directions(flags):
-    output = output_of("long_link.py", *flags.split(), exit_codes=(0, 1))  # 1 judges the speed
+@pytest.mark.parametrize("flag", [pytest.param("--short", marks=LONG), pytest.param("--mib=600", marks=SOAK)])
+def test_a_payload_crosses_a_long_link_in_both_directions(flag):
+    output = output_of("long_link.py", flag)
     assert len(re.findall(r"MB per round trip", output)) == 2
