@@ -35,14 +35,17 @@ from isles.workers.trainer.tasks.kinds import kind_of
 EXPORT_OPTIONS: Final = ("model", "base_model", "chat_template", "trust_remote_code", "task", "data")
 """The options of `isles export` that say where this machine has the run's files."""
 
-FOLLOW_TEXT: Final = """Show a run's progress and alerts, and at its end write the model and the summary.
+FOLLOW_TEXT: Final = """Write the final model and summary of a run that was started without `isles up`.
 
-It exits with 0 if the run has finished, and with 1 if its workers or its outer were given up. Stopping it does not
-stop the run, and after a restart it repeats no event. `isles up` needs no follower, because it includes one.
+Run one follower beside the run; Compose and the Helm chart do that for you. Until the end, it shows the progress and
+alerts. It exits with 0 if the run has finished, and with 1 if its workers or its outer were given up. Stopping it does
+not stop the run, and after a restart it repeats no event.
 """
-WAIT_TEXT: Final = """Wait for the results of `isles follow`, print the summary, and exit with the run's status.
+WAIT_TEXT: Final = """Block a script until `isles follow` has written the results, then print the summary.
 
-It outlasts restarts of the broker and the follower, and waits on while the run has no workers, unless they failed.
+It writes no results itself, so give it the follower's --output folder. It exits with 0 if the run has finished, and
+with 1 if it has failed. It keeps waiting while the broker or the follower restarts, and while the run has no workers,
+unless they were given up.
 """
 
 

@@ -46,9 +46,10 @@ def build(name: str) -> click.Command:
         is_json: bool,
         is_checking: bool,
     ) -> int:
-        """Show the progress, learners and alerts of a run.
+        """Show a snapshot of a run's health, progress and learners.
 
-        RUN is a run folder or store, running or finished. Also lists relays, fragments, metrics and recent events.
+        RUN is a run folder or store, running or finished. Also lists alerts, relays, fragments and metrics.
+        For the full logs, use `isles tail`.
         Exits with 2 if the run is stopped before its end, with 5 if the broker does not reply, and otherwise with 0.
         With --check, a critical verdict gives 1, and also ends --watch.
         """

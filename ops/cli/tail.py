@@ -48,9 +48,9 @@ def build(name: str) -> click.Command:
         click.Option(["-f", "--follow/--no-follow"], default=True, help="Wait for new events. [default: follow]"),
     ]
     text = (
-        "Follow the logs of a run, one readable line per event.\n\nReads RUN (a run folder or a log file), a broker's "
+        "Print the logs of a run, one readable line per event.\n\nReads RUN (a run folder or a log file), a broker's "
         "event timeline, or standard input. Lines of other programs pass through. Filters take comma-separated names "
-        "or patterns such as 'eu-*'."
+        "or patterns such as 'eu-*'. For the present state of the run, use `isles status`."
     )
     return click.Command(name, params=options, callback=_tail, help=text)
 
