@@ -199,7 +199,7 @@ class RoundInputs:
         return min(FREE_INTERVAL_MAX, max(INTERVAL_MIN, math.sqrt(steps_so_far) / 2))
 
     def _overhead_limit(self) -> float:
-        """Synchronising takes a small part of the median learner's time, which falls over the run."""
+        """Synchronising takes at most 6 % of the median learner's time at the start, and 2 % at the end."""
         seconds = median_of_known(one.costs.cycle_seconds for one in self.learners if one.is_live and one.costs)
         return (0.5 + self._progress) * seconds / OVERHEAD_MAX / self._step_seconds
 
@@ -216,7 +216,7 @@ class RoundInputs:
         return recipe.interval_steps if recipe and recipe.interval_limit == "outer" else 0
 
     def _budget_limit(self) -> int:
-        """H is short enough to leave the run its rounds. This is the only upper limit."""
+        """H is short enough to leave the run its rounds."""
         return max(1, int(self._run_steps / (self.rounds_wanted or ROUNDS_MIN)))
 
     def _cap_limit(self) -> float:
@@ -327,8 +327,11 @@ def _momentum(rounds: float, momentum_min: float) -> float:
 
 def _mean_scheduled(run_steps: float) -> float:
     """Return the mean H of a run that the schedule alone limits. Early rounds need precision most, so they borrow."""
-    first, last = (min(run_steps, (2 * interval) ** 2) for interval in (INTERVAL_MIN, FREE_INTERVAL_MAX))
-    rounds = first / INTERVAL_MIN + 4 * (math.sqrt(last) - math.sqrt(first)) + (run_steps - last) / FREE_INTERVAL_MAX
+    growth_start, growth_end = (min(run_steps, (2 * interval) ** 2) for interval in (INTERVAL_MIN, FREE_INTERVAL_MAX))
+    rounds_before = growth_start / INTERVAL_MIN
+    rounds_during = 4 * (math.sqrt(growth_end) - math.sqrt(growth_start))  # the integral of 1 / H = 2 / sqrt(steps)
+    rounds_after = (run_steps - growth_end) / FREE_INTERVAL_MAX
+    rounds = rounds_before + rounds_during + rounds_after
     return run_steps / rounds if rounds else INTERVAL_MIN
 
 
