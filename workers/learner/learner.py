@@ -138,7 +138,7 @@ class Learner:
         drain_timeout_seconds: Longest wait without progress for the remaining work to be merged when leaving.
         broker_timeout_seconds: Longest time to train without a broker. `step` or `flush` then writes a checkpoint and
             raises `BrokerLostError`. Defaults to `ISLES_WORKER__BROKER_TIMEOUT_SECONDS`, or else 0: no limit.
-        should_stop: Polled while waiting to join, for the final weights, or for a version in a deterministic run.
+        should_stop: Polled while waiting to join, for a round or for the final weights.
             True ends the wait and sets `stop_requested`.
         log: Receives log events. By default, warnings, errors, the progress of a long join and the start of step
             scaling go to standard error.
