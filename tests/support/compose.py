@@ -14,7 +14,7 @@ from support.ports import HOST, free_ports
 
 RELEASED_ENTRY = """
 import os, pathlib, sys
-from isles.ops.compose import container
+from isles.ops.cli import container
 root = pathlib.Path(os.environ["CONTAINER_ROOT"])
 container.INPUT_DIR, container.SLOTS_DIR = root / "input", root / "data/_slots"
 sys.exit(container.main(sys.argv[2:]))
