@@ -13,15 +13,16 @@ ROOT = Path(__file__).resolve().parents[2]
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("data", "num_steps", "counts", "ratio_max"),
+    ("data", "num_steps", "counts", "min_rounds", "ratio_max"),
     [
-        ("table", 192, (2, 32), 1.4),
-        pytest.param("table", 1280, (2, 8, 32), 1.4, marks=pytest.mark.soak),
-        pytest.param("converged", 1280, (2, 8), 1.4, marks=pytest.mark.soak),
-        pytest.param("converged", 1280, (32,), 1.5, marks=pytest.mark.soak, id="known miss with 32 learners"),
+        ("table", 192, (2, 32), None, 1.4),
+        pytest.param("table", 1280, (2, 8, 32), None, 1.4, marks=pytest.mark.soak),
+        pytest.param("converged", 1280, (2, 8), None, 1.4, marks=pytest.mark.soak),
+        pytest.param("converged", 1280, (32,), 0, 1.5, marks=pytest.mark.soak, id="known miss with 32 learners"),
+        pytest.param("converged", 1280, (32,), None, 1.7, marks=pytest.mark.soak, id="larger miss if they wait"),
     ],
 )
-def test_simulated_learners_move_as_far_as_one(monkeypatch, data, num_steps, counts, ratio_max):
+def test_simulated_learners_move_as_far_as_one(monkeypatch, data, num_steps, counts, min_rounds, ratio_max):
     monkeypatch.syspath_prepend(str(ROOT))
     from benchmarks.convergence.cases import EVEN
     from benchmarks.convergence.simulator import Simulator
@@ -35,10 +36,10 @@ def test_simulated_learners_move_as_far_as_one(monkeypatch, data, num_steps, cou
         return (parameters_to_vector(model.parameters()) - first).norm().item()
 
     alone = distance(data_parallel(task, num_learners=1, num_steps=num_steps, seed=2, shards_each=1)[0])
-    ratios = {}
+    sync, ratios = SYNC[ISLES].model_copy(update={"min_rounds": min_rounds}), {}
     for count in counts:
         sizes = {"num_learners": count, "num_steps": num_steps // count, "seed": 2, "spread": EVEN}
-        simulator = Simulator(task, SYNC[ISLES], features=features_of(ISLES), **sizes)
+        simulator = Simulator(task, sync, features=features_of(ISLES), **sizes)
         simulator.run()
         ratios[count] = round(distance(simulator.fleet.models[0]) / alone, 2)
     print(data, ratios)  # noqa: T201
