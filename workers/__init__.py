@@ -1,4 +1,4 @@
-"""What runs on a training machine.
+"""The learner, its framework integrations and the built-in trainer.
 
 - `learner` is the algorithm: it connects any training loop to a run. Start at `learner/learner.py`.
 - `integrations` drive a learner from transformers, Lightning and torchtitan.

@@ -1,1 +1,1 @@
-"""What the services of docker-compose.yml do beyond an isles command. Start at `container.py`."""
+"""The entry point, settings and checks of the Compose services. Start at `container.py`."""

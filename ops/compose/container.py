@@ -1,4 +1,4 @@
-"""Entry point of the Compose services: `python -m isles.ops.compose.container isles COMMAND ...`.
+"""Entry point of the Compose services: the compose files run it by its released name, `isles.ops.cli.container`.
 
 It does what a compose file cannot express: hand FLAGS to the services, number the replicas, divide the cores between
 them, and prevent restarts that cannot succeed. A worker, the evaluator or an outer runs as a supervised child, and
