@@ -26,7 +26,7 @@ from benchmarks.quality.training import (
     timing_of,
     train,
 )
-from isles.outer.rounds import automatic
+from isles.outer.rounds import automatic, outer_step
 from isles.proto.digests import digest_of
 from isles.workers.learner.tensors import step_scaling
 
@@ -56,7 +56,7 @@ def settings_of(trial: Trial, sources: Sources) -> dict[str, Any]:
     if trial.method != DATA_PARALLEL:
         settings["sync"] = SYNC[trial.method].model_dump(mode="json")
         settings["features"] = sorted(features_of(trial.method))
-        settings["rules"] = {**_constants(automatic), **_constants(step_scaling)}
+        settings["rules"] = {**_constants(automatic), **_constants(outer_step), **_constants(step_scaling)}
         settings["clock"] = _constants(simulator)
     return dict(json.loads(json.dumps(settings, default=asdict)))
 

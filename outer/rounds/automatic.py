@@ -14,6 +14,7 @@ from functools import cached_property
 from typing import Final
 
 from isles.outer.optim.schedule import fragment_progress
+from isles.outer.rounds.outer_step import OuterStep, RunFacts, outer_step
 from isles.outer.rounds.weights import median_of_known
 from isles.proto.automatic import (
     ADAPTIVE_WHITENING,
@@ -51,17 +52,6 @@ BITS_PER_STEP: Final = 0.29
 """Mean traffic per value, step and direction: 1/100 of fp32's, less a tenth for rounds that start early."""
 MOMENTUM_MIN: Final = 0.05
 """Adaptive whitening compares each delta with the momentum, so it needs some."""
-MOMENTUM_MAX: Final = 0.7
-MOMENTUM_ROUNDS_MIN: Final = 9
-"""Rounds per fragment that a run needs before momentum pays off."""
-GAIN_MAX: Final = 2.0
-"""Limit of rate / (1 - momentum), the total effect of one delta. Below four learners the limit is sqrt(M)."""
-LOW_RATE_FACTOR: Final = 20.0
-"""An inner rate this many times below the limit of step scaling counts as low on purpose. Nearer to the limit, the
-learners correct a long outer step, and need it to keep up with one machine.
-"""
-LOW_RATE_GAIN: Final = 1.2
-"""How far such a run moves, relative to one machine. It is above 1 because few long steps gain less than many short."""
 WHITENING_DISTANCE: Final = 0.004
 """Movement per weight after which whitening begins: a fifth of the usual initial standard deviation."""
 EARLY_ROUNDS_MAX: Final = 50
@@ -126,8 +116,8 @@ class RoundInputs:
         if AUTO_CODEC in recipe.features:
             recipe = recipe.changed(codec=self.codec(interval))
         if AUTO_OUTER_STEP in recipe.features:
-            rule, rate, momentum = self.outer_step(interval, recipe.features)
-            recipe = recipe.changed(merge_rule=rule, learning_rate=rate, momentum=momentum)
+            step = self.outer_step(interval, recipe.features)
+            recipe = recipe.changed(merge_rule=step.merge_rule, learning_rate=step.rate, momentum=step.momentum)
         return recipe
 
     # ---------------------------------------------------------------------------------------------------- measurements
@@ -257,45 +247,23 @@ class RoundInputs:
 
     # ------------------------------------------------------------------------------------------------------ outer step
 
-    def outer_step(self, interval: int, features: Collection[str]) -> tuple[str, float, float]:
-        """Return the merge rule, the learning rate and the momentum."""
-        if len(self._active) == 1:  # the run then follows the learner's own loop
-            return "mean", 1.0, 0.0
-        rounds = self._run_steps / interval
-        momentum_min = MOMENTUM_MIN if ADAPTIVE_WHITENING in features else 0.0
-        momentum = momentum_min if self._is_mostly_muon() else _momentum(rounds, momentum_min)
-        if SHARED_SCALING in features and (gain := self._low_rate_gain()) is not None:
-            return "mean", round(min(LOW_RATE_GAIN, gain * (1 - momentum)), 2), momentum
-        if self._has_barely_moved():
-            return "rda", self._rate(momentum), momentum
-        if TIMELY_WHITENING in features and (self._has_too_few_rounds() or self._would_cost_rounds()):
-            return "rda", self._rate(momentum_min), momentum_min  # more would overshoot in the dominant directions
-        is_untested = ADAPTIVE_WHITENING in features and self._is_first_of_few(rounds)
-        return "rda" if is_untested else WHITENED, self._rate(momentum), momentum
-
-    def _rate(self, momentum: float) -> float:
-        """Return the outer rate at which the total effect of a delta, rate / (1 - momentum), stays within its limit."""
-        if self._is_mostly_muon():
-            return 1 - momentum
-        gain = min(GAIN_MAX, math.sqrt(len(self._active)))
-        return round(min(1.0, gain * (1 - momentum)), 2)
-
-    def _is_mostly_muon(self) -> bool:
-        return 2 * sum(one.uses_muon for one in self.learners if one.learner in self._active) >= len(self._active)
-
-    def _low_rate_gain(self) -> float | None:
-        """Return the total effect of the mean delta if the inner rate is low on purpose, or None for the usual step.
-
-        Step scaling has then made the mean as long as one machine's steps, and the usual step would lengthen it again.
-        """
+    def outer_step(self, interval: int, features: Collection[str]) -> OuterStep:
+        """Measure the facts that the run's features use, and choose the step from them."""
         active = [info for info in self.learners if info.learner in self._active]
-        scale_max = median_of_known(info.scale_max for info in active)
-        if scale_max < LOW_RATE_FACTOR:
-            return None
-        shortfall = max(1.0, effective_learners([info.tokens_per_second for info in active]) / scale_max)
-        return min(GAIN_MAX, LOW_RATE_GAIN * shortfall) if shortfall <= GAIN_MAX else None
-
-    # ------------------------------------------------------------------------------------------------------- whitening
+        num_rounds = self._run_steps / interval
+        is_adaptive, is_timely = ADAPTIVE_WHITENING in features, TIMELY_WHITENING in features
+        facts = RunFacts(
+            num_learners=len(self._active),
+            effective_learners=effective_learners([info.tokens_per_second for info in active]),
+            num_rounds=num_rounds,
+            scale_max=median_of_known(info.scale_max for info in active) if SHARED_SCALING in features else 1.0,
+            momentum_min=MOMENTUM_MIN if is_adaptive else 0.0,
+            is_mostly_muon=2 * sum(info.uses_muon for info in active) >= len(self._active),
+            has_barely_moved=self._has_barely_moved(),
+            lacks_rounds_to_whiten=is_timely and (self._has_too_few_rounds() or self._would_cost_rounds()),
+            is_first_of_few_rounds=is_adaptive and self.head.version == 0 and num_rounds <= SHORT_RUN_ROUNDS,
+        )
+        return outer_step(facts)
 
     def _has_too_few_rounds(self) -> bool:
         """Whether this round holds so much of the run that too few others could correct it."""
@@ -308,21 +276,10 @@ class RoundInputs:
         seconds = self.outer_seconds * (1.0 if self._was_whitened else WHITENING_COST)
         return ROUNDS_MIN * seconds > self._run_steps * self._step_seconds
 
-    def _is_first_of_few(self, rounds: float) -> bool:
-        """Whether this is the first round of a short run, which has no momentum to test the whitening against."""
-        return self.head.version == 0 and rounds <= SHORT_RUN_ROUNDS
-
     def _has_barely_moved(self) -> bool:
-        """Whether the weights are near their start, where the directions that whitening slows matter most."""
         if self.head.version >= EARLY_ROUNDS_MAX or self._was_whitened:
             return False
         return (self.head.version + 1) * self.delta_rms < WHITENING_DISTANCE
-
-
-def _momentum(rounds: float, momentum_min: float) -> float:
-    """Return the outer momentum for a run of `rounds` per fragment."""
-    momentum = 1 - math.sqrt(MOMENTUM_ROUNDS_MIN / max(MOMENTUM_ROUNDS_MIN, rounds))
-    return round(min(MOMENTUM_MAX, max(momentum_min, momentum)), 2)
 
 
 def _mean_scheduled(run_steps: float) -> float:

@@ -51,7 +51,7 @@ def test_the_sweep_grows_for_both_sides_and_other_seeds_decide():
         (lambda patch, training: patch.setattr(training, "TASK", {**training.TASK, "heads": 4}), "task.heads was 2"),
         (lambda patch, training: patch.setitem(training.SYNC, "isles", SyncSettings(quorum=2)), "sync.quorum was 1"),
         (lambda patch, training: patch.setattr(training, "AUTOMATIC", ()), "features was"),
-        (lambda patch, _: patch.setattr("isles.outer.rounds.automatic.GAIN_MAX", 3.0), "rules.GAIN_MAX was 2.0"),
+        (lambda patch, _: patch.setattr("isles.outer.rounds.outer_step.GAIN_MAX", 3.0), "rules.GAIN_MAX was 2.0"),
     ],
     ids=["model", "sync", "features", "rules"],
 )
