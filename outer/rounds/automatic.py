@@ -71,6 +71,12 @@ def grace_seconds(learners: Sequence[LearnerInfo], averages: Averages, sync: Syn
     return max(sync.grace_min_seconds, seconds)
 
 
+def interval_seconds(learners: Sequence[LearnerInfo], budget: Budget, rounds: int) -> float:
+    """Return the time in which the live learners train the tokens of one of `rounds`; 0 if unknown."""
+    rate = rounds * sum(one.tokens_per_second for one in learners if one.is_live)
+    return (budget.tokens or 0) / rate if rate else 0.0
+
+
 def capped_period_seconds(learners: Sequence[LearnerInfo], bandwidth_mbit: float | None) -> float:
     """Return the shortest time between two versions of a fragment that the bandwidth cap allows; 0 without a cap."""
     if not bandwidth_mbit:
@@ -106,6 +112,8 @@ class RoundInputs:
     """The fraction of the model that its largest fragment holds."""
     rounds_wanted: int = 0
     """Rounds per fragment that the learners wait for; 0 if they never wait."""
+    waits_first: bool = False
+    """Whether they take their steps only after the versions have arrived."""
 
     def complete(self, recipe: MergeRecord) -> MergeRecord:
         """Add the choices for the automatic features of `recipe`."""
@@ -116,8 +124,8 @@ class RoundInputs:
         if AUTO_CODEC in recipe.features:
             recipe = recipe.changed(codec=self.codec(interval))
         if AUTO_OUTER_STEP in recipe.features:
-            step = self.outer_step(interval, recipe.features)
-            recipe = recipe.changed(merge_rule=step.merge_rule, learning_rate=step.rate, momentum=step.momentum)
+            rule, rate, momentum = self.outer_step(interval, recipe.features)
+            recipe = recipe.changed(merge_rule=rule, learning_rate=rate, momentum=momentum)
         return recipe
 
     # ---------------------------------------------------------------------------------------------------- measurements
@@ -168,6 +176,8 @@ class RoundInputs:
 
     def interval(self) -> tuple[int, str]:
         """Return H, and the name of the limit that decided it."""
+        if self.waits_first:  # every further round would be waited for in full
+            return min(self._budget_limit(), INTERVAL_STEPS_MAX), "budget"
         bounds = self.bounds()
         limit = max(bounds, key=bounds.__getitem__)
         interval, limit = min((min(bounds[limit], COSTLY_INTERVAL_MAX), limit), (self._budget_limit(), "budget"))
@@ -267,11 +277,13 @@ class RoundInputs:
 
     def _has_too_few_rounds(self) -> bool:
         """Whether this round holds so much of the run that too few others could correct it."""
+        if self.waits_first and self.budget.tokens:  # a tenth of the run is near the limit, so count it exactly
+            return WHITENING_ROUNDS_MIN * sum(one.tokens for one in self.contributions) > self.budget.tokens
         return WHITENING_ROUNDS_MIN * median_of_known(one.steps for one in self.contributions) > self._run_steps
 
     def _would_cost_rounds(self) -> bool:
         """Whether an outer that whitens could not make ROUNDS_MIN rounds in the time of the run's steps."""
-        if self.outer_seconds is None:
+        if self.outer_seconds is None or self.waits_first:  # such a run waits for its rounds anyway
             return False
         seconds = self.outer_seconds * (1.0 if self._was_whitened else WHITENING_COST)
         return ROUNDS_MIN * seconds > self._run_steps * self._step_seconds
