@@ -59,6 +59,12 @@ SCALING_PROTOCOL: Final = (3, 4)
 """The first protocol whose brokers keep the inputs of step scaling."""
 PACING_PROTOCOL: Final = (3, 4)
 """The first protocol version in which a broker paces sites."""
+EARLY_END_PROTOCOL: Final = (3, 5)
+"""The first protocol version in which workers obey `RunState.is_stopped_early`, and relays pass it on."""
+FINISH_PROTOCOL: Final = (3, 7)
+"""The first protocol version in which an operator can end a run."""
+REPLACED_STORES_MAX: Final = 1024
+"""Earlier runs that a store names. A machine that has missed more must empty its checkpoint folder."""
 PACE_SECONDS_MAX: Final = 86_400.0
 """Longest paced step, so that a false step time cannot make one infinite."""
 
@@ -693,12 +699,14 @@ class RunState(Part):
     """The last change of the learning rate, if there was any."""
     is_stopped_early: bool = False
     """The run has finished short of its budget, because its validation loss stopped improving. A rollback or a larger
-    patience reopens it.
+    patience reopens it. It is also set with `is_ended_by_operator`, so that older workers stop.
     """
     patience: Count = 0
     """The patience of early stopping, or 0 if that is off."""
     is_best_kept: bool = False
     """An evaluator keeps the best model."""
+    is_ended_by_operator: bool = False
+    """FINISH has ended the run. RAISE_BUDGET or a rollback reopens it."""
 
     @property
     def is_cut_short(self) -> bool:
@@ -1402,6 +1410,8 @@ class AskStatus(Message):
     """From `isles supervise`. The reply then describes only this process."""
     supervisor: Annotated[str, Field(pattern="^[0-9a-f]{0,64}$")] = ""
     """Random ID of the sender of `process`."""
+    store_id: Annotated[str, Field(max_length=64)] = ""
+    """The store of the run that `process` is about, if known. A broker with another store does not record it."""
 
 
 class Status(Message):
@@ -1461,10 +1471,18 @@ class Status(Message):
     """Set once a finite validation loss has been reported."""
     early_stop: EarlyStop | None = None
     """Set while early stopping has ended the run."""
+    ended_progress: Share | None = None
+    """The completed fraction of the budget, while FINISH has ended the run."""
+    store_id: Annotated[str, Field(max_length=64)] = ""
+    """As `store` in WELCOME."""
+    replaced_stores: Annotated[tuple[Token, ...], Field(max_length=REPLACED_STORES_MAX, fail_fast=True)] = ()
+    """The stores of the earlier runs that this one replaces on purpose. Set if the run record is requested."""
 
     @property
     def shown_progress(self) -> float:
         """`progress`, or the fraction at which the run was stopped early."""
+        if self.ended_progress is not None:
+            return self.ended_progress
         return self.progress if self.early_stop is None else self.early_stop.progress
 
 
@@ -1476,7 +1494,10 @@ class Pardon(Message):
 
 
 class RaiseBudget(Message):
-    """Operator -> broker, since protocol 3.2: set a larger budget in the same unit. Idempotent."""
+    """Operator -> broker, since protocol 3.2: set a larger budget in the same unit. Idempotent.
+
+    The same budget reopens a run that FINISH has ended.
+    """
 
     tag = 57
     budget: Budget
@@ -1498,6 +1519,20 @@ class ChangeRate(Message):
 
     tag = 59
     learning_rate: Positive
+
+
+class Finish(Message):
+    """Operator -> broker, since protocol 3.7: end the run short of its budget, unless it has ended. Idempotent."""
+
+    tag = 62
+
+
+class Finished(Message):
+    """Broker -> operator: the end is stored."""
+
+    tag = 63
+    outdated: Annotated[tuple[Text, ...], Field(max_length=LEARNERS_MAX, fail_fast=True)] = ()
+    """Role and ID of the connected processes that are too old to obey."""
 
 
 # -------------------------------------------------------------------------------------------------------------- relays
@@ -1596,7 +1631,7 @@ MESSAGES: Final[dict[int, type[Message]]] = {
         AskVersion, VersionReply, AskHeads, Heads, AskHistory, History,
         Lease, Leased, List, Listing, Settle, Settled, Commit, Committed, Stale, Checkpoint,
         Shards, ShardsLeased, Report, Done, AskStatus, Status, Pardon, RaiseBudget, BudgetRaised, ChangeRate,
-        Hint, Error,
+        Hint, Error, Finish, Finished,
         Receipt, RelayBeat, RelayAlive,
     )
 }  # fmt: skip

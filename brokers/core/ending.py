@@ -8,19 +8,22 @@ together with the budget, so that it survives a restart and lapses when the budg
 
 A run is also finished while every site has spent its privacy budget. That lapses when a site joins that can train.
 Early stopping finishes it in the same way, until the broker starts with a larger patience or after a rollback.
+An operator can finish it at any time. That lasts until it is given a budget again, or is rolled back.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from typing import Final
+from collections.abc import Collection, Iterable
+from typing import Final, Literal
 
 from pydantic import BaseModel, ValidationError
 
 from isles.brokers.core.events import Log
 from isles.brokers.core.limits import RoutingSettings
 from isles.brokers.core.membership import Membership, Presence
+from isles.brokers.core.validations import stored_validations
 from isles.brokers.store.index import Index
+from isles.brokers.store.sql.schema import FORMAT_WITH_ENDS
 from isles.proto.messages import RunState, VersionInfo
 from isles.proto.run_record import Budget, RunRecord
 
@@ -35,6 +38,9 @@ lease still runs. Its work is stale, and would harm a model whose learning rate 
 """
 
 
+Reason = Literal["budget", "privacy", "patience", "operator"]
+
+
 class StoredEnd(BaseModel):
     """The durable state of a finished run."""
 
@@ -44,6 +50,58 @@ class StoredEnd(BaseModel):
     is_final: bool = False
     is_privacy_spent: bool = False
     is_stopped_early: bool = False
+    is_ended_by_operator: bool = False
+
+    @property
+    def reason(self) -> Reason:
+        if self.is_ended_by_operator:
+            return "operator"
+        if self.is_privacy_spent:
+            return "privacy"
+        return "patience" if self.is_stopped_early else "budget"
+
+    def run_state(self, heads: Iterable[VersionInfo]) -> RunState:
+        return RunState(
+            budget=self.budget,
+            is_finished=True,
+            final_versions=tuple(head.version for head in heads) if self.is_final else (),
+            is_privacy_spent=self.is_privacy_spent,
+            is_stopped_early=self.is_stopped_early or self.is_ended_by_operator,
+            is_ended_by_operator=self.is_ended_by_operator,
+        )
+
+
+def stored_end(index: Index, record: RunRecord | None, patience: int | None = None) -> StoredEnd | None:
+    """Return the end of a stored run, or None if it has not ended. Writes nothing.
+
+    An end that is not stored, as by a release before 0.3.0, is derived. `patience` is that of the next broker, if it
+    gets another.
+    """
+    if record is None:
+        return None
+    end = _read_end(index, record)
+    if end is not None and end.reason != "patience":
+        return end
+    is_patience_spent = stored_validations(index, record, patience).is_patience_spent
+    if end is not None and is_patience_spent:
+        return end
+    if _progress(record, index.heads()) >= 1:
+        return StoredEnd(budget=record.budget)
+    return StoredEnd(budget=record.budget, is_stopped_early=True) if is_patience_spent else None
+
+
+def _read_end(index: Index, record: RunRecord) -> StoredEnd | None:
+    try:
+        end = StoredEnd.model_validate_json(index.value(RUN_END) or b"")
+    except ValidationError:
+        return None
+    return end if end.budget == record.budget else None
+
+
+def _progress(record: RunRecord, heads: Iterable[VersionInfo]) -> float:
+    trained = [head for head in heads if head.fragment < record.sync.num_fragments]
+    tokens = sum(head.tokens_total for head in trained) / record.sync.num_fragments
+    return record.progress(tokens_merged=tokens, rounds_committed=sum(one.version for one in trained))
 
 
 class Ending:
@@ -67,6 +125,10 @@ class Ending:
         return self._end is not None
 
     @property
+    def reason(self) -> Reason | None:
+        return None if self._end is None else self._end.reason
+
+    @property
     def is_waiting(self) -> bool:
         """Whether the run is finished and its model is not final yet."""
         return self._end is not None and not self._end.is_final
@@ -79,15 +141,7 @@ class Ending:
         """Return the state as of the last review."""
         if self._end is None:
             return RunState(budget=budget)
-        versions = self._versions if self._end.is_final else ()
-        return RunState(
-            budget=budget,
-            is_finished=True,
-            num_awaited=self._num_awaited,
-            final_versions=versions,
-            is_privacy_spent=self._end.is_privacy_spent,
-            is_stopped_early=self._end.is_stopped_early,
-        )
+        return self._end.run_state(self._heads.values()).changed(num_awaited=self._num_awaited)
 
     def commit(self, head: VersionInfo) -> None:
         """Record a new version."""
@@ -95,10 +149,16 @@ class Ending:
 
     def progress(self, record: RunRecord) -> float:
         """Return the merged share of the budget."""
-        heads = self._heads.values() if self.is_loaded else self._index.heads()
-        trained = [head for head in heads if head.fragment < record.sync.num_fragments]
-        tokens = sum(head.tokens_total for head in trained) / record.sync.num_fragments
-        return record.progress(tokens_merged=tokens, rounds_committed=sum(one.version for one in trained))
+        return _progress(record, self._heads.values() if self.is_loaded else self._index.heads())
+
+    def finish_now(self, record: RunRecord, operator: str, now: float) -> list[Log]:
+        """End the run at an operator's request, unless it has ended."""
+        if self._end is not None:
+            return []
+        end = self._begin_end(record, now)
+        self._index.require_format(FORMAT_WITH_ENDS)
+        self._put(end.model_copy(update={"is_ended_by_operator": True}))
+        return [Log("info", "run.ended_by_operator", {"num_learners": len(end.learners), "operator": operator})]
 
     def reopen(self) -> None:
         """Return to training. Call in the transaction that raises the budget."""
@@ -118,9 +178,9 @@ class Ending:
         """Advance as far as possible. `uploading` are the learners with a contribution on its way."""
         if not self.is_loaded:
             self._load(record)
-        if self._end is not None and self._end.is_privacy_spent and not is_privacy_spent:
+        if self.reason == "privacy" and not is_privacy_spent:
             self.reopen()
-        if self._end is not None and self._end.is_stopped_early and not is_patience_spent:
+        if self.reason == "patience" and not is_patience_spent:
             self.reopen()
         logs = []
         if self._end is None and (is_privacy_spent or is_patience_spent or self._is_spent(record)):
@@ -141,11 +201,7 @@ class Ending:
     def _load(self, record: RunRecord) -> None:
         """Read the stored state. Without one, as in a run that an earlier release finished, `review` derives it."""
         self._heads = {head.fragment: head for head in self._index.heads()}
-        try:
-            stored = StoredEnd.model_validate_json(self._index.value(RUN_END) or b"")
-        except ValidationError:
-            stored = None
-        self._end = stored if stored is not None and stored.budget == record.budget else None
+        self._end = _read_end(self._index, record)
         if self.is_waiting:
             self._find_absence()
         self.is_loaded = True
@@ -153,12 +209,16 @@ class Ending:
     def _is_spent(self, record: RunRecord) -> bool:
         return self.progress(record) >= 1
 
-    def _finish(self, record: RunRecord, now: float, *, is_privacy_spent: bool) -> Log:
+    def _begin_end(self, record: RunRecord, now: float) -> StoredEnd:
         self._find_absence()
         self._membership.flush()
         learners = self._membership.incarnations(self._membership.live | self._reconnecting(now))
-        end, fields = StoredEnd(budget=record.budget, learners=learners), {"num_learners": len(learners)}
         self._finished_at = now
+        return StoredEnd(budget=record.budget, learners=learners)
+
+    def _finish(self, record: RunRecord, now: float, *, is_privacy_spent: bool) -> Log:
+        end = self._begin_end(record, now)
+        fields = {"num_learners": len(end.learners)}
         if self._is_spent(record):
             self._put(end)
             return Log("info", "budget.reached", fields)

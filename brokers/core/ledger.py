@@ -21,6 +21,7 @@ from isles.brokers.core.retention import (
 )
 from isles.brokers.core.rollback_points import DEFAULT_NUM_POINTS, NUM_POINTS
 from isles.brokers.store.index import CommitStats, Index, StoredRow
+from isles.brokers.store.sql.schema import FORMAT_WITH_ENDS
 from isles.proto.errors import MessageError
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest
@@ -119,6 +120,7 @@ def init(index: Index, message: Init, *, initialiser: str, unix: float) -> Messa
     if fault := _init_fault(index, message, manifest):
         return Error(code="broken-rule", text=fault)
     put_run_record(index, record)
+    index.require_format(FORMAT_WITH_ENDS)
     index.put_value(INITIALISER, initialiser.encode())
     index.put_value(DEFAULT_NUM_POINTS, str(NUM_POINTS).encode())
     index.put_value(NUM_PARAMETERS, str(manifest.num_values).encode())

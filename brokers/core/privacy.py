@@ -114,11 +114,10 @@ class PrivacyBudgets:
         return stopped.issuperset(map(self._site_of, self._membership.live)) and done >= self._contributors()
 
     def shown_in(self, status: Status) -> Status:
-        """Add the budgets to the sites of a status. A run that they have ended is shown as complete."""
+        """Add the budgets to the sites of a status."""
         reports = {site: budget.report for site, budget in self._sites.items()}
-        is_over = status.run_state is not None and status.run_state.is_privacy_spent
         sites = tuple(info.changed(privacy=reports.get(info.site)) for info in status.sites)
-        return status.changed(sites=sites, progress=1.0 if is_over else status.progress)
+        return status.changed(sites=sites)
 
     def flush(self) -> None:
         """Store the reports. Call it in the transaction that accepts a contribution, so that its steps are counted."""

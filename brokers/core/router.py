@@ -47,7 +47,7 @@ from isles.brokers.core.replies import joined_log, log, refusal_log, refuse, rep
 from isles.brokers.core.retention import prune
 from isles.brokers.core.sessions import Session
 from isles.brokers.core.state import State
-from isles.brokers.handlers.budget import handle_change_rate, handle_raise_budget
+from isles.brokers.handlers.budget import handle_change_rate, handle_finish, handle_raise_budget
 from isles.brokers.handlers.download import chunk_read, handle_credit, handle_fetch, read_failed
 from isles.brokers.handlers.join import handle_hello, handle_init, handle_leave, handle_progress, handle_shards
 from isles.brokers.handlers.outer import handle_checkpoint, handle_commit, handle_lease, handle_list, handle_settle
@@ -84,6 +84,7 @@ from isles.proto.messages import (
     Error,
     Fenced,
     Fetch,
+    Finish,
     Hello,
     Init,
     Lease,
@@ -146,6 +147,7 @@ HANDLERS: Final[dict[type[Message], Handler]] = {
     Pardon: Handler(_OPERATOR, handle_unquarantine, needs_run=False),
     RaiseBudget: Handler(_OPERATOR, handle_raise_budget),
     ChangeRate: Handler(_OPERATOR, handle_change_rate),
+    Finish: Handler(_OPERATOR, handle_finish),
     RelayBeat: Handler(_RELAY, handle_relay_beat, needs_run=False),
 }
 """Messages that require a session. HELLO and ASK_STATUS need only a valid key, if keys are enabled."""

@@ -12,6 +12,7 @@ from isles.brokers.core.ending import Ending
 from isles.brokers.core.events import Bytes, Instruction, Log, Publish, Send
 from isles.brokers.core.leases import Leases
 from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.core.lineage import Lineage
 from isles.brokers.core.membership import Membership
 from isles.brokers.core.privacy import PrivacyBudgets
 from isles.brokers.core.relay_registry import RelayRegistry
@@ -110,6 +111,7 @@ class State:
         self.site_reports = SiteReports(self.index)
         with self.index.transaction():
             self.store = ledger.store_name(self.index, self.incarnation)
+            self.replaced_stores = Lineage.read(self.index).replaced
             self.quarantined = self.index.quarantined()
             self.leases = Leases(self.index, lease_seconds=settings.outer_lease_seconds, now=now)
             self.membership = Membership(

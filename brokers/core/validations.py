@@ -162,9 +162,9 @@ class Validations:
         )
 
 
-def stored_validations(index: Index, record: RunRecord | None) -> Validations:
+def stored_validations(index: Index, record: RunRecord | None, patience: int | None = None) -> Validations:
     """Judge the reports of a run that may have no broker. Writes nothing."""
-    validations = Validations(index)
+    validations = Validations(index, patience)
     if record is not None:
         validations.read(record, SiteReports(index).stored_table(record))
     return validations

@@ -1,4 +1,4 @@
-"""Handlers for RAISE_BUDGET and CHANGE_RATE, the changes to a run that its broker makes while it runs. Pure."""
+"""Handlers for RAISE_BUDGET, CHANGE_RATE and FINISH, the changes to a run that its broker makes while it runs. Pure."""
 
 from __future__ import annotations
 
@@ -9,12 +9,15 @@ from isles.brokers.core.state import State
 from isles.proto.errors import ConfigError
 from isles.proto.messages import (
     BUDGET_PROTOCOL,
+    EARLY_END_PROTOCOL,
     LEARNERS_MAX,
     RATE_PROTOCOL,
     BudgetRaised,
     ChangeRate,
     Done,
     Error,
+    Finish,
+    Finished,
     RaiseBudget,
 )
 
@@ -29,7 +32,7 @@ def handle_raise_budget(
         return respond(arrival, Error(code="settings", text=fault))
     outdated = _outdated(state, BUDGET_PROTOCOL, ("worker", "relay", "outer", "evaluator"))
     answer = reply(arrival, BudgetRaised(outdated=outdated))
-    if budget == record.budget:  # a repeated request
+    if budget == record.budget and state.ending.reason != "operator":  # a repeated request
         return answer
     state.raise_budget(budget)
     changes = {f"run.{budget.unit}": [record.budget.amount, budget.amount]}
@@ -56,6 +59,14 @@ def handle_change_rate(
     changes = {"task.learning_rate": [record.learning_rate, rate]}
     logged = log("info", "run.changed", settings_epoch=len(record.past_sync), changes=changes, operator=session.id)
     return [*reply(arrival, Done()), logged]
+
+
+def handle_finish(state: State, session: Session, arrival: MessageArrived, _message: Finish) -> list[Instruction]:
+    """Handle FINISH: store the end, which workers learn from the answer to their next heartbeat."""
+    assert state.record is not None
+    logs = state.ending.finish_now(state.record, session.id, state.now)
+    answer = Finished(outdated=_outdated(state, EARLY_END_PROTOCOL, ("worker", "relay")))
+    return [*reply(arrival, answer), *logs, *state.review_ending()]
 
 
 def _outdated(state: State, protocol: tuple[int, int], roles: tuple[str, ...]) -> tuple[str, ...]:

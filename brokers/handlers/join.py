@@ -105,7 +105,8 @@ def handle_hello(state: State, arrival: MessageArrived, hello: Hello) -> list[In
     """Handle HELLO: admit a client and fence its older incarnations, or refuse it with the reason."""
     warned: list[Log] = []
     named = _check_hello(state, arrival, hello)
-    if not isinstance(named, Error) and hello.store and hello.store != state.store:
+    follows = hello.role == "relay" and hello.store in state.replaced_stores  # it has no state that a run depends on
+    if not isinstance(named, Error) and hello.store not in ("", state.store) and not follows:
         named, warned = _refuse_other_store(state, named.hello)
     if isinstance(named, Error):
         refused = log("warning", "client.refused", role=hello.role, id=hello.id, code=named.code, text=named.text)
@@ -180,7 +181,9 @@ def _join_site(state: State, hello: Hello) -> list[Instruction]:
     if not state.sites.start_if_due() or not state.settings.min_sites:
         return []
     assert state.record is not None
-    if (record := state.site_epoch.covering(state.record, present)) is not state.record:
+    if (
+        record := state.site_epoch.covering(state.record, present)
+    ) is not state.record and state.ending.reason != "operator":
         state.extend_run(record)
     return [state.hint("initialised", learner=hello.id), log("info", "sites.complete", sites=present)]
 
@@ -208,6 +211,10 @@ def _starts_error(state: State, hello: Hello, key_name: str) -> Error | None:
 
 def _refuse_other_store(state: State, hello: Hello) -> tuple[Error, list[Log]]:
     """Return the error and log events for a client whose state belongs to another store."""
+    if hello.store in state.replaced_stores:
+        emptying = f"Start it with `isles supervise --hold`, or with an empty checkpoint folder. {KEEP_LEDGER}"
+        remedy = emptying if hello.role == "worker" else "Start it again."
+        return Error(code="run", text=f"A new run has replaced that of {hello.role} {hello.id}. {remedy}"), []
     if state.record is None:
         run = f"the run {hello.run}" if hello.run else "a run"
         emptying = f"give {hello.id} an empty checkpoint folder. {KEEP_LEDGER}"

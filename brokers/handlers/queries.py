@@ -8,13 +8,14 @@ from isles.brokers.auth.quarantine import quarantine_infos
 from isles.brokers.core import ledger, retention
 from isles.brokers.core.events import (
     Instruction,
+    Log,
     MessageArrived,
 )
 from isles.brokers.core.replies import log, reply, respond
 from isles.brokers.core.sessions import Session
 from isles.brokers.core.state import State
 from isles.brokers.monitoring.alerts import WARNINGS_MAX
-from isles.brokers.monitoring.status import REPORTS_BYTES_MAX, make_status, make_store_info, stopped_early
+from isles.brokers.monitoring.status import REPORTS_BYTES_MAX, make_status, make_store_info, with_end
 from isles.proto.messages import (
     HEADER_BYTES_MAX,
     AskHeads,
@@ -137,7 +138,7 @@ def _reporter(session: Session) -> str:
 def handle_ask_status(state: State, arrival: MessageArrived, message: AskStatus) -> list[Instruction]:
     """Handle ASK_STATUS, which needs no session."""
     if message.process is not None:
-        return _handle_process_report(state, arrival, message.supervisor, message.process)
+        return _handle_process_report(state, arrival, message, message.process)
     status = make_status(
         state.index,
         state.record,
@@ -156,15 +157,11 @@ def handle_ask_status(state: State, arrival: MessageArrived, message: AskStatus)
         num_required=state.num_required,
         relays=state.relays.infos(state.now),
     )
-    status = status.changed(
-        run_state=state.run_state, best=state.points.with_round(state.record, state.validations.best)
-    )
-    if state.record is not None and status.run_state is not None:
-        if status.run_state.is_stopped_early:
-            status = stopped_early(status, state.record, state.validations.patience)
-        elif text := state.validations.problem(
-            state.record, status.totals.tokens_merged, status.totals.rounds_committed
-        ):
+    status = status.changed(store_id=state.store, best=state.points.with_round(state.record, state.validations.best))
+    if state.record is not None and (run_state := state.run_state) is not None:
+        status = with_end(status, state.record, run_state)
+        text = state.validations.problem(state.record, status.totals.tokens_merged, status.totals.rounds_committed)
+        if text and not run_state.is_stopped_early:
             warning = WarningInfo(
                 name="patience.ineffective", text=text, since_unix=max(0.0, state.unix - status.uptime_seconds)
             )
@@ -184,7 +181,9 @@ def handle_ask_status(state: State, arrival: MessageArrived, message: AskStatus)
             outers=state.processes.outers(),
             outer_failure=_outer_failure(state),
         )
-    return reply(arrival, status.model_copy(update={"run_record": state.record}) if message.wants_record else status)
+    if message.wants_record:
+        status = status.changed(run_record=state.record, replaced_stores=state.replaced_stores)
+    return reply(arrival, status)
 
 
 def _outer_failure(state: State) -> ProcessInfo | None:
@@ -194,10 +193,12 @@ def _outer_failure(state: State) -> ProcessInfo | None:
 
 
 def _handle_process_report(
-    state: State, arrival: MessageArrived, supervisor: str, report: ProcessReport
+    state: State, arrival: MessageArrived, message: AskStatus, report: ProcessReport
 ) -> list[Instruction]:
     """Record a supervisor's report. The reply shows only that process's progress, and whether the run needs it."""
-    logs = state.processes.record(state.access.key_name(arrival.key), supervisor, report, state.unix)
+    logs: list[Log] = []
+    if message.store_id in ("", state.store):
+        logs = state.processes.record(state.access.key_name(arrival.key), message.supervisor, report, state.unix)
     learner = report.learner
     activity = state.recorder.activity_of(learner)
     status = Status(
@@ -205,6 +206,7 @@ def _handle_process_report(
         broker_incarnation=state.incarnation,
         uptime_seconds=max(0.0, state.now - state.started_at),
         progress=0.0,
+        store_id=state.store,
         learners=state.membership.infos_of([learner]),
         warnings=tuple(one for one in state.alerts.infos() if learner and one.subject == learner),
         reports=tuple(state.index.reports(0, 1, REPORTS_BYTES_MAX, are_newest=True) if not learner else ()),

@@ -21,6 +21,7 @@ from isles.proto.messages import (
     Progress,
     RelayInfo,
     ReportInfo,
+    RunState,
     Status,
     StoreInfo,
     SyncInfo,
@@ -89,13 +90,18 @@ def make_status(
     )
 
 
-def stopped_early(status: Status, record: RunRecord, patience: int) -> Status:
-    """Show a run that early stopping has ended as complete, so that whatever waits for its end goes on."""
+def with_end(status: Status, record: RunRecord, state: RunState) -> Status:
+    """Add the run's state. A run that has ended is shown as complete, so that whatever waits for its end goes on."""
+    status = status.changed(run_state=state)
+    if state.is_ended_by_operator:
+        return status.changed(progress=1.0, ended_progress=status.progress)
+    if not state.is_stopped_early:
+        return status.changed(progress=1.0) if state.is_privacy_spent else status
     stretch = ""
     if record.stretch_tokens is not None:
         done = stretches_done(record, status.totals.tokens_merged, status.totals.rounds_committed)
         stretch = "epoch" if done > STRETCHES_MIN * status.progress else "tenth"
-    stop = EarlyStop(patience=patience, progress=status.progress, stretch=stretch)
+    stop = EarlyStop(patience=state.patience, progress=status.progress, stretch=stretch)
     return status.changed(progress=1.0, early_stop=stop)
 
 

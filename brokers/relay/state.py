@@ -72,6 +72,7 @@ class RelayState:
     outbox: Outbox = field(init=False)
     cache: Cache = field(init=False)
     fetches: PendingFetches = field(init=False)
+    _manifest: str = ""
 
     def __post_init__(self) -> None:
         settings = self.settings
@@ -87,8 +88,9 @@ class RelayState:
 
     def follow_model(self, record: RunRecord | None) -> None:
         """Fit the unset limits to the run's model, so that a region downloads it once."""
-        if record is None or self.uploads.size is not None:
+        if record is None or record.manifest == self._manifest:
             return
+        self._manifest = record.manifest
         manifest = Manifest.from_text(record.manifest)
         self.uploads.size = ModelSize.of(manifest)
         whole = sum(blob_bytes_bound(fragment.num_values) for fragment in manifest.fragments)

@@ -133,6 +133,9 @@ class Index(Protocol):
     def require_features(self, features: Features) -> None:
         """Make releases that cannot store a run with these features refuse this index."""
 
+    def require_format(self, number: int) -> None:
+        """Make releases from before this store format refuse this index."""
+
     # small values
 
     def value(self, key: str) -> bytes | None: ...

@@ -9,7 +9,8 @@ from typing import Final, NamedTuple
 
 from pydantic import BaseModel
 
-from isles.brokers.store.places import Place
+from isles.brokers.core.ending import RUN_END, stored_end
+from isles.brokers.store.places import Place, lock_store
 from isles.ops.admin.reconfigure import (
     LEARNING_RATE,
     Changes,
@@ -33,6 +34,8 @@ BUDGETS: Final = ("run.tokens", "run.rounds")
 BUDGET_KEYS: Final = frozenset({*BUDGETS, "run.epochs"})
 LIVE_KEYS: Final = BUDGET_KEYS | {LEARNING_RATE}
 """The settings that `isles change` may have changed since the last start, even in a running run."""
+REOPENED: Final = {"state": ["finished", "training"]}
+"""The change that the same budget makes after `isles finish`."""
 
 
 class ChangeResult(NamedTuple):
@@ -55,6 +58,11 @@ def change_stopped(store: Place, requested: Config) -> ChangeResult:
     new = changed_record(record, requested)
     if changes := differences(record, new):
         write_record(store, new)
+    if requested.stated.keys() & BUDGETS:
+        with lock_store(store) as opened:
+            if (end := stored_end(opened.index, new)) is not None and end.reason == "operator":
+                opened.index.delete_value(RUN_END)
+                changes |= REOPENED
     return ChangeResult(new, changes)
 
 
@@ -72,6 +80,8 @@ def change_running(endpoint: BrokerEndpoint, requested: Config, timeout_seconds:
         if LEARNING_RATE in changes:  # first, so that a run that reopens takes no step at the old rate
             broker.change_rate(new.rate_changes[-1].learning_rate)
         is_raised = new.budget != broker.record.budget
+        if not is_raised and requested.stated.keys() & BUDGETS and broker.is_ended_by_operator():
+            is_raised, changes = True, changes | REOPENED
         return ChangeResult(new, changes, broker.raise_budget(new.budget).outdated if is_raised else ())
 
 

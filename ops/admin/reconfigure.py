@@ -31,7 +31,19 @@ from isles.proto.client.protocol import as_error
 from isles.proto.config.loader import Config, Override
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError, StoreError, UsageError
-from isles.proto.messages import BUDGET_PROTOCOL, RATE_PROTOCOL, BudgetRaised, ChangeRate, Done, RaiseBudget
+from isles.proto.messages import (
+    BUDGET_PROTOCOL,
+    FINISH_PROTOCOL,
+    RATE_PROTOCOL,
+    AskHeads,
+    BudgetRaised,
+    ChangeRate,
+    Done,
+    Finish,
+    Finished,
+    Heads,
+    RaiseBudget,
+)
 from isles.proto.run_record import SETTINGS_EPOCHS_MAX, Budget, RunRecord, SyncSettings
 
 SOURCE: Final = "the run's record"
@@ -192,7 +204,7 @@ class RunningBroker:
         self._connection, self._address, self._timeout_seconds = connection, address, timeout_seconds
         welcome = connection.wait_for_welcome(timeout_seconds, address=address).welcome
         if welcome.run_record is None:
-            raise UsageError(f"The broker at {address} has no run yet. Give the budget to the first worker.")
+            raise UsageError(f"The broker at {address} has no run yet. The first worker starts one, with its budget.")
         if welcome.protocol < BUDGET_PROTOCOL:
             raise UsageError(
                 f"The broker at {address} is too old to change its run while it runs. Stop it and pass --store."
@@ -217,3 +229,17 @@ class RunningBroker:
         if not isinstance(answer, BudgetRaised):
             raise UsageError(f"The broker at {self._address} cannot raise the budget: {as_error(answer).text}")
         return answer
+
+    def finish(self) -> Finished:
+        """Return once the broker has stored the end of the run. Raises UsageError if it refuses."""
+        failure = f"The broker at {self._address} cannot end the run"
+        if self._protocol < FINISH_PROTOCOL:
+            raise UsageError(f"{failure}: it is too old. Upgrade isles there.")
+        answer = self._connection.ask_and_wait(Finish(), self._timeout_seconds, address=self._address)
+        if not isinstance(answer, Finished):
+            raise UsageError(f"{failure}: {as_error(answer).text}")
+        return answer
+
+    def is_ended_by_operator(self) -> bool:
+        answer = self._connection.ask_and_wait(AskHeads(), self._timeout_seconds, address=self._address)
+        return isinstance(answer, Heads) and answer.run_state is not None and answer.run_state.is_ended_by_operator

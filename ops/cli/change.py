@@ -39,7 +39,7 @@ TEXT: Final = """Change the budget or learning rate of a run, or the sync settin
 RUN is the folder of `isles up`, running or stopped. For other runs, pass --broker, or --store if the broker is stopped.
 
 The budget and the learning rate can change while the run goes on, and running processes follow them. A larger budget
-reopens a finished run. Start again the processes that have exited.
+reopens a finished run, as does the same one after `isles finish`. Start again the processes that have exited.
 
 For sync settings, stop all processes first and restart them afterwards. Every one can change except the number of
 fragments. Pending contributions are still merged, workers resume from their checkpoints, and earlier versions can still

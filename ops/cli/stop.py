@@ -13,6 +13,7 @@ from isles.proto.errors import UsageError
 TEXT: Final = """Stop the `isles up` of a run folder as Ctrl-C would, and print its summary.
 
 The workers submit their work and the model is saved before this command returns. `isles up RUN` resumes the run.
+Invited workers train on meanwhile; `isles finish` ends the run for them too.
 """
 
 
@@ -22,7 +23,7 @@ def build(name: str) -> click.Command:
 
 
 def _stop(run: Path) -> int:
-    from isles.ops.follow.report import RunFailedError, print_saved_summary
+    from isles.ops.follow.report import print_new_summary
     from isles.ops.launcher.stop_requests import stop_run
 
     folder = RunFolder(run)
@@ -34,11 +35,5 @@ def _stop(run: Path) -> int:
     click.echo(f"Stopping the run in {run}: waiting for the remaining work and the model to be saved.")
     earlier = folder.read_summary()
     stop_run(folder)
-    summary = folder.read_summary()
-    if summary is None or summary == earlier:
-        click.echo("The run has stopped without a new summary.")
-    elif summary.get("status") == "failed":
-        raise RunFailedError(str(summary.get("text")))
-    else:
-        print_saved_summary(folder, summary, None, is_json=False)
+    print_new_summary(folder, earlier)
     return 0

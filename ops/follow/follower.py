@@ -15,6 +15,7 @@ from isles.ops.follow.finalize import Finalizer
 from isles.ops.follow.live import Display, ProgressView
 from isles.ops.follow.outcome import End, Finalized
 from isles.ops.follow.summary import Summary, summarise
+from isles.ops.format import percent
 from isles.ops.monitor.client import BrokerEndpoint
 from isles.ops.monitor.status_poller import StatusPoller
 from isles.ops.run_dir import RunFolder, atomic_write
@@ -130,6 +131,9 @@ class Follower:
             end = replace(end, text="every site has spent its privacy budget")
         if end.status == "finished" and poller.status and (stop := poller.status.early_stop):
             end = replace(end, text=early_stop_text(stop))
+        if end.status == "finished" and poller.status and (done := poller.status.ended_progress) is not None:
+            text = f"an operator ended the run at {percent(done)}, so any decay of the learning rate is incomplete"
+            end = replace(end, text=text)
         try:
             corpus_digest = str(read_description(self._folder.model).get("corpus_digest", ""))
         except UsageError:

@@ -60,6 +60,17 @@ def first_step_plan(logs: Path) -> Line:
     return next((line for line in lines if line["event"] == "steps.planned"), {})
 
 
+def print_new_summary(folder: RunFolder, earlier: Mapping[str, Any] | None) -> None:
+    """Print the summary of a launcher that has just exited. Raises RunFailedError if its run failed."""
+    summary = folder.read_summary()
+    if summary is None or summary == earlier:
+        click.echo("The run has stopped without a new summary.")
+    elif summary.get("status") == "failed":
+        raise RunFailedError(str(summary.get("text")))
+    else:
+        print_saved_summary(folder, summary, None, is_json=False)
+
+
 def print_saved_summary(folder: RunFolder, found: Mapping[str, Any], budget: Budget | None, *, is_json: bool) -> int:
     """Print the summary of a run that finished earlier. `found` is its parsed `summary.json`."""
     if is_json:

@@ -285,6 +285,10 @@ class Launch:
         if end.status == "finished" and run_state and not run_state.is_finished and not self.script:
             late = "The budget was raised after the workers had ended. Start `isles up` again to train on."
             end = replace(end, warnings=(*end.warnings, late))
+        if end.status == "interrupted" and (invited := sorted(follower.live - follower.view.children.keys())):
+            finish = f"{typed_command()} finish {quote(str(self.folder.path))}"
+            text = f"These workers train on: {', '.join(invited)}. To end the run for them too: {finish}"
+            end = replace(end, warnings=(*end.warnings, text))
         summary = follower.write_summary(
             end,
             wall_seconds=self.state.wall_seconds,

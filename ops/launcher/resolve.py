@@ -9,7 +9,9 @@ from typing import Any, Final
 
 import click
 
+from isles.brokers.core.ending import stored_end
 from isles.brokers.settings import BrokerSettings
+from isles.brokers.store.places import lock_store
 from isles.ops.admin.change import BUDGET_KEYS, LIVE_KEYS, resumed_record, with_token_budget, without_repeated
 from isles.ops.admin.reconfigure import LEARNING_RATE, Changes, differences, read_record
 from isles.ops.chaos.plan import Plan
@@ -104,8 +106,8 @@ def resolve_run(request: StartRequest, folder: RunFolder, logins: Logins) -> Res
     config, state, faults = _merge_settings(request, folder, stored_state, record)
 
     summary = folder.read_summary()
-    is_finished = _is_finished(summary, record, has_script=bool(request.script))
-    is_finished |= _stays_stopped(summary, record, config.section("broker", BrokerSettings).early_stopping_patience)
+    patience = config.section("broker", BrokerSettings).early_stopping_patience
+    is_finished = _has_final_results(folder, summary, record, patience)
     may_train = not is_finished or request.states_any(BUDGET_KEYS | SOURCE_KEYS)  # otherwise its data may be gone
     if may_train:
         config = with_hosts(config, request.config, has_started=record is not None)
@@ -190,26 +192,21 @@ def _without_repeated(request: StartRequest, record: RunRecord, last: Mapping[st
     return replace(request, config=config)
 
 
-def _is_finished(summary: Mapping[str, Any] | None, record: RunRecord | None, *, has_script: bool) -> bool:
-    """Whether the last start reached the budget. A script may finish before that, and can then run again."""
+def _has_final_results(
+    folder: RunFolder, summary: Mapping[str, Any] | None, record: RunRecord | None, patience: int | None
+) -> bool:
+    """Whether the run has ended, and the last start has written its results.
+
+    A script may exit before the end, and a site may return with a larger privacy budget. Both can then run again.
+    """
     if summary is None or summary.get("status") != "finished":
         return False
-    tokens, rounds = summary.get("tokens_merged"), summary.get("rounds_committed")
-    is_spent = True
-    if record is not None and isinstance(tokens, int) and isinstance(rounds, int):  # the budget may have been raised
-        is_spent = (
-            not _predates_rollback(rounds, record)
-            and record.progress(tokens_merged=tokens, rounds_committed=rounds) >= 1
-        )
-    return is_spent and (not has_script or summary.get("progress", 0) >= 1)
-
-
-def _stays_stopped(summary: Mapping[str, Any] | None, record: RunRecord | None, patience: int | None) -> bool:
-    """Whether early stopping ended the last start, and neither a rollback nor the patience lets the run go on."""
-    if summary is None or record is None or summary.get("status") != "finished" or not summary.get("early_stop"):
-        return False
-    is_spent = patience is None or 0 < patience <= summary["early_stop"]["patience"]
-    return is_spent and not _predates_rollback(summary["rounds_committed"], record)
+    if record is None:
+        return not folder.read_state().has_script or summary.get("progress", 0) >= 1
+    with lock_store(folder.store) as store:
+        end = stored_end(store.index, record, patience)
+    is_outdated = _predates_rollback(summary.get("rounds_committed", 0), record)
+    return end is not None and end.reason != "privacy" and not is_outdated
 
 
 def _predates_rollback(rounds: int, record: RunRecord) -> bool:

@@ -134,8 +134,9 @@ def _report_finished(run: ResolvedRun, summary: Mapping[str, Any], folder: RunFo
             "go back with `isles rollback`, or also raise --early-stopping-patience."
         )
     if ineffective:
+        ended = "has reached its budget" if summary.get("progress", 1) >= 1 else "was ended by `isles finish`"
         raise ConfigError(
-            f"The run in {folder.path} has reached its budget, so {' and '.join(ineffective)} would have no "
+            f"The run in {folder.path} {ended}, so {' and '.join(ineffective)} would have no "
             "effect. Also raise the budget with --tokens, --rounds or --epochs."
         )
     return print_saved_summary(folder, summary, run.config.section("run", RunSettings).budget, is_json=is_json)

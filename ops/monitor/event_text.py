@@ -43,6 +43,7 @@ TEMPLATES: Final = {
     "budget.reached": "The budget is reached. The live learners submit their remaining work.",
     "evaluator.saved": "The evaluator saved {path}.",
     "evaluator.finished": "The evaluator has validated the final model.",
+    "run.ended_by_operator": "An operator has ended the run. The live learners submit their remaining work.",
     "run.stopped_early": "The validation loss has stopped improving, so the run ends early.",
     "rollback.points_fit": "The store has space for all rollback points again.",
     "model.final": "The model is final.",

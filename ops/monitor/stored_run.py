@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from isles.brokers.core import ledger
+from isles.brokers.core.ending import stored_end
 from isles.brokers.core.rollback_points import with_point_round
 from isles.brokers.core.validations import stored_validations
 from isles.brokers.monitoring.recorder import read_telemetry, start_time
@@ -16,7 +17,7 @@ from isles.brokers.monitoring.status import (
     REPORTS_MAX,
     make_sync_info,
     measure_progress,
-    stopped_early,
+    with_end,
 )
 from isles.brokers.monitoring.undone import marked
 from isles.brokers.store.index import DamagedEntryError, Index
@@ -77,8 +78,8 @@ def view_of_index(index: Index, place: str) -> RunView:
             learners=stored.learners,
         ),
     )
-    if record is not None and validations.is_patience_spent and progress < 1:
-        status = stopped_early(status, record, validations.patience)
+    if record is not None and (end := stored_end(index, record)) is not None:
+        status = with_end(status, record, end.run_state(heads).changed(patience=validations.patience))
     return builder.build(status, is_live=False)
 
 

@@ -45,6 +45,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "standby.restored": ("num_standbys",),
     "budget.reached": ("num_learners",),
     "run.stopped_early": ("num_learners",),
+    "run.ended_by_operator": ("num_learners", "operator"),
     "model.final": ("versions",),
     "privacy.spent": ("site", "epsilon", "delta", "steps"),
     "privacy.finished": ("num_learners",),

@@ -173,7 +173,7 @@ TAGS = {
     40: "Lease", 41: "Leased", 42: "List", 43: "Listing", 44: "Settle", 45: "Settled",
     46: "Commit", 47: "Committed", 48: "Stale", 49: "Checkpoint",
     50: "Shards", 51: "ShardsLeased", 52: "Report", 53: "Done", 54: "AskStatus", 55: "Status", 56: "Pardon",
-    57: "RaiseBudget", 58: "BudgetRaised", 59: "ChangeRate",
+    57: "RaiseBudget", 58: "BudgetRaised", 59: "ChangeRate", 62: "Finish", 63: "Finished",
     60: "Hint", 61: "Error", 70: "Receipt", 71: "RelayBeat", 72: "RelayAlive",
 }  # fmt: skip
 

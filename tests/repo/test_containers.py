@@ -130,5 +130,5 @@ def test_without_variables_the_shared_settings_are_unset(compose):
 
 def test_every_lasting_service_comes_back_after_a_reboot_unless_it_was_stopped(compose):
     policies = {name: service["restart"] for name, service in yaml.safe_load(compose)["services"].items()}
-    assert set(policies.values()) == {"unless-stopped", "no"}
-    assert all(policies[name] == "unless-stopped" for name in ("worker-us", "worker", "evaluator", "outer", "broker"))
+    one_off = {"keys", "region-keys", "prepare", "wait", "rollback"}
+    assert policies == {name: "no" if name in one_off else "unless-stopped" for name in policies}

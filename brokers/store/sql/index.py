@@ -23,7 +23,10 @@ class SqlIndex(LearnerTables):
         """Cache of incarnations known to be current, since every message is checked."""
 
     def require_features(self, features: Features) -> None:
-        self.put_value("format", str(max(format_for(features), int(self.value("format") or 0))).encode())
+        self.require_format(format_for(features))
+
+    def require_format(self, number: int) -> None:
+        self.put_value("format", str(max(number, int(self.value("format") or 0))).encode())
 
     def load(self, source: SqlIndex) -> None:
         """Replace all rows with those of another index. Small values that only this index has are kept."""

@@ -23,7 +23,11 @@ FORMAT_WITH_SITES: Final = 8
 """The same schema, for a run with private sites. A broker of protocol 3.2 would drop the scales in merge records."""
 FORMAT_WITH_ROLLBACKS: Final = 9
 """The same schema, for a run with a rollback or a changed learning rate. A broker of protocol 3.3 would ignore them."""
-FORMATS: Final = (FORMAT, FORMAT_WITH_FEATURES, FORMAT_WITH_NEW_FIELDS, FORMAT_WITH_SITES, FORMAT_WITH_ROLLBACKS)
+FORMAT_WITH_ENDS: Final = 10
+"""The same schema, for a run that began under protocol 3.7, or that an operator has ended. An older broker would drop
+fields of its record, or reopen it.
+"""
+FORMATS: Final = tuple(range(FORMAT, FORMAT_WITH_ENDS + 1))
 
 
 def format_for(features: Features) -> int:

@@ -4,6 +4,7 @@ from contextlib import closing
 
 import pytest
 
+from isles.brokers.core import ledger
 from isles.brokers.store.store import Store
 from isles.proto.run_record import RunRecord
 from isles.workers.learner.comm import join
@@ -18,10 +19,15 @@ from isles.workers.learner.comm import join
         ({"features": ("fixed-order-sums", "bounded-influence")}, b"7"),
     ],
 )
-def test_the_format_is_the_lowest_that_holds_the_features(cluster, monkeypatch, changes, expected):
+def test_a_new_run_has_format_10_and_a_released_one_the_lowest_for_its_features(
+    cluster, monkeypatch, changes, expected
+):
     monkeypatch.setattr(join, "RunRecord", lambda **fields: RunRecord(**fields | changes))
     with cluster.make():
         pass
     cluster.kill_broker()
     with closing(Store.open(cluster.folder)) as store:
+        assert store.index.value("format") == b"10"
+        store.index.put_value("format", b"5")
+        ledger.put_run_record(store.index, ledger.run_record(store.index))
         assert store.index.value("format") == expected

@@ -338,7 +338,7 @@ def test_released_processes_are_refused_only_after_a_rollback(trial):
     ]
     trial.train(4)
     assert not any(_hello_fault(hello, ledger.run_record(trial.index)) for hello in hellos)
-    assert int(trial.index.value("format")) < 9
+    trial.index.put_value("format", b"7")  # as in a run that a release began
     trial.roll_back(0)
     assert all("feature rollback" in _hello_fault(hello, ledger.run_record(trial.index)).text for hello in hellos)
     assert trial.index.value("format") == b"9"

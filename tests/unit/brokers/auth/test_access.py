@@ -28,6 +28,7 @@ from isles.proto.messages import (
     Credit,
     Error,
     Fetch,
+    Finish,
     Grant,
     Heads,
     Hello,
@@ -105,6 +106,7 @@ def messages(record_init: Init) -> dict[type[Message], Message]:
         Checkpoint(fragment=0, epoch=1, version=0, parameters=BLOB),
         Pardon(learner="us-1"),
         ChangeRate(learning_rate=0.001),
+        Finish(),
         RaiseBudget(budget=Budget(tokens=2000)),
         RelayBeat(),
     ]

@@ -5,7 +5,8 @@ import itertools
 import pytest
 
 from isles.brokers.core import ledger
-from isles.brokers.core.ending import RUN_END
+from isles.brokers.core.ending import RUN_END, StoredEnd, stored_end
+from isles.ops.monitor.stored_run import view_of_index
 from isles.proto.messages import (
     UNUSED_REASON,
     Accepted,
@@ -14,6 +15,7 @@ from isles.proto.messages import (
     AskVersion,
     BudgetRaised,
     Committed,
+    Finish,
     Lease,
     Leave,
     List,
@@ -337,3 +339,54 @@ def test_a_process_may_state_any_past_budget(final):
         assert welcome.run_record.budget == Budget(tokens=3000)
     assert "isles change" not in client.join(stated={"budget.tokens": 1500}).text
     assert "isles change --broker ADDRESS --tokens 4000" in client.join(stated={"budget.tokens": 4000}).text
+
+
+def finish(run):
+    operator = run.broker.client("operator", "finish")
+    operator.join()
+    return operator.ask(Finish())
+
+
+def stored_reason(run):
+    end = stored_end(run.broker.index, ledger.run_record(run.broker.index))
+    return end and end.reason
+
+
+@pytest.mark.parametrize("tokens", [1000, 2000])
+def test_an_operator_ends_the_run_until_it_is_given_a_budget_again(run, tokens):
+    anna = run.learner("anna")
+    run.train(anna, 300)
+    assert finish(run).outdated == ("worker anna",)  # the harness speaks protocol 3.0
+    assert (run.state.is_stopped_early, run.state.num_awaited) == (True, 1)
+    run.train(anna, 100)
+    assert drained(anna).final_versions == (2, 2)
+    run.restart()
+    finish(run)
+    for status in (run.status, view_of_index(run.broker.index, "").status):
+        assert (status.progress, status.shown_progress, status.early_stop) == (1, 0.4, None)
+        assert status.run_state.final_versions == (2, 2)
+    assert stored_reason(run) == "operator"
+    run.raise_budget(tokens=tokens)
+    assert (run.state.is_finished, stored_reason(run)) == (False, None)
+
+
+def test_finishing_raises_the_format_of_a_released_run_and_opening_does_not(run):
+    run.broker.index.put_value("format", b"7")
+    run.restart()
+    run.raise_budget(tokens=2000)
+    assert run.broker.index.value("format") == b"7"
+    finish(run)
+    assert run.broker.index.value("format") == b"10"
+
+
+def test_a_spent_budget_stays_the_reason_and_is_derived_if_no_end_is_stored(final):
+    finish(final)
+    assert stored_reason(final) == "budget"
+    final.broker.index.delete_value(RUN_END)
+    assert stored_reason(final) == "budget"
+
+
+def test_the_stored_status_names_an_end_by_privacy_budgets(run):
+    end = StoredEnd(budget=Budget(tokens=1000), is_final=True, is_privacy_spent=True)
+    run.broker.index.put_value(RUN_END, end.model_dump_json().encode())
+    assert view_of_index(run.broker.index, "").health.summary == "Every site has spent its privacy budget."

@@ -5,6 +5,7 @@ import itertools
 import pytest
 from pydantic import ValidationError
 
+from isles.brokers.core import ledger
 from isles.brokers.core.limits import RoutingSettings
 from isles.brokers.monitoring.site_alerts import CYCLES_MIN
 from isles.proto.messages import (
@@ -188,6 +189,8 @@ def test_an_older_worker_is_told_the_feature_and_an_older_broker_cannot_open_the
     run = consortium()
     older = tuple(feature for feature in FEATURES if feature != PRIVATE_SITES)
     assert "the feature private-sites" in run.join("north-1", features=older).answer.text
+    run.broker.index.put_value("format", b"5")  # a new run has a higher one anyway
+    ledger.put_run_record(run.broker.index, ledger.run_record(run.broker.index))
     assert run.broker.index.value("format") == b"8"
 
 
