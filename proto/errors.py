@@ -3,7 +3,8 @@
     IslesError
     |-- UsageError                  invalid flag, file or model
     |   |-- ConfigError
-    |   |   `-- OfflineError
+    |   |   |-- OfflineError
+    |   |   `-- GpuUnavailableError
     |   |-- ManifestError
     |   `-- StoreLockedError
     |-- RemoteDataError             invalid data from a peer
@@ -57,6 +58,12 @@ class ConfigError(UsageError):
 
 class OfflineError(ConfigError):
     """A setting may be wrong, or may name something on the Hub or another server that is out of reach."""
+
+
+class GpuUnavailableError(ConfigError):
+    """The machine has a GPU and torch is built for it, but the driver offers none. A new process may find it."""
+
+    exit_code = 13
 
 
 class ManifestError(UsageError):

@@ -19,6 +19,7 @@ RESTARTS: Final[Mapping[int, Restart]] = {
     errors.StoreFullError.exit_code: "later",
     errors.QuarantinedError.exit_code: "later",
     errors.BrokerLostError.exit_code: "later",
+    errors.GpuUnavailableError.exit_code: "later",
     errors.RestartError.exit_code: "at once",
 }
 """Any other code is a crash, which is restarted until it keeps recurring."""

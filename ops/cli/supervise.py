@@ -29,7 +29,8 @@ def build(name: str) -> click.Command:
     @click.option(
         "--hold",
         is_flag=True,
-        help="Never exit unasked, as in a container: wait while the run needs no process, and outlast any outage.",
+        help="For containers: wait while the run needs no process, and outlast any outage. Exit unasked only if the "
+        "GPU is unavailable, so that the container restarts.",
     )
     @click.argument("command", nargs=-1, required=True)
     def supervise(*, hold: bool, command: Sequence[str]) -> int:

@@ -231,7 +231,7 @@ def _alerts(view: RunView, status: Status) -> Iterator[Finding]:
         report, remedy = process.report, "It stays stopped. Fix the cause, and start it again."
         text = f"{report.text.rstrip('. ')}."
         yield Finding("child.abandoned", "warning", text, remedy, (report.name,), process.seen_unix)
-    for report in (one.report for one in running(status) if one.report.obstacle):
+    for report in dict.fromkeys(one.report for one in running(status) if one.report.obstacle):
         text, remedy = f"{report.name} cannot start yet: {report.obstacle}", "It keeps trying."
         yield Finding("child.retrying", "warning", text, remedy, (report.name,))
     for alert in status.warnings:

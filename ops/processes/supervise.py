@@ -29,6 +29,7 @@ from isles.proto.client.protocol import Answered
 from isles.proto.client.route import Route
 from isles.proto.errors import (
     ConfigError,
+    GpuUnavailableError,
     HangError,
     IslesError,
     OfflineError,
@@ -49,6 +50,8 @@ REPORT_SECONDS_MAX: Final = 60.0
 """How long to try to report a failure before exiting. A follower waits on if it never hears of one."""
 DIAL_SECONDS: Final = 10.0
 """Interval between attempts with a key that the broker has refused, and may yet be given."""
+GPU_PAUSE_SECONDS: Final = 10.0
+"""Wait before a container without its GPU exits. After a shorter life, Docker would delay each restart further."""
 REFUSED: Final = "refused"
 PROGRESS_SECONDS: Final = 3600.0
 """Uptime that counts as progress if the broker has shown none. The step watchdog ends a hang sooner."""
@@ -103,7 +106,8 @@ class ProcessSupervisor:
 
         Args:
             holds: Return only when asked to stop, because an exit would cause a restart. The process then runs
-                whenever the run needs it, and is never given up for a fault that may pass.
+                whenever the run needs it, and is never given up for a fault that may pass. The exception is an
+                unavailable GPU, which only a restart of the container may bring back.
             retry_file: When this file is written again, a process that was given up gets another try.
             finished_file: Exists while the run has finished, so that this is known after a reboot without a broker.
         """
@@ -116,6 +120,8 @@ class ProcessSupervisor:
             while True:
                 stamp = _stamp(retry_file)
                 code, was_finished = 0 if was_finished else self._supervise(), False
+                if self._needs_new_container(code):
+                    return code  # without a final report, so that the status names the cause during the restart
                 if self.is_abandoned:
                     self._update(state="abandoned")
                 else:
@@ -156,7 +162,10 @@ class ProcessSupervisor:
             if not self._has_seen_work and child.ended_at - child.started_at >= PROGRESS_SECONDS:
                 child.errors = RepeatedErrors()
             may_pass = self._holds and (_is_outage(self._process.role, code, error) or self._is_refusal_outdated(code))
-            if RESTARTS.get(code) != "at once":
+            may_pass |= code == GpuUnavailableError.exit_code
+            if self._needs_new_container(code):
+                child.restart_at = child.ended_at + GPU_PAUSE_SECONDS
+            elif RESTARTS.get(code) != "at once":
                 child.plan_restart(
                     code, message, child.ended_at, refusals_max=1, had_link=self._had_link, may_pass=may_pass
                 )
@@ -168,9 +177,15 @@ class ProcessSupervisor:
             delay, text = round(child.restart_at - child.ended_at, 3), message or describe_exit(code)
             self._logger.warning("child.died", child=child.name, code=code, restart_seconds=delay, text=text)
             obstacle = text[:PROCESS_TEXT_MAX] if may_pass else ""
-            self._update(num_restarts=self._report.num_restarts + 1, is_waiting=False, obstacle=obstacle)
+            num_restarts = self._report.num_restarts + (not self._needs_new_container(code))  # which counts by itself
+            self._update(num_restarts=num_restarts, is_waiting=False, obstacle=obstacle)
             self._wait(lambda: self.is_stopping or time.monotonic() >= (child.restart_at or 0.0))
+            if self._needs_new_container(code):
+                return code
         return 0
+
+    def _needs_new_container(self, code: int) -> bool:
+        return self._holds and code == GpuUnavailableError.exit_code and not self.is_stopping
 
     def _hold(self, code: int, is_retry_asked: Callable[[], bool], finished_file: Path | None) -> None:
         """Wait without a process, and so without a GPU, until there is a reason to start one."""

@@ -25,9 +25,9 @@ class Held:
     def held(self, *words):
         return self.start("isles", "supervise", "--hold", *words, self.address)
 
-    def failing(self, error, code):
+    def failing(self, error, code, text="The Hub does not answer."):
         """Hold a stand-in for a worker that always fails with this error."""
-        line = json.dumps({"event": "process.failed", "error": error, "text": "The Hub does not answer."})
+        line = json.dumps({"event": "process.failed", "error": error, "text": text})
         (program := self.folder / "isles").write_text(f"#!/bin/sh\necho '{line}'; exit {code}\n")
         program.chmod(0o755)
         return self.held(program, "worker")
@@ -45,6 +45,14 @@ def test_an_outage_is_outlasted_and_named(run, error, code):
     worker.until(lambda: worker.output.count("child.died") > 3)
     assert "child.abandoned" not in worker.output
     run.start("isles", "wait", run.address, "--output=out").expect("cannot start yet: The Hub does not answer.")
+
+
+def test_a_container_without_its_gpu_exits_and_the_status_names_the_cause(run):
+    run.broker()
+    worker = run.failing("GpuUnavailableError", 13, "No GPU.")
+    worker.finish(13)
+    assert "child.abandoned" not in worker.output
+    run.start("isles", "wait", run.address, "--output=out").expect("cannot start yet: No GPU.")
 
 
 def test_a_hang_is_given_up(run):

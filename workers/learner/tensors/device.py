@@ -10,19 +10,21 @@ from typing import Final
 
 import torch
 
-from isles.proto.errors import ConfigError
+from isles.proto.errors import ConfigError, GpuUnavailableError
 from isles.proto.observability.logs import Logger
 from isles.workers.learner.settings import RANK_VARIABLE, parse_device
 from isles.workers.learner.tensors.allocator import drop_expandable_segments
 from isles.workers.learner.tensors.memory import is_out_of_memory
 
 DEVICE_FILES: Final = Path("/dev")
-GPU_FILE_PATTERNS: Final = ("nvidia[0-9]*", "kfd")
+GPU_FILE_PATTERNS: Final = {"cuda": "nvidia[0-9]*", "rocm": "kfd"}
 """Device files of the NVIDIA and AMD drivers. They exist whichever build of torch is installed."""
 NO_KERNEL_MARKERS: Final = ("no kernel image", "invalid device function")
 """How CUDA and ROCm say that a program was built for other cards."""
 BUSY_MARKER: Final = "busy or unavailable"
 """How CUDA refuses a second process on a GPU that admits one."""
+OLD_DRIVER_MARKER: Final = "too old"
+"""How torch says that it needs a newer driver."""
 MODE_QUERY: Final = ("nvidia-smi", "--query-gpu=uuid,compute_mode", "--format=csv,noheader")
 QUERY_SECONDS: Final = 30.0
 """nvidia-smi takes seconds on a machine with many idle GPUs."""
@@ -49,7 +51,7 @@ def find_device(name: str) -> torch.device:
             untested. Without an index, the GPU is `LOCAL_RANK` (or `SLURM_LOCALID`) modulo the number of GPUs.
 
     Raises:
-        ConfigError: If the name is invalid or torch cannot use the device.
+        ConfigError: If the name is invalid or torch cannot use the device; GpuUnavailableError if that may pass.
     """
     try:
         kind, _, given_index = parse_device(name).partition(":")
@@ -57,6 +59,8 @@ def find_device(name: str) -> torch.device:
         raise ConfigError(f"device = {name}: {error}") from error
     if kind == "auto":
         kind = "cuda" if torch.cuda.is_available() else "cpu"
+    if kind == "cuda" and (fault := _gpu_fault()):
+        raise fault
     if not _is_available(kind):
         others = ", ".join(one for one in ("cpu", "cuda", "mps") if _is_available(one))
         raise ConfigError(
@@ -130,12 +134,9 @@ def log_device(device: torch.device, logger: Logger, **fields: object) -> None:
     """
     name = torch.cuda.get_device_name(device) if device.type == "cuda" else platform.machine()
     logger.info("device.selected", device=str(device), name=name, threads=torch.get_num_threads(), **fields)
-    if _has_gpu() and not torch.cuda.is_available():
-        if torch.backends.cuda.is_built():  # type: ignore[no-untyped-call]
-            remedy = "Check that the driver supports this build of torch."
-        else:
-            remedy = "Install a build of torch with CUDA or ROCm."
-        logger.warning("gpu.unusable", text=f"A GPU is present, but torch {torch.__version__} cannot use it. {remedy}")
+    if fault := _gpu_fault():
+        advice = " With --device cuda, a supervised process waits for the GPU instead of using the CPU."
+        logger.warning("gpu.unusable", text=f"{fault}{advice if isinstance(fault, GpuUnavailableError) else ''}")
 
 
 def _local_rank() -> int:
@@ -143,10 +144,23 @@ def _local_rank() -> int:
     return next((int(rank) for rank in ranks if rank.isdecimal()), 0)
 
 
-def _has_gpu() -> bool:
-    """Check for a GPU that the user has not hidden on purpose."""
+def _gpu_fault() -> ConfigError | None:
+    """Return why torch cannot use a GPU that the machine has, unless the user has hidden it on purpose."""
     is_hidden = os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1")
-    return not is_hidden and any(any(DEVICE_FILES.glob(pattern)) for pattern in GPU_FILE_PATTERNS)
+    drivers = [name for name, pattern in GPU_FILE_PATTERNS.items() if any(DEVICE_FILES.glob(pattern))]
+    if is_hidden or not drivers or torch.cuda.is_available():
+        return None
+    failure = f"A GPU is present, but torch {torch.__version__} cannot use it"
+    is_built = torch.backends.cuda.is_built()  # type: ignore[no-untyped-call]
+    if not is_built or ("rocm" if torch.version.hip else "cuda") not in drivers:
+        return ConfigError(f"{failure}. Install a build of torch for it, with CUDA or ROCm.")
+    try:  # torch warns of the reason only once in a process, but raises it here every time
+        torch.cuda.init()  # type: ignore[no-untyped-call]
+    except (RuntimeError, torch.cuda.DeferredCudaCallError) as error:
+        failure += f" ({' '.join(str(error).split()):.300})"
+    if OLD_DRIVER_MARKER in failure:
+        return ConfigError(f"{failure}. Update the driver, or install a build of torch for it.")
+    return GpuUnavailableError(f"{failure}. If this lasts, check the driver and CUDA_VISIBLE_DEVICES.")
 
 
 def _is_available(kind: str) -> bool:

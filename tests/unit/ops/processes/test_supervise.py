@@ -57,6 +57,11 @@ def test_a_killed_process_restarts_and_a_stop_reaches_it(supervise, tmp_path):
     assert (tmp_path / "drained").exists()
 
 
+def test_a_process_is_restarted_until_its_gpu_is_back(supervise, tmp_path):
+    assert supervise("[ $(wc -l < starts) = 4 ] || exit 13").wait(WAIT_SECONDS) == 0
+    assert [line["event"] for line in logged(tmp_path)] == ["child.died"] * 3
+
+
 def test_a_pod_stays_up_after_giving_up(supervise, tmp_path):
     process = supervise("exit 2", "--hold")
     until(lambda: "child.abandoned" in (tmp_path / "log").read_text(), "the failure", [process])

@@ -57,3 +57,30 @@ def test_every_rank_needs_a_gpu_of_its_own(current, monkeypatch):
     monkeypatch.setenv("LOCAL_WORLD_SIZE", "5")
     with pytest.raises(ConfigError, match="5 ranks need a GPU each"):
         choose_rank_device("auto")
+
+
+@pytest.mark.parametrize(
+    ("file", "is_built", "reason", "code", "words"),
+    [
+        ("nvidia0", True, "system not yet initialized", 13, "not yet initialized"),
+        ("nvidia0", True, "driver is too old", 2, "too old.*Update the driver"),
+        ("nvidia0", False, "", 2, "Install a build"),
+        ("kfd", True, "no driver", 2, "Install a build"),
+        ("null", True, "no driver", 2, "finds none"),
+    ],
+)
+def test_a_missing_gpu_is_final_unless_it_may_return(file, is_built, reason, code, words, tmp_path, monkeypatch):
+    def init():
+        raise RuntimeError(reason)
+
+    (tmp_path / file).touch()
+    monkeypatch.setattr("isles.workers.learner.tensors.device.DEVICE_FILES", tmp_path)
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    monkeypatch.setattr(torch.cuda, "init", init)
+    monkeypatch.setattr(torch.version, "hip", None)
+    monkeypatch.setattr(torch.backends.cuda, "is_built", lambda: is_built)
+    with pytest.raises(ConfigError, match=words) as raised:
+        choose_device("cuda")
+    assert raised.value.exit_code == code
+    assert choose_device("auto") == torch.device("cpu")
