@@ -1,8 +1,8 @@
 """Entry point of the Compose services: the compose files run it by its released name, `isles.ops.cli.container`.
 
-It does what a compose file cannot express: hand FLAGS to the services, number the replicas, divide the cores between
-them, and prevent restarts that cannot succeed. A worker, the evaluator or an outer runs as a supervised child, and
-any other command in this process.
+It does what a compose file cannot express: hand FLAGS to the services, number the replicas, divide the cores and GPUs
+between them, and prevent restarts that cannot succeed. A worker, the evaluator or an outer runs as a supervised child,
+and any other command in this process.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import os
 import signal
 import socket
 import sys
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
@@ -26,14 +27,20 @@ from isles.ops.compose.inputs import PLACE, SELINUX_REMEDY, USER, as_user, check
 from isles.ops.compose.owner import Clone, project_name
 from isles.ops.compose.share import FILE_NAME, Share
 from isles.ops.processes import container_log
-from isles.ops.processes.child_process import threads_per_process
 from isles.proto.auth.key_files import read_client_key
 from isles.proto.config.credentials import redact
 from isles.proto.config.loader import variable_name
 from isles.proto.errors import ConfigError, IslesError, UsageError
 from isles.proto.observability.logs import Logger, make_logger
+from isles.proto.runtime.cores import available_cores, has_thread_variable, visible_cores
 from isles.proto.runtime.file_locks import try_lock, wait_for_lock
-from isles.workers.learner.settings import RANK_VARIABLE
+from isles.workers.learner.settings import (
+    EVALUATOR_DEVICE_VARIABLE,
+    EVALUATOR_RANK_VARIABLE,
+    RANK_VARIABLE,
+    WORKER_DEVICES_VARIABLE,
+    parse_device,
+)
 
 if TYPE_CHECKING:
     from isles.ops.compose.region import Region
@@ -57,6 +64,8 @@ INPUT_DIR: Final = ROOT / "input"
 """Mount point of the host folder with local models, data and tasks."""
 SLOTS_DIR: Final = ROOT / "data/_slots"
 """In the checkpoint volume, which all workers share. No learner ID starts with an underscore."""
+ANY_GPU: Final = "auto"
+"""Stands for the devices `auto` and `cuda`, with which a worker's slot selects its GPU."""
 RESULT_DIR: Final = ROOT / "results"
 """Mount point of the host folder for the model and the summary."""
 MODELS_DIR: Final = ROOT / "data/models"
@@ -131,7 +140,8 @@ def main(arguments: Sequence[str]) -> int:
         click.echo(f"isles: {error}", err=True)
         return EXIT_USAGE
     if command == "worker":
-        return _run_worker(arguments)
+        return _run_worker(arguments, share)
+    _list_neighbours(share, Counter())
     _set_default(RANK_VARIABLE, _declared_workers())  # the first GPU without a worker, if there is one
     return run(arguments)
 
@@ -258,19 +268,43 @@ def _await_client(host: str) -> None:
         listener.accept()[0].close()
 
 
-def _run_worker(arguments: Sequence[str]) -> int:
-    slots = Slots(SLOTS_DIR)
-    with slots.hold() as rank:
+def _run_worker(arguments: Sequence[str], share: Share) -> int:
+    """Number the workers of each device setting separately, so that the order of their starts changes no GPU's load."""
+    device = _device_group(os.environ.get(variable_name("worker.device"), ""))
+    with Slots(SLOTS_DIR if device == ANY_GPU else SLOTS_DIR / device).hold() as rank:
         # `--scale` is invisible in a container. While torch loads, replicas started with this one take their slots.
         importlib.import_module("torch._dynamo")
-        num_workers = max(_declared_workers(), slots.count())
+        folders = {ANY_GPU: SLOTS_DIR} | {path.name: path for path in SLOTS_DIR.iterdir() if path.is_dir()}
+        running = Counter({name: Slots(folder).count() for name, folder in folders.items()})
+        num_workers = max(_declared_workers(), running.total())
+        _list_neighbours(share, running | Counter({device: rank + 1}))
         _set_default(RANK_VARIABLE, rank)
         if invite := os.environ.get(variable_name("worker.invite")):
             with suppress(ConfigError):  # a learner's ID belongs to its key, so a new invite starts afresh
                 _set_default(variable_name("worker.checkpoint_dir"), STORE_DIR / read_client_key(Path(invite)).name)
         _set_default(variable_name("run.learners"), num_workers)
-        _set_default(variable_name("worker.threads"), threads_per_process(num_workers))
+        if not has_thread_variable():  # the containers share the host's cores, but each has its own quota
+            threads = min(available_cores(), max(1, visible_cores() // num_workers))
+            _set_default(variable_name("worker.threads"), threads)
         return run(arguments)
+
+
+def _list_neighbours(share: Share, running: Counter[str]) -> None:
+    """Set the variables that say who shares a device: the `running` workers, those yet to start, and the evaluator."""
+    declared, settings = Counter[str](), iter(share.worker_devices)
+    for count in os.environ.get("REPLICAS", "").split():
+        declared[_device_group(next(settings, ""))] += int(count)
+    # An override file may have given a running worker another device than the declared one.
+    devices = [*running.elements(), *(declared - running).elements()][: max(declared.total(), running.total())]
+    _set_default(WORKER_DEVICES_VARIABLE, ",".join(sorted(devices, key=lambda name: name != ANY_GPU)))
+    _set_default(EVALUATOR_DEVICE_VARIABLE, share.evaluator_device)
+    _set_default(EVALUATOR_RANK_VARIABLE, declared.total())
+
+
+def _device_group(setting: str) -> str:
+    with suppress(ValueError):  # the worker reports an invalid setting
+        return ANY_GPU if (device := parse_device(setting)) == "cuda" else device
+    return ANY_GPU
 
 
 def _declared_workers() -> int:
@@ -278,7 +312,7 @@ def _declared_workers() -> int:
     return sum(int(count) for count in os.environ.get("REPLICAS", "").split())
 
 
-def _set_default(variable: str, value: int | Path) -> None:
+def _set_default(variable: str, value: int | str | Path) -> None:
     os.environ[variable] = os.environ.get(variable) or str(value)
 
 

@@ -35,6 +35,7 @@ from isles.proto.config.loader import Config, Override, property_schema, toml_va
 from isles.proto.config.timeouts import check_times
 from isles.proto.errors import ConfigError
 from isles.proto.sites import parse_site_weights
+from isles.workers.learner.settings import EvaluatorSettings, WorkerSettings
 from isles.workers.trainer.training.step_count import counts_in_epochs
 
 SECTIONS: Final[Mapping[str, Sequence[str]]] = {
@@ -112,6 +113,8 @@ class Flags:
         if kind == "worker":
             given |= self._own(f"{region}-0")
             share.defining_data = self._defining_data(f"{region}-0")
+        if kind in ("worker", "evaluator"):
+            share.worker_devices, share.evaluator_device = self._devices()
         share.settings = [one._replace(replaces=os.environ.get(variable_name(key), "")) for key, one in given.items()]
         return share
 
@@ -133,6 +136,13 @@ class Flags:
             text = ",".join(f"{site}={weight}" for site, weight in (aliases | given).items())
             found[weights.key] = weights._replace(value=text)
         return found
+
+    def _devices(self) -> tuple[list[str], str]:
+        """Return the device setting of each region's workers, and that of the evaluator."""
+        shared = self.config.section("worker", WorkerSettings).device
+        given = self._shared().get("evaluator.device")
+        evaluator = given.value if given else self.config.section("evaluator", EvaluatorSettings).device
+        return [self.regional.get(f"{region}-0.device", shared) for region in self.regions], evaluator
 
     def _own(self, worker: str) -> dict[str, Setting]:
         found = {}

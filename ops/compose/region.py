@@ -52,6 +52,7 @@ class Region:
 
     def complete(self, service: str, share: Share) -> None:
         """Add what the invite says to a service's share of FLAGS. A worker reads that from its key file."""
+        share.evaluator_device = ""
         if service == "relay":
             values = {"broker.upstream": self.invite.broker, "broker.region": self.invite.region}
             share.settings += [Setting(key, value, self.file_name) for key, value in values.items()]

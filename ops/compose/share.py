@@ -39,6 +39,10 @@ class Share(BaseModel):
     """For `prepare`: the clone that owns the run once this start has succeeded."""
     is_unused: bool = False
     """For a relay: its region is set to have no workers."""
+    worker_devices: list[str] = []
+    """The device setting of each region on this machine, in the order of the variable REPLICAS."""
+    evaluator_device: str = "auto"
+    """Empty on a machine without an evaluator."""
 
     new_run: list[Setting] | None = None
     """For `prepare` on a machine without workers: the settings of a first worker and its broker, to create the run."""

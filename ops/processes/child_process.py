@@ -17,6 +17,7 @@ from isles.proto.config.loader import VARIABLE_PREFIX
 from isles.proto.errors import ConfigError, OutOfMemoryError
 from isles.proto.observability.printed_errors import ERROR_PREFIX, RESTART_LINE, find_error, read_last_lines
 from isles.proto.observability.rotation import rotate_output
+from isles.proto.runtime.cores import available_cores, visible_cores
 
 OOM_EXIT_SECONDS: Final = 5.0
 """A SIGKILL this soon after an OOM kill on the machine is taken to be that kill. Freeing much memory takes seconds."""
@@ -34,12 +35,6 @@ def isles_command(*arguments: str) -> list[str]:
     return [sys.executable, "-P", "-c", program, "isles", *arguments]
 
 
-def threads_per_process(num_processes: int) -> int:
-    """Divide the cores that this process may use (its CPU affinity) between processes."""
-    num_cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    return max(1, num_cores // num_processes)
-
-
 def child_environment(num_computing: int, base: Mapping[str, str] | None = None) -> dict[str, str]:
     """Build a child's environment, dividing the cores between the compute processes.
 
@@ -48,9 +43,11 @@ def child_environment(num_computing: int, base: Mapping[str, str] | None = None)
     """
     environment = dict(os.environ if base is None else base)
     environment = {key: value for key, value in environment.items() if not key.startswith(VARIABLE_PREFIX)}
-    if num_computing > 1:
+    if num_computing > 1 or available_cores() < visible_cores():
+        # torch prefers MKL's variable, which would override a given OMP_NUM_THREADS.
+        threads = environment.get("OMP_NUM_THREADS") or str(max(1, available_cores() // max(1, num_computing)))
         for variable in THREAD_VARIABLES:
-            environment.setdefault(variable, str(threads_per_process(num_computing)))
+            environment.setdefault(variable, threads)
     return environment
 
 

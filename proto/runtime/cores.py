@@ -12,8 +12,17 @@ from pathlib import Path
 
 def available_cores() -> int:
     """Return the number of cores that the affinity mask and the container's CPU limit allow."""
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    return math.ceil(min(cores, cgroup_quota()))
+    return math.ceil(min(visible_cores(), cgroup_quota()))
+
+
+def visible_cores() -> int:
+    """Return the number of cores in the affinity mask, which a CPU limit leaves whole."""
+    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+
+
+def has_thread_variable() -> bool:
+    """Return whether the environment sets torch's number of threads."""
+    return bool(os.environ.get("OMP_NUM_THREADS") or os.environ.get("MKL_NUM_THREADS"))
 
 
 @cache

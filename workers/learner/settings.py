@@ -91,9 +91,11 @@ RANK_VARIABLE: Final = "LOCAL_RANK"
 """Environment variable, also set by torchrun, with a process's index on its machine. Selects the GPU."""
 
 WORKER_DEVICES_VARIABLE: Final = "LOCAL_WORKER_DEVICES"
-"""Environment variable in which `isles up` lists the device setting of each training process, by `LOCAL_RANK`."""
+"""Environment variable in which a launcher lists the device setting of each training process, by `LOCAL_RANK`."""
 EVALUATOR_DEVICE_VARIABLE: Final = "LOCAL_EVALUATOR_DEVICE"
 """The same for the evaluator; empty if there is none."""
+EVALUATOR_RANK_VARIABLE: Final = "LOCAL_EVALUATOR_RANK"
+"""The evaluator's `LOCAL_RANK`. By default it follows those of the workers."""
 
 THREADS_MAX: Final = 1024
 """Upper limit, above the core count of any machine."""
@@ -145,7 +147,9 @@ class WorkerSettings(_ClientSettings):
         "from the host name",
     )
     region: Name = Field(default="local", description="region name, for status output and relays")
-    threads: Threads = Field(default=0, description="CPU threads per tensor operation; 0 = torch's default")
+    threads: Threads = Field(
+        default=0, description="CPU threads per tensor operation; 0 = torch's default, within the CPU quota"
+    )
     precision: Annotated[Precision, Flag(), Trait.AFFECTS_MEMORY] = Field(
         default="auto",
         description="autocast precision; auto is bf16 (fp16 on older GPUs) for --model on CUDA, and fp32 otherwise",
@@ -248,7 +252,9 @@ class EvaluatorSettings(_ClientSettings):
     id: Annotated[str, Field(max_length=NAME_LENGTH_MAX)] = Field(
         default="evaluator", description="evaluator ID, unique in the run"
     )
-    threads: Threads = Field(default=1, description="CPU threads per tensor operation; 0 = torch's default")
+    threads: Threads = Field(
+        default=1, description="CPU threads per tensor operation; 0 = torch's default, within the CPU quota"
+    )
     offload: bool = Field(
         default=False,
         description="keep the model in host memory and move one layer at a time to the device; if unset, only if "

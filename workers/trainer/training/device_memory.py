@@ -10,7 +10,12 @@ from typing import Final
 import torch
 
 from isles.proto.runtime.resources import free_memory
-from isles.workers.learner.settings import EVALUATOR_DEVICE_VARIABLE, WORKER_DEVICES_VARIABLE, parse_device
+from isles.workers.learner.settings import (
+    EVALUATOR_DEVICE_VARIABLE,
+    EVALUATOR_RANK_VARIABLE,
+    WORKER_DEVICES_VARIABLE,
+    parse_device,
+)
 from isles.workers.learner.tensors.device import admits_one_process
 
 CONTEXT_BYTES: Final = 600_000_000
@@ -83,8 +88,8 @@ def measure_device(device: torch.device, environment: Mapping[str, str] = os.env
 def neighbours(device: torch.device, environment: Mapping[str, str]) -> tuple[int, bool]:
     """Return the number of training processes known to be on `device`, and whether the evaluator is there too.
 
-    `isles up` lists its processes in the environment. Without it none is known, and an evaluator is taken to run on
-    the first GPU, as it does by default.
+    `isles up` and Compose list their processes in the environment. Otherwise none is known, and an evaluator is taken
+    to run on the first GPU, as it does by default.
     """
     if not (listed := environment.get(WORKER_DEVICES_VARIABLE)):
         return 0, not device.index
@@ -99,7 +104,7 @@ def neighbours(device: torch.device, environment: Mapping[str, str]) -> tuple[in
 
     names, evaluator = listed.split(","), environment.get(EVALUATOR_DEVICE_VARIABLE)
     count = sum(is_here(name, local_rank) for local_rank, name in enumerate(names))
-    return count, bool(evaluator and is_here(evaluator, len(names)))
+    return count, bool(evaluator and is_here(evaluator, int(environment.get(EVALUATOR_RANK_VARIABLE) or len(names))))
 
 
 def enforce_limit(device: torch.device, limit: int) -> None:

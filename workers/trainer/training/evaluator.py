@@ -12,7 +12,6 @@ from collections.abc import Callable, Container, Mapping
 from threading import Event
 from typing import Final
 
-import torch
 from torch import nn
 
 from isles.proto.client.connection import Connection, raise_if_refused
@@ -69,6 +68,7 @@ from isles.workers.trainer.training.kept_models import KeptModels
 from isles.workers.trainer.training.measurement import measure
 from isles.workers.trainer.training.precision import choose_precision
 from isles.workers.trainer.training.run_task import explicit_settings, make_task, own_task_settings, task_name
+from isles.workers.trainer.training.threads import set_threads
 
 POLL_SECONDS: Final = 1.0
 """Interval between polls of the heads. A poll is one small message, and a cycle takes much longer."""
@@ -522,8 +522,7 @@ def serve(config: Config, *, logger: Logger, should_stop: Event) -> int:
     """
     settings = config.section("evaluator", EvaluatorSettings)
     find_device(settings.device)  # report a wrong device before waiting for the run
-    if settings.threads:
-        torch.set_num_threads(settings.threads)
+    set_threads(settings.threads)
     import_libraries(task_name(config))  # while the workers start, so that a short run is validated from its beginning
     connection = connect(settings.route, "evaluator", settings.id, stated=explicit_settings(config))
     try:

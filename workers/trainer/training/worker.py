@@ -59,6 +59,7 @@ from isles.workers.trainer.training.run_task import (
 from isles.workers.trainer.training.site_validation import SiteValidator
 from isles.workers.trainer.training.step import InnerStep
 from isles.workers.trainer.training.step_count import log_steps, plan_steps
+from isles.workers.trainer.training.threads import set_threads
 from isles.workers.trainer.training.trainer import Trainer, TrainerRuntime, TrainerSettings
 
 LOCKSTEP_SETTINGS: Final = set(names_with(WorkerSettings, Trait.LOCKSTEP))
@@ -80,10 +81,9 @@ def serve(config: Config, *, logger: Logger, should_stop: Event) -> int:
     settings = config.section("worker", WorkerSettings)
     num_ranks = count_ranks(settings.parallel)
     device = choose_device(settings.device) if num_ranks == 1 else choose_rank_device(settings.device)
-    if settings.threads:
-        torch.set_num_threads(settings.threads)
     try:
         with join_ranks(num_ranks, device) as ranks, explain_out_of_memory(device), ExitStack() as locks:
+            set_threads(settings.threads, ranks)
             identity = _share_identity(settings, should_stop, ranks, locks)
             identify(logger, name=identity.name + (f".rank{ranks.rank}" if ranks.rank else ""), region=settings.region)
             _Worker(config, settings, logger, should_stop, identity, device, ranks).work()

@@ -3,12 +3,17 @@
 import os
 import subprocess
 import sys
+from contextlib import ExitStack
 
 import pytest
+import torch
 
 from isles.ops.compose import container
 from isles.ops.compose.container import Slots, main
+from isles.ops.compose.flags import parse_flags
 from isles.ops.compose.share import Share
+from isles.proto.runtime import cores
+from isles.workers.trainer.training.device_memory import neighbours
 from support.wait import WAIT_SECONDS, until
 
 
@@ -17,6 +22,8 @@ def twelve_core_container(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(os, "environ", {"REPLICAS": "1 1", "ISLES_WORKER__THREADS": "", "SUPERVISED": "1"})
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(12)), raising=False)
+    monkeypatch.setattr(cores, "cgroup_quota", lambda: float("inf"))
+    monkeypatch.setattr(container, "KEYS_DIR", tmp_path)
     monkeypatch.setattr(container, "INPUT_DIR", tmp_path)
     monkeypatch.setattr(container, "SLOTS_DIR", tmp_path)
     monkeypatch.setattr(container, "run", lambda _: 0)
@@ -51,9 +58,50 @@ def test_an_explicit_thread_count_is_kept():
     assert os.environ["ISLES_WORKER__THREADS"] == "9"
 
 
+def test_a_given_openmp_thread_count_is_kept():
+    os.environ["OMP_NUM_THREADS"] = "9"
+    main(["worker"])
+    assert not os.environ["ISLES_WORKER__THREADS"]
+
+
+@pytest.mark.parametrize(("quota", "threads"), [(4, "4"), (0.5, "1"), (8, "6")])
+def test_a_worker_takes_the_lower_of_its_own_quota_and_its_share_of_the_host(quota, threads, monkeypatch):
+    monkeypatch.setattr(cores, "cgroup_quota", lambda: quota)
+    main(["worker"])
+    assert os.environ["ISLES_WORKER__THREADS"] == threads
+
+
+@pytest.mark.parametrize(
+    ("flags", "variables", "running", "expected"),
+    [
+        ("", {}, [], [(2, True)]),
+        ("", {}, [], [(1, False), (1, False), (0, True)]),
+        ("", {"REPLICAS": "2 1"}, [], [(2, False), (1, True)]),
+        ("", {}, ["", ""], [(2, True), (1, False)]),  # the evaluator does not know of --scale
+        ("", {"ISLES_EVALUATOR__DEVICE": "cpu"}, [], [(2, False)]),
+        ("--device cuda:1", {}, [], [(0, False), (2, True)]),
+        ("--set worker.eu.device=cpu", {}, [], [(1, True), (0, False)]),
+        ("--set worker.eu.device=CUDA:1", {}, ["cuda:1"], [(1, True), (1, False)]),
+        ("", {}, ["cpu"], [(1, True)]),  # from an override file
+    ],
+)
+def test_a_worker_knows_who_is_on_each_gpu(flags, variables, running, expected, tmp_path, monkeypatch):
+    os.environ.update(variables, ISLES_WORKER__DEVICE="cuda")
+    parse_flags(flags, {"us": 1, "eu": 1}).share_of("worker-us").write(tmp_path)
+    os.environ.pop("ISLES_EVALUATOR__DEVICE", None)
+    with ExitStack() as others:
+        for device in running:
+            others.enter_context(Slots(tmp_path / device).hold())
+        main(["worker"])
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: len(expected))
+    assert [neighbours(torch.device("cuda", n), os.environ) for n in range(len(expected))] == expected
+    assert int(os.environ["LOCAL_RANK"]) == running.count("")
+
+
 def test_the_evaluator_is_ranked_after_the_workers():
     main(["evaluate"])
-    assert os.environ["LOCAL_RANK"] == "2"
+    assert (os.environ["LOCAL_RANK"], os.environ["LOCAL_WORKER_DEVICES"]) == ("2", "auto,auto")
 
 
 @pytest.mark.parametrize("command", ["worker", "evaluate", "outer"])

@@ -9,7 +9,13 @@ import pytest
 
 from isles.ops.processes.child_process import THREAD_VARIABLES, ChildProcess, child_environment, isles_command
 from isles.proto.errors import ConfigError
+from isles.proto.runtime import cores
 from support.wait import WAIT_SECONDS
+
+
+@pytest.fixture(autouse=True)
+def no_quota(monkeypatch):
+    monkeypatch.setattr(cores, "cgroup_quota", lambda: float("inf"))
 
 
 def test_a_command_line_names_the_role_of_its_process() -> None:
@@ -28,8 +34,15 @@ def test_computing_children_share_the_cores() -> None:
     assert child_environment(1, {}) == {}
 
 
+@pytest.mark.parametrize(("num_workers", "threads"), [(0, "4"), (1, "4"), (2, "2"), (8, "1")])
+def test_children_share_a_cpu_quota(num_workers, threads, monkeypatch):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(64)), raising=False)
+    monkeypatch.setattr(cores, "cgroup_quota", lambda: 4)
+    assert child_environment(num_workers, {}) == dict.fromkeys(THREAD_VARIABLES, threads)
+
+
 def test_explicit_thread_count_is_kept() -> None:
-    assert child_environment(64, {"OMP_NUM_THREADS": "3"})["OMP_NUM_THREADS"] == "3"
+    assert child_environment(64, {"OMP_NUM_THREADS": "3"}) == dict.fromkeys(THREAD_VARIABLES, "3")
 
 
 def test_removed_run_folder_raises_config_error(tmp_path: Path) -> None:
