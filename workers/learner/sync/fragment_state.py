@@ -227,6 +227,17 @@ def first_clock(fragment: int, num_fragments: int, interval_steps: int) -> int:
     return interval_steps - ceil((fragment + 1) * interval_steps / num_fragments)
 
 
+def stagger(states: Sequence[FragmentSyncState], num_trained: int, interval_steps: int) -> None:
+    """Spread a new learner's fragments over one interval, beginning with the one that has the fewest versions.
+
+    Learners that live for less than an interval would otherwise all train the same fragments. The buffers stay last,
+    since they may never get a version.
+    """
+    order = [*sorted(states[:num_trained], key=lambda state: state.base or 0), *states[num_trained:]]
+    for place, state in enumerate(order):
+        state.clock = first_clock(place, len(states), interval_steps) + state.steps
+
+
 def initial_states(num_fragments: int, interval_steps: int) -> list[FragmentSyncState]:
     """Return the fragment states of a new learner."""
     clocks = [first_clock(fragment, num_fragments, interval_steps) for fragment in range(num_fragments)]

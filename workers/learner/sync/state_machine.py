@@ -66,6 +66,7 @@ from isles.workers.learner.sync.fragment_state import (
     is_settled,
     predates_rollback,
     reason_of_rejection,
+    stagger,
 )
 from isles.workers.learner.sync.round_wait import RoundWait
 
@@ -116,6 +117,8 @@ class SyncStateMachine:
         self._num_contributions = 0
         count = sync.num_fragments + has_buffers
         self._is_staggered = is_staggered
+        self._needs_order = is_staggered and restored is None
+        """Whether the order of the fragments still depends on their first versions."""
         if restored is None:
             restored = initial_states(count, self._interval.steps if is_staggered else 1)
         assert [state.fragment for state in restored] == list(range(count)), "one entry per fragment, in order"
@@ -416,6 +419,9 @@ class SyncStateMachine:
         for state, pending in zip(self.fragments, self._pending, strict=True):
             if pending.has_some:
                 instructions += self._process_pending(state)
+        if self._needs_order and self.is_ready:
+            self._needs_order = False
+            stagger(self._states, self.sync.num_fragments, self._interval.steps)
         instructions += self._contribute()
         self._num_quiet = self._count_quiet()
         return instructions
