@@ -463,6 +463,8 @@ class LearnerInfo(Part):
     """Weight of that whole site. 0 if the run weighs learners by their tokens."""
     scale_max: NotNegative = 0.0
     """From its last PROGRESS to this broker process."""
+    is_straggler: bool = False
+    """Rounds do not wait for it, and its times do not count. Set in LISTING only."""
 
 
 class ReportInfo(Part):
@@ -726,6 +728,17 @@ class LearnerReport(Part):
     """Latest value of each metric. None stands for NaN or infinity."""
 
 
+class Straggler(Part):
+    """Why a learner is so slow that waiting for it lengthens the run."""
+
+    cause: Annotated[str, Field(max_length=16)]
+    """`steps` or `link`."""
+    seconds: NotNegative
+    """The time of one step, or of a round's transfers."""
+    needed_by: Annotated[str, Field(max_length=64)] = ""
+    """The setting that makes rounds wait for it all the same. Empty if they do not."""
+
+
 class LearnerActivity(Part):
     """The broker's monitoring record of one learner."""
 
@@ -737,6 +750,10 @@ class LearnerActivity(Part):
     """Time of its last accepted contribution."""
     report: LearnerReport | None = None
     timing: Timing | None = None
+    straggler: Straggler | None = None
+    """Set while it is a straggler, and kept when it leaves."""
+    tokens_merged: Count = 0
+    """Summed over the fragments. A broker's crash loses the last seconds of all learners, so use only the shares."""
 
 
 class Sample(Part):

@@ -147,9 +147,14 @@ class Ending:
         """Record a new version."""
         self._heads[head.fragment] = head
 
+    @property
+    def heads(self) -> list[VersionInfo]:
+        """The newest version of each fragment, in order."""
+        return list(self._heads.values()) if self.is_loaded else self._index.heads()
+
     def progress(self, record: RunRecord) -> float:
         """Return the merged share of the budget."""
-        return _progress(record, self._heads.values() if self.is_loaded else self._index.heads())
+        return _progress(record, self.heads)
 
     def finish_now(self, record: RunRecord, operator: str, now: float) -> list[Log]:
         """End the run at an operator's request, unless it has ended."""

@@ -15,14 +15,21 @@ from isles.brokers.core.state import State
 from isles.proto.automatic import AUTO_INTERVAL
 from isles.proto.lead import allowed_lead, rounds_wanted
 from isles.proto.messages import COUNT_MAX
+from isles.proto.run_record import RunRecord
 
 OUTER_START_SECONDS: Final = 30.0
 """Time that a connected outer may take for its first lease. It loads its libraries once it has the run record."""
 
 
+def may_wait(record: RunRecord) -> bool:
+    """Return whether the run's settings let its learners wait for rounds."""
+    is_automatic = AUTO_INTERVAL in record.features and not record.bandwidth_mbit
+    return is_automatic and bool(record.min_rounds and record.budget.tokens)
+
+
 def planned_rounds(state: State) -> int:
     """Return the rounds per fragment that the learners wait for, or 0 if they do not wait."""
-    return _planned_rounds(state, state.membership.speeds)
+    return _planned_rounds(state, _speeds(state))
 
 
 def lead_steps(state: State, learner: str) -> int:
@@ -30,7 +37,7 @@ def lead_steps(state: State, learner: str) -> int:
     record = state.record
     if record is None or not record.min_rounds or not record.budget.tokens or not _can_merge(state):
         return 0
-    speeds = state.membership.speeds
+    speeds = _speeds(state, learner)
     if learner not in speeds or not speeds[learner].can_wait:
         return 0
     rates = _rates(speeds, is_bounded=record.sync.bounded_influence)
@@ -38,9 +45,15 @@ def lead_steps(state: State, learner: str) -> int:
     return min(COUNT_MAX, allowed_lead(run_tokens / speeds[learner].tokens_per_step, _planned_rounds(state, speeds)))
 
 
+def _speeds(state: State, learner: str = "") -> dict[str, Speed]:
+    """Return the speeds of the learners that rounds wait for, and of `learner`. A straggler has a lead too."""
+    left_out = state.membership.unawaited - {learner}
+    return {name: speed for name, speed in state.membership.speeds.items() if name not in left_out}
+
+
 def _planned_rounds(state: State, speeds: Mapping[str, Speed]) -> int:
     record = state.record
-    if record is None or AUTO_INTERVAL not in record.features or record.bandwidth_mbit:
+    if record is None or not may_wait(record):
         return 0
     if len(speeds) <= 1 or not any(speed.can_wait for speed in speeds.values()):
         return 0

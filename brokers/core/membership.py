@@ -22,15 +22,17 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from isles.brokers.core.data_leases import DataLeases
+from isles.brokers.core.stragglers import Delay
 from isles.brokers.core.unmerged import UnmergedWork
 from isles.brokers.store.index import Index, StoredLearner
-from isles.proto.automatic import INTERVAL_MIN, effective_learners
+from isles.proto.automatic import INTERVAL_MIN, TRANSFER_ROUND_TRIPS, effective_learners
 from isles.proto.messages import (
     COUNT_MAX,
     LEARNERS_MAX,
     LearnerInfo,
     Progress,
     Scaling,
+    Straggler,
     SyncCosts,
     Timing,
     Workload,
@@ -124,7 +126,7 @@ class Presence(NamedTuple):
     has_begun: bool
     """It has reported a step or a drain."""
     may_contribute: bool
-    """It is live, and neither stalled nor drained."""
+    """It is live, and neither stalled, blocked nor drained."""
 
 
 class Speed(NamedTuple):
@@ -152,6 +154,10 @@ class Membership:
     def __init__(self, index: Index, *, lease_seconds: float, num_shards: int, now: float) -> None:
         self.work = UnmergedWork(index)
         self.shards = DataLeases(index, self, num_shards)
+        self.stragglers: Mapping[str, Straggler] = {}
+        """Set by `review_fleet`, like `blocked`."""
+        self.blocked: frozenset[str] = frozenset()
+        """The learners whose payloads do not move, and whose work the others make up for."""
         self._index = index
         self._lease_seconds = lease_seconds
         self._peak_rate = float(index.value(PEAK_RATE) or 0)
@@ -268,7 +274,17 @@ class Membership:
     @property
     def _unproductive(self) -> frozenset[str]:
         """The live learners from which no work is expected."""
-        return self.not_finite.union(self.stalled)
+        return self.not_finite.union(self.stalled, self.blocked)
+
+    @property
+    def unawaited(self) -> frozenset[str]:
+        """The stragglers that rounds do not wait for."""
+        return frozenset(name for name, one in self.stragglers.items() if not one.needed_by)
+
+    def opens_rounds(self, learner: str) -> bool:
+        """Return whether a learner's contribution asks the others for theirs. A straggler's joins their next round."""
+        unawaited = self.unawaited
+        return learner not in unawaited or self.is_draining(learner) or self.training <= unawaited
 
     @property
     def productive(self) -> frozenset[str]:
@@ -311,7 +327,7 @@ class Membership:
         if all(known.steps_before + known.steps < INTERVAL_MIN for known in self._learners.values()):
             throughputs = [1.0 for name in self._learners if self.is_working(name)]
         else:
-            delivering = sorted(name for name in self.training if not self.work.is_rejected(name))
+            delivering = sorted(name for name in self.training - self.unawaited if not self.work.is_rejected(name))
             throughputs = [_throughput(self._learners[name]) for name in delivering]
         return Scaling(num_learners=effective_learners(throughputs), peak_rate=self._peak_rate)
 
@@ -322,9 +338,19 @@ class Membership:
         return {name: _speed(known) for name, known in learners.items() if known.tokens}
 
     @property
+    def delays(self) -> dict[str, Delay]:
+        """The delay of each live learner that is neither stalled nor computing NaN."""
+        return {name: _delay(self._learners[name]) for name in sorted(self.live - self.not_finite - {*self.stalled})}
+
+    @property
+    def members(self) -> frozenset[str]:
+        """The live learners, except those that the run goes on without because they are slow or blocked."""
+        return self.live - self.unawaited - self.blocked
+
+    @property
     def timings(self) -> list[Timing]:
-        """The step, round and waiting times that each live learner last reported."""
-        return [known.timing for known in self._learners.values() if known.is_live]
+        """The step, round and waiting times that each of `members` last reported."""
+        return [self._learners[name].timing for name in sorted(self.members)]
 
     def keep(self, learner: str) -> None:
         """Store a learner's counters. Call in the transaction that accepts its work, so all merged work is counted."""
@@ -333,8 +359,8 @@ class Membership:
 
     @property
     def typical_step_seconds(self) -> float:
-        """Median step time of live learners in seconds, or 0 if none has reported one."""
-        known = [one.step_seconds for one in self._learners.values() if one.is_live and one.step_seconds > 0]
+        """Median step time of `members` in seconds, or 0 if none has reported one."""
+        known = [seconds for name in self.members if (seconds := self._learners[name].step_seconds) > 0]
         return statistics.median(known) if known else 0.0
 
     def has_lost_shards(self, learner: str) -> bool:
@@ -354,7 +380,7 @@ class Membership:
 
     @property
     def training(self) -> frozenset[str]:
-        """The live learners that have taken a step since starting and are not draining, stalled or computing NaN."""
+        """The productive learners that have taken a step since starting and are not draining."""
         return frozenset(
             name for name, one in self._learners.items() if one.is_live and one.steps and not one.is_draining
         ).difference(self._unproductive)
@@ -379,7 +405,7 @@ class Membership:
                 one.heard_at if one.is_heard else None,
                 one.last_seen_unix,
                 has_begun=one.steps > 0 or one.is_draining,
-                may_contribute=one.is_live and not one.is_stalled and not one.is_drained,
+                may_contribute=one.is_live and not (one.is_stalled or one.is_drained or name in self.blocked),
             )
             for name, incarnation in incarnations.items()
             if (one := self._learners.get(name)) is not None and one.incarnation == incarnation
@@ -486,7 +512,7 @@ class Membership:
 
         These are the live learners, the contributors and the most recently seen learner, which gives the outer the
         time. Once no live learner is training, learners that left while draining are included and count as present.
-        One that is stalled or computes NaN is reported as not live, so that outers of any version stop counting it.
+        One from which no work is expected is reported as not live, so that outers of any version stop counting it.
         """
         if not self._learners:
             return ()
@@ -502,6 +528,8 @@ class Membership:
     def _for_round(self, info: LearnerInfo, unproductive: Collection[str]) -> LearnerInfo:
         if info.learner in unproductive:
             return info.changed(is_live=False)
+        if (straggler := self.stragglers.get(info.learner)) is not None and not straggler.needed_by:
+            return info.changed(is_straggler=True)
         known = self._learners[info.learner]
         return info.changed(tokens_per_second=_throughput(known)) if _has_waited(known) else info
 
@@ -614,6 +642,18 @@ def _speed(known: _Learner) -> Speed:
     """Prefer the learner's own step time, which is exact after a few steps. A worker before 0.7.0 reports none."""
     rate = _rate_at(known, known.timing.step_seconds) or (_throughput(known) if known.steps >= INTERVAL_MIN else 0.0)
     return Speed(rate, known.tokens / known.steps, known.timing.round_seconds, known.timing.can_wait)
+
+
+def _delay(known: _Learner) -> Delay:
+    # A first step may compile, so it counts only as far as the second is known to last.
+    step_seconds = known.step_seconds if known.steps > 1 else min(known.step_seconds, known.stepless_seconds)
+    step_seconds = known.timing.step_seconds or step_seconds
+    costs = known.costs or SyncCosts()
+    round_trips = 2 * TRANSFER_ROUND_TRIPS * costs.round_trip_seconds
+    link_seconds = max(costs.upload_seconds + costs.download_seconds, costs.link_seconds or 0.0, round_trips)
+    rate = _rate_at(known, known.timing.step_seconds or known.step_seconds)
+    is_measured = bool(rate and known.timing.step_seconds and known.timing.round_seconds)
+    return Delay(rate, step_seconds, link_seconds, is_measured)
 
 
 def _info(learner: str, known: _Learner, num_shards: int) -> LearnerInfo:

@@ -42,6 +42,7 @@ from isles.brokers.core.events import (
     UploadDurable,
     UploadFailed,
 )
+from isles.brokers.core.fleet import REVIEW_SECONDS, review_fleet
 from isles.brokers.core.limits import VERSIONS_KEPT_MIN, RoutingSettings
 from isles.brokers.core.replies import joined_log, log, refusal_log, refuse, reply
 from isles.brokers.core.retention import prune
@@ -176,7 +177,7 @@ class Router:
         """
         self.state = State(index, settings, incarnation, draw_token, now, unix, version=version)
         self.state.access.verify = verify
-        self._flushed_at = now
+        self._flushed_at = self._reviewed_at = now
         self._retired: dict[str, str] = {}
         apply_allow_list(self.state, AllowListChanged(allowed))
 
@@ -297,6 +298,10 @@ class Router:
             else:
                 instructions.append(log("warning", "learner.expired", learner=learner, silent_seconds=seconds))
         instructions += self._check_stalls()
+        if expired or now - self._reviewed_at >= REVIEW_SECONDS:
+            self._reviewed_at = now
+            with suppress(DamagedEntryError):  # clients are told when they need the run record
+                instructions += review_fleet(state)
         instructions += state.review_ending() if state.ending.is_waiting or expired else []
         state.sessions.forget_idle(now - settings.session_idle_seconds)
         state.downloads.drop_idle(now - settings.upload_idle_seconds)
@@ -364,9 +369,9 @@ class Router:
             live=state.membership.live,
             unix=state.unix,
         )
-        learners = state.membership.infos_of(state.membership.live)
+        learners = state.membership.infos_of(state.membership.members)
         costs = [one.costs for one in learners if one.costs]
-        logs += state.alerts.record_waits(state.membership.timings, costs, state.unix)
+        logs += state.alerts.record_waits(state.membership.timings, costs, state.unix, state.membership.stragglers)
         if state.sites.is_in_use and state.record is not None:
             logs += state.alerts.record_sites(state.sites, state.record, state.index.head_version(0) or 0, state.unix)
         return logs

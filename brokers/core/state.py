@@ -8,6 +8,7 @@ from typing import Final, Literal
 
 from isles.brokers.auth.access import AccessControl
 from isles.brokers.core import ledger
+from isles.brokers.core.deliveries import Deliveries
 from isles.brokers.core.ending import Ending
 from isles.brokers.core.events import Bytes, Instruction, Log, Publish, Send
 from isles.brokers.core.leases import Leases
@@ -20,6 +21,7 @@ from isles.brokers.core.rollback_points import PointKeeper
 from isles.brokers.core.sessions import Sessions
 from isles.brokers.core.site_epoch import SiteEpoch
 from isles.brokers.core.sites import Sites
+from isles.brokers.core.stragglers import StragglerWatch
 from isles.brokers.core.validations import Validations
 from isles.brokers.monitoring.alerts import Alerts
 from isles.brokers.monitoring.processes import Processes
@@ -73,6 +75,10 @@ class State:
     """The broker's isles version."""
     num_required: int = 0
     """Live learners that the leading outer requires for a merge, from its last LEASE."""
+    merge_seconds: float = 0.0
+    """The outer's typical time for a merge and its commit, from its last COMMIT."""
+    straggler_watch: StragglerWatch = field(default_factory=StragglerWatch)
+    deliveries: Deliveries = field(init=False)
     notified_at: float = field(init=False)
     started_at: float = field(init=False)
     sessions: Sessions = field(init=False)
@@ -102,6 +108,7 @@ class State:
         settings, now = self.settings, self.now
         self.started_at = self.notified_at = now
         self.sessions = Sessions(self.draw_token, settings.sessions_max, settings.sessions_per_key_max)
+        self.deliveries = Deliveries(self.sessions)
         first_transfer = int(self.incarnation[:8], 16) << 20
         self.uploads = Uploads(settings, MemoryQuota.per_direction(settings), first_transfer=first_transfer)
         self.downloads = Downloads(settings, MemoryQuota.per_direction(settings))
@@ -189,7 +196,7 @@ class State:
         if self.record is None:
             return []
         recently = self.now - self.settings.learner_lease_seconds
-        uploading = self.uploads.contributors(recently)
+        uploading = self.uploads.contributors(recently) - self.membership.blocked
         is_spent = bool(self.privacy.stopped) and self.privacy.are_all_spent(self.sites.retired)
         return self.ending.review(
             self.record,

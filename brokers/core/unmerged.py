@@ -23,6 +23,8 @@ class _Work:
     rejected: set[int] = field(default_factory=set)
     """Fragments whose last settled contribution was rejected."""
     unmerged: list[int] = field(default_factory=list)
+    bases: list[int] = field(default_factory=list)
+    """The versions that it holds."""
     steps: int = 0
 
 
@@ -40,6 +42,7 @@ class UnmergedWork:
         if progress.steps < work.steps:
             return
         work.steps, work.unmerged = progress.steps, []
+        work.bases = [base for base, _ in progress.unmerged]
         for fragment, (base, tokens) in enumerate(progress.unmerged):
             version, merged = work.last_merged.get(fragment, (0, 0))
             work.unmerged.append(max(0, tokens - merged) if version > base else tokens)
@@ -64,6 +67,15 @@ class UnmergedWork:
     def is_rejected(self, learner: str) -> bool:
         """Return whether a learner's last settled contribution to any fragment was rejected."""
         return learner in self._work and bool(self._work[learner].rejected)
+
+    @property
+    def behind(self) -> set[str]:
+        """The learners that have yet to apply a version with their own work."""
+        return {
+            name
+            for name, work in self._work.items()
+            if any(work.last_merged.get(fragment, (0, 0))[0] > base for fragment, base in enumerate(work.bases))
+        }
 
     def forget(self, learner: str) -> None:
         """Drop the report of a learner that has left, expired or restarted."""

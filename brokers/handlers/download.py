@@ -36,6 +36,7 @@ def handle_fetch(state: State, session: Session, arrival: MessageArrived, messag
 
 def handle_credit(state: State, session: Session, _: MessageArrived, message: Credit) -> list[Instruction]:
     """Handle CREDIT: schedule more reads."""
+    state.deliveries.move(session, "downloads", state.now)
     return state.downloads.credit(session, message, state.now)
 
 

@@ -13,6 +13,7 @@ from isles.brokers.core.events import (
     Log,
     MessageArrived,
 )
+from isles.brokers.core.fleet import review_fleet
 from isles.brokers.core.lead import lead_steps
 from isles.brokers.core.replies import joined_log, left_log, log, reply, respond
 from isles.brokers.core.sessions import Session
@@ -361,7 +362,8 @@ def handle_leave(state: State, session: Session, arrival: MessageArrived, messag
         state.leases.release(session.id, session.incarnation)
     if session.role == "relay":
         state.relays.leave(session.id)
-    return [*reply(arrival, Done()), left_log(session), *state.review_ending()]
+    reviewed = review_fleet(state) if state.membership.stragglers or state.membership.blocked else []
+    return [*reply(arrival, Done()), left_log(session), *reviewed, *state.review_ending()]
 
 
 def handle_shards(state: State, session: Session, arrival: MessageArrived, message: Shards) -> list[Instruction]:

@@ -105,6 +105,9 @@ def handle_commit(state: State, session: Session, arrival: MessageArrived, messa
     if head is not None:
         state.membership.work.commit(head, message.recipe.ingredients)
         state.ending.commit(head)
+    state.deliveries.commit(state.now)
+    state.recorder.count_merged(message.recipe.ingredients)
+    state.merge_seconds = message.recipe.averages.sync_seconds or state.merge_seconds
     assert state.record is not None
     logged = log(
         "info",
@@ -122,7 +125,7 @@ def handle_commit(state: State, session: Session, arrival: MessageArrived, messa
     if state.has_sites and message.fragment < state.record.sync.num_fragments:
         state.sites.record_commit(message.recipe)
     warned = state.alerts.record_commit(
-        learners,
+        learners | state.membership.unawaited | state.membership.blocked,  # their absence is reported already
         state.membership.training,
         where,
         state.record.sync,
@@ -130,6 +133,7 @@ def handle_commit(state: State, session: Session, arrival: MessageArrived, messa
         state.record.features,
         state.membership.live,
     )
+    warned += state.alerts.record_fragments(state.ending.heads[: state.record.sync.num_fragments], state.unix)
     hint = state.hint("version", fragment=answer.fragment, version=answer.version)
     return [*reply(arrival, answer), hint, logged, *warned, *state.review_ending()]
 

@@ -175,6 +175,7 @@ def _open_upload(state: State, session: Session, arrival: MessageArrived, messag
 
 
 def handle_chunk(state: State, session: Session, arrival: MessageArrived, message: Chunk) -> list[Instruction]:
+    state.deliveries.move(session, "uploads", state.now)
     return state.uploads.take(session, message, arrival.payload, state.now)
 
 
@@ -230,12 +231,14 @@ def upload_durable(state: State, event: UploadDurable) -> list[Instruction]:
     state.membership.keep(name.learner)
     state.privacy.flush()
     state.membership.shards.advance(name.learner, dict(contribution.cursor))
-    head = state.index.head_version(name.fragment) or 0
-    hint = state.hint("contribution", fragment=name.fragment, version=head, learner=name.learner)
+    state.deliveries.accept(name, state.now)
+    if state.membership.opens_rounds(name.learner):
+        head = state.index.head_version(name.fragment) or 0
+        sent.append(state.hint("contribution", fragment=name.fragment, version=head, learner=name.learner))
     details = {"base_version": contribution.base_version, "tokens": contribution.tokens, "bytes": blob.size_bytes}
     eased = state.alerts.record_acceptance(name.learner)
     notices = [] if is_repeated else [log("info", "contribution.accepted", **named(name), **details)]
-    return [*sent, hint, *notices, *eased]
+    return [*sent, *notices, *eased]
 
 
 def upload_failed(state: State, event: UploadFailed) -> list[Instruction]:

@@ -10,7 +10,15 @@ from typing import Any, Final
 
 from isles.brokers.core.events import Log
 from isles.brokers.core.replies import log
-from isles.proto.messages import LEARNERS_MAX, LOSS_METRIC, LearnerActivity, LearnerReport, Progress
+from isles.proto.messages import (
+    COUNT_MAX,
+    LEARNERS_MAX,
+    LOSS_METRIC,
+    LearnerActivity,
+    LearnerReport,
+    Progress,
+    Straggler,
+)
 
 SILENT_BEATS: Final = 2.0
 """Heartbeat intervals without one after which a learner is silent."""
@@ -67,6 +75,14 @@ class Activity:
                 return
         self._beat_at.pop(learner, None)
         self._raised_limits.pop(learner, None)
+
+    def set_straggler(self, learner: str, straggler: Straggler | None) -> None:
+        if self._get(learner).straggler != straggler:
+            self._update(learner, straggler=straggler)
+
+    def count_merged(self, learner: str, tokens: int) -> None:
+        if (known := self.learners.get(learner)) is not None:
+            self._update(learner, tokens_merged=min(COUNT_MAX, known.tokens_merged + tokens))
 
     def find_silent(self, now: float) -> list[Log]:
         """Mark the learners whose heartbeats have stopped. Call on every tick."""

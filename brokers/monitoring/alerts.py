@@ -20,7 +20,7 @@ from isles.brokers.monitoring.site_alerts import SITE_ALERTS, site_alerts
 from isles.brokers.store.condition import SharedCondition, Standbys
 from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL
 from isles.proto.ids import ContributionId
-from isles.proto.messages import SyncCosts, Timing, WarningInfo
+from isles.proto.messages import Straggler, SyncCosts, Timing, VersionInfo, WarningInfo
 from isles.proto.run_record import RunRecord, SyncSettings
 
 ALONE_CYCLES: Final = 10
@@ -31,6 +31,10 @@ EXPIRED_IN_A_ROW: Final = 3
 """Consecutive expired contributions before a learner counts as stale. After an absence only the first few expire,
 because later ones are based on the newest version.
 """
+LAG_VERSIONS_MIN: Final = 8
+"""Versions of one fragment before others count as lagging. Fragments take turns, so they start out uneven."""
+LAG_FRACTION: Final = 0.25
+"""A fragment lags below this fraction of another's merged tokens, and has caught up at twice as much."""
 FULL_FRACTION: Final = 0.9
 """Fraction of `stored_bytes_max` at which the store alert fires."""
 RESOLVED_FRACTION: Final = 0.85
@@ -147,7 +151,41 @@ class Alerts:
             logs += self._begin(name, learner, text, unix, learner=learner)
         return logs
 
-    def record_waits(self, timings: Sequence[Timing], costs: Sequence[SyncCosts], unix: float) -> list[Log]:
+    def record_blocked(
+        self, blocked: Mapping[str, str], needed_by: Mapping[str, str], live: Collection[str], unix: float
+    ) -> list[Log]:
+        """Keep one alert for each learner in `blocked`, which maps it to the direction that does not move."""
+        name = "learner.blocked"
+        logs = self._end_others(name, "learner.unblocked", blocked, live)
+        for learner, direction in blocked.items():
+            reason = needed_by.get(learner)
+            effect = f"The run needs it because of {reason}" if reason else "Any other learners make up for it"
+            text = (
+                f"Learner {learner} sends heartbeats, but its {direction} do not move, so its work is not merged. "
+                f"{effect}. Check its bulk connection (the broker's second port), or its relay's, with `isles doctor`."
+            )
+            if active := self._active.get((name, learner)):
+                self._active[name, learner] = active.changed(text=text)
+            logs += self._begin(name, learner, text, unix, learner=learner, direction=direction)
+        return logs
+
+    def record_fragments(self, heads: Sequence[VersionInfo], unix: float) -> list[Log]:
+        """Keep an alert while some of the trained fragments have merged far fewer tokens than another."""
+        name, first = "fragments.lagging", max(heads, key=lambda head: head.tokens_total)
+        fraction = 2 * LAG_FRACTION if (name, "") in self._active else LAG_FRACTION
+        lagging = [head.fragment for head in heads if head.tokens_total < fraction * first.tokens_total]
+        if not lagging or first.version < LAG_VERSIONS_MIN:
+            return self._end(name, "", "fragments.caught_up")
+        text = (
+            f"Part of the model is hardly trained: fragment {first.fragment} has merged far more tokens than "
+            f"{_few([str(one) for one in lagging])}. If workers are killed within one interval, lower "
+            "sync.interval_steps. Otherwise check the outer's log."
+        )
+        return self._show(name, text, unix, fragments=lagging)
+
+    def record_waits(
+        self, timings: Sequence[Timing], costs: Sequence[SyncCosts], unix: float, stragglers: Mapping[str, Straggler]
+    ) -> list[Log]:
         """Keep an alert while the learners with these reports spend much of their time waiting for rounds."""
         times = slow_rounds.round_times(timings)
         if times is None or times.num_learners == 1 or times.waiting_fraction < slow_rounds.RESOLVED_FRACTION:
@@ -155,7 +193,7 @@ class Alerts:
         if not times.is_waiting_long:
             return []
         fields = {"round_steps": round(times.round_steps), "waiting_fraction": round(times.waiting_fraction, 2)}
-        return self._show("rounds.slow", slow_rounds.advice(times, costs), unix, **fields)
+        return self._show("rounds.slow", slow_rounds.advice(times, costs, stragglers), unix, **fields)
 
     def _end_others(self, name: str, ending: str, affected: Collection[str], present: Collection[str]) -> list[Log]:
         """End this alert for the learners that are no longer affected."""

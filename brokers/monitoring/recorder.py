@@ -26,7 +26,17 @@ from isles.brokers.monitoring.timeline import add_entries, is_notable, make_entr
 from isles.brokers.monitoring.undone import marked
 from isles.brokers.store.index import DamagedEntryError, Index
 from isles.brokers.store.sql.encoding import encode
-from isles.proto.messages import TELEMETRY_PAGE, LearnerActivity, Part, Progress, Sample, Telemetry, TimelineEntry
+from isles.proto.messages import (
+    TELEMETRY_PAGE,
+    LearnerActivity,
+    MergeInput,
+    Part,
+    Progress,
+    Sample,
+    Straggler,
+    Telemetry,
+    TimelineEntry,
+)
 from isles.proto.run_record import RunRecord
 
 _Item = TypeVar("_Item", Sample, TimelineEntry)
@@ -104,6 +114,15 @@ class Recorder:
     def beat(self, learner: str, message: Progress, now: float, unix: float) -> None:
         """Record a learner's heartbeat."""
         self.observe(self._activity.beat(learner, message, now), unix)
+
+    def set_stragglers(self, learners: Mapping[str, Straggler | None]) -> None:
+        """Record which of these learners are stragglers."""
+        for learner, straggler in learners.items():
+            self._activity.set_straggler(learner, straggler)
+
+    def count_merged(self, inputs: Iterable[MergeInput]) -> None:
+        for one in inputs:
+            self._activity.count_merged(one.id.learner, one.tokens)
 
     def observe(self, instructions: Iterable[Instruction], unix: float) -> None:
         """Follow the log events among `instructions`. The next tick writes the notable ones."""

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from isles.proto.messages import SyncCosts, Timing
+from isles.proto.messages import Straggler, SyncCosts, Timing
 
 LARGE_FRACTION: Final = 0.25
 """Share of the learners' time spent waiting at which the alert fires."""
@@ -53,8 +53,23 @@ def round_times(timings: Iterable[Timing | None]) -> RoundTimes | None:
     )
 
 
-def advice(times: RoundTimes, costs: Sequence[SyncCosts]) -> str:
-    """Explain a large share of waiting. `costs` are the learners' transfer times."""
+def cause_text(cause: str, seconds: float) -> str:
+    return f"slow steps, {seconds:.1f} s each" if cause == "steps" else f"a slow link, {seconds:.1f} s per round"
+
+
+def straggler_text(learner: str, straggler: Straggler) -> str:
+    text = f"Learner {learner} has {cause_text(straggler.cause, straggler.seconds)}."
+    if straggler.needed_by:
+        return f"{text} Rounds wait for it because of {straggler.needed_by}."
+    return f"{text} Rounds go on without it, and its work is merged when it arrives."
+
+
+def advice(times: RoundTimes, costs: Sequence[SyncCosts], stragglers: Mapping[str, Straggler]) -> str:
+    """Explain a large share of waiting. `costs` are the transfer times of the learners that rounds wait for."""
+    if needed := [name for name, one in stragglers.items() if one.needed_by]:
+        slowest = max(needed, key=lambda name: stragglers[name].seconds)
+        waiting = f"Workers wait for rounds {100 * times.waiting_fraction:.0f} % of the time."
+        return f"{waiting} {straggler_text(slowest, stragglers[slowest])}"
     transfer_seconds = max((one.upload_seconds + one.download_seconds for one in costs), default=0.0)
     if 2 * transfer_seconds > times.round_seconds:
         remedy = "Transfers take most of a round: use a faster link, or train fewer values, as with --lora-rank."

@@ -51,6 +51,7 @@ class Upload:
     """Contiguous bytes received."""
     written: int = 0
     """Bytes written to disk."""
+    opened_at: float = 0.0
     regranted_at: float | None = None
     is_unwanted: bool = False
     """The sender was revoked or quarantined too late to cancel the write."""
@@ -100,6 +101,9 @@ class Uploads:
     @property
     def limits(self) -> SizeLimits:
         return self.settings.size_limits(self.size)
+
+    def __iter__(self) -> Iterator[Upload]:
+        return iter(self._open.values())
 
     def find(self, owner: Owner, blob: BlobRef) -> Upload | None:
         """Return the client's open upload of this blob, excluding contributions."""
@@ -192,6 +196,7 @@ class Uploads:
         transfer = self.first_transfer + self._num_opened
         credit = self._credit_chunks(session)
         upload = Upload(transfer, session.owner, session.token, session.incarnation, 0, blob, contribution, now, credit)
+        upload.opened_at = now
         self._open[upload.transfer] = upload
         return upload
 

@@ -90,7 +90,7 @@ def _summary_grid(summary: Summary, counts_examples: bool, kept: BestModel | Non
             "  contributions", f"{outcomes.merged} merged, {outcomes.rejected} rejected, {outcomes.expired} expired"
         )
     if summary.rounds is not None:
-        grid.add_row("  rounds", _rounds(summary.rounds))
+        _add_rounds(grid, summary.rounds)
     grid.add_row("  traffic", f"{bytes_text(summary.bytes_up)} up, {bytes_text(summary.bytes_down)} down")
     if summary.relays:
         grid.add_row("  relays", "\n".join(_link(relay) for relay in summary.relays))
@@ -99,9 +99,11 @@ def _summary_grid(summary: Summary, counts_examples: bool, kept: BestModel | Non
     return grid
 
 
-def _rounds(rounds: RoundsView) -> Text:
-    [part] = describe_rounds(rounds)
-    return Text.assemble(f"{part.value} ({part.mode})", (f"\n{rounds.advice}" if rounds.advice else "", "yellow"))
+def _add_rounds(grid: Table, rounds: RoundsView) -> None:
+    for part in describe_rounds(rounds):
+        grid.add_row(f"  {part.name}", Text(f"{part.value} ({part.mode})"))
+    if rounds.advice:
+        grid.add_row("", Text(rounds.advice, style="yellow"))
 
 
 def _trained(summary: Summary) -> str:

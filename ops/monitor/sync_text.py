@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from isles.ops.format import brief, counted
+from isles.brokers.monitoring.slow_rounds import cause_text
+from isles.ops.format import brief, counted, percent
 from isles.ops.monitor.view import RoundsView
 from isles.proto.automatic import AUTO_CODEC, AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP
 from isles.proto.messages import SyncInfo
@@ -18,6 +19,8 @@ LIMITS: Final = {
     "cap": "the bandwidth cap",
 }
 """`interval_limit` -> what it stands for. The names of a later release are shown as they are."""
+STRAGGLERS_SHOWN: Final = 4
+"""A whole region may be slow, and must not fill the screen."""
 
 
 class SyncPart(NamedTuple):
@@ -29,15 +32,31 @@ class SyncPart(NamedTuple):
 
 
 def describe_rounds(rounds: RoundsView | None) -> tuple[SyncPart, ...]:
-    """Return the number and length of the rounds, with the share of time spent waiting; nothing before the first."""
+    """Return the number and length of the rounds, the share of time spent waiting, and the stragglers."""
     if rounds is None:
         return ()
     count = f"{rounds.per_fragment:,} per fragment"
     if rounds.steps is None or rounds.seconds is None:
-        return (SyncPart("rounds", count, "length not measured"),)
+        return (SyncPart("rounds", count, "length not measured"), *_stragglers(rounds))
     length = f"{counted(max(1, round(rounds.steps)), 'step')} or {brief(rounds.seconds)} each"
     waiting = f"{100 * rounds.waiting_fraction:.0f} % of time waiting" if rounds.waiting_fraction else "no waiting"
-    return (SyncPart("rounds", f"{count}, {length}", waiting),)
+    return (SyncPart("rounds", f"{count}, {length}", waiting), *_stragglers(rounds))
+
+
+def _stragglers(rounds: RoundsView) -> list[SyncPart]:
+    parts = [
+        SyncPart(
+            "straggler",
+            f"{one.learner} has {cause_text(one.cause, one.seconds)}",
+            f"{percent(one.merged_share)} of merged tokens; "
+            + (f"rounds wait because of {one.needed_by}" if one.needed_by else "rounds do not wait"),
+        )
+        for one in rounds.stragglers[:STRAGGLERS_SHOWN]
+    ]
+    if rest := rounds.stragglers[STRAGGLERS_SHOWN:]:
+        share = percent(sum(one.merged_share for one in rest))
+        parts.append(SyncPart("stragglers", f"{len(rest):,} more", f"{share} of merged tokens"))
+    return parts
 
 
 def describe_sync(sync: SyncInfo | None) -> tuple[SyncPart, ...]:

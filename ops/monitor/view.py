@@ -201,6 +201,18 @@ class TimelineEvent:
 
 
 @dataclass(frozen=True)
+class StragglerView:
+    """A learner that is too slow to be worth waiting for. `Straggler` in `proto.messages` explains the fields."""
+
+    learner: str
+    cause: str
+    seconds: float
+    needed_by: str
+    merged_share: float
+    """Its share of the merged tokens."""
+
+
+@dataclass(frozen=True)
 class RoundsView:
     """The rounds so far. The times are None until a worker of release 0.7.0 or later has measured a round."""
 
@@ -212,6 +224,8 @@ class RoundsView:
     """Share of the learners' time, since their last starts, in which they have waited for rounds."""
     advice: str = ""
     """Advice on how to wait less, if the waiting share is large."""
+    stragglers: tuple[StragglerView, ...] = ()
+    """The slowest first."""
 
 
 @dataclass(frozen=True)

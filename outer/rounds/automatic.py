@@ -112,6 +112,8 @@ class RoundInputs:
     """The fraction of the model that its largest fragment holds."""
     rounds_wanted: int = 0
     """Rounds per fragment that the learners wait for; 0 if they never wait."""
+    stragglers: Collection[str] = ()
+    """They do not count as learners, so the outer step is the same in the rounds that have their work."""
     waits_first: bool = False
     """Whether they take their steps only after the versions have arrived."""
 
@@ -134,7 +136,8 @@ class RoundInputs:
     def _active(self) -> set[str]:
         """Learners that are live or in this round, except any that is still loading its model."""
         training = {one.learner for one in self.learners if one.is_live and one.steps}
-        return training | {one.id.learner for one in self.contributions}
+        active = training | {one.id.learner for one in self.contributions}
+        return active.difference(self.stragglers) or active
 
     @property
     def _progress(self) -> float:

@@ -49,6 +49,16 @@ def has_quorum(contributors: Collection[str], able: frozenset[str], quorum: int)
     return len(set(contributors)) >= num_needed(quorum, len(able))
 
 
+def awaits_members(contributors: Collection[str], learners: Sequence[LearnerInfo]) -> bool:
+    """Return whether only stragglers have contributed, and their work can join the next round of the others.
+
+    A round of their own would take the outer's time and everyone's bandwidth. One that is leaving gets it anyway.
+    """
+    training = [info for info in learners if info.is_live and info.steps and not info.is_draining]
+    stragglers = {info.learner for info in training if info.is_straggler}
+    return len(stragglers) < len(training) and stragglers.issuperset(contributors)
+
+
 def has_everyone(contributors: Collection[str], live: frozenset[str]) -> bool:
     """Return whether every live learner has contributed."""
     return live <= set(contributors)

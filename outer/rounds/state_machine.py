@@ -48,7 +48,14 @@ from isles.outer.rounds.events import (
 from isles.outer.rounds.grace_window import grace_seconds, typical_step_seconds, updated
 from isles.outer.rounds.load import OuterLoad
 from isles.outer.rounds.merge_record import clipped, make_merge_record
-from isles.outer.rounds.quorum import able_learners, has_everyone, has_quorum, live_learners, num_present
+from isles.outer.rounds.quorum import (
+    able_learners,
+    awaits_members,
+    has_everyone,
+    has_quorum,
+    live_learners,
+    num_present,
+)
 from isles.outer.rounds.weights import by_name, token_weight
 from isles.outer.screening.influence import LEARNERS_MIN, bound_influence, majority, required_learners
 from isles.outer.screening.outliers import DEFAULT_LIMITS, Candidate, Limits, OutlierDecision, detect_round_outliers
@@ -239,6 +246,11 @@ class RoundStateMachine:
         """Whether this outer lacks the fragment's lease."""
         return self.state is State.STANDBY
 
+    @property
+    def _members(self) -> tuple[LearnerInfo, ...]:
+        """The learners that a round waits for, and whose measurements the automatic rules use."""
+        return tuple(info for info in self._learners if not info.is_straggler) or self._learners
+
     # ----------------------------------------------------------------------------------------------------------- events
 
     def handle(self, event: Event, now: float) -> list[Instruction]:
@@ -384,7 +396,7 @@ class RoundStateMachine:
             self._start_grace(now)
         if self.state is not State.GRACE:
             return out
-        is_complete = has_everyone(contributors, live_learners(self._learners)) and not self._results.are_awaited
+        is_complete = has_everyone(contributors, live_learners(self._members)) and not self._results.are_awaited
         capped_until, grace_end = self._capped_until(contributors), self._quorum_at + self._grace(contributors)
         self._close_at = max(capped_until, self._not_before, grace_end)
         if is_complete and now < capped_until:
@@ -411,7 +423,7 @@ class RoundStateMachine:
     def _has_quorum(self, contributors: set[str]) -> bool:
         able = able_learners(self._expected(contributors), contributors)
         quorum = max(self.sync.quorum, majority(len(able)) if self.sync.bounded_influence else 1)
-        return has_quorum(contributors, able, quorum)
+        return has_quorum(contributors, able, quorum) and not awaits_members(contributors, self._learners)
 
     def _expected(self, contributors: set[str]) -> tuple[LearnerInfo, ...]:
         gone = self._dismissed - contributors
@@ -450,12 +462,12 @@ class RoundStateMachine:
         self.state, self._quorum_at = State.GRACE, now
         self._averages = updated(
             recipe.averages if recipe is not None else Averages(),
-            step_seconds=typical_step_seconds(self._learners),
+            step_seconds=typical_step_seconds(self._members),
             quorum_seconds=now - self._opened_at,
             sync_seconds=self._sync_seconds,
         )
         if AUTO_GRACE in self._features:
-            self._grace_seconds = automatic.grace_seconds(self._learners, self._averages, self.sync)
+            self._grace_seconds = automatic.grace_seconds(self._members, self._averages, self.sync)
         else:
             self._grace_seconds = grace_seconds(self._averages, self.sync)
 
@@ -484,9 +496,12 @@ class RoundStateMachine:
         assert self._head is not None
         scheduled_head = net_head(self._head, self._rollback, self.sync.num_fragments)
         progress = fragment_progress(scheduled_head, self.budget, self.sync.num_fragments)
+        contributors = {contribution.id.learner for contribution in contributions}
+        stragglers = {info.learner for info in self._learners if info.is_straggler}
+        absent = stragglers - contributors  # they must not shorten the step of every round that they miss
         recipe = make_merge_record(
             contributions,
-            self._expected({contribution.id.learner for contribution in contributions}),
+            [info for info in self._expected(contributors) if info.learner not in absent],
             self.sync,
             head_version=self._head.version,
             learning_rate=BUFFER_RATE if self.is_buffers else outer_rate(self.sync, progress),
@@ -498,20 +513,22 @@ class RoundStateMachine:
             decision=decision,
         )
         if not self.is_buffers:
-            norms = (one.norm for one in self._results.candidates(contributions, self._learners))
+            typical = [one for one in contributions if one.id.learner not in stragglers] or list(contributions)
+            norms = (one.norm for one in self._results.candidates(typical, self._learners))
             delta_rms = automatic.delta_rms(norms, self._num_values)
             recipe = automatic.RoundInputs(
                 self.sync,
                 self.budget,
                 scheduled_head,
-                contributions,
-                self._learners,
+                typical,
+                self._members,
                 self._bandwidth_mbit,
                 delta_rms,
                 self._num_model_values,
                 self._load.cycle_seconds,
                 self._load.largest_share,
                 rounds_wanted=self._rounds_wanted,
+                stragglers=stragglers,
             ).complete(recipe)
         self._plan = Plan(self.fragment, self.epoch, self._head, contributions, recipe)
         self.state, self._merging_since = State.MERGING, now

@@ -1,0 +1,111 @@
+"""Decide which learners are stragglers: so slow that the run ends sooner if its rounds do not wait for them. Pure.
+
+A learner's delay is the time that a round waits for it: one step, an upload and a download. If rounds wait for a set of
+learners, the run takes the longer of
+
+    budget / their tokens per second        and        rounds x (their longest delay + the outer's time)
+
+The set is the largest one that is about as quick as the best. In a long run the first term decides, and the set has
+everyone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+TOLERANCE: Final = 1.1
+"""Factor by which full rounds may lengthen a run. They give the better model."""
+SLOWER_FACTOR: Final = 2.0
+STEP_NOISE_SECONDS: Final = 0.1
+LINK_NOISE_SECONDS: Final = 0.5
+"""Times within SLOWER_FACTOR and these margins of the quickest learner's count as equal, as on a busy host."""
+RECOVERY_FACTOR: Final = 1.25
+"""A straggler's times count this much longer, so that one at the threshold does not flap."""
+CONFIRM_SECONDS: Final = 1.0
+"""Time for which a learner must be too slow. Reports of equal learners arrive up to a heartbeat apart."""
+RECOVERY_SECONDS: Final = 10.0
+"""Time for which a straggler must keep up."""
+
+
+class Delay(NamedTuple):
+    """What a learner adds to the run, and to each round that waits for it."""
+
+    tokens_per_second: float
+    step_seconds: float
+    link_seconds: float
+    is_measured: bool = True
+    """False until it has been through a round. Its times are lower bounds until then."""
+
+    @property
+    def seconds(self) -> float:
+        return self.step_seconds + self.link_seconds
+
+    def longer(self, factor: float) -> Delay:
+        return self._replace(step_seconds=factor * self.step_seconds, link_seconds=factor * self.link_seconds)
+
+
+class RunLength(NamedTuple):
+    tokens: float
+    rounds: Callable[[float], int]
+    """The time of a round -> the rounds per fragment that the learners wait for."""
+    outer_seconds: float = 0.0
+    """The outer's part of a round."""
+
+
+def find_stragglers(delays: Mapping[str, Delay], run: RunLength) -> dict[str, str]:
+    """Return the learners that are not worth waiting for, each with the cause: `steps` or `link`."""
+    order = sorted(delays, key=lambda name: (delays[name].seconds, name))
+    quickest = next((delays[name] for name in order if delays[name].is_measured), None)
+    if quickest is None:
+        return {}
+    causes = {name: cause for name in order if (cause := _cause(delays[name], quickest, run.outer_seconds))}
+    alike = [delays[name] for name in order if name not in causes]
+    rate, longest = sum(one.tokens_per_second for one in alike), alike[-1].seconds
+    seconds = [_run_seconds(run, rate, longest) if len(alike) > 1 else run.tokens / rate]  # one learner never waits
+    for name in causes:
+        rate, longest = rate + delays[name].tokens_per_second, max(longest, delays[name].seconds)
+        seconds.append(_run_seconds(run, rate, longest))
+    allowed = TOLERANCE * min(seconds)
+    num_kept = max(count for count, one in enumerate(seconds) if one <= allowed)
+    return dict(list(causes.items())[num_kept:])
+
+
+def _cause(own: Delay, quickest: Delay, outer_seconds: float) -> str:
+    """Return what makes a learner clearly slower than the quickest, or an empty string."""
+    steps = own.step_seconds - SLOWER_FACTOR * quickest.step_seconds - STEP_NOISE_SECONDS
+    link = own.link_seconds - SLOWER_FACTOR * quickest.link_seconds - LINK_NOISE_SECONDS - outer_seconds
+    if max(steps, link) <= 0:
+        return ""
+    return "steps" if steps > link else "link"
+
+
+def _run_seconds(run: RunLength, tokens_per_second: float, delay_seconds: float) -> float:
+    round_seconds = delay_seconds + run.outer_seconds
+    return max(run.tokens / tokens_per_second, run.rounds(round_seconds) * round_seconds)
+
+
+@dataclass
+class StragglerWatch:
+    """Applies `find_stragglers` with hysteresis. Nothing is stored: a restarted broker finds them again."""
+
+    causes: dict[str, str] = field(default_factory=dict)
+    """The present stragglers."""
+    _differs_since: dict[str, float] = field(default_factory=dict)
+    """Learner -> since when its measurements have contradicted `causes`."""
+
+    def update(self, delays: Mapping[str, Delay], run: RunLength, now: float) -> None:
+        self.causes = {name: cause for name, cause in self.causes.items() if name in delays}
+        judged = {name: one.longer(RECOVERY_FACTOR) if name in self.causes else one for name, one in delays.items()}
+        found = find_stragglers(judged, run)
+        self._differs_since = {name: self._differs_since.get(name, now) for name in found.keys() ^ self.causes.keys()}
+        self.causes = {name: found.get(name, cause) for name, cause in self.causes.items()}
+        for name, since in sorted(self._differs_since.items()):
+            if name in found and now - since >= CONFIRM_SECONDS:
+                self.causes[name] = found[name]
+                del self._differs_since[name]
+            elif name not in found and now - since >= RECOVERY_SECONDS:
+                del self.causes[name], self._differs_since[name]
+        if not any(one.is_measured for name, one in delays.items() if name not in self.causes):
+            self.causes, self._differs_since = found, {}  # the quicker learners have left, or are now the slower ones
