@@ -11,8 +11,8 @@ from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import Final, TypeVar
 
-from isles.proto.errors import OfflineError, UnreachableError, UsageError
-from isles.workers.trainer.data.hub_retry import is_cut_off, is_offline, temporary_error, with_retries
+from isles.proto.errors import IslesError, OfflineError, UnreachableError, UsageError
+from isles.workers.trainer.data.hub_retry import download_error, is_cut_off, is_offline, temporary_error, with_retries
 from isles.workers.trainer.data.storage.cache import cached, fingerprint
 
 HUB_PREFIX: Final = "hf://datasets/"
@@ -105,7 +105,13 @@ class HubDataset:
 
         def fetch(file: str) -> Path:
             call = partial(hf_hub_download, self.repo, file, repo_type="dataset", revision=self.commit)
-            return Path(str(_ask(call, f"Cannot download {file} of {self.name}", "Check the connection and HF_TOKEN.")))
+            failure = f"Cannot download {file} of {self.name}"
+            try:
+                return Path(str(with_retries(call, failure)))
+            except IslesError:
+                raise
+            except Exception as error:
+                raise download_error(error, failure) from error
 
         with ThreadPoolExecutor(DOWNLOAD_THREADS) as pool:
             return list(pool.map(fetch, files))
@@ -145,10 +151,10 @@ def _ask(
     """
     try:
         return with_retries(call, failure, streamed=streamed)
-    except UnreachableError:
+    except IslesError:
         raise
     except Exception as error:  # HTTP, YAML and dataset errors have no common base class
         cause = " ".join(str(error).partition("Example of usage")[0].split())
-        if is_offline(error) and not may_be_path:
+        if (is_offline(error) or is_cut_off(error)) and not may_be_path:
             raise UnreachableError(f"{failure} ({cause:.600}). Check the network and HF_HUB_OFFLINE.") from error
         raise (OfflineError if is_cut_off(error) else UsageError)(f"{failure} ({cause:.600}). {remedy}") from error

@@ -1,4 +1,4 @@
-"""Retry calls to the Hugging Face Hub after temporary errors.
+"""Retry calls to the Hugging Face Hub after temporary errors, and tell its outages from lasting faults.
 
 huggingface_hub retries some requests of a download, but not the lookups before it.
 """
@@ -6,19 +6,22 @@ huggingface_hub retries some requests of a download, but not the lookups before 
 from __future__ import annotations
 
 import errno
+import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from email.utils import parsedate_to_datetime
 from socket import gaierror
 from time import sleep, time
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
+from isles.proto.errors import IslesError, UnreachableError, UsageError
 from isles.workers.trainer.data.streaming.retry import START_SECONDS, TemporaryError, repeat, retrying
 
 BACKOFF_SECONDS: Final = (1.0, 2.0, 4.0, 8.0)
 """Delay before each retry, unless the Hub asks for a longer one."""
 CAUSES_MAX: Final = 16
 """Depth to which chained exceptions are searched. A chain may be a cycle."""
+DISK_ERRORS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS, errno.EACCES, errno.ENOTDIR, errno.EIO)
 
 _Result = TypeVar("_Result")
 
@@ -35,6 +38,7 @@ def with_retries(call: Callable[[], _Result], failure: str, *, streamed: str = "
 
     Raises:
         UnreachableError: If the error lasts, or the Hub asks for too long a wait.
+        UsageError: If the Hub refuses the token.
     """
 
     def attempt() -> _Result:
@@ -42,6 +46,7 @@ def with_retries(call: Callable[[], _Result], failure: str, *, streamed: str = "
             return call()
         except Exception as error:
             if (found := temporary_error(error)) is None:
+                _check_token(error, failure)
                 raise
             problem, asked = found
             raise TemporaryError(f"the Hub {problem}", asked_seconds=asked) from error
@@ -49,6 +54,55 @@ def with_retries(call: Callable[[], _Result], failure: str, *, streamed: str = "
     if streamed:
         return retrying(attempt, streamed)
     return repeat(attempt, failure, iter(BACKOFF_SECONDS), START_SECONDS, sleep)
+
+
+def download_error(error: Exception, failure: str) -> IslesError:
+    """Classify a failed download of a model or of data: it is an outage, unless the Hub or the local disk refuses it.
+
+    Outages cannot be listed instead, because hf_xet raises the same bare error for every answer of its storage.
+    """
+    from huggingface_hub import constants
+
+    for cause in () if is_offline(error) else _causes(error):
+        for number in DISK_ERRORS:
+            if getattr(cause, "errno", None) == number or f"(os error {number})" in str(cause):  # as Rust writes it
+                remedy = f"Check the space and the owner of {constants.HF_HUB_CACHE}, or set HF_HOME."
+                return UsageError(f"{failure}: {os.strerror(number)}. {remedy}")
+    answer = _http_error(error)
+    text = f"{failure} ({' '.join(str(answer or error).split()):.600})."
+    if answer is not None and _is_from_hub(answer.response):
+        return UsageError(f"{text} Check the name and HF_TOKEN.")
+    return UnreachableError(f"{text} Check the network and HF_HUB_OFFLINE, or try again later.")
+
+
+def _check_token(error: BaseException, failure: str) -> None:
+    """Raise UsageError if the Hub refuses the token. Callers explain a repository that is missing or gated."""
+    from huggingface_hub.errors import RepositoryNotFoundError
+
+    answer = _http_error(error)
+    if answer is None or isinstance(answer, RepositoryNotFoundError):
+        return
+    if (status := answer.response.status_code) in (401, 403) and _is_from_hub(answer.response):
+        refused = "HF_TOKEN" if "Authorization" in answer.response.request.headers else "a request without HF_TOKEN"
+        reason = " ".join((answer.server_message or "no reason given").split())
+        raise UsageError(
+            f"{failure}: the Hub refuses {refused} (status {status}: {reason:.300}). Set HF_TOKEN on this machine to a "
+            "valid token that may read this repository."
+        ) from error
+
+
+def _http_error(error: BaseException) -> Any:
+    from huggingface_hub.errors import HfHubHTTPError
+
+    return next((cause for cause in _causes(error) if isinstance(cause, HfHubHTTPError)), None)
+
+
+def _is_from_hub(response: Any) -> bool:
+    """Tell the Hub's own refusal, which gives a reason, from that of a proxy or of an expired download link."""
+    from huggingface_hub import constants
+
+    has_reason = "X-Error-Message" in response.headers or "X-Error-Code" in response.headers
+    return str(response.url).startswith(constants.ENDPOINT) and (has_reason or response.status_code == 401)
 
 
 def temporary_error(error: BaseException) -> tuple[str, float] | None:
@@ -77,9 +131,11 @@ def is_offline(error: BaseException) -> bool:
 
 
 def is_cut_off(error: BaseException) -> bool:
-    """Return whether a connection to the Hub was tried and failed, so that a later one may succeed."""
+    """Return whether a connection to the Hub failed or was blocked on the way, so that a later one may succeed."""
     from isles.workers.learner.private_names import httpx
 
+    if (answer := _http_error(error)) is not None and answer.response.status_code == 403:
+        return not _is_from_hub(answer.response)
     return any(isinstance(cause, httpx.TransportError) for cause in _causes(error))
 
 

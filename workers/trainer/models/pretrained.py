@@ -21,10 +21,10 @@ from huggingface_hub.errors import GatedRepoError, HFValidationError, Repository
 from transformers.models.auto import modeling_auto
 
 from isles.proto.digests import begin_digest
-from isles.proto.errors import IslesError, UnreachableError, UsageError
+from isles.proto.errors import IslesError, UsageError
 from isles.workers.learner.tensors.memory import is_out_of_memory
 from isles.workers.trainer.data.chats.template import read_chat_template
-from isles.workers.trainer.data.hub_retry import with_retries
+from isles.workers.trainer.data.hub_retry import download_error, with_retries
 from isles.workers.trainer.data.settings import HUB_PREFIX
 from isles.workers.trainer.models.adapter_files import ADAPTER_CONFIG
 from isles.workers.trainer.models.heads import beside_largest_child, outside_body, trained_heads
@@ -312,7 +312,7 @@ class ModelSource:
 
         try:
             return with_retries(download, f"Cannot download --model {self.name}")
-        except UnreachableError:
+        except IslesError:
             raise
         except GatedRepoError as error:
             raise UsageError(
@@ -326,10 +326,8 @@ class ModelSource:
                 "private model set HF_TOKEN."
             ) from error
         except Exception as error:
-            raise UnreachableError(
-                f"--model {self.name} is not a local folder and could not be downloaded ({_first_line(error)}). "
-                "Check the name, the network and HF_TOKEN."
-            ) from error
+            failure = f"--model {self.name} is not a local folder and could not be downloaded"
+            raise download_error(error, failure) from error
         finally:
             transformers.logging.disable_progress_bar()
 

@@ -259,6 +259,9 @@ class WebStore(Store):
             if len(self._targets) >= TARGETS_MAX:
                 self._targets.clear()
             self._targets[name] = reply.request
+        elif self._is_pinned and reply.url.host != request.url.host and reply.status_code in (401, 403, 404):
+            reply.close()  # the Hub has granted the file, so its storage is at fault
+            raise TemporaryError(f"status {reply.status_code} from the Hub's storage")
         return reply
 
     def _check(self, file: File, start: int, status: int, headers: Mapping[str, str]) -> File:

@@ -1,5 +1,6 @@
 """Temporary errors of the Hub, against a local server that fails as told."""
 
+import errno
 import hashlib
 import json
 import socket
@@ -9,11 +10,12 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
-from huggingface_hub import constants, snapshot_download
+from huggingface_hub import constants
 
 from isles.proto.errors import OfflineError, UnreachableError, UsageError
 from isles.workers.trainer.data import hub_retry
 from isles.workers.trainer.data.hub import HubDataset
+from isles.workers.trainer.models.pretrained import ModelSource
 
 COMMIT = "c" * 40
 FILE, TEXT = "train.jsonl", '{"text": "a"}'
@@ -29,10 +31,17 @@ class Hub(BaseHTTPRequestHandler):
         status, headers, body = 200, {}, json.dumps({"id": "owner/name", "sha": COMMIT})
         if self.server.faults and self.server.part in self.path and "owner" in self.path:  # not the library's own
             status, headers = self.server.faults.pop(0)
+        elif self.path.startswith("/storage"):
+            status = self.server.storage_status
+        elif "/xet-read-token" in self.path:
+            access = {"casUrl": f"{constants.ENDPOINT}/storage", "accessToken": "made-up", "exp": 2 * NOW}
+            names = ("X-Xet-Cas-Url", "X-Xet-Access-Token", "X-Xet-Token-Expiration")
+            body, headers = json.dumps(access), dict(zip(names, access.values(), strict=True))
         elif "/tree/" in self.path or "/paths-info/" in self.path:
             body = json.dumps([{"type": "file", "path": FILE, "size": len(TEXT), "oid": "0" * 40}])
         elif self.path.endswith(FILE):
-            body = TEXT
+            xet = {"X-Xet-Hash": "a" * 64, "X-Xet-Refresh-Route": f"{constants.ENDPOINT}/owner/xet-read-token"}
+            body, headers = TEXT, xet if self.server.storage_status else {}
         elif "/resolve/" in self.path:
             status, headers = 404, {"X-Error-Code": "EntryNotFound"}
         if not status:
@@ -63,6 +72,7 @@ def use_port(monkeypatch):
 def hub(monkeypatch, tmp_path, use_port):
     with ThreadingHTTPServer(("127.0.0.1", 0), Hub) as server:
         server.faults, server.part, server.sleeps = [], "", []
+        server.storage_status = 0  # if set, the file is in Xet storage, which answers with it
         use_port(server.server_port)
         monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "hub"))
         monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
@@ -87,7 +97,7 @@ def dataset(name="owner/name"):
 
 
 def model():
-    folder = hub_retry.with_retries(lambda: snapshot_download("owner/name"), "Cannot download owner/name")
+    folder = ModelSource("owner/name")._download((FILE,), "")
     return Path(folder, FILE).read_text()
 
 
@@ -174,3 +184,62 @@ def test_cached_files_load_without_the_hub(hub, go_offline, monkeypatch, load):
     assert load() == TEXT
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     assert (load(), hub.sleeps) == (TEXT, [])
+
+
+@pytest.mark.parametrize("load", [dataset, model])
+@pytest.mark.parametrize("part", ["", "/resolve/"])
+@pytest.mark.parametrize(
+    ("status", "reason"), [(401, "Invalid credentials in Authorization header"), (403, "No right")]
+)
+def test_a_refused_token_is_final_and_has_the_hubs_reason(hub, monkeypatch, load, part, status, reason):
+    monkeypatch.setenv("HF_TOKEN", "made-up")
+    monkeypatch.setattr(constants, "HF_HUB_DISABLE_IMPLICIT_TOKEN", False)
+    hub.faults, hub.part = [(status, {"X-Error-Message": reason})] * 9, part
+    with pytest.raises(UsageError, match=f"the Hub refuses HF_TOKEN .*{reason}") as raised:
+        load()
+    assert (raised.type, hub.sleeps) == (UsageError, [])
+
+
+@pytest.mark.parametrize("load", [lambda: dataset("hf://datasets/owner/name"), model])
+@pytest.mark.parametrize("part", ["", "/resolve/"])
+def test_the_403_of_a_proxy_is_an_outage(hub, load, part):
+    hub.faults, hub.part = [(403, {})] * 9, part
+    with pytest.raises(UnreachableError, match="403"):
+        load()
+
+
+@pytest.fixture
+def xet(hub, monkeypatch, tmp_path):
+    """Download with the real hf_xet, without its minutes of retries."""
+    monkeypatch.setattr(constants, "HF_HUB_DISABLE_XET", False)
+    settings = {"CLIENT_RETRY_MAX_ATTEMPTS": 1, "CLIENT_RETRY_BASE_DELAY": "1ms", "TELEMETRY_ENABLED": 0}
+    for name, value in (settings | {"CACHE": tmp_path / "xet"}).items():
+        monkeypatch.setenv(f"HF_XET_{name}", str(value))
+    hub.storage_status = 503
+
+
+@pytest.mark.parametrize("load", [dataset, model])
+@pytest.mark.parametrize("status", [503, 403])
+def test_a_failure_of_xet_storage_is_an_outage(hub, xet, load, status):
+    hub.storage_status = status
+    with pytest.raises(UnreachableError, match=str(status)):
+        load()
+    hub.storage_status = 0
+    assert load() == TEXT
+
+
+def test_a_refused_request_for_access_to_xet_storage_is_final(hub, xet):
+    hub.faults, hub.part = [(403, {"X-Error-Message": "No right"})] * 9, "/xet-read-token"
+    with pytest.raises(UsageError, match="No right"):
+        model()
+
+
+@pytest.mark.parametrize("load", [dataset, model])
+@pytest.mark.parametrize("error", [OSError(errno.ENOSPC, "full"), RuntimeError(f"I/O (os error {errno.ENOSPC})")])
+def test_a_full_disk_is_no_outage(hub, monkeypatch, load, error):
+    def fail(*_, **__):
+        raise error
+
+    monkeypatch.setattr("huggingface_hub.file_download.http_get", fail)
+    with pytest.raises(UsageError, match=r"No space left.*HF_HOME"):
+        load()

@@ -494,6 +494,17 @@ def test_the_hub_is_asked_for_a_file_again_only_when_its_redirect_has_expired(wr
     assert {path.split("/")[1] for path in server.authorised} == {"datasets"}
 
 
+def test_a_refusal_is_retried_if_it_comes_from_the_hubs_storage(write, server):
+    write("served/a.bin", b"ab")
+    faults = [None, 403, None, None, 403, 403]
+    server.fault = lambda _: faults.pop(0)
+    url = f"http://localhost:{server.server_port}/datasets/{DATASET}/resolve/{COMMIT}/a.bin"
+    store = WebStore("hub", lambda _: url, "", is_pinned=True)
+    assert store.read(File("a.bin", 2, ""), 0, 2) == b"ab"
+    with pytest.raises(UsageError, match="status 403"):
+        store.read(File("a.bin", 2, ""), 0, 2)
+
+
 @pytest.mark.soak
 def test_a_hub_listing_of_100_000_files(stream, write, server, monkeypatch, tmp_path):
     count = 100_000
