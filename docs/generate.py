@@ -28,7 +28,7 @@ from pydantic_core import PydanticUndefined
 
 import isles as package
 from isles import integrations
-from isles._moved import MOVED
+from isles._moved import MOVED, MOVED_WITH_PACKAGE, successors
 from isles.ops.cli.help import SHORT_HELP, option_groups
 from isles.ops.cli.main import COMMANDS, GROUPS, isles
 from isles.ops.cli.spellings import RENAMED
@@ -555,11 +555,11 @@ def python_page() -> str:
         cls = getattr(importlib.import_module(module), name)
         lines += [f"## {name}", "", code(f"from {module} import {name}"), ""]
         lines += [*docstring_lines(cls), *constructor_lines(cls), *member_lines(cls), *advanced_lines(cls)]
-    text = "Names that were released in these modules remain importable there. A package's row covers its modules."
+    text = "Names that were released in these modules remain importable there. Modules without a row are internal."
     lines += ["## Released import paths", "", text, ""]
     rows = [
-        (code(path), ", ".join(map(code, MOVED.get(path, ()))) or "unchanged")
-        for path in sorted({*MOVED, *UNMOVED_MODULES})
+        (code(path), ", ".join(map(code, successors(path))) or "unchanged")
+        for path in sorted({*MOVED, *MOVED_WITH_PACKAGE, *UNMOVED_MODULES})
     ]
     return page("Python API", PYTHON_TEXT, [*lines, *table(("released path", "current location"), rows)])
 

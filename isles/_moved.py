@@ -19,6 +19,7 @@ MOVED: Final[dict[str, tuple[str, ...]]] = {
     "isles.proto.route": ("isles.proto.client.route",),
     "isles.workers.data": ("isles.workers.trainer.data",),
     "isles.workers.data.shards": ("isles.workers.sampling.shards",),
+    "isles.workers.environment": ("isles.workers.learner.environment",),
     "isles.workers.gpt_task": ("isles.workers.trainer.tasks.gpt",),
     "isles.workers.models": ("isles.workers.trainer.models",),
     "isles.workers.optim": ("isles.workers.trainer.optim",),
@@ -34,6 +35,17 @@ MOVED: Final[dict[str, tuple[str, ...]]] = {
     "isles.workers.training.lr_schedule": ("isles.workers.trainer.optim.lr_schedule",),
 }
 """Released path -> the modules that hold its names now. A package's modules move with it, unless they have a row."""
+MOVED_WITH_PACKAGE: Final = (
+    "isles.workers.data.corpus",
+    "isles.workers.models.gpt",
+    "isles.workers.optim.lr_schedule",
+    "isles.workers.privacy.budget",
+    "isles.workers.tasks.base",
+    "isles.workers.tasks.discovery",
+    "isles.workers.tasks.gpt",
+    "isles.workers.tasks.settings",
+)
+"""The public ones among those modules."""
 
 
 def successors(name: str) -> tuple[str, ...]:

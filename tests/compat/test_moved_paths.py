@@ -1,13 +1,14 @@
 """An old import path gives the objects of the new one, and an old entry point runs."""
 
-import importlib
+import importlib.util
+import inspect
 import subprocess
 import sys
 
 import pytest
 
 import isles
-from isles._moved import MOVED
+from isles._moved import MOVED, MOVED_WITH_PACKAGE
 
 
 @pytest.mark.parametrize(
@@ -22,6 +23,18 @@ from isles._moved import MOVED
 )
 def test_an_old_path_gives_the_same_class(path, name):
     assert getattr(importlib.import_module(path), name) is getattr(isles, name)
+
+
+@pytest.mark.parametrize("path", [*MOVED, *MOVED_WITH_PACKAGE])
+def test_every_listed_path_is_found(path):
+    assert importlib.util.find_spec(path) is not None
+
+
+def test_the_default_of_the_learners_arguments_is_at_its_released_path():
+    from isles.workers.environment import FROM_ENV, FromEnv
+
+    assert inspect.signature(isles.Learner).parameters["broker"].default is FROM_ENV
+    assert isinstance(FROM_ENV, FromEnv)
 
 
 def test_a_module_that_left_its_package_is_still_found_in_it():
