@@ -102,7 +102,7 @@ def versions_of(systems: list[str]) -> dict[str, str]:
     if find_spec("flwr"):
         versions["flower"] = metadata.version("flwr")
     elif "flower" in systems:
-        print("Flower is not installed, and is skipped: pip install -e '.[train,bench]'")
+        print("Flower is not installed, and is skipped: in a new environment, pip install -e '.[train,bench]'")
     return {system: version for system, version in versions.items() if system in systems}
 
 

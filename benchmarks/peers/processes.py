@@ -52,7 +52,9 @@ def version_of(distribution: str) -> str:
     try:
         return metadata.version(distribution)
     except metadata.PackageNotFoundError as error:
-        raise UnavailableError(f"{distribution} is not installed here: pip install -e '.[train,bench]'") from error
+        raise UnavailableError(
+            f"{distribution} is not installed here: in a new environment, pip install -e '.[train,bench]'"
+        ) from error
 
 
 def print_versions() -> None:

@@ -6,12 +6,13 @@ import ast
 import re
 import subprocess
 import sys
-from importlib.metadata import distribution
+from importlib.metadata import distribution, distributions
 from pathlib import Path
 from typing import Any
 
 import pytest
 from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 import isles
 
@@ -76,6 +77,25 @@ def test_every_requirement_is_pinned(project: dict[str, Any], root: Path) -> Non
     wanted = project["project"]["dependencies"] + extras["plot"] + extras["relay"] + extras["train"] + extras["dev"]
     wanted += [line for line in extras["hf"] + extras["lightning"] + extras["trl"] if requirement_name(line) != "isles"]
     assert {requirement_name(line) for line in wanted} <= {requirement_name(pin) for pin in pins}
+
+
+def test_indirect_requirements_are_pinned(root):
+    """Follow what `make setup` installs on Linux. Another release than the pinned one may require other packages."""
+    found = re.findall(r"^([\w.-]+)==([\w.]+)", (root / "constraints.txt").read_text(), re.MULTILINE)
+    pins = {(canonicalize_name(name), version) for name, version in found}
+    installed = {canonicalize_name(one.name): one for one in distributions()}
+    [extras] = re.findall(r"-e '\.\[(.*,dev)\]'", (root / "Makefile").read_text())
+    machine = {"sys_platform": "linux", "platform_system": "Linux", "python_version": "3.11"}
+    waiting, seen = {("isles", extra) for extra in extras.split(",")}, set()
+    while waiting := waiting - seen:
+        name, extra = waiting.pop()
+        seen.add((name, extra))
+        is_pinned = name in installed and (name, installed[name].version) in pins
+        if name == "isles" or (is_pinned and name != "torch"):  # whose requirements depend on its build
+            for one in map(Requirement, installed[name].requires or ()):
+                if one.marker is None or one.marker.evaluate(machine | {"extra": extra}):
+                    waiting |= {(canonicalize_name(one.name), wanted) for wanted in ("", *one.extras)}
+    assert {name for name, _ in seen} - {name for name, _ in pins} == {"isles"}
 
 
 @pytest.mark.parametrize("name", ["peft", "transformers"])
