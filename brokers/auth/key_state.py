@@ -16,6 +16,7 @@ from isles.proto.auth.key_files import PUBLIC_MODE, read_allow_list, write_allow
 from isles.proto.auth.keys import ALLOWED_MAX, AllowedKey, AllowList, Part, Z85Key, is_key
 from isles.proto.errors import ConfigError, StoreError
 from isles.proto.runtime.atomic_files import atomic_write
+from isles.proto.runtime.text_files import decode_text
 
 REVOKED_FILE: Final = "revoked.txt"
 """Separate from the allow-list, because a broker of an earlier release rejects unknown fields there."""
@@ -85,7 +86,7 @@ def read_key_state(folder: Path) -> KeyState:
     allowed = read_allow_list(folder)  # first, because it is written last
     path = folder / REVOKED_FILE
     try:
-        lines = [line.strip() for line in path.read_text(encoding="utf-8-sig", errors="replace").splitlines()]
+        lines = [line.strip() for line in decode_text(path.read_bytes(), "replace").splitlines()]
     except FileNotFoundError:
         lines = []
     except OSError as error:

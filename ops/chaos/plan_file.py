@@ -9,6 +9,7 @@ from typing import Final
 from isles.ops.chaos.plan import Plan, validate
 from isles.proto.config.loader import TOML_ERRORS
 from isles.proto.errors import ConfigError, UsageError
+from isles.proto.runtime.text_files import decode_text
 
 PLAN_BYTES_MAX: Final = 16 << 20
 """Larger than the largest valid plan."""
@@ -26,7 +27,7 @@ def read_file(path: Path) -> Plan:
     if len(data) > PLAN_BYTES_MAX:
         raise ConfigError(f"{path} is not a fault plan: it is longer than {PLAN_BYTES_MAX} bytes")
     try:
-        tree = tomllib.loads(data.decode("utf-8-sig"))
+        tree = tomllib.loads(decode_text(data))
     except TOML_ERRORS as error:
         raise ConfigError(f"{path} is not valid TOML: {str(error).rstrip('.')}") from error
     return validate(tree, str(path))

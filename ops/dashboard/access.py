@@ -13,6 +13,7 @@ from aiohttp.typedefs import Handler, Middleware
 
 from isles.proto.config.loader import DASHBOARD_TOKEN_VARIABLE
 from isles.proto.errors import UsageError
+from isles.proto.runtime.text_files import decode_text
 from isles.proto.transport.address import is_loopback
 
 TOKEN_PATTERN: Final = re.compile(r"[!-~]{1,1024}")
@@ -26,7 +27,7 @@ COOKIE_SECONDS: Final = 30 * 86_400
 def read_token(file: Path | None = None) -> str:
     """Return the token from `file`, else from the environment, else an empty string. Raises UsageError."""
     try:
-        text = os.environ.get(DASHBOARD_TOKEN_VARIABLE, "") if file is None else file.read_text(encoding="utf-8-sig")
+        text = os.environ.get(DASHBOARD_TOKEN_VARIABLE, "") if file is None else decode_text(file.read_bytes())
     except (OSError, UnicodeError) as error:
         raise UsageError(f"Cannot read the token file {file}: {error}. Pass a UTF-8 text file.") from error
     token = text.strip()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import re
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,6 +10,7 @@ from typing import Final
 from isles.proto.digests import digest_of
 from isles.proto.errors import ConfigError, shown
 from isles.proto.ids import NAME_LENGTH_MAX, is_name
+from isles.proto.runtime.text_files import decode_text
 from isles.proto.transport.address import PORT_MAX
 
 DEFAULT_REGION: Final = "remote"
@@ -106,5 +106,4 @@ def _read_file(path: Path) -> str:
         raise ConfigError(f"Cannot read the list of hosts {path} ({error.strerror}). Check the path.") from error
     if len(data) > FILE_BYTES_MAX:
         raise ConfigError(f"{path} is too long for a list of hosts. Give a text file with one host per line.")
-    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    return data.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace")
+    return decode_text(data, "replace")

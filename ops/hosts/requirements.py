@@ -5,7 +5,6 @@ Included files are inlined, local packages become copies, and what `pip freeze` 
 
 from __future__ import annotations
 
-import codecs
 import os
 import re
 import tomllib
@@ -19,6 +18,7 @@ from urllib.parse import quote, unquote, urlsplit
 from isles.ops.hosts.bootstrap import SOURCES_VARIABLE
 from isles.ops.hosts.uploads import remote_name
 from isles.proto.errors import ConfigError
+from isles.proto.runtime.text_files import decode_text
 
 _INCLUDE: Final = re.compile(r"(?P<flag>-r|-c|--requirement|--constraint)[\s=]*(?P<place>.+)")
 _LINKS: Final = re.compile(r"(?:-f|--find-links)[\s=]*(?P<place>.+)")
@@ -79,8 +79,7 @@ def _read_lines(path: Path, source: str, parents: tuple[Path, ...]) -> Iterator[
         data = path.read_bytes()
     except OSError as error:
         raise ConfigError(f"{source}: cannot read {path} ({error.strerror}). Check the path.") from None
-    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))  # as PowerShell writes it
-    rows = enumerate(data.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace").splitlines(), 1)
+    rows = enumerate(decode_text(data, "replace").splitlines(), 1)
     for number, row in rows:
         text = _without_comment(row)
         while text.endswith("\\"):

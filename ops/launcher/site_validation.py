@@ -12,6 +12,7 @@ from isles.ops.run_dir import RunFolder
 from isles.ops.settings import UpSettings
 from isles.proto.config.loader import Config
 from isles.proto.errors import ConfigError
+from isles.proto.runtime.text_files import decode_text
 
 
 def with_site_validation(
@@ -55,7 +56,7 @@ def _without_eval_data(settings: Mapping[str, str]) -> dict[str, str]:
 
 
 def _had_eval_data(folder: RunFolder) -> bool:
-    return bool(tomllib.loads(folder.config.read_text(encoding="utf-8-sig")).get("task", {}).get("eval_data"))
+    return bool(tomllib.loads(decode_text(folder.config.read_bytes())).get("task", {}).get("eval_data"))
 
 
 def _check_sites_agree(config: Config, settings: Mapping[str, str]) -> None:

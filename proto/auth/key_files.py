@@ -5,7 +5,6 @@ Writes are atomic. A file that is missing, corrupt, too large or accessible to o
 
 from __future__ import annotations
 
-import codecs
 import os
 import stat
 import tomllib
@@ -19,6 +18,7 @@ from isles.proto.config.loader import TOML_ERRORS, toml_value
 from isles.proto.errors import ConfigError
 from isles.proto.ids import NAME_LENGTH_MAX, is_name
 from isles.proto.runtime.atomic_files import atomic_write
+from isles.proto.runtime.text_files import decode_text
 
 KEY_FILE_BYTES_MAX: Final = 16 << 10
 """Maximum size of a key file. Valid ones are under 1 KB."""
@@ -123,11 +123,10 @@ def _read(path: Path, model: type[_Model], bytes_max: int, what: str, remedy: st
             "chmod. Copy that file from the machine that wrote it, or create a new key."
         )
     data = _read_bytes(target, bytes_max, what, is_secret=is_secret)
-    data = data.removeprefix(codecs.BOM_UTF8)
-    if not data.strip():  # left by a full disk or an unfinished copy; it would parse as an empty allow-list
+    if not decode_text(data, "replace").strip():  # as after an unfinished copy; it would parse as an empty allow-list
         raise ConfigError(f"Invalid {what} {path}: it is empty. {remedy}")
     try:
-        values = tomllib.loads(data.decode())
+        values = tomllib.loads(decode_text(data))
     except TOML_ERRORS:
         raise ConfigError(f"Invalid {what} {path}: it is not TOML. {remedy}") from None
     if kind := _other_kind(model, values):

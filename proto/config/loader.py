@@ -34,6 +34,7 @@ from isles.proto.config.settings import RunSettings as RunSettings  # noqa: PLC0
 from isles.proto.errors import ConfigError, shown
 from isles.proto.ids import NAME_PATTERN
 from isles.proto.run_record import SyncSettings
+from isles.proto.runtime.text_files import decode_text
 
 VARIABLE_PREFIX: Final = "ISLES_"
 DASHBOARD_TOKEN_VARIABLE: Final = "ISLES_DASHBOARD__TOKEN"
@@ -261,7 +262,7 @@ def _from_file(path: Path, models: Mapping[str, type[BaseModel]]) -> list[Overri
     if len(data) > CONFIG_BYTES_MAX:
         raise ConfigError(f"{path} is not a settings file: it is longer than {CONFIG_BYTES_MAX} bytes")
     try:
-        tree = tomllib.loads(data.decode())
+        tree = tomllib.loads(decode_text(data))
     except TOML_ERRORS as error:
         raise ConfigError(f"{path} is not valid TOML: {str(error).rstrip('.')}") from error
     stated = []
