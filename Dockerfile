@@ -49,7 +49,7 @@ RUN case "$TORCH_SOURCE" in \
 
 FROM python AS process
 RUN useradd --system --uid 10001 --create-home --shell /usr/sbin/nologin isles \
- && mkdir /data /cache /checkpoints && chown isles:isles /data /cache /checkpoints
+ && mkdir /data /cache /checkpoints /saved && chown isles:isles /data /cache /checkpoints /saved
 USER isles
 WORKDIR /data
 ENTRYPOINT ["isles"]

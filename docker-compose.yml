@@ -7,6 +7,8 @@
 #   docker compose up --scale worker-us=3 --scale worker-eu=2     the same, but only until the next `up`
 #   docker compose run --rm wait                                  wait until the model and summary are in ./results
 #   docker compose logs dashboard                                 the dashboard's address, with its token
+#   docker compose exec broker isles finish                       end the run early, on all machines
+#   NEXT_RUN=lower-rate docker compose up                         keep the stored run, and start another with this name
 #   docker compose down [--volumes]                               with --volumes the run is gone for good
 #
 # Two services run once at each start. `keys` checks FLAGS, and gives each service its own key and its share of FLAGS.
@@ -26,6 +28,7 @@ x-entrypoint: &entrypoint [python, -P, -m, isles.ops.cli.container, isles]
 x-labels: &labels
   isles.flags: ${FLAGS:-}
   isles.run: ${TOKENS:-},${EPOCHS:-},${LEARNING_RATE:-},${INTERVAL_STEPS:-},${BANDWIDTH_MBIT:-}
+  isles.next-run: ${NEXT_RUN:-}
 
 x-process: &process
   image: isles-train # built once, by the service outer
@@ -205,7 +208,9 @@ services:
     environment:
       <<: *worker-environment # a budget in epochs needs the data
       COMPOSE_PROJECT_NAME: ${COMPOSE_PROJECT_NAME:-}
-    volumes: ["store:/data", "checkpoints:/checkpoints", "keys-prepare:/keys:ro", "cache:/cache", *input, *masks, *mask]
+      NEXT_RUN: ${NEXT_RUN:-}
+    volumes: ["store:/data", "checkpoints:/checkpoints", "keys-prepare:/keys:ro", "cache:/cache", "results:/saved",
+              *results, *input, *masks, *mask]
     depends_on:
       keys:
         condition: service_completed_successfully

@@ -65,7 +65,9 @@ from isles.proto.messages import (
     Welcome,
 )
 
-SAME_NAME: Final = "; if that is another relay, give each of them an --id or a key of its own"
+SAME_NAME: Final = (
+    "; if that is another relay, give each of them an --id or a key of its own (an invite, under Compose)"
+)
 """Without keys, relays in one region have the same name by default."""
 DIRECT_ROLES: Final[frozenset[Role]] = frozenset({"outer", "relay"})
 """Roles that must connect directly to the home broker."""

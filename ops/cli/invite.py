@@ -242,5 +242,6 @@ def _report(
         yield "          there: echo COMPOSE_FILE=docker-compose.region.yml >> .env && docker compose up --build -d"
     else:
         yield f"next      copy it to the new machine and run: isles worker --invite {file}"
+        yield f"          to train the next runs too: isles supervise --hold isles worker --invite {file}"
     shared = f" --index {quote(str(IndexUrl.parse(index)))}" if index else ""  # without its password
     yield f"revoke    isles keys revoke {name} --keys {quote(str(folder.path))}{shared}"

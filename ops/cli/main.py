@@ -81,6 +81,7 @@ GROUPS: Final[dict[str, dict[str, _Entry]]] = {
         "history": _Entry("isles.ops.cli.history", "List the versions of a run and their inputs."),
         "change": _Entry("isles.ops.cli.change", "Change a run's budget, learning rate or sync settings."),
         "stop": _Entry("isles.ops.cli.stop", "Drain and stop a run of `isles up` from any shell."),
+        "finish": _Entry("isles.ops.cli.finish", "End a run early on all of its machines, and save the model."),
         "rollback": _Entry("isles.ops.cli.rollback", "Take a run back to its weights from before a loss spike."),
         "store": _Entry("isles.ops.cli.store", "Back up, restore or move a run."),
         "unquarantine": _Entry("isles.ops.cli.quarantine", "End the quarantine of a learner."),

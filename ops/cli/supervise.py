@@ -29,8 +29,8 @@ def build(name: str) -> click.Command:
     @click.option(
         "--hold",
         is_flag=True,
-        help="For containers: wait while the run needs no process, and outlast any outage. Exit unasked only if the "
-        "GPU is unavailable, so that the container restarts.",
+        help="Wait while the run needs no process, outlast any outage, and follow into the next run. Exit unasked only "
+        "if the GPU is unavailable, so that a container restarts.",
     )
     @click.argument("command", nargs=-1, required=True)
     def supervise(*, hold: bool, command: Sequence[str]) -> int:

@@ -84,6 +84,13 @@ def build(name: str) -> click.Command:
         *setting_options("up", "Local processes", own="up", only=local),
         *setting_options("up", "SSH hosts", own="up", only=remote),
         *setting_options("broker", "Other machines (see `isles invite`)", own="broker", only=("bind", "port")),
+        HeadedOption(
+            ["--after"],
+            type=click.Path(path_type=Path),
+            metavar="DIR",
+            heading="Other machines (see `isles invite`)",
+            help="Take the keys and ports of the last run, which is in this folder, so that its machines follow.",
+        ),
         *setting_options(
             "broker", "Sites with --private-data", own="broker", only=("min_sites", "site_weights", "max_site_slowdown")
         ),
@@ -143,6 +150,7 @@ def _up(
     config_file: Path | None,
     assignments: Sequence[str],
     keeps_history: bool,
+    after: Path | None,
     is_json: bool,
     has_dashboard: bool,
     is_detached: bool,
@@ -171,7 +179,7 @@ def _up(
         return None if chaos is None else read_plan(chaos, chaos_options, targets, RANDOM_KINDS_WITH_LINKS)
 
     flags = _start_flags(limit_seconds, on_event)
-    request = StartRequest(requested, assignments, script, read_faults, is_json, has_dashboard, flags)
+    request = StartRequest(requested, assignments, script, read_faults, is_json, has_dashboard, flags, after)
     with outliving_terminal():
         return start_run(request, limit_seconds or math.inf, event_command)
 

@@ -25,7 +25,7 @@ import click
 from isles.ops.cli.main import CONTAINER_ENTRY, EXIT_USAGE, RESULT_VARIABLE, run
 from isles.ops.compose.inputs import PLACE, SELINUX_REMEDY, USER, as_user, check_local, inputs_of
 from isles.ops.compose.owner import Clone, project_name
-from isles.ops.compose.share import FILE_NAME, Share
+from isles.ops.compose.share import FILE_NAME, Setting, Share
 from isles.ops.processes import container_log
 from isles.proto.auth.key_files import read_client_key
 from isles.proto.config.credentials import redact
@@ -70,6 +70,8 @@ RESULT_DIR: Final = ROOT / "results"
 """Mount point of the host folder for the model and the summary."""
 MODELS_DIR: Final = ROOT / "data/models"
 """The evaluator's models, which the follower mounts at the same path."""
+SAVED_DIR: Final = ROOT / "saved"
+"""In the service `prepare`: the evaluator's volume."""
 FINISHED_FILE: Final = ROOT / "tmp/run-finished"
 """In no volume, so that it belongs to one container. It survives a reboot."""
 SUPERVISED_VARIABLE: Final = "SUPERVISED"
@@ -225,7 +227,9 @@ def _deliver_flags(logger: Logger, own_region: Region | None = None) -> None:
         share.clone = clone if folder.name == "prepare" else None
         share.is_unused = counts.get(folder.name.removeprefix("relay-")) == "0"
         if own_region is not None:
-            own_region.complete(folder.name, share)
+            own_region.complete(folder, share)
+        elif folder.name.startswith("worker-"):
+            share.settings.append(Setting("worker.follow_any_run", "true", "the machine that defines the run"))
         share.write(folder)
     if os.geteuid() == 0 and RESULT_DIR.is_dir():
         share_folder(RESULT_DIR, PROJECT_DIR, USER, os.environ.get("RESULT_DIR", "RESULT_DIR"))
@@ -238,14 +242,25 @@ def _claim(_logger: Logger) -> None:
 
 def _prepare(logger: Logger) -> None:
     from isles.brokers.store.places import parse_place
-    from isles.ops.compose.prepare import prepare_run
+    from isles.ops.compose.next_run import RunVolumes
+    from isles.ops.compose.prepare import prepare_next, prepare_run
+    from isles.ops.compose.results import SHARED_UMASK
     from isles.ops.follow.event_command import parse_command
 
+    os.umask(SHARED_UMASK)
     share = Share.read(KEYS_DIR)
     store = parse_place(os.environ.get(variable_name("broker.index")) or str(STORE_DIR))
     try:
         for program in share.words:  # here, because a follower that refused it would only restart
             parse_command(program)
+        name = os.environ.get("NEXT_RUN")
+        if isinstance(store, Path):
+            volumes = RunVolumes(store, LAST_SETTINGS, RESULT_DIR, SAVED_DIR, logger)
+            volumes.complete()
+            if name:
+                volumes.start_next(name, partial(prepare_next, share, logger=logger, input_dir=INPUT_DIR))
+        elif name:
+            raise UsageError("NEXT_RUN cannot move a run in PostgreSQL. Stop it, and set another COMPOSE_PROJECT_NAME.")
         prepare_run(share, store, LAST_SETTINGS, logger, INPUT_DIR)
     except UsageError as error:
         if os.access(INPUT_DIR, os.X_OK) or PLACE in str(error):

@@ -60,7 +60,7 @@ COMPOSE_WAYS: Final[Mapping[tuple[str, ...], str]] = {
     ("up.relays",): "Every region has a relay",
     ("up.ranks", "up.parallel", "worker.parallel"): "Each worker has one GPU; see docker-compose.gpu.yml",
     ("up.drain_seconds",): "Set stop_grace_period in docker-compose.override.yml",
-    ("up.stall_seconds", "limit_seconds"): "End the run with `docker compose stop`",
+    ("up.stall_seconds", "limit_seconds"): "End the run with `docker compose exec broker isles finish`",
     ("up.run_dir", ALIAS): "Volumes hold the run; `docker compose --project-name NAME` starts another",
     ("up.hosts", *(f"up.{name}" for name in HOST_SETTINGS), "broker.bind", "broker.port"): (
         "For other machines, set BIND, add docker-compose.public.yml and use `isles invite`"
@@ -68,6 +68,7 @@ COMPOSE_WAYS: Final[Mapping[tuple[str, ...], str]] = {
     ("broker.index", "broker.blobs"): "Add docker-compose.cluster.yml",
     ("log.file",): "Use `docker compose logs`",
     ("is_detached",): "Use `docker compose up --detach`",
+    ("after",): "Use `NEXT_RUN=new-name docker compose up --detach`",
     ("is_json",): "Read results/summary.json",
     ("has_dashboard",): "The service dashboard always runs, at DASHBOARD_ADDRESS",
     ("chaos",): "Use `isles chaos --compose PROJECT` on the host",

@@ -66,3 +66,7 @@ def project_name() -> str:
 def compose_command(project: str) -> str:
     """Return the start of a command for the host's shell. Compose allows no name that needs quotes."""
     return "docker compose" + ("" if project == DEFAULT_PROJECT else f" -p {project}")
+
+
+def next_run_command(project: str) -> str:
+    return f"NEXT_RUN=new-name {compose_command(project)} up --detach"

@@ -19,9 +19,10 @@ from isles.ops.admin.reconfigure import differences, format_changes, write_recor
 from isles.ops.cli.options import load_config
 from isles.ops.compose.flags import NEW_RUN, SECTIONS
 from isles.ops.compose.inputs import check_local, check_on_hub, inputs_of
-from isles.ops.compose.owner import compose_command, project_name
+from isles.ops.compose.owner import compose_command, next_run_command, project_name
 from isles.ops.compose.share import Setting, Share
 from isles.ops.format import percent
+from isles.ops.launcher.defining_site import has_private_data
 from isles.ops.launcher.init_run import init_broker
 from isles.ops.launcher.temporary_broker import broker_in_thread
 from isles.ops.monitor.stored_run import view_of_index
@@ -38,15 +39,15 @@ from isles.workers.trainer.tasks.settings import TaskSettings
 from isles.workers.trainer.tasks.sharing import LOCAL, MODEL_ONLY, adopt
 from isles.workers.trainer.training.run_plan import check_streaming_budget, plan_budget
 from isles.workers.trainer.training.run_task import (
+    data_messages,
     explicit_settings,
     make_task,
     own_task_settings,
+    shared_task_settings,
     task_kind,
     task_name,
 )
 
-RUN_VOLUMES: Final = ("store", "checkpoints", "results", "relay-us", "relay-eu", "relay-asia", "relay-au")
-"""The volumes that belong to one run. The others hold keys and downloads."""
 CREATE_SECONDS: Final = 300.0
 """Longest time without progress while a new run is stored."""
 
@@ -97,6 +98,16 @@ def prepare_run(share: Share, store: Place, last_file: Path, logger: Logger, inp
     atomic_write(last_file, json.dumps(settings))
 
 
+def prepare_next(share: Share, store: Path, last_file: Path, logger: Logger, input_dir: Path = Path()) -> None:
+    """Prepare a run that replaces another. It also loads the task, which is otherwise left to the first worker."""
+    prepare_run(share, store, last_file, logger, input_dir)
+    config = _load(SECTIONS["prepare"], share.settings)
+    if share.new_run is None and not has_private_data(config):  # which only its site may be able to read
+        task = make_task(None, task_name(config), own_task_settings(config), data_messages)
+        shared_task_settings(task)
+        plan_budget(config, task)
+
+
 def _load(sections: Sequence[str], settings: Sequence[Setting]) -> Config:
     return load_config(sections, file=None, stated=[Override(one.key, one.value, one.source) for one in settings])
 
@@ -127,15 +138,15 @@ def _check_inputs(share: Share, config: Config, record: RunRecord | None, folder
 
 
 def _other_run_text(cause: str, progress: float, store: Place) -> str:
-    """Say that the volumes hold another run, and end with the command that removes it."""
+    """Say that the volumes hold another run, and end with the command for a new one."""
     project = project_name()
-    volumes = " ".join(f"{project}_{name}" for name in RUN_VOLUMES)
-    removal = f" && docker volume rm --force {volumes}" if isinstance(store, Path) else " --volumes"
+    remedy = f"To keep it and start the next one: {next_run_command(project)}"
+    if not isinstance(store, Path):
+        remedy = f"To delete it for good, with the keys but not the results: {compose_command(project)} down --volumes"
     run = "a finished run" if progress >= 1 else f"an unfinished run, at {percent(progress)},"
     return (
-        f"The volumes hold {run} with other settings: {cause.rstrip('.')}. To keep that run, correct the settings. "
-        "For a new one, delete that run for good and repeat your `up`. "
-        f"The host's results stay: {compose_command(project)} down{removal}"
+        f"The volumes hold {run} with other settings: {cause.rstrip('.')}. To resume that run, correct the settings. "
+        f"{remedy}"
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import secrets
 from contextlib import chdir
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,8 +14,13 @@ from isles.ops.compose.share import Setting, Share
 from isles.proto.auth.key_files import client_file, read_client_key
 from isles.proto.auth.keys import ClientKey, Invite
 from isles.proto.errors import UsageError
+from isles.proto.runtime.atomic_files import atomic_write
 
 INVITES: Final = "*.invite"
+SUFFIX_NAME: Final = "name-suffix"
+"""In the relay's key volume: what tells its name from that of another machine's relay with the same invite."""
+KEY_CHARACTERS_MAX: Final = 54
+"""Leaves room in a relay's name for that suffix and a link's number."""
 
 
 @dataclass(frozen=True)
@@ -50,9 +56,12 @@ class Region:
             change_owner((keys_dir / service for service in self.keys), user)
         return done
 
-    def complete(self, service: str, share: Share) -> None:
-        """Add what the invite says to a service's share of FLAGS. A worker reads that from its key file."""
+    def complete(self, folder: Path, share: Share) -> None:
+        """Add what the invite says to the share of FLAGS in a service's folder. A worker reads its key file."""
         share.evaluator_device = ""
-        if service == "relay":
-            values = {"broker.upstream": self.invite.broker, "broker.region": self.invite.region}
+        if folder.name == "relay":
+            if not (suffix := folder / SUFFIX_NAME).exists():
+                atomic_write(suffix, secrets.token_hex(3))
+            name = f"{self.keys['relay'].name[:KEY_CHARACTERS_MAX]}-{suffix.read_text()}"
+            values = {"broker.upstream": self.invite.broker, "broker.region": self.invite.region, "broker.id": name}
             share.settings += [Setting(key, value, self.file_name) for key, value in values.items()]

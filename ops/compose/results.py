@@ -9,7 +9,7 @@ from pathlib import Path
 from shlex import quote
 from typing import Final
 
-from isles.ops.compose.owner import DEFAULT_PROJECT, compose_command
+from isles.ops.compose.owner import DEFAULT_PROJECT, compose_command, next_run_command
 from isles.ops.follow.hints import BrokerHints, Step
 from isles.ops.follow.result_folder import LOCK_FILE
 from isles.ops.run_dir import RunFolder
@@ -88,6 +88,6 @@ class ComposeHints(BrokerHints):
 
     def _start_over(self, folder: RunFolder, task: str) -> list[Step]:
         return [
-            ("start over", f"{self._compose} down --volumes  # deletes the run, but not {self.host_folder}"),
+            ("start over", f"{next_run_command(self.project)}  # with new FLAGS; this run is kept"),
             ("stop", f"{self._compose} stop  # or Ctrl-C, which is safe now"),
         ]

@@ -108,7 +108,7 @@ class Hints:
 
     def _start_over(self, folder: RunFolder, task: str) -> list[Step]:
         another, more = quote(f"{folder.path}-2"), "" if kind_of(task).is_demo else " ..."
-        return [("start over", f"{self._isles} up --run-dir {another}{more}, or delete {folder.path} first")]
+        return [("start over", f"{self._isles} up --run-dir {another} --after {quote(str(folder.path))}{more}")]
 
 
 @dataclass

@@ -84,17 +84,18 @@ class ResultFolder(RunFolder):
     def write_memory(self, memory: Memory) -> None:
         atomic_write(self.path / MEMORY_FILE, memory.model_dump_json())
 
-    def set_results_aside(self) -> Path | None:
-        """Move another run's results into a new subfolder, and return it. Raises UsageError."""
+    def set_results_aside(self, folder: Path | None = None) -> Path | None:
+        """Move another run's results into `folder` or else a new subfolder, and return it. Raises UsageError."""
         if not (
             results := [
                 path for path in self.path.iterdir() if is_result(path.name) or path == self.intermediate_models
             ]
         ):
             return None
-        folder = next(path for number in itertools.count(1) if not (path := self.path / f"earlier-{number}").exists())
+        numbered = (self.path / f"earlier-{number}" for number in itertools.count(1))
+        folder = folder or next(path for path in numbered if not path.exists())
         try:
-            folder.mkdir()
+            folder.mkdir(parents=True, exist_ok=True)
             for path in results:
                 try:
                     path.rename(folder / path.name)

@@ -20,6 +20,7 @@ from isles.ops.hosts.uploads import FileUpload, find_uploads, remote_name, share
 from isles.ops.hosts.wheel import build_wheel, installed_versions
 from isles.ops.launcher.defining_site import waiting_flags
 from isles.ops.launcher.host_settings import forwarded_variables, listed
+from isles.ops.launcher.next_run import read_salt
 from isles.ops.launcher.prepare import WORKER_SOURCES, own_sources
 from isles.ops.launcher.run_config import worker_flags
 from isles.ops.launcher.script import WorkerScript
@@ -70,7 +71,7 @@ class HostPlanner:
 
     def plan(self, host: Host) -> HostPlan:
         key = locate_secret(client_file(self.folder.keys, host.worker)).read_text(encoding="utf-8")
-        run = digest_of(read_broker_key(self.folder.keys).public.encode())[:12]
+        run = digest_of(read_broker_key(self.folder.keys).public.encode() + read_salt(self.folder))[:12]
         sources = self._sources(host)
         patterns = [pattern for name, source in sources.items() for pattern in self._patterns(name, source)]
         fixed = self._settings(host, "", ("task", "worker", "log"))  # the other sections are written anew on a resume

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any, Final
 
 import click
@@ -64,6 +65,8 @@ class StartRequest:
     has_dashboard: bool
     start_flags: Sequence[str] = ()
     """The flags that hold for this start only, which a hint to resume repeats."""
+    after: Path | None = None
+    """The folder of the run whose invited machines this one takes over."""
 
     def states_any(self, keys: frozenset[str]) -> bool:
         return not keys.isdisjoint(self.config.stated)

@@ -13,6 +13,7 @@ from isles.ops.follow.event_command import EventCommand
 from isles.ops.follow.outcome import EXIT_CODES
 from isles.ops.hosts.logins import Logins
 from isles.ops.launcher.checks import check_before_launch
+from isles.ops.launcher.next_run import EarlierRun
 from isles.ops.launcher.resolve import ResolvedRun, StartRequest, remember_given, resolve_run
 from isles.ops.launcher.run_config import bind_to_folder
 from isles.ops.launcher.script import plan_script
@@ -74,11 +75,17 @@ def _count_starts(folder: RunFolder) -> int:
 
 
 def _start(request: StartRequest, folder: RunFolder, logins: Logins, stops: StopRequests, events: EventCommand) -> int:
+    earlier = EarlierRun.read(RunFolder(request.after), folder) if request.after else None
+    if earlier is not None:
+        request = replace(request, config=earlier.with_address(request.config))
     run = resolve_run(request, folder, logins)
     if run.final_summary is not None:
         return _report_finished(run, run.final_summary, folder, is_json=request.is_json)
     stops.drain_seconds = run.config.section("up", UpSettings).drain_seconds
     check_before_launch(run.config, folder, logins)
+    if earlier is not None:
+        earlier.hand_over(folder)
+        run = replace(run, state=earlier.with_ports(run.state))
     return _launch(run, request, folder, logins, stops=stops, events=events)
 
 

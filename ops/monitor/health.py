@@ -83,6 +83,8 @@ def assess(view: RunView, status: Status, trends: Trends, losses: LossTrend) -> 
 
 
 def _end_text(status: Status) -> str:
+    if status.ended_progress is not None:
+        return f"An operator has ended the run at {percent(status.ended_progress)}."
     if status.early_stop is not None:
         return f"The run has ended at {percent(status.shown_progress)}: {early_stop_text(status.early_stop)}."
     is_privacy_spent = status.run_state is not None and status.run_state.is_privacy_spent

@@ -7,6 +7,7 @@ name the process or fail the run. In a container it holds: it outlives the proce
 from __future__ import annotations
 
 import math
+import os
 import secrets
 import signal
 import subprocess
@@ -40,6 +41,7 @@ from isles.proto.errors import (
 from isles.proto.exit_codes import RESTARTS
 from isles.proto.messages import COUNT_MAX, PROCESS_TEXT_MAX, AskStatus, ProcessReport, ProcessRole, Status
 from isles.proto.observability.logs import Logger, identify
+from isles.workers.learner.settings import HELD_VARIABLE
 
 POLL_SECONDS: Final = 0.1
 REPORT_SECONDS: Final = 1.0
@@ -91,6 +93,7 @@ class ProcessSupervisor:
         self._running: subprocess.Popen[bytes] | None = None
         self._is_pausing = False
         self._stop_signal = 0
+        self._first_store = ""
         self._begin()
 
     @property
@@ -126,7 +129,7 @@ class ProcessSupervisor:
                     self._update(state="abandoned")
                 else:
                     self._update(state="stopped", code=-self._stop_signal)
-                if holds and not self.is_stopping:
+                if holds and not self._must_end:
                     self._hold(code, partial(_is_rewritten, retry_file, stamp), finished_file)
                 if not holds or self.is_stopping:
                     break
@@ -139,24 +142,32 @@ class ProcessSupervisor:
                 self._connection.close()
         return 128 - code if code < 0 else code
 
+    @property
+    def _must_end(self) -> bool:
+        """Whether the work for the present run is over. In the next run, no failure of this one counts."""
+        return self.is_stopping or self._has_run_changed
+
     def _begin(self) -> None:
         """Start afresh, under a new ID, because the broker takes the last report of the old one as final."""
         role = self._process.role
         self._id = secrets.token_hex(8)
         self._child = Child(role, role, is_progress_known=True)
         self._report = ProcessReport(role=role, region=self._process.region)
+        self._store = ""
+        """The store of the run that the report is about."""
+        self._has_run_changed = False
         self._is_pausing = False
 
     def _supervise(self) -> int:
         child = self._child
-        while not self.is_stopping:
+        while not self._must_end:
             code, message, error = self._run_once()
             if self._is_pausing:
                 return 0
             if self._holds and code in (0, RefusedError.exit_code):
                 self._wait(self._is_informed)
             is_done = code == 0 and not (self._holds and self._is_needed)
-            if is_done or self.is_stopping:
+            if is_done or self._must_end:
                 return 0 if code == -signal.SIGTERM else code
             child.name, child.restart_at = self._report.name, child.ended_at
             if not self._has_seen_work and child.ended_at - child.started_at >= PROGRESS_SECONDS:
@@ -179,7 +190,7 @@ class ProcessSupervisor:
             obstacle = text[:PROCESS_TEXT_MAX] if may_pass else ""
             num_restarts = self._report.num_restarts + (not self._needs_new_container(code))  # which counts by itself
             self._update(num_restarts=num_restarts, is_waiting=False, obstacle=obstacle)
-            self._wait(lambda: self.is_stopping or time.monotonic() >= (child.restart_at or 0.0))
+            self._wait(lambda: self._must_end or time.monotonic() >= (child.restart_at or 0.0))
             if self._needs_new_container(code):
                 return code
         return 0
@@ -191,7 +202,7 @@ class ProcessSupervisor:
         """Wait without a process, and so without a GPU, until there is a reason to start one."""
         name, role = self._report.name, self._process.role
         if self.is_abandoned:
-            self._wait(lambda: self.is_stopping or is_retry_asked() or self._is_refusal_outdated(code))
+            self._wait(lambda: self._must_end or is_retry_asked() or self._is_refusal_outdated(code))
             return
         text = f"The run has finished. The {role} has exited and holds no GPU. It starts again if the run is reopened."
         if self._is_pausing:
@@ -214,6 +225,7 @@ class ProcessSupervisor:
             process = self._running = subprocess.Popen(
                 command,
                 stdin=subprocess.DEVNULL,
+                env=os.environ | ({HELD_VARIABLE: self._first_store} if self._holds else {}),
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
                 start_new_session=True,  # Ctrl-C reaches it once, through this process
@@ -228,7 +240,7 @@ class ProcessSupervisor:
             code = None
             while code is None:
                 self._exchange()
-                self._pause_without_outer(process)
+                self._pause_if_useless(process)
                 self._had_link &= self._connection is not None and time.monotonic() - self._answered_at < LINK_SECONDS
                 code = process.poll()
                 output.poll(is_last=code is not None)
@@ -241,10 +253,11 @@ class ProcessSupervisor:
             return IslesError.exit_code, text, ""  # a neighbour may have taken the memory, so it gets further tries
         return output.exit_code(code), output.message if code > 0 else "", output.error
 
-    def _pause_without_outer(self, process: subprocess.Popen[bytes]) -> None:
+    def _pause_if_useless(self, process: subprocess.Popen[bytes]) -> None:
         """Stop a process whose work nothing would merge. A worker keeps that work in its checkpoint."""
-        status, may_pause = self._status, self._holds and self._process.role != "outer" and not self._is_pausing
-        if may_pause and status is not None and status.run and status.outer_failure is not None:
+        status, may_pause = self._status, self._holds and self._process.role != "outer"
+        lacks_outer = may_pause and status is not None and status.run and status.outer_failure is not None
+        if (lacks_outer or self._has_run_changed) and not self._is_pausing:
             self._is_pausing = True
             process.terminate()
 
@@ -299,7 +312,9 @@ class ProcessSupervisor:
         is_due = time.monotonic() >= self._ask_at or self._acknowledged != self._report
         if is_due and not connection.client.is_asking(AskStatus):
             self._ask_at = time.monotonic() + REPORT_SECONDS
-            connection.ask(AskStatus(reports_after=COUNT_MAX, supervisor=self._id, process=self._report))
+            connection.ask(
+                AskStatus(reports_after=COUNT_MAX, supervisor=self._id, process=self._report, store_id=self._store)
+            )
         for event in connection.poll(POLL_SECONDS):
             if isinstance(event, Answered) and isinstance(event.ask, AskStatus):
                 self._acknowledged, self._answered_at = event.ask.process, time.monotonic()
@@ -311,6 +326,9 @@ class ProcessSupervisor:
 
     def _observe(self, status: Status) -> None:
         self._status, self._first_broker = status, self._first_broker or status.broker_incarnation
+        if self._holds and status.store_id:
+            self._first_store, self._store = self._first_store or status.store_id, self._store or status.store_id
+            self._has_run_changed = status.store_id != self._store
         errors, learner = self._child.errors, self._report.learner
         steps = next((one.steps for one in status.learners if one.learner == learner), 0)
         is_not_finite = any((one.name, one.subject) == ("learner.not_finite", learner) for one in status.warnings)

@@ -212,6 +212,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "dashboard.started": ("url",),
     # up, change
     "run.awaited": ("seconds",),
+    "run.followed": ("store", "text"),
     "run.changed": ("settings_epoch", "changes"),
     "child.started": ("child", "pid"),
     "child.died": ("child", "code", "restart_seconds"),

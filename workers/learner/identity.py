@@ -135,10 +135,13 @@ Ask = Callable[[str], AbstractContextManager[Identity]]
 _Kept = TypeVar("_Kept", Identity, Asked)
 
 
-def lock_assigned_id(checkpoint_dir: Path | None, ask: Ask, worker: Owner) -> IdentityLock:
+def lock_assigned_id(
+    checkpoint_dir: Path | None, ask: Ask, worker: Owner, on_locked: Callable[[Path], None] = lambda _: None
+) -> IdentityLock:
     """Lock the first free slot that this worker can use and return its broker-assigned ID, requesting one if needed.
 
-    Raises UsageError if the folder or slot is unusable, and any error of `ask`.
+    `on_locked` gets the slot before its ID is read. Raises UsageError if the folder or slot is unusable, and any error
+    of the two functions.
     """
     if checkpoint_dir is None:
         with ask(new_incarnation()) as identity:
@@ -156,6 +159,7 @@ def lock_assigned_id(checkpoint_dir: Path | None, ask: Ask, worker: Owner) -> Id
             if _should_skip(folder, worker, has_own_slot=has_own_slot):  # taken and released since the first check
                 lock.close()
                 continue
+            on_locked(folder)
             identity = _take_identity(folder, ask, worker)
         except BaseException:
             lock.close()

@@ -87,6 +87,8 @@ MemorySize = Annotated[
 Precision = Literal["auto", "fp32", "bf16", "fp16"]
 Parallel = Literal["none", "ddp", "fsdp"]
 
+HELD_VARIABLE: Final = "SUPERVISOR_FIRST_STORE"
+"""Set by `isles supervise --hold`, to the first store that it has seen, if any. Its worker follows into later runs."""
 RANK_VARIABLE: Final = "LOCAL_RANK"
 """Environment variable, also set by torchrun, with a process's index on its machine. Selects the GPU."""
 
@@ -204,6 +206,11 @@ class WorkerSettings(_ClientSettings):
     await_run: bool = Field(
         default=False,
         description="never start the run: wait until another worker has defined its labels, length and settings",
+    )
+    follow_any_run: Annotated[bool, Flag()] = Field(
+        default=False,
+        description="on an invited machine: join the next run even if it uses this machine's private data, or other "
+        "remote code; never taken from the run",
     )
     drain_timeout_seconds: Annotated[Positive, Trait.LOCKSTEP] = Field(
         default=30.0, description="seconds without progress before giving up on merging the remaining work"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack
 from pathlib import Path
 
 from isles.proto.auth.key_files import read_client_key
@@ -21,6 +21,7 @@ def acquire_identity(
     region: str,
     timeout_seconds: float,
     should_stop: Callable[[], bool],
+    on_locked: Callable[[Path], None] = lambda _: None,
 ) -> IdentityLock:
     """Choose the learner ID, and lock it together with its subfolder of `checkpoint_dir`.
 
@@ -32,6 +33,7 @@ def acquire_identity(
         region: The region to report to the broker.
         timeout_seconds: Longest wait for the broker.
         should_stop: Polled during that wait.
+        on_locked: Called with the locked subfolder, before anything in it is read.
 
     Raises:
         ConfigError: If the key file is unusable.
@@ -40,9 +42,16 @@ def acquire_identity(
         RefusedError: If the broker assigns no ID.
     """
     if name or route is None or route.key is None:
-        return lock_learner_id(name, checkpoint_dir, host=socket.gethostname())
+        with ExitStack() as stack:
+            lock = stack.enter_context(lock_learner_id(name, checkpoint_dir, host=socket.gethostname()))
+            if lock.folder is not None:
+                on_locked(lock.folder)
+            stack.pop_all()
+        return lock
 
     def ask(incarnation: str) -> AbstractContextManager[Identity]:
         return requesting_id(route, region, timeout_seconds, incarnation=incarnation, should_stop=should_stop)
 
-    return lock_assigned_id(checkpoint_dir, ask, Owner(key_name=read_client_key(route.key).name, region=region))
+    return lock_assigned_id(
+        checkpoint_dir, ask, Owner(key_name=read_client_key(route.key).name, region=region), on_locked
+    )

@@ -41,15 +41,28 @@ def read_run_record(
     stated: Mapping[str, Scalar] | None = None,
     should_stop: Callable[[], bool] = lambda: False,
     clock: Clock | None = None,
+    on_status: Callable[[Status], None] = lambda _: None,
 ) -> RunRecord | None:
     """Return the broker's run record, or None if no run has started.
 
-    Opens no session, so it cannot fence a learner.
+    Opens no session, so it cannot fence a learner. `on_status` gets the whole answer first.
 
     Raises:
         UnreachableError: On timeout or a stop request.
         RefusedError: If `stated` contradicts the run, or the broker refuses this process.
     """
+    status = read_status(route, timeout_seconds, should_stop, clock)
+    on_status(status)
+    record = status.run_record
+    if record is not None and (difference := record.first_difference(dict(stated or {}))):
+        raise RefusedError(f"Run {record.run} at {route.address} has different settings: {difference}")
+    return record
+
+
+def read_status(
+    route: Route, timeout_seconds: float, should_stop: Callable[[], bool], clock: Clock | None = None
+) -> Status:
+    """Return the broker's status, with its run record. Raises UnreachableError or RefusedError."""
     address, connection = route.address, connect(route, "operator", "reader", clock=clock)
 
     def read(event: ClientEvent) -> Status | None:
@@ -61,13 +74,9 @@ def read_run_record(
 
     try:
         connection.ask(AskStatus(reports_after=COUNT_MAX, wants_record=True))
-        status = _wait_for(read, connection, timeout_seconds, address=address, should_stop=should_stop, clock=clock)
+        return _wait_for(read, connection, timeout_seconds, address=address, should_stop=should_stop, clock=clock)
     finally:
         connection.close()
-    record = status.run_record
-    if record is not None and (difference := record.first_difference(dict(stated or {}))):
-        raise RefusedError(f"Run {record.run} at {address} has different settings: {difference}")
-    return record
 
 
 @contextmanager

@@ -22,7 +22,7 @@ from isles.proto.observability.logs import Logger, identify
 from isles.proto.run_record import KEPT_ELSEWHERE, PRIVATE_SITES, Budget, RunRecord, SyncSettings
 from isles.workers.learner import Learner
 from isles.workers.learner.comm.learner_id import acquire_identity
-from isles.workers.learner.comm.run_record import read_run_record
+from isles.workers.learner.comm.run_record import read_run_record, read_status
 from isles.workers.learner.identity import IdentityLock, learner_seed
 from isles.workers.learner.seeding import worker_seed
 from isles.workers.learner.settings import Precision, WorkerSettings
@@ -37,6 +37,7 @@ from isles.workers.trainer.training.await_run import read_or_await
 from isles.workers.trainer.training.batch_advice import BatchShape, batch_size_advice
 from isles.workers.trainer.training.device_memory import release_cache
 from isles.workers.trainer.training.memory_fit import MemoryFit
+from isles.workers.trainer.training.next_run import NextRun
 from isles.workers.trainer.training.parallel.model import LocalModel, ReplicatedModel, ShardedModel
 from isles.workers.trainer.training.parallel.ranks import SINGLE, Ranks, count_ranks, join_ranks
 from isles.workers.trainer.training.precision import AUTOCAST_DTYPES, choose_precision
@@ -84,16 +85,20 @@ def serve(config: Config, *, logger: Logger, should_stop: Event) -> int:
     try:
         with join_ranks(num_ranks, device) as ranks, explain_out_of_memory(device), ExitStack() as locks:
             set_threads(settings.threads, ranks)
-            identity = _share_identity(settings, should_stop, ranks, locks)
+            status = partial(read_status, settings.route, settings.join_timeout_seconds, should_stop.is_set)
+            next_run = NextRun(config, status, logger)
+            identity = _share_identity(settings, should_stop, ranks, locks, next_run)
             identify(logger, name=identity.name + (f".rank{ranks.rank}" if ranks.rank else ""), region=settings.region)
-            _Worker(config, settings, logger, should_stop, identity, device, ranks).work()
+            _Worker(config, settings, logger, should_stop, identity, next_run, device, ranks).work()
     except UnreachableError:
         if not should_stop.is_set():
             raise
     return 0
 
 
-def _share_identity(settings: WorkerSettings, should_stop: Event, ranks: Ranks, locks: ExitStack) -> IdentityLock:
+def _share_identity(
+    settings: WorkerSettings, should_stop: Event, ranks: Ranks, locks: ExitStack, next_run: NextRun
+) -> IdentityLock:
     """Lock the learner ID on rank 0 until `locks` closes. Only that rank keeps the rejoin token."""
     held: list[IdentityLock] = []
 
@@ -105,6 +110,7 @@ def _share_identity(settings: WorkerSettings, should_stop: Event, ranks: Ranks, 
             region=settings.region,
             timeout_seconds=settings.join_timeout_seconds,
             should_stop=should_stop.is_set,
+            on_locked=next_run.enter,
         )
         held.append(locks.enter_context(identity))
         return identity.name, identity.folder.name if identity.folder else ""
@@ -129,6 +135,10 @@ class _TaskLearner(Learner):
         assert options.new_run is not None
         options.new_run = replace(options.new_run, stretch_tokens=tokens)
 
+    def declare_store(self, store: str) -> None:
+        """Name the store whose run record the task was built from, so that any other refuses the join."""
+        self._options.hello = self._options.hello.changed(store=store)
+
     def declare_steps(self, planned: StepCount) -> None:
         """State the size of a step before the join, so that a warning about a short run can name flags."""
         self._options.planned_steps = planned
@@ -146,6 +156,7 @@ class _Worker:
     logger: Logger
     should_stop: Event
     identity: IdentityLock
+    next_run: NextRun
     device: torch.device
     ranks: Ranks = SINGLE
 
@@ -184,6 +195,7 @@ class _Worker:
                 self.settings.route,
                 self.settings.join_timeout_seconds,
                 stated=explicit_settings(self.config),
+                on_status=self.next_run.admit,
                 should_stop=self.should_stop.is_set,
             )
             record = read_or_await(ask, self.config, self.logger, self.should_stop)
@@ -223,6 +235,8 @@ class _Worker:
             found = learner.record
             if record is None and not _is_planned_run(found, task, sync, seed):
                 return "another run"
+            if record is None:
+                self.next_run.note_created(found)
             if found.budget != budget:
                 log_steps(self.config, task, found.budget, self.ranks.size, self.logger, found)
             if record is None:
@@ -258,6 +272,8 @@ class _Worker:
                     f"{self.settings.drain_timeout_seconds:g} s. Restart this worker once the broker and outer are "
                     "running."
                 )
+            if learner.is_finished:
+                self.next_run.note_finished()
             return "unfinished" if budget_reached and not learner.is_finished else "done"
 
     def _suggest_batch_size(self, task: BaseTask, budget: Budget, fit: MemoryFit) -> None:
@@ -361,6 +377,7 @@ class _Worker:
         )
         if task.private_data:
             learner.declare_epoch(site_tokens(task), plan_epochs(self.config, task))
+        learner.declare_store(self.next_run.store)
         learner.declare_stretch(shared_tokens(task))
         learner.declare_steps(plan_steps(self.config, task, budget, self.ranks.size, record))
         return learner

@@ -123,7 +123,7 @@ def test_errors_are_those_of_up(text, capsys):
         ("--hosts a,b", "isles invite"),
         ("--has-evaluator", "--scale evaluator=0"),
         ("--detach", "docker compose up --detach"),
-        ("--time-limit 1h", "docker compose stop"),
+        ("--time-limit 1h", "isles finish"),
         ("--chaos-seed 1", "isles chaos --compose"),
         ("runs/demo", "--project-name"),
         ("-- python train.py", "your own image.*restart: on-failure"),

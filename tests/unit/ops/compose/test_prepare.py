@@ -6,7 +6,6 @@ from contextlib import closing
 from unittest.mock import Mock
 
 import pytest
-import yaml
 
 from isles.brokers.store.places import parse_place
 from isles.brokers.store.store import Store
@@ -19,7 +18,7 @@ from isles.proto.manifest import Manifest
 from isles.proto.run_record import Budget
 from isles.workers.learner.tensors.inspection import describe
 from isles.workers.trainer.training.run_task import make_task
-from support.releases import ROOT, unpack
+from support.releases import unpack
 
 CORPUS = "--task.corpus corpus"
 
@@ -96,7 +95,7 @@ def test_a_refused_start_changes_nothing_and_is_refused_again(store, prepare, tm
 @pytest.mark.parametrize(
     "text", ["--model corpus --data corpus --lora-rank 8", "--model corpus --data corpus", "--task.corpus other"]
 )
-def test_new_settings_beside_a_finished_run_end_with_the_command_that_removes_it(store, prepare, tmp_path, text):
+def test_new_settings_beside_a_finished_run_end_with_the_command_for_the_next_run(store, prepare, tmp_path, text):
     (tmp_path / "other").mkdir()
     (tmp_path / "other" / "lines.txt").write_text("another text\n" * 2000)
     prepare(store, CORPUS)
@@ -105,9 +104,7 @@ def test_new_settings_beside_a_finished_run_end_with_the_command_that_removes_it
     finish(store)
     with pytest.raises(ConfigError, match="hold a finished run with other settings") as caught:
         prepare(store, text)
-    volumes = str(caught.value).partition(": docker compose down && docker volume rm --force ")[2].split()
-    declared = yaml.safe_load((ROOT / "docker-compose.yml").read_text())["volumes"]
-    assert volumes == [f"isles_{name}" for name in declared if not name.startswith(("keys", "cache", "masks"))]
+    assert str(caught.value).endswith(": NEXT_RUN=new-name docker compose up --detach")
 
 
 def test_a_missing_input_fails_every_start_that_would_train(store, prepare, tmp_path):

@@ -1,0 +1,114 @@
+"""NEXT_RUN: keep the run that the volumes hold under its name, and put a new one in its place.
+
+The new run is prepared in `runs/.draft` of the store's volume. Renaming that to `.ready` commits the change, and any
+later start completes it. Meanwhile the volume has no index, so a broker refuses it.
+"""
+
+from __future__ import annotations
+
+import itertools
+import shutil
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from isles.brokers.core.ledger import run_record
+from isles.brokers.core.lineage import Lineage
+from isles.brokers.store.local.lock import StoreLock
+from isles.brokers.store.places import lock_store, read_store
+from isles.brokers.store.store import INDEX_NAME
+from isles.ops.follow.result_folder import ResultFolder
+from isles.proto.errors import ConfigError, StoreLockedError
+from isles.proto.ids import is_name
+from isles.proto.observability.logs import Logger
+from isles.proto.runtime.atomic_files import atomic_write
+
+RUNS: Final = "runs"
+"""In each volume, and in the host's result folder: one subfolder for each earlier run."""
+STAYING: Final = frozenset({RUNS, "lock", "lost+found"})
+SETTINGS_NAME: Final = "settings.json"
+REPLACES_NAME: Final = "replaces"
+
+
+@dataclass(frozen=True)
+class RunVolumes:
+    """The places that hold the present run, in the service `prepare`."""
+
+    store: Path
+    last_settings: Path
+    results: Path
+    saved: Path
+    """The evaluator's volume."""
+    logger: Logger
+
+    def start_next(self, name: str, prepare: Callable[[Path, Path], None]) -> None:
+        """Make `name` the present run, unless it is. `prepare` checks it, given its store and its file of settings.
+
+        Raises UsageError, or what `prepare` raises. Nothing has moved then.
+        """
+        if not is_name(name):
+            raise ConfigError(f"NEXT_RUN={name!r:.80} is not a valid name. Use lower-case letters, digits and dashes.")
+        if (self.store / INDEX_NAME).exists():
+            with read_store(self.store) as store:
+                if Lineage.read(store.index).name == name:
+                    return
+        if self._is_taken(name):
+            raise ConfigError(f"NEXT_RUN={name} is the name of an earlier run. Give a new name, or none to resume.")
+        draft = self.store / RUNS / ".draft"
+        try:
+            with lock_store(self.store) as old:
+                lineage = Lineage.read(old.index)
+                if run_record(old.index) is None:  # there is nothing to keep
+                    Lineage(name=name, replaced=lineage.replaced).write(old.index)
+                    return
+                shutil.rmtree(draft, ignore_errors=True)
+                with lock_store(draft / "store") as new:
+                    Lineage.after(old.index, name).write(new.index)
+                prepare(draft / "store", draft / SETTINGS_NAME)
+        except StoreLockedError as error:
+            text = "Cannot start the next run while the broker runs. Run `docker compose stop` first."
+            raise StoreLockedError(text) from error
+        names = itertools.chain([lineage.name], (f"run-{number}" for number in itertools.count(1)))
+        kept_name = next(one for one in names if one not in ("", name) and not self._is_taken(one))
+        atomic_write(draft / REPLACES_NAME, kept_name)
+        draft.rename(draft.with_name(".ready"))
+        self.complete()
+
+    def complete(self) -> None:
+        """Make the moves of a committed change, if there is one. Each step may be repeated."""
+        if (ready := self.store / RUNS / ".ready").exists():
+            lock = StoreLock(self.store)
+            try:
+                self._swap(ready)
+            finally:
+                lock.release()
+
+    def _swap(self, ready: Path) -> None:
+        runs = ready.parent
+        name = (ready / REPLACES_NAME).read_text()
+        if not (runs / name).exists():
+            _move(_store_entries(self.store), ready / "old/store")
+            _move(self.saved.glob("models"), self.saved / RUNS / name)
+            ResultFolder(self.results).set_results_aside(self.results / RUNS / name)
+            (ready / "old").rename(runs / name)
+        atomic_write(self.last_settings, (ready / SETTINGS_NAME).read_bytes())
+        _move(reversed(_store_entries(ready / "store")), self.store)
+        shutil.rmtree(ready.rename(runs / ".draft"))
+        text = f"The last run is now in {RUNS}/{name}, in the result folder and in the broker's /data."
+        self.logger.info("result.moved", path=f"{RUNS}/{name}", text=text)
+
+    def _is_taken(self, name: str) -> bool:
+        return any((folder / RUNS / name).exists() for folder in (self.store, self.results, self.saved))
+
+
+def _store_entries(store: Path) -> list[Path]:
+    """Return what belongs to a store, with the index first."""
+    entries = (path for path in store.iterdir() if path.name not in STAYING)
+    return sorted(entries, key=lambda path: path.name != INDEX_NAME)
+
+
+def _move(paths: Iterable[Path], folder: Path) -> None:
+    for path in paths:
+        folder.mkdir(parents=True, exist_ok=True)
+        path.rename(folder / path.name)

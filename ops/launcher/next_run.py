@@ -1,0 +1,94 @@
+"""`isles up --after`: give a new run the keys and the address of an earlier one, so that invited machines follow."""
+
+from __future__ import annotations
+
+import secrets
+import shutil
+from dataclasses import dataclass, replace
+from shlex import quote
+from typing import Final, Self
+
+from isles.brokers.core.lineage import Lineage
+from isles.brokers.settings import BrokerSettings
+from isles.brokers.store.places import lock_store, read_store
+from isles.brokers.store.store import INDEX_NAME
+from isles.ops.admin.reconfigure import read_record
+from isles.ops.run_dir import RunFolder, State, atomic_write
+from isles.ops.settings import UpSettings, section_models
+from isles.proto.auth.key_files import client_file
+from isles.proto.config.loader import Config, Override, resolve
+from isles.proto.errors import UsageError
+from isles.proto.transport.address import is_loopback
+from isles.workers.learner.identity import LEDGER_NAME
+
+LISTENING: Final = ("bind", "port", "websocket_port", "websocket_bind", "websocket_url")
+SALT_NAME: Final = "run-salt"
+"""In a copied key folder. SSH hosts name a run's folder after the broker's key and this random text."""
+
+
+@dataclass(frozen=True)
+class EarlierRun:
+    """The run folder of `--after`, which is only read."""
+
+    folder: RunFolder
+    config: Config
+    lineage: Lineage
+    """That of the new run."""
+
+    @classmethod
+    def read(cls, folder: RunFolder, new: RunFolder) -> Self | None:
+        """Return None if `new` has started after that run already. Raises UsageError if it cannot follow it."""
+        if not folder.config.exists() or folder.path.resolve() == new.path.resolve():
+            raise UsageError(f"--after {folder.path} is not the folder of another run. Name that of the last run.")
+        with read_store(folder.path) as store:
+            lineage = Lineage.after(store.index)
+        if new.config.exists() and (new.store / INDEX_NAME).exists():
+            with lock_store(new.store) as store:
+                if Lineage.read(store.index) == lineage:
+                    return None
+        if read_record(new.store) is not None:
+            raise UsageError(f"{new.path} already holds a run. Leave out --after to resume it, or name a new folder.")
+        if folder.is_locked():
+            raise UsageError(f"The last run is still running. End it with `isles finish {quote(str(folder.path))}`.")
+        config = resolve(section_models(has_own_task=True), known=["broker", "up"], file=folder.config)
+        return cls(folder, config, lineage)
+
+    def with_address(self, requested: Config) -> Config:
+        """Add the broker's addresses and ports, unless the command sets them."""
+        broker = self.config.section("broker", BrokerSettings)
+        values = broker.model_dump(include=set(LISTENING), exclude_defaults=True)
+        if is_loopback(broker.host):  # where the broker moves if its last ports are taken
+            values.pop("port", None)
+        inherited = [Override(f"broker.{name}", str(value), "the flag --after") for name, value in values.items()]
+        sections = {"broker": BrokerSettings}
+        own = [one for key, one in requested.stated.items() if key.startswith("broker.")]
+        merged = resolve(sections, flags=[*inherited, *own])
+        return replace(
+            requested, sections={**requested.sections, **merged.sections}, stated={**requested.stated, **merged.stated}
+        )
+
+    def with_ports(self, state: State) -> State:
+        earlier = self.folder.read_state()
+        return replace(state, address=earlier.address, relays=earlier.relays)
+
+    def hand_over(self, new: RunFolder) -> None:
+        """Copy the keys and privacy ledgers, and store that the new run replaces this one. May be repeated."""
+        # With private data, a local worker that has a key would be a site of its own.
+        local = [client_file(new.keys, worker).name for worker in self.config.section("up", UpSettings).worker_ids]
+        try:
+            shutil.rmtree(new.keys, ignore_errors=True)
+            shutil.copytree(self.folder.keys, new.keys, ignore=shutil.ignore_patterns(*local))
+            for ledger in self.folder.workers.glob(f"*/{LEDGER_NAME}"):
+                if not (copy := new.workers / ledger.relative_to(self.folder.workers)).exists():
+                    copy.parent.mkdir(exist_ok=True)
+                    atomic_write(copy, ledger.read_text(encoding="utf-8"))
+        except OSError as error:
+            raise UsageError(f"Cannot copy the keys of {self.folder.path}: {error}. Check both folders.") from error
+        atomic_write(new.keys / SALT_NAME, secrets.token_hex(8))
+        with lock_store(new.store) as store:
+            self.lineage.write(store.index)
+
+
+def read_salt(folder: RunFolder) -> bytes:
+    path = folder.keys / SALT_NAME
+    return path.read_bytes() if path.exists() else b""

@@ -1,0 +1,174 @@
+"""Take a worker into the next run at its broker's address, if its last run is over and its owner agrees.
+
+The learner's checkpoint folder is cleared in place, so that a privacy ledger in it goes on counting.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from pydantic import BaseModel, ValidationError
+
+from isles.proto.config.loader import Config
+from isles.proto.digests import digest_of
+from isles.proto.errors import ConfigError, RefusedError, UsageError
+from isles.proto.messages import Status
+from isles.proto.observability.logs import Logger
+from isles.proto.run_record import PRIVATE_SITES, RunRecord
+from isles.proto.runtime.atomic_files import atomic_write
+from isles.workers.learner.checkpoint import INDEX_NAME, origin_of
+from isles.workers.learner.identity import IDENTITY_NAME
+from isles.workers.learner.settings import HELD_VARIABLE, WorkerSettings
+from isles.workers.trainer.tasks.settings import TaskSettings
+from isles.workers.trainer.tasks.sharing import SOURCES
+from isles.workers.trainer.training.memory_fit import SAVED_PLAN
+from isles.workers.trainer.training.run_task import own_task_settings
+
+NOTE_NAME: Final = "last-run.json"
+EARLIER_PREFIX: Final = "earlier-"
+RUN_FILES: Final = (IDENTITY_NAME, SAVED_PLAN.format(rank="*"), "checkpoint-*", INDEX_NAME)
+"""The files that belong to one run. The index moves last, so that an interrupted move is repeated."""
+MODEL_SETTINGS: Final = [name for pair in SOURCES.items() if pair[0] not in TaskSettings.data_fields() for name in pair]
+
+
+class Consent(BaseModel):
+    """A run that the machine's owner has let a worker join."""
+
+    store: str
+    has_private_data: bool = False
+    model: dict[str, str] | None = None
+    """The model's repositories and commits. None if unknown."""
+
+    @classmethod
+    def to(cls, record: RunRecord, store: str) -> Consent:
+        model = {name: str(value) for name in MODEL_SETTINGS if (value := record.task_settings.get(name))}
+        return cls(store=store, has_private_data=PRIVATE_SITES in record.features, model=model)
+
+
+class Note(BaseModel):
+    """What a checkpoint folder remembers of its last run."""
+
+    store: str = ""
+    """The store that the learner's ID and checkpoint belong to."""
+    is_finished: bool = False
+    address: str = ""
+    consent: Consent | None = None
+
+
+class NextRun:
+    """Does nothing, except under `isles supervise --hold` or with `--follow-any-run`. Use it on rank 0."""
+
+    def __init__(self, config: Config, read_status: Callable[[], Status], logger: Logger) -> None:
+        self.store = ""
+        """The only store that this process may join, once that is known."""
+        self._settings = config.section("worker", WorkerSettings)
+        self._trusts_code = bool(own_task_settings(config).get("trust_remote_code"))
+        self._is_enabled = self._settings.follow_any_run or HELD_VARIABLE in os.environ
+        self._read_status = read_status
+        self._logger = logger
+        self._folder: Path | None = None
+        self._note = Note()
+        self._consents = [Consent(store=first)] if (first := os.environ.get(HELD_VARIABLE)) else []
+
+    def enter(self, folder: Path) -> None:
+        """Set aside what a locked checkpoint folder holds of a run that is over. Raises as `admit` does."""
+        if not self._is_enabled or not (status := self._read_status()).store_id:
+            return
+        note, origin = _read_note(folder), origin_of(folder)[1]
+        if origin and origin != note.store:
+            note = Note(store=origin, consent=Consent(store=origin))
+        # A replica in a new folder has no more rights than the others.
+        notes = [note, *(one for one in map(_read_note, folder.parent.iterdir()) if self._is_replica(one))]
+        self._consents = [one.consent for one in notes if one.consent]
+        is_finished = any(one.is_finished for one in notes if one.store == origin)
+        if origin not in ("", status.store_id, *status.replaced_stores) and not is_finished:
+            return  # the broker refuses this checkpoint, and says why
+        self._check(status)
+        self._folder, self._note = folder, note
+        if note.store not in ("", status.store_id):
+            self._save()
+            _set_aside(folder, note.store)
+            text = "Its last run is over, so this worker joins the next one."
+            self._logger.info("run.followed", store=status.store_id, text=text)
+        self.admit(status)
+
+    def admit(self, status: Status) -> None:
+        """Check a run before any of its code or this machine's data is loaded, and remember it.
+
+        Raises:
+            ConfigError: If the run needs the consent of this machine's owner.
+            RefusedError: If the broker's store has changed since the last call.
+        """
+        if not self._is_enabled or not status.store_id:
+            return
+        if self.store not in ("", status.store_id):
+            raise RefusedError("The broker began another run while this worker started. Start the worker again.")
+        self.store = status.store_id
+        self._note = Note(
+            store=self.store,
+            is_finished=status.run_state is not None and status.run_state.is_finished,
+            address=self._settings.address,
+            consent=self._check(status) or self._note.consent,
+        )
+        self._save()
+
+    def note_created(self, record: RunRecord) -> None:
+        self._consents.append(Consent.to(record, self.store))
+        self._note.consent = self._consents[-1]
+        self._save()
+
+    def note_finished(self) -> None:
+        self._note.is_finished = True
+        self._save()
+
+    def _is_replica(self, note: Note) -> bool:
+        return note.address == self._settings.address
+
+    def _check(self, status: Status) -> Consent | None:
+        """Return the consent to the broker's run, if it has one. Raises ConfigError."""
+        if status.run_record is None:
+            return None
+        run = Consent.to(status.run_record, status.store_id)
+        if self._settings.follow_any_run or any(one.store == run.store for one in self._consents):
+            return run
+        if self._consents and any(one.has_private_data for one in (run, *self._consents)):
+            cause = "that run or the last one uses private data"
+        elif self._trusts_code and any(one.model != run.model for one in self._consents):
+            cause = "it trusts remote code, and the model or its commit has changed"
+        else:
+            return run
+        raise ConfigError(
+            f"This machine does not follow into the next run, because {cause}. Its owner can allow that with "
+            "--follow-any-run, in the machine's own FLAGS or worker command."
+        )
+
+    def _save(self) -> None:
+        if self._folder is None:
+            return
+        try:
+            if self._note != _read_note(self._folder):
+                atomic_write(self._folder / NOTE_NAME, self._note.model_dump_json())
+        except OSError as error:
+            raise UsageError(f"{self._folder} cannot be written ({error.strerror}). Check its disk.") from error
+
+
+def _read_note(folder: Path) -> Note:
+    try:
+        return Note.model_validate_json((folder / NOTE_NAME).read_bytes())
+    except (OSError, ValidationError):
+        return Note()
+
+
+def _set_aside(folder: Path, store: str) -> None:
+    """Move a run's files into a subfolder. Only the newest checkpoint that was set aside is kept."""
+    earlier = folder / f"{EARLIER_PREFIX}{digest_of(store.encode())[:8]}"
+    earlier.mkdir(exist_ok=True)
+    for path in [path for pattern in RUN_FILES for path in folder.glob(pattern)]:
+        path.replace(earlier / path.name)
+    has_checkpoint = (earlier / INDEX_NAME).exists()
+    for path in set(folder.glob(f"{EARLIER_PREFIX}*")) - {earlier} if has_checkpoint else [earlier]:
+        shutil.rmtree(path)
