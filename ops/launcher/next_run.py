@@ -46,7 +46,7 @@ class EarlierRun:
             with lock_store(new.store) as store:
                 if Lineage.read(store.index) == lineage:
                     return None
-        if read_record(new.store) is not None:
+        if read_record(new.store) is not None and new.read_state().num_starts:  # `isles init` is no start
             raise UsageError(f"{new.path} already holds a run. Leave out --after to resume it, or name a new folder.")
         if folder.is_locked():
             raise UsageError(f"The last run is still running. End it with `isles finish {quote(str(folder.path))}`.")
