@@ -27,8 +27,10 @@ FOLDER_DESCRIPTION: Final = "isles.json"
 SAVE_PREFIX: Final = "tokens-"
 """Intermediate models are named after their merged tokens."""
 BEST_FOLDER: Final = "best"
+EARLIER_BEST_PREFIX: Final = "best-before-"
+"""With a site's name: the best model until that site validated, if the others find its successor worse."""
 BEST_FILE: Final = "validation.json"
-"""In that folder: the model's run, loss and tokens. A restarted evaluator replaces the model only with a better one."""
+"""In those folders: the model's run, loss and tokens. A restarted evaluator replaces it only with a better one."""
 TRAINED_FOLDER: Final = "trained"
 """In that folder: the trained tensors under their own names, unless they are the model itself, and `RECORD_FILE`."""
 RECORD_FILE: Final = "run.json"
@@ -40,7 +42,8 @@ HEADER_BYTES_MAX: Final = 100 << 20
 """Header limit of the safetensors library."""
 
 _RESULT: Final = re.compile(
-    r"(?:undone-\d+-)?(?P<name>model|model\.safetensors|merged|summary\.json|tokens-\d+)|best(?:-undone-\d+)?"
+    r"(?:undone-\d+-)?(?P<name>model|model\.safetensors|merged|summary\.json|tokens-\d+|best-before-.+)"
+    r"|best(?:-undone-\d+)?"
 )
 """The names under which isles saves results or suggests to, and those that they have while undone."""
 
@@ -64,6 +67,11 @@ def read_best(folder: Path) -> BestModel | None:
         return BestModel.model_validate_json((folder / BEST_FILE).read_bytes())
     except (OSError, ValueError):
         return None
+
+
+def earlier_bests(models: Path) -> dict[Path, BestModel]:
+    """Return the best models in `models` that a new site has displaced."""
+    return {path: best for path in sorted(models.glob(f"{EARLIER_BEST_PREFIX}*")) if (best := read_best(path))}
 
 
 def trained_file(best: Path) -> Path | None:
@@ -146,7 +154,7 @@ def _find_results(folder: Path, record: RunRecord) -> dict[str, dict[Path, int]]
 
 def _moves(usual: Path, rounds: dict[Path, int], record: RunRecord) -> Iterator[tuple[Path, Path]]:
     """Give the usual name to the newest result that is not undone."""
-    if is_best := usual.name == BEST_FOLDER:
+    if (is_best := usual.name == BEST_FOLDER) or usual.name.startswith(EARLIER_BEST_PREFIX):
         record = record.model_copy(update={"rollbacks": tuple(one for one in record.rollbacks if not one.keeps_best)})
     current = [path for path, number in rounds.items() if not record.is_undone(number)]
     newest = max(current, key=lambda path: (rounds[path], path == usual), default=None)
