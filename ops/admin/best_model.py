@@ -1,8 +1,9 @@
-"""Read the best model that an evaluator has kept, for `isles export --best` and `isles sample --best`."""
+"""Read a run's best model or an earlier result, for `isles export` and `isles sample`."""
 
 from __future__ import annotations
 
 import json
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -19,6 +20,8 @@ from isles.proto.run_record import RunRecord
 from isles.workers.trainer.tasks.base import METADATA_KEY
 from isles.workers.trainer.training.saved_models import (
     BEST_FOLDER,
+    FINISHED_PREFIX,
+    MODEL_FILE,
     RECORD_FILE,
     TRAINED_FOLDER,
     BestModel,
@@ -31,34 +34,20 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True)
-class KeptBest:
-    """A best model on this machine. Using it needs neither a broker nor a store."""
+class KeptModel(ABC):
+    """A saved model on this machine. Using it needs no broker."""
 
     folder: Path
-    description: BestModel
-
-    @classmethod
-    def find(cls, path: Path) -> KeptBest | None:
-        """Look in a folder of results, in an evaluator's `--save-dir`, and in `path` itself."""
-        for folder in (RunFolder(path).intermediate_models / BEST_FOLDER, path / BEST_FOLDER, path):
-            if (description := read_best(folder)) is not None:
-                return cls(folder, description)
-        return None
 
     @property
+    @abstractmethod
     def run_dir(self) -> Path:
         """The run folder, if the model is in one. It knows where the base model is."""
-        return self.folder.resolve().parent.parent
 
     @property
+    @abstractmethod
     def file(self) -> Path:
         """The trained tensors. Raises UsageError if they were not kept."""
-        if (file := trained_file(self.folder)) is None:
-            raise UsageError(
-                f"{self.folder} lacks {TRAINED_FOLDER}/, which isles writes since 0.7.0. Load the folder with "
-                "transformers, peft or safetensors instead."
-            )
-        return file
 
     @contextmanager
     def open_parameters(self) -> Iterator[tuple[GlobalParameters, Callable[[], Sequence[ReportInfo]]]]:
@@ -71,33 +60,107 @@ class KeptBest:
         from isles.workers.learner.comm.global_parameters import FragmentValues, StreamedParameters
 
         try:
-            record = RunRecord.model_validate_json((self.folder / TRAINED_FOLDER / RECORD_FILE).read_bytes())
+            record = self._read_record()
             opened = safe_open(file, "pt")  # which stays readable if the evaluator replaces the folder
         except (OSError, ValueError, SafetensorError) as error:
-            raise UsageError(f"The best model in {self.folder} is damaged: {error}") from error
+            raise UsageError(f"The model in {self.folder} is damaged: {error}") from error
         with opened as tensors:
             saved, manifest = json.loads(tensors.metadata()[METADATA_KEY]), Manifest.from_text(record.manifest)
+            if saved["manifest_digest"] != record.manifest_digest:
+                raise UsageError(f"{file} is no model of run {record.run}. Move its folder back into its own run.")
             versions = dict(enumerate(saved["versions"]))
 
             def fetch(fragment: int) -> FragmentValues:
                 pieces = [tensors.get_tensor(piece.name).flatten().float() for piece in manifest.slices(fragment)]
                 return FragmentValues(versions[fragment], round(saved["tokens"]), torch.cat(pieces))
 
-            best, reports = self.description, []
-            if best.site_losses is None and best.round == record.round_of(versions):
-                loss = best.validation_loss
-                reports = [ReportInfo(seq=0, name=LOSS_NAME, value=loss, versions=versions, reporter="best", unix=0)]
-            yield StreamedParameters(record, fetch), lambda: reports
+            yield StreamedParameters(record, fetch), lambda: self._reports(record, versions)
+
+    @abstractmethod
+    def _read_record(self) -> RunRecord: ...
+
+    def _reports(self, _record: RunRecord, _versions: dict[int, int], /) -> list[ReportInfo]:
+        """Return the validation of these versions for the model card, if it is known."""
+        return []
 
 
-def chosen_best(path: object, *, is_wanted: bool) -> KeptBest | None:
-    """Return the best model if `--best` asks for it, or if `path` is its folder. Raises UsageError."""
+@dataclass(frozen=True)
+class KeptBest(KeptModel):
+    """A best model of the evaluator."""
+
+    description: BestModel
+
+    @classmethod
+    def find(cls, path: Path) -> KeptBest | None:
+        """Look in a folder of results, in an evaluator's `--save-dir`, and in `path` itself."""
+        for folder in (RunFolder(path).intermediate_models / BEST_FOLDER, path / BEST_FOLDER, path):
+            if (description := read_best(folder)) is not None:
+                return cls(folder, description)
+        return None
+
+    @property
+    def run_dir(self) -> Path:
+        return self.folder.resolve().parent.parent
+
+    @property
+    def file(self) -> Path:
+        if (file := trained_file(self.folder)) is None:
+            raise UsageError(
+                f"{self.folder} lacks {TRAINED_FOLDER}/, which isles writes since 0.7.0. Load the folder with "
+                "transformers, peft or safetensors instead."
+            )
+        return file
+
+    def _read_record(self) -> RunRecord:
+        return RunRecord.model_validate_json((self.folder / TRAINED_FOLDER / RECORD_FILE).read_bytes())
+
+    def _reports(self, record: RunRecord, versions: dict[int, int], /) -> list[ReportInfo]:
+        best, loss = self.description, self.description.validation_loss
+        if best.site_losses is not None or best.round != record.round_of(versions):
+            return []
+        return [ReportInfo(seq=0, name=LOSS_NAME, value=loss, versions=versions, reporter="best", unix=0)]
+
+
+class KeptResult(KeptModel):
+    """A folder `finished-ROUND`, with the result of a run that then trained on."""
+
+    @property
+    def run_dir(self) -> Path:
+        return self.folder.resolve().parent
+
+    @property
+    def file(self) -> Path:
+        return self.folder / MODEL_FILE
+
+    def _read_record(self) -> RunRecord:
+        from isles.brokers.core.ledger import run_record
+        from isles.brokers.store.places import read_store
+
+        record = None
+        if (self.folder / RECORD_FILE).exists():
+            record = RunRecord.model_validate_json((self.folder / RECORD_FILE).read_bytes())
+        elif (place := RunFolder(self.run_dir).store).is_dir():
+            with read_store(place) as store:
+                record = run_record(store.index)
+        if record is None:
+            raise UsageError(
+                f"{self.folder} lacks {RECORD_FILE}, which isles writes since 0.8.0, and has no store beside it. "
+                "Load it with transformers, peft or safetensors instead."
+            )
+        changes = tuple(one for one in record.rate_changes if one.unix < self.file.stat().st_mtime)
+        return record.model_copy(update={"rate_changes": changes})  # the model card must list no later rate
+
+
+def chosen_model(path: object, *, wants_best: bool) -> KeptModel | None:
+    """Return the best model if `--best` asks for it, or the kept model whose folder `path` is. Raises UsageError."""
     if not isinstance(path, Path):
-        if is_wanted:
+        if wants_best:
             raise UsageError("--best needs the folder that has the evaluator's models/best. Give it as --run-dir.")
         return None
-    if not is_wanted and trained_file(path) is None:
-        return None
+    if not wants_best and trained_file(path) is None:
+        is_result = (path / RECORD_FILE).is_file() or path.resolve().name.startswith(FINISHED_PREFIX)
+        is_kept = is_result and (path / MODEL_FILE).is_file() and not RunFolder(path).store.exists()
+        return KeptResult(path) if is_kept else None
     if (best := KeptBest.find(path)) is not None:
         return best
     raise UsageError(

@@ -11,7 +11,7 @@ from typing import Final
 import click
 
 from isles.brokers.store.urls import IndexUrl
-from isles.ops.admin.best_model import chosen_best
+from isles.ops.admin.best_model import chosen_model
 from isles.ops.admin.export import (
     local_settings,
     open_parameters,
@@ -47,7 +47,7 @@ def build(name: str) -> click.Command:
         default=None,
         type=PLACE,
         metavar="DIR",
-        help="Also a store folder or an index URL. The run may be live or stopped.",
+        help="Also a store folder, an index URL or RUN/finished-ROUND. The run may be live or stopped.",
     )
     @click.option(
         "--output",
@@ -136,12 +136,12 @@ def build(name: str) -> click.Command:
         if is_file and shard_bytes:
             raise click.UsageError("--shard-bytes needs a folder as --output")
         source = run_dir or BrokerEndpoint(str(broker), key)
-        best = chosen_best(run_dir, is_wanted=wants_best)
-        if best is not None and path.resolve().is_relative_to(best.folder.resolve()):
-            raise click.UsageError(f"--output {path} would overwrite the best model: choose another")
+        kept = chosen_model(run_dir, wants_best=wants_best)
+        if kept is not None and path.resolve().is_relative_to(kept.folder.resolve()):
+            raise click.UsageError(f"--output {path} is inside the kept model's folder: choose another")
         with ExitStack() as stack:
-            if best is not None:
-                run_dir, opened = best.run_dir, best.open_parameters()
+            if kept is not None:
+                run_dir, opened = kept.run_dir, kept.open_parameters()
             else:
                 if isinstance(source, Path) and (source / "store").is_dir():  # a run folder is read through its broker
                     source = stack.enter_context(broker_of(source, timeout))

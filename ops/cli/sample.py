@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import click
 
-from isles.ops.admin.best_model import chosen_best
+from isles.ops.admin.best_model import chosen_model
 from isles.ops.admin.export import stream_parameters, write_parameters
 from isles.ops.admin.rollback import is_model_outdated
 from isles.ops.admin.sampling import continuation
@@ -94,12 +94,12 @@ def build(name: str) -> click.Command:
                 raise click.UsageError(f"--{flag} must be text in UTF-8") from None
         run_dir = None if options["model"] else options["run_dir"] or DEFAULT_RUN_DIR
         path = options["model"] if run_dir is None else run_dir / MODEL_FILE
-        if best := chosen_best(run_dir or path, is_wanted=options["wants_best"]):
-            run_dir, path = best.run_dir, best.file
+        if kept := chosen_model(run_dir or path, wants_best=options["wants_best"]):
+            run_dir, path = kept.run_dir, kept.file
         if path.is_dir():
             raise click.UsageError(f"--model {path} is a folder: use `isles sample RUN`, or load it with transformers")
         try:
-            with nullcontext(path) if best or run_dir is None else _current_model(RunFolder(run_dir)) as file:
+            with nullcontext(path) if kept or run_dir is None else _current_model(RunFolder(run_dir)) as file:
                 for piece in continuation(file, run_dir=run_dir, **{key: options[key] for key in SAMPLING}):
                     click.echo(piece, nl=False)
         except KeyboardInterrupt:

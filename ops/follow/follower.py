@@ -12,6 +12,7 @@ from dataclasses import replace
 from isles.ops.admin.export import read_description
 from isles.ops.follow.event_command import EventCommand
 from isles.ops.follow.finalize import Finalizer
+from isles.ops.follow.kept_results import displaced_best_warnings
 from isles.ops.follow.live import Display, ProgressView
 from isles.ops.follow.outcome import End, Finalized
 from isles.ops.follow.summary import Summary, summarise
@@ -149,7 +150,7 @@ class Follower:
             task=self.view.task,
             num_fragments=record.sync.num_fragments if record else num_fragments,
             corpus_digest=corpus_digest,
-            warnings=end.warnings,
+            warnings=(*end.warnings, *displaced_best_warnings(self._folder, record.run if record else "")),
             has_lost_evaluator=end.has_lost_evaluator,
             record=record,
             train_loss=poller.view.train_loss if poller.view else None,

@@ -13,12 +13,20 @@ from isles.ops.admin.best_model import KeptBest
 from isles.ops.follow.summary import Summary
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import UsageError
+from isles.proto.run_record import RunRecord
 from isles.proto.runtime.staging import staged_folder
-from isles.workers.trainer.training.saved_models import BEST_FOLDER, FINISHED_PREFIX, FOLDER_DESCRIPTION, read_best
+from isles.workers.trainer.training.saved_models import (
+    BEST_FOLDER,
+    FINISHED_PREFIX,
+    FOLDER_DESCRIPTION,
+    RECORD_FILE,
+    earlier_bests,
+    read_best,
+)
 
 
-def keep_finished(folder: RunFolder) -> None:
-    """Keep the result of a finished run that is about to train on. Raises UsageError."""
+def keep_finished(folder: RunFolder, record: RunRecord | None = None) -> None:
+    """Keep the result of a finished run that is about to train on, and its record for exports. Raises UsageError."""
     summary = _read_summary(folder)
     if summary is None or summary.status != "finished" or not folder.result.exists():
         return
@@ -26,6 +34,8 @@ def keep_finished(folder: RunFolder) -> None:
     if not target.exists():
         with _replacing(target) as partial:
             _copy((folder.model_dir, folder.model, folder.summary), partial)
+            if record is not None:
+                (partial / RECORD_FILE).write_text(record.model_dump_json(), encoding="utf-8")
 
 
 def earlier_results(folder: RunFolder, present: Summary) -> list[tuple[RunFolder, Summary]]:
@@ -37,8 +47,22 @@ def earlier_results(folder: RunFolder, present: Summary) -> list[tuple[RunFolder
 
 
 def collect_best(models: Path, folder: RunFolder) -> None:
-    """Copy the best model from the evaluator's folder to the results, unless it is there. Raises UsageError."""
-    source, target = models / BEST_FOLDER, folder.intermediate_models / BEST_FOLDER
+    """Copy the best models from the evaluator's folder to the results, unless they are there. Raises UsageError."""
+    for source in (*earlier_bests(models), models / BEST_FOLDER):
+        _collect(source, folder.intermediate_models / source.name)
+
+
+def displaced_best_warnings(folder: RunFolder, run: str) -> list[str]:
+    """Name the best models of this run that a new site has displaced."""
+    return [
+        f"{path.relative_to(folder.path)} (loss {best.validation_loss:.3f}) was the best model until a further site "
+        "validated. It may suit the earlier sites better than models/best."
+        for path, best in earlier_bests(folder.intermediate_models).items()
+        if best.run == run
+    ]
+
+
+def _collect(source: Path, target: Path) -> None:
     while (best := read_best(source)) is not None and best != read_best(target):
         try:
             with _replacing(target) as partial:

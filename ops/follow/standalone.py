@@ -195,7 +195,7 @@ class StandaloneFollower:
     def _advance(self, ending: Ending | None) -> None:
         memory = self._memory
         if memory.ending and (ending is None or ending.key != memory.ending):  # the run was reopened
-            keep_finished(self._folder)
+            keep_finished(self._folder, self._poller.record)
             self._folder.summary.unlink(missing_ok=True)
             memory.ending, memory.end_event, self._summary = "", None, None
         if self._exporting is not None and (ending is None or ending.key != self._exporting.key):

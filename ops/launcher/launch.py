@@ -137,7 +137,7 @@ class Launch:
         write_relay_settings(folder, self.state, config)
         for text in sort_results(folder.path, self.record) if self.record else ():
             click.echo(text, err=True)
-        keep_finished(folder)
+        keep_finished(folder, self.record)
         folder.summary.unlink(missing_ok=True)
         level = config.section("log", LogSettings).level
         logger = make_logger("up", folder.path.name, file=folder.log("up"), level=level)

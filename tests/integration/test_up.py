@@ -139,6 +139,9 @@ def test_run_finishes_and_can_be_extended_sampled_and_exported(up: Up, tmp_path:
     assert code == 0, err
     earlier = run_dir / f"finished-{summary['rounds_committed']}"
     assert ((earlier / "model.safetensors").read_bytes(), summary_of(earlier)) == (first_model, summary)
+    (earlier / "run.json").unlink()  # as 0.7.0 left it
+    subprocess.run([ISLES, "export", earlier, "--output", run_dir.parent / "again.safetensors"], check=True)
+    assert (run_dir.parent / "again.safetensors").read_bytes()[-1000:] == first_model[-1000:]
     assert longer["rounds_committed"] >= 48
     assert longer["tokens_merged"] > summary["tokens_merged"]
     assert longer["wall_seconds"] > summary["wall_seconds"]

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from isles.ops.admin.best_model import chosen_best
+from isles.ops.admin.best_model import chosen_model
 from isles.ops.cli.main import run as run_command
 from isles.ops.compose.results import ComposeHints
-from isles.ops.follow.kept_results import collect_best, keep_finished
+from isles.ops.follow.kept_results import collect_best, displaced_best_warnings, keep_finished
 from isles.ops.follow.report import print_summary
 from isles.ops.follow.result_folder import ResultFolder
 from isles.ops.follow.summary import Loss, Summary
@@ -80,7 +80,7 @@ def test_a_releases_best_model_is_named_but_refused_by_the_commands(folder, prin
     text = printed(ended())
     assert ("best adapter" in text, "--best" in text) == (True, False)
     assert "the commands use the last one" in text
-    assert chosen_best(folder.intermediate_models / "best", is_wanted=False) is None  # `sample` reads it as before
+    assert chosen_model(folder.intermediate_models / "best", wants_best=False) is None  # `sample` reads it as before
     assert run_command(["export", str(folder.path), "--best", "--output", str(folder.path / "out")]) == 2
     assert "since 0.7.0" in capsys.readouterr().err
 
@@ -105,6 +105,16 @@ def test_under_compose_the_best_model_is_on_the_host(folder, printed, tmp_path):
     assert "at 4 tokens" in text
     assert "best adapter out/models/best last adapter out/model " in text
     assert f"exec follower isles export --run-dir {folder.path} --best --merge" in text
+
+
+def test_a_displaced_best_model_is_collected_and_named(folder, tmp_path):
+    save_best(volume := tmp_path / "volume")
+    (volume / "best").rename(volume / "best-before-eu")
+    save_best(volume, validation_loss=3.0)
+    collect_best(volume, folder)
+    [text] = displaced_best_warnings(folder, "main")
+    assert text.startswith("models/best-before-eu (loss 2.000)")
+    assert not displaced_best_warnings(folder, "other")
 
 
 def test_a_best_model_that_is_replaced_during_the_copy_is_copied_again(folder, tmp_path, monkeypatch):

@@ -13,6 +13,8 @@ from torch import nn
 
 from isles.ops.admin.export import read_description
 from isles.ops.cli.main import run as run_command
+from isles.ops.follow.kept_results import keep_finished
+from isles.ops.run_dir import RunFolder
 from isles.proto.errors import UnreachableError, UsageError
 from isles.proto.messages import ReportInfo
 from isles.proto.run_record import Budget, SyncSettings
@@ -97,7 +99,7 @@ def test_a_streamed_folder_equals_that_of_the_model_in_memory(
 
 
 @pytest.mark.parametrize(("kind", "rank"), [("mixtral", 0), ("llama", 2)])
-def test_the_best_model_is_exported_and_sampled_without_its_run(
+def test_kept_models_are_exported_and_sampled_without_their_run(
     tiny_model, chat_file, tmp_path, monkeypatch, kind, rank
 ):
     monkeypatch.setenv("ISLES_TASK__MODEL", base := str(tiny_model(kind)))
@@ -109,13 +111,19 @@ def test_the_best_model_is_exported_and_sampled_without_its_run(
     parameters.record = parameters.record.model_copy(update={"task": "hf", "task_settings": task.shared_settings})
     saving.save_folder(task, model, parameters, best, BestModel(run="run", validation_loss=1.0))
     task.save(model, tmp_path / "plain", merge=True)
+    results, finished = RunFolder(tmp_path / "results"), tmp_path / "results/finished-9"
+    saving.save_tensors(parameters, results.model)
+    results.summary.write_text('{"status": "finished", "rounds_committed": 9}')
+    keep_finished(results, parameters.record)
 
-    for source in ([str(best)], [str(tmp_path / "results"), "--best"]):
+    for source in ([str(finished)], [str(best)], [str(tmp_path / "results"), "--best"]):
         assert run_command(["export", *source, "--merge", "--output", str(tmp_path / "out")]) == 0
         found, expected = (load_file(tmp_path / name / "model.safetensors") for name in ("out", "plain"))
         torch.testing.assert_close(found, expected, rtol=0, atol=0)
     assert run_command(["sample", "--model", str(best), "--num-tokens=1"]) == 0
     assert run_command(["export", str(best), "--merge", "--output", str(best)]) == 2
+    (finished / "run.json").unlink()
+    assert run_command(["export", str(finished), "--output", str(tmp_path / "out")]) == 2
 
 
 @pytest.mark.parametrize("is_from_hub", [False, True])
