@@ -5,6 +5,10 @@ excess at the bottleneck, delaying heartbeats, leases and notifications by secon
 chunk's round-trip time (RTT) and keeps in flight only what the link carries in the minimum RTT plus QUEUE_SECONDS. On a
 slow link, the window is a few hundred kilobytes, sent in smaller chunks. On a long, fast link it grows to tens of
 megabytes, as far as credit allows.
+
+Packet loss delays chunks too, because TCP holds back everything behind a lost packet until it is retransmitted. A
+smaller window does not cure that. The acknowledgements tell the two apart, also through proxies: a queue releases
+chunks at the link's pace, and a retransmission releases several at once, after a pause.
 """
 
 from __future__ import annotations
@@ -33,6 +37,16 @@ RENEW_SECONDS: Final = 30.0
 """Interval for re-measuring the minimum RTT with a single chunk in flight, at the cost of one round trip. Routes
 change, and a standing queue would otherwise be mistaken for path latency.
 """
+LOSS_ROUND_TRIPS: Final = 3
+"""Further delay allowed on a lossy link. At 1 % loss, many a window has a packet that is lost twice."""
+LOSS_SECONDS_MAX: Final = 1.0
+"""Cap on that delay. On a very slow link, the minimum RTT is mostly the time to send one chunk."""
+LOSS_PIECES: Final = 32 * PIECES
+"""Chunks for which a link counts as lossy after the last sign. A time would run out between two transfers."""
+BURST_SPEEDUP: Final = 10
+"""A chunk that is acknowledged this much faster than its share of a round trip was released with the one before."""
+BURST_SECONDS_MAX: Final = 0.005
+"""Longest such gap. On a shared link, one sender's chunks also come in bursts, but at the pace of the whole link."""
 
 
 class Piece(NamedTuple):
@@ -55,6 +69,12 @@ class Window:
     _measured_at: float = -math.inf
     _is_probing_rtt: bool = False
     """Whether the next chunk waits until nothing is in flight, to measure the minimum RTT."""
+    _path_seconds: float = math.inf
+    """Lowest RTT ever. It is not renewed, so the queues of other senders cannot raise the delay allowed for loss."""
+    _taken_at: float = -math.inf
+    _was_held_up: bool = False
+    """Whether the last acknowledgement came late and after a pause."""
+    _lossy_pieces_left: int = 0
 
     def room(self, in_flight: int) -> int:
         """Return the free bytes in the window. The last chunk may overshoot them."""
@@ -74,12 +94,24 @@ class Window:
             self._min_rtt_seconds, self._measured_at, self._is_probing_rtt = seconds, now, False
         elif now - self._measured_at > RENEW_SECONDS:
             self._is_probing_rtt = True
-        ratio = (self._min_rtt_seconds + QUEUE_SECONDS) / seconds
+        self._path_seconds = min(self._path_seconds, seconds)
+        self._detect_loss(piece, seconds, now)
+        loss_seconds = min(LOSS_SECONDS_MAX, LOSS_ROUND_TRIPS * self._path_seconds) if self._lossy_pieces_left else 0.0
+        unqueued_seconds = max(self._min_rtt_seconds, self._path_seconds + loss_seconds)
+        ratio = (unqueued_seconds + QUEUE_SECONDS) / seconds
         if ratio < 1:
             wanted = min(self.num_bytes, ratio * self.num_bytes + STEP_BYTES)
-        elif self.num_bytes >= LARGE_BYTES and seconds > 2 * self._min_rtt_seconds:
+        elif self.num_bytes >= LARGE_BYTES and seconds > 2 * self._min_rtt_seconds + loss_seconds:
             wanted = self.num_bytes
         else:
             wanted = max(self.num_bytes, min(2.0, ratio) * piece.in_flight + STEP_BYTES)
         self.num_bytes += (wanted - self.num_bytes) * piece.num_bytes / piece.in_flight
         self.num_bytes = max(LEAST_BYTES, self.num_bytes)
+
+    def _detect_loss(self, piece: Piece, seconds: float, now: float) -> None:
+        """Count the link as lossy if this chunk arrived together with one that was held up."""
+        gap, self._taken_at = now - self._taken_at, now
+        share = min(self._path_seconds, seconds * piece.num_bytes / piece.in_flight)
+        is_released = self._was_held_up and gap < min(BURST_SECONDS_MAX, share / BURST_SPEEDUP)
+        self._lossy_pieces_left = LOSS_PIECES if is_released else max(0, self._lossy_pieces_left - 1)
+        self._was_held_up = gap > self._path_seconds / 2 and seconds > self._min_rtt_seconds + QUEUE_SECONDS

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import heapq
+import random
 from collections import deque
 from dataclasses import dataclass, field
 
 import pytest
 
 from isles.brokers.core.limits import RoutingSettings
-from isles.proto.client.window import LARGE_BYTES, LEAST_BYTES, QUEUE_SECONDS, Piece, Window
+from isles.proto.client.window import LARGE_BYTES, LEAST_BYTES, LOSS_SECONDS_MAX, QUEUE_SECONDS, Piece, Window
 
 MEGABIT = 125_000.0
 """Bytes a second."""
@@ -34,6 +35,7 @@ class Link:
     round_trip_seconds: float
     num_senders: int = 1
     credit_bytes: int = CREDIT_BYTES
+    loss_fraction: float = 0.0
     now: float = 0.0
     free_at: float = 0.0
     queues: list[tuple[float, float]] = field(default_factory=list)
@@ -41,6 +43,7 @@ class Link:
 
     def __post_init__(self) -> None:
         self.senders = [Sender() for _ in range(self.num_senders)]
+        self._rng, self._answered_at = random.Random(1), 0.0
         self._answers: list[tuple[float, int]] = []
         for number in range(self.num_senders):
             self._send(number)
@@ -54,7 +57,16 @@ class Link:
             begin = max(self.now, self.free_at)
             self.queues.append((self.now, begin - self.now))
             self.free_at = begin + size / self.bytes_per_second
-            heapq.heappush(self._answers, (self.free_at + self.round_trip_seconds, number))
+            answered_at = self.free_at + self._num_tries(size) * self.round_trip_seconds
+            self._answered_at = max(self._answered_at, answered_at)  # TCP delivers in order
+            heapq.heappush(self._answers, (self._answered_at, number))
+
+    def _num_tries(self, size: int) -> int:
+        """Return how often the unluckiest packet of a chunk is sent."""
+        num_tries, num_packets = 1, size // 1448 if self.loss_fraction else 0
+        while num_packets := sum(self._rng.random() < self.loss_fraction for _ in range(num_packets)):
+            num_tries += 1
+        return num_tries
 
     def run(self, seconds: float) -> None:
         until = self.now + seconds
@@ -152,3 +164,26 @@ def test_small_chunks_do_not_grow_the_window() -> None:
         window.take(Piece(1000, 1000, now, 1000), now + 0.01)
         now += 1.0
     assert window.num_bytes < 1 << 20
+
+
+@pytest.mark.parametrize("loss", [0.001, 0.01, 0.03])
+@pytest.mark.parametrize(("rate", "round_trip"), [(100, 0.15), (100, 0.05), (20, 0.3), (5, 0.15)])
+def test_retransmissions_are_not_taken_for_a_queue(rate, round_trip, loss):
+    link = Link(rate * MEGABIT, round_trip, credit_bytes=64 << 20, loss_fraction=loss)
+    link.run(10.0)
+    assert link.utilisation(40.0) > 0.8
+
+
+@pytest.mark.parametrize("rate", [0.5, 2, 20])
+def test_heartbeats_pass_a_slow_lossy_link_with_a_deep_queue(rate):
+    link = Link(rate * MEGABIT, 0.6, loss_fraction=0.01)
+    link.run(300.0)
+    assert link.longest_queue(30.0) < 0.6 + QUEUE_SECONDS + LOSS_SECONDS_MAX + 2 * LEAST_BYTES / link.bytes_per_second
+
+
+def test_the_queue_is_short_again_after_the_losses_end():
+    link = Link(20 * MEGABIT, 0.15, loss_fraction=0.01)
+    link.run(30.0)
+    link.loss_fraction = 0.0
+    link.run(90.0)
+    assert link.longest_queue(70.0) < 0.15 + 2 * QUEUE_SECONDS
