@@ -44,9 +44,9 @@ LOSS_SECONDS_MAX: Final = 1.0
 LOSS_PIECES: Final = 32 * PIECES
 """Chunks for which a link counts as lossy after the last sign. A time would run out between two transfers."""
 BURST_SPEEDUP: Final = 10
-"""A chunk that is acknowledged this much faster than its share of a round trip was released with the one before."""
-BURST_SECONDS_MAX: Final = 0.005
-"""Longest such gap. On a shared link, one sender's chunks also come in bursts, but at the pace of the whole link."""
+"""A chunk that is acknowledged at this multiple of the transfer's rate was released with the one before."""
+BURST_BYTES_PER_SECOND_MIN: Final = 50e6
+"""Lowest rate of such a release. On a shared link, chunks also come in bursts, but at the whole link's rate."""
 
 
 class Piece(NamedTuple):
@@ -72,8 +72,9 @@ class Window:
     _path_seconds: float = math.inf
     """Lowest RTT ever. It is not renewed, so the queues of other senders cannot raise the delay allowed for loss."""
     _taken_at: float = -math.inf
+    _last_rtt_seconds: float = math.inf
     _was_held_up: bool = False
-    """Whether the last acknowledgement came late and after a pause."""
+    """Whether the last chunk took much longer than the one before. A queue grows gradually."""
     _lossy_pieces_left: int = 0
 
     def room(self, in_flight: int) -> int:
@@ -111,7 +112,8 @@ class Window:
     def _detect_loss(self, piece: Piece, seconds: float, now: float) -> None:
         """Count the link as lossy if this chunk arrived together with one that was held up."""
         gap, self._taken_at = now - self._taken_at, now
-        share = min(self._path_seconds, seconds * piece.num_bytes / piece.in_flight)
-        is_released = self._was_held_up and gap < min(BURST_SECONDS_MAX, share / BURST_SPEEDUP)
+        burst_rate = max(BURST_BYTES_PER_SECOND_MIN, BURST_SPEEDUP * piece.in_flight / seconds)
+        is_released = self._was_held_up and gap < piece.num_bytes / burst_rate
         self._lossy_pieces_left = LOSS_PIECES if is_released else max(0, self._lossy_pieces_left - 1)
-        self._was_held_up = gap > self._path_seconds / 2 and seconds > self._min_rtt_seconds + QUEUE_SECONDS
+        rise, self._last_rtt_seconds = seconds - self._last_rtt_seconds, seconds
+        self._was_held_up = rise > self._path_seconds / 2 and seconds > self._min_rtt_seconds + QUEUE_SECONDS

@@ -187,3 +187,9 @@ def test_the_queue_is_short_again_after_the_losses_end():
     link.loss_fraction = 0.0
     link.run(90.0)
     assert link.longest_queue(70.0) < 0.15 + 2 * QUEUE_SECONDS
+
+
+def test_the_bursts_of_a_crowded_link_are_not_taken_for_loss():
+    link = Link(200 * MEGABIT, 0.08, num_senders=32)
+    link.run(100.0)
+    assert link.longest_queue(30.0) < 0.6
