@@ -126,6 +126,7 @@ COST_SECONDS_MAX: Final = 3600.0
 CostSeconds = Annotated[float, Field(ge=0, le=COST_SECONDS_MAX)]
 Seconds = Annotated[float, Field(ge=0, le=COUNT_MAX)]
 Text = Annotated[str, Field(max_length=2000)]
+Endpoints = Annotated[tuple[Text, ...], Field(max_length=2, fail_fast=True)]
 Cursor = Annotated[dict[Annotated[int, Field(ge=0, lt=SHARDS_MAX)], Count], Field(max_length=SHARDS_MAX)]
 """Maps each data shard to the number of items consumed from it since the run began."""
 
@@ -1008,6 +1009,8 @@ class Progress(Message):
     tokens_repeated: Count = 0
     """The tokens of those examples."""
     timing: Timing | None = None
+    closed_ports: Endpoints = ()
+    """The bulk and events endpoints that the sender cannot connect to."""
 
 
 class Alive(Message):
@@ -1121,6 +1124,8 @@ class Upload(Message):
     """The fragment whose checkpoint needs this blob. The broker raises an alert if it cannot store it."""
     earlier_parts: Annotated[tuple[Digest, ...], Field(max_length=8)] = ()
     """Uploaded blobs of the same checkpoint, which the broker keeps while this one arrives."""
+    closed_ports: Endpoints = ()
+    """As in PROGRESS, which the worker that starts a run does not send yet."""
 
 
 class Stored(Message):
@@ -1572,6 +1577,11 @@ class RelayBeat(Message):
     facts: RelayFacts = RelayFacts()
     keys_digest: Annotated[str, Field(max_length=64)] = ""
     """Digest of the relay's copy of the allow-list. Empty if it has none."""
+    closed_ports: Endpoints = ()
+    """As in PROGRESS."""
+
+
+PortReport = Progress | Upload | RelayBeat
 
 
 class RelayAlive(Message):

@@ -21,6 +21,7 @@ from isles.proto.messages import Channel, Hello, Message, Progress
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address
 from isles.proto.transport.interface import Arrival, Bytes
+from isles.proto.transport.link_state import LinkState
 
 TICK_SECONDS: Final = 0.25
 """Interval between checks for requests to retry."""
@@ -37,6 +38,7 @@ class PooledTransport:
     def __init__(self, context: zmq.Context[zmq.Socket[bytes]], address: Address) -> None:
         self.sockets: dict[Channel, zmq.Socket[bytes]] = {}
         self.denial: str | None = None
+        self.link = LinkState()
         self.inbox: deque[Arrival] = deque()
         kinds = ((Channel.CONTROL, zmq.DEALER, address.control), (Channel.BULK, zmq.DEALER, address.bulk))
         for channel, kind, endpoint in (*kinds, (Channel.EVENTS, zmq.SUB, address.events)):

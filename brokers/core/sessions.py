@@ -51,6 +51,8 @@ class Session:
     """Its last SHARDS request that stated a shard count."""
     last_news: AskHeads | None = None
     """An evaluator's last ASK_HEADS."""
+    closed_ports: tuple[str, ...] = ()
+    """The endpoints that the client last reported as unreachable."""
 
     @property
     def owner(self) -> Owner:

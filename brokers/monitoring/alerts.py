@@ -14,11 +14,14 @@ from typing import Any, Final
 from isles.brokers.core.events import Log
 from isles.brokers.core.limits import RoutingSettings
 from isles.brokers.core.replies import log
+from isles.brokers.core.sessions import Sessions
 from isles.brokers.core.sites import Sites
 from isles.brokers.monitoring import slow_rounds
 from isles.brokers.monitoring.site_alerts import SITE_ALERTS, site_alerts
 from isles.brokers.store.condition import SharedCondition, Standbys
 from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL
+from isles.proto.client.link_warnings import closed_ports_text
+from isles.proto.client.protocol import STALL_SECONDS
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Straggler, SyncCosts, Timing, VersionInfo, WarningInfo
 from isles.proto.run_record import RunRecord, SyncSettings
@@ -49,6 +52,8 @@ OTHER_STORE_ALERTS_MAX: Final = 16
 """Maximum alerts about clients of other runs. Clients choose their names, so they could crowd out other alerts."""
 STANDBY_GRACE_SECONDS: Final = 10.0
 """Absence of a standby before its alert fires. After an outage of the database, standbys return within this time."""
+PORT_REPORT_SECONDS: Final = 2 * STALL_SECONDS
+"""Lifetime of a report of closed ports. The worker that starts a run renews it only when it repeats its upload."""
 WARNINGS_MAX: Final = 256
 """Maximum alerts in a status message."""
 
@@ -182,6 +187,20 @@ class Alerts:
             "sync.interval_steps. Otherwise check the outer's log."
         )
         return self._show(name, text, unix, fragments=lagging)
+
+    def record_closed_ports(self, sessions: Sessions, now: float, unix: float) -> list[Log]:
+        """Keep one alert for each connected client that reaches only some of its peer's ports."""
+        name, logs = "client.blocked", []
+        present = {one.id: one for one in sessions if not one.has_left and now - one.heard_at < PORT_REPORT_SECONDS}
+        blocked = {client: one for client, one in present.items() if one.closed_ports}
+        for client in [subject for event, subject in self._active if event == name and subject not in blocked]:
+            ended = self._end(name, client, "client.unblocked", id=client)
+            logs += ended if client in present else []
+        for client, one in blocked.items():
+            text = closed_ports_text(f"{one.role.capitalize()} {client}", [f"{port:.300}" for port in one.closed_ports])
+            logs += self._begin(name, client, text, unix, role=one.role, id=client)
+            self._active[name, client] = self._active[name, client].changed(text=text)  # one port may have opened
+        return logs
 
     def record_waits(
         self, timings: Sequence[Timing], costs: Sequence[SyncCosts], unix: float, stragglers: Mapping[str, Straggler]

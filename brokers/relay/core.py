@@ -33,6 +33,7 @@ from isles.brokers.relay.events import (
     End,
     Event,
     Instruction,
+    LinkChanged,
     LinkDenied,
     OfferSaved,
     OfferSaveFailed,
@@ -134,6 +135,8 @@ class Relay:
                 return self._handle_upstream(event)
             case LinkDenied(text):
                 return [End("denied", text)]
+            case LinkChanged(link, link_state):
+                return self.state.links.split(link, self.state.links.clients[link].follow(link_state, now))[0]
             case Tick():
                 return self._tick(event)
             case _:

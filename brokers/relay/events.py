@@ -6,6 +6,7 @@ from isles.brokers.core import events
 from isles.proto.ids import ContributionId
 from isles.proto.messages import BlobRef, Channel, Message, Offer, RelayAlive
 from isles.proto.runtime.dataclass import value
+from isles.proto.transport.link_state import LinkState
 
 Bytes = events.Bytes
 
@@ -28,6 +29,14 @@ class LinkDenied:
     """The home broker permanently denied a link's connection. `text` gives the reason."""
 
     text: str
+
+
+@value
+class LinkChanged:
+    """An upstream link's transport has a new state."""
+
+    link: int
+    state: LinkState
 
 
 @value
@@ -62,7 +71,15 @@ class BlobUnmappable:
 
 
 RelayDiskEvent = events.DiskEvent | OfferSaved | OfferSaveFailed | BlobMapped | BlobUnmappable
-Event = events.MessageArrived | events.GarbageArrived | events.Tick | RelayDiskEvent | UpstreamMessage | LinkDenied
+Event = (
+    events.MessageArrived
+    | events.GarbageArrived
+    | events.Tick
+    | RelayDiskEvent
+    | UpstreamMessage
+    | LinkDenied
+    | LinkChanged
+)
 
 
 # ------------------------------------------------------------------------------------------------------- instructions

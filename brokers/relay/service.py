@@ -20,6 +20,7 @@ from isles.brokers.relay.events import (
     Event,
     Instruction,
     KeepKeys,
+    LinkChanged,
     LinkDenied,
     Recheck,
     RelayDiskEvent,
@@ -32,6 +33,7 @@ from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.io_pool import IoThreadPool
 from isles.proto.auth.key_files import read_client_key
 from isles.proto.auth.keys import BrokerKey, ClientKey
+from isles.proto.client.link_warnings import LinkWarnings
 from isles.proto.client.sender import Sender
 from isles.proto.config.timeouts import check_times, times_of
 from isles.proto.errors import ConfigError, MessageError, refusal_error
@@ -39,6 +41,7 @@ from isles.proto.messages import Welcome, pack, unpack
 from isles.proto.observability.logs import Logger, identify
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.proto.transport.interface import Arrival, BrokerTransport, ClientTransport
+from isles.proto.transport.link_state import LinkState
 
 INCARNATION_BYTES: Final = 16
 """Random bytes in an incarnation ID, as for every other process."""
@@ -53,6 +56,8 @@ class LinkThread:
 
     def __init__(self, number: int, transport: ClientTransport) -> None:
         """Create the thread without starting it. After `start`, it owns the transport."""
+        self.state = LinkState()
+        """That of the transport at the last `take`."""
         self._number = number
         self._transport = transport
         self._sender = Sender(SystemClock())
@@ -96,6 +101,9 @@ class LinkThread:
             except MessageError:
                 continue  # a newer home broker may send message types that we can ignore
             events.append(UpstreamMessage(self._number, arrival.channel, message, arrival.payload))
+        if (state := self._transport.link) != self.state:
+            self.state = state
+            events.append(LinkChanged(self._number, state))
         if self._transport.denial is not None:
             events.append(LinkDenied(self._transport.denial))
         return events
@@ -119,7 +127,7 @@ class LinkThread:
                 break
             self._sender.send(self._transport, instruction.channel, instruction.message, instruction.payload)
         self._sender.retry(self._transport)
-        if arrivals or self._transport.denial is not None:
+        if arrivals or self._transport.denial is not None or self._transport.link != self.state:
             self._wake_owner()
 
     def close(self) -> None:
@@ -159,6 +167,7 @@ class RelayProcess:
         self._log_at = {"debug": logger.debug, "info": logger.info, "warning": logger.warning, "error": logger.error}
         self._ticked_at: float | None = None
         self._drops = DropCounter(logger, clock.now())
+        self._warnings = LinkWarnings("relay", logger, clock.now())
 
     def run(self, stop: threading.Event) -> None:
         """Run until `stop` is set. Raises StoreError on disk failure, or RefusedError if the home broker refuses."""
@@ -180,7 +189,10 @@ class RelayProcess:
         for event in self._gather(timeout_seconds):
             if isinstance(event, UpstreamMessage) and isinstance(event.message, Welcome) and event.message.run_record:
                 identify(self._logger, run=event.message.run_record.run)
+            if isinstance(event, UpstreamMessage):
+                self._warnings.see(event.message)
             self._perform_all(self._decide(event))
+        self._warnings.check(self._links[0].state, self._clock.now())  # all links take the same path
         for link in self._links:
             link.flush()
 

@@ -19,7 +19,7 @@ from isles.brokers.core.limits import RoutingSettings
 from isles.brokers.core.sessions import Session
 from isles.brokers.transfer.quotas import DiskQueue, MemoryQuota
 from isles.proto.client.window import Piece, Window
-from isles.proto.messages import BlobRef, Credit, Error, Fetch, Message, RetryAfter
+from isles.proto.messages import BlobRef, Channel, Credit, Error, Fetch, Message, RetryAfter
 
 
 @dataclass
@@ -43,6 +43,8 @@ class Download:
     touched_at: float
     is_suspect: bool
     key_name: str
+    connection: bytes | None
+    """The bulk connection on which it was requested."""
     pieces: deque[Piece] = field(default_factory=deque)
     """Chunks sent but not yet acknowledged."""
 
@@ -84,6 +86,9 @@ class Downloads:
             text = f"blob {blob.digest[:12]} has {blob.size_bytes} bytes; there is nothing at {message.offset}"
             return Error(code="broken-rule", text=text)
         own = self._numbers.get(session.token, {})
+        connection = session.connections.get(Channel.BULK)
+        for number in [number for number in own.values() if self._open[number].connection != connection]:
+            self.drop(number)  # a reset has lost its chunks or credits, which would block the window
         earlier = own.get(message.transfer, 0)
         self.drop(earlier)
         times = self.settings.times(session.role)
@@ -109,6 +114,7 @@ class Downloads:
             touched_at=now,
             is_suspect=earlier > 0 and message.offset == 0,
             key_name=session.key_name,
+            connection=connection,
         )
         self._open[download.number] = download
         self._numbers.setdefault(session.token, {})[message.transfer] = download.number
@@ -227,6 +233,10 @@ class Downloads:
     def is_open(self, digest: str) -> bool:
         """Return whether this blob is being downloaded."""
         return any(download.blob.digest == digest for download in self._open.values())
+
+    def is_active(self, token: str) -> bool:
+        """Return whether a session has downloaded too recently for `drop_idle`."""
+        return token in self._windows
 
     def drop(self, number: int) -> None:
         """Remove a download and release its memory and window space."""

@@ -212,12 +212,12 @@ def _examine_hops(address: WebSocketAddress, key: ClientKey | None, timeout_seco
 def inspect_host() -> LocalMachine:
     """Read this host's isles version, free memory and free disk space, where available."""
     from isles.ops.doctor.findings import LocalMachine
-    from isles.ops.doctor.tcp_buffers import read_tcp_buffers
+    from isles.ops.doctor.tcp_buffers import read_congestion_control, read_tcp_buffers
 
     disk = None
     with suppress(OSError):
         disk = shutil.disk_usage(Path.cwd()).free
-    return LocalMachine(__version__, _memory_free(), disk, read_tcp_buffers())
+    return LocalMachine(__version__, _memory_free(), disk, read_tcp_buffers(), read_congestion_control())
 
 
 def _memory_free() -> int | None:

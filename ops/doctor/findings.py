@@ -13,6 +13,7 @@ from isles.ops.doctor.ports import PortProbe, Resolved
 from isles.ops.doctor.tcp_buffers import TcpBuffers, sysctl_command, window_bytes
 from isles.ops.format import amount, brief, bytes_text, counted, seconds_text
 from isles.ops.terminal.alerts import alert_lines
+from isles.proto.client.link_warnings import BBR_COMMAND, tolerates_loss
 from isles.proto.client.protocol import STALL_SECONDS
 from isles.proto.config.timeouts import HEARTBEAT_TIMEOUT_SECONDS
 from isles.proto.messages import PROTOCOL_MAJOR, PROTOCOL_MINOR, Channel, Limits, Status
@@ -73,6 +74,7 @@ class LocalMachine:
     memory_free_bytes: int | None
     disk_free_bytes: int | None
     tcp_buffers: TcpBuffers | None = None
+    congestion_control: str | None = None
 
 
 def judge_name(host: str, resolved: Resolved) -> Finding:
@@ -222,6 +224,17 @@ def judge_bandwidth(measured: LinkMeasurements, limits: Limits) -> list[Finding]
     return [Finding("bandwidth", "ok", text), *_judge_model(measured, per_second)]
 
 
+def judge_congestion_control(measured: LinkMeasurements, name: str | None) -> list[Finding]:
+    """Name this machine's TCP congestion control. It is no warning, since only real uploads show packet loss."""
+    if not name:
+        return []
+    text = f"TCP on this machine uses {name}"
+    if min(measured.round_trips, default=0.0) >= LONG_ROUND_TRIP_SECONDS:
+        remedy = f"if this link loses packets, run `{BBR_COMMAND}` as root at both ends"
+        text += "; the other end needs it too" if tolerates_loss(name) else f"; {remedy}"
+    return [Finding("congestion", "ok", text)]
+
+
 def judge_tcp_buffers(measured: LinkMeasurements, limits: Limits, buffers: TcpBuffers | None) -> list[Finding]:
     """Check whether this machine's TCP buffers limit a long link. Those of the other end are not known."""
     seconds = min(measured.round_trips, default=0.0)
@@ -325,6 +338,7 @@ def judge_broker(
     if not measured.refusal:
         found += [*judge_bandwidth(measured, limits), *judge_events(measured, timeout_seconds)]
         found += judge_tcp_buffers(measured, limits, machine.tcp_buffers)
+        found += judge_congestion_control(measured, machine.congestion_control)
     return [*found, *judge_store(status), *judge_run(status)]
 
 

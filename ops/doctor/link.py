@@ -25,6 +25,7 @@ from isles.proto.messages import (
     Welcome,
 )
 from isles.proto.runtime.clock import Clock, SystemClock
+from isles.proto.transport.link_state import LinkState
 
 if TYPE_CHECKING:
     from isles.proto.auth.keys import ClientKey
@@ -86,6 +87,10 @@ class CountingTransport:
     def __init__(self, transport: ClientTransport) -> None:
         self._transport = transport
         self.num_bytes = 0
+
+    @property
+    def link(self) -> LinkState:
+        return self._transport.link
 
     @property
     def denial(self) -> str | None:

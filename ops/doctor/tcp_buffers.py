@@ -1,4 +1,4 @@
-"""Read the kernel's limits on TCP buffers, which bound what one connection keeps in flight."""
+"""Read the kernel's TCP buffer limits and congestion control, which bound what one connection keeps in flight."""
 
 from __future__ import annotations
 
@@ -23,6 +23,14 @@ def read_tcp_buffers(folder: Path = SYSCTL_FOLDER) -> TcpBuffers:
             return {}
         buffers[f"net.ipv4.{name}"] = least, initial, most
     return buffers
+
+
+def read_congestion_control(folder: Path = SYSCTL_FOLDER) -> str | None:
+    """Return the default of this network namespace, or None if the system does not show it."""
+    try:
+        return (folder / "tcp_congestion_control").read_text().strip()
+    except OSError:
+        return None
 
 
 def window_bytes(buffers: TcpBuffers) -> int:

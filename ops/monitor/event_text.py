@@ -15,6 +15,7 @@ TEMPLATES: Final = {
     "client.joined": "{role} {id} joined.",
     "client.left": "{role} {id} left.",
     "client.refused": "{role} {id} was refused: {text}",
+    "client.unblocked": "{id} reaches all ports now.",
     "client.revoked": "{role} {id} was disconnected because its key {key} was revoked.",
     "learner.silent": "Learner {learner} stopped sending heartbeats.",
     "learner.returned": "Learner {learner} is back after {silent_seconds} s of silence.",

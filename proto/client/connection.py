@@ -7,6 +7,7 @@ from dataclasses import asdict, dataclass
 from typing import Final, TypeVar
 
 from isles.proto.client.blob_cache import BlobCache
+from isles.proto.client.link_warnings import LinkWarnings
 from isles.proto.client.progress import StallTimer
 from isles.proto.client.protocol import (
     Answered,
@@ -67,6 +68,7 @@ class Connection:
         self.client = Client(hello, prove)
         self.cache: BlobCache | None = None
         """Keeps downloads across restarts of the process."""
+        self.warnings: LinkWarnings | None = None
         self._transport = transport
         self._clock = clock
         self._sender = Sender(clock)
@@ -125,9 +127,14 @@ class Connection:
             except MessageError:
                 self._dropped.unread += 1
                 continue  # a newer broker may send message types that this client does not need
+            if self.warnings is not None:
+                self.warnings.see(message)
             self._execute(self.client.handle(message, self._clock.now(), arrival.payload))
         if self._transport.denial is not None:
             self._execute(self.client.deny(self._transport.denial))
+        if self.warnings is not None:
+            self.warnings.check(self._transport.link, self._clock.now())
+        self._execute(self.client.follow(self._transport.link, self._clock.now()))
         self._execute(self.client.tick(self._clock.now()))
         self._dropped.unsent += self._sender.retry(self._transport)
         self._send_held()

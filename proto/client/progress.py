@@ -17,6 +17,8 @@ class Traffic:
     """The relay's own count, last reported while this client was waiting for it to pass a payload on."""
     deferral: str = ""
     """Why the broker deferred a request, if no bytes have moved since."""
+    closed_ports: tuple[str, ...] = ()
+    """The peer's endpoints that cannot be reached, although its control port can."""
 
     def moved(self) -> int:
         """Return a number that changes with any progress."""
@@ -30,6 +32,8 @@ class Traffic:
     @property
     def advice(self) -> str:
         """The remedy for a stalled transfer."""
+        if self.closed_ports:
+            return f"Cannot connect to {' and '.join(self.closed_ports)}: check the firewall, port forwarding or proxy."
         if self.deferral:
             return f"The broker last said: {self.deferral}."
         return "Check the link with `isles doctor`, and the broker's log."

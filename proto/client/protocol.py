@@ -4,6 +4,7 @@
     start, handle(message), tick    Send; Welcomed (for each new session), Notified, Refused
     ask(message, payload)           Answered, with the final reply
     fetch(blob)                     Fetched or FetchFailed
+    follow(link)                    Send, for what a reset connection has lost
 
 Requests are retried until answered, so they must be idempotent, as all in `messages.py` are. A request with a payload
 first receives GRANT; the client then sends the chunks and receives the final reply. A relay may send RECEIPT in
@@ -21,6 +22,7 @@ from isles.proto.client.progress import Traffic
 from isles.proto.client.transfers import Download, Uploads
 from isles.proto.errors import PayloadError
 from isles.proto.messages import (
+    COUNT_MAX,
     REFUSALS,
     Accepted,
     AskStatus,
@@ -40,6 +42,7 @@ from isles.proto.messages import (
     Merged,
     Message,
     Offer,
+    PortReport,
     Receipt,
     Rejected,
     RetryAfter,
@@ -47,6 +50,7 @@ from isles.proto.messages import (
 )
 from isles.proto.run_record import Rollback
 from isles.proto.runtime.dataclass import value
+from isles.proto.transport.link_state import LinkState
 
 RETRY_SECONDS: Final = 1.0
 """Initial retry delay. Doubles up to RETRY_SECONDS_MAX."""
@@ -173,6 +177,7 @@ class Client:
     _superseded: dict[int, Message] = field(default_factory=dict)
     _downloads: dict[int, Download] = field(default_factory=dict)
     _uploads: Uploads = field(default_factory=Uploads)
+    _link: LinkState = field(default_factory=LinkState)
     _num_requests: int = 0
     _has_joined: bool = False
     _hello_request: int = 0
@@ -219,6 +224,21 @@ class Client:
     def deny(self, text: str) -> list[Instruction]:
         """Handle a permanent authentication failure reported by the transport."""
         return [] if self.is_refused else self._refuse("denied", text)
+
+    def follow(self, link: LinkState, now: float) -> list[Instruction]:
+        """Take the transport's state. After a reset, repeat at once what may have been lost."""
+        before, self._link = self._link, link
+        self.traffic.closed_ports = link.closed_ports
+        has_lost_chunks = link.bulk_resets != before.bulk_resets
+        if not self.session or not (has_lost_chunks or link.control_resets != before.control_resets):
+            return []
+        for asked in self._asked.values():
+            if has_lost_chunks or not self._uploads.is_sending(asked.transfer):
+                asked.deadline, asked.retry_seconds = now, RETRY_SECONDS
+        if has_lost_chunks:
+            for download in self._downloads.values():
+                download.deadline = now
+        return self.tick(now)
 
     def forget(self, is_unwanted: Callable[[Message], bool]) -> None:
         """Cancel the pending requests that match `is_unwanted`, and their uploads."""
@@ -315,7 +335,8 @@ class Client:
             case Fenced() if is_about_hello:
                 return self._refuse_fenced()
             case RetryAfter() if message.request in self._downloads:
-                self._downloads[message.request].deadline = now + message.seconds
+                deferred = self._downloads[message.request]
+                deferred.deadline, deferred.num_passed = now + message.seconds, COUNT_MAX  # it has no turn to wait for
                 return []
             case Error() if message.request in self._downloads:
                 blob = self._downloads.pop(message.request).blob
@@ -397,6 +418,8 @@ class Client:
 
     def _repeat(self, asked: _PendingRequest) -> list[Instruction]:
         message = self._proved(asked.message) if isinstance(asked.message, Offer) else asked.message
+        if isinstance(message, PortReport) and message.closed_ports != self._link.closed_ports:
+            message = message.changed(closed_ports=self._link.closed_ports)
         return self._send(Channel.CONTROL, message, request=asked.request)
 
     def _handle_answer(self, asked: _PendingRequest, message: Message, now: float) -> list[Instruction]:
@@ -468,15 +491,22 @@ class Client:
             return self._restart(download, str(error))
         if credit is None:
             return []
-        download.deadline = now + STALL_SECONDS
+        download.deadline, download.num_passed = now + STALL_SECONDS, 0
         self.traffic.received += len(download.received) - before
         self.traffic.deferral = ""
         if not download.is_complete:
+            self._let_others_wait(download, now)
             return self._send(Channel.BULK, credit)
         if not download.has_digest():
             return self._restart(download, f"Blob {download.blob.digest[:12]} arrived damaged")
         del self._downloads[download.transfer]
         return [*self._send(Channel.BULK, credit), Fetched(download.blob, download.received)]
+
+    def _let_others_wait(self, served: Download, now: float) -> None:
+        """Extend the other downloads for up to two turns. On a slow link, a turn is longer than STALL_SECONDS."""
+        for download in self._downloads.values():
+            if download is not served and download.num_passed < 2 * len(self._downloads):
+                download.deadline, download.num_passed = now + STALL_SECONDS, download.num_passed + 1
 
     def _restart(self, download: Download, text: str) -> list[Instruction]:
         if download.restart():

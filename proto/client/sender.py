@@ -28,6 +28,7 @@ class Sender:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._session = ""
+        self._bulk_resets = 0
         self._held: deque[tuple[float, bytes, Bytes | None]] = deque()
         """Deadline, header and payload of each held message."""
 
@@ -39,6 +40,7 @@ class Sender:
         header = pack(message)
         if channel is not Channel.BULK:
             return transport.send(channel, header, payload)
+        self._drop_outdated(transport)
         if not self._held and transport.send(channel, header, payload):
             return True
         has_room = len(self._held) < HELD_MAX
@@ -48,6 +50,7 @@ class Sender:
 
     def retry(self, transport: ClientTransport) -> int:
         """Send the held messages that the transport now accepts. Return how many were dropped as too old."""
+        self._drop_outdated(transport)
         num_dropped = 0
         while self._held:
             deadline, header, payload = self._held[0]
@@ -61,3 +64,9 @@ class Sender:
     def wait(self, timeout_seconds: float) -> float:
         """Return the poll timeout, shortened while messages are held."""
         return min(timeout_seconds, RETRY_SECONDS) if self._held else timeout_seconds
+
+    def _drop_outdated(self, transport: ClientTransport) -> None:
+        """Drop what was held during a reset. It follows lost messages, and the protocol resumes from before those."""
+        if self._bulk_resets != transport.link.bulk_resets:
+            self._bulk_resets = transport.link.bulk_resets
+            self._held.clear()

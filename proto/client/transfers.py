@@ -83,6 +83,11 @@ class Uploads:
         upload = self._open.get(transfer)
         return 0 if upload is None else upload.offset_taken
 
+    def is_sending(self, transfer: int) -> bool:
+        """Return whether an upload is open and has unacknowledged or unsent bytes."""
+        upload = self._open.get(transfer)
+        return upload is not None and upload.offset_taken < len(upload.payload)
+
     def credit(self, credit: Credit, now: float) -> bool:
         """Apply an acknowledgement and return whether it belongs to an open upload."""
         upload = self._open.get(credit.transfer)
@@ -129,6 +134,8 @@ class Download:
     credit_chunks: int
     deadline: float
     num_restarts: int = 0
+    num_passed: int = 0
+    """Chunks of other downloads that have arrived since its last one."""
     received: bytearray = field(default_factory=bytearray)
     _digest: Digesting = field(default_factory=begin_digest)
     """Updated per chunk, since hashing gigabytes at once would delay heartbeats and lease renewals."""

@@ -15,6 +15,7 @@ from isles.proto.messages import Channel
 from isles.proto.runtime.clock import Clock
 from isles.proto.transport.address import AnyAddress
 from isles.proto.transport.interface import Arrival, Bytes, ClientTransport
+from isles.proto.transport.link_state import LinkState
 
 SILENT_SECONDS: Final = 3.0
 """Silence after which the other addresses are tried too. An idle broker publishes a keepalive every 2 s."""
@@ -48,6 +49,10 @@ class BrokerGroup:
         self._has_moved = False
         """Whether the addresses were replaced, and no broker has answered since."""
         self._dial_others()
+
+    @property
+    def link(self) -> LinkState:
+        return self._current.link
 
     @property
     def denial(self) -> str | None:

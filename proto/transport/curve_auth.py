@@ -61,6 +61,8 @@ class Monitor:
         endpoint = f"inproc://monitor-{secrets.token_hex(8)}"
         watched.monitor(endpoint, _WATCHED)
         self._watched = watched
+        self.descriptor = -1
+        """That of the latest connection, which may have closed."""
         self.socket = context.socket(zmq.PAIR)
         self.socket.linger = 0
         self.socket.setsockopt(zmq.RCVHWM, 0)  # a full queue would block libzmq's I/O thread
@@ -71,6 +73,8 @@ class Monitor:
         found = []
         while int(self.socket.getsockopt(zmq.EVENTS)) & int(zmq.POLLIN):
             event, value = struct.unpack("=Hi", self.socket.recv_multipart(zmq.DONTWAIT)[0])
+            if event == zmq.EVENT_CONNECTED:
+                self.descriptor = value
             if event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL and value == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH:
                 found.append(Outcome.MISMATCHED)
             elif event in _OUTCOMES:

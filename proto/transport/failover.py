@@ -10,6 +10,7 @@ from isles.proto.errors import MessageError
 from isles.proto.messages import COUNT_MAX, AskStatus, Channel, Status, pack, unpack
 from isles.proto.runtime.clock import Clock
 from isles.proto.transport.interface import Arrival, Bytes, ClientTransport
+from isles.proto.transport.link_state import LinkState
 
 PROBE_RETRY_SECONDS: Final = 2.0
 """Interval between probe requests on the inactive route."""
@@ -33,6 +34,10 @@ class FailoverTransport:
         self._other: ClientTransport | None = None
         self._probed_at = 0.0
         self._silent_seconds: float | None = None
+
+    @property
+    def link(self) -> LinkState:
+        return self._transport.link
 
     @property
     def denial(self) -> str | None:

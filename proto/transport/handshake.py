@@ -20,6 +20,7 @@ from typing import Final
 
 from isles.proto.auth.keys import ClientKey
 from isles.proto.messages import Channel
+from isles.proto.transport.link_state import ChannelWatch
 
 REFUSALS_MIN: Final = 3
 """Consecutive refusals on one socket before access counts as denied."""
@@ -74,6 +75,7 @@ class HandshakeState:
         """Whether the driver should run a keyless probe and pass the result to `probed`."""
         self.uses_ipv6 = True
         """Whether to prefer IPv6. libzmq falls back to IPv4 if the name has no IPv6 address."""
+        self.channels = ChannelWatch()
         self._has_name = has_name
         self._num_missed = 0
         self._misses_max = MISSES_MIN
@@ -97,12 +99,15 @@ class HandshakeState:
         """Process one socket monitor event."""
         if self.denial is not None:
             return
+        if outcome is not Outcome.OPENED:
+            self.channels.lost(channel, now)
         match outcome:
             case Outcome.CONNECTED:
                 self._connected_at[channel] = now
                 self._num_missed = 0
                 self._due_at.pop(channel, None)
             case Outcome.OPENED:
+                self.channels.opened(channel, now)
                 self._handle_opened(channel)
             case Outcome.LOST:
                 self._due_at.setdefault(channel, now + GIVEN_UP_SECONDS)
@@ -123,6 +128,7 @@ class HandshakeState:
         due = {channel for channel, at in self._due_at.items() if now >= at}
         for channel in due:
             del self._due_at[channel]
+            self.channels.lost(channel, now)
         return due
 
     def wait(self, now: float) -> float | None:
@@ -157,6 +163,8 @@ class HandshakeState:
     # -------------------------------------------------------------------------------------------------------- internals
 
     def _handle_miss(self, now: float) -> None:
+        if Channel.CONTROL in self.channels.opened_at:  # the address family is right, and this port is closed
+            return
         self._num_missed += 1
         if not self._has_name or self._num_missed < self._misses_max * len(Channel):
             return

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from isles.proto.messages import Channel
+from isles.proto.transport.link_state import LinkState
 
 Bytes = bytes | memoryview
 
@@ -29,6 +30,10 @@ class Arrival:
 
 class ClientTransport(Protocol):
     """Client side of a transport. Only `wake` is thread-safe."""
+
+    @property
+    def link(self) -> LinkState:
+        """State of the connections at the last poll."""
 
     @property
     def denial(self) -> str | None:

@@ -10,6 +10,7 @@ from collections import deque
 
 from isles.proto.messages import Channel
 from isles.proto.transport.interface import Arrival, Bytes
+from isles.proto.transport.link_state import LinkState
 
 
 class _Inbox:
@@ -96,6 +97,7 @@ class MemoryClient:
         self.connection = connection
         self.key = key
         self.denial: str | None = None
+        self.link = LinkState()
         self._broker = broker
         self._inbox = _Inbox()
         self._is_open = True

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from isles.proto.transport.connection_limits import Counts
+from isles.proto.transport.link_state import TcpSample
 
 IS_LINUX: Final = sys.platform == "linux"
 INFO_BYTES: Final = 216
@@ -24,6 +25,11 @@ INFO_BYTES: Final = 216
 ACKNOWLEDGED_AT: Final = 120
 SENT_AT: Final = 200
 """Offsets of two pairs of 64-bit counters: (acknowledged, received) and (sent, retransmitted)."""
+SENDING: Final = struct.Struct("=24xI40xI8xI16xI40xII4xI")
+"""The fields unacked, rtt, snd_cwnd, total_retrans, notsent_bytes, min_rtt and data_segs_out."""
+FULL_WINDOW_FRACTION: Final = 0.75
+"""Share of the congestion window in flight at which it counts as full. The kernel sends packets in batches."""
+CONGESTION_NAME_BYTES: Final = 16
 STATM: Final = Path("/proc/self/statm")
 PAGE_BYTES: Final = resource.getpagesize()
 
@@ -50,6 +56,21 @@ def count(descriptor: int) -> Counts | None:
     acknowledged, received = struct.unpack_from("=QQ", info, ACKNOWLEDGED_AT)
     sent, sent_again = struct.unpack_from("=QQ", info, SENT_AT)
     return Counts(received, sent - sent_again, acknowledged)
+
+
+def sample(descriptor: int) -> TcpSample | None:
+    """Return the state of a connection's sending side, or None if the system does not show it."""
+    if not IS_LINUX or descriptor < 0:
+        return None
+    try:
+        with _borrowed(descriptor) as borrowed:
+            info = borrowed.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, SENDING.size)
+            name = borrowed.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, CONGESTION_NAME_BYTES)
+        in_flight, rtt, window, retransmitted, unsent_bytes, min_rtt, sent = SENDING.unpack(info)
+    except (OSError, struct.error):
+        return None
+    is_full = unsent_bytes > 0 and in_flight >= FULL_WINDOW_FRACTION * window
+    return TcpSample(name.partition(b"\0")[0].decode(), is_full, rtt / 1e6, min_rtt / 1e6, sent, retransmitted)
 
 
 def disconnect(descriptor: int, port: int) -> None:

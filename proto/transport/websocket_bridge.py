@@ -40,6 +40,8 @@ class WebSocketBridge:
 
     def __init__(self, options: WebSocketOptions, retry_seconds_max: float) -> None:
         """Start the bridge's thread. Raises ConfigError if it cannot listen."""
+        self.descriptors = dict.fromkeys(Channel, -1)
+        """That of each channel's latest TCP connection, which may have closed."""
         self._options = options
         self._retry_seconds_max = retry_seconds_max
         self._retry_seconds = dict.fromkeys(Channel, RETRY_SECONDS)
@@ -102,6 +104,8 @@ class WebSocketBridge:
 
     async def _carry(self, channel: Channel, local: socket.socket) -> None:
         if _is_own_user(local) and (remote := await self._open(channel)) is not None:
+            with suppress(AttributeError):  # a closed TLS transport has no socket
+                self.descriptors[channel] = remote.transport.get_extra_info("socket").fileno()
             await remote.carry(local)
 
     async def _open(self, channel: Channel) -> ClientEnd | None:

@@ -20,7 +20,7 @@ from isles.proto.auth.key_files import KeyWatch
 from isles.proto.auth.keys import BrokerKey, ClientKey
 from isles.proto.errors import ConfigError
 from isles.proto.messages import CHUNK_BYTES_MAX, HEADER_BYTES_MAX, Channel
-from isles.proto.transport import connection_limits
+from isles.proto.transport import connection_limits, tcp_info
 from isles.proto.transport.address import Address, AnyAddress, WebSocketAddress
 from isles.proto.transport.connection_monitor import ConnectionMonitor, Ready
 from isles.proto.transport.curve_auth import (
@@ -33,6 +33,7 @@ from isles.proto.transport.curve_auth import (
 )
 from isles.proto.transport.handshake import HandshakeState
 from isles.proto.transport.interface import Arrival, Bytes
+from isles.proto.transport.link_state import LinkState
 from isles.proto.transport.sockets import Sockets
 
 if TYPE_CHECKING:
@@ -51,6 +52,8 @@ REOPEN_SECONDS: Final = 5.0
 REOPEN_POLL_SECONDS: Final = 0.01
 KEY_CHECK_SECONDS: Final = 2.0
 """Interval between checks of the client's key file for a rotated key."""
+SAMPLE_SECONDS: Final = 0.25
+"""Interval between updates of a client's `link` while no connection opens or closes."""
 
 
 def websocket_options(address: WebSocketAddress, key: ClientKey | None) -> WebSocketOptions:
@@ -89,6 +92,8 @@ class ZmqClient(Sockets):
             self._bridge = websocket_bridge.WebSocketBridge(options, reconnect_milliseconds_max / 1000)
         super().__init__()
         self.address = address
+        self.link = LinkState()
+        self._sample_at = 0.0
         self._reconnect_milliseconds_max = reconnect_milliseconds_max
         self._key = key
         self._key_watch = None if key is None else KeyWatch(key)
@@ -156,6 +161,7 @@ class ZmqClient(Sockets):
         now = time.monotonic()
         for channel, monitor in self._monitors.items():
             if monitor.socket in ready:
+                self._sample_at = now
                 for outcome in monitor.outcomes():
                     self._handshake.handle(channel, outcome, now)
         if self.denial is not None:
@@ -168,6 +174,19 @@ class ZmqClient(Sockets):
         for channel in self._handshake.due(now):
             self._disconnect(channel)
             self._dial(channel)
+        if now >= self._sample_at:
+            self._sample_at = now + SAMPLE_SECONDS
+            self.link = self._sample_link(now)
+
+    def _sample_link(self, now: float) -> LinkState:
+        channels, bulk = self._handshake.channels, Channel.BULK
+        descriptor = self._monitors[bulk].descriptor if self._bridge is None else self._bridge.descriptors[bulk]
+        return LinkState(
+            control_resets=channels.resets[Channel.CONTROL],
+            bulk_resets=channels.resets[bulk],
+            closed_ports=tuple(map(self.address.of, channels.closed(now))),
+            tcp=tcp_info.sample(descriptor) if bulk in channels.opened_at else None,
+        )
 
     def _run_probe(self, now: float) -> None:
         if self._handshake.wants_probe and self._probe is None:

@@ -46,6 +46,7 @@ from isles.proto.messages import (
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import ManualClock
 from isles.proto.transport.interface import Arrival, Bytes
+from isles.proto.transport.link_state import LinkState
 from isles.workers.learner.comm.global_parameters import parameters_digest
 from isles.workers.learner.tensors.inspection import describe
 
@@ -123,6 +124,7 @@ class ReadingBroker:
 
     # the transport's interface
 
+    link = LinkState()
     denial: str | None = None
 
     def send(self, channel: Channel, header: bytes, payload: Bytes | None = None) -> bool:

@@ -8,6 +8,7 @@ from isles.proto.auth.key_files import read_client_key
 from isles.proto.automatic import AUTO_INTERVAL
 from isles.proto.client.blob_cache import BlobCache
 from isles.proto.client.connection import Connection
+from isles.proto.client.link_warnings import LinkWarnings
 from isles.proto.manifest import summarize_roles
 from isles.proto.observability.logs import identify, make_logger
 from isles.proto.run_record import PRIVATE_SITES, Budget, RunRecord
@@ -109,6 +110,7 @@ class Startup:
         resumes = "" if folder is None else origin_of(folder)[0]
         check_optimizer(options.model, *options.optimizers)
         self._connection = self._connect()
+        self._connection.warnings = LinkWarnings("worker", self.log, options.clock.now())
         if folder is not None:
             self._connection.cache = BlobCache(folder / "joining")
         try:

@@ -19,7 +19,7 @@ BLOB = BlobRef(digest="ab" * 32, size_bytes=4 << 30)
 def session(number):
     name = f"w{number}"
     owner = Owner("worker", name, "key")
-    return SimpleNamespace(token=name, incarnation="ab" * 8, role="worker", key_name="key", owner=owner)
+    return SimpleNamespace(connections={}, token=name, incarnation="ab" * 8, role="worker", key_name="key", owner=owner)
 
 
 def create(kind, **fields):

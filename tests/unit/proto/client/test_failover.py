@@ -13,6 +13,7 @@ from isles.proto.messages import AskStatus, Channel, Error, Hello, Message, Stat
 from isles.proto.runtime.clock import ManualClock
 from isles.proto.transport.failover import PROBE_RETRY_SECONDS, FailoverTransport
 from isles.proto.transport.interface import Arrival, Bytes
+from isles.proto.transport.link_state import LinkState
 
 TIMEOUT = 15.0
 STATUS = Status(run="r", broker_incarnation="ab" * 8, uptime_seconds=1.0, progress=0.0)
@@ -111,6 +112,7 @@ class FakeRoute:
     def __init__(self, route: RouteKind, clock: ManualClock) -> None:
         self.route, self._clock = route, clock
         self.denial: str | None = None
+        self.link = LinkState()
         self.sent: list[Any] = []
         self.answers: list[Message] = []
         self.num_wakes = 0

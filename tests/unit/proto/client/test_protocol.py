@@ -44,6 +44,7 @@ from isles.proto.messages import (
     Upload,
     Welcome,
 )
+from isles.proto.transport.link_state import LinkState
 
 CHUNK_BYTES = 4096
 INCARNATION = "ab" * 8
@@ -415,3 +416,36 @@ def test_an_unexpected_reply_becomes_an_error() -> None:
     own = Error(code="damaged", text="blob 12 is damaged")
     assert as_error(own) is own
     assert (as_error(Done()).code, as_error(Done()).text) == ("bad-message", "Unexpected reply Done")
+
+
+def transferring():
+    """Return a client in the middle of an upload and a download."""
+    client, data = joined(make_client()), bytes(9 * CHUNK_BYTES)
+    [upload] = sent(client.ask(Upload(blob=blob_of(data)), 0.0, data))
+    client.handle(Grant(request=upload.request, transfer=77, offset=0, credit_chunks=2), 0.0)
+    [fetch] = sent(client.fetch(blob_of(data), 0.0, bytes_max=len(data)))
+    client.handle(Chunk(transfer=fetch.transfer, offset=0), 0.0, data[:CHUNK_BYTES])
+    return client, upload, fetch
+
+
+def test_a_reset_resumes_transfers_at_once_and_only_once():
+    client, upload, fetch = transferring()
+    assert sent(client.follow(LinkState(bulk_resets=1), 0.0)) == [upload, fetch.changed(offset=CHUNK_BYTES)]
+    assert client.follow(LinkState(bulk_resets=1), 0.0) == []
+
+
+def test_a_reset_of_control_alone_repeats_no_chunks():
+    client, _, _ = transferring()
+    asked = client.ask(AskHeads(), 0.0)
+    assert client.follow(LinkState(control_resets=1), 0.0) == asked
+
+
+def test_a_download_waits_two_turns_for_others_on_a_slow_link():
+    client, data = joined(make_client()), bytes(9 * CHUNK_BYTES)
+    [served], [waiting] = (sent(client.fetch(blob_of(one), 0.0, bytes_max=len(one))) for one in (data, b"other"))
+    repeated = []
+    for number in range(6):
+        now = 10.0 * (number + 1)
+        client.handle(Chunk(transfer=served.transfer, offset=number * CHUNK_BYTES), now, data[:CHUNK_BYTES])
+        repeated.append(sent(client.tick(now)))
+    assert repeated == [[]] * 5 + [[waiting]]

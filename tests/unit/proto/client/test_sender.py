@@ -5,13 +5,14 @@ from contextlib import closing
 import pytest
 import zmq
 
-from isles.brokers.relay.events import SendUp
+from isles.brokers.relay.events import LinkChanged, SendUp
 from isles.brokers.relay.service import LinkThread
 from isles.proto.client import sender
 from isles.proto.client.connection import Connection
-from isles.proto.messages import AskHeads, Channel, Chunk, Grant, Hello, Limits, Welcome, pack, unpack
+from isles.proto.messages import AskHeads, BlobRef, Channel, Chunk, Grant, Hello, Limits, Welcome, pack, unpack
 from isles.proto.runtime.clock import ManualClock
 from isles.proto.transport.address import Address
+from isles.proto.transport.link_state import LinkState
 from isles.proto.transport.memory import MemoryBroker
 from isles.proto.transport.zmq_transport import ZmqBroker, ZmqClient
 from support.ports import free_ports
@@ -108,3 +109,27 @@ def test_held_messages_are_dropped_before_their_transfer_restarts(is_rejoining):
     link.open()
     assert held.retry(link.transport) == (0 if is_rejoining else 1)
     assert link.offsets() == []
+
+
+def test_a_relay_hears_of_a_reset_and_drops_what_it_held():
+    link = Link()
+    thread = LinkThread(0, link.transport)
+    thread.submit(SendUp(0, Channel.BULK, chunk(5), b"x"))
+    thread.flush()
+    thread._turn()
+    link.open()
+    link.transport.link = LinkState(bulk_resets=1)
+    thread._turn()
+    assert link.offsets() == []
+    assert (thread.take(), thread.take()) == ([LinkChanged(0, link.transport.link)], [])
+
+
+def test_a_connection_fetches_again_after_a_reset():
+    link = Link()
+    link.open()
+    connection = Connection(HELLO, link.transport, ManualClock())
+    connection.client.session = WELCOME.new_session
+    connection.fetch(BlobRef(digest="0" * 64, size_bytes=9), bytes_max=9)
+    link.transport.link = LinkState(bulk_resets=1)
+    connection.poll(0)
+    assert link.offsets() == [0, 0]
