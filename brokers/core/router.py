@@ -94,6 +94,7 @@ from isles.proto.messages import (
     Message,
     Offer,
     Pardon,
+    PortReport,
     Progress,
     Proof,
     RaiseBudget,
@@ -255,6 +256,7 @@ class Router:
         if handler.needs_run and state.record is None:
             text = f"{kind.__name__}: this run has no parameters yet; wait for the first worker's INIT"
             return reply(arrival, Error(code="not-initialised", text=text))
+        session.closed_ports = message.closed_ports if isinstance(message, PortReport) else session.closed_ports
         return [*self._renew(session), *handler.act(state, session, arrival, message)]
 
     def _refuse_relayed(self, arrival: MessageArrived, session: Session) -> list[Instruction]:
@@ -318,6 +320,7 @@ class Router:
             cap_deadlines(state)
             if state.uploads.lacks_space:
                 state.uploads.lacks_space = False
+                state.chains.clear()
                 self.prune(VERSIONS_KEPT_MIN)
                 has_pruned = any(was_used for _, was_used in state.index.unused_blobs())
                 if state.record is not None and not has_pruned and not state.uploads.is_only_cache_full:
@@ -372,12 +375,20 @@ class Router:
         learners = state.membership.infos_of(state.membership.members)
         costs = [one.costs for one in learners if one.costs]
         logs += state.alerts.record_waits(state.membership.timings, costs, state.unix, state.membership.stragglers)
+        logs += state.alerts.record_closed_ports(state.sessions, state.now, state.unix)
         if state.sites.is_in_use and state.record is not None:
             logs += state.alerts.record_sites(state.sites, state.record, state.index.head_version(0) or 0, state.unix)
         return logs
 
+    def _is_reading(self, token: str) -> bool:
+        """Return whether a session may be downloading. Only its relay sees the downloads of a relayed one."""
+        session = self.state.sessions.get(token)
+        return (
+            session is not None and not session.has_left and bool(session.via or self.state.downloads.is_active(token))
+        )
+
     def _sweep(self) -> list[Instruction]:
-        """Delete unreferenced blobs, except those being uploaded or downloaded.
+        """Delete unreferenced blobs, except those being uploaded, downloaded or pinned for a download.
 
         Without that exception, a client that downloads more slowly than the run advances would never finish.
         """
@@ -387,10 +398,13 @@ class Router:
         state.unused_since = since
         state.unused.keep(since)
         overdue = state.now - state.settings.unused_blob_seconds
+        state.chains.drop_idle(state.now - state.settings.upload_idle_seconds, self._is_reading)
+        pinned = state.chains.digests() if unused else set()
         doomed = [
             blob
             for blob, was_used in unused
             if (was_used or since[blob.digest] <= overdue)
+            and blob.digest not in pinned
             and not state.uploads.is_open(blob.digest)
             and not state.downloads.is_open(blob.digest)
         ]

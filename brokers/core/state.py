@@ -15,6 +15,7 @@ from isles.brokers.core.leases import Leases
 from isles.brokers.core.limits import RoutingSettings
 from isles.brokers.core.lineage import Lineage
 from isles.brokers.core.membership import Membership
+from isles.brokers.core.pinned_chains import PinnedChains
 from isles.brokers.core.privacy import PrivacyBudgets
 from isles.brokers.core.relay_registry import RelayRegistry
 from isles.brokers.core.rollback_points import PointKeeper
@@ -70,6 +71,7 @@ class State:
     """
     unused: UnusedBlobs = field(default_factory=UnusedBlobs)
     """The same blobs, by the key name that uploaded them to this process."""
+    chains: PinnedChains = field(default_factory=PinnedChains)
     access: AccessControl = field(default_factory=AccessControl)
     version: str = ""
     """The broker's isles version."""

@@ -11,7 +11,7 @@ from isles.brokers.core.events import (
 from isles.brokers.core.lead import planned_rounds
 from isles.brokers.core.replies import log, named, reply, respond
 from isles.brokers.core.sessions import Session
-from isles.brokers.core.state import State
+from isles.brokers.core.state import BYTES_PER_VALUE_MAX, State
 from isles.proto.messages import (
     Checkpoint,
     Commit,
@@ -105,6 +105,7 @@ def handle_commit(state: State, session: Session, arrival: MessageArrived, messa
     if head is not None:
         state.membership.work.commit(head, message.recipe.ingredients)
         state.ending.commit(head)
+    state.chains.extend(message.fragment, message.update, BYTES_PER_VALUE_MAX * state.num_values(message.fragment))
     state.deliveries.commit(state.now)
     state.recorder.count_merged(message.recipe.ingredients)
     state.merge_seconds = message.recipe.averages.sync_seconds or state.merge_seconds

@@ -33,6 +33,7 @@ from isles.proto.messages import (
     Status,
     Telemetry,
     Totals,
+    VersionReply,
     WarningInfo,
 )
 
@@ -51,6 +52,8 @@ def handle_ask_version(
     """Handle ASK_VERSION: return the update chain to the head and the requester's contribution status."""
     row = ledger.own_row(state.index, session.id, message.fragment) if session.role == "worker" else None
     answer = retention.version_reply(state.index, message.fragment, message.base_version, row, state.damaged)
+    if isinstance(answer, VersionReply):
+        answer = state.chains.pin(session.token, message.base_version, answer, state.damaged, state.now)
     return respond(arrival, answer)
 
 
