@@ -30,7 +30,7 @@ DELAY_SECONDS: Final = 4.0
 class FaultWindow:
     """A temporary network fault on the links of one region or process."""
 
-    kind: NetworkFault
+    kind: NetworkFault | Literal["blocked bulk"]
     target: str
     """A region or the name of a process."""
     until: float
@@ -104,6 +104,8 @@ class Network:
         for window in active:
             match window.kind:
                 case "partition" | "one-way partition":
+                    num_copies = 0
+                case "blocked bulk" if link[2] is Channel.BULK:
                     num_copies = 0
                 case "loss" if rng.random() < LOSS_CHANCE:
                     num_copies = 0

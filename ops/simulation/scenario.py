@@ -10,6 +10,7 @@ from isles.brokers.core.limits import RoutingSettings
 from isles.ops.simulation.automatic_scenario import NUM_FRAGMENTS, is_automatic_seed, with_automatic_sync
 from isles.ops.simulation.ending_scenario import is_ending_seed, with_first_budget
 from isles.ops.simulation.faults import ROLLBACK, Faults
+from isles.ops.simulation.mixed_scenario import is_mixed_seed
 from isles.ops.simulation.relay_scenario import RelayScenario
 from isles.ops.simulation.rollback_scenario import is_rollback_seed
 from isles.ops.simulation.sites_scenario import is_sites_seed, with_sites, with_wait
@@ -128,6 +129,7 @@ class Scenario:
             f"credit {routing.credit_chunks}",
             *(["budget reached and raised"] if is_ending_seed(self.seed) else []),
             *(["learners wait for rounds"] if is_waiting_seed(self.seed) else []),
+            *(["slow and half-connected learners"] if is_mixed_seed(self.seed) else []),
             *(["three sites, and a fourth that leaves"] if is_sites_seed(self.seed) else []),
             *([str(self.relays)] if self.relays.regions else []),
         )

@@ -37,6 +37,7 @@ from isles.ops.simulation.faults import (
     RelayFault,
 )
 from isles.ops.simulation.invariants import CreditChecker
+from isles.ops.simulation.mixed_scenario import draw_block, is_mixed_seed, turns_per_step
 from isles.ops.simulation.network import REGIONS, Direction, FaultWindow, Network
 from isles.ops.simulation.nodes.broker import Crash
 from isles.ops.simulation.nodes.broker_host import BrokerMachine
@@ -277,6 +278,14 @@ def stop_rounds(simulator: Simulator) -> None:
     elif simulator.num_faults == num_faults:
         simulator.timeline.trace("FAULT the disk stays full")
         simulator.machine.fill_disk(now + DISK_FULL_SECONDS)
+
+
+def block_learner(simulator: Simulator) -> None:
+    """Sometimes leave a training learner half-connected."""
+    names = [process.name for process in _training(simulator)]
+    if window := draw_block(simulator.rng, names, simulator.timeline.now):
+        simulator.timeline.trace(f"FAULT {window}")
+        simulator.network.begin(window)
 
 
 def estimate_drain_versions(simulator: Simulator, num_learners: int) -> int:
@@ -560,6 +569,8 @@ class Simulator:
             checkpoint,
             offered=self.invariants.offered,
             is_automatic=self.scenario.is_automatic,
+            is_in_mixed_fleet=is_mixed_seed(self.scenario.seed),
+            turns_per_step=turns_per_step(self.scenario.seed, slot.index),
         )
         if self.invariants.sites is not None:
             site = self.invariants.sites.site_of[slot.name] = LEAVING_SITE if slot.index == 1 else slot.region
@@ -603,8 +614,10 @@ class Simulator:
             actor.boundary(now)
         else:
             self.waits.on_turn(slot, self.timeline.now, has_outer=self._has_outer(), is_waiting=actor.is_waiting)
-            self.invariants.rollbacks.on_step(item_id_of(slot.index, actor.session.cursor.get(slot.index, 0)), bases)
-            actor.step(now)
+            if actor.take_turn():
+                item = item_id_of(slot.index, actor.session.cursor.get(slot.index, 0))
+                self.invariants.rollbacks.on_step(item, bases)
+                actor.step(now)
         self.invariants.check_bases(bases, actor.session.fragments)
         if actor.session.is_ready and self.rng.random() < CHECKPOINT_CHANCE and not process.is_zombie:
             slot.checkpoints.append(actor.capture_checkpoint())
@@ -761,6 +774,8 @@ class Simulator:
             inject_network_fault(self, cast(NetworkFault, kind))
         if is_waiting_seed(self.scenario.seed):
             stop_rounds(self)
+        if is_mixed_seed(self.scenario.seed):
+            block_learner(self)
 
     def kill(self, process: Process[Any], restart_at: float) -> None:
         """End a process and schedule its restart."""

@@ -2,6 +2,9 @@
 
 import pytest
 
+from isles.brokers.core import router
+from isles.brokers.core.fleet import review_fleet
+from isles.ops.simulation.mixed_scenario import is_mixed_seed
 from isles.ops.simulation.simulator import Simulator
 from isles.ops.simulation.waiting_scenario import is_waiting_seed
 
@@ -14,3 +17,16 @@ def test_no_schedule_of_faults_leaves_everyone_waiting(seed):
     assert "learners wait for rounds" in str(simulator.scenario)
     assert not simulator.run().fault
     assert simulator.waits.num_waits > 50
+
+
+def test_the_work_of_slow_and_half_connected_learners_is_merged_exactly_once(monkeypatch):
+    events = set()
+
+    def review(state):
+        logs = review_fleet(state)
+        events.update(log.event for log in logs)
+        return logs
+
+    monkeypatch.setattr(router, "review_fleet", review)
+    assert not Simulator(next(filter(is_mixed_seed, SEEDS))).run().fault
+    assert events >= {"learner.straggling", "learner.blocked", "learner.unblocked"}

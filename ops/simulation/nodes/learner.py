@@ -88,6 +88,9 @@ class LearnerActor:
     """Item counters of each offered contribution. If it is accepted, these items must reach the model."""
     is_automatic: bool = False
     """Whether it reports costs and takes its interval from the versions."""
+    is_in_mixed_fleet: bool = False
+    """Whether it reports the times and versions from which the broker finds slow and blocked learners."""
+    turns_per_step: int = 1
     awaits_sites: bool = False
     """Whether the broker's last WELCOME held the start."""
 
@@ -118,7 +121,7 @@ class LearnerActor:
         """Fragments whose update chain from the cached version failed. The next chain starts from a checkpoint."""
         self._notified: set[int] = set()
         """Fragments to request at the next poll. Several notifications result in one request."""
-        self._budget_amount = self._num_steps = 0
+        self._budget_amount = self._num_steps = self._num_turns = 0
         self._is_admitted = False
         self._beat_at = self._num_waits = 0.0
         self.client = Client(Hello(role="worker", id=self.learner, incarnation=self.incarnation))
@@ -158,9 +161,17 @@ class LearnerActor:
             is_drained = self.is_paused and self.session.is_drained
             costs = draw_costs(self.incarnation, steps) if self.is_automatic else None
             progress = Progress(steps=steps, tokens=steps, is_draining=is_draining, is_drained=is_drained, costs=costs)
-            timing = Timing(can_wait=True, step_seconds=1.0, waited_seconds=self._num_waits)
+            timing = Timing(can_wait=True, step_seconds=self.turns_per_step, waited_seconds=self._num_waits)
+            if self.is_in_mixed_fleet:
+                timing = timing.changed(round_seconds=self.session.round_seconds)
+                progress = progress.changed(unmerged=self.session.unmerged)
             self._beat_at = now
             self._handle_client_output(self.client.ask(progress.changed(timing=timing), now), now)
+
+    def take_turn(self) -> bool:
+        """Return whether the learner is at a step boundary in this turn. A slow one is mostly within a step."""
+        self._num_turns += 1
+        return self.is_waiting or self._num_turns % self.turns_per_step == 0
 
     def step(self, now: float) -> None:
         """Take an inner step on the next item, if the learner has parameters and does not wait for a round."""
@@ -174,7 +185,7 @@ class LearnerActor:
         for fragment in self.theta:
             self.theta[fragment] += Pair(self.increment(item_id, fragment), one_hot(item_id))
             self.worked[fragment] |= one_hot(item_id)
-        self._dispatch(events.StepTaken(tokens=1, seconds=1.0, cursor={self.index: item + 1}), now)
+        self._dispatch(events.StepTaken(tokens=1, seconds=self.turns_per_step, cursor={self.index: item + 1}), now)
 
     @property
     def is_waiting(self) -> bool:

@@ -1,0 +1,34 @@
+"""Waiting seeds with slow learners, and with half-connected ones, whose heartbeats arrive without their payloads."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+from typing import Final
+
+from isles.ops.simulation.network import FaultWindow
+from isles.ops.simulation.waiting_scenario import SEED_PERIOD, is_waiting_seed
+
+SLOW_TURNS: Final = 10
+"""A slow learner's step takes as long as this many of the others'."""
+BLOCKED_SECONDS: Final = (10.0, 60.0)
+"""Range of the time for which a bulk connection passes nothing."""
+BLOCK_CHANCE: Final = 0.15
+"""Probability that a fault also blocks one."""
+
+
+def is_mixed_seed(seed: int) -> bool:
+    return is_waiting_seed(seed) and seed // SEED_PERIOD % 2 == 1
+
+
+def turns_per_step(seed: int, index: int) -> int:
+    """Make one of four learners slow, if the seed is a mixed one."""
+    return SLOW_TURNS if is_mixed_seed(seed) and index % 4 == 1 else 1
+
+
+def draw_block(rng: random.Random, learners: Sequence[str], now: float) -> FaultWindow | None:
+    """Return a fault that blocks one learner's bulk connection in one direction or both, or None."""
+    if not learners or rng.random() >= BLOCK_CHANCE:
+        return None
+    until = now + rng.uniform(*BLOCKED_SECONDS)
+    return FaultWindow("blocked bulk", rng.choice(learners), until, rng.choice(("up", "down", None)))
