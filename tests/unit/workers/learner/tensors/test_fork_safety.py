@@ -54,6 +54,7 @@ def drop_garbage():
     garbage.append(garbage)
 
 
+num_frozen = gc.get_freeze_count()  # Python 3.12 starts with some
 held = [fake_device.Event()]
 print("control", exit_code(held.clear), flush=True)
 held = [pending_snapshot()]
@@ -62,7 +63,7 @@ print("dropped", exit_code(held.clear), flush=True)
 print("exit", exit_code(sys.exit), flush=True)
 drop_garbage()
 print("garbage", exit_code(gc.collect), flush=True)
-print("parent collects", gc.isenabled() and gc.get_freeze_count() == 0, flush=True)
+print("parent collects", gc.isenabled() and gc.get_freeze_count() <= num_frozen, flush=True)
 gc.disable()
 print("disabled", exit_code(gc.collect), gc.isenabled())
 """
