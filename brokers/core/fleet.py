@@ -21,6 +21,8 @@ from isles.proto.messages import Straggler
 
 REVIEW_SECONDS: Final = 0.5
 """Interval between reviews: half a default heartbeat."""
+SILENT_HEARTBEATS: Final = 2
+"""A learner that has missed so many may be dead, so its unfinished transfers say nothing about its link."""
 
 
 def review_fleet(state: State) -> list[Log]:
@@ -29,12 +31,15 @@ def review_fleet(state: State) -> list[Log]:
     if record is None:
         return []
     delays, uploads = membership.delays, state.deliveries.under_way(state.uploads)
-    link_seconds = {name: one.link_seconds for name, one in delays.items()}
+    recently = now - SILENT_HEARTBEATS * state.settings.heartbeat_seconds
+    heard = {name for name in delays if membership.heard_at(name) >= recently} | membership.blocked
+    link_seconds = {name: one.link_seconds for name, one in delays.items() if name in heard}
     behind = membership.work.behind
     blocked = state.deliveries.find_blocked(link_seconds, uploads, behind, record.sync.num_fragments, now)
     for upload in uploads:  # a link is known to be slow before its first transfer ends
         if (own := delays.get(upload.learner)) is not None and not upload.is_complete:
-            delays[upload.learner] = own._replace(link_seconds=max(own.link_seconds, now - upload.opened_at))
+            seconds = membership.heard_at(upload.learner) - upload.opened_at
+            delays[upload.learner] = own._replace(link_seconds=max(own.link_seconds, seconds))
 
     if not state.ending.is_finished:  # the last rounds and the summary keep the stragglers of the run
         does_wait = may_wait(record)

@@ -394,6 +394,10 @@ class Membership:
             if known.unpaced_step_seconds and known.heard_at > heard_after
         }
 
+    def heard_at(self, learner: str) -> float:
+        """Return the time of an active learner's last message."""
+        return self._learners[learner].heard_at
+
     def incarnations(self, learners: Collection[str]) -> dict[str, str]:
         """Return the newest incarnation of each of these learners that is active."""
         return {name: self._learners[name].incarnation for name in sorted(learners) if name in self._learners}

@@ -33,6 +33,7 @@ from isles.proto.messages import (
     MergeInput,
     MergeRecord,
     Sample,
+    Straggler,
     Telemetry,
     Timing,
     VersionInfo,
@@ -155,6 +156,28 @@ def test_the_rounds_and_the_waiting_for_them_are_shown_everywhere(view):
     console.print(render_summary(summarise(status, LossCurve(), **own)))
     assert line in console.file.getvalue()
     assert "2 workers would be about as quick as these 8" in console.file.getvalue()
+
+
+def test_a_straggler_is_named_everywhere_with_its_cause_and_share(view):
+    timing, straggler = (
+        Timing(step_seconds=0.1, round_seconds=0.2, trained_seconds=9),
+        Straggler(cause="link", seconds=6),
+    )
+    learners = (
+        LearnerActivity(learner="near", timing=timing, tokens_merged=95),
+        LearnerActivity(learner="far", timing=timing.changed(waited_seconds=90), tokens_merged=5, straggler=straggler),
+    )
+    status = view.status.changed(telemetry=Telemetry(learners=learners), num_parameters=1)
+    view = ViewBuilder("here").build(status)
+    line = "far has a slow link, 6.0 s per round (5.0 % of merged tokens; rounds do not wait)"
+    assert line in " ".join(screen(view).split())
+    assert "{value} ({mode})".format(**state_document(view)["sync"][1]) == line
+    rounds = view_as_json(view)["rounds"]
+    assert (rounds["waiting_fraction"], rounds["stragglers"][0]["merged_share"]) == (0, 0.05)
+    own = {"ended": "finished", "text": "", "wall_seconds": 40, "restarts": {}, "task": "gpt", "num_fragments": 1}
+    console = Console(file=io.StringIO(), width=500)
+    console.print(render_summary(summarise(status, LossCurve(), **own)))
+    assert line in console.file.getvalue()
 
 
 def test_gauges_are_exported_while_the_broker_answers(view):
