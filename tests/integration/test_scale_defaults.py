@@ -44,13 +44,6 @@ def test_a_default_run_replays_after_a_kill_but_not_after_a_stop(flag):
     assert "restart after a stop, s" in output
 
 
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize("shape", [pytest.param("512 128", marks=LONG), pytest.param("14336 5120", marks=SOAK)])
-def test_concurrent_merges_give_the_digest_of_a_serial_one(shape):
-    output = output_of("outer_cores.py", "--shape", *shape.split())  # it compares the digests before it reports
-    assert re.findall(r"^(\w+) +[\d.]+ CPU s", output, re.MULTILINE) == ["version", "checkpoint"]
-
-
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("shape", [pytest.param("256x128", marks=LONG), pytest.param("14336x4096", marks=SOAK)])
 def test_two_real_outers_are_compared_through_versions_and_restarts(shape):

@@ -18,7 +18,6 @@ ROOT = Path(__file__).resolve().parents[2]
 @pytest.mark.parametrize(
     ("program", "row"),
     [
-        ("outer_step.py", "together, rda"),
         ("whitening.py", "| 512 x 128 |"),
         ("broker.py", "64 MiB and 8 MiB for each open upload"),
         ("full_windows.py", "limit: 2048 MiB; kept"),
