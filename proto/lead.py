@@ -4,10 +4,14 @@ A learner's lead is the number of steps that it has taken since its oldest open 
 waits for the version. The allowed leads of all learners add up to the tokens of one round:
 
     lead = share of the fleet's speed * budget / tokens per step / rounds
+
+Learners that would spend most of their time waiting *wait first*: they take those steps after the versions have
+arrived, from the merged weights.
 """
 
 from __future__ import annotations
 
+import math
 from typing import Final, Literal
 
 from isles.proto.automatic import ROUNDS_MIN
@@ -16,17 +20,26 @@ ROUNDS_PREFERRED: Final = 20
 """Rounds per fragment that a run waits for if they are quick. Fine-tunes still gain between ten and twenty."""
 QUICK_SECONDS: Final = 120.0
 """A run waits for more than ROUNDS_MIN rounds only as far as all of them fit into this time."""
+WAIT_FIRST_RATIO: Final = 2.0
+"""Learners wait first if their rounds take this many times as long as their steps, which is half of the time idle."""
+OVERLAP_RATIO: Final = 1.5
+"""They overlap again below this ratio."""
+WHITENED_ROUND_FACTOR: Final = 2.0
+"""Typical time of a whitened round, relative to one without whitening."""
 
 
-def rounds_wanted(min_rounds: int | Literal["auto"], round_seconds: float) -> int:
+def rounds_wanted(min_rounds: int | Literal["auto"], round_seconds: float, *, waits_to_whiten: bool = False) -> int:
     """Return the rounds per fragment that the learners wait for, or 0 if they never wait.
 
     Args:
         min_rounds: The run's `sync.min_rounds`.
         round_seconds: Time from taking a delta to applying its version; 0 if unmeasured.
+        waits_to_whiten: Whether the learners wait first for whitened versions. More of those cost more than they gain.
     """
     if min_rounds != "auto":
         return min_rounds
+    if waits_to_whiten:
+        return ROUNDS_MIN
     if round_seconds * ROUNDS_PREFERRED <= QUICK_SECONDS:
         return ROUNDS_PREFERRED
     return max(ROUNDS_MIN, int(QUICK_SECONDS / round_seconds))
@@ -41,3 +54,44 @@ def allowed_lead(run_steps: float, rounds: int) -> int:
         rounds: The result of `rounds_wanted`.
     """
     return max(1, int(round(run_steps / rounds, 6))) if rounds else 0
+
+
+def is_one_machine_quicker(break_even: float, num_learners: int) -> bool:
+    """Guess whether one machine would reach the run's loss sooner. Only the losses could tell for certain.
+
+    Args:
+        break_even: The run's time over that of its steps, which is the machines that the learners must be worth.
+        num_learners: Their number M. In short runs with slow rounds, they were worth about sqrt(M) machines.
+    """
+    return num_learners > 1 and break_even > math.sqrt(num_learners)
+
+
+class WaitOrder:
+    """Decides whether the learners wait first, or overlap their steps with the rounds.
+
+    It judges the run as it would be with overlap and without whitening, so waiting first does not keep itself on. That
+    is an estimate, so each return to overlap doubles the ratio for waiting first, and the choice cannot alternate.
+    """
+
+    def __init__(self) -> None:
+        self.waits_first = False
+        self._num_returns = 0
+
+    def resume(self) -> None:
+        """Adopt an earlier broker's choice to wait first, unless this one has ended it."""
+        self.waits_first |= not self._num_returns
+
+    def review(self, min_rounds: int | Literal["auto"], overlapped_seconds: float, training_seconds: float) -> None:
+        """Update `waits_first`.
+
+        Args:
+            min_rounds: The run's `sync.min_rounds`.
+            overlapped_seconds: Time of the slowest fragment's round if the learners overlap; 0 if unmeasured.
+            training_seconds: Time of a learner's steps in the whole run.
+        """
+        seconds = rounds_wanted(min_rounds, overlapped_seconds) * overlapped_seconds
+        if not self.waits_first:
+            self.waits_first = seconds * 0.5**self._num_returns > WAIT_FIRST_RATIO * training_seconds
+        elif 0 < seconds < OVERLAP_RATIO * training_seconds:
+            self.waits_first = False
+            self._num_returns += 1

@@ -16,6 +16,7 @@ from typing import Final, Protocol, TypeVar
 
 import torch
 
+from isles.proto.automatic import WHITENED
 from isles.proto.client.connection import ClientEvent, Connection
 from isles.proto.client.protocol import Answered, Fetched, FetchFailed
 from isles.proto.codec.dispatch import uses_kernels
@@ -63,6 +64,7 @@ class BuiltVersion:
     chain_bytes: int = 0
     """Size of all those updates, and of the snapshot before them if there was one."""
     codec: str = ""
+    is_whitened: bool = False
 
 
 @dataclass
@@ -296,8 +298,11 @@ class VersionBuilder:
         head, total = reply.head, sum(blob.size_bytes for blob in reply.updates)
         snapshot = reply.snapshot.parameters if reply.snapshot else None
         sizes = total // max(1, len(reply.updates)), total + (snapshot.size_bytes if snapshot else 0)
+        is_whitened = head.recipe is not None and head.recipe.merge_rule == WHITENED
         return [
-            BuiltVersion(track.fragment, held, reply.row, head.tokens_total, head.interval_steps, *sizes, head.codec)
+            BuiltVersion(
+                track.fragment, held, reply.row, head.tokens_total, head.interval_steps, *sizes, head.codec, is_whitened
+            )
         ]
 
 

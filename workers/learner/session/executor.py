@@ -149,7 +149,7 @@ class SyncExecutor:
             if isinstance(event, PayloadEncoded | PayloadFailed):
                 self._encoding.discard(event.id)
                 self._count_delta(event)
-                if isinstance(event, PayloadEncoded) and not event.is_zero:
+                if isinstance(event, PayloadEncoded) and not event.is_zero and event.id != self._machine.encoding:
                     continue  # a no-op for the state machine; skipping it avoids CPU cache misses
             self.dispatch(event)
         self.is_inconsistent = was_inconsistent

@@ -50,6 +50,8 @@ class LeadLimited:
     """The steps that the learner may take while a contribution is open. 0 for no limit, as when no round can come."""
 
     steps: int
+    waits_first: bool = False
+    """Whether it takes them after the versions have arrived instead."""
 
 
 @value
@@ -62,6 +64,7 @@ class VersionArrived:
     tokens_total: int = 0
     interval_steps: int = 0
     """The sync interval that the outer chose with this version, or 0 if it chose none."""
+    is_whitened: bool = False
 
 
 @value

@@ -7,7 +7,8 @@ due fragments are contributed. A fragment has at most one open contribution, who
 and seconds are subtracted when a version that contains it is applied, just like its values (see `delta`).
 
 A learner that has reached its allowed lead takes no step while `wait_until` is set. It still crosses boundaries, and so
-applies versions and answers the sync requests of peers that wait for another fragment.
+applies versions and answers the sync requests of peers that wait for another fragment. One that waits first does so
+while any contribution is open (see `joint_submission`).
 """
 
 from __future__ import annotations
@@ -68,6 +69,7 @@ from isles.workers.learner.sync.fragment_state import (
     reason_of_rejection,
     stagger,
 )
+from isles.workers.learner.sync.joint_submission import JointSubmission
 from isles.workers.learner.sync.round_wait import RoundWait
 
 NOT_FINITE: Final = "not finite"
@@ -102,6 +104,9 @@ class SyncStateMachine:
         self._num_steps = num_steps
         self._interval = SyncInterval(sync, is_automatic=is_automatic)
         self._wait = RoundWait(sync.num_fragments)
+        self._joint = JointSubmission(sync.num_fragments)
+        self.encoding: ContributionId | None = None
+        """The contribution whose PayloadEncoded the next fragment of a joint submission waits for."""
         self._now = 0.0
         self._cursor: dict[int, int] = dict(cursor or {})
         self._is_draining = False
@@ -155,6 +160,16 @@ class SyncStateMachine:
     def round_seconds(self) -> float:
         """Typical time from taking a delta to applying its version; 0 if unmeasured. Any thread may read this."""
         return self._wait.round_seconds
+
+    @property
+    def overlapped_seconds(self) -> float:
+        """See `RoundWait.overlapped_seconds`."""
+        return self._wait.overlapped_seconds
+
+    @property
+    def waits_to_whiten(self) -> bool:
+        """See `RoundWait.waits_to_whiten`."""
+        return self._wait.waits_to_whiten
 
     @property
     def cursor(self) -> Mapping[int, int]:
@@ -269,7 +284,7 @@ class SyncStateMachine:
             case RolledBack():
                 return self._handle_rollback(event.versions)
             case LeadLimited(steps=steps):
-                self._wait.limit(steps)
+                self._wait.limit(steps, waits_first=event.waits_first)
                 self._interval.limit(steps)
                 return []
             case DrainRequested():
@@ -320,6 +335,8 @@ class SyncStateMachine:
         return []
 
     def _handle_encoded(self, event: PayloadEncoded) -> list[Instruction]:
+        if event.id == self.encoding:
+            self.encoding = None
         state = self._opened(event.id)
         if state is None or not event.is_zero:
             return []
@@ -394,8 +411,14 @@ class SyncStateMachine:
             return False
         return self._wait.steps_left(self._trained, self._num_steps) <= 0
 
+    @property
+    def _waits_first(self) -> bool:
+        return self._wait.waits_first and self._wait.is_limited(self._trained) and not self._is_draining
+
     def _owes_step(self, state: FragmentSyncState) -> bool:
         """Return whether a round asks for work that only another step gives. Its quorum may depend on that work."""
+        if self._waits_first and self.sync.quorum == 1 and not self.sync.bounded_influence:
+            return False  # the round waits for a whole interval, and can end without it
         is_requested = self._pending[state.fragment].sync_request is not None
         return is_requested and state.can_contribute and not self._has_work(state)
 
@@ -436,7 +459,7 @@ class SyncStateMachine:
                 longest = max(longest, state.clock)
         until_wait = self._wait.steps_left(self._trained, self._num_steps)
         remaining = min(self._interval.steps - longest, self._steps_until_turn(), until_wait)
-        return 0 if self._is_draining else max(0, int(remaining) - 1)
+        return 0 if self._is_draining or self._waits_first else max(0, int(remaining) - 1)
 
     def _process_pending(self, state: FragmentSyncState) -> list[Instruction]:
         """Process a fragment's pending events at a boundary."""
@@ -474,7 +497,7 @@ class SyncStateMachine:
         instructions: list[Instruction] = [ApplyVersion(state.fragment, arrival.version, subtract)]
         if closed is not None:
             state.subtract(closed)
-            self._wait.end_round(state.fragment, self._now)
+            self._wait.end_round(state.fragment, self._now, is_whitened=arrival.is_whitened)
             if self._unused_at is not None and closed.taken_at > self._unused_at:
                 self._unused_at = None
             instructions += self._close(state)
@@ -546,6 +569,8 @@ class SyncStateMachine:
             return []
         if self._is_holding_back and not self._is_draining:
             return []
+        if self._waits_first:
+            return self._contribute_jointly()
         urgent: list[FragmentSyncState] = []
         due: list[FragmentSyncState] = []
         for state in self._states:
@@ -562,6 +587,22 @@ class SyncStateMachine:
             oldest = max(self._trained, key=lambda state: state.clock)
             due = [oldest] if self._is_able(oldest) else []
         return [self._submit_delta(state) for state in (*urgent, *due)]
+
+    def _contribute_jointly(self) -> list[Instruction]:
+        """Submit the next due fragment once the last is encoded. All at once would take another copy of the model."""
+        ready = [state for state in self._states if state.can_contribute]
+        due = self._joint.due(
+            [state.clock for state in self._states],
+            self._wait.lead_steps,
+            able={state.fragment for state in ready if self._has_work(state)},
+            requested={state.fragment for state in ready if self._pending[state.fragment].sync_request is not None},
+            is_waiting=self._is_ahead,
+        )
+        if not due or (self.encoding and self._opened(self.encoding)):
+            return []
+        delta = self._submit_delta(self._states[due[0]])
+        self.encoding = delta.id
+        return [delta]
 
     def _steps_until_turn(self) -> int:
         """Return the steps until the oldest fragment is submitted even if it is not due; H if that never happens.
