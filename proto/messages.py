@@ -36,6 +36,7 @@ from isles.proto.run_record import (
     Budget,
     FeatureName,
     Features,
+    Fingerprints,
     NotNegative,
     Positive,
     RateChange,
@@ -1389,6 +1390,8 @@ class Shards(Message):
     """Number of shards that the data set has; 0 = the broker's `num_shards` setting."""
     groups: Annotated[tuple[ShardGroup, ...], Field(max_length=SHARD_GROUPS_MAX, fail_fast=True)] = ()
     """Divides `num_wanted` among ranges of shards. Only in a run with the feature `data-sources`."""
+    data_sample: Fingerprints = {}
+    """The length of a script's shared data set, and digests of a few rows. Never sent for private data."""
 
 
 class ShardsLeased(Message):
@@ -1396,6 +1399,8 @@ class ShardsLeased(Message):
 
     tag = 51
     shards: Cursor
+    first_sample: Fingerprints = {}
+    """The run's first `data_sample`, if the request had one."""
 
 
 class Report(Message):

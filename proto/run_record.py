@@ -573,6 +573,14 @@ _RecordedSync = Annotated[SyncSettings, PlainSerializer(_fixed_values)]
 """Sync settings in a run record, which says with its features what is automatic."""
 
 
+FINGERPRINTS_MAX: Final = 16
+FINGERPRINT_CHARACTERS_MAX: Final = 128
+"""Room for the fields of a data set's row, and for a digest with a few words."""
+_FingerprintText = Annotated[str, Field(max_length=FINGERPRINT_CHARACTERS_MAX)]
+Fingerprints = Annotated[dict[_FingerprintText, _FingerprintText], Field(max_length=FINGERPRINTS_MAX)]
+"""Values by name that learners must share. Only names that both sides state are compared."""
+
+
 class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
     """Shared configuration of a run. Clients must match its digests to take part."""
 
@@ -615,6 +623,8 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
     """The size of an epoch of shared data, or 0 if unknown. Patience counts stretches of at most this many tokens.
     None in a run from before 0.7.0, whose patience counts validations.
     """
+    fingerprints: Fingerprints = {}
+    """The first learner's LoRA scale and token IDs, as far as it could see them."""
 
     @model_validator(mode="after")
     def _mark_automatic(self) -> Self:

@@ -5,11 +5,15 @@ Holders and cursors are stored in the index. A lease has no expiry of its own: i
 
 from __future__ import annotations
 
+import json
 from collections.abc import Collection, Mapping
-from typing import Protocol
+from typing import Final, Protocol
 
 from isles.brokers.store.index import Index
 from isles.proto.messages import COUNT_MAX, ShardGroup
+
+DATA_SAMPLE: Final = "data_sample"
+"""Key of the index value that describes the data set whose shards are leased."""
 
 
 class Learners(Protocol):
@@ -45,6 +49,13 @@ class DataLeases:
     def held_by(self, learner: str) -> dict[int, int]:
         """Return the data shards that a learner holds, with their cursors."""
         return self._index.shards_of(learner)
+
+    def first_sample(self, sample: dict[str, str]) -> dict[str, str]:
+        """Return the first sample of the data that any learner has sent, which may be this one."""
+        if stored := self._index.value(DATA_SAMPLE):
+            return dict(json.loads(stored))
+        self._index.put_value(DATA_SAMPLE, json.dumps(sample).encode())
+        return sample
 
     def lease(
         self,

@@ -376,7 +376,8 @@ def handle_shards(state: State, session: Session, arrival: MessageArrived, messa
     held = state.membership.shards.lease(session.id, message.num_wanted, returned, message.num_shards, message.groups)
     # Shards of examples may be exchanged at every step.
     logged = log("debug" if message.num_shards else "info", "shards.leased", learner=session.id, num_shards=len(held))
-    return [*reply(arrival, ShardsLeased(shards=held)), logged]
+    first = state.membership.shards.first_sample(message.data_sample) if message.data_sample else {}
+    return [*reply(arrival, ShardsLeased(shards=held, first_sample=first)), logged]
 
 
 def _common_protocol(hello: Hello) -> tuple[int, int] | None:

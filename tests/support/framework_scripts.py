@@ -141,7 +141,7 @@ class LightningScript(Script):
     callback = IslesLightningCallback
 
     def train(self, steps=-1, epochs=1, accumulation=1, workers=0, resume=None, interval="step", loader=None, **others):
-        self.checkpoint = self.folder / "last.ckpt"
+        self.checkpoint, collate = self.folder / "last.ckpt", others.pop("collate", None)
         held_out = DataLoader(make_rows(4), 4) if "check_val_every_n_epoch" in others else None
         self.trainer = lightning.Trainer(
             max_steps=steps,
@@ -158,6 +158,8 @@ class LightningScript(Script):
             **others,
         )
         if loader is None:
-            loader = DataLoader(self.rows, BATCH_SIZE, shuffle=isinstance(self.rows, list), num_workers=workers)
+            loader = DataLoader(
+                self.rows, BATCH_SIZE, shuffle=isinstance(self.rows, list), num_workers=workers, collate_fn=collate
+            )
         self.trainer.fit(Module(self, interval), loader, held_out, ckpt_path=resume)
         return self

@@ -18,8 +18,11 @@ from fractions import Fraction
 from itertools import chain
 from typing import Any, Final
 
+from torch.utils.data import DataLoader
+
 from isles.proto.messages import COUNT_MAX
 from isles.workers.integrations.batch_rules import BatchRule
+from isles.workers.integrations.data_sample import sample_data
 from isles.workers.integrations.held_shards import HeldShards, Lease, Slot, put_back
 from isles.workers.learner import Learner
 from isles.workers.learner.leases import STEPS_AHEAD, PeerStallWatch, ShardLeases
@@ -94,6 +97,13 @@ class LeasedBatches:
         self._step_examples = 1
         self._own_key = f"{learner.name} {learner.num_steps} {learner.merged_progress}"
         self._own_position = 0
+        self._is_compared = False
+
+    def compare_data(self, loader: DataLoader[Any]) -> None:
+        """Log a warning, once, if the loader's data set is not that of the other learners. Call it before `draw`."""
+        if not self._is_compared:
+            self._is_compared = True
+            self._learner._compare_data(lambda: sample_data(loader))  # noqa: SLF001
 
     def draw(self, batch_size: int) -> list[int]:
         """Return this rank's next `batch_size` indices, or fewer if the rule allows short batches.

@@ -25,6 +25,7 @@ from isles.workers.integrations.session import FrameworkSession, check_options, 
 from isles.workers.integrations.sigterm import DeferredSigterm
 from isles.workers.integrations.site_size import describe_site
 from isles.workers.learner import Learner
+from isles.workers.learner.comm.fingerprints import find_tokenizer
 from isles.workers.learner.loader_signals import protect_loader_workers
 from isles.workers.learner.private_names import LIGHTNING_CHECKPOINT, LIGHTNING_TRAINER, member
 
@@ -112,6 +113,7 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
             num_steps=num_steps,
             world_size=trainer.world_size,
             on_rollback=lambda: _reset_patience(trainer),
+            tokenizer=_tokenizer_of(trainer, module),
         )
         # Lightning's own handler stops the ranks at different points, from which they cannot submit their work.
         script_handler = trainer._signal_connector._original_handlers.get(signal.SIGTERM)
@@ -254,6 +256,12 @@ def _drive(trainer: Any, config: Any, num_steps: int) -> DrivenScheduler:
         f"Cannot map the scheduler {type(config.scheduler).__name__} (interval={config.interval!r}, "
         f"frequency={config.frequency}) to the run's progress. Set max_steps, and use interval='step' with frequency=1."
     )
+
+
+def _tokenizer_of(trainer: Any, module: Any) -> object:
+    """Lightning has no place for a tokenizer, so look where scripts keep one."""
+    parts = (getattr(trainer.train_dataloader, name, None) for name in ("collate_fn", "dataset"))
+    return find_tokenizer(module, trainer.datamodule, *parts)
 
 
 def _describe_site(trainer: Any) -> dict[str, int]:

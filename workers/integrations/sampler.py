@@ -36,7 +36,8 @@ class LeasedSampler(Sampler[list[int]]):
 
     Args:
         learner: A started learner.
-        dataset: A map-style data set, the same on all learners.
+        dataset: A map-style data set, the same on all learners. `batches` reads 32 rows twice, and warns if they
+            differ from those of the first learner.
         batch_size: Examples per batch on each rank. Every batch is full.
         batch_sampler: The script's own batch sampler, instead of `batch_size`. Batches then have its size and its
             property, and some may be short unless it has `drop_last`. It may be sentence-transformers'
@@ -99,6 +100,7 @@ class LeasedSampler(Sampler[list[int]]):
                 "do not pass it to accelerator.prepare: the sampler already divides the data among ranks."
             )
         check_prefetching(learner, loader, self._batch_size)
+        self._leased.compare_data(loader)
         shield_spawned_workers(loader)
         self._leased.rewind()
         self._num_steps, self._is_starting = learner.num_steps, True

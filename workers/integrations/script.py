@@ -78,6 +78,7 @@ class Script:
     world_size: int
     on_rollback: Callable[[], None] = lambda: None
     """Resets the patience of the framework's early stopping, which the abandoned weights may have used up."""
+    tokenizer: object = None
 
     def work_in(self, num_steps: int) -> int:
         """Return the work of the first steps: their examples if those are known, else their number."""

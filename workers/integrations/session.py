@@ -60,6 +60,10 @@ class _ScriptLearner(Learner):
     script_examples = 0
     """The examples of the whole script, or 0 if the budget was given."""
 
+    def declare_tokenizer(self, tokenizer: object) -> None:
+        """State the tokenizer before the join, so that its token IDs are compared with the run's."""
+        self._options.tokenizer = tokenizer
+
     def _wanted_budget(self, own: Budget, record: RunRecord, /) -> Budget:
         settings, first = record.task_settings, (*record.past_budgets, record.budget)[0]
         tokens, start = int(settings.get(EXAMPLE_TOKENS) or 0), float(settings.get(START_FRACTION) or 0)
@@ -105,6 +109,7 @@ class FrameworkSession:
         self._process_group = options.get("process_group")
         learner = _ScriptLearner(script.model, script.optimizer, **options)
         learner.script_examples = script.work_in(script.num_steps) if is_derived else 0
+        learner.declare_tokenizer(script.tokenizer)
         self.learner: Learner = learner
         learner.start()
         self.is_over = False
@@ -247,6 +252,7 @@ class FrameworkSession:
             return
         check_prefetching(learner, data.loader, data.batch_size)
         self._leased = LeasedBatches(learner, dataset_size(data.loader), data.rule)
+        self._leased.compare_data(data.loader)
         self._sampler = EpochSampler(learner, self._leased, data, lambda: self.is_over)
         self.loader = with_batches(data.loader, self._sampler)
         shield_spawned_workers(self.loader)

@@ -105,6 +105,7 @@ class IslesTrainer(Trainer):  # type: ignore[misc]
             first_step=self.step - 1,
             num_steps=self.config.training.steps,
             world_size=distributed.get_world_size(),
+            tokenizer=self.tokenizer,
         )
         self._session = session = FrameworkSession(script, {}, is_terminated=lambda: self._sigterm.is_received)
         self._sigterm.install()

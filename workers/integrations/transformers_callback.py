@@ -26,6 +26,7 @@ from isles.workers.integrations.session import FrameworkSession, check_options, 
 from isles.workers.integrations.sigterm import SIGTERM_EXIT_CODE, DeferredSigterm
 from isles.workers.integrations.site_size import describe_site
 from isles.workers.learner import Learner, private_names
+from isles.workers.learner.comm.fingerprints import find_tokenizer
 
 UNREPORTED_SUFFIXES: Final = (
     "epoch",
@@ -97,6 +98,9 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
             num_steps=state.max_steps,
             world_size=args.world_size,
             on_rollback=_reset_patience,
+            tokenizer=find_tokenizer(
+                objects.get("processing_class"), getattr(_calling_trainer(), "data_collator", None)
+            ),
         )
         self._sigterm = sigterm = DeferredSigterm(inspect.unwrap(Trainer.train).__code__)
         options = _describe_site(args, loader) | self._options if self._private_data else self._options

@@ -147,7 +147,7 @@ class Learner:
         rejoin: Token issued with a broker-assigned ID, required to pass that ID as `learner`.
         task: Task name to record for a new run, so that workers and evaluators can build the same model.
         task_settings: Task settings to record for a new run.
-        corpus_digest: Digest of the training data to record for a new run.
+        corpus_digest: Digest of the training data. A new run records it, and a learner with another one is warned.
         stated: Values that an existing run must match, by dotted key of the run record, such as
             `sync.interval_steps`.
         device_copies: `async` copies between a GPU and the host in the background, and `blocking` in the training
@@ -242,6 +242,7 @@ class Learner:
             clock=clock,
             privacy=guard,
             private_data=private_data,
+            corpus_digest=corpus_digest,
         )
         self._local = LocalSession(self._options)
         self._session: LearnerSession = self._local
@@ -273,7 +274,7 @@ class Learner:
             RefusedError: If the broker refuses this learner.
             FencedError: If a newer process has the same learner ID.
             ManifestError: If the model or optimizer cannot be synchronised.
-            ManifestMismatchError: If the model differs from the run's.
+            ManifestMismatchError: If the model, its LoRA scale or its token IDs differ from the run's.
             ConfigError: If the checkpoint belongs to another learner, run or model, or the model exceeds a broker's
                 limit, its disk or this machine's memory.
             UsageError: If the learner was already started, or its checkpoint subfolder is locked or not writable,
@@ -705,6 +706,13 @@ class Learner:
     def _wanted_budget(self, own: Budget, _record: RunRecord, /) -> Budget:
         """Return the budget that the run would need for this learner's purpose. The callbacks override it."""
         return own
+
+    def _compare_data(self, sample: Callable[[], dict[str, str]]) -> None:
+        """Have the next shard request compare the data with the run's, unless it is private. For the integrations."""
+        if not self._options.has_private_data(self.record):
+            found = sample()  # on every rank, so that an unreadable row fails them all
+            if self._local.is_started:
+                self._running.comm_thread.data_sample = found
 
     @property
     def _running(self) -> Components:

@@ -22,7 +22,7 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, WeightedRandomSampler
 
 from isles import Budget, SyncSettings
-from isles.proto.errors import BrokerLostError, UsageError
+from isles.proto.errors import BrokerLostError, ManifestMismatchError, UsageError
 from isles.proto.messages import AskStatus, RaiseBudget
 from isles.proto.observability.logs import ListLogger
 from support.ports import free_address
@@ -80,6 +80,29 @@ def test_one_learner_takes_the_steps_and_rates_of_the_script(script, make_cluste
     assert len(set(seen[50:])) == len(seen[50:])
     assert joined.learner.tokens == joined.learner.record.budget.tokens == 3 * len(seen)
     assert joined.learner.is_finished
+
+
+class Collator:
+    def __init__(self, words):
+        from tokenizers import Tokenizer, models
+        from transformers import PreTrainedTokenizerFast
+
+        inner = Tokenizer(models.WordLevel({word: number for number, word in enumerate(words)}, "a"))
+        self.tokenizer = PreTrainedTokenizerFast(tokenizer_object=inner)
+
+    def __call__(self, rows):
+        return torch.utils.data.default_collate(rows)
+
+
+def test_other_token_ids_are_refused_and_other_rows_are_warned_of(script, scripts, make_cluster):
+    cluster, log, rows = make_cluster(), ListLogger(), scripts.make_rows(50)
+    script(cluster, log=log).train(steps=2, collate=Collator("ab"))
+    with pytest.raises(ManifestMismatchError, match="other token IDs"):
+        script(cluster, "eu-0").train(collate=Collator("ba"))
+    assert "data.differs" not in log.events()
+    cluster.ask(RaiseBudget(budget=Budget(tokens=48)))
+    script(cluster, "eu-0", rows=rows[::-1], log=log).train(collate=Collator("ab"))
+    assert log.events().count("data.differs") == 1
 
 
 def test_a_late_learner_continues_the_data_and_the_schedule(script, make_cluster):

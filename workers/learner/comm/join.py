@@ -86,6 +86,7 @@ from isles.proto.run_record import (
 from isles.proto.runtime.clock import Clock
 from isles.proto.sizing import ModelSize, choose_num_fragments
 from isles.workers.learner.checkpoint import origin_of
+from isles.workers.learner.comm.fingerprints import check_fingerprints, model_fingerprints
 from isles.workers.learner.comm.global_parameters import parameters_digest
 from isles.workers.learner.comm.join_progress import JoinProgress
 from isles.workers.learner.comm.labels import check_labels, stated_labels
@@ -128,6 +129,7 @@ class NewRun:
     tokens_per_epoch: int = 0
     labels: str = ""
     stretch_tokens: int = 0
+    fingerprints: dict[str, str] = field(default_factory=dict)
 
     def manifest(self, tensors: ModelTensors) -> Manifest:
         """Split a model into fragments. Raises ManifestError if an explicit count is impossible."""
@@ -196,6 +198,7 @@ class NewRun:
             tokens_per_epoch=self.tokens_per_epoch,
             stretch_tokens=self.stretch_tokens,
             labels="" if self.task in BUILT_IN_TASKS else self.labels,
+            fingerprints=self.fingerprints,
             has_random_validation=bool(self.task) and self.task not in BUILT_IN_TASKS,
             features=without_fixed(used, self.sync.model_fields_set, is_deterministic=self.sync.is_deterministic),
         ).with_sync(self.sync.model_copy(update={"num_fragments": count}))
@@ -234,6 +237,7 @@ class Joiner:
         log: Logger,
         resumes: str = "",
         local_tensors: tuple[str, ...] = (),
+        tokenizer: object = None,
         describe: Callable[..., ModelTensors] = describe,
         flatten: Flatten = FlatModel,
         checkpoint_dir: Path | None = None,
@@ -254,6 +258,7 @@ class Joiner:
         self._resumes = resumes
         self._local_tensors = local_tensors
         self._labels = stated_labels(tensors.model, local_tensors)
+        self._fingerprints = model_fingerprints(tensors, local_tensors, tokenizer)
         self._describe = describe
         self._flatten = flatten
         self._checkpoint_dir = checkpoint_dir
@@ -292,7 +297,8 @@ class Joiner:
             )
         for _ in range(FIRST_VERSION_TRIES_MAX):
             if welcome.run_record is None and self._new_run is not None:
-                fault = self._start_run(replace(self._new_run, broker_protocol=welcome.protocol, labels=self._labels))
+                new_run = replace(self._new_run, labels=self._labels, fingerprints=self._fingerprints)
+                fault = self._start_run(replace(new_run, broker_protocol=welcome.protocol))
                 welcome = self._say_hello()
                 if welcome.run_record is None and fault:
                     self._log.warning("message.refused", code="init", text=fault)
@@ -352,6 +358,7 @@ class Joiner:
                 else "Give every learner the same model."
             )
             raise ManifestMismatchError(f"This worker's model does not match run {record.run}: {difference}. {advice}")
+        check_fingerprints(record, self._fingerprints)
         self._check_machine(manifest, record.sync)
         # From now on a broker that serves another run, or another model, refuses this process.
         hello = self._connection.client.hello

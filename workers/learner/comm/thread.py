@@ -52,6 +52,7 @@ from isles.proto.observability.logs import Logger
 from isles.proto.run_record import Features, SyncSettings
 from isles.proto.runtime.clock import Clock
 from isles.workers.learner.comm.delta_encoding import Encode, Encoded, encode_delta
+from isles.workers.learner.comm.fingerprints import warn_of_other_data
 from isles.workers.learner.comm.queues import (
     Command,
     DropPayload,
@@ -157,6 +158,8 @@ class CommThread:
         self._unanswered_since: float | None = None
         self._lead_steps = 0
         self._shard_request = RequestShards(0, {})
+        self.data_sample: dict[str, str] = {}
+        """Goes with the shard requests until one is answered. Any thread may replace it."""
         self._connection = connection
         self._sync = sync
         self._flat = flat
@@ -413,6 +416,9 @@ class CommThread:
                 self.watch.see_heads(reply, self._clock.now())
                 self._compare(reply.heads, reply.rows)
             case Shards(), ShardsLeased():
+                if ask.data_sample:
+                    self.data_sample = {}
+                    warn_of_other_data(reply.first_sample, ask.data_sample, self._log)
                 self._returning = {
                     shard: cursor for shard, cursor in self._returning.items() if ask.returned.get(shard) != cursor
                 }
@@ -496,6 +502,7 @@ class CommThread:
                 returned=dict(self._returning),
                 num_shards=request.num_shards,
                 groups=request.groups,
+                data_sample=self.data_sample,
             )
         )
 

@@ -18,7 +18,7 @@ from isles.proto.errors import ConfigError
 from isles.proto.ids import NAME_LENGTH_MAX, is_name
 from isles.proto.messages import COUNT_MAX, Hello
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import Budget, Scalar, SyncSettings
+from isles.proto.run_record import PRIVATE_SITES, Budget, RunRecord, Scalar, SyncSettings
 from isles.proto.runtime.clock import Clock
 from isles.proto.transport.interface import ClientTransport
 from isles.workers.learner.comm.join import NewRun
@@ -69,8 +69,15 @@ class Options:
     clock: Clock
     privacy: PrivacyGuard | None = None
     private_data: bool = False
+    corpus_digest: str = ""
+    tokenizer: object = None
+    """Set by a callback whose framework has one."""
     planned_steps: StepCount | None = None
     """Set by the built-in trainer, which knows the size of its steps and the flags that change it."""
+
+    def has_private_data(self, record: RunRecord) -> bool:
+        """Return whether this learner or its run says so. Nothing about its rows may then leave the site."""
+        return self.private_data or PRIVATE_SITES in record.features
 
     def drain_limit(self, total_seconds: float | None) -> float:
         """Return the longest wait without progress in a drain that may take `total_seconds`."""

@@ -11,9 +11,10 @@ from isles.proto.client.connection import Connection
 from isles.proto.client.link_warnings import LinkWarnings
 from isles.proto.manifest import summarize_roles
 from isles.proto.observability.logs import identify, make_logger
-from isles.proto.run_record import PRIVATE_SITES, Budget, RunRecord
+from isles.proto.run_record import Budget, RunRecord
 from isles.proto.transport.hop_failures import HOP_FAILURES
 from isles.workers.learner.checkpoint import Checkpoint, CheckpointWriter, check_folder, origin_of, read_checkpoint
+from isles.workers.learner.comm.fingerprints import warn_of_other_data
 from isles.workers.learner.comm.join import Joined, Joiner, check_learner_times, with_origin
 from isles.workers.learner.comm.join_progress import await_heads
 from isles.workers.learner.comm.learner_id import acquire_identity
@@ -125,6 +126,7 @@ class Startup:
                 log=self.log,
                 resumes=self._loaded.run if self._loaded else resumes,
                 local_tensors=options.local_tensors,
+                tokenizer=options.tokenizer,
                 describe=access.describe,
                 flatten=access.flatten,
                 checkpoint_dir=folder,
@@ -179,7 +181,7 @@ class Startup:
         )
 
     def _check_settings(self, wanted_budget: WantedBudget) -> None:
-        """Compare this learner's timeouts and budget with those of the run."""
+        """Compare this learner's timeouts, data and budget with those of the run."""
         options, record = self._options, self._joined.record
         times = {
             "join_timeout": options.join_timeout_seconds,
@@ -187,6 +189,9 @@ class Startup:
             "checkpoint": options.checkpoint_seconds,
         }
         check_learner_times(self._joined, times, self.log)
+        if options.corpus_digest and record.corpus_digest and not options.has_private_data(record):
+            first, own = ({"corpus_digest": one.corpus_digest} for one in (record, options))
+            warn_of_other_data(first, own, self.log)
         if options.new_run is not None:
             warn_if_ignored(wanted_budget(options.new_run.budget, record), record, options.route.broker, self.log)
 
@@ -228,7 +233,7 @@ class Startup:
             rows, has_folder = joined.welcome.rows, self._folder is not None
             warn_of_lost_training(self._name, checkpoint, rows, self.log, has_folder=has_folder)
         tokens = self._tokens if counted is None else counted.tokens
-        is_private = options.private_data or PRIVATE_SITES in record.features
+        is_private = options.has_private_data(record)
         faults = FaultDetector(options, joined.tensors, executor, model_watch, is_private=is_private)
         own_progress = OwnProgress(options, machine, executor.snapshots, reporter, faults, tokens)
         executor.comm_thread = CommThread(

@@ -1,0 +1,131 @@
+"""Copies of a script with another LoRA scale, other token IDs or other data are told so."""
+
+import random
+
+import numpy as np
+import pytest
+import torch
+from peft import LoraConfig, get_peft_model
+from tokenizers import Tokenizer, models
+from torch import nn
+from torch.utils.data import DataLoader, get_worker_info
+
+from isles import Budget, Learner
+from isles.integrations import LeasedSampler
+from isles.proto.errors import ManifestMismatchError
+from isles.proto.observability.logs import ListLogger
+from isles.workers.integrations.data_sample import sample_data
+
+ROWS = [{"ids": [number, number + 1]} for number in range(100)]
+
+
+def net(words="", **lora):
+    torch.manual_seed(0)
+    model = nn.ModuleDict({"table": nn.Embedding(3, 2), "body": nn.Linear(2, 2), "head": nn.Linear(2, 2)})
+    if words:
+        model.tokenizer = Tokenizer(models.WordLevel({word: number for number, word in enumerate(words)}, "a"))
+    return get_peft_model(model, LoraConfig(r=4, target_modules=["body", "head"], **lora)) if lora else model
+
+
+@pytest.fixture
+def join(address):
+    def join(model, rows=None, **options):
+        """Join and draw a batch. Return the warnings about the data."""
+        options |= {"budget": Budget(tokens=1000), "checkpoint_dir": None, "log": (log := ListLogger())}
+        with Learner(model, torch.optim.SGD(model.parameters()), broker=address, **options) as learner:
+            if rows is not None:
+                sampler = LeasedSampler(learner, rows, 2)
+                next(sampler.batches(DataLoader(rows, batch_sampler=sampler)))
+        return [fields["text"] for _, event, fields in log.records if event == "data.differs"]
+
+    return join
+
+
+def test_only_another_effective_lora_scale_is_refused(join):
+    join(net(lora_alpha=8))
+    join(net(lora_alpha=4, use_rslora=True, lora_dropout=0.1))
+    for lora, scale in [
+        ({"lora_alpha": 64}, 16),
+        ({"use_rslora": True}, 4),
+        ({"alpha_pattern": {"head": 4}}, "1 to 2"),
+    ]:
+        with pytest.raises(ManifestMismatchError, match=f"LoRA scale is {scale}.* run main is 2,"):
+            join(net(**lora))
+
+
+def test_scales_are_compared_layer_by_layer(join):
+    join(net(alpha_pattern={"head": 4}))
+    with pytest.raises(ManifestMismatchError, match="LoRA scale"):
+        join(net(alpha_pattern={"body": 4}))
+
+
+def test_the_scale_of_a_scripts_own_lora_layer_is_compared(join):
+    model = nn.ModuleDict({"lora_A": nn.Linear(2, 1), "lora_B": nn.Linear(1, 2)})
+    model.scaling = 2
+    join(model)
+    model.scaling = 0.5
+    with pytest.raises(ManifestMismatchError, match=r"LoRA scale is 0\.5"):
+        join(model)
+
+
+@pytest.mark.parametrize("private_data", [False, True])
+def test_other_token_ids_are_refused_and_unknown_ones_are_not(join, private_data):
+    for words in ("abc", "abc", ""):
+        join(net(words), private_data=private_data)
+    with pytest.raises(ManifestMismatchError, match="other token IDs"):
+        join(net("acb"), private_data=private_data)
+
+
+def test_a_run_that_recorded_nothing_admits_any_tokenizer(join):
+    assert [join(net(words)) for words in ("", "abc", "acb")] == [[]] * 3
+
+
+def test_local_embeddings_and_adapters_may_differ(join):
+    for words, alpha in [("abc", 4), ("acb", 64)]:
+        assert not join(net(words, alpha_pattern={"head": alpha}), local_tensors=["*.table", "*.head"])
+
+
+def test_other_rows_are_warned_of_once(join):
+    assert join(net(), ROWS) == []
+    [text] = join(net(), ROWS[::-1])
+    assert "in: field ids. The likely cause is a split or shuffle without a seed" in text
+    assert "length" in join(net(), ROWS[:-1])[0]
+    assert join(net(), [{"ids": torch.tensor(row["ids"]), "of_a_later_release": 1} for row in ROWS]) == []
+
+
+def test_another_corpus_digest_is_warned_of(join):
+    assert [len(join(net(), corpus_digest=digest)) for digest in ("a", "a", "", "b")] == [0, 0, 0, 1]
+
+
+@pytest.mark.parametrize("is_run_private", [False, True])
+def test_private_rows_are_not_sampled(join, is_run_private, monkeypatch):
+    join(net(), private_data=is_run_private, corpus_digest="a")
+    monkeypatch.setattr("isles.workers.integrations.leased_batches.sample_data", lambda _: pytest.fail("sampled"))
+    assert join(net(), ROWS, private_data=not is_run_private, corpus_digest="b") == []
+
+
+class Augmented(list):
+    def __getitem__(self, index):
+        noise = random.randrange(9), np.random.randint(9), torch.randint(9, ())
+        return (*noise, 0.5, torch.ones(2), torch.ones(2, 2).byte(), f"/my data/{index}.png", index, f"text {index}")
+
+
+def test_only_fields_that_are_equal_on_every_machine_are_sampled_and_no_generator_moves():
+    def states():
+        return random.getstate(), np.random.get_state()[2], torch.get_rng_state().tolist()
+
+    before = states()
+    assert list(sample_data(DataLoader(Augmented(ROWS)))) == ["length", "field 7", "field 8"]
+    assert states() == before
+
+
+class OnlyInWorkers(list):
+    def __getitem__(self, index):
+        assert get_worker_info() is not None
+        return ROWS[index]
+
+
+@pytest.mark.filterwarnings("ignore:.*fork")
+def test_a_loader_with_workers_is_sampled_in_a_worker():
+    loader = DataLoader(OnlyInWorkers(ROWS), num_workers=1, multiprocessing_context="fork")
+    assert sample_data(loader) == sample_data(DataLoader(ROWS))

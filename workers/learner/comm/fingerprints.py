@@ -1,0 +1,115 @@
+"""Compare what the manifest does not show with the run's: the LoRA scale, the token IDs and the training data.
+
+Learners that differ in these have tensors of the same shapes, so they would merge into a wrong model without an error.
+Only effective values are compared, never a whole config, which changes with a library's release.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+from torch import nn
+
+from isles.proto.digests import digest_of
+from isles.proto.errors import ManifestMismatchError
+from isles.proto.observability.logs import Logger
+from isles.proto.run_record import RunRecord
+from isles.workers.learner.tensors.inspection import ModelTensors
+from isles.workers.learner.tensors.local_tensors import find_local_tensors
+from isles.workers.learner.tensors.names import named_tensors
+
+LORA_SCALE: Final = "lora_scale"
+VOCABULARY: Final = "vocabulary"
+REFUSALS: Final = {
+    LORA_SCALE: "This learner's LoRA scale is {own}, but that of run {run} is {expected}, so the same weights would "
+    "mean another model. Give every learner the same lora_alpha, r, alpha_pattern and use_rslora.",
+    VOCABULARY: "This learner's tokenizer has other token IDs than that of run {run}: {own} here, and {expected} in "
+    "the run. Load the same tokenizer on every learner, and add tokens in the same order.",
+}
+"""Key of `RunRecord.fingerprints` -> the error for another value. Runs store the values, so their form is fixed."""
+
+
+def short_digest(value: object) -> str:
+    """Return 64 bits of the digest of a JSON value."""
+    return digest_of(json.dumps(value).encode())[:16]
+
+
+def model_fingerprints(tensors: ModelTensors, local_tensors: Sequence[str], tokenizer: Any) -> dict[str, str]:
+    """Return the value for `RunRecord.fingerprints`. Without `tokenizer`, one that the model holds is used."""
+    tokenizer = find_tokenizer(tokenizer, *tensors.model.modules())
+    found = {LORA_SCALE: _lora_scale(tensors), VOCABULARY: _vocabulary(tokenizer, tensors.model, local_tensors)}
+    return {key: value for key, value in found.items() if value}
+
+
+def check_fingerprints(record: RunRecord, own: Mapping[str, str]) -> None:
+    """Raise ManifestMismatchError if this learner and the run state different values for something."""
+    for key, value in own.items():
+        if (expected := record.fingerprints.get(key, value)) != value:
+            raise ManifestMismatchError(REFUSALS[key].format(run=record.run, own=value, expected=expected))
+
+
+def warn_of_other_data(first: Mapping[str, str], own: Mapping[str, str], log: Logger) -> None:
+    """Warn if two descriptions of the training data differ in a part that both have."""
+    if parts := [part for part, value in own.items() if first.get(part, value) != value]:
+        text = (
+            f"This learner's training data differs from that of the run's first learner in: {', '.join(parts)}. The "
+            "likely cause is a split or shuffle without a seed, with which learners train on each other's validation "
+            "rows. Seed it, or pass private_data=True if each learner has its own data."
+        )
+        log.warning("data.differs", text=text)
+
+
+def find_tokenizer(*holders: object) -> Any:
+    """Return the first of `holders` that is a tokenizer, or has one as `tokenizer` or in its `processor`."""
+    for holder in holders:
+        if hasattr(type(holder), "get_vocab"):
+            return holder
+        attributes = getattr(holder, "__dict__", {})  # a module's own `__getattr__` may warn or raise
+        held = (attributes[name] for name in ("tokenizer", "processor") if attributes.get(name, holder) is not holder)
+        if (found := find_tokenizer(*held)) is not None:
+            return found
+    return None
+
+
+def _vocabulary(tokenizer: Any, model: nn.Module, local_tensors: Sequence[str]) -> str:
+    """Describe the token IDs, unless their embeddings are local. Those are the table of the nearest size."""
+    vocabulary = None
+    with suppress(NotImplementedError):
+        vocabulary = None if tokenizer is None else tokenizer.get_vocab()
+    if not isinstance(vocabulary, Mapping):
+        return ""
+    size, local = len(vocabulary), set(map(id, find_local_tensors(model, local_tensors)))
+    tables = [(abs(one.num_embeddings - size), one) for one in model.modules() if isinstance(one, nn.Embedding)]
+    nearest = min((distance for distance, _ in tables), default=0)
+    if any(distance == nearest and id(table.weight) in local for distance, table in tables):
+        return ""
+    pairs = sorted((int(number), str(token)) for token, number in vocabulary.items())
+    return f"{size} tokens with digest {short_digest(pairs)}"
+
+
+def _lora_scale(tensors: ModelTensors) -> str:
+    """Describe the scales of the adapters that are not local."""
+    scale_of = {id(weight): scale for module in tensors.model.modules() for weight, scale in _scaled_weights(module)}
+    held, names = named_tensors(tensors.model), sorted(spec.name for spec in tensors.specs)
+    if not held.keys() >= set(names):  # a pipeline stage does not see the other stages' layers
+        return ""
+    scales = [f"{scale_of[id(held[name])]:.6g}" for name in names if id(held[name]) in scale_of]
+    if len(set(scales)) <= 1:
+        return scales[0] if scales else ""
+    return f"{min(scales, key=float)} to {max(scales, key=float)} by layer (digest {short_digest(scales)})"
+
+
+def _scaled_weights(layer: nn.Module) -> Iterator[tuple[nn.Parameter, float]]:
+    """Yield a layer's adapter weights with its `scaling`, which peft keeps by adapter, and loralib as one number."""
+    if (scaling := vars(layer).get("scaling")) is None:
+        return
+    for name, weight in layer.named_parameters():
+        if isinstance(scaling, Mapping):
+            scale = next((scaling[part] for part in name.split(".") if part in scaling), None)
+        else:  # attention layers have a `scaling` too
+            scale = scaling if name.startswith("lora_") else None
+        if isinstance(scale, int | float):
+            yield weight, scale
