@@ -22,8 +22,7 @@ from isles.brokers.core.events import Log
 from isles.brokers.core.limits import RoutingSettings
 from isles.brokers.core.membership import Membership, Presence
 from isles.brokers.core.validations import stored_validations
-from isles.brokers.store.index import Index
-from isles.brokers.store.sql.schema import FORMAT_WITH_ENDS
+from isles.brokers.store.index import FORMAT_WITH_ENDS, Index
 from isles.proto.messages import RunState, VersionInfo
 from isles.proto.run_record import Budget, RunRecord
 

@@ -20,8 +20,7 @@ from isles.brokers.core.retention import (
     version_owner,
 )
 from isles.brokers.core.rollback_points import DEFAULT_NUM_POINTS, NUM_POINTS
-from isles.brokers.store.index import CommitStats, Index, StoredRow
-from isles.brokers.store.sql.schema import FORMAT_WITH_ENDS
+from isles.brokers.store.index import FORMAT_WITH_ENDS, CommitStats, Index, StoredRow
 from isles.proto.errors import MessageError
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest

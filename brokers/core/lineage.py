@@ -7,8 +7,7 @@ from typing import Final
 from pydantic import BaseModel
 
 from isles.brokers.core.ledger import STORE_NAME
-from isles.brokers.store.index import Index
-from isles.brokers.store.sql.schema import FORMAT_WITH_ENDS
+from isles.brokers.store.index import FORMAT_WITH_ENDS, Index
 from isles.proto.messages import REPLACED_STORES_MAX
 
 LINEAGE: Final = "lineage"

@@ -14,6 +14,10 @@ from isles.proto.run_record import Features
 
 ALLOW_LIST: Final = "allow_list"
 """Key of the value that holds the allow-list of a shared store."""
+FORMAT_WITH_ENDS: Final = 10
+"""The store format of a run that began under protocol 3.7, or that an operator has ended. An older broker would drop
+fields of its record, or reopen it. The formats that features imply are in `sql/schema.py`.
+"""
 
 
 class DamagedEntryError(StoreError):

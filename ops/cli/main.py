@@ -100,6 +100,9 @@ COMMANDS: Final = {name: entry for group in GROUPS.values() for name, entry in g
 class Commands(click.Group):
     """A command group that imports only the command being run."""
 
+    def format_help_text(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        formatter.write_text(self.help or "")  # without a blank line, so that all commands fit one screen
+
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)
 

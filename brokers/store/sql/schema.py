@@ -7,6 +7,7 @@ from contextlib import closing
 from functools import cache
 from typing import Final, NamedTuple
 
+from isles.brokers.store.index import FORMAT_WITH_ENDS
 from isles.proto.automatic import AUTO_CODEC
 from isles.proto.errors import StoreError
 from isles.proto.run_record import BOUNDED_INFLUENCE, PRIVATE_SITES, RATE_CHANGES, ROLLBACK, Features
@@ -23,10 +24,6 @@ FORMAT_WITH_SITES: Final = 8
 """The same schema, for a run with private sites. A broker of protocol 3.2 would drop the scales in merge records."""
 FORMAT_WITH_ROLLBACKS: Final = 9
 """The same schema, for a run with a rollback or a changed learning rate. A broker of protocol 3.3 would ignore them."""
-FORMAT_WITH_ENDS: Final = 10
-"""The same schema, for a run that began under protocol 3.7, or that an operator has ended. An older broker would drop
-fields of its record, or reopen it.
-"""
 FORMATS: Final = tuple(range(FORMAT, FORMAT_WITH_ENDS + 1))
 
 

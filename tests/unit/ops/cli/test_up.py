@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from isles.brokers.core.ending import RUN_END, StoredEnd
 from isles.brokers.core.ledger import RUN_RECORD
 from isles.brokers.store.store import Store
 from isles.ops.cli import main
@@ -80,6 +81,7 @@ def test_finished_run_refuses_ineffective_changes(
     store = Store.open(tmp_path / "store")
     with store.index.transaction():
         store.index.put_value(RUN_RECORD, record.model_dump_json().encode())
+        store.index.put_value(RUN_END, StoredEnd(budget=record.budget).model_dump_json().encode())
     store.close()
     (tmp_path / "state.json").write_text("{}")
     (tmp_path / "config.toml").write_text(asked_for(run__rounds="9").to_toml())
