@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import math
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from isles.proto.lead import is_one_machine_quicker
 from isles.proto.messages import Straggler, SyncCosts, Timing
 
 LARGE_FRACTION: Final = 0.25
@@ -75,15 +75,12 @@ def advice(times: RoundTimes, costs: Sequence[SyncCosts], stragglers: Mapping[st
         remedy = "Transfers take most of a round: use a faster link, or train fewer values, as with --lora-rank."
     else:
         remedy = "To shorten the rounds, give the outer more cores, or train fewer values, as with --lora-rank."
-    num_busy = math.ceil(times.num_learners * (1 - times.waiting_fraction))
-    if num_busy <= 1:
-        fewer = "One worker alone would be as quick."
-    elif num_busy < times.num_learners:
-        fewer = f"{num_busy} workers would be about as quick as these {times.num_learners}."
-    else:
-        fewer = "Fewer workers would be slower."
+    break_even = 1 / max(1 - times.waiting_fraction, 1e-3)
+    verdict = f"To finish sooner than one machine, they must be worth {break_even:.1f} machines per step."
+    if is_one_machine_quicker(break_even, times.num_learners):
+        verdict += " One machine alone is probably quicker."
     return (
         f"Workers wait for rounds {100 * times.waiting_fraction:.0f} % of the time: a round takes "
         f"{times.round_steps:.0f} steps ({times.round_seconds:.1f} s), and the run would otherwise get too few. "
-        f"{remedy} {fewer} A lower sync.min_rounds saves time, but gives a worse model."
+        f"{verdict} {remedy} A lower sync.min_rounds saves time, but may give a worse model."
     )

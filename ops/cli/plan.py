@@ -50,7 +50,7 @@ TEXT: Final = """Estimate the links, cores, outers, memory, disk space and egres
 With --model, H is 48 and P is that of a new run. Otherwise the defaults are the published case: 5B parameters,
 8 sites, 1 s steps, H = 24 and 24 fragments. The output compares with data parallel training, and says which H and
 codec a run without sync settings chooses. For several lengths of run, among them --days, it predicts the rounds and
-the time spent waiting for them, beside the time of one site alone.
+the time spent waiting for them. It cannot know a loss, so it gives a break-even instead of a speed-up.
 
 With --gpu-memory, it answers whether --model fits into a GPU, and exits with 1 if it does not. The other estimates
 follow if you also describe the sites, as with --sites.

@@ -10,7 +10,7 @@ from isles.ops.planning.capacity.settings import PlanSettings
 from isles.outer.rounds.automatic import RoundInputs
 from isles.proto.automatic import AUTOMATIC, CODECS, TRANSFER_ROUND_TRIPS, WHITENED
 from isles.proto.digests import digest_of
-from isles.proto.lead import allowed_lead, rounds_wanted
+from isles.proto.lead import WaitOrder, allowed_lead, rounds_wanted
 from isles.proto.messages import LearnerInfo, SyncCosts, VersionInfo
 from isles.proto.run_record import Budget
 from isles.proto.sizing import bits_of
@@ -43,7 +43,9 @@ class Duration:
     """Time that each site waits for rounds, including the wait for the last version."""
     seconds: float
     alone_seconds: float
-    """The time of one site for the steps of all."""
+    """The time of one site for the steps of all. It usually reaches their loss in fewer."""
+    break_even: float
+    """The machines that the sites must be worth per step, to reach their loss as soon as one does."""
 
 
 def forecast(settings: PlanSettings, progress: float) -> Forecast:
@@ -60,21 +62,22 @@ def forecast(settings: PlanSettings, progress: float) -> Forecast:
 def duration(settings: PlanSettings) -> Duration:
     """Predict how long the run takes if its sites wait for rounds, as they do by default."""
     found, steps, step_seconds = forecast(settings, 0.5), settings.run_steps, settings.step_seconds
-    seconds = round_seconds(settings, found.codec, is_whitened=found.is_whitened)
-    lead = allowed_lead(steps, _rounds_wanted(settings, seconds)) or math.inf
-    steps_per_round = max(found.interval_steps, min(lead, seconds / step_seconds))
-    rounds = math.ceil(steps / steps_per_round)
-    waiting = rounds * max(0.0, seconds - lead * step_seconds) + seconds
-    training = steps * step_seconds
-    return Duration(steps, found.is_whitened, seconds, rounds, waiting, training + waiting, settings.sites * training)
+    waits_first, training = _waits_first(settings), steps * step_seconds
+    seconds = round_seconds(settings, found.codec, is_whitened=found.is_whitened, waits_first=waits_first)
+    lead = allowed_lead(steps, _rounds_wanted(settings, found.codec, is_whitened=found.is_whitened)) or math.inf
+    rounds = math.ceil(steps / max(found.interval_steps, min(lead, seconds / step_seconds)))
+    waiting = rounds * seconds if waits_first else rounds * max(0.0, seconds - lead * step_seconds) + seconds
+    total, alone = training + waiting, settings.sites * training
+    return Duration(steps, found.is_whitened, seconds, rounds, waiting, total, alone, total / training)
 
 
-def round_seconds(settings: PlanSettings, codec: str, *, is_whitened: bool) -> float:
-    """Return the shortest time between two versions of a fragment. All fragments share the outers and the links."""
+def round_seconds(settings: PlanSettings, codec: str, *, is_whitened: bool, waits_first: bool = False) -> float:
+    """Return the shortest time for a version of every fragment. All fragments share the outers and the links."""
     costs, merging = _costs(settings, codec), merge_seconds(settings, is_whitened=is_whitened)
     share = settings.size.largest_values / settings.parameters
     unqueued = costs.upload_seconds + share * merging + costs.download_seconds
-    return max(unqueued, merging, costs.link_seconds or 0.0)
+    busiest = max(merging, costs.link_seconds or 0.0)
+    return unqueued + (1 - share) * busiest if waits_first else max(unqueued, busiest)
 
 
 def planned_round(settings: PlanSettings, progress: float, codec: str, *, is_whitened: bool = True) -> RoundInputs:
@@ -96,7 +99,8 @@ def planned_round(settings: PlanSettings, progress: float, codec: str, *, is_whi
         learners=[site.changed(learner=f"site-{number}") for number in range(settings.sites)],
         num_model_values=settings.parameters,
         outer_seconds=merge_seconds(settings, is_whitened=is_whitened),
-        rounds_wanted=_rounds_wanted(settings, round_seconds(settings, codec, is_whitened=is_whitened)),
+        rounds_wanted=_rounds_wanted(settings, codec, is_whitened=is_whitened),
+        waits_first=_waits_first(settings),
     )
 
 
@@ -113,8 +117,17 @@ def _scale_max(settings: PlanSettings) -> float:
     return max(1.0, settings.rate_limit / settings.learning_rate) if settings.learning_rate else 1.0
 
 
-def _rounds_wanted(settings: PlanSettings, seconds: float) -> int:
-    return rounds_wanted("auto", seconds) if settings.sites > 1 else 0
+def _rounds_wanted(settings: PlanSettings, codec: str, *, is_whitened: bool) -> int:
+    if settings.sites == 1:
+        return 0
+    seconds = round_seconds(settings, codec, is_whitened=is_whitened)
+    return rounds_wanted("auto", seconds, waits_to_whiten=is_whitened and _waits_first(settings))
+
+
+def _waits_first(settings: PlanSettings) -> bool:
+    order, seconds = WaitOrder(), round_seconds(settings, CODECS[0], is_whitened=False)
+    order.review("auto", seconds, settings.run_steps * settings.step_seconds)
+    return order.waits_first and settings.sites > 1
 
 
 def _costs(settings: PlanSettings, codec: str) -> SyncCosts:

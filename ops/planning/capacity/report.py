@@ -24,6 +24,7 @@ from isles.ops.planning.capacity.model import (
     value_bits,
 )
 from isles.ops.planning.capacity.settings import DAY_SECONDS, PUBLISHED_GBIT, PUBLISHED_PARAMETERS, PlanSettings
+from isles.proto.lead import is_one_machine_quicker
 from isles.proto.sizing import bits_of
 
 if TYPE_CHECKING:
@@ -100,6 +101,7 @@ def render(settings: PlanSettings) -> list[RenderableType]:
         _automatic_table(settings),
         Text(f"By its length, such a run takes (the last row is --days {settings.days:g}):"),
         _duration_table(settings),
+        Text(_break_even_text(settings)),
     ]
 
 
@@ -109,7 +111,7 @@ def _durations(settings: PlanSettings) -> list[Duration]:
 
 
 def _duration_table(settings: PlanSettings) -> Table:
-    table = make_table((), ("steps a site", "whitened", "a round", "rounds", "waiting", "in all", "one site alone"))
+    table = make_table((), ("steps a site", "whitened", "a round", "rounds", "waiting", "in all", "break-even"))
     for found in _durations(settings):
         table.add_row(
             f"{found.steps:,}",
@@ -118,9 +120,17 @@ def _duration_table(settings: PlanSettings) -> Table:
             f"{found.rounds:,}",
             f"{100 * found.waiting_seconds / found.seconds:.0f} %",
             seconds_text(found.seconds),
-            seconds_text(found.alone_seconds),
+            f"{found.break_even:.1f}",
         )
     return table
+
+
+def _break_even_text(settings: PlanSettings) -> str:
+    text = "To reach their loss sooner than one site, the sites must be worth more machines than the break-even."
+    slower = [one.steps for one in _durations(settings) if is_one_machine_quicker(one.break_even, settings.sites)]
+    return (
+        f"{text}\nWith {max(slower):,} steps a site or fewer, one site alone is probably quicker." if slower else text
+    )
 
 
 def _outers_text(settings: PlanSettings) -> str:

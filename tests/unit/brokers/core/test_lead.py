@@ -161,8 +161,8 @@ def test_a_waiting_learner_is_neither_stalled_nor_slow_until_its_thread_hangs(ma
 @pytest.mark.parametrize(
     ("waited_seconds", "upload_seconds", "words"),
     [
-        (20, 0.1, ["50 % of the time", "a round takes 30 steps", "more cores", "2 workers would be about as quick"]),
-        (180, 2.0, ["90 % of the time", "faster link", "One worker alone would be as quick"]),
+        (20, 0.1, ["50 % of the time", "a round takes 30 steps", "more cores", "must be worth 2.0 machines"]),
+        (180, 2.0, ["90 % of the time", "faster link", "worth 10.0 machines", "alone is probably quicker"]),
         (8, 0.1, []),
     ],
 )

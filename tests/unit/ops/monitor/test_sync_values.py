@@ -155,7 +155,7 @@ def test_the_rounds_and_the_waiting_for_them_are_shown_everywhere(view):
     console = Console(file=io.StringIO(), width=500)
     console.print(render_summary(summarise(status, LossCurve(), **own)))
     assert line in console.file.getvalue()
-    assert "2 workers would be about as quick as these 8" in console.file.getvalue()
+    assert "must be worth 4.0 machines per step. One machine alone is probably quicker" in console.file.getvalue()
 
 
 def test_a_straggler_is_named_everywhere_with_its_cause_and_share(view):

@@ -4,6 +4,7 @@ import pytest
 
 from isles.ops.planning.capacity.forecast import duration, forecast
 from isles.ops.planning.capacity.model import join_seconds, restart_seconds, site_gbit
+from isles.ops.planning.capacity.report import _break_even_text
 from isles.ops.planning.capacity.settings import PlanSettings
 
 RATES = {"contribution": 1, "version": 40, "learner": 8, "load": 4, "blocking": 0}
@@ -48,9 +49,18 @@ def test_a_short_run_is_not_whitened_and_waits_for_ten_rounds():
     assert (found.waiting_seconds, found.seconds, found.alone_seconds) == (10 * 6 + 16, 176, 800)
 
 
-def test_quick_rounds_are_twenty_and_can_take_longer_than_one_site_alone():
-    found = lasting(20, sites=2, parameters=5 * 10**8)
-    assert (found.rounds, found.seconds, found.alone_seconds) == (20, 21 * 5, 40)
+@pytest.mark.parametrize(("rate", "is_whitened", "rounds"), [(1e-2, True, 10), (1e-4, False, 20)])
+def test_sites_that_would_mostly_wait_take_their_steps_between_the_rounds(rate, is_whitened, rounds):
+    found = lasting(20, sites=2, parameters=5 * 10**8, learning_rate=rate, rate_limit=1e-2)
+    assert (found.is_whitened, found.rounds, found.alone_seconds) == (is_whitened, rounds, 40)
+    assert found.round_seconds == pytest.approx(21 if is_whitened else 5, abs=1)
+    assert found.seconds == 20 + rounds * found.round_seconds == pytest.approx(20 * found.break_even)
+
+
+@pytest.mark.parametrize(("parameters", "is_slower"), [(10**9, True), (10**6, False)])
+def test_the_plan_says_when_one_site_is_probably_quicker(parameters, is_slower):
+    text = _break_even_text(plan(parameters=parameters, sites=2, step_seconds=0.5))
+    assert ("With 100 steps a site or fewer, one site alone is probably quicker" in text) == is_slower
 
 
 def test_a_long_run_is_whitened_and_waits_only_for_its_last_version():
