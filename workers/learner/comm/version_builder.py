@@ -8,6 +8,7 @@ identical bits; the head's digest verifies this. If one starting point fails, th
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -36,6 +37,10 @@ the chain's length."""
 FETCH_BYTES_MAX: Final = 256 << 20
 """Payload bytes in flight or buffered over all fragments, unless one fragment needs more. Bounds the extra memory of
 joining while keeping a fast link busy."""
+
+BEHIND_VERSIONS_MIN: Final = 4
+BEHIND_SECONDS_MIN: Final = 10.0
+"""Fewer versions, or a shorter download, may show a pause and not a slow link."""
 
 
 class Work(Protocol):
@@ -100,6 +105,8 @@ class _Track:
     needs_checkpoint: bool = False
     """Whether the last chain started from the cached version and failed."""
     chain: _UpdateChain | None = None
+    catch_up: tuple[float, int] | None = None
+    """Start time and bytes of the last chain, if it was long and the next request follows it at once."""
 
     @property
     def is_busy(self) -> bool:
@@ -118,6 +125,7 @@ class VersionBuilder:
         *,
         own: Callable[[int], torch.Tensor | None] | None = None,
         work: Work = run_inline,
+        now: Callable[[], float] = time.monotonic,
     ) -> None:
         """Set up the builder with each fragment's size and cached version. `work` runs the decoding.
 
@@ -128,6 +136,8 @@ class VersionBuilder:
         self._log = log
         self._own = own
         self._work = work
+        self._now = now
+        self._has_fallen_behind = False
         self._tracks = [_Track(fragment, count, held.get(fragment)) for fragment, count in enumerate(num_values)]
         self._waiting: deque[tuple[_Track, _UpdateChain]] = deque()
         """Chains whose downloads have not started."""
@@ -191,6 +201,7 @@ class VersionBuilder:
 
     def _handle_reply(self, track: _Track, ask: AskVersion, reply: object) -> list[BuiltVersion]:
         track.is_asking = False
+        catch_up, track.catch_up = track.catch_up, None
         if not isinstance(reply, VersionReply) or reply.head.fragment != track.fragment:
             return []
         if track.held is not None and reply.head.version <= track.held.version and not track.needs_checkpoint:
@@ -206,8 +217,28 @@ class VersionBuilder:
             if not reply.updates:
                 track.held = CachedVersion(reply.head.version, start)
                 return self._finish(track, track.held, reply)
+        if catch_up is not None:
+            self._check_pace(reply, *catch_up)
+        if reply.snapshot is not None or len(reply.updates) >= BEHIND_VERSIONS_MIN:
+            track.catch_up = self._now(), sum(blob.size_bytes for blob in track.chain.blobs)
         self._waiting.append((track, track.chain))
         return []
+
+    def _check_pace(self, reply: VersionReply, began_at: float, num_bytes: int) -> None:
+        """Warn once if the run has made more bytes of updates than the last chain brought in the same time."""
+        head, seconds = reply.head, self._now() - began_at
+        num_behind = head.version - self.version(head.fragment)
+        factor = num_behind * (head.update.size_bytes if head.update else 0) / max(1, num_bytes)
+        if self._has_fallen_behind or factor <= 1 or num_behind < BEHIND_VERSIONS_MIN or seconds < BEHIND_SECONDS_MIN:
+            return
+        self._has_fallen_behind = True
+        text = (
+            f"This worker's link cannot keep up with the run: during a download of {seconds:.0f} s, the run made "
+            f"{num_behind} more versions, with {factor:.1f} times as many bytes. Its work may come too late to be "
+            "merged. Use a faster link, or make the run sync less often with --sync.bandwidth-mbit or "
+            "--sync.interval-steps."
+        )
+        self._log.warning("link.too_slow", fragment=head.fragment, versions_behind=num_behind, text=text)
 
     def _find_own(self, track: _Track, reply: VersionReply) -> torch.Tensor | None:
         """Return the local weights if they equal the version 0 that the chain starts from.
@@ -289,12 +320,14 @@ class VersionBuilder:
         """Drop the chain. The next request, at the latest at the next poll, uses the other starting point."""
         self._log.warning("blob.unavailable", digest=digest, text=text)
         track.needs_checkpoint = track.held is not None and not track.needs_checkpoint
-        track.chain = None
+        track.chain = track.catch_up = None
 
     def _finish(self, track: _Track, held: CachedVersion, reply: VersionReply) -> list[BuiltVersion]:
         track.chain = None
         if track.is_wanted_again:
             self.want(track.fragment)
+        else:
+            track.catch_up = None
         head, total = reply.head, sum(blob.size_bytes for blob in reply.updates)
         snapshot = reply.snapshot.parameters if reply.snapshot else None
         sizes = total // max(1, len(reply.updates)), total + (snapshot.size_bytes if snapshot else 0)

@@ -12,6 +12,7 @@ from isles.proto.codec.torch_codec import decode, encode
 from isles.proto.digests import digest_of
 from isles.proto.messages import AskVersion, BlobRef, Error, Message, VersionInfo, VersionReply
 from isles.proto.observability.logs import ListLogger
+from isles.proto.runtime.clock import ManualClock
 from isles.workers.learner.comm.global_parameters import parameters_digest
 from isles.workers.learner.comm.version_builder import FETCHES_AHEAD, BuiltVersion, VersionBuilder
 from isles.workers.learner.sync.delta_buffers import CachedVersion
@@ -340,3 +341,19 @@ def test_build_completes_while_the_head_keeps_advancing() -> None:
         builder.want(0)
         found += deliver(builder, payload)
     assert [built.held.version for built in found] == [2, 5]
+
+
+@pytest.mark.parametrize(
+    ("seconds", "update_bytes", "events"),
+    [(40, COUNT * 2, ["link.too_slow"]), (40, COUNT // 2, []), (1, COUNT * 2, [])],
+)
+def test_a_joiner_warns_if_the_run_outpaces_its_download(seconds, update_bytes, events):
+    history, clock = History(), ManualClock()
+    builder, connection, log = make(now=clock.now)
+    builder.want(0)
+    answer(builder, connection, history.reply(0, None))
+    builder.want(0)
+    clock.advance(seconds)
+    deliver(builder, encode("fp32", history.values[0]))
+    answer(builder, connection, history.reply(5, 0, update=blob_of(bytes(update_bytes))))
+    assert log.events() == events
