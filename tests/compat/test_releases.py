@@ -13,8 +13,12 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
+from isles.brokers.core import ledger
+from isles.brokers.store.places import read_store
 from isles.ops.cli.main import isles as top_command
+from isles.ops.compose.region import Region
 from isles.ops.settings import section_models
+from isles.proto.auth.key_files import read_allow_list
 from isles.proto.observability.events import EVENTS
 from support.ports import free_address
 from support.releases import (
@@ -31,6 +35,7 @@ from support.wait import until
 
 pytestmark = pytest.mark.timeout(400)
 FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = "2d94610", "a192928", "f0f8e32c", "94fe3828", "c59699b6", "2b818bff"
+SEVENTH = "de1ead89"
 
 
 def of_releases(*commits):
@@ -65,7 +70,7 @@ def isles(*arguments):
     return result.stdout
 
 
-@of_releases(FIRST, long(SECOND), long(THIRD), long(FOURTH), long(FIFTH), long(SIXTH))  # these import frameworks
+@of_releases(FIRST, *map(long, (SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH)))  # these import frameworks
 def test_released_names_resolve_and_take_their_arguments(interface):
     assert len(interface["names"]) > 200
     lost = {
@@ -74,7 +79,7 @@ def test_released_names_resolve_and_take_their_arguments(interface):
     assert {name: arguments for name, arguments in lost.items() if arguments} == {}
 
 
-@of_releases(FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH)
+@of_releases(FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH)
 def test_released_commands_take_their_flags(interface):
     for words, flags in interface["flags"].items():
         command = top_command
@@ -84,7 +89,7 @@ def test_released_commands_take_their_flags(interface):
         assert set(flags) - known == set(), words
 
 
-@of_releases(FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH)
+@of_releases(FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH)
 def test_released_settings_and_events_keep_their_fields(interface):
     for section, names in interface["settings"].items():
         assert set(names) <= section_models()[section].model_fields.keys()
@@ -115,6 +120,27 @@ def resume(folder):
 @of_releases(FIRST, soak(SECOND), soak(THIRD))  # the tests below resume other runs of the later two
 def test_a_stored_run_resumes_with_its_settings_and_replays(release, tmp_path):
     resume(tmp_path / "run")
+
+
+@pytest.mark.long
+@of_releases(SEVENTH)
+def test_a_stored_run_that_waits_for_rounds_keeps_its_rules(release, tmp_path):
+    def record():
+        with read_store(tmp_path / "run") as store:
+            return ledger.run_record(store.index)
+
+    before = record()
+    assert before.min_rounds == 12
+    resume(tmp_path / "run")
+    assert record() == before
+
+
+@of_releases(SEVENTH)
+def test_a_stored_invite_gives_a_region_two_keys_that_its_run_allows(release, tmp_path):
+    region = Region.read(tmp_path)
+    assert (region.invite.region, region.invite.broker) == ("tokyo", "tcp://203.0.113.7:7741")
+    allowed = read_allow_list(tmp_path / "run/keys").model_dump_json()
+    assert len({key.public for key in region.keys.values() if key.public in allowed}) == 2
 
 
 @pytest.mark.long
@@ -156,7 +182,14 @@ def flat_weights(folder):
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("release", "name"),
-    [(THIRD, "streamed"), (THIRD, "qlora"), (FOURTH, "classifier"), (FIFTH, "t5"), (SIXTH, "classifier")],
+    [
+        (THIRD, "streamed"),
+        (THIRD, "qlora"),
+        (FOURTH, "classifier"),
+        (FIFTH, "t5"),
+        (SIXTH, "classifier"),
+        (SEVENTH, "classifier"),
+    ],
     indirect=["release"],
 )
 def test_a_stored_run_ends_with_the_weights_that_its_release_reached(release, tmp_path, name):

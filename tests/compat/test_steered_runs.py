@@ -40,7 +40,15 @@ def broker(store):
             process.terminate()
 
 
-@pytest.mark.parametrize(("commit", "is_refused"), [("94fe3828", True), ("c59699b6", False), ("2b818bff", False)])
+@pytest.mark.parametrize(
+    ("commit", "is_refused"),
+    [
+        ("94fe3828", True),
+        ("c59699b6", False),
+        ("2b818bff", False),
+        pytest.param("de1ead89", False, marks=pytest.mark.soak),
+    ],
+)
 def test_a_released_learner_is_refused_only_for_a_feature_that_it_lacks(commit, is_refused, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     release, pipes = check_out(commit, tmp_path / "old"), {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}

@@ -42,6 +42,9 @@ SECOND_MODULES = """integrations proto.auth.proofs proto.client.route proto.obse
 proto.runtime.clock workers.tasks.base workers.tasks.discovery workers.tasks.gpt workers.tasks.settings
 workers.training.lr_schedule"""
 FOURTH_MODULES = "workers.optim.lr_schedule workers.privacy.budget workers.tasks.transformers_task"
+SEVENTH_MODULES = """workers.learner.privacy.budget workers.sampling.shards workers.trainer.data.corpus
+workers.trainer.models.gpt workers.trainer.optim.lr_schedule workers.trainer.tasks.base workers.trainer.tasks.discovery
+workers.trainer.tasks.gpt workers.trainer.tasks.settings workers.trainer.tasks.transformers_task"""
 PUBLIC = {
     "2d94610": FIRST_MODULES,
     "a192928": f"{FIRST_MODULES} {SECOND_MODULES}",
@@ -49,6 +52,7 @@ PUBLIC = {
     "94fe3828": f"{FIRST_MODULES} {SECOND_MODULES} {FOURTH_MODULES}",
     "c59699b6": f"{FIRST_MODULES} {SECOND_MODULES} {FOURTH_MODULES}",
     "2b818bff": f"{FIRST_MODULES} {SECOND_MODULES} {FOURTH_MODULES}",
+    "de1ead89": f"{FIRST_MODULES} {SECOND_MODULES} {FOURTH_MODULES} {SEVENTH_MODULES}",
 }
 EVENT_MODULES = {
     "2d94610": "isles.proto.events",
@@ -57,6 +61,7 @@ EVENT_MODULES = {
     "94fe3828": "isles.proto.observability.events",
     "c59699b6": "isles.proto.observability.events",
     "2b818bff": "isles.proto.observability.events",
+    "de1ead89": "isles.proto.observability.events",
 }
 
 GPT = "--tokens=6000 --task.corpus=corpus --task.layers=1 --task.width=8 --task.heads=1 --task.context=8"
@@ -96,6 +101,11 @@ RUNS = {
         "classifier": f"--workers=us=1 --no-evaluator --model=encoder --data=repeated.csv --epochs=1 --batch-size=4 "
         f"--learning-rate=0.003 {FIXED} {DETERMINISTIC}",
     },
+    "de1ead89": {
+        "run": f"--workers=us=2 --no-evaluator {GPT} --tokens=12000 --sync.num-fragments=2 --sync.min-rounds=12",
+        "classifier": f"--workers=us=1 --no-evaluator --model=encoder --data=repeated.csv --epochs=1 --batch-size=4 "
+        f"--learning-rate=0.003 {FIXED} {DETERMINISTIC}",
+    },
 }
 """Release -> run folder -> flags of `isles up`."""
 SHARED_STORES = {"f0f8e32c"}
@@ -103,6 +113,8 @@ SHARED_STORES = {"f0f8e32c"}
 PRIVACY_LEDGERS = {"94fe3828", "c59699b6"}
 """Releases that also took NUM_PRIVATE_STEPS steps with a privacy budget, in `private/`."""
 NUM_PRIVATE_STEPS = 10
+REGION_INVITES = {"de1ead89"}
+"""Releases that also wrote `tokyo.invite` for their `run`, with a key for a relay."""
 SHARED_SCHEMA, SHARED_BLOBS = "released-run", "s3://runs/released"
 
 
@@ -339,6 +351,9 @@ def record(commit, temporary):
             finish_a_copy(folder, name, environment)
     if commit in SHARED_STORES:
         record_shared_store(folder, environment)
+    if commit in REGION_INVITES:
+        flags = ("--keys=run/keys", "--broker=tcp://203.0.113.7:7741", "--region=tokyo", "--with-relay")
+        subprocess.run([*ISLES, "invite", *flags], cwd=folder, env=environment, check=True)
     if commit in PRIVACY_LEDGERS:
         train_private_site(folder, NUM_PRIVATE_STEPS, environment)
     replace_in_texts(folder, bytes(folder), PLACEHOLDER)
