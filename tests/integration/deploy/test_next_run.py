@@ -70,6 +70,17 @@ def test_an_untouched_region_trains_each_run_that_its_owner_allows(projects):
     assert (kept / "model.safetensors").exists()
 
 
+@pytest.mark.soak
+def test_the_workers_at_home_create_the_next_run_and_need_no_opt_in(projects):
+    home = projects[0]
+    for name, flags in {"first": "", "second": "--private-data --task.width 16"}.items():
+        assert home.up("worker-us", US="1", NEXT_RUN=name, FLAGS=f"{TINY} {OWN} --tokens 100M {flags}") is None
+        home.running["broker"].expect("round.committed")
+        home.down()
+    assert (home.volume("store") / "runs/first/store/index.sqlite").exists()
+    assert list(home.volume("checkpoints").glob("*/earlier-*/checkpoint.json"))
+
+
 def test_an_invited_worker_follows_isles_up_after_a_run_that_was_finished_early(start, tmp_path):
     (tmp_path / "lines.txt").write_text(LINES)
     flags = f"{TINY} {OWN} --tokens 100M --workers 1 --no-evaluator".split()
