@@ -624,6 +624,8 @@ class StoreInfo(Part):
     """Live standby brokers of a shared store. None for an embedded store."""
     num_deletions_waiting: Count = 0
     """Objects of a shared store that are due for deletion and still in the bucket."""
+    write_seconds: Seconds = 0.0
+    """Median time from the last chunk of a recent contribution until it was durable. 0 if unmeasured."""
 
 
 class RelayFacts(Part):

@@ -372,9 +372,10 @@ class Router:
             live=state.membership.live,
             unix=state.unix,
         )
-        learners = state.membership.infos_of(state.membership.members)
-        costs = [one.costs for one in learners if one.costs]
-        logs += state.alerts.record_waits(state.membership.timings, costs, state.unix, state.membership.stragglers)
+        timings, stragglers = state.membership.timings, state.membership.stragglers
+        logs += state.alerts.record_waits(
+            timings, state.member_costs, state.unix, stragglers, state.uploads.write_seconds
+        )
         logs += state.alerts.record_closed_ports(state.sessions, state.now, state.unix)
         if state.sites.is_in_use and state.record is not None:
             logs += state.alerts.record_sites(state.sites, state.record, state.index.head_version(0) or 0, state.unix)

@@ -34,7 +34,7 @@ from isles.brokers.transfer.quotas import MemoryQuota, OfferRates, UnusedBlobs, 
 from isles.brokers.transfer.uploads import Uploads
 from isles.proto.auth.keys import AllowList
 from isles.proto.manifest import Manifest
-from isles.proto.messages import Channel, Hint, Message, Pace, RunState
+from isles.proto.messages import Channel, Hint, Message, Pace, RunState, SyncCosts
 from isles.proto.run_record import PACED_SITES, PRIVATE_SITES, Budget, RunRecord
 
 BYTES_PER_VALUE_MAX: Final = 8
@@ -227,6 +227,11 @@ class State:
     def num_values(self, fragment: int) -> int:
         """Return the number of values in a fragment, or 0 for an unknown fragment."""
         return self.fragment_sizes[fragment] if fragment < len(self.fragment_sizes) else 0
+
+    @property
+    def member_costs(self) -> list[SyncCosts]:
+        """The transfer times of the learners that rounds wait for."""
+        return [one.costs for one in self.membership.infos_of(self.membership.members) if one.costs]
 
     def contribution_bytes_max(self, fragment: int) -> int:
         """Return an upper bound in bytes on a contribution to this fragment, under any codec."""

@@ -15,6 +15,7 @@ from isles.brokers.core.replies import log, reply, respond
 from isles.brokers.core.sessions import Session
 from isles.brokers.core.state import State
 from isles.brokers.monitoring.alerts import WARNINGS_MAX
+from isles.brokers.monitoring.slow_rounds import interval_limit, round_times
 from isles.brokers.monitoring.status import REPORTS_BYTES_MAX, make_status, make_store_info, with_end
 from isles.proto.messages import (
     HEADER_BYTES_MAX,
@@ -175,7 +176,7 @@ def handle_ask_status(state: State, arrival: MessageArrived, message: AskStatus)
             sites=state.site_reports.added_to(state.sites.infos(state.record, state.paces), state.record),
             sites_awaited=state.sites.num_awaited,
         )
-    status = state.privacy.shown_in(status)
+    status = state.privacy.shown_in(_with_write_time(state, status))
     if message.telemetry_after is not None:
         status = status.changed(
             telemetry=state.recorder.page(state.store, state.record, *message.telemetry_after),
@@ -187,6 +188,14 @@ def handle_ask_status(state: State, arrival: MessageArrived, message: AskStatus)
     if message.wants_record:
         status = status.changed(run_record=state.record, replaced_stores=state.replaced_stores)
     return reply(arrival, status)
+
+
+def _with_write_time(state: State, status: Status) -> Status:
+    sync, seconds = status.sync, state.uploads.write_seconds
+    if sync is not None:
+        limit = interval_limit(sync.interval_limit, seconds, state.member_costs, round_times(state.membership.timings))
+        sync = sync.changed(interval_limit=limit)
+    return status.changed(sync=sync, store=status.store and status.store.changed(write_seconds=seconds))
 
 
 def _outer_failure(state: State) -> ProcessInfo | None:

@@ -201,7 +201,7 @@ def _chunk_gone(state: State, transfer: int) -> list[Instruction]:
 
 def upload_durable(state: State, event: UploadDurable) -> list[Instruction]:
     """Acknowledge a durable upload with ACCEPTED or STORED."""
-    upload = state.uploads.drop(event.transfer)
+    upload = state.uploads.finish(event.transfer, state.now)
     if upload is None:
         return []
     blob, contribution = upload.blob, upload.contribution

@@ -203,7 +203,12 @@ class Alerts:
         return logs
 
     def record_waits(
-        self, timings: Sequence[Timing], costs: Sequence[SyncCosts], unix: float, stragglers: Mapping[str, Straggler]
+        self,
+        timings: Sequence[Timing],
+        costs: Sequence[SyncCosts],
+        unix: float,
+        stragglers: Mapping[str, Straggler],
+        write_seconds: float,
     ) -> list[Log]:
         """Keep an alert while the learners with these reports spend much of their time waiting for rounds."""
         times = slow_rounds.round_times(timings)
@@ -212,7 +217,7 @@ class Alerts:
         if not times.is_waiting_long:
             return []
         fields = {"round_steps": round(times.round_steps), "waiting_fraction": round(times.waiting_fraction, 2)}
-        return self._show("rounds.slow", slow_rounds.advice(times, costs, stragglers), unix, **fields)
+        return self._show("rounds.slow", slow_rounds.advice(times, costs, stragglers, write_seconds), unix, **fields)
 
     def _end_others(self, name: str, ending: str, affected: Collection[str], present: Collection[str]) -> list[Log]:
         """End this alert for the learners that are no longer affected."""

@@ -14,6 +14,8 @@ LARGE_FRACTION: Final = 0.25
 """Share of the learners' time spent waiting at which the alert fires."""
 RESOLVED_FRACTION: Final = 0.15
 """Share below which it resolves. The gap prevents flapping."""
+STORE_FRACTION: Final = 1 / 3
+"""Share of a round from which the store's writes are named as its cause."""
 WAITED_SECONDS_MIN: Final = 10.0
 """A shorter mean wait is not worth an alert, and may be just the outer's start."""
 
@@ -64,14 +66,34 @@ def straggler_text(learner: str, straggler: Straggler) -> str:
     return f"{text} Rounds go on without it, and its work is merged when it arrives."
 
 
-def advice(times: RoundTimes, costs: Sequence[SyncCosts], stragglers: Mapping[str, Straggler]) -> str:
+def is_store_slow(write_seconds: float, costs: Sequence[SyncCosts], round_seconds: float) -> bool:
+    """Return whether a round's two writes, of a delta and an update, outweigh the link and are much of the round."""
+    link_seconds = _transfer_seconds(costs) - write_seconds  # an upload is timed until it is durable
+    return 2 * write_seconds > max(link_seconds, STORE_FRACTION * round_seconds)
+
+
+def interval_limit(limit: str, write_seconds: float, costs: Sequence[SyncCosts], times: RoundTimes | None) -> str:
+    """Return `store` for a limit that the outer took for the link's or its own, since both times include writes."""
+    if times is None or limit not in ("link", "outer"):
+        return limit
+    return "store" if is_store_slow(write_seconds, costs, times.round_seconds if limit == "outer" else 0.0) else limit
+
+
+def _transfer_seconds(costs: Sequence[SyncCosts]) -> float:
+    return max((one.upload_seconds + one.download_seconds for one in costs), default=0.0)
+
+
+def advice(
+    times: RoundTimes, costs: Sequence[SyncCosts], stragglers: Mapping[str, Straggler], write_seconds: float
+) -> str:
     """Explain a large share of waiting. `costs` are the transfer times of the learners that rounds wait for."""
     if needed := [name for name, one in stragglers.items() if one.needed_by]:
         slowest = max(needed, key=lambda name: stragglers[name].seconds)
         waiting = f"Workers wait for rounds {100 * times.waiting_fraction:.0f} % of the time."
         return f"{waiting} {straggler_text(slowest, stragglers[slowest])}"
-    transfer_seconds = max((one.upload_seconds + one.download_seconds for one in costs), default=0.0)
-    if 2 * transfer_seconds > times.round_seconds:
+    if is_store_slow(write_seconds, costs, times.round_seconds):
+        remedy = f"The broker's store takes {write_seconds:.2f} s to save a payload: use a faster disk or bucket."
+    elif 2 * _transfer_seconds(costs) > times.round_seconds:
         remedy = "Transfers take most of a round: use a faster link, or train fewer values, as with --lora-rank."
     else:
         remedy = "To shorten the rounds, give the outer more cores, or train fewer values, as with --lora-rank."

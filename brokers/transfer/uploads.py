@@ -11,6 +11,8 @@ dropped, and its upload gets a new GRANT once memory is free.
 
 from __future__ import annotations
 
+import statistics
+from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
@@ -31,6 +33,8 @@ DISK_FULL_RETRY_SECONDS: Final = 5.0
 """Retry delay for a full disk, which rarely recovers sooner."""
 REGRANT_SECONDS: Final = 1.0
 """Minimum interval between GRANTs after a gap, so that the chunks in flight behind it do not each trigger one."""
+TIMED_WRITES: Final = 15
+"""Contributions over which the store's write time is taken, so that one slow write does not count."""
 
 
 @dataclass
@@ -49,6 +53,8 @@ class Upload:
     """Fixed for the whole upload, since credit that was granted cannot be taken back."""
     received: int = 0
     """Contiguous bytes received."""
+    received_at: float = 0.0
+    """Time of the latest chunk."""
     written: int = 0
     """Bytes written to disk."""
     opened_at: float = 0.0
@@ -91,6 +97,7 @@ class Uploads:
     bytes_received: int = 0
     _open: dict[int, Upload] = field(default_factory=dict)
     _num_opened: int = 0
+    _write_times: deque[float] = field(default_factory=lambda: deque(maxlen=TIMED_WRITES))
     _starved: dict[int, None] = field(default_factory=dict)
     """Transfers that had a chunk dropped, longest waiting first."""
     _queue: DiskQueue = field(init=False)
@@ -255,6 +262,7 @@ class Uploads:
             return []
         self._queue.put(upload.transfer, upload.owner.key_name, len(payload))
         upload.received += len(payload)
+        upload.received_at = now
         self.bytes_received += len(payload)
         instructions: list[Instruction] = [WriteChunk(upload.transfer, upload.blob, chunk.offset, payload)]
         return [*instructions, FinishUpload(upload.transfer, upload.blob)] if upload.is_complete else instructions
@@ -306,6 +314,18 @@ class Uploads:
             return None
         upload.written = max(upload.written, offset)
         return upload, Credit(transfer=transfer, offset=upload.written)
+
+    def finish(self, transfer: int, now: float) -> Upload | None:
+        """Remove and return an upload that has become durable."""
+        upload = self.drop(transfer)
+        if upload is not None and upload.contribution is not None:
+            self._write_times.append(max(0.0, now - upload.received_at))
+        return upload
+
+    @property
+    def write_seconds(self) -> float:
+        """Typical time from a contribution's last chunk until it is durable."""
+        return statistics.median_low(self._write_times or [0.0])
 
     def drop(self, transfer: int) -> Upload | None:
         self._starved.pop(transfer, None)

@@ -30,11 +30,12 @@ def rounds_view(status: Status) -> RoundsView | None:
     if times is None:
         return RoundsView(median_high(versions), stragglers=stragglers)
     costs = [one.costs for one in status.learners if one.costs and one.learner not in unawaited]
+    write_seconds = status.store.write_seconds if status.store else 0.0
     return RoundsView(
         per_fragment=median_high(versions),
         steps=times.round_steps,
         seconds=times.round_seconds,
         waiting_fraction=times.waiting_fraction,
-        advice=advice(times, costs, slow) if times.is_waiting_long else "",
+        advice=advice(times, costs, slow, write_seconds) if times.is_waiting_long else "",
         stragglers=stragglers,
     )

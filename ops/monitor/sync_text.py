@@ -15,6 +15,7 @@ LIMITS: Final = {
     "overhead": "sync overhead",
     "link": "link speed",
     "outer": "the outer's speed",
+    "store": "the store's write speed",
     "budget": "the run's length",
     "cap": "the bandwidth cap",
 }

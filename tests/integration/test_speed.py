@@ -25,6 +25,7 @@ ROOT = Path(__file__).resolve().parents[2]
         ("learner_memory.py", "hybrid"),
         ("device_copies.py", "reached"),
         ("wan/run.py", "Mbit/s"),
+        ("wan/packet_loss.py", "1 % lost"),
         ("regions/run.py", "heartbeat"),
         ("goodput.py", "relative goodput"),
     ],

@@ -4,10 +4,11 @@ import pytest
 
 from isles.brokers.core.lead import OUTER_START_SECONDS
 from isles.brokers.core.limits import RoutingSettings
+from isles.ops.monitor.rounds import rounds_view
 from isles.proto.automatic import AUTO_INTERVAL, AUTOMATIC
-from isles.proto.messages import AskStatus, Lease, Leave, List, Progress, SyncCosts, Timing
+from isles.proto.messages import AskStatus, Lease, Leave, List, Offer, Progress, SyncCosts, Timing, Upload
 from isles.proto.run_record import FEATURES, Budget
-from support.broker_harness import BrokerHarness
+from support.broker_harness import BrokerHarness, blob_of
 
 TOKENS = 10
 """In one step. The budget has 2,000 steps."""
@@ -173,3 +174,36 @@ def test_one_message_explains_a_large_share_of_waiting(make_run, waited_seconds,
         run.broker.advance(0.4)
     assert run.broker.events().count("rounds.slow") == bool(words)
     assert all(one in run.alerts["rounds.slow"] for one in words)
+
+
+@pytest.mark.parametrize(
+    ("write_seconds", "link_seconds", "limit", "shown", "words"),
+    [
+        (2, 0.1, "link", "store", "store takes 2.00 s"),
+        (2, 0.1, "outer", "store", "store takes 2.00 s"),
+        (2, 0.1, "cap", "cap", "store takes 2.00 s"),
+        (1, 3.0, "link", "link", "faster link"),
+        (0.1, 0.1, "outer", "outer", "more cores"),
+    ],
+)
+def test_a_slow_store_is_named(
+    make_run, contribute, payload, commit_of, write_seconds, link_seconds, limit, shown, words
+):
+    run = make_run()
+    broker, worker, record = run.broker, run.workers["a"], run.broker.router.state.record
+    run.outer.send(Upload(blob=blob_of(b"update")), b"update")
+    broker.is_disk_slow = True
+    worker.send(Offer(contribution=(contribution := contribute(worker, 0))), payload(worker, 0))
+    broker.advance(write_seconds)
+    broker.run_disk_io()
+    commit = commit_of([contribution])
+    recipe = commit.recipe.changed(interval_limit=limit, settings_digest=record.sync.digest, features=record.features)
+    run.outer.ask(commit.changed(recipe=recipe))
+    costs = {"costs": SyncCosts(upload_seconds=write_seconds + link_seconds)}
+    for _ in range(10):
+        run.leads(0.1, 0.1, 0.1, fields=costs, round_seconds=5, trained_seconds=20, waited_seconds=40)
+        broker.advance(0.4)
+    status = run.outer.ask(AskStatus(telemetry_after=(0, 0)))
+    assert status.sync.interval_limit == shown
+    assert words in run.alerts["rounds.slow"]
+    assert words in rounds_view(status).advice

@@ -5,7 +5,7 @@ import pytest
 from isles.brokers.core.limits import RoutingSettings
 from isles.ops.doctor.findings import LocalMachine, judge_broker
 from isles.ops.doctor.link import LinkMeasurements
-from isles.ops.doctor.tcp_buffers import read_tcp_buffers
+from isles.ops.doctor.tcp_buffers import read_congestion_control, read_tcp_buffers
 from isles.proto.messages import Status
 
 DEFAULTS = {"net.ipv4.tcp_rmem": (4096, 131072, 6 << 20), "net.ipv4.tcp_wmem": (4096, 16384, 4 << 20)}
@@ -44,3 +44,17 @@ def test_the_advice_names_a_relay_and_a_sysctl_that_lowers_nothing(tmp_path):
     [finding] = judge(read_tcp_buffers(tmp_path), 0.08)
     assert 'net.ipv4.tcp_rmem="4096 87380 500000000" net.ipv4.tcp_wmem="4096 16384 134217728"' in finding.advice
     assert "broker.upstream_connections" in finding.advice
+
+
+@pytest.mark.parametrize(
+    ("name", "round_trip", "advises"), [("cubic", 0.08, True), ("cubic", 0.001, False), ("bbr", 0.08, False)]
+)
+def test_the_congestion_control_is_named(tmp_path, name, round_trip, advises):
+    assert read_congestion_control(tmp_path) is None
+    (tmp_path / "tcp_congestion_control").write_text(f"{name}\n")
+    status = Status(run="demo", broker_incarnation="ab" * 8, uptime_seconds=1, progress=0)
+    machine = LocalMachine("1", None, None, None, read_congestion_control(tmp_path))
+    findings = judge_broker(LinkMeasurements(status, round_trips=[round_trip]), machine, 5.0)
+    [text] = [one.text for one in findings if one.check == "congestion"]
+    assert f"uses {name}" in text
+    assert ("tcp_congestion_control=bbr" in text) is advises
