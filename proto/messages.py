@@ -422,6 +422,10 @@ class Timing(Part):
     """Total time of its steps."""
     waited_seconds: Seconds = 0.0
     """Total time for which it has waited for rounds, including a wait that goes on."""
+    overlapped_seconds: Seconds | None = None
+    """The slowest fragment's round as it would be with overlap. None from a learner that cannot wait first."""
+    waits_to_whiten: bool = False
+    """It has waited first for a whitened version that it holds."""
 
 
 class SyncInfo(Part):
@@ -1036,6 +1040,8 @@ class Alive(Message):
     """Set for a worker of a run with the feature `shared-scaling`."""
     lead_steps: Count = 0
     """Steps that the learner may take while a contribution is open. 0 for no limit, as when no round can come."""
+    waits_first: bool = False
+    """The learner takes those steps after its versions have arrived instead."""
 
 
 class Leave(Message):
@@ -1284,6 +1290,8 @@ class Listing(Message):
     """A rollback point is waiting for a checkpoint of this version or a later one."""
     rounds_wanted: Count = 0
     """Rounds per fragment that the learners wait for. 0 if they do not wait."""
+    waits_first: bool = False
+    """They take their steps only after the versions have arrived."""
 
 
 class Rejection(Part):

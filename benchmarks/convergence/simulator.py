@@ -14,11 +14,10 @@ import heapq
 import math
 import random
 import statistics
-from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import count
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -36,13 +35,15 @@ from isles.outer.screening.outliers import OutlierDecision
 from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL, STEP_SCALING, WHITENED, effective_learners
 from isles.proto.codec import decode, encode
 from isles.proto.ids import ContributionId
-from isles.proto.lead import allowed_lead, rounds_wanted
+from isles.proto.lead import WaitOrder, allowed_lead, rounds_wanted
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import Averages, BlobRef, Contribution, LearnerInfo, MergeRecord, SyncCosts, VersionInfo
 from isles.proto.run_record import Budget, Features, SyncSettings
 from isles.workers.learner.sync.delta import PendingDelta
 from isles.workers.learner.sync.dynamic_interval import SyncInterval, scaled_interval
 from isles.workers.learner.sync.fragment_state import first_clock
+from isles.workers.learner.sync.joint_submission import JointSubmission
+from isles.workers.learner.sync.round_wait import RoundWait
 from isles.workers.learner.tensors.batch_watch import BatchWatch
 from isles.workers.learner.tensors.optimizers import uses_muon
 from isles.workers.learner.tensors.step_scaling import StepScaler, rate_limit
@@ -102,7 +103,6 @@ class Open:
 
     contribution: Contribution
     decoded: Vector
-    taken_at: float = 0.0
 
 
 @dataclass
@@ -123,6 +123,8 @@ class Learner:
     clocks: list[int]
     bases: list[int]
     steps: list[int]
+    wait: RoundWait
+    joint: JointSubmission
     opened: dict[int, Open] = field(default_factory=dict)
     arrived: dict[int, tuple[int, Vector, bool]] = field(default_factory=dict)
     """Fragment -> newest version, its values, whether the open contribution is in it."""
@@ -220,8 +222,8 @@ class Simulator:
         self.numbers = count()
         self.load = OuterLoad([state.parameters.size for state in self.states])
         self.load.leased.update(self.fragments)
-        self.recent_rounds = deque([0.0], maxlen=num_learners * sync.num_fragments)
-        """Times from taking a delta to applying its version."""
+        self.min_rounds: int | Literal["auto"] = "auto" if sync.min_rounds is None else sync.min_rounds
+        self.order, self.planned_rounds = WaitOrder(), rounds_wanted(self.min_rounds, 0.0)
         step_seconds = round_time.step_seconds
         self.averages = Averages(step_seconds=step_seconds)
         grace = grace_seconds(self.averages.changed(sync_seconds=round_time.link_steps * step_seconds), sync)
@@ -258,6 +260,8 @@ class Simulator:
             clocks=[first_clock(one, self.sync.num_fragments, interval) for one in self.fragments],
             bases=[0 for _ in self.fragments],
             steps=[0 for _ in self.fragments],
+            wait=RoundWait(self.sync.num_fragments),
+            joint=JointSubmission(self.sync.num_fragments),
         )
 
     # ------------------------------------------------------------------------------------------------------- the clock
@@ -280,13 +284,33 @@ class Simulator:
         """The rounds that a broker would have the learners wait for."""
         if not self.interval.is_automatic or sum(learner.is_live for learner in self.learners) < 2:
             return 0
-        seconds = statistics.median(self.recent_rounds) * self.round_time.step_seconds
-        return rounds_wanted("auto" if self.sync.min_rounds is None else self.sync.min_rounds, seconds)
+        return self.planned_rounds
+
+    @property
+    def waits_first(self) -> bool:
+        return self.order.waits_first and bool(self.rounds_wanted)
+
+    @property
+    def training_steps(self) -> float:
+        """The time in which the live learners would take all steps of the run."""
+        return self.num_steps_all / sum(1 / learner.step_time for learner in self.learners if learner.is_live)
+
+    def review_rounds(self) -> None:
+        """Plan the rounds as a broker does, from the times that the learners have measured."""
+        waits = [learner.wait for learner in self.learners if learner.is_live and learner.wait.round_seconds]
+        if not waits:
+            return
+        overlapped = statistics.median(wait.overlapped_seconds for wait in waits)
+        self.order.review(self.min_rounds, overlapped, self.training_steps * self.round_time.step_seconds)
+        self.planned_rounds = rounds_wanted(
+            self.min_rounds,
+            statistics.median(wait.round_seconds for wait in waits),
+            waits_to_whiten=self.order.waits_first and any(wait.waits_to_whiten for wait in waits),
+        )
 
     def lead_of(self, learner: Learner) -> float:
         """Return the steps that a learner may take while a contribution is open."""
-        speed = sum(1 / peer.step_time for peer in self.learners if peer.is_live)
-        return allowed_lead(self.num_steps_all / learner.step_time / speed, self.rounds_wanted) or math.inf
+        return allowed_lead(self.training_steps / learner.step_time, self.rounds_wanted) or math.inf
 
     @property
     def finished_at(self) -> float:
@@ -336,14 +360,20 @@ class Simulator:
         """Apply versions, send what is due, and then begin a step or wait."""
         for fragment in sorted(learner.arrived):
             self.apply(learner, fragment)
-        lead = self.lead_of(learner)
-        for fragment in self.fragments:
-            is_due = learner.clocks[fragment] >= min(learner.interval_steps, lead) or fragment in learner.requested
-            if is_due and fragment not in learner.opened and learner.steps[fragment]:
-                self.at(now + self.round_time.latency, self.on_arrival, self.contribute(learner, fragment))
-        learner.is_waiting = any(learner.clocks[fragment] >= lead for fragment in learner.opened)
+        learner.wait.waits_first, lead = self.waits_first, self.lead_of(learner)
+        for fragment in self.due(learner, lead):
+            self.at(now + self.round_time.latency, self.on_arrival, self.contribute(learner, fragment))
+        learner.is_waiting = any(self.waits_first or learner.clocks[fragment] >= lead for fragment in learner.opened)
         if not learner.is_waiting:
             self.begin_step(now, learner)
+
+    def due(self, learner: Learner, lead: float) -> list[int]:
+        clocks, requested = learner.clocks, learner.requested
+        able = [fragment for fragment in self.fragments if fragment not in learner.opened and learner.steps[fragment]]
+        if self.waits_first:
+            is_waiting = bool(learner.opened)
+            return learner.joint.due(clocks, int(lead), able=set(able), requested=requested, is_waiting=is_waiting)
+        return [one for one in able if clocks[one] >= min(learner.interval_steps, lead) or one in requested]
 
     def wake(self, now: float) -> None:
         """Let the waiting learners handle what has arrived."""
@@ -361,7 +391,9 @@ class Simulator:
         learner.bases[fragment] = version
         if opened is not None:
             learner.steps[fragment] -= opened.contribution.steps
-            self.recent_rounds.append(self.now - opened.taken_at)
+            is_whitened = (record := self.rounds[fragment].recipe) is not None and record.merge_rule == WHITENED
+            learner.wait.end_round(fragment, self.now * self.round_time.step_seconds, is_whitened=is_whitened)
+            self.review_rounds()
 
     def contribute(self, learner: Learner, fragment: int) -> Open:
         unmerged = learner.deltas[fragment].contribution(learner.theta[fragment])
@@ -378,7 +410,8 @@ class Simulator:
             steps=learner.steps[fragment],
             seconds=learner.steps[fragment] * learner.step_time * self.round_time.step_seconds,
         )
-        learner.opened[fragment] = Open(contribution, decode(payload, num_values=unmerged.size), self.now)
+        learner.opened[fragment] = Open(contribution, decode(payload, num_values=unmerged.size))
+        learner.wait.begin_round(fragment, self.now * self.round_time.step_seconds)
         learner.clocks[fragment] = 0
         learner.requested.discard(fragment)
         return learner.opened[fragment]
@@ -458,7 +491,8 @@ class Simulator:
         if has_everyone(one.pending, live):
             self.merge(now, fragment)
         elif one.merge_at is None and has_quorum(one.pending, live, self.sync.quorum):
-            one.merge_at = now + self.grace
+            interval = self.training_steps / self.rounds_wanted if self.waits_first else 0.0
+            one.merge_at = now + self.grace + interval
             self.at(one.merge_at, self.on_grace_end, fragment, one.version)
 
     def on_grace_end(self, now: float, fragment: int, version: int) -> None:
@@ -499,6 +533,7 @@ class Simulator:
             num_model_values=self.manifest.num_values,
             outer_seconds=self.load.cycle_seconds,
             rounds_wanted=self.rounds_wanted,
+            waits_first=self.waits_first,
         )
         record = one.recipe = inputs.complete(record)
         self.interval.follow(fragment, record.interval_steps)

@@ -10,9 +10,11 @@ import statistics
 from collections.abc import Mapping
 from typing import Final
 
+from isles.brokers.core.events import Log
 from isles.brokers.core.membership import Speed
+from isles.brokers.core.replies import log
 from isles.brokers.core.state import State
-from isles.proto.automatic import AUTO_INTERVAL
+from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL
 from isles.proto.lead import allowed_lead, rounds_wanted
 from isles.proto.messages import COUNT_MAX
 from isles.proto.run_record import RunRecord
@@ -38,11 +40,42 @@ def lead_steps(state: State, learner: str) -> int:
     if record is None or not record.min_rounds or not record.budget.tokens or not _can_merge(state):
         return 0
     speeds = _speeds(state, learner)
-    if learner not in speeds or not speeds[learner].can_wait:
+    if learner not in speeds or not speeds[learner].timing.can_wait:
         return 0
     rates = _rates(speeds, is_bounded=record.sync.bounded_influence)
     run_tokens = record.budget.tokens * (rates[learner] / math.fsum(rates.values()))
     return min(COUNT_MAX, allowed_lead(run_tokens / speeds[learner].tokens_per_step, _planned_rounds(state, speeds)))
+
+
+def waits_first(state: State, learner: str = "") -> bool:
+    """Return whether the run's learners, or this one, wait first. A straggler keeps its own pace."""
+    is_member = learner not in state.membership.unawaited
+    return state.wait_order.waits_first and is_member and _can_wait_first(state, _speeds(state))
+
+
+def review_wait_order(state: State) -> list[Log]:
+    """Decide from the learners' reports whether they wait first."""
+    record, order, speeds = state.record, state.wait_order, _speeds(state)
+    measured = [speed.timing.overlapped_seconds for speed in speeds.values() if speed.timing.overlapped_seconds]
+    if record is None or not measured or not _can_wait_first(state, speeds):
+        return []
+    before = order.waits_first
+    if any(speed.timing.waits_to_whiten for speed in speeds.values()):
+        order.resume()
+    rate = math.fsum(_rates(speeds, is_bounded=record.sync.bounded_influence).values())
+    order.review(record.min_rounds, statistics.median(measured), (record.budget.tokens or 0) / rate)
+    if order.waits_first == before:
+        return []
+    return [log("info", "rounds.awaited_first") if order.waits_first else log("info", "rounds.overlapped")]
+
+
+def _can_wait_first(state: State, speeds: Mapping[str, Speed]) -> bool:
+    """Return whether all would follow. The staggered rounds of a learner that overlaps would hold up the others."""
+    if state.record is None or not state.record.may_wait_first or not may_wait(state.record) or len(speeds) <= 1:
+        return False
+    if AUTO_GRACE not in state.record.features:  # a fixed window may end before the others' intervals do
+        return False
+    return all(speed.timing.can_wait and speed.timing.overlapped_seconds is not None for speed in speeds.values())
 
 
 def _speeds(state: State, learner: str = "") -> dict[str, Speed]:
@@ -55,10 +88,11 @@ def _planned_rounds(state: State, speeds: Mapping[str, Speed]) -> int:
     record = state.record
     if record is None or not may_wait(record):
         return 0
-    if len(speeds) <= 1 or not any(speed.can_wait for speed in speeds.values()):
+    if len(speeds) <= 1 or not any(speed.timing.can_wait for speed in speeds.values()):
         return 0
-    measured = [speed.round_seconds for speed in speeds.values() if speed.round_seconds]
-    return rounds_wanted(record.min_rounds, statistics.median(measured or [0.0]))
+    measured = [speed.timing.round_seconds for speed in speeds.values() if speed.timing.round_seconds]
+    whitens = waits_first(state) and any(speed.timing.waits_to_whiten for speed in speeds.values())
+    return rounds_wanted(record.min_rounds, statistics.median(measured or [0.0]), waits_to_whiten=whitens)
 
 
 def _rates(speeds: Mapping[str, Speed], *, is_bounded: bool) -> dict[str, float]:

@@ -135,8 +135,7 @@ class Speed(NamedTuple):
     tokens_per_second: float
     """0 if unknown."""
     tokens_per_step: float
-    round_seconds: float
-    can_wait: bool
+    timing: Timing
 
 
 class Holder(NamedTuple):
@@ -645,7 +644,7 @@ def _throughput(known: _Learner) -> float:
 def _speed(known: _Learner) -> Speed:
     """Prefer the learner's own step time, which is exact after a few steps. A worker before 0.7.0 reports none."""
     rate = _rate_at(known, known.timing.step_seconds) or (_throughput(known) if known.steps >= INTERVAL_MIN else 0.0)
-    return Speed(rate, known.tokens / known.steps, known.timing.round_seconds, known.timing.can_wait)
+    return Speed(rate, known.tokens / known.steps, known.timing)
 
 
 def _delay(known: _Learner) -> Delay:

@@ -33,6 +33,7 @@ from isles.brokers.transfer.downloads import Downloads
 from isles.brokers.transfer.quotas import MemoryQuota, OfferRates, UnusedBlobs, shares_of
 from isles.brokers.transfer.uploads import Uploads
 from isles.proto.auth.keys import AllowList
+from isles.proto.lead import WaitOrder
 from isles.proto.manifest import Manifest
 from isles.proto.messages import Channel, Hint, Message, Pace, RunState, SyncCosts
 from isles.proto.run_record import PACED_SITES, PRIVATE_SITES, Budget, RunRecord
@@ -80,6 +81,7 @@ class State:
     merge_seconds: float = 0.0
     """The outer's typical time for a merge and its commit, from its last COMMIT."""
     straggler_watch: StragglerWatch = field(default_factory=StragglerWatch)
+    wait_order: WaitOrder = field(default_factory=WaitOrder)
     deliveries: Deliveries = field(init=False)
     notified_at: float = field(init=False)
     started_at: float = field(init=False)

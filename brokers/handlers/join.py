@@ -14,7 +14,7 @@ from isles.brokers.core.events import (
     MessageArrived,
 )
 from isles.brokers.core.fleet import review_fleet
-from isles.brokers.core.lead import lead_steps
+from isles.brokers.core.lead import lead_steps, review_wait_order, waits_first
 from isles.brokers.core.replies import joined_log, left_log, log, reply, respond
 from isles.brokers.core.sessions import Session
 from isles.brokers.core.state import State
@@ -322,6 +322,7 @@ def handle_progress(state: State, session: Session, arrival: MessageArrived, mes
     if session.role == "worker" and not session.has_left:
         ended += state.alerts.record_batches(session.id, message.batches_checksum, state.unix)
     ended += state.review_ending() if message.is_drained else []
+    ended += review_wait_order(state)
     alive = Alive(
         typical_step_seconds=typical,
         has_lost_shards=has_lost_shards,
@@ -331,6 +332,7 @@ def handle_progress(state: State, session: Session, arrival: MessageArrived, mes
         scaling=_scaling(state, session),
         pace=state.paces.get(session.id) if session.role == "worker" else None,
         lead_steps=lead_steps(state, session.id) if session.role == "worker" else 0,
+        waits_first=session.role == "worker" and waits_first(state, session.id),
     )
     return [*reply(arrival, alive), *ended]
 

@@ -22,6 +22,8 @@ TEMPLATES: Final = {
     "learner.expired": "Learner {learner} lost its lease after {silent_seconds} s of silence.",
     "learner.resumed": "Learner {learner} takes steps again.",
     "learner.keeping_up": "Learner {learner} is no longer a straggler.",
+    "rounds.awaited_first": "Rounds are slow, so learners now wait for each and train from the merged weights.",
+    "rounds.overlapped": "Learners train during the rounds again.",
     "learner.unblocked": "The transfers of learner {learner} move again.",
     "fragments.caught_up": "No fragment lags behind any more.",
     "learner.recovered": "Learner {learner} computes finite values again.",

@@ -41,12 +41,12 @@ def with_quorum(seed: int, sync: SyncSettings) -> SyncSettings:
 
 
 def with_waiting(record: RunRecord) -> RunRecord:
-    """Make the learners wait for their rounds, if the seed is a waiting one."""
+    """Make the learners wait for their rounds, if the seed is a waiting one. In every third they wait first."""
     if not is_waiting_seed(record.seed):
         return record
     budget = Budget(tokens=STEPS_PER_ROUND * MIN_ROUNDS)
     update = {"features": AUTOMATIC, "bandwidth_mbit": None, "budget": budget, "min_rounds": MIN_ROUNDS}
-    return record.model_copy(update=update)
+    return record.model_copy(update=update | {"may_wait_first": record.seed % 3 == 0})
 
 
 class WaitChecker:

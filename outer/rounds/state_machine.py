@@ -204,7 +204,7 @@ class RoundStateMachine:
         self._sync_seconds: float | None = None
         """Duration of the last merge and commit, if this outer performed them."""
         self._num_required = required_learners(sync, num_required)
-        self._rounds_wanted = 0
+        self._rounds_wanted, self._waits_first = 0, False
         self._is_short = False
         """Whether too few learners are live."""
         self._reset()
@@ -338,7 +338,7 @@ class RoundStateMachine:
         if listing.head.version < self._version_min:
             return out or self._list(now)
         self._learners, self.budget = listing.learners, listing.budget or self.budget
-        self._rounds_wanted = listing.rounds_wanted
+        self._rounds_wanted, self._waits_first = listing.rounds_wanted, listing.waits_first
         out += self._check_required_learners()
         self._pending = {contribution.id: contribution for contribution in listing.pending}
         out += self._forget_settled()
@@ -415,6 +415,8 @@ class RoundStateMachine:
         """Return the window. An automatic one is bounded only for a learner that is leaving, whose wait times out."""
         if self._is_draining(contributors):
             return min(self._grace_seconds, self.sync.grace_max_seconds)
+        if self._waits_first:  # a learner finishes its interval before it answers
+            return self._grace_seconds + automatic.interval_seconds(self._members, self.budget, self._rounds_wanted)
         return self._grace_seconds
 
     def _is_draining(self, contributors: set[str]) -> bool:
@@ -528,6 +530,7 @@ class RoundStateMachine:
                 self._load.cycle_seconds,
                 self._load.largest_share,
                 rounds_wanted=self._rounds_wanted,
+                waits_first=self._waits_first,
                 stragglers=stragglers,
             ).complete(recipe)
         self._plan = Plan(self.fragment, self.epoch, self._head, contributions, recipe)

@@ -112,6 +112,8 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "checkpoint.recovered": ("learner",),
     "learner.straggling": ("learner", "cause", "text"),
     "learner.keeping_up": ("learner",),
+    "rounds.awaited_first": (),
+    "rounds.overlapped": (),
     "learner.blocked": ("learner", "direction", "text"),
     "learner.unblocked": ("learner",),
     "fragments.lagging": ("fragments", "text"),

@@ -1,5 +1,7 @@
 """Learners that wait for their rounds get through every schedule of faults."""
 
+from unittest.mock import create_autospec
+
 import pytest
 
 from isles.brokers.core import router
@@ -7,16 +9,20 @@ from isles.brokers.core.fleet import review_fleet
 from isles.ops.simulation.mixed_scenario import is_mixed_seed
 from isles.ops.simulation.simulator import Simulator
 from isles.ops.simulation.waiting_scenario import is_waiting_seed
+from isles.workers.learner.sync.joint_submission import JointSubmission
 
 SEEDS = [seed for seed in range(100) if is_waiting_seed(seed)]
 
 
 @pytest.mark.parametrize("seed", [SEEDS[0], *(pytest.param(seed, marks=pytest.mark.long) for seed in SEEDS[1:])])
-def test_no_schedule_of_faults_leaves_everyone_waiting(seed):
+def test_no_schedule_of_faults_leaves_everyone_waiting(seed, monkeypatch):
+    jointly = create_autospec(JointSubmission.due, side_effect=JointSubmission.due)
+    monkeypatch.setattr(JointSubmission, "due", jointly)
     simulator = Simulator(seed)
     assert "learners wait for rounds" in str(simulator.scenario)
     assert not simulator.run().fault
     assert simulator.waits.num_waits > 50
+    assert (jointly.call_count > 50) == (seed % 3 == 0)
 
 
 def test_the_work_of_slow_and_half_connected_learners_is_merged_exactly_once(monkeypatch):

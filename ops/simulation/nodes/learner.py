@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from typing import Final
 
 from isles.ops.simulation.automatic_scenario import draw_costs
 from isles.ops.simulation.values import UP_QUANTUM, ZERO, ItemId, Pair, item_id_of, one_hot, ref_of
@@ -44,6 +45,9 @@ from isles.workers.learner.sync import events
 from isles.workers.learner.sync.delta import PendingDelta
 from isles.workers.learner.sync.fragment_state import FragmentSyncState
 from isles.workers.learner.sync.state_machine import SyncStateMachine
+
+ROUND_TIME_FACTOR: Final = 20.0
+"""Learners report their rounds as this much slower, so that a run which may wait first mostly does."""
 
 BYTES_MAX = 1 << 20
 """Download size limit, far above the size of any simulated value."""
@@ -162,6 +166,7 @@ class LearnerActor:
             costs = draw_costs(self.incarnation, steps) if self.is_automatic else None
             progress = Progress(steps=steps, tokens=steps, is_draining=is_draining, is_drained=is_drained, costs=costs)
             timing = Timing(can_wait=True, step_seconds=self.turns_per_step, waited_seconds=self._num_waits)
+            timing = timing.changed(overlapped_seconds=ROUND_TIME_FACTOR * self.session.overlapped_seconds)
             if self.is_in_mixed_fleet:
                 timing = timing.changed(round_seconds=self.session.round_seconds)
                 progress = progress.changed(unmerged=self.session.unmerged)
@@ -331,7 +336,7 @@ class LearnerActor:
                 self._follow_run(reply, now)
 
     def _follow_run(self, alive: Alive, now: float) -> None:
-        self._dispatch(events.LeadLimited(alive.lead_steps), now)
+        self._dispatch(events.LeadLimited(alive.lead_steps, alive.waits_first), now)
         if (state := alive.run_state) is None or state.budget.amount < self._budget_amount:
             return
         is_raised, self._budget_amount = state.budget.amount > self._budget_amount, state.budget.amount

@@ -3,6 +3,7 @@
 import threading
 from contextlib import ExitStack
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from integration.distributed.forms import BATCH, Job
@@ -15,7 +16,7 @@ from support.wait import WAIT_SECONDS
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 
-def train(folder, form):
+def train(folder, form, waits_first):
     """Train beside a peer that never takes a second step, so that every round lasts a whole grace window."""
     cluster, job = Cluster(Path(folder, "store")), Job(form)
     sync = SyncSettings(num_fragments=2, min_rounds=10**6, grace_min_seconds=0.2)
@@ -29,6 +30,7 @@ def train(folder, form):
             is_done.wait(WAIT_SECONDS)
 
     with ExitStack() as stack:
+        stack.enter_context(patch("isles.brokers.handlers.join.waits_first", return_value=waits_first))
         stack.callback(cluster.close)
         if dist.get_rank() == 0:
             cluster.lease_seconds = 100.0
@@ -50,7 +52,8 @@ def train(folder, form):
 
 
 @pytest.mark.parametrize("form", ["ddp", "fsdp"])
-def test_all_ranks_wait_and_stay_equal(ranks, tmp_path, form):
-    leader, follower = ranks(2).run(train, tmp_path, form)
+@pytest.mark.parametrize("waits_first", [False, True])
+def test_all_ranks_wait_and_stay_equal(ranks, tmp_path, form, waits_first):
+    leader, follower = ranks(2).run(train, tmp_path, form, waits_first)
     assert leader == follower
     assert leader["rounds"] >= 5

@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from isles import Budget
+from isles.proto import lead
 from isles.proto.messages import Lease
 from isles.proto.run_record import SyncSettings
 from isles.workers.learner.comm import thread
@@ -16,7 +17,7 @@ OPTIONS = {"sync": SyncSettings(num_fragments=2), "budget": Budget(tokens=10 * S
 
 
 def has_limit(toy):
-    return toy.learner._running.comm_thread._lead_steps
+    return toy.learner._running.comm_thread._lead.steps
 
 
 def train_together(toy, together, is_done=lambda: False):
@@ -37,6 +38,31 @@ def test_steps_that_outrun_rounds_still_leave_the_run_its_rounds(cluster):
         assert a.learner.seconds_waited + b.learner.seconds_waited > 0
         timing = a.learner._running.own_progress.message().timing
         assert timing.round_seconds > 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("role", ["none", "outer", "broker"])
+def test_learners_that_wait_first_get_whitened_versions_and_survive_a_restart(cluster, monkeypatch, role):
+    monkeypatch.setattr(lead, "WAIT_FIRST_RATIO", 0.0)
+    monkeypatch.setattr(lead, "OVERLAP_RATIO", 0.0)
+    cluster.start_outer()
+    together = threading.Barrier(2)
+
+    def train(toy):
+        train_together(toy, together, lambda: toy.learner._running.machine.waits_to_whiten)
+        assert not toy.learner.budget_reached
+        if toy.name == "a" and role != "none":
+            getattr(cluster, f"kill_{role}")()
+            getattr(cluster, f"start_{role}")()
+        while not toy.learner.budget_reached:
+            toy.train()
+        assert toy.learner.load_final_weights()
+
+    options = OPTIONS | {"drain_timeout_seconds": WAIT_SECONDS}
+    with cluster.make("a", **options) as a, cluster.make("b", **options) as b, ThreadPoolExecutor() as pool:
+        list(pool.map(train, (a, b)))
+        assert a.values.equal(b.values)
+        assert {head.tokens_total for head in cluster.status().fragments} == {a.num_tokens + b.num_tokens}
 
 
 class HungOuter:

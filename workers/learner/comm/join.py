@@ -194,6 +194,7 @@ class NewRun:
             task_settings=self.task_settings,
             corpus_digest=self.corpus_digest,
             min_rounds=AUTO,
+            may_wait_first=True,
             epochs=self.epochs,
             tokens_per_epoch=self.tokens_per_epoch,
             stretch_tokens=self.stretch_tokens,

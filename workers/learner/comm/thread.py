@@ -156,7 +156,7 @@ class CommThread:
         self._counted_seconds = 0.0
         """This thread's CPU time at the last sample."""
         self._unanswered_since: float | None = None
-        self._lead_steps = 0
+        self._lead = LeadLimited(0)
         self._shard_request = RequestShards(0, {})
         self.data_sample: dict[str, str] = {}
         """Goes with the shard requests until one is answered. Any thread may replace it."""
@@ -231,7 +231,7 @@ class CommThread:
                     self.is_connected = since is None or self._clock.now() - since <= LOST_SECONDS
                     self.watch.count_silence(since, self._clock.now())
                     if not self.is_connected:
-                        self._limit_lead(0)
+                        self._limit_lead(LeadLimited(0))
         except IslesError as error:
             self.mailbox.fail(error)
         except BaseException:
@@ -375,7 +375,9 @@ class CommThread:
             own = row.id if row.state == "merged" else None
         payload = None if own is None else self.payloads.get(own)
         self._work(lambda: self._deltas.advance(fragment, held.version, held.values, own, payload))
-        self.mailbox.arrive(VersionArrived(fragment, held.version, row, built.tokens_total, built.interval_steps))
+        self.mailbox.arrive(
+            VersionArrived(fragment, held.version, row, built.tokens_total, built.interval_steps, built.is_whitened)
+        )
         work_seconds = self._take_work_seconds()
         if built.update_bytes:
             share = built.update_bytes / built.chain_bytes  # below 1 while catching up
@@ -443,16 +445,16 @@ class CommThread:
         self.watch.pace = alive.pace
         self.watch.scaling = alive.scaling
         self.estimate = Estimate(report, alive.workload) if alive.workload and report.unmerged else None
-        self._limit_lead(alive.lead_steps)
+        self._limit_lead(LeadLimited(alive.lead_steps, alive.waits_first))
         if self._sync.has_dynamic_interval:
             self.mailbox.set_step_times(StepTimesReported(alive.typical_step_seconds, report.step_seconds))
         if alive.has_lost_shards and self._shard_request.num_wanted and not self._connection.client.is_asking(Shards):
             self._ask_shards()
 
-    def _limit_lead(self, steps: int) -> None:
-        if steps != self._lead_steps:
-            self._lead_steps = steps
-            self.mailbox.limit_lead(LeadLimited(steps))
+    def _limit_lead(self, lead: LeadLimited) -> None:
+        if lead != self._lead:
+            self._lead = lead
+            self.mailbox.limit_lead(lead)
 
     def _handle_offer_error(self, offer: Offer, error: Error) -> None:
         named = offer.contribution.id

@@ -157,4 +157,6 @@ class OwnProgress:
             round_seconds=self._machine.round_seconds,
             trained_seconds=max(0.0, self.counters.seconds),
             waited_seconds=max(0.0, waited),
+            overlapped_seconds=self._machine.overlapped_seconds,
+            waits_to_whiten=self._machine.waits_to_whiten,
         )

@@ -19,6 +19,8 @@ class JointSubmission:
         """Whether a round asked for work before this interval began. The learner then joins only the open rounds.
         If it opened others, two groups of learners could wait for each other in turn for the rest of the run.
         """
+        self._has_followed = False
+        """Whether it did so last time. The fragments that it left out then do not end the next interval."""
 
     def due(
         self, clocks: Sequence[int], interval: int, *, able: set[int], requested: set[int], is_waiting: bool
@@ -34,10 +36,12 @@ class JointSubmission:
         """
         open_rounds = {fragment for fragment in requested if fragment < self._num_trained}
         self._is_behind |= not open_rounds <= able
-        if not is_waiting and min(clocks[: self._num_trained]) >= interval:
+        oldest = max((clocks[fragment] for fragment in able if fragment < self._num_trained), default=0)
+        steps = min(clocks[: self._num_trained]) if self._has_followed else oldest
+        if steps >= interval and not is_waiting:
+            self._has_followed, self._is_behind = self._is_behind and bool(open_rounds & able), False
             overdue = {fragment for fragment in able if clocks[fragment] >= 2 * interval}
-            self._due |= overdue if self._is_behind and open_rounds & able else able
-            self._is_behind = False
+            self._due |= overdue if self._has_followed else able
         self._due |= {fragment for fragment in requested if is_waiting or clocks[fragment] >= interval}
         self._due &= able
         return sorted(self._due)

@@ -5,7 +5,7 @@ import pytest
 from isles.brokers.core.lead import OUTER_START_SECONDS
 from isles.brokers.core.limits import RoutingSettings
 from isles.ops.monitor.rounds import rounds_view
-from isles.proto.automatic import AUTO_INTERVAL, AUTOMATIC
+from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL, AUTOMATIC
 from isles.proto.messages import AskStatus, Lease, Leave, List, Offer, Progress, SyncCosts, Timing, Upload
 from isles.proto.run_record import FEATURES, Budget
 from support.broker_harness import BrokerHarness, blob_of
@@ -72,6 +72,61 @@ def test_slow_rounds_are_fewer_unless_their_number_is_set(make_run, min_rounds, 
     run = make_run(min_rounds=min_rounds)
     assert run.leads(0.1, 0.1, round_seconds=round_seconds) == [1000 // rounds] * 2
     assert run.listing.rounds_wanted == rounds
+
+
+def order_after(run, seconds, **timing):
+    """Return the lead and the order of two learners whose steps take 20 s in all, so twenty rounds of 1 s are free."""
+    timing = {"round_seconds": seconds, "overlapped_seconds": seconds, **timing}
+    run.leads(0.02, 0.02, **timing)
+    alive = run.beat("a", 0.02, **timing)
+    assert alive.waits_first == run.listing.waits_first
+    return alive.lead_steps, alive.waits_first
+
+
+def test_learners_that_would_mostly_wait_do_so_first_and_for_ten_rounds_once_these_are_whitened(make_run):
+    run = make_run(may_wait_first=True)
+    assert order_after(run, 1.9) == (50, False)
+    assert order_after(run, 2.1) == (50, True)
+    assert order_after(run, 1.9, round_seconds=3.8, waits_to_whiten=True) == (100, True)
+    assert order_after(run, 1.4, round_seconds=2.8, waits_to_whiten=True) == (50, False)
+
+
+def test_the_order_does_not_alternate(make_run):
+    run = make_run(may_wait_first=True)
+    orders = [order_after(run, seconds)[1] for seconds in (2.5, 1.25, 2.5, 1.25, 2.5, 4.5, 2.25)]
+    assert orders == [True, False, False, False, False, True, True]
+
+
+def test_a_restarted_broker_keeps_the_order_and_a_set_number_of_rounds_holds(make_run):
+    assert order_after(make_run(may_wait_first=True, min_rounds=20), 1.7, waits_to_whiten=True) == (50, True)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [{}, {"may_wait_first": True, "features": tuple(one for one in AUTOMATIC if one != AUTO_GRACE)}],
+    ids=["stored", "fixed grace window"],
+)
+def test_some_runs_always_overlap(make_run, changes):
+    assert order_after(make_run(**changes), 5) == (50, False)
+
+
+def test_the_learners_overlap_while_a_released_worker_trains(make_run):
+    run = make_run(may_wait_first=True)
+    assert order_after(run, 5)[1]
+    assert run.beat("c", 0.02).lead_steps
+    assert not order_after(run, 5)[1]
+    run.workers["c"].ask(Leave())
+    assert order_after(run, 5)[1]
+
+
+def test_a_straggler_does_not_wait_first_and_is_not_waited_for(make_run):
+    run = make_run(may_wait_first=True)
+    for _ in range(3):
+        run.broker.advance(1)
+        run.lease()
+        slow = run.beat("c", 8.0, round_seconds=9, overlapped_seconds=9)
+        order = order_after(run, 5)
+    assert (order, slow.waits_first) == ((50, True), False)
 
 
 def test_with_bounded_influence_a_claimed_speed_shortens_no_other_lead(make_run):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from isles.outer.rounds.events import LeaseGranted, Merge, Merged, PayloadScreened
+from isles.outer.rounds.events import LeaseGranted, Listed, Merge, Merged, PayloadScreened
 from isles.outer.rounds.merge_record import merge_record_error
 from isles.outer.rounds.state_machine import RoundStateMachine
 from isles.proto.automatic import AUTO_CODEC, AUTO_OUTER_STEP, AUTOMATIC, FIXED_BY, TIMELY_WHITENING
@@ -216,6 +216,28 @@ def test_a_new_run_is_not_whitened_if_that_would_leave_no_time_for_ten_rounds(
     harness.deliver_listing(rows, learners, 2, recipe=choose().changed(merge_rule=last_rule))
     harness.pass_screen(*rows)
     assert harness.one(Merge).plan.recipe.merge_rule == rule
+
+
+def list_waiting_first(harness, rows, learners):
+    harness.handle(Listed(harness.make_listing(rows, learners, 2).changed(rounds_wanted=10, waits_first=True)))
+    harness.pass_screen(*rows)
+
+
+@pytest.mark.parametrize(
+    ("steps", "scale_max", "rule"), [(100, 1, "whitened"), (79, 1, "rda"), (100, 50, "mean")], ids=str
+)
+def test_a_slow_outer_whitens_for_learners_that_wait_first(start, rows, learners, steps, scale_max, rule):
+    harness = start(100 * steps * len(learners), features=AUTOMATIC)
+    commit(harness, rows, learners, seconds=60)
+    list_waiting_first(harness, rows, [one.changed(scale_max=scale_max) for one in learners])
+    record = harness.one(Merge).plan.recipe
+    assert (record.merge_rule, record.interval_steps) == (rule, steps // 10)
+
+
+def test_a_round_gives_learners_that_wait_first_the_time_for_an_interval(start, rows, learners):
+    harness = start(100 * 200 * len(learners))
+    list_waiting_first(harness, rows[:1], [one.changed(tokens_per_second=1000) for one in learners])
+    assert harness.timer_at - harness.clock.now() == pytest.approx(0.5 + 20 * 0.1)
 
 
 def test_a_fixed_run_records_no_choice_and_refuses_a_whitened_record(choose):

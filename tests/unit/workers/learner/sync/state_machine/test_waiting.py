@@ -7,6 +7,7 @@ from isles.workers.learner.sync.events import (
     Boundary,
     DrainRequested,
     LeadLimited,
+    PayloadEncoded,
     RolledBack,
     SubmitDelta,
     SyncRequested,
@@ -15,9 +16,9 @@ from isles.workers.learner.sync.events import (
 from isles.workers.learner.sync.round_wait import FIRST_WAIT_SECONDS, SLACK_SECONDS, WAIT_ROUNDS
 
 
-def limited(kit, lead, **settings):
+def limited(kit, lead, *, waits_first=False, **settings):
     machine = kit.make_started(**settings)
-    machine.handle(LeadLimited(lead), 0.0)
+    machine.handle(LeadLimited(lead, waits_first), 0.0)
     return machine
 
 
@@ -30,9 +31,9 @@ def run_ahead(kit, machine, num_steps=100):
     return deltas
 
 
-def merge(kit, machine, delta, now=0.0):
+def merge(kit, machine, delta, now=0.0, **fields):
     version = delta.base_version + 1
-    machine.handle(VersionArrived(delta.fragment, version, kit.row_of(delta.id, "merged", version)), now)
+    machine.handle(VersionArrived(delta.fragment, version, kit.row_of(delta.id, "merged", version), **fields), now)
     return machine.handle(Boundary(), now)
 
 
@@ -53,8 +54,9 @@ def test_without_a_limit_nobody_waits(kit):
 
 
 @pytest.mark.parametrize("event", [LeadLimited(0), LeadLimited(50), DrainRequested(), RolledBack([7])], ids=repr)
-def test_a_wait_ends_when_its_reason_does(kit, event):
-    machine = limited(kit, 4)
+@pytest.mark.parametrize("waits_first", [False, True])
+def test_a_wait_ends_when_its_reason_does(kit, event, waits_first):
+    machine = limited(kit, 4, waits_first=waits_first)
     run_ahead(kit, machine)
     machine.handle(event, 1.0)
     machine.handle(Boundary(), 1.0)
@@ -121,3 +123,71 @@ def test_a_waiting_learner_takes_one_step_if_it_has_no_work_to_answer_with(kit):
     machine.handle(Boundary(), 0.0)
     assert [(one.fragment, one.steps) for one in run_ahead(kit, machine)] == [(second.fragment, 1)]
     assert machine.wait_until is not None
+
+
+def submit_jointly(kit, machine):
+    """Step until the learner waits, and encode its deltas. It may hold only one snapshot at a time."""
+    deltas, taken = [], run_ahead(kit, machine)
+    while taken:
+        [delta] = taken
+        deltas.append(delta)
+        assert kit.submitted(machine.handle(Boundary(), 0.0)) == []
+        machine.handle(PayloadEncoded(delta.id), 0.0)
+        taken = [one for one in machine.handle(Boundary(), 0.0) if isinstance(one, SubmitDelta)]
+    return deltas
+
+
+def work_of(deltas):
+    return {delta.fragment: delta.steps for delta in deltas}
+
+
+def test_a_learner_that_waits_first_takes_every_step_from_merged_weights(kit):
+    machine = limited(kit, 9, waits_first=True, num_fragments=3)
+    for steps in (7, 9, 9):  # the first clocks are staggered
+        deltas = submit_jointly(kit, machine)
+        assert work_of(deltas) == dict.fromkeys(range(3), steps)
+        for delta in deltas:
+            assert machine.wait_until is not None
+            assert kit.submitted(merge(kit, machine, delta)) == []
+
+
+@pytest.mark.parametrize(("requested", "afterwards"), [((0, 1), {0: 9, 1: 9}), ((0,), {0: 9, 1: 18})])
+def test_a_learner_that_is_behind_finishes_its_interval_and_joins_only_the_open_rounds(kit, requested, afterwards):
+    machine = limited(kit, 9, waits_first=True, num_fragments=2)
+    first, second = submit_jointly(kit, machine)
+    for fragment in requested:
+        machine.handle(SyncRequested(fragment, 1), 0.0)
+    merge(kit, machine, first)
+    assert machine.wait_until is not None
+    merge(kit, machine, second)
+    deltas = submit_jointly(kit, machine)
+    assert work_of(deltas) == dict.fromkeys(requested, 9)
+    for delta in deltas:
+        merge(kit, machine, delta)
+    assert work_of(submit_jointly(kit, machine)) == afterwards
+
+
+def test_a_learner_that_waits_first_still_takes_the_step_that_a_quorum_needs(kit):
+    machine = limited(kit, 9, waits_first=True, num_fragments=2, quorum=2)
+    first, _ = submit_jointly(kit, machine)
+    machine.handle(SyncRequested(0, 1), 0.0)
+    merge(kit, machine, first)
+    assert work_of(submit_jointly(kit, machine)) == {0: 1}
+
+
+def test_waiting_first_runs_out_too(kit):
+    machine = limited(kit, 4, waits_first=True, num_fragments=2)
+    first, _ = submit_jointly(kit, machine)
+    machine.handle(Boundary(), FIRST_WAIT_SECONDS)
+    run_ahead(kit, machine, 20)
+    assert machine.num_steps == first.steps + 20
+
+
+@pytest.mark.parametrize(
+    ("waits_first", "is_whitened", "seconds"), [(True, True, 4), (True, False, 8), (False, True, 8)]
+)
+def test_the_whitening_that_waiting_first_allows_is_left_out_of_the_report(kit, waits_first, is_whitened, seconds):
+    machine = limited(kit, 4, waits_first=waits_first)
+    [delta] = run_ahead(kit, machine)
+    merge(kit, machine, delta, now=8.0, is_whitened=is_whitened)
+    assert (machine.round_seconds, machine.overlapped_seconds, machine.waits_to_whiten) == (8, seconds, seconds == 4)
