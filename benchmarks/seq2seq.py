@@ -98,7 +98,6 @@ def main() -> None:
     train_plain(options.model, training, folder / "plain")
     published, plain, merged = (score(name, held_out) for name in (options.model, folder / "plain", folder / "isles"))
     print(f"published {published:.4f}, start of the run {start:.4f}, one process {plain:.4f}, two workers {merged:.4f}")
-    print(f"share of the gain {(published - merged) / (published - plain):.1%}")
 
 
 if __name__ == "__main__":

@@ -82,12 +82,11 @@ def main() -> int:
                 models = distinct(train(case, folder, int(name), flags))
             scores[name] = [case.score(model, folder) for model in models]
             file.write_text(json.dumps(scores), encoding="utf-8")
-    [before], [plain] = scores.pop("before"), scores.get("0", [float("nan")])
-    print(f"| Workers | {case.METRIC}, before | After | Share of the gain |\n" + "|---" * 4 + "|")
+    [before] = scores.pop("before")
+    print(f"| Workers | {case.METRIC}, before | After |\n" + "|---" * 3 + "|")
     for name, values in scores.items():
         for value in values:
-            share = 100 * (value - before) / (plain - before)
-            print(f"| {int(name) or 'Without isles'} | {before:.4f} | {value:.4f} | {share:.1f} % |")
+            print(f"| {int(name) or 'Without isles'} | {before:.4f} | {value:.4f} |")
     return 0
 
 

@@ -47,10 +47,11 @@ LOSSES: Final = {
     "experts-adamw-4": 0.165,
 }
 """Synthetic problem -> the highest loss of isles."""
-SHARES: Final = {(workload, steps): 90 for workload in ("scratch", "lora") for steps in (25, 100, 400)} | {
-    ("scratch", 25): 82  # a known miss
-}
-"""Workload and N of `rounds.py` -> the lowest share in per cent, at any time of a round."""
+
+
+def loss_ceiling(before: float, alone: float, slack: float) -> float:
+    """Return the highest loss to accept: `slack` of the way from one process's on equal examples back to the start."""
+    return alone + slack * (before - alone)
 
 
 def compare(workload: Workload, results: Results) -> Iterator[tuple[str, float, float]]:

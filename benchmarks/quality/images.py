@@ -92,3 +92,15 @@ class ImageTask:
         images, labels = read_split(self.folder, "t10k")
         parts = zip(images.split(250), labels.split(250), strict=True)
         return sum(float(self.loss(model, part)) * len(part[1]) for part in parts) / len(labels)
+
+
+@dataclass
+class PerceptronTask(ImageTask):
+    """The same images for an MLP with two hidden layers."""
+
+    width: int = 128
+
+    def build_model(self, seed: int) -> nn.Module:
+        torch.manual_seed(seed)
+        hidden = (nn.Linear(SIDE**2, self.width), nn.ReLU(), nn.Linear(self.width, self.width), nn.ReLU())
+        return nn.Sequential(nn.Flatten(), *hidden, nn.Linear(self.width, 10))

@@ -68,22 +68,18 @@ def main() -> int:
     parser.add_argument("--model", default="distilbert/distilgpt2")
     parser.add_argument("--examples", type=int, default=200, help="training examples, of which a step takes four")
     parser.add_argument("--lora-rank", type=int, default=8, help="0 trains all weights")
-    parser.add_argument("--workers", type=int, nargs="+", default=[1, 2, 4], help="the first is the reference")
+    parser.add_argument("--workers", type=int, nargs="+", default=[1, 2, 4])
     parser.add_argument("--trl", action="store_true", help="train with TRL's SFTTrainer and the callback")
     parser.add_argument("--keep", type=Path, help="new folder in which to keep the runs")
     arguments, flags = parser.parse_known_args()
     announce()
-    print("| Workers | Loss before | Loss after | Share |\n" + "|---" * 4 + "|")
+    print("| Workers | Loss before | Loss after |\n" + "|---" * 3 + "|")
     with tempfile.TemporaryDirectory() as temporary:
         folder = arguments.keep or Path(temporary)
         folder.mkdir(exist_ok=True)
-        reference = 0.0
         for num_workers in arguments.workers:
             first, last = losses(arguments, flags, num_workers, folder)
-            reference = reference or first - last
-            print(
-                f"| {num_workers} | {first:.3f} | {last:.3f} | {100 * (first - last) / reference:.0f} % |", flush=True
-            )
+            print(f"| {num_workers} | {first:.3f} | {last:.3f} |", flush=True)
     return 0
 
 

@@ -27,6 +27,7 @@ from benchmarks.quality.training import (
     train,
 )
 from isles.outer.rounds import automatic, outer_step
+from isles.proto import lead
 from isles.proto.digests import digest_of
 from isles.workers.learner.tensors import step_scaling
 
@@ -56,7 +57,12 @@ def settings_of(trial: Trial, sources: Sources) -> dict[str, Any]:
     if trial.method != DATA_PARALLEL:
         settings["sync"] = SYNC[trial.method].model_dump(mode="json")
         settings["features"] = sorted(features_of(trial.method))
-        settings["rules"] = {**_constants(automatic), **_constants(outer_step), **_constants(step_scaling)}
+        settings["rules"] = {
+            **_constants(automatic),
+            **_constants(outer_step),
+            **_constants(lead),
+            **_constants(step_scaling),
+        }
         settings["clock"] = _constants(simulator)
     return dict(json.loads(json.dumps(settings, default=asdict)))
 

@@ -3,8 +3,8 @@
     .venv/bin/python -P benchmarks/quality/real_rounds.py [--workers 8] [--steps 60] [--only ROW]
 
 An MLP learns Fashion-MNIST from scratch. It has many weights and a small batch, so that steps outrun the outer's rounds
-as they do on a GPU. A broker, an outer and one process per worker run over loopback. The *share* is the fall in test
-loss as a fraction of one process's, on equal examples.
+as they do on a GPU. A broker, an outer and one process per worker run over loopback. The workers share this
+machine's cores, so their time gives no speed-up.
 """
 
 from __future__ import annotations
@@ -16,11 +16,9 @@ import statistics
 import subprocess
 import sys
 import time
-from dataclasses import dataclass
 from pathlib import Path
 from threading import Barrier
 from typing import Any, Final, NamedTuple, cast
-from unittest.mock import patch
 
 import torch
 from torch import nn
@@ -28,31 +26,20 @@ from torch import nn
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is not an installed package
 
 from benchmarks.measure.host import announce
-from benchmarks.quality.images import SIDE, ImageTask
+from benchmarks.quality.images import PerceptronTask
 from benchmarks.quality.training import data_parallel
 from benchmarks.short_runs import ISLES, services
-from isles.proto.automatic import TIMELY_WHITENING, WHITENED
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.automatic import WHITENED
+from isles.proto.run_record import Budget, SyncSettings
 from isles.workers.learner import Learner
-from isles.workers.learner.comm.join import NewRun
 from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 from isles.workers.trainer.tasks.base import Task
 
 WIDTH: Final = 768
 RATE: Final = 0.001
 START_SECONDS: Final = 120.0
-
-
-class Rules(NamedTuple):
-    has_timely_whitening: bool
-    min_rounds: int | None
-
-
-ROWS: Final = {
-    "default": Rules(has_timely_whitening=True, min_rounds=None),
-    "no waiting": Rules(has_timely_whitening=True, min_rounds=0),
-    "neither rule": Rules(has_timely_whitening=False, min_rounds=0),
-}
+ROWS: Final = {"default": None, "no waiting": 0}
+"""Row -> `sync.min_rounds`."""
 
 
 class Outcome(NamedTuple):
@@ -64,16 +51,14 @@ class Outcome(NamedTuple):
     seconds_waited: float
 
 
-@dataclass
-class WideTask(ImageTask):
-    def build_model(self, seed: int) -> nn.Module:
-        torch.manual_seed(seed)
-        hidden = (nn.Linear(SIDE**2, WIDTH), nn.ReLU(), nn.Linear(WIDTH, WIDTH), nn.ReLU())
-        return nn.Sequential(nn.Flatten(), *hidden, nn.Linear(WIDTH, 10))
+def make_task(arguments: argparse.Namespace, num_workers: int) -> PerceptronTask:
+    return PerceptronTask(arguments.images, LearningRateSchedule(RATE), num_workers, width=WIDTH)
 
 
-def make_task(arguments: argparse.Namespace, num_workers: int) -> WideTask:
-    return WideTask(arguments.images, LearningRateSchedule(RATE), num_workers)
+def loss_alone(arguments: argparse.Namespace, num_steps: int) -> float:
+    task = cast("Task", make_task(arguments, 1))
+    model, _ = data_parallel(task, num_learners=1, num_steps=num_steps, seed=arguments.seed, shards_each=1)
+    return task.validation_loss(model)
 
 
 def ask(command: str, address: str) -> Any:
@@ -88,22 +73,13 @@ def wait_for_outer(address: str) -> None:
             raise RuntimeError(f"the outer did not start within {START_SECONDS:g} s")
 
 
-def work(number: int, address: str, rules: Rules, arguments: argparse.Namespace, barrier: Barrier) -> Outcome:
-    task, make_record = make_task(arguments, arguments.workers), NewRun.record
+def work(number: int, address: str, min_rounds: int | None, arguments: argparse.Namespace, barrier: Barrier) -> Outcome:
+    task = make_task(arguments, arguments.workers)
     model, batches = task.build_model(arguments.seed), task.batches({number: 0}, arguments.seed)
     optimizer = task.make_optimizer(model)
-
-    def record_with_rules(*given: Any) -> RunRecord:
-        record = make_record(*given)
-        features = tuple(name for name in record.features if name != TIMELY_WHITENING or rules.has_timely_whitening)
-        return record.model_copy(update={"features": features})
-
     budget = Budget(tokens=arguments.workers * arguments.steps * task.tokens_per_batch)
-    sync = SyncSettings(min_rounds=rules.min_rounds)
-    with (
-        patch.object(NewRun, "record", record_with_rules),
-        Learner(model, optimizer, broker=address, learner=f"w{number}", sync=sync, budget=budget) as learner,
-    ):
+    sync = SyncSettings(min_rounds=min_rounds)
+    with Learner(model, optimizer, broker=address, learner=f"w{number}", sync=sync, budget=budget) as learner:
         if number == 0:
             wait_for_outer(address)
         barrier.wait(START_SECONDS)
@@ -121,12 +97,12 @@ def work(number: int, address: str, rules: Rules, arguments: argparse.Namespace,
     return Outcome(0.0 if number else task.validation_loss(model), *measured)
 
 
-def train(rules: Rules, arguments: argparse.Namespace) -> tuple[list[Outcome], list[list[str]]]:
+def train(min_rounds: int | None, arguments: argparse.Namespace) -> tuple[list[Outcome], list[list[str]]]:
     """Return what the workers saw, and the merge rule of each fragment's versions."""
     context, count = multiprocessing.get_context("fork"), arguments.workers  # a fork shares the imports and the images
     with context.Manager() as manager, context.Pool(count) as pool, services(arguments.port) as address:
         barrier = manager.Barrier(count)
-        jobs = [(number, address, rules, arguments, barrier) for number in range(count)]
+        jobs = [(number, address, min_rounds, arguments, barrier) for number in range(count)]
         outcomes = pool.starmap(work, jobs, chunksize=1)
         history = ask("history", address)
     return outcomes, [[version["merge_rule"] for version in part["versions"][1:]] for part in history["fragments"]]
@@ -143,20 +119,15 @@ def main() -> int:
     arguments = parser.parse_args()
     announce()
     torch.set_num_threads(1)
-    task, sizes = cast("Task", make_task(arguments, 1)), {"num_learners": 1, "seed": arguments.seed, "shards_each": 1}
-    first, alone = (
-        task.validation_loss(data_parallel(task, num_steps=steps, **sizes)[0])
-        for steps in (0, arguments.workers * arguments.steps)
-    )
-    print(f"One process lowers the loss from {first:.3f} to {alone:.3f}.\n")
-    print("| Rules | Loss | Share | Rounds | Whitened | Steps per round | Seconds | Waiting |\n" + "|---" * 8 + "|")
+    first, alone = (loss_alone(arguments, steps) for steps in (0, arguments.workers * arguments.steps))
+    print(f"On the same examples, one process lowers the loss from {first:.3f} to {alone:.3f}.\n")
+    print("| Rules | Loss | Rounds | Whitened | Steps per round | Seconds | Waiting |\n" + "|---" * 7 + "|")
     for name in arguments.only or ROWS:
         outcomes, merge_rules = train(ROWS[name], arguments)
         loss, rounds = outcomes[0].loss, statistics.fmean(map(len, merge_rules))
         seconds = statistics.fmean(outcome.seconds for outcome in outcomes)
         cells = (
             f"{loss:.3f}",
-            f"{100 * (first - loss) / (first - alone):.0f} %",
             f"{rounds:.1f}",
             f"{statistics.fmean(part.count(WHITENED) for part in merge_rules):.1f}",
             f"{statistics.fmean(outcome.num_steps for outcome in outcomes) / rounds:.1f}",

@@ -137,7 +137,7 @@ def rows(workload: Workload, results: Results) -> Iterator[str]:
         yield f"| {' | '.join(map(str, cells))} |"
 
 
-def speed_ups(workloads: Sequence[Workload], results: Results) -> Iterator[str]:
+def worths(workloads: Sequence[Workload], results: Results) -> Iterator[str]:
     """Yield the steps that one machine needs for each loss on `code`, as a multiple of each learner's steps."""
 
     def loss(workload: Workload, method: str) -> float:
@@ -147,7 +147,7 @@ def speed_ups(workloads: Sequence[Workload], results: Results) -> Iterator[str]:
     for workload in workloads:
         for method in workload.methods if workload.data == "code" and workload not in ALONE[1:] else ():
             if steps := steps_to_reach(loss(workload, method), curve):
-                yield f"{workload.name}, {method}: {steps / workload.num_steps:.1f} times as fast as one machine"
+                yield f"{workload.name}, {method}: worth {steps / workload.num_steps:.1f} machines per step"
 
 
 def main() -> int:
@@ -160,7 +160,7 @@ def main() -> int:
     print("|---" * 9 + "|")
     for workload in workloads:
         print(*rows(workload, results), sep="\n")
-    print("", *speed_ups(workloads, results), sep="\n")
+    print("", *worths(workloads, results), sep="\n")
     print(f"\n{len(results.runs)} runs took {sum(run.cpu_seconds for run in results.runs) / 60:.0f} CPU minutes")
     return 0
 

@@ -3,9 +3,8 @@
     .venv/bin/python -P benchmarks/quality/workers.py --text FILE --json PATH [--jobs 2]
 
 A small GPT first learns Python's standard library. It is then fine-tuned on the text, with LoRA (`adapters`) or in full
-(`weights`), at a tuned learning rate and at one that is as far below it as the trainer's default. The *share* is the
-fall in validation loss as a fraction of one worker's. The *speed-up* is the number of steps that one worker needs for
-the same loss, divided by each worker's steps. With --json, each run is saved as it ends and saved runs are skipped.
+(`weights`), at a tuned learning rate and at one that is as far below it as the trainer's default. The table has the
+final validation losses. With --json, each run is saved as it ends and saved runs are skipped.
 """
 
 from __future__ import annotations
@@ -30,21 +29,18 @@ from benchmarks.quality.cases import (
     Sources,
     Trial,
     Workload,
-    steps_to_reach,
 )
 from benchmarks.quality.run import train_missing
 
 RATES: Final = {"adapters": (0.0004, 0.008), "weights": (0.0001, 0.003)}
 """The default and the tuned rate. The trainer's default for LoRA is also 1/20 of the best rate for distilgpt2."""
 TOTAL_STEPS: Final = {"adapters": (48, 400, 1600), "weights": (48, 400)}
-CURVE_STEPS: Final = (12, 150, 800)
-"""Further lengths of one worker's runs, between which the speed-up is interpolated."""
 NUM_WORKERS: Final = (2, 4, 8)
 DISTURBED_STEPS: Final = 400
 COMPARED_STEPS_MAX: Final = 400
 """The longest run that is repeated without step scaling, and with data parallel."""
 OTHERS: Final = {UNSCALED: "Unscaled", DATA_PARALLEL: "Data parallel", SMALL_BATCH: "A quarter of the batch"}
-"""Method -> the column with its share. Data parallel has the same workers and the unscaled rate."""
+"""Method -> its column. Data parallel has the same workers and the unscaled rate."""
 
 
 def alone(workload: Workload, num_steps: int) -> Workload:
@@ -66,56 +62,29 @@ def rows(seeds: tuple[int, ...]) -> Iterator[Workload]:
                 yield replace(base, num_steps=DISTURBED_STEPS // base.num_learners, disturbance=disturbance)
 
 
-def curve_of(workload: Workload) -> list[Workload]:
-    """Return the runs of one worker that a row needs, shortest first."""
-    total = workload.num_learners * workload.num_steps
-    lengths = {0, *CURVE_STEPS, *TOTAL_STEPS[workload.data]}
-    longer = min((steps for steps in lengths if steps > total), default=total)
-    return [alone(workload, steps) for steps in sorted(lengths) if steps <= longer]
+def baselines_of(workload: Workload) -> list[Workload]:
+    """Return the runs that give the loss before training, and that of one worker."""
+    return [alone(workload, steps) for steps in (0, workload.num_learners * workload.num_steps)]
 
 
-def losses_of(workload: Workload, method: str, results: Results) -> list[float]:
+def loss_text(workload: Workload, method: str, results: Results) -> str:
+    if method not in workload.methods:
+        return ""
     losses = results.losses(Trial(workload, method, workload.rate).key)
-    return [losses[seed] for seed in workload.seeds]
-
-
-def shares(workload: Workload, method: str, results: Results) -> list[float]:
-    """Return the fall in loss as a fraction of one worker's, for each seed."""
-    first = losses_of(alone(workload, 0), DATA_PARALLEL, results)
-    single = losses_of(alone(workload, workload.num_learners * workload.num_steps), DATA_PARALLEL, results)
-    several = losses_of(workload, method, results)
-    return [(start - loss) / (start - best) for start, best, loss in zip(first, single, several, strict=True)]
-
-
-def speed_up(workload: Workload, method: str, results: Results) -> str:
-    runs = curve_of(workload)[1:]
-    curve = [(run.num_steps, statistics.fmean(losses_of(run, DATA_PARALLEL, results))) for run in runs]
-    loss = statistics.fmean(losses_of(workload, method, results))
-    if steps := steps_to_reach(loss, curve):
-        return f"{steps / workload.num_steps:.1f}"
-    if loss < curve[-1][1]:
-        return f"> {curve[-1][0] / workload.num_steps:.1f}"
-    return f"< {curve[0][0] / workload.num_steps:.1f}"
+    return f"{statistics.fmean(losses[seed] for seed in workload.seeds):.4f}"
 
 
 def table(workloads: Sequence[Workload], results: Results) -> Iterator[str]:
-    yield f"| Trained | Rate | Steps | Workers | Share | Lowest | Speed-up | {' | '.join(OTHERS.values())} |"
+    yield f"| Trained | Rate | Steps | Workers | Before | One worker | isles | {' | '.join(OTHERS.values())} |"
     yield "|---" * 10 + "|"
     for workload in workloads:
-        scaled = shares(workload, ISLES, results)
-        others = [
-            f"{100 * statistics.fmean(shares(workload, method, results)):.0f} %" if method in workload.methods else ""
-            for method in OTHERS
-        ]
         cells = (
             workload.data,
             f"{workload.rate:g}",
             workload.num_learners * workload.num_steps,
             ", ".join(filter(None, (str(workload.num_learners), workload.disturbance))),
-            f"{100 * statistics.fmean(scaled):.0f} %",
-            f"{100 * min(scaled):.0f} %",
-            speed_up(workload, ISLES, results),
-            *others,
+            *(loss_text(baseline, DATA_PARALLEL, results) for baseline in baselines_of(workload)),
+            *(loss_text(workload, method, results) for method in (ISLES, *OTHERS)),
         )
         yield f"| {' | '.join(map(str, cells))} |"
 
@@ -132,7 +101,7 @@ def main() -> int:
         parser.error(f"there is no file {arguments.text}")
     announce()
     workloads = [row for row in rows(tuple(arguments.seeds)) if row.num_learners * row.num_steps <= arguments.max_steps]
-    baselines = dict.fromkeys(run for workload in workloads for run in curve_of(workload))
+    baselines = dict.fromkeys(run for workload in workloads for run in baselines_of(workload))
     results = Results.load(arguments.json, {})
     sources = Sources(arguments.text, None, "", Path())
     train_missing([*baselines, *workloads], results, sources, num_jobs=arguments.jobs, path=arguments.json)

@@ -49,14 +49,14 @@ def test_simulated_learners_move_as_far_as_one(monkeypatch, data, num_steps, cou
 @pytest.mark.soak
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
-    ("kind", "batch_size", "ratio_max", "share_min"),
+    ("kind", "batch_size", "ratio_max", "slack"),
     [
-        pytest.param("bert", 4, 2.2, 0.95, id="bert"),
-        pytest.param("distilbert", 4, 1.85, 0.9, id="distilbert"),
-        pytest.param("dpo", 1, 1.4, 0.75, id="dpo"),
+        pytest.param("bert", 4, 2.2, 0.05, id="bert"),
+        pytest.param("distilbert", 4, 1.85, 0.1, id="distilbert"),
+        pytest.param("dpo", 1, 1.4, 0.25, id="dpo"),
     ],
 )
-def test_eight_workers_keep_their_published_share_of_the_gain(tmp_path, kind, batch_size, ratio_max, share_min):
+def test_eight_workers_keep_their_published_loss(tmp_path, kind, batch_size, ratio_max, slack):
     """The BERTs' rates are near enough to the limit to get the usual outer step, which moves further."""
     script = [sys.executable, "-P", ROOT / "tests/support/low_rate_script.py", kind, "2"]
     up = [Path(sys.executable).with_name("isles"), "up", tmp_path / "run", "--workers=8", "--port=0", "--"]
@@ -70,7 +70,6 @@ def test_eight_workers_keep_their_published_share_of_the_gain(tmp_path, kind, ba
 
     alone, several = train("alone"), train("worker", *up)
     ratio = several["distance"] / alone["distance"]
-    share = (alone["first_loss"] - several["loss"]) / (alone["first_loss"] - alone["loss"])
-    print(f"{kind}: {ratio:.2f} times the distance and {share:.0%} of the gain; {alone=}, {several=}")  # noqa: T201
+    print(f"{kind}: {ratio:.2f} times the distance; {alone=}, {several=}")  # noqa: T201
     assert 0.75 <= ratio <= ratio_max
-    assert share > share_min
+    assert several["loss"] < alone["loss"] + slack * (alone["first_loss"] - alone["loss"])

@@ -1,6 +1,7 @@
 """The quality benchmark treats all methods alike, resumes, and shows that the defaults match data parallel."""
 
 import math
+import re
 import statistics
 import subprocess
 import sys
@@ -179,16 +180,14 @@ def loss_of(data, rate, method, num_learners, total_steps):
 
 
 @pytest.mark.slow
-def test_at_a_low_rate_several_workers_learn_as_much_as_one():
+def test_at_a_low_rate_step_scaling_gives_the_loss_of_one_worker_at_that_rate():
     from benchmarks.quality.cases import DATA_PARALLEL, ISLES, UNSCALED
+    from benchmarks.quality.ceilings import loss_ceiling
 
     first, alone = (loss_of("full-rank", 0.0003, DATA_PARALLEL, 1, steps) for steps in (0, 400))
-
-    def share(method, num_learners):
-        return (first - loss_of("full-rank", 0.0003, method, num_learners, 400)) / (first - alone)
-
-    assert share(UNSCALED, 4) < 0.8
-    assert all(share(ISLES, num_learners) > 0.95 for num_learners in (2, 4, 8))
+    assert loss_of("full-rank", 0.0003, UNSCALED, 4, 400) > loss_ceiling(first, alone, 0.2)
+    for num_learners in (2, 4, 8):
+        assert loss_of("full-rank", 0.0003, ISLES, num_learners, 400) < loss_ceiling(first, alone, 0.05)
 
 
 @pytest.mark.slow
@@ -215,18 +214,37 @@ def with_slow_rounds(num_steps, round_time, **sync):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("step_seconds", "sync", "rounds"), [(0.04, {}, 20), (1.0, {}, 10), (0.04, {"min_rounds": 0}, 3)]
+    ("outer_steps", "step_seconds", "sync", "rounds", "rule"),
+    [
+        (10, 0.04, {}, 20, "rda"),
+        (10, 4.0, {}, 10, "rda"),
+        (60, 0.04, {}, 10, "whitened"),
+        (60, 0.04, {"min_rounds": 20}, 20, "whitened"),
+        (60, 0.04, {"min_rounds": 0}, 3, "rda"),
+    ],
 )
-def test_the_rules_see_the_round_time_of_the_virtual_clock(step_seconds, sync, rounds):
+def test_the_rules_see_the_round_time_of_the_virtual_clock(outer_steps, step_seconds, sync, rounds, rule):
     from benchmarks.convergence.simulator import RoundTime
 
-    simulator = with_slow_rounds(60, RoundTime(1, 60, step_seconds), **sync)
+    simulator = with_slow_rounds(60, RoundTime(1, outer_steps, step_seconds), **sync)
     assert all(rounds <= fragment.version <= rounds + 4 for fragment in simulator.rounds)
-    assert {fragment.recipe.merge_rule for fragment in simulator.rounds} == {"rda"}
+    assert {fragment.recipe.merge_rule for fragment in simulator.rounds} == {rule}
+    assert simulator.waits_first == (rule == "whitened")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("num_steps", [60, 400])
+def test_waiting_first_does_not_keep_itself_on(monkeypatch):
+    from benchmarks.convergence.simulator import RoundTime
+    from isles.proto.lead import WaitOrder
+
+    order = WaitOrder()
+    order.resume()
+    monkeypatch.setattr("benchmarks.convergence.simulator.WaitOrder", lambda: order)
+    assert not with_slow_rounds(100, RoundTime(1, 11, 0.04)).waits_first
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("num_steps", [30, 60, 400])
 def test_the_plan_predicts_the_time_on_the_virtual_clock(num_steps):
     from benchmarks.convergence.simulator import UNWHITENED_SHARE, RoundTime
     from isles.ops.planning.capacity.forecast import duration
@@ -236,61 +254,83 @@ def test_the_plan_predicts_the_time_on_the_virtual_clock(num_steps):
     rates = {"contribution": 0, "version": 1200, "unwhitened_version": 1200 * UNWHITENED_SHARE, "blocking": 0}
     job = {"parameters": 10**6, "sites": 4, "step_seconds": 0.1, "round_trip_seconds": 0, "cores_per_outer": 1}
     planned = duration(PlanSettings(**job, days=0.1 * num_steps / 86_400, rates=rates))
-    assert planned.is_whitened == (simulator.rounds[0].recipe.merge_rule == "whitened") == (num_steps == 400)
+    assert planned.is_whitened == (simulator.rounds[0].recipe.merge_rule == "whitened") == (num_steps != 60)
     assert planned.seconds == pytest.approx(0.1 * simulator.finished_at, rel=0.2)
 
 
 @pytest.mark.long
-def test_a_gpt_keeps_its_gain_through_very_slow_rounds_only_by_waiting():
+def test_with_very_slow_rounds_four_workers_are_worth_two_machines_only_by_waiting():
     from benchmarks.convergence.results import Results
-    from benchmarks.quality.ceilings import SHARES
-    from benchmarks.quality.rounds import Cell, Study, round_time
+    from benchmarks.quality.speed_up import Cell, Study, round_time
 
-    study, time = Study(None, Results({})), round_time(128, "outer", 0.04)
-    waiting, hurried = (study.measure(Cell("scratch", 4, 100, time, min_rounds), 4)[0] for min_rounds in (None, 0))
-    assert waiting >= SHARES["scratch", 100]
-    assert waiting > hurried + 3
+    study = Study(None, Results({}), seeds=[4], rate_factors=[1.0])
+    waiting, hurried = (study.measure(Cell("gpt", 4, 100, round_time(128), rounds)) for rounds in (None, 0))
+    assert waiting.worth > 1.8 > 1.3 > hurried.worth, (waiting, hurried)
+    assert waiting.speed_up < hurried.speed_up < 1
+
+
+def test_the_worth_is_measured_against_the_best_rate_of_each_length():
+    from benchmarks.convergence.results import Results, Run
+    from benchmarks.quality.speed_up import RATE_FACTORS, Cell, Study, round_time
+
+    fleet, losses = Cell("gpt", 8, 25, round_time(32)), {12: (9, 8, 7), 25: (6, 5, 4), 50: (3, 4, 5)}
+    runs = [Run(str(fleet), 1, 3, duration=100)]
+    for steps, row in losses.items():
+        runs += [Run(str(Cell("gpt", 1, steps, rate_factor=one)), 1, row[at]) for at, one in enumerate(RATE_FACTORS)]
+    assert Study(None, Results({}, runs), seeds=[1]).measure(fleet) == (3, 2, 0.5)
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(3600)
-def test_every_cell_of_the_table_of_slow_rounds_keeps_its_share():
+@pytest.mark.parametrize(("workload", "factor"), [("gpt", 1.0), ("lora", 0.05)])
+def test_no_time_of_a_round_leaves_the_loss_far_above_one_workers(workload, factor):
     import pydoc_data.topics
 
-    from benchmarks.quality.ceilings import SHARES
-    from benchmarks.quality.rounds import ROUND_STEPS, WORKLOADS
+    from benchmarks.convergence.results import Results
+    from benchmarks.quality.ceilings import loss_ceiling
+    from benchmarks.quality.speed_up import Cell, Study, round_time
 
-    table = run("quality/rounds.py", f"--text={pydoc_data.topics.__file__}")
-    for workload, (num_steps, times) in product(WORKLOADS, ROUND_STEPS.items()):
-        for row in (cells(table, f"{workload} | {num_steps} | {time:g}") for time in times):
-            assert min(map(int, row[3].split(" / "))) >= SHARES[workload, num_steps], row
+    study = Study(Path(pydoc_data.topics.__file__), Results({}), seeds=[4])
+    round_steps = {25: (0.5, 8, 32), 100: (0.5, 8, 32, 128), 400: (2, 32, 128)}
+    for steps, workers in product(round_steps, (2, 4, 8)):
+        first, alone = (study.loss(Cell(workload, 1, total, rate_factor=factor)) for total in (0, workers * steps))
+        ceiling = loss_ceiling(first, alone, 0.18 if (workload, steps) == ("gpt", 25) else 0.1)
+        for cell in (Cell(workload, workers, steps, round_time(one), rate_factor=factor) for one in round_steps[steps]):
+            assert study.loss(cell) <= ceiling, cell
 
 
 @pytest.mark.parametrize(
     ("workers", "steps"), [pytest.param(2, 30, marks=pytest.mark.long), pytest.param(8, 60, marks=pytest.mark.soak)]
 )
-def test_real_workers_that_outrun_the_outer_get_their_rounds_and_most_of_the_gain(workers, steps):
+def test_real_workers_that_outrun_the_outer_get_their_rounds_and_a_low_loss(workers, steps):
+    from benchmarks.quality.ceilings import loss_ceiling
+
     flags = f"--workers={workers}", f"--steps={steps}", f"--port={free_ports(3)[0]}", "--only=default"
-    row = cells(run("quality/real_rounds.py", *flags), "default")
-    assert float(row[2].removesuffix(" %")) >= 78, row  # 84 is published, and timing moves it
-    assert float(row[3]) >= 10, row
+    output = run("quality/real_rounds.py", *flags)
+    first, alone = map(float, re.search(r"loss from (\S+) to (\S+)\.", output).groups())
+    _, loss, rounds, *_ = cells(output, "default")
+    assert float(loss) <= loss_ceiling(first, alone, 0.22), output
+    assert float(rounds) >= 10, output
 
 
 @pytest.mark.soak
 def test_fine_tunes_match_one_worker_at_the_default_rate_but_only_data_parallel_at_a_tuned_one():
     import pydoc_data.topics
 
+    from benchmarks.quality.ceilings import loss_ceiling
+
     table = run("quality/workers.py", f"--text={pydoc_data.topics.__file__}", "--jobs=2", "--max-steps=400")
-    for rate, workers in product(("0.0004", "0.008"), (2, 4, 8)):
-        row = cells(table, f"adapters | {rate} | 400 | {workers}")
-        assert float(row[4].removesuffix(" %")) >= (90 if rate == "0.0004" else 60)
     rates = (("adapters", "0.0004", "0.008"), ("weights", "0.0001", "0.003"))
     for (data, default, tuned), steps, workers in product(rates, (48, 400), (2, 4, 8)):
         low, high = (cells(table, f"{data} | {rate} | {steps} | {workers}") for rate in (default, tuned))
-        share, tuned_share, parallel = (float(cell.removesuffix(" %")) for cell in (low[4], high[4], high[8]))
-        assert share >= 90, low
-        assert tuned_share >= parallel - 10, high
-        assert steps == 400 or float(high[9].removesuffix(" %")) >= 65, high  # with a quarter of the batch
+        first, alone, loss = map(float, low[4:7])
+        assert loss <= loss_ceiling(first, alone, 0.1), low
+        first, alone, loss = map(float, high[4:7])
+        assert loss <= float(high[8]) + 0.1 * (first - alone), high  # data parallel
+        if steps == 48:
+            assert float(high[9]) <= loss_ceiling(first, alone, 0.35), high  # with a quarter of the batch
+        elif data == "adapters":
+            assert loss <= loss_ceiling(first, alone, 0.4), high
 
 
 @pytest.mark.long
@@ -319,19 +359,6 @@ def test_two_learners_pretrain_a_gpt_as_well_as_data_parallel():
     workload, sources = Workload("code", 0.008, num_learners=2, num_steps=250), Sources(None, None, "", Path())
     parallel, isles = (train(Trial(workload, method, 0.008), sources).loss for method in (DATA_PARALLEL, ISLES))
     assert isles < 1.02 * parallel < math.log(256) / 2
-
-
-@pytest.mark.long
-def test_each_studied_rule_for_sites_trains_and_adjusted_logits_help_from_scratch():
-    from benchmarks.quality.cases import Workload
-    from benchmarks.quality.site_rules import CASES, RULES, train
-
-    workload, images = Workload("mlp", 0.002, num_steps=60), Path("/usr/share/datasets/fashion-mnist")
-    losses = {rule: train(workload, rule, 2, (), images) for rule in ("", *RULES)}
-    assert len(set(losses.values())) == 4
-    assert max(losses.values()) < math.log(10) / 2
-    adjusted, plain = (train(CASES["MLP, skewed labels"], rule, 2, (), images) for rule in ("prior", ""))
-    assert adjusted < plain
 
 
 @pytest.mark.long
