@@ -27,6 +27,7 @@ from isles.workers.trainer.data.records.values import column_key
 from isles.workers.trainer.data.settings import DataSettings
 from isles.workers.trainer.data.storage.progress import ReadProgress
 from isles.workers.trainer.data.text import PREVIEW_RECORDS
+from isles.workers.trainer.data.versions import DataRules
 
 IMAGE_FORMATS: Final = ("JPEG", "PNG", "BMP", "GIF", "TIFF", "WEBP", "PPM", "AVIF")
 """The decoders that may be used. Others, such as EPS, start external programs."""
@@ -93,7 +94,9 @@ class ImageBuilder:
         self._found.append(set())
         version = self._settings.data_version
         tables = LabelTables(
-            [path for path in files if version > 1 and path.name in TABLE_NAMES], self._settings, self._notes
+            [path for path in files if DataRules(version).reads_label_tables and path.name in TABLE_NAMES],
+            self._settings,
+            self._notes,
         )
         files = [path for path in files if path not in tables.paths]
         classes = _folder_classes([path for path in files if not tables.covers(path)], self._found[0])
@@ -155,7 +158,8 @@ class ImageBuilder:
             for image, value in zip(batch[image_column].to_pylist(), self._labels(batch, label_column), strict=True):
                 number += 1
                 is_score = isinstance(value, float) and not value.is_integer()
-                label = value if names or is_score or version < 4 else image_label(value, version)
+                is_verbatim = names or is_score or not DataRules(version).normalises_labels
+                label = value if is_verbatim else image_label(value, version)
                 place = f"{path}, row {number}"
                 data = image.get("bytes") if isinstance(image, dict) else image
                 if not data:  # a path in a downloaded table must not select a local file

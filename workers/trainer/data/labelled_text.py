@@ -38,6 +38,7 @@ from isles.workers.trainer.data.storage.progress import ReadProgress
 from isles.workers.trainer.data.tables import table_rows
 from isles.workers.trainer.data.text import PREVIEW_RECORDS
 from isles.workers.trainer.data.token_checks import TokenChecks
+from isles.workers.trainer.data.versions import DataRules
 
 PROBED_ROWS: Final = 100_000
 """The rows of a file that decide its columns. A file that is sorted by label shows one label for a long time."""
@@ -74,19 +75,19 @@ class _Table:
 
     def guess_labels(self, settings: DataSettings) -> list[str]:
         named = {"text", *map(column_key, settings.text_column.split(","))}
-        texts = self.spaced | self.with_text if settings.data_version >= 4 else self.spaced
+        texts = self.spaced | self.with_text if settings.data_rules.finds_texts_by_content else self.spaced
         labels = [key for key, size in self.sizes.items() if 0 < size <= self.count / 2 and key not in named]
         labels = [key for key in labels if self.sizes[key] > 1] or labels
         if not labels and len(self.sizes) == 2 and len(texts) == 1:  # too few rows for labels to repeat
             return [key for key in self.sizes if key not in texts]
-        are_prompts = settings.data_version >= 4 and texts.intersection(labels, QUESTIONS)
+        are_prompts = settings.data_rules.finds_texts_by_content and texts.intersection(labels, QUESTIONS)
         return [] if are_prompts else labels
 
-    def guess_texts(self, label: str, data_version: int) -> list[str]:
-        eligible = self.wordy.intersection(self.sizes) | (self.with_text if data_version >= 4 else set())
+    def guess_texts(self, label: str, rules: DataRules) -> list[str]:
+        eligible = self.wordy.intersection(self.sizes) | (self.with_text if rules.finds_texts_by_content else set())
         texts = [key for key in self.hashes if key in eligible and key != label]
         texts = [key for key in texts if len(self.hashes[key]) > len(self.hashes[label])] or texts  # not its name
-        if data_version >= 4:
+        if rules.finds_texts_by_content:
             return text_columns({key: self.contents[key] for key in texts})
         return [key for key in texts if key in self.spaced] or texts
 
@@ -112,7 +113,7 @@ def find_columns(path: Path, rows: Iterable[dict[str, Any]], settings: DataSetti
     elif "text" in names:
         texts = [name for name in ("text", "text_pair") if name in names]
     else:
-        texts = table.guess_texts(labels[0], settings.data_version)
+        texts = table.guess_texts(labels[0], settings.data_rules)
     if len(texts) not in (1, 2) or labels[0] in texts or not set(texts) <= set(names):
         raise UsageError(f"{failure}, and it is not clear which hold the text. {CHOOSE}")
     return Columns(tuple(texts), labels[0])
@@ -217,7 +218,8 @@ class LabelledTextBuilder:
         return {column_key(name): value for name, value in self._nested.flatten(record).items()}
 
     def _means_no_label(self, label: str) -> bool:
-        if self._settings.data_version < 4 or label in self._declared or not PLACEHOLDER.fullmatch(label):
+        rules = self._settings.data_rules
+        if not rules.normalises_labels or label in self._declared or not PLACEHOLDER.fullmatch(label):
             return False
         return placeholder_meaning(label, self._training_labels) == "no label"
 
@@ -229,7 +231,7 @@ class LabelledTextBuilder:
             assert columns is not None
             row = self._row(record)
             value = row.pop(columns.label, None)
-            if isinstance(value, list) or (self._settings.data_version >= 4 and is_written_list(value)):
+            if isinstance(value, list) or (self._settings.data_rules.normalises_labels and is_written_list(value)):
                 raise UsageError(
                     f"{place} has a list of labels, {shown(value)}. Give each row one label, or write a custom task."
                 )

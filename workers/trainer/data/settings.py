@@ -11,13 +11,11 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
 from isles.proto.config.traits import HubSource, Trait, names_with
 from isles.proto.errors import ConfigError
+from isles.workers.trainer.data.versions import DATA_VERSION, DataRules
 
 HUB_PREFIX: Final = "hf://"
 """Marks the name of a repository on the Hugging Face Hub, so that it is never read as a local path."""
 HUB_DATA_PREFIX: Final = f"{HUB_PREFIX}datasets/"
-
-DATA_VERSION: Final = 6
-"""The rules of new runs. A change to the examples, their order or the validation sample needs a new version."""
 
 SOURCES_MAX: Final = 30
 """A learner reports each source's share as a metric, and has room for about this many."""
@@ -118,6 +116,10 @@ class DataSettings(BaseModel):
         default=DATA_VERSION,
         description="version of the rules that turn records into examples; a stored run keeps its own",
     )
+
+    @property
+    def data_rules(self) -> DataRules:
+        return DataRules(self.data_version)
 
     def per_source(self) -> list[Self]:
         """Return a copy of the settings for each source of `data`. Raises ConfigError if they are inconsistent."""

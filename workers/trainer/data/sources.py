@@ -21,6 +21,7 @@ from isles.workers.trainer.data.formats.table import OTHER, format_of, names_of
 from isles.workers.trainer.data.hub import HUB_NAME, HubDataset, card_splits
 from isles.workers.trainer.data.notes import Notes
 from isles.workers.trainer.data.settings import DataSettings, is_url, joined_pins, split_sources
+from isles.workers.trainer.data.versions import DataRules
 
 SPLIT_WORDS: Final = {
     "train": {"train", "training"},
@@ -58,7 +59,7 @@ class _Kind:
 
     @property
     def has_label_tables(self) -> bool:
-        return self.images and self.version > 1
+        return self.images and DataRules(self.version).reads_label_tables
 
 
 def find_sources(settings: DataSettings, notes: Notes, *, images: bool) -> Sources:

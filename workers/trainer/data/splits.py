@@ -27,6 +27,7 @@ from isles.workers.trainer.data.storage.store import (
     stored_bytes,
 )
 from isles.workers.trainer.data.text import TOKEN_TYPE
+from isles.workers.trainer.data.versions import DataRules
 
 REPEATED_SHARE: Final = 0.1
 """A smaller overlap of training and validation examples is usual in data with duplicates."""
@@ -63,7 +64,7 @@ class Split(NamedTuple):
 def split_stored(sources: Sequence[StoredSource], data_version: int) -> list[Split]:
     """Split the sources of one run. The result is cached, since finding it reads every example."""
     key = ["splits", data_version, [source.folder.name for source in sources]]
-    folder, metadata = cached(key, partial(_build, sources, data_version))
+    folder, metadata = cached(key, partial(_build, sources, DataRules(data_version)))
     splits = []
     for number, source in enumerate(sources):
         train, validation = _packed_paths(folder, number)
@@ -101,14 +102,14 @@ class _Items:
         self.validated = np.diff(np.interp(self.bounds, other.bounds, totals)) / np.diff(self.bounds)
 
 
-def _build(sources: Sequence[StoredSource], data_version: int, folder: Path) -> dict[str, Any]:
+def _build(sources: Sequence[StoredSource], rules: DataRules, folder: Path) -> dict[str, Any]:
     def read(source: StoredSource, *, are_documents: bool) -> list[_Items]:
         names = ["train", "validation"] if source.has_validation else ["train"]
         return [_Items(source.folder / name, are_documents=are_documents) for name in names]
 
     records = [read(source, are_documents=False) for source in sources]
     open_sources = [number for number, source in enumerate(sources) if not source.has_validation]
-    _hold_out([(records[n][0], sources[n].classes) for n in open_sources], data_version)
+    _hold_out([(records[n][0], sources[n].classes) for n in open_sources], rules)
     shares = _repeated_shares(records, by_size=False)
 
     # Equal documents are packed into unequal windows, so they are compared too.
@@ -116,9 +117,9 @@ def _build(sources: Sequence[StoredSource], data_version: int, folder: Path) -> 
     for number, (train, *_) in documents.items():
         train.validate_like(records[number][0])
     overlaps = dict(zip(documents, _repeated_shares([*documents.values()], by_size=True), strict=True))
-    if data_version >= 6 and any(overlaps.get(number, 0) >= REPEATED_SHARE for number in open_sources):
+    if rules.keeps_copies_together and any(overlaps.get(number, 0) >= REPEATED_SHARE for number in open_sources):
         apart = [number for number in open_sources if number in documents and _can_pack_apart(documents[number][0])]
-        _hold_out([(documents[number][0], None) for number in apart], data_version)
+        _hold_out([(documents[number][0], None) for number in apart], rules)
         for number in apart:
             _pack_apart(documents[number][0], sources[number].window, _packed_paths(folder, number))
             records[number][0].validated[:] = shares[number] = 0
@@ -131,18 +132,18 @@ def _build(sources: Sequence[StoredSource], data_version: int, folder: Path) -> 
     return {"rows": rows, "shares": [max(share, overlaps.get(number, 0)) for number, share in enumerate(shares)]}
 
 
-def _hold_out(sources: Sequence[tuple[_Items, Classes | None]], data_version: int) -> None:
+def _hold_out(sources: Sequence[tuple[_Items, Classes | None]], rules: DataRules) -> None:
     """Mark validation items. From version 6 on, their copies in every source go with them if others remain."""
     chosen = []
     for items, classes in sources:
         candidates, can_spare = np.arange(len(items.keys)), False
-        if data_version >= 6:
+        if rules.keeps_copies_together:
             _, firsts, counts = np.unique(items.keys, return_index=True, return_counts=True)
             # A row that fills much of the data would be missed in training, and would be all that is validated.
             distinct = np.sort(firsts[counts <= max(held_out_size(len(items.keys)), np.median(counts))])
             can_spare = (len(distinct) if classes is None else np.bincount(classes[distinct]).max()) >= DISTINCT_MIN
             candidates = distinct if can_spare else candidates
-        if classes is not None and data_version >= 5:
+        if classes is not None and rules.stratifies_validation:
             picked = candidates[hold_out_by_class(classes[candidates])]
         else:
             picked = candidates[hold_out(len(candidates)) if len(candidates) > 1 else []]

@@ -100,7 +100,7 @@ class TextBuilder:
         self._counts: Counter[str] = Counter()
         self._first_places: dict[str, str] = {}
         self._previews: list[dict[str, Any]] = []
-        self._template, self._is_version_1 = template, settings.data_version == 1
+        self._template, self._rules = template, settings.data_rules
         if template:  # the file is saved with the result, so it must work even if the data has no chats
             self._chats = ChatExamples(tokenizer, settings.chat_template)
         self._stops: set[str] = set()
@@ -288,7 +288,7 @@ class TextBuilder:
         """Render only the first example ahead. The others can be many, and may not be needed."""
         self._template = self._template or template_of(self._tokenizer)
         warnings: dict[tuple[str, str], None] = {}  # each is counted once, and only if the chat is used
-        if self._is_version_1:
+        if not self._rules.trains_replies_as_generated:
             self._stops.add(self._version_1_chats.end_of_turn or self._encoder.eos)
             rendered: Iterator[Example] = iter([Example(*self._version_1_chats.render(chat, place))])
         else:
@@ -298,7 +298,7 @@ class TextBuilder:
         def make(known: Encoded | None) -> list[Ids]:
             others = (self._tokenise(example, None, place, is_chat=True) for example in rendered)
             examples = self._truncate(chain([self._tokenise(first, known, place, is_chat=True)], others), place)
-            if not self._is_version_1:
+            if self._rules.trains_replies_as_generated:
                 self._stops.add(self._chats.end_of_turn)
             for verb, reason in warnings:
                 self._notes.add(verb, "chat", reason, place)
@@ -306,7 +306,7 @@ class TextBuilder:
 
         size = max(len(first.text), sum(len(message["content"]) for message in chat.messages))
         details = chat.details
-        if chat.messages[0]["role"] != "system" and not self._is_version_1:
+        if chat.messages[0]["role"] != "system" and self._rules.trains_replies_as_generated:
             default = self._chats.default_system_prompt
             details = details._replace(system_prompt=default if default in first.text else "")
         store = partial(self._store, make, details, layout, place)
@@ -375,7 +375,7 @@ class TextBuilder:
     def _tokenise(self, example: Example, known: Encoded | None, place: str, *, is_chat: bool) -> _Tokenised:
         text = self._start(example)
         self._stops.update(example.stops)
-        if self._is_version_1:
+        if not self._rules.trains_replies_as_generated:
             ids, mask = self._encoder.masked(text, example.spans, add_bos=not is_chat, known=known)
         else:
             ids, mask = self._encoder.generated(text, example.spans, example.stops, is_chat=is_chat, known=known)

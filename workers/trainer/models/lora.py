@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from isles.proto.errors import ConfigError
 from isles.workers.learner import private_names
 from isles.workers.learner.tensors.names import named_tensors
+from isles.workers.trainer.data.versions import ModelRules
 from isles.workers.trainer.models import structure
 from isles.workers.trainer.models.adapter_files import ALWAYS_WRITTEN, path_on_host
 from isles.workers.trainer.models.bitsandbytes_import import import_bitsandbytes
@@ -37,7 +38,7 @@ class LoraSettings(Protocol):
     @property
     def lora_modules_to_save(self) -> str: ...
     @property
-    def model_version(self) -> int: ...
+    def model_rules(self) -> ModelRules: ...
 
 
 def add_lora(model: Any, rank: int, source: ModelSource, settings: LoraSettings, tokens: Sequence[int] = ()) -> Any:
@@ -150,7 +151,7 @@ def saved_tensors(wrapped: nn.Module) -> dict[str, Tensor]:
 def _options(model: Any, rank: int, source: ModelSource, settings: LoraSettings) -> dict[str, Any]:
     alpha = settings.lora_alpha or 2 * rank
     options: dict[str, Any] = {"lora_alpha": int(alpha) if alpha == int(alpha) else alpha}
-    follows_structure = settings.model_version > 1 and source.head.is_causal
+    follows_structure = settings.model_rules.targets_lora_by_structure and source.head.is_causal
     names = []
     if settings.lora_target_modules not in ("", "all-linear"):
         modules = structure.text_modules(model) if follows_structure else dict(model.named_modules())

@@ -90,14 +90,15 @@ class CausalLanguageTask(PretrainedTask, TextTask):
     @cached_property
     def _stop_tokens(self) -> list[int]:
         """The tokens that end the trained replies."""
-        if self._settings.data_version > 1:
+        if self._settings.data_rules.trains_replies_as_generated:
             return self._recorded_list(STOP_TOKENS) if self._metadata else list(self.data.stop_token_ids)
         token = ChatRenderer(self._tokenizer, Notes()).end_of_turn if self._is_chat else ""
         return [self._tokenizer.convert_tokens_to_ids(token)] if token else []
 
     @cached_property
     def _trained_tokens(self) -> list[int]:
-        if self._metadata or self._adapter or not self._settings.lora_rank or self._settings.model_version == 1:
+        rules = self._settings.model_rules
+        if self._metadata or self._adapter or not self._settings.lora_rank or not rules.trains_special_tokens:
             return self._recorded_list(TRAINED_TOKENS)
         candidates = [*self.data.special_token_ids, *self._replaced_stops.values()]
         if self.private_data:  # other sites may use more of the template, such as its tool calls
@@ -128,7 +129,7 @@ class CausalLanguageTask(PretrainedTask, TextTask):
 
         transformers and inference servers take the stop tokens from the base model, whatever an adapter's folder says.
         """
-        if not self._settings.lora_rank or self._settings.model_version == 1:
+        if not self._settings.lora_rank or not self._settings.model_rules.trains_special_tokens:
             return {}
         own, eos = _end_tokens(self._source.generation_config()), self._tokenizer.eos_token_id
         own = [token for token in own if 0 <= token < len(self._tokenizer)]
@@ -202,7 +203,7 @@ class CausalLanguageTask(PretrainedTask, TextTask):
                     f"The base model has not learnt the tokens {self._shown(frozen)}, and the adapter does not train "
                     "their rows. To train them, merge it and train a new adapter on the result."
                 )
-        elif self.private_data and self._settings.lora_rank and self._settings.model_version > 1:
+        elif self.private_data and self._settings.lora_rank and self._settings.model_rules.trains_special_tokens:
             others = set(self.data.special_token_ids) - set(self._trained_tokens)
             if frozen := self._source.untrained_tokens(sorted(others)):
                 sentences.append(

@@ -265,7 +265,7 @@ class DataTask(MicroBatchTask):
     def needs_whole_validation(self) -> bool:
         """Whether this is a classifier that validates on a sample. Its final figures cover all examples."""
         is_sampled = len(self.data.validation) > self._settings.validation_windows
-        return is_sampled and bool(self.data.labels) and self._settings.data_version >= 4
+        return is_sampled and bool(self.data.labels) and self._settings.data_rules.validates_fully_at_end
 
     @contextmanager
     def whole_validation(self) -> Iterator[None]:
@@ -281,8 +281,8 @@ class DataTask(MicroBatchTask):
         if self._validates_all:
             settings = settings.model_copy(update={"validation_windows": len(examples)})
         self.num_validated = min(len(examples), settings.validation_windows)
-        is_random = settings.data_version >= 4
-        classes = self.data.validation_classes if settings.data_version >= 5 else None
+        is_random = settings.data_rules.validates_on_random_sample
+        classes = self.data.validation_classes if settings.data_rules.stratifies_validation else None
         for indices in validation_indices(len(examples), settings, size, is_random=is_random, classes=classes):
             yield self._collate([examples[index] for index in indices])
 

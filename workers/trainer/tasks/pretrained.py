@@ -47,7 +47,7 @@ def make_pretrained_task(values: Mapping[str, Scalar]) -> PretrainedTask:
         settings.model,
         settings.revision,
         settings.trust_remote_code,
-        is_whole=settings.model_version > 1 and not settings.from_scratch,
+        is_whole=settings.model_rules.loads_whole_checkpoint and not settings.from_scratch,
         base_model=settings.base_model,
         base_revision=settings.base_revision,
     )

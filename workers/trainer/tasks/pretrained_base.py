@@ -87,7 +87,7 @@ class PretrainedTask(DataTask):
     def __init__(self, settings: TaskSettings, source: ModelSource, metadata: Mapping[str, Scalar]) -> None:
         super().__init__(settings)
         self._source = source
-        source.has_former_heads = settings.model_version < 3
+        source.has_former_heads = not settings.model_rules.keeps_trained_heads
         self._adapter = source.adapter if isinstance(source, AdaptedSource) else None
         self._metadata = metadata
         self.system_prompt = recorded_system_prompt(metadata)
@@ -154,7 +154,9 @@ class PretrainedTask(DataTask):
     @property
     def _always_merges(self) -> bool:
         """Whether the result of LoRA is a merged model, with the adapter in `ADAPTER_FOLDER`."""
-        return bool(self._settings.lora_rank) and self._settings.model_version > 2 and self._needs_merging
+        return (
+            bool(self._settings.lora_rank) and self._settings.model_rules.merges_changed_models and self._needs_merging
+        )
 
     def _must_merge(self, model: Any) -> bool:
         """Like `_always_merges`, but also true if peft would load only a part of this model's adapter."""
@@ -170,7 +172,7 @@ class PretrainedTask(DataTask):
 
     @property
     def validates_in_fp32(self) -> bool:
-        return self._settings.model_version == 1  # so that the losses of a stored run stay comparable
+        return not self._settings.model_rules.validates_in_training_precision
 
     @property
     def shared_settings(self) -> dict[str, Scalar]:
@@ -192,7 +194,7 @@ class PretrainedTask(DataTask):
         """Return the examples' system prompt for the run record, unless it is part of a site's private data."""
         if self._metadata:
             return {name: value for name, value in self._metadata.items() if name.startswith(SYSTEM_PROMPT)}
-        if not self.takes_system_prompt or self.private_data or self._settings.data_version < 6:
+        if not self.takes_system_prompt or self.private_data or not self._settings.data_rules.records_system_prompt:
             return {}
         prompt = self.data.system_prompt
         return in_pieces(SYSTEM_PROMPT, [prompt]) if 0 < len(prompt) <= SYSTEM_PROMPT_CHARS_MAX else {}
@@ -203,7 +205,7 @@ class PretrainedTask(DataTask):
 
     @property
     def _autocasts_experts(self) -> bool:
-        return AUTOCAST_EXPERTS in self._metadata if self._metadata else self._settings.model_version > 1
+        return AUTOCAST_EXPERTS in self._metadata if self._metadata else self._settings.model_rules.autocasts_experts
 
     def build_model(self, seed: int) -> nn.Module:
         return self.build_on(seed, HOST)
@@ -273,7 +275,7 @@ class PretrainedTask(DataTask):
     @property
     def _has_casts(self) -> bool:
         settings = self._settings
-        is_cast = settings.dtype != "fp32" and settings.model_version > 1  # version 1 computes in the stored type
+        is_cast = settings.dtype != "fp32" and settings.model_rules.casts_frozen_weights
         return (is_cast or settings.load_in_4bit) and self._source.head.reads_text
 
     @property
@@ -316,7 +318,7 @@ class PretrainedTask(DataTask):
         """Run the model. A custom task may mean to do what is a fault here, so it only gets a sentence."""
         head, name, is_built_in = self._source.head, self._source.name, self.micro_batching is not None
         has_encoder = head.auto_class == SEQ2SEQ_CLASS
-        is_strict, faults = is_built_in and self._settings.model_version > 1, []
+        is_strict, faults = is_built_in and self._settings.model_rules.refuses_faulty_models, []
         predicts_tokens = head.is_causal or has_encoder
         if predicts_tokens and (fault := find_fault(model, reports_errors=not is_strict, has_encoder=has_encoder)):
             faults.append(f"--model {name} cannot be trained to predict the next token: {fault}.")

@@ -11,6 +11,7 @@ from isles.proto.config.traits import Flag, HubSource, Trait
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import NotNegative, Positive, Scalar, Share
 from isles.workers.trainer.data.settings import HUB_PREFIX, DataSettings, Text
+from isles.workers.trainer.data.versions import MODEL_VERSION, ModelRules
 from isles.workers.trainer.optim.lr_schedule import SchedulerType
 
 
@@ -163,8 +164,9 @@ class TaskSettings(DataSettings, _TrainingSettings):
     load_in_4bit: Annotated[bool, Trait.NEEDS_LORA, Trait.AFFECTS_MEMORY, Trait.ON_CARD_IF_SET] = Field(
         default=False, description="QLoRA: keep the frozen linear layers in 4 bits; needs bitsandbytes"
     )
-    model_version: Annotated[int, Field(ge=1, le=3), Flag("--task.model-version")] = Field(
-        default=3, description="version of the rules that choose model class and adapters; a stored run keeps its own"
+    model_version: Annotated[int, Field(ge=1, le=MODEL_VERSION), Flag("--task.model-version")] = Field(
+        default=MODEL_VERSION,
+        description="version of the rules that choose model class and adapters; a stored run keeps its own",
     )
     from_scratch: Annotated[bool, Trait.AFFECTS_MEMORY] = Field(
         default=False, description="initialise the model randomly from its config"
@@ -182,6 +184,10 @@ class TaskSettings(DataSettings, _TrainingSettings):
     trust_remote_code: Annotated[bool, Trait.LOCAL, Trait.CUSTOM_PER_WORKER] = Field(
         default=False, description="run Python code that comes with the model; never taken from the run"
     )
+
+    @property
+    def model_rules(self) -> ModelRules:
+        return ModelRules(self.model_version)
 
     @staticmethod
     def data_fields() -> frozenset[str]:

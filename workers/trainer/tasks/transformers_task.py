@@ -191,5 +191,5 @@ class TransformersTask(PretrainedTask):
         """Freeze what `save_pretrained` leaves out, such as Marian's positions: its training would be lost."""
         unsaved = getattr(model, "_keys_to_ignore_on_save", None) or ()
         for name, parameter in model.named_parameters():
-            if name in unsaved and self._settings.model_version > 2:
+            if name in unsaved and self._settings.model_rules.freezes_unsaved_tensors:
                 parameter.requires_grad_(False)

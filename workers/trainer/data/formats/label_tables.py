@@ -109,7 +109,7 @@ class LabelTables:
     def _add(self, image: Path, value: Any, place: str) -> None:
         if not os.path.isfile(image):
             self._notes.skip("row", "its image does not exist; file_name is relative to the table's folder", place)
-        if self._settings.data_version >= 4:
+        if self._settings.data_rules.normalises_labels:
             value = image_label(value, self._settings.data_version)
         for label in value if isinstance(value, list) else [value]:
             text = f"{label:.15g}" if isinstance(label, float) else str(label).strip()

@@ -139,7 +139,7 @@ def _record_encoding(path: Path, head: bytes) -> str:
 
 def is_web_archive(head: bytes, layouts: Layouts) -> bool:
     """Recognise a WARC file that has another extension."""
-    return layouts.settings.data_version > 2 and re.match(rb"WARC/\d\.\d+\r?\n", head) is not None
+    return layouts.settings.data_rules.detects_formats_by_content and re.match(rb"WARC/\d\.\d+\r?\n", head) is not None
 
 
 @contextmanager
@@ -389,7 +389,7 @@ def _csv_records(path: Path, text: TextIO, layouts: Layouts, notes: Notes) -> Re
             notes.skip("title row", "above the header", f"{path}, line {number}")
     header = header_names(header, f"{path}, line {start + 1}")
     is_spaced = f"{delimiter} " in head[start]
-    may_be_plain = layouts.settings.data_version >= 4 and delimiter == "\t" and '"' not in head[start]
+    may_be_plain = layouts.settings.data_rules.reads_unquoted_tsv and delimiter == "\t" and '"' not in head[start]
     is_quoted = not may_be_plain or _is_quoted_tsv(path, text.encoding, start + 1, len(header), notes)
     joined, row_lines = JoinedRows(delimiter, len(header), is_spaced=is_spaced), list[str]()
     rows = csv.reader(

@@ -8,6 +8,7 @@ from typing import Final
 
 from isles.workers.trainer.data.formats.table import OTHER, Format, format_of, names_of, why_skipped
 from isles.workers.trainer.data.notes import Notes
+from isles.workers.trainer.data.versions import DataRules
 
 METADATA_NAME: Final = re.compile(
     r"(readme|licen[cs]e|copying|notice|citation)(\.(md|txt|rst|cff))?|sources\.md|(dataset_infos?|config)\.json"
@@ -53,8 +54,8 @@ def usable_text(files: list[Path], notes: Notes, version: int, named_splits: set
     reasons = {path: "documentation or metadata" for path in files if METADATA_NAME.fullmatch(path.name)}
     formats = {path: format_of(path, version) for path in files if path not in reasons}
     tokens = {path for path, row in formats.items() if row.holds == "tokens"}
-    indexes = _indexes(files, tokens) if version > 2 else set()
-    if version > 2:
+    indexes = _indexes(files, tokens) if DataRules(version).skips_companion_files else set()
+    if DataRules(version).skips_companion_files:
         reasons |= _companions(formats, tokens) | dict.fromkeys(indexes, "the index of a token file")
         formats = {path: row for path, row in formats.items() if path not in reasons}
     present = {row.holds for row in formats.values() if row is not OTHER}

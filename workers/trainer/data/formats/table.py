@@ -13,7 +13,7 @@ from isles.workers.trainer.data.formats.detection import IMAGE_SUFFIXES, suffix_
 from isles.workers.trainer.data.formats.readers import Records
 from isles.workers.trainer.data.notes import Notes
 from isles.workers.trainer.data.records.layouts import Layouts
-from isles.workers.trainer.data.settings import DATA_VERSION
+from isles.workers.trainer.data.versions import DATA_VERSION, DataRules
 
 LFS_POINTER: Final = b"version https://git-lfs.github.com/spec/"
 
@@ -133,7 +133,7 @@ def read_records(path: Path, file: BinaryIO, layouts: Layouts, notes: Notes) -> 
 def file_records(path: Path, file: BinaryIO, layouts: Layouts, notes: Notes) -> Records:
     """Yield what `read_records` does. For JSON, text and token files, `path` is only a name and need not exist."""
     version = layouts.settings.data_version
-    if version > 1 and file.read(len(LFS_POINTER)) == LFS_POINTER:
+    if DataRules(version).detects_lfs_pointers and file.read(len(LFS_POINTER)) == LFS_POINTER:
         raise UsageError(f"{path} is a Git LFS pointer, not the data. Run `git lfs pull` in its repository.")
     file.seek(0)
     row = format_of(path, version)

@@ -47,7 +47,7 @@ def token_header(
 
     `size` is that of the file's content in bytes, if it is known.
     """
-    head, is_checked = stream.peek(HEAD_BYTES)[:HEAD_BYTES], settings.data_version > 2
+    head, is_checked = stream.peek(HEAD_BYTES)[:HEAD_BYTES], settings.data_rules.detects_formats_by_content
     if head.startswith(np.lib.format.MAGIC_PREFIX) if is_checked else suffix_of(path) == ".npy":
         return _npy_header(path, stream)
     if (magic := int.from_bytes(head[:4], "little")) in LLMC_TYPES:

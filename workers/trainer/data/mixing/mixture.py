@@ -23,6 +23,7 @@ from isles.workers.trainer.data.mixing.mixed_stream import MixedStream
 from isles.workers.trainer.data.prepared import ExampleSet, PreparedData, shared_prompt
 from isles.workers.trainer.data.settings import joined_pins
 from isles.workers.trainer.data.text import TOKEN_TYPE, decode_example
+from isles.workers.trainer.data.versions import DataRules
 
 BLOCK_EXAMPLES: Final = 256
 SHARD_EXAMPLES: Final = 64
@@ -175,7 +176,7 @@ def combine(
 
 def mixed_validation(sets: Sequence[ExampleSet], shares: Sequence[float], data_version: int) -> Selection:
     """Select as many examples as possible whose tokens have the given shares, and at least one of each set."""
-    is_random = data_version >= 4
+    is_random = DataRules(data_version).validates_on_random_sample
     probes = [Selection([examples], [min(len(examples), BLOCK_EXAMPLES)], is_random=is_random) for examples in sets]
     sizes = [len(one) * fmean(len(ids) for ids, _ in probe) for one, probe in zip(sets, probes, strict=True)]
     total = min(size / share for size, share in zip(sizes, shares, strict=True))

@@ -10,7 +10,7 @@ from typing import Any, Final, Literal
 from isles.proto.errors import shown
 from isles.workers.trainer.data.notes import Notes
 from isles.workers.trainer.data.records.values import as_text, parsed_cell
-from isles.workers.trainer.data.settings import DATA_VERSION
+from isles.workers.trainer.data.versions import DATA_VERSION, DataRules
 
 MISSING: Final = frozenset({"", "nan", "#n/a", "<na>", "null", "\\n"})
 """How tables write a missing value. `None` and `NA` are not listed, since they also occur as labels."""
@@ -30,7 +30,7 @@ _LIST: Final = re.compile(rf"\[{_ITEMS}\]|\{{{_ITEMS}\}}|\((?=.*,){_ITEMS}\)|\[[
 def label_text(value: Any, data_version: int = DATA_VERSION) -> str:
     """Return a label in the same spelling for every file format; empty if it is missing."""
     text = unicodedata.normalize("NFC", as_text(value)).strip()
-    if data_version >= 5 and not text.isascii():
+    if DataRules(data_version).reads_non_ascii_numbers and not text.isascii():
         text = _ascii_number(text)
     if text.lower() in MISSING:
         return ""

@@ -138,18 +138,17 @@ class Layouts:
                     "--completion-column for prompt_completion and instruction, and --text-column for other layouts."
                 )
             self._columns = {layout: _named(given, COLUMNS[layout])}
-        self._is_version_1 = settings.data_version == 1
+        self._rules = settings.data_rules
         self._fallback: Columns = {}
-        if not self._is_version_1 and layout in ("auto", "prompt_completion", "instruction"):
+        if self._rules.reads_questions_and_answers and layout in ("auto", "prompt_completion", "instruction"):
             self._fallback = {"instruction" if layout == "auto" else layout: _named(pair, [QUESTIONS, ANSWERS])}
-        self._finds_text = settings.data_version > 2 and self._layout in ("auto", "text") and not settings.text_column
+        self._finds_text = (
+            self._rules.finds_lone_text_column and self._layout in ("auto", "text") and not settings.text_column
+        )
         self._file_text_column: Callable[[], str | None] | None = None
         answer_column = column_key(settings.completion_column or settings.text_column)
-        self._reads_pairs = not (
-            self._is_version_1
-            or settings.completion_column
-            or layout in ("text", "tokens")
-            or answer_column in CHOSEN + REJECTED
+        self._reads_pairs = self._rules.reads_annotations and not (
+            settings.completion_column or layout in ("text", "tokens") or answer_column in CHOSEN + REJECTED
         )
 
     def matching(self, columns: Iterable[str]) -> list[str]:
@@ -170,13 +169,13 @@ class Layouts:
 
     def is_message(self, record: Any) -> bool:
         """Return whether an item of a JSON array is a message of a chat, rather than a record."""
-        if self._is_version_1 or not is_chat([record]):
+        if not self._rules.standardises_chats or not is_chat([record]):
             return False
         return not self.matching(record) or (self._layout == "auto" and len(record) == 2)  # only `role` and `text`
 
     def holds_records(self, name: str, items: list[Any]) -> bool:
         """Return whether an array of objects in a JSON file's outer object holds records, as in `{"data": [...]}`."""
-        is_record_field = not self._is_version_1 and ((name,) in UNSUPPORTED or self.is_message(items[0]))
+        is_record_field = self._rules.standardises_chats and ((name,) in UNSUPPORTED or self.is_message(items[0]))
         return bool(self.matching(items[0]) or self.text_column(items[:PROBED_RECORDS])) and not is_record_field
 
     def text_column(self, records: Iterable[Any]) -> str | None:
@@ -221,7 +220,7 @@ class Layouts:
         row = {column_key(name): value for name, value in record.items() if value not in (None, "")}
         replaced = {name: value for name, value in record.items() if row.get(column_key(name)) is not value}
         report.ignored("column", replaced, "Another column has the same name, apart from case. Rename one of them.")
-        if self._is_version_1:
+        if not self._rules.reads_annotations:
             (layout, values), is_rated = self._select(record, row, report), False
         else:
             layout, values, is_rated = self._read(record, row, report)
@@ -231,7 +230,7 @@ class Layouts:
         if isinstance(content, Chat | Completion):
             content = replace(content, details=_details(content, found, values, record))
         kept = " This run keeps the rules that it started with; `isles data` shows what a new run would read."
-        report.ignored("column", row, OTHER_COLUMNS + kept * self._is_version_1)
+        report.ignored("column", row, OTHER_COLUMNS if self._rules.reads_annotations else OTHER_COLUMNS + kept)
         return found, content
 
     def _select(self, record: Row, row: Row, report: Report) -> tuple[str, list[Any]]:
@@ -366,7 +365,8 @@ class Layouts:
         if layout == "text":
             return layout, Document([as_text(first)])
         if layout == "tokens":
-            return layout, to_tokens(first, row, TOKEN_MASKS if self._is_version_1 else (*TOKEN_MASKS, "loss_mask"))
+            masks = (*TOKEN_MASKS, "loss_mask") if self._rules.reads_annotations else TOKEN_MASKS
+            return layout, to_tokens(first, row, masks)
         if layout in ("messages", "sharegpt"):
             return layout, self._chat(as_list(first, "messages"), row, report)
         if isinstance(first, list) or isinstance(last, list):  # a prompt or completion that consists of messages
@@ -389,7 +389,7 @@ class Layouts:
         if len(turns) > MESSAGES_MAX:
             raise RecordError(f"more than {MESSAGES_MAX:,} messages")
         tools = take(row, "tools", "functions")
-        if not self._is_version_1:
+        if self._rules.standardises_chats:
             turns, tools = standard_messages(turns, report), standard_tools(tools)
         messages = [to_message(as_object(turn, "message"), report) for turn in turns]
         if not any(map(is_trained, messages)):

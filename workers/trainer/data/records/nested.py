@@ -16,7 +16,7 @@ class NestedColumns:
     def __init__(self, settings: DataSettings) -> None:
         texts = [settings.text_column, *settings.text_column.split(",")]
         given = map(column_key, [*texts, settings.prompt_column, settings.completion_column, settings.label_column])
-        self._paths = {name for name in given if "." in name and settings.data_version >= 5}
+        self._paths = {name for name in given if "." in name and settings.data_rules.reads_nested_columns}
 
     def within(self, columns: Iterable[str]) -> set[str]:
         """Return the names that may be fields of these columns."""

@@ -129,7 +129,7 @@ def open_streams(settings: DataSettings, make_builder: Callable[[Notes], TextBui
         special_token_ids=tuple(metadata["special_token_ids"]),
         chat_template=metadata["chat_template"],
         system_prompt=metadata["system_prompt"],
-        mixture=WeightedSources(sources, labels, weights, filled, mixes_files=settings.data_version >= 3),
+        mixture=WeightedSources(sources, labels, weights, filled, mixes_files=settings.data_rules.mixes_streamed_files),
     )
 
 

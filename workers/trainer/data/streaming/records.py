@@ -279,7 +279,7 @@ class SpanReader:
         footer = None if is_small else self._footer(file)
         buffer_bytes = max(COLUMN_BUFFER_BYTES_MIN, min(COLUMN_BUFFER_BYTES, request_bytes))
         table = pq.ParquetFile(content, metadata=footer, buffer_size=buffer_bytes, pre_buffer=False)
-        unused = unused_columns(table, self._layouts) if self._settings.data_version >= 3 else {}
+        unused = unused_columns(table, self._layouts) if self._settings.data_rules.skips_unused_columns else {}
         with self._lock:
             self._unused = dict.fromkeys(unused, False) | self._unused
         names = [name for name in table.schema_arrow.names if name not in unused] if unused else None

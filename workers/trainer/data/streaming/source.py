@@ -168,7 +168,7 @@ class StreamedSource:
         self._reader, self._converter = SpanReader(store, settings), converter.for_source(settings)
         self.sampled_at_start: list[File] = []
         """The large files whose format kept the sample from most of their records, if they matter to it."""
-        self._is_version_2 = settings.data_version <= 2
+        self._rules = settings.data_rules
         self._used_bytes = self.parts.num_bytes
         """The source's size without the columns that are left out."""
         self._picks: dict[int, Pick] = {}
@@ -182,7 +182,7 @@ class StreamedSource:
 
     def sample(self, notes: Notes) -> list[bytes]:
         """Return the examples of the fixed sample. Call it before `blocks`. Raises UsageError if it is malformed."""
-        if self._is_version_2:
+        if not self._rules.samples_streams_by_size:
             taken = self._take_starts(notes)
         else:
             taken = self._take_by_size(notes)
@@ -192,7 +192,7 @@ class StreamedSource:
         self._reader.note_unused_columns(notes)
         self._classes = class_records([record for part in taken for record in part.classes])
         examples = [self._converter.examples(part.records, self._classes, self._refuse) for part in taken]
-        if self._is_version_2:
+        if not self._rules.samples_streams_by_size:
             return [example for part in examples for example in part]
         return balanced(examples, [part.records for part in taken], list(self._picks.values()))
 
@@ -213,10 +213,10 @@ class StreamedSource:
 
     def _sample_chars(self, count: int) -> int:
         """Return the size of each of the sample's `count` pieces."""
-        chars = SAMPLE_CHARS if self._is_version_2 else SAMPLE_PARTS * SAMPLE_CHARS // count
+        chars = SAMPLE_PARTS * SAMPLE_CHARS // count if self._rules.samples_streams_by_size else SAMPLE_CHARS
         if self._holds_out:
             chars = min(chars, int(HELD_OUT_SHARE * self._used_bytes / count))
-        if not self._is_version_2:  # a point cannot take more than its part, and all must take the same
+        if self._rules.samples_streams_by_size:  # a point cannot take more than its part, and all must take the same
             chars = min(chars, self.parts.wanted_bytes, POINT_FILES * self.parts.num_bytes // self.parts.num_files)
         return max(1, chars)
 

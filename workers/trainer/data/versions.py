@@ -1,0 +1,104 @@
+"""The rules that each data version and model version added. A stored run keeps its versions, and so its rules.
+
+Never change the number of a released rule. File formats have theirs in `formats.table`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+DATA_VERSION: Final = 6
+"""The rules of new runs. A change to the examples, their order or the validation sample needs a new version."""
+MODEL_VERSION: Final = 3
+"""The same for a change to the model's class, adapters or arithmetic."""
+
+
+@dataclass(frozen=True)
+class _Since:
+    """A boolean attribute that is true from this version on."""
+
+    version: int
+
+    def __get__(self, rules: DataRules | ModelRules | None, _owner: type) -> bool:
+        return rules is not None and rules.version >= self.version
+
+
+@dataclass(frozen=True)
+class DataRules:
+    """How a run of this `data_version` turns files into examples."""
+
+    version: int
+
+    detects_lfs_pointers = _Since(2)
+    """A Git LFS pointer is refused, and not read as data."""
+    reads_label_tables = _Since(2)
+    """A table such as metadata.csv gives the labels of an image folder."""
+    reads_questions_and_answers = _Since(2)
+    """Columns of questions and answers are a layout if no other fits."""
+    reads_annotations = _Since(2)
+    """Preference pairs, ratings, media columns and `loss_mask` are interpreted, and not ignored."""
+    standardises_chats = _Since(2)
+    """Other spellings of messages and tools are converted, and a JSON array of messages is one chat."""
+    trains_replies_as_generated = _Since(2)
+    """A reply is rendered and tokenised as at inference, and the run records its stop tokens."""
+    detects_formats_by_content = _Since(3)
+    """Web archives and token files are recognised by their first bytes."""
+    skips_companion_files = _Since(3)
+    """Indexes and other files that accompany the data are not read as data."""
+    finds_lone_text_column = _Since(3)
+    """A table that fits no layout is read by its only column of text."""
+    mixes_streamed_files = _Since(3)
+    """A learner reads several shards in turn, even of a source that has few."""
+    samples_streams_by_size = _Since(3)
+    """A stream's sample is spread over its bytes, and not taken from the starts of its parts."""
+    skips_unused_columns = _Since(3)
+    """Streaming does not fetch the Parquet columns that no layout reads."""
+    reads_unquoted_tsv = _Since(4)
+    """A quotation mark in a TSV file may be ordinary text."""
+    normalises_labels = _Since(4)
+    """Image labels get one spelling, and placeholders and lists written as text are no classes."""
+    finds_texts_by_content = _Since(4)
+    """A classifier's text columns need no spaces, and a column of prompts is no label."""
+    validates_on_random_sample = _Since(4)
+    """The validation sample is random, and not evenly spaced."""
+    validates_fully_at_end = _Since(4)
+    """A classifier's final figures cover all validation examples."""
+    reads_nested_columns = _Since(5)
+    """A column name with dots is a path into a record."""
+    reads_non_ascii_numbers = _Since(5)
+    """A numeric label in other digits equals its ASCII spelling."""
+    stratifies_validation = _Since(5)
+    """Rows are held out and sampled class by class."""
+    keeps_copies_together = _Since(6)
+    """Copies of a row or document are all in training or all in validation."""
+    records_system_prompt = _Since(6)
+    """The run records a system prompt that all examples share."""
+
+
+@dataclass(frozen=True)
+class ModelRules:
+    """How a run of this `model_version` builds, trains and saves a pretrained model."""
+
+    version: int
+
+    loads_whole_checkpoint = _Since(2)
+    """A multimodal model keeps all its towers and companion files."""
+    targets_lora_by_structure = _Since(2)
+    """A language model gets its adapters by the structure of its text layers."""
+    trains_special_tokens = _Since(2)
+    """LoRA also trains the embedding rows that special tokens and stop tokens need."""
+    validates_in_training_precision = _Since(2)
+    """Otherwise validation is in fp32."""
+    autocasts_experts = _Since(2)
+    """Stacked experts follow autocast."""
+    casts_frozen_weights = _Since(2)
+    """Otherwise a model of 16 bits computes in its stored type."""
+    refuses_faulty_models = _Since(2)
+    """A model that cannot predict the next token is an error, and not a warning."""
+    keeps_trained_heads = _Since(3)
+    """A head of the checkpoint that fits the data is kept."""
+    merges_changed_models = _Since(3)
+    """The result of LoRA is a merged model if its adapter would not load on the base."""
+    freezes_unsaved_tensors = _Since(3)
+    """Parameters that `save_pretrained` leaves out do not train."""
