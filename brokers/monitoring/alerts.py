@@ -20,11 +20,11 @@ from isles.brokers.monitoring import slow_rounds
 from isles.brokers.monitoring.site_alerts import SITE_ALERTS, site_alerts
 from isles.brokers.store.condition import SharedCondition, Standbys
 from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL
-from isles.proto.client.link_warnings import closed_ports_text
 from isles.proto.client.protocol import STALL_SECONDS
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Straggler, SyncCosts, Timing, VersionInfo, WarningInfo
 from isles.proto.run_record import RunRecord, SyncSettings
+from isles.proto.transport.link_state import closed_ports_text
 
 ALONE_CYCLES: Final = 10
 """Cycles with one sole contributor before it counts as isolated. A peer joins or recovers from a crash in fewer."""

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Final
 
 from isles.proto.messages import Message, VersionReply
 from isles.proto.observability.logs import Logger
-from isles.proto.transport.link_state import LinkState, TcpSample
+from isles.proto.transport.link_state import LinkState, TcpSample, closed_ports_text
 
 BBR_COMMAND: Final = "sysctl -w net.ipv4.tcp_congestion_control=bbr"
 LOSS_FRACTION_MIN: Final = 1e-4
@@ -24,14 +23,6 @@ BUSY_FRACTION: Final = 0.4
 """Share of all time above which such uploads limit any run, since downloads take about as long."""
 COSTLY_FRACTION: Final = 0.05
 """The same share while transfers set the sync interval, which then leaves the uplink idle most of the time."""
-
-
-def closed_ports_text(who: str, endpoints: Sequence[str]) -> str:
-    return (
-        f"{who} cannot connect to {' and '.join(endpoints)}, although its control connection works. Until all three "
-        "connections open, its work arrives late or not at all. Check the firewall, port forwarding or proxy on that "
-        "path; no restart is needed."
-    )
 
 
 def tolerates_loss(congestion_control: str) -> bool:

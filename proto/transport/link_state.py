@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -38,6 +39,14 @@ class LinkState:
     """Endpoints that stayed unreachable while control was open."""
     tcp: TcpSample | None = None
     """A recent sample of the bulk connection, on Linux."""
+
+
+def closed_ports_text(who: str, endpoints: Sequence[str]) -> str:
+    return (
+        f"{who} cannot connect to {' and '.join(endpoints)}, although its control connection works. Until all three "
+        "connections open, its work arrives late or not at all. Check the firewall, port forwarding or proxy on that "
+        "path; no restart is needed."
+    )
 
 
 class ChannelWatch:
