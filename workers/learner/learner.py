@@ -81,7 +81,7 @@ class Learner:
     it talks to the broker and logs.
 
     In a new run, a low learning rate of Adam is multiplied by the effective number of learners inside
-    `optimizer.step()`, so that they learn as much from the same data as one would.
+    `optimizer.step()`, so that they move the weights as far as one would on the same data.
     `sync=SyncSettings(step_scaling=False)` turns that off.
 
     The errors that its methods raise are in `isles.proto.errors`. All are subclasses of `isles.IslesError`.

@@ -1,7 +1,7 @@
-"""Raise the inner learning rate with the number of learners, so that the steps of M learners count as M steps of one.
+"""Raise the inner learning rate with the number of learners, so that M learners move the weights as far as one.
 
-The outer averages the deltas, so M learners at one rate get little further than one learner with 1/M of the data. At M
-times the rate they get as far as one learner with all of it, but only while that rate is still stable. The size of an
+The outer averages the deltas, so M learners at one rate move little further than one learner with 1/M of the data. At M
+times the rate they move as far as one learner with all of it, but only while that rate is still stable. The size of an
 update of Adam is set by its rate and not by the gradient, so a safe rate follows from the size of the matrices.
 
 Local tensors are not averaged, so they keep their rate.
