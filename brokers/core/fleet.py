@@ -36,6 +36,7 @@ def review_fleet(state: State) -> list[Log]:
     link_seconds = {name: one.link_seconds for name, one in delays.items() if name in heard}
     behind = membership.work.behind
     blocked = state.deliveries.find_blocked(link_seconds, uploads, behind, record.sync.num_fragments, now)
+    blocked |= dict.fromkeys(sorted(delays.keys() & membership.without_bulk), "uploads")
     for upload in uploads:  # a link is known to be slow before its first transfer ends
         if (own := delays.get(upload.learner)) is not None and not upload.is_complete:
             seconds = membership.heard_at(upload.learner) - upload.opened_at

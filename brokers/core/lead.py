@@ -48,9 +48,14 @@ def lead_steps(state: State, learner: str) -> int:
 
 
 def waits_first(state: State, learner: str = "") -> bool:
-    """Return whether the run's learners, or this one, wait first. A straggler keeps its own pace."""
-    is_member = learner not in state.membership.unawaited
-    return state.wait_order.waits_first and is_member and _can_wait_first(state, _speeds(state))
+    """Return whether the run's learners, or this one, wait first.
+
+    A straggler does if its link is slow. It then holds no unsent work during its long downloads, for which the final
+    model would have to wait.
+    """
+    if learner in state.membership.unawaited:
+        return state.membership.stragglers[learner].cause == "link" and _can_wait_first(state, _speeds(state, learner))
+    return state.wait_order.waits_first and _can_wait_first(state, _speeds(state))
 
 
 def review_wait_order(state: State) -> list[Log]:

@@ -98,6 +98,7 @@ class _Learner:
     is_stalled: bool = False
     is_validating: bool = False
     is_not_finite: bool = False
+    is_bulk_closed: bool = False
     checkpoint_error: str = ""
     is_starting: bool = False
     """Whether this incarnation has a broker-assigned ID and has sent no heartbeat yet."""
@@ -223,7 +224,7 @@ class Membership:
         is_spent = message.privacy is not None and message.privacy.is_spent
         known.unpaced_step_seconds = 0.0 if is_spent else message.unpaced_step_seconds
         known.costs, known.uses_muon = message.costs, message.uses_muon
-        known.scale_max = message.scale_max
+        known.scale_max, known.is_bulk_closed = message.scale_max, message.is_bulk_closed
         if message.peak_rate > self._peak_rate:
             self._index.put_value(PEAK_RATE, repr(message.peak_rate).encode())
             self._peak_rate = message.peak_rate
@@ -269,6 +270,11 @@ class Membership:
     def not_finite(self) -> frozenset[str]:
         """The live learners that keep computing NaN or infinity."""
         return frozenset(name for name, known in self._learners.items() if known.is_live and known.is_not_finite)
+
+    @property
+    def without_bulk(self) -> frozenset[str]:
+        """The live learners that cannot open their bulk connection."""
+        return frozenset(name for name, known in self._learners.items() if known.is_live and known.is_bulk_closed)
 
     @property
     def _unproductive(self) -> frozenset[str]:
@@ -408,11 +414,16 @@ class Membership:
                 one.heard_at if one.is_heard else None,
                 one.last_seen_unix,
                 has_begun=one.steps > 0 or one.is_draining,
-                may_contribute=one.is_live and not (one.is_stalled or one.is_drained or name in self.blocked),
+                may_contribute=self._may_contribute(name, one),
             )
             for name, incarnation in incarnations.items()
             if (one := self._learners.get(name)) is not None and one.incarnation == incarnation
         }
+
+    def _may_contribute(self, name: str, known: _Learner) -> bool:
+        if name in self.stragglers and known.is_draining and self.work.is_all_merged(name):
+            return False  # it would say so only after downloading every version that it has missed
+        return known.is_live and not (known.is_stalled or known.is_drained or name in self.blocked)
 
     def forget_drained(self) -> None:
         """Expect more work from the learners that reported a complete drain."""

@@ -68,6 +68,11 @@ class UnmergedWork:
         """Return whether a learner's last settled contribution to any fragment was rejected."""
         return learner in self._work and bool(self._work[learner].rejected)
 
+    def is_all_merged(self, learner: str) -> bool:
+        """Return whether a learner has reported its work, and all of it is in the newest versions."""
+        work = self._work.get(learner)
+        return work is not None and bool(work.unmerged) and not any(work.unmerged)
+
     @property
     def behind(self) -> set[str]:
         """The learners that have yet to apply a version with their own work."""

@@ -43,6 +43,7 @@ from isles.proto.messages import (
     Message,
     Offer,
     PortReport,
+    Progress,
     Receipt,
     Rejected,
     RetryAfter,
@@ -420,6 +421,8 @@ class Client:
         message = self._proved(asked.message) if isinstance(asked.message, Offer) else asked.message
         if isinstance(message, PortReport) and message.closed_ports != self._link.closed_ports:
             message = message.changed(closed_ports=self._link.closed_ports)
+        if isinstance(message, Progress) and self._link.is_bulk_closed:
+            message = message.changed(is_bulk_closed=True)
         return self._send(Channel.CONTROL, message, request=asked.request)
 
     def _handle_answer(self, asked: _PendingRequest, message: Message, now: float) -> list[Instruction]:

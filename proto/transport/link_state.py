@@ -37,6 +37,8 @@ class LinkState:
     """Times that each channel has come back. They advance only while both are open, as an upload needs both."""
     closed_ports: tuple[str, ...] = ()
     """Endpoints that stayed unreachable while control was open."""
+    is_bulk_closed: bool = False
+    """Whether the bulk endpoint is one of them."""
     tcp: TcpSample | None = None
     """A recent sample of the bulk connection, on Linux."""
 

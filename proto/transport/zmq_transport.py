@@ -185,6 +185,7 @@ class ZmqClient(Sockets):
             control_resets=channels.resets[Channel.CONTROL],
             bulk_resets=channels.resets[bulk],
             closed_ports=tuple(map(self.address.of, channels.closed(now))),
+            is_bulk_closed=bulk in channels.closed(now),
             tcp=tcp_info.sample(descriptor) if bulk in channels.opened_at else None,
         )
 

@@ -267,6 +267,28 @@ def test_the_final_model_does_not_wait_for_a_blocked_learner(run):
     assert "model.final" in run.broker.events()
 
 
+def test_the_final_model_waits_for_a_far_learners_work_but_not_for_its_downloads(request):
+    run = Run(request, may_wait_first=True)
+    run.costs["c"], run.held["c"], run.timing = SyncCosts(download_seconds=60), (0, 0), {"overlapped_seconds": 0.1}
+    run.train(3)
+    assert [one.waits_first for one in run.alive.values()] == [False, False, True]
+    run.merge("ab", tokens=300)
+    run.fields = {name: {"is_draining": True, "is_drained": name != "c"} for name in "abc"}
+    run.train(2)
+    assert "model.final" not in run.broker.events()
+    run.merge("c", tokens=UNMERGED)
+    assert "model.final" in run.broker.events()
+
+
+def test_others_make_up_for_a_learner_that_cannot_reach_its_relays_bulk_port(run):
+    run.fields["c"] = {"is_bulk_closed": True}
+    run.train(2)
+    assert run.num_counted == 1
+    run.fields.clear()
+    run.train(2)
+    assert run.num_counted == 2
+
+
 def test_an_alert_names_the_fragments_that_lag(run):
     for _ in range(8):
         assert ("fragments.lagging", "") not in run.alerts
