@@ -292,7 +292,8 @@ def _run_worker(arguments: Sequence[str], share: Share) -> int:
         folders = {ANY_GPU: SLOTS_DIR} | {path.name: path for path in SLOTS_DIR.iterdir() if path.is_dir()}
         running = Counter({name: Slots(folder).count() for name, folder in folders.items()})
         num_workers = max(_declared_workers(), running.total())
-        _list_neighbours(share, running | Counter({device: rank + 1}))
+        if device != "cpu" and sys.modules["torch"].cuda.device_count():  # WORKER_MEMORY must not be divided
+            _list_neighbours(share, running | Counter({device: rank + 1}))
         _set_default(RANK_VARIABLE, rank)
         if invite := os.environ.get(variable_name("worker.invite")):
             with suppress(ConfigError):  # a learner's ID belongs to its key, so a new invite starts afresh

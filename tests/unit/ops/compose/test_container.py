@@ -7,6 +7,7 @@ from contextlib import ExitStack
 
 import pytest
 import torch
+import torch._dynamo  # before a test pretends to have GPUs
 
 from isles.ops.compose import container
 from isles.ops.compose.container import Slots, main
@@ -89,14 +90,22 @@ def test_a_worker_knows_who_is_on_each_gpu(flags, variables, running, expected, 
     os.environ.update(variables, ISLES_WORKER__DEVICE="cuda")
     parse_flags(flags, {"us": 1, "eu": 1}).share_of("worker-us").write(tmp_path)
     os.environ.pop("ISLES_EVALUATOR__DEVICE", None)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: len(expected))
     with ExitStack() as others:
         for device in running:
             others.enter_context(Slots(tmp_path / device).hold())
         main(["worker"])
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: len(expected))
     assert [neighbours(torch.device("cuda", n), os.environ) for n in range(len(expected))] == expected
     assert int(os.environ["LOCAL_RANK"]) == running.count("")
+
+
+@pytest.mark.parametrize(("device", "num_gpus"), [("cpu", 1), ("auto", 0)])
+def test_a_worker_on_the_cpu_plans_with_all_of_its_containers_memory(device, num_gpus, monkeypatch):
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: num_gpus)
+    os.environ["ISLES_WORKER__DEVICE"] = device
+    main(["worker"])
+    assert neighbours(torch.device("cpu"), os.environ)[0] == 0
 
 
 def test_the_evaluator_is_ranked_after_the_workers():
