@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import json
 import os
 import selectors
@@ -156,7 +157,7 @@ class SshConnection:
         file = self._files.enter_context(tempfile.NamedTemporaryFile(prefix="isles-ssh-"))  # noqa: SIM115
         users = b"Include ~/.ssh/config\nInclude /etc/ssh/ssh_config\n"
         if self._route.config:  # not included, because ssh would then insist on its owner and mode
-            users = Path(self._route.config).read_bytes()
+            users = Path(self._route.config).read_bytes().removeprefix(codecs.BOM_UTF8)
         file.write("".join(f"{setting}\n" for setting in settings).encode() + users)
         file.flush()
         return file.name

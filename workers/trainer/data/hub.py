@@ -12,7 +12,9 @@ from pathlib import Path, PurePosixPath
 from typing import Final, TypeVar
 
 from isles.proto.errors import IslesError, OfflineError, UnreachableError, UsageError
+from isles.proto.runtime.text_files import decode_text
 from isles.workers.trainer.data.hub_retry import download_error, is_cut_off, is_offline, temporary_error, with_retries
+from isles.workers.trainer.data.notes import Notes
 from isles.workers.trainer.data.storage.cache import cached, fingerprint
 
 HUB_PREFIX: Final = "hf://datasets/"
@@ -117,10 +119,16 @@ class HubDataset:
             return list(pool.map(fetch, files))
 
 
-def card_splits(folder: Path, config: str, files: list[Path]) -> dict[str, list[str]] | None:
+def card_splits(folder: Path, config: str, files: list[Path], notes: Notes) -> dict[str, list[str]] | None:
     """Return the relative paths of each split that the folder's README declares, or None if it has no configs."""
     card = folder / "README.md"
-    header = re.match(rb"\s*---(.*?)\n---", card.read_bytes(), re.DOTALL) if card.is_file() else None
+    content = card.read_bytes() if card.is_file() else b""
+    header = re.match(rb"\s*---(.*?)\n---", content, re.DOTALL)
+    if not content.startswith(b"---") and re.match(r"---.*\nconfigs:", decode_text(content, "replace"), re.DOTALL):
+        # Reading it would change the examples of a stored run.
+        notes.add(
+            "Ignored", "dataset card", "it has a byte order mark", card, "Save it as plain UTF-8 to use its splits."
+        )
     if not config and not (header and b"\nconfigs:" in header[1]):
         return None
     root = folder.resolve().as_posix()

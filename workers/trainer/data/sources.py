@@ -245,7 +245,7 @@ def _folder_splits(folder: Path, config: str, notes: Notes, kind: _Kind) -> dict
     if saved := _saved_splits(folder):
         return saved
     files = list(_walk(folder, notes))
-    declared = card_splits(folder, config, files)
+    declared = card_splits(folder, config, files, notes)
     if declared is None:
         return _splits_by_name(folder, _usable(files, notes, kind), kind)
     splits = {split: [folder / name for name in names] for split, names in declared.items()}

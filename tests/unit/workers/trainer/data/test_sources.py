@@ -127,6 +127,13 @@ def test_a_folder_with_a_dataset_card(datasets, write, load, monkeypatch):
     assert load("repo:en").counts["num_skipped_files"] == 2
 
 
+def test_a_card_with_a_byte_order_mark_is_not_ignored_silently(write, load):
+    write("repo/README.md", REPOSITORY["README.md"].encode("utf-8-sig"))
+    for name in ("train", "validation"):
+        write(f"repo/{name}.jsonl", json.dumps({"text": name}))
+    assert any("dataset card (it has a byte order mark)" in text for text in load("repo").warnings)
+
+
 def test_a_card_cannot_name_files_outside_its_folder(datasets, write, load):
     write("private.txt", "secret")
     write("repo/README.md", "---\nconfigs:\n- config_name: default\n  data_files: ../private.txt\n---\n")
