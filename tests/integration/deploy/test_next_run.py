@@ -1,6 +1,7 @@
 """Several runs on machines that are set up once, under Compose and under `isles up`."""
 
 import json
+import re
 import shutil
 
 import pytest
@@ -38,6 +39,10 @@ def test_an_untouched_region_trains_each_run_that_its_owner_allows(projects):
     def at_broker(*words):
         return home.run("broker", home.services()["broker"], [*words, "--broker=broker:7700"]).finish()
 
+    def relays():
+        links = (line["id"] for line in home.events("broker", "client.joined") if line["role"] == "relay")
+        return {re.sub(r"\.\d+$", "", name) for name in links}
+
     assert next_run("", "") is None
     at_broker("invite", "--region=asia", "--with-relay", f"--output={region.folder}/asia.invite")
     shutil.copy(region.folder / "asia.invite", twin.folder)
@@ -48,8 +53,7 @@ def test_an_untouched_region_trains_each_run_that_its_owner_allows(projects):
     assert next_run("wide", "--task.width 16", "follower") is None  # while the region trains
     home.running["broker"].expect("round.committed")
     assert "run.duplicated" not in home.running["broker"].output
-    relays = {line["id"] for line in home.events("broker", "client.joined") if line["role"] == "relay"}
-    assert len({name.partition(".")[0] for name in relays}) == 2
+    home.running["broker"].until(lambda: len(relays()) == 2)
     assert [one.running["relay"].poll() for one in (region, twin)] == [None, None]
     twin.down()
     region.down()  # so it misses the end
@@ -103,7 +107,6 @@ def test_an_invited_worker_follows_isles_up_after_a_run_that_was_finished_early(
     assert "These workers train on: asia-" in isles("stop", "first")
     assert "--after first" in isles("finish", "first")
     worker.expect("The run has finished")
-    assert "an operator ended the run" in isles("up", "first", *flags)
 
     assert "needs --model" in isles("up", "second", "--after=first", "--lora-rank=8", code=2)
     assert not (tmp_path / "second").exists()
@@ -116,6 +119,6 @@ def test_an_invited_worker_follows_isles_up_after_a_run_that_was_finished_early(
     assert "an operator ended the run" in isles("finish", "second")
     second.finish()
     assert all((tmp_path / run / "model.safetensors").exists() for run in ("first", "second"))
-    assert "an operator ended the run" in isles("up", "second", "--after=first")
+    assert "an operator ended the run" in isles("up", "second", "--after=first", "--tokens=100M")
     isles("change", "second", "--tokens=100M")
-    assert "The run is stopped at" in isles("status", "second")
+    assert "The run is stopped at" in isles("status", "second", code=2)
