@@ -52,7 +52,6 @@ from benchmarks.measure.host import announce
 from isles.outer.merge.numpy_backend import screen_payload
 from isles.outer.merge.rules import l2_norm
 from isles.outer.rounds.merge_record import ACCEPT_ALL
-from isles.outer.rounds.weights import by_name, token_weight
 from isles.outer.screening.influence import bound_influence, majority
 from isles.outer.screening.outliers import (
     DEFAULT_LIMITS,
@@ -65,6 +64,7 @@ from isles.outer.screening.outliers import (
     next_screening_stats,
 )
 from isles.outer.screening.sketch import sketch
+from isles.outer.weights import by_name, token_weight
 from isles.proto.automatic import AUTOMATIC
 from isles.proto.codec import decode, encode
 from isles.proto.codec.frame import pack

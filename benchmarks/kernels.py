@@ -33,7 +33,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is 
 
 from benchmarks.measure.host import announce
 from isles.outer.merge.backends import open_backend
-from isles.outer.optim.nesterov import FragmentState
+from isles.outer.merge.nesterov import FragmentState
 from isles.proto.codec import decode, encode, torch_codec
 from isles.proto.codec.dispatch import encode_contribution
 from isles.proto.digests import digest_of

@@ -30,8 +30,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is 
 from benchmarks.measure.host import announce
 from benchmarks.measure.ratios import speed_ratio
 from isles.outer.merge.backends import open_backend
+from isles.outer.merge.nesterov import FragmentState, outer_gradient
 from isles.outer.merge.rules import start_merge
-from isles.outer.optim.nesterov import FragmentState, outer_gradient
 from isles.proto.automatic import AUTOMATIC, WHITENED, WIDE_WHITENING
 from isles.proto.codec import decode, encode
 from isles.proto.codec.chunks import Vector

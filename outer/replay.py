@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal, Protocol, cast
 
+from isles.outer.drivers.compute import Encoded, with_blob_ref
 from isles.outer.merge.backends import open_backend
-from isles.outer.merge.compute import Encoded, with_blob_ref
 from isles.outer.merge.interface import PARTS, StepResult
-from isles.outer.optim.nesterov import (
+from isles.outer.merge.nesterov import (
     FragmentState,
     Vector,
     optimizer_digest,

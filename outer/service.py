@@ -16,15 +16,15 @@ from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from statistics import median_high
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from isles.outer.context import Capacity, SharedResources, StateStore, Unavailable
-from isles.outer.fragment_driver import FragmentDriver
+from isles.outer.drivers.context import Capacity, SharedResources, StateStore, Unavailable
+from isles.outer.drivers.fragment import FragmentDriver
+from isles.outer.drivers.preflight import check_resources
 from isles.outer.merge.interface import MergeBackend
 from isles.outer.rounds import events
 from isles.outer.rounds.load import OuterLoad, unhindered_merges
 from isles.outer.screening.influence import required_learners
 from isles.outer.screening.payload_cache import Payload, PayloadCache
 from isles.outer.settings import OuterSettings
-from isles.outer.state.preflight import check_resources
 from isles.proto.client.connection import ClientEvent, Connection, raise_if_refused
 from isles.proto.client.progress import StallTimer
 from isles.proto.client.protocol import Answered, Fetched, FetchFailed, Notified, Welcomed, as_error
@@ -267,7 +267,7 @@ class Outer:
 
     def open_memory(self, record: RunRecord) -> tuple[StateStore, Capacity]:
         """Divide the machine's memory, and create the state cache. The simulator overrides this."""
-        from isles.outer.state.cache import StateCache  # defer loading NumPy until a run exists
+        from isles.outer.drivers.state_cache import StateCache  # defer loading NumPy until a run exists
 
         plan = check_resources(record, self._settings, self._logger)
         states = StateCache(plan.state_cache_bytes, self._settings.scratch_dir, plan.spare_bytes, plan.idle_bytes)

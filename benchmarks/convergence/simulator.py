@@ -24,13 +24,13 @@ import numpy.typing as npt
 import torch
 
 from benchmarks.convergence.fleet import Fleet
-from isles.outer.optim.nesterov import FragmentState, make_version
-from isles.outer.optim.schedule import outer_rate
+from isles.outer.merge.nesterov import FragmentState, make_version
 from isles.outer.rounds import automatic
 from isles.outer.rounds.grace_window import grace_seconds
 from isles.outer.rounds.load import OuterLoad
 from isles.outer.rounds.merge_record import ACCEPT_ALL, make_merge_record
 from isles.outer.rounds.quorum import has_everyone, has_quorum, live_learners
+from isles.outer.rounds.schedule import outer_rate
 from isles.outer.screening.outliers import OutlierDecision
 from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL, STEP_SCALING, WHITENED, effective_learners
 from isles.proto.codec import decode, encode

@@ -251,7 +251,7 @@ def _checkpoint_heads(store: Store, place: Place, record: RunRecord, notify: Cal
     if not behind:
         return
     notify("The newest versions have no checkpoint. Recomputing them, so that the rollback can be undone.")
-    from isles.outer.state.replay import Replay  # needs numpy
+    from isles.outer.replay import Replay  # needs numpy
 
     with index_snapshot(place) as history:
         replay = Replay(history, record)

@@ -10,7 +10,7 @@ from isles.proto.errors import RemoteDataError, UsageError
 
 if TYPE_CHECKING:
     from isles.ops.monitor.history_reader import HistoryReader
-    from isles.outer.state.replay import Replayed, VersionRange
+    from isles.outer.replay import Replayed, VersionRange
 
 Progress = Callable[[int], AbstractContextManager[Callable[[int, int], None]]]
 """Given the number of versions, provides a function that is called with each recomputed fragment and version."""
@@ -20,7 +20,7 @@ def replay_run(
     reader: HistoryReader, fragments: Sequence[int], to_version: int | None = None, progress: Progress | None = None
 ) -> list[Replayed]:
     """Replay the stored history of the given fragments. Raises UsageError if `to_version` does not exist yet."""
-    from isles.outer.state.replay import Difference, Replay, Replayed, find_replay_range  # needs numpy
+    from isles.outer.replay import Difference, Replay, Replayed, find_replay_range  # needs numpy
 
     ranges: dict[int, VersionRange] = {}
     results: dict[int, Replayed] = {}

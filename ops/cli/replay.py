@@ -18,7 +18,7 @@ from isles.proto.errors import StoreError
 
 if TYPE_CHECKING:
     from isles.brokers.store.places import Place
-    from isles.outer.state.replay import Kind, Replayed
+    from isles.outer.replay import Kind, Replayed
 
 EXIT_CODES: Final[dict[Kind, int]] = {"differs": 1, "unreadable": StoreError.exit_code, "outrun": 8}
 """Exit code per kind of difference, in order of precedence."""

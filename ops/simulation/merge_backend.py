@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NoReturn
 
 from isles.ops.simulation.values import DOWN_QUANTUM, ZERO, Pair, ref_of
-from isles.outer.context import Slot
+from isles.outer.drivers.context import Slot
 from isles.outer.merge.interface import Screening, Unreadable
 from isles.outer.screening.payload_cache import Payload
 from isles.proto.errors import PayloadError

@@ -25,9 +25,9 @@ from isles.brokers.store.sqlite.index import SqliteIndex
 from isles.brokers.transfer.downloads import Download as Sending
 from isles.brokers.transfer.downloads import Downloads
 from isles.ops.simulation.disk import SimulatedFiles
-from isles.outer import context
+from isles.outer.drivers import context
+from isles.outer.drivers.head import HeadState
 from isles.outer.rounds import quorum
-from isles.outer.state.head import HeadState
 from isles.proto.client.transfers import Download as Receiving
 from isles.proto.client.transfers import Upload
 from isles.proto.messages import Accepted

@@ -1,1 +1,1 @@
-"""Caching, checkpointing, recovery and replay of fragment states."""
+"""The I/O of the outer: fetching, merging, committing, checkpointing and recovering each fragment."""

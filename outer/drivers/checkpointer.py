@@ -11,9 +11,9 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
-from isles.outer.concurrency import Release
-from isles.outer.context import OuterContext, SharedResources, Slot
-from isles.outer.merge.compute import CachedState, Encoded, encode_part
+from isles.outer.drivers.compute import CachedState, Encoded, encode_part
+from isles.outer.drivers.concurrency import Release
+from isles.outer.drivers.context import OuterContext, SharedResources, Slot
 from isles.outer.merge.interface import PARTS, MergeBackend
 from isles.proto.client.protocol import as_error
 from isles.proto.messages import BlobRef, Checkpoint, Done, Fenced, Message, Stored, Upload

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from isles.outer.context import Slot, StateStore
+from isles.outer.drivers.context import Slot, StateStore
 from isles.outer.merge.interface import Merge, MergeBackend, Part
+from isles.outer.rounds.recovery import StatePoint
 from isles.outer.screening.payload_cache import Payload
-from isles.outer.state.recovery import StatePoint
 from isles.proto.digests import digest_of
 from isles.proto.errors import PayloadError
 from isles.proto.messages import BlobRef

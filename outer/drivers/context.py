@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, Protocol, TypeVar
 
-from isles.outer.concurrency import ConcurrencyLimiter
+from isles.outer.drivers.concurrency import ConcurrencyLimiter
 from isles.outer.merge.interface import Part, State
 from isles.outer.rounds.load import OuterLoad
 from isles.outer.screening.payload_cache import Payload, PayloadCache
@@ -91,7 +91,7 @@ class Slot:
 
 
 class StateStore(Protocol):
-    """Storage for fragment states, implemented by `isles.outer.state.cache`."""
+    """Storage for fragment states, implemented by `isles.outer.drivers.state_cache`."""
 
     def put(self, state: State) -> Slot:
         """Take over a state and return a slot that the caller owns."""

@@ -13,19 +13,19 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from isles.outer.concurrency import Release
-from isles.outer.context import OuterContext, SharedResources
-from isles.outer.merge.compute import CachedState, UncommittedVersion
+from isles.outer.drivers.checkpointer import Checkpointer
+from isles.outer.drivers.compute import CachedState, UncommittedVersion
+from isles.outer.drivers.concurrency import Release
+from isles.outer.drivers.context import OuterContext, SharedResources
+from isles.outer.drivers.head import HeadState
+from isles.outer.drivers.merging import Failure, MergePipeline
+from isles.outer.drivers.recovery import RecoveryResult
+from isles.outer.drivers.screening import ScreeningPipeline
 from isles.outer.merge.interface import MergeBackend
-from isles.outer.merge.pipeline import Failure, MergePipeline
 from isles.outer.rounds import events
 from isles.outer.rounds.events import Plan
 from isles.outer.rounds.state_machine import RETRY_SECONDS, RoundStateMachine, State
-from isles.outer.screening.pipeline import ScreeningPipeline
 from isles.outer.settings import OuterSettings
-from isles.outer.state.checkpointer import Checkpointer
-from isles.outer.state.head import HeadState
-from isles.outer.state.recovery_driver import RecoveryResult
 from isles.proto.client.protocol import as_error
 from isles.proto.errors import RefusedError, StoreError
 from isles.proto.manifest import Manifest

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from isles.outer.concurrency import Release
-from isles.outer.context import OuterContext, SharedResources
-from isles.outer.merge.compute import CachedState
+from isles.outer.drivers.compute import CachedState
+from isles.outer.drivers.concurrency import Release
+from isles.outer.drivers.context import OuterContext, SharedResources
+from isles.outer.drivers.recovery import RecoveryDriver, RecoveryResult
 from isles.outer.merge.interface import MergeBackend
-from isles.outer.state.recovery import Recovery
-from isles.outer.state.recovery_driver import RecoveryDriver, RecoveryResult
+from isles.outer.rounds.recovery import Recovery
 from isles.proto.messages import VersionInfo
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import RunRecord

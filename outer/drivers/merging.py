@@ -6,11 +6,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from isles.outer.concurrency import Release
-from isles.outer.context import OuterContext, SharedResources
-from isles.outer.merge.compute import CachedState, UncommittedVersion, compute_version
+from isles.outer.drivers.compute import CachedState, UncommittedVersion, compute_version
+from isles.outer.drivers.concurrency import Release
+from isles.outer.drivers.context import OuterContext, SharedResources
+from isles.outer.drivers.prefetch import PayloadPrefetcher, PrefetchFailure
 from isles.outer.merge.interface import Merge, MergeBackend, PayloadSink, Peaks
-from isles.outer.merge.prefetch import PayloadPrefetcher, PrefetchFailure
 from isles.outer.rounds.events import Plan
 from isles.outer.screening.metadata import NOT_FINITE
 from isles.outer.screening.outliers import reason_of

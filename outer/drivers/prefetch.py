@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from isles.outer.context import OuterContext, Unavailable
+from isles.outer.drivers.context import OuterContext, Unavailable
 from isles.outer.merge.interface import Input, PayloadSink, Unreadable
 from isles.outer.screening.payload_cache import Payload
 from isles.proto.messages import BlobRef

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from isles.outer.context import Capacity
+from isles.outer.drivers.context import Capacity
 from isles.outer.settings import OuterSettings
 from isles.proto.errors import ConfigError
 from isles.proto.manifest import Manifest

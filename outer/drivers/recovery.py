@@ -9,12 +9,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from isles.outer.context import LOST_CODES, OuterContext, SharedResources, Slot, Unavailable
-from isles.outer.merge.compute import CachedState, read_part
+from isles.outer.drivers.compute import CachedState, read_part
+from isles.outer.drivers.context import LOST_CODES, OuterContext, SharedResources, Slot, Unavailable
+from isles.outer.drivers.prefetch import PayloadPrefetcher, PrefetchFailure
 from isles.outer.merge.interface import PARTS, Merge, MergeBackend, Part, State, StepResult
-from isles.outer.merge.prefetch import PayloadPrefetcher, PrefetchFailure
-from isles.outer.screening.payload_cache import Payload
-from isles.outer.state.recovery import (
+from isles.outer.rounds.recovery import (
     GiveUp,
     HistoryRead,
     Instruction,
@@ -27,6 +26,7 @@ from isles.outer.state.recovery import (
     StateComputed,
     StatePoint,
 )
+from isles.outer.screening.payload_cache import Payload
 from isles.proto.client.protocol import as_error
 from isles.proto.errors import RefusedError
 from isles.proto.messages import AskHistory, BlobRef, History, Message, VersionInfo

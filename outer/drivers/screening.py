@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
-from isles.outer.concurrency import Release
-from isles.outer.context import OuterContext, SharedResources, Unavailable
+from isles.outer.drivers.concurrency import Release
+from isles.outer.drivers.context import OuterContext, SharedResources, Unavailable
 from isles.outer.merge.interface import MergeBackend, Screening
 from isles.outer.rounds import events
 from isles.outer.screening.metadata import screen_metadata

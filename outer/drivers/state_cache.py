@@ -18,10 +18,10 @@ from typing import Final
 
 import numpy as np
 
-from isles.outer.context import Slot
+from isles.outer.drivers.context import Slot
 from isles.outer.merge.interface import PARTS
+from isles.outer.merge.nesterov import FragmentState, Vector
 from isles.outer.merge.vector_pool import VectorPool
-from isles.outer.optim.nesterov import FragmentState, Vector
 from isles.proto.errors import StoreError, UsageError
 
 IO_BYTES_MAX: Final = 64 << 20

@@ -1,1 +1,1 @@
-"""Merge rules, the numeric backend and the pipeline that executes a merge."""
+"""The arithmetic of a version: merge rules, whitening and the Nesterov step, behind `interface`."""

@@ -11,7 +11,7 @@ import math
 
 import numpy as np
 
-from isles.outer.rounds.weights import normalise_weights
+from isles.outer.weights import normalise_weights
 from isles.proto.codec.chunks import Vector
 from isles.proto.manifest import TensorSlice
 from isles.proto.messages import MergeRecord

@@ -10,13 +10,13 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
+from isles.outer.merge.compiled_nesterov import finish_version
 from isles.outer.merge.compiled_rules import CompiledAccumulator, PackedDelta, rescaled
-from isles.outer.merge.compiled_whitening import adapt_bands
 from isles.outer.merge.interface import Merge, Screening, Unreadable
+from isles.outer.merge.nesterov import FragmentState, NewVersion, Vector, outer_gradient
 from isles.outer.merge.numpy_backend import DeltaDecoder, NumpyBackend
 from isles.outer.merge.vector_pool import VectorPool
-from isles.outer.optim.compiled_nesterov import finish_version
-from isles.outer.optim.nesterov import FragmentState, NewVersion, Vector, outer_gradient
+from isles.outer.merge.whitening.compiled import adapt_bands
 from isles.outer.screening.metadata import codec_error
 from isles.outer.screening.payload_cache import Payload
 from isles.proto.automatic import ADAPTIVE_WHITENING, WHITENED

@@ -8,11 +8,11 @@ from typing import Any
 
 import numpy as np
 
+from isles.outer.merge import nesterov
 from isles.outer.merge.compiled_rules import Range, pieces, rescaled
+from isles.outer.merge.nesterov import FragmentState, NewVersion, Vector
 from isles.outer.merge.rules import spans
 from isles.outer.merge.vector_pool import VectorPool
-from isles.outer.optim import nesterov
-from isles.outer.optim.nesterov import FragmentState, NewVersion, Vector
 from isles.proto.codec import decode, encode, kernels
 from isles.proto.codec.compiled_codec import Levels, quantise
 from isles.proto.codec.parallel import TASK_VALUES, run_all, run_spans

@@ -14,10 +14,10 @@ from decimal import Context, Decimal
 import numpy as np
 import numpy.typing as npt
 
-from isles.outer.merge.adaptive_whitening import AdaptBands, limit_lengthening, whiten_adaptively
 from isles.outer.merge.buffers import is_absolute, step_share, update_toward
 from isles.outer.merge.rules import CHUNK_VALUES, spans, start_merge
-from isles.outer.merge.whitening import whiten
+from isles.outer.merge.whitening.adaptive import AdaptBands, limit_lengthening, whiten_adaptively
+from isles.outer.merge.whitening.tiles import whiten
 from isles.proto.automatic import ADAPTIVE_WHITENING, WHITENED, WIDE_WHITENING
 from isles.proto.codec import decode, encode
 from isles.proto.codec.parallel import vector_digest

@@ -10,9 +10,7 @@ from typing import Final
 import numpy as np
 
 from isles.outer.merge.interface import Input, Merge, Screening, Unreadable
-from isles.outer.merge.rules import DeltaSink, Peaks, Vector, fixed_order_norm, start_merge
-from isles.outer.merge.vector_pool import VectorPool
-from isles.outer.optim.nesterov import (
+from isles.outer.merge.nesterov import (
     FragmentState,
     NewVersion,
     finish_version,
@@ -20,6 +18,8 @@ from isles.outer.optim.nesterov import (
     outer_gradient,
     parameters_digest,
 )
+from isles.outer.merge.rules import DeltaSink, Peaks, Vector, fixed_order_norm, start_merge
+from isles.outer.merge.vector_pool import VectorPool
 from isles.outer.screening.metadata import NOT_FINITE, codec_error
 from isles.outer.screening.outliers import reason_of
 from isles.outer.screening.payload_cache import ANY_CODEC, Payload

@@ -8,7 +8,7 @@ mean of dissimilar deltas has a small norm, which would shrink the outer step as
 payload, so its norm covers only the submitted work; the rest stays in the learner's pending delta. Embeddings use the
 mean, except in runs with `adaptive-whitening`, which treat all parameters alike.
 
-`whitened` is `rda`, followed by `adaptive_whitening` or, in runs without that feature, by `whitening`.
+`whitened` is `rda`, followed by `whitening.adaptive` or, in runs without that feature, by `whitening.tiles`.
 
 With `sync.bounded_influence`, every delta counts as if it had the round's median norm r, tensor by tensor:
 
@@ -38,7 +38,7 @@ import numpy as np
 import numpy.typing as npt
 
 from isles.outer.merge.buffers import interpolate, is_absolute
-from isles.outer.rounds.weights import normalise_weights
+from isles.outer.weights import normalise_weights
 from isles.proto.automatic import ADAPTIVE_WHITENING, AUTO_OUTER_STEP, WHITENED
 from isles.proto.codec.sums import sum_of_squares
 from isles.proto.manifest import TensorSlice

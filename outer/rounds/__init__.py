@@ -1,1 +1,1 @@
-"""Round logic: the state machine, quorum, grace window, weights and merge records."""
+"""The decisions of the outer: the state machines of a round and of recovery, and the rules that they apply."""

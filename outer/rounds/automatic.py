@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Final
 
-from isles.outer.optim.schedule import fragment_progress
 from isles.outer.rounds.outer_step import OuterStep, RunFacts, outer_step
-from isles.outer.rounds.weights import median_of_known
+from isles.outer.rounds.schedule import fragment_progress
+from isles.outer.weights import median_of_known
 from isles.proto.automatic import (
     ADAPTIVE_WHITENING,
     AUTO_CODEC,

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from isles.outer.rounds.weights import median_of_known
+from isles.outer.weights import median_of_known
 from isles.proto.messages import Averages, LearnerInfo
 from isles.proto.run_record import SyncSettings
 

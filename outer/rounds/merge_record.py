@@ -7,7 +7,8 @@ from itertools import pairwise
 from typing import Final
 
 from isles.outer.rounds.site_weights import weigh_sites
-from isles.outer.rounds.weights import (
+from isles.outer.screening.outliers import OutlierDecision
+from isles.outer.weights import (
     age_discount,
     by_name,
     fraction,
@@ -17,7 +18,6 @@ from isles.outer.rounds.weights import (
     staleness_discount,
     token_weight,
 )
-from isles.outer.screening.outliers import OutlierDecision
 from isles.proto.automatic import AUTO_CODEC, AUTO_OUTER_STEP, CODECS, WHITENED
 from isles.proto.ids import Name, Version
 from isles.proto.messages import Averages, Contribution, LearnerInfo, MergeInput, MergeRecord

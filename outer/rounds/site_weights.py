@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from statistics import median_low
 from typing import Final
 
-from isles.outer.rounds.weights import FRACTION_MIN, by_name, median_of_known, token_rate
+from isles.outer.weights import FRACTION_MIN, by_name, median_of_known, token_rate
 from isles.proto.messages import Contribution, LearnerInfo
 from isles.proto.sites import STEP_EXPONENT
 

@@ -19,7 +19,6 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from enum import StrEnum
 from typing import Any, Final, Literal
 
-from isles.outer.optim.schedule import BUFFER_RATE, fragment_progress, net_head, outer_rate
 from isles.outer.rounds import automatic
 from isles.outer.rounds.events import (
     Commit,
@@ -56,9 +55,10 @@ from isles.outer.rounds.quorum import (
     live_learners,
     num_present,
 )
-from isles.outer.rounds.weights import by_name, token_weight
+from isles.outer.rounds.schedule import BUFFER_RATE, fragment_progress, net_head, outer_rate
 from isles.outer.screening.influence import LEARNERS_MIN, bound_influence, majority, required_learners
 from isles.outer.screening.outliers import DEFAULT_LIMITS, Candidate, Limits, OutlierDecision, detect_round_outliers
+from isles.outer.weights import by_name, token_weight
 from isles.proto.automatic import AUTO_GRACE
 from isles.proto.ids import ContributionId
 from isles.proto.messages import (

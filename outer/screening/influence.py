@@ -21,8 +21,8 @@ from dataclasses import replace
 from statistics import median_low
 from typing import Final
 
-from isles.outer.rounds.weights import FRACTION_MIN, median_of_known
 from isles.outer.screening.outliers import PEERS_MIN, Candidate, OutlierDecision
+from isles.outer.weights import FRACTION_MIN, median_of_known
 from isles.proto.messages import VersionInfo
 from isles.proto.run_record import SyncSettings
 

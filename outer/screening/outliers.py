@@ -34,8 +34,8 @@ from dataclasses import dataclass, field, replace
 from functools import cache
 from typing import Final, NamedTuple
 
-from isles.outer.rounds.weights import median_of_known
 from isles.outer.screening.directions import find_opposed
+from isles.outer.weights import median_of_known
 from isles.proto.ids import ContributionId, Version
 from isles.proto.messages import (
     COUNT_MAX,

@@ -10,14 +10,14 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from isles.outer.context import SharedResources, Unavailable
-from isles.outer.merge.compute import with_blob_ref
+from isles.outer.drivers.compute import with_blob_ref
+from isles.outer.drivers.context import SharedResources, Unavailable
+from isles.outer.drivers.recovery import RecoveryDriver
+from isles.outer.drivers.state_cache import StateCache
+from isles.outer.merge.nesterov import FragmentState, make_version, parameters_digest
 from isles.outer.merge.numpy_backend import NumpyBackend
-from isles.outer.optim.nesterov import FragmentState, make_version, parameters_digest
+from isles.outer.rounds.recovery import Recovery
 from isles.outer.screening.payload_cache import PayloadCache
-from isles.outer.state.cache import StateCache
-from isles.outer.state.recovery import Recovery
-from isles.outer.state.recovery_driver import RecoveryDriver
 from isles.proto.codec import encode
 from isles.proto.codec.sums import row_sums, sum_of_squares
 from isles.proto.digests import digest_of

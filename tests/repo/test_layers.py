@@ -26,7 +26,7 @@ PURE_MODULES = (
     "outer.rounds.merge_record",
     "outer.rounds.quorum",
     "outer.rounds.state_machine",
-    "outer.rounds.weights",
+    "outer.weights",
     "proto.run_record",
     "proto.client.protocol",
     "proto.ids",

@@ -11,7 +11,7 @@ from typing import Any, Final
 from isles.ops.simulation.merge_backend import CountedStates, ExactMergeBackend
 from isles.ops.simulation.nodes.broker import UNIX_AT_ZERO
 from isles.ops.simulation.values import ItemId, Pair, counted
-from isles.outer.context import Capacity
+from isles.outer.drivers.context import Capacity
 from isles.outer.service import Outer
 from isles.outer.settings import OuterSettings
 from isles.proto.client.connection import ClientEvent, Connection

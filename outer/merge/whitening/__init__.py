@@ -1,1 +1,1 @@
-"""The outer Nesterov optimizer and its learning rate schedule."""
+"""Whitening of the merged delta. Start at `tiles`; `adaptive` and `wide` build on it."""

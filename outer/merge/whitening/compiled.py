@@ -1,4 +1,4 @@
-"""Wide whitening with compiled passes. `wide_whitening` and `adaptive_whitening` define its bits.
+"""Wide whitening with compiled passes. `wide` and `adaptive` define its bits.
 
 BLAS computes the same exact products as there. Between two products, one kernel does the work of several numpy
 operations while a block is in the cache. One vector of the pool holds everything that is larger than a block: first
@@ -17,13 +17,12 @@ from typing import Any, Final, Literal
 import numpy as np
 import numpy.typing as npt
 
-from isles.outer.merge import whitening_kernels as kernels
-from isles.outer.merge import wide_whitening as wide
-from isles.outer.merge.adaptive_whitening import GradientView, strength_of, wide_sample_stride
-from isles.outer.merge.blas_threads import SINGLE_THREADED_BLAS
-from isles.outer.merge.exact_products import PEAK_MIN, LeftFactor, RightFactor, right_factor
 from isles.outer.merge.vector_pool import VectorPool
-from isles.outer.merge.whitening import Matrix, run_tiles
+from isles.outer.merge.whitening import kernels, wide
+from isles.outer.merge.whitening.adaptive import GradientView, strength_of, wide_sample_stride
+from isles.outer.merge.whitening.blas_threads import SINGLE_THREADED_BLAS
+from isles.outer.merge.whitening.exact_products import PEAK_MIN, LeftFactor, RightFactor, right_factor
+from isles.outer.merge.whitening.tiles import Matrix, run_tiles
 from isles.proto.codec.chunks import Vector
 
 _Array = npt.NDArray[Any]

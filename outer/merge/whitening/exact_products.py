@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from isles.outer.merge.whitening import Matrix
+from isles.outer.merge.whitening.tiles import Matrix
 from isles.proto.codec.chunks import Vector
 
 EXACT_MAX: Final = 1 << 24

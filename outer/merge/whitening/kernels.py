@@ -1,9 +1,9 @@
 """The passes of wide whitening over one block, compiled by numba when this module is imported.
 
-Each kernel performs the operations of `wide_whitening` or `adaptive_whitening` in the same order, without their
+Each kernel performs the operations of `wide` or `adaptive` in the same order, without their
 temporary arrays. It sees a block in memory order, so a row here is a column of a transposed matrix.
 
-numba does not check bounds: `compiled_whitening` derives all shapes from the block's. The imported constants belong to
+numba does not check bounds: `compiled` derives all shapes from the block's. The imported constants belong to
 the stored format and never change, so they cannot outdate numba's cache.
 """
 
@@ -16,7 +16,7 @@ import numpy.typing as npt
 from numba import types
 from numpy import float32, float64, int32
 
-from isles.outer.merge.whitening import Matrix
+from isles.outer.merge.whitening.tiles import Matrix
 from isles.proto.codec.chunks import Bytes, Vector
 from isles.proto.codec.compilation import inner, kernel, prefetch_line
 from isles.proto.codec.sums import CHUNK_ROWS, LANES

@@ -5,7 +5,7 @@ back into the others. Each tile X, of at most TILE_ROWS x TILE_COLUMNS values, b
 
     X (X'X + DAMPING * mean eigenvalue * I)^(-1/2),   scaled to the norm of X
 
-`adaptive_whitening` decides from the deltas how far each tile is whitened. Runs without that feature use `whiten`,
+`adaptive` decides from the deltas how far each tile is whitened. Runs without that feature use `whiten`,
 which exempts embeddings and output layers by role and name.
 
 A zero stays zero if its outer momentum is zero too, so that weights which all learners mask or freeze never move.

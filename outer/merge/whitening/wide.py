@@ -21,8 +21,8 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from isles.outer.merge.exact_products import LeftFactor, gram, left_factor, product, right_factor
-from isles.outer.merge.whitening import TILE_COLUMNS, Matrix, frobenius_norm, orthonormal, rounded, run_tiles
+from isles.outer.merge.whitening.exact_products import LeftFactor, gram, left_factor, product, right_factor
+from isles.outer.merge.whitening.tiles import TILE_COLUMNS, Matrix, frobenius_norm, orthonormal, rounded, run_tiles
 from isles.proto.codec.chunks import Vector
 from isles.proto.codec.sums import sum_of_squares
 
@@ -139,7 +139,7 @@ def whitening_matrix(total: Matrix) -> Matrix:
     """Return the W for which X W has singular values near their root mean square, given the Gram matrix X'X.
 
     Each Newton-Schulz step is scaled for the interval [low, 1], which contains the singular values that matter. As in
-    `whitening`, the factors are multiples of 2^-22, whose products are exact in float64.
+    `tiles`, the factors are multiples of 2^-22, whose products are exact in float64.
     """
     identity = np.eye(len(total))
     bound = 1.01 * frobenius_norm(total)  # of the eigenvalues, despite rounding

@@ -14,7 +14,7 @@ import pytest
 from isles.brokers.service import Broker
 from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.store import Store
-from isles.outer.merge.compute import compute_version
+from isles.outer.drivers.compute import compute_version
 from isles.outer.service import Outer
 from isles.outer.settings import OuterSettings
 from isles.proto.client.connection import Connection

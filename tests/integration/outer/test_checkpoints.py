@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from isles.brokers.core.ledger import RUN_RECORD
-from isles.outer.context import Unavailable
+from isles.outer.drivers.context import Unavailable
 from isles.outer.service import Outer
 from isles.proto.errors import StoreError
 from isles.proto.messages import AskVersion, Checkpoint, List, Listing, Upload, VersionReply

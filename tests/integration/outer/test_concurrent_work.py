@@ -5,12 +5,12 @@ from unittest.mock import patch
 
 import pytest
 
-from isles.outer.context import SharedResources
-from isles.outer.merge.compute import with_blob_ref
+from isles.outer.drivers.checkpointer import Checkpointer
+from isles.outer.drivers.compute import with_blob_ref
+from isles.outer.drivers.context import SharedResources
 from isles.outer.merge.numpy_backend import NumpyBackend, TensorMerge
 from isles.outer.service import Outer, make_hello
 from isles.outer.settings import OuterSettings
-from isles.outer.state.checkpointer import Checkpointer
 from isles.proto.client.connection import Connection
 from isles.proto.codec import dispatch
 from isles.proto.messages import Stored, Upload

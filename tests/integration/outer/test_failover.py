@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from isles.outer.optim.nesterov import FragmentState, make_version
+from isles.outer.merge.nesterov import FragmentState, make_version
 from isles.proto.codec import decode, encode
 from isles.proto.errors import FencedError, RefusedError, UnreachableError
 from isles.proto.messages import AskStatus, BlobRef, Commit, Committed, List, Listing, Status

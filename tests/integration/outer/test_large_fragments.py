@@ -4,8 +4,8 @@ import sys
 
 import pytest
 
+from isles.outer.drivers import preflight
 from isles.outer.merge import vector_pool
-from isles.outer.state import preflight
 from isles.proto.codec import dispatch
 from isles.proto.run_record import FIXED_ORDER_SUMS, SyncSettings
 from tests.support.kernels import compiled

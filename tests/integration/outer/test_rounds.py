@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from isles.outer.optim.nesterov import FragmentState, make_version, parameters_digest
+from isles.outer.merge.nesterov import FragmentState, make_version, parameters_digest
 from isles.proto.codec import decode, encode
 from isles.proto.codec.frame import pack
 from isles.proto.codec.registry import codec_named

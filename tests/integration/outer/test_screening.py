@@ -9,9 +9,9 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
+from isles.outer.replay import Replay, find_replay_range
 from isles.outer.rounds.events import Merge, Plan
 from isles.outer.service import Outer
-from isles.outer.state.replay import Replay, find_replay_range
 from isles.proto.codec import decode, encode
 from isles.proto.codec.frame import pack
 from isles.proto.codec.registry import codec_named

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from isles.outer.context import SharedResources, Unavailable
+from isles.outer.drivers.context import SharedResources, Unavailable
+from isles.outer.drivers.state_cache import StateCache
 from isles.outer.screening.payload_cache import Payload, PayloadCache
-from isles.outer.state.cache import StateCache
 from isles.proto.digests import digest_of
 from isles.proto.ids import ContributionId
 from isles.proto.messages import BlobRef, Contribution, LearnerInfo, Listing, Message, VersionInfo

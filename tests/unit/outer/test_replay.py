@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.outer.optim.nesterov import FragmentState, make_version, optimizer_digest, parameters_digest
-from isles.outer.state.replay import ATTEMPTS_MAX, Difference, Kind, Replay, Replayed, find_replay_range
+from isles.outer.merge.nesterov import FragmentState, make_version, optimizer_digest, parameters_digest
+from isles.outer.replay import ATTEMPTS_MAX, Difference, Kind, Replay, Replayed, find_replay_range
 from isles.proto.codec import decode, encode
 from isles.proto.digests import digest_of
 from isles.proto.errors import PayloadError, RemoteDataError, UsageError

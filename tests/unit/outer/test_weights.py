@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.outer.rounds.weights import (
+from isles.outer.weights import (
     RATE_MARGIN,
     credited_tokens,
     fraction,

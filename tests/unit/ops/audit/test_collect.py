@@ -16,7 +16,7 @@ from isles.ops.chaos.report import damaged_before, read_logs
 from isles.ops.cli.check import read_lines
 from isles.ops.monitor.logs import LogReader, parse, unix_of
 from isles.ops.run_dir import RunFolder, State
-from isles.outer.state.replay import Difference, Replayed
+from isles.outer.replay import Difference, Replayed
 from isles.proto.errors import UsageError
 from isles.proto.ids import ContributionId
 from isles.proto.observability import rotation

@@ -24,7 +24,7 @@ from isles.ops.monitor.history import as_json, describe, json_pieces, newest
 from isles.ops.monitor.history_reader import StoreHistoryReader, check_index, index_snapshot, open_history, store_of
 from isles.ops.monitor.rejections import find_rejections
 from isles.ops.terminal.history import NAMES_SHOWN, clip_lines, participants_text, rejection_lines, render
-from isles.outer.state.replay import Difference, Replayed
+from isles.outer.replay import Difference, Replayed
 from isles.proto.errors import PayloadError, StoreError, UnreachableError, UsageError
 from isles.proto.ids import ContributionId
 from isles.proto.messages import BlobRef, Contribution, MergeInput, MergeRecord, VersionInfo

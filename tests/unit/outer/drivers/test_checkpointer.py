@@ -7,13 +7,13 @@ from typing import Any
 import numpy as np
 import pytest
 
-from isles.outer.context import SharedResources
-from isles.outer.merge.compute import CachedState
+from isles.outer.drivers.checkpointer import Checkpointer
+from isles.outer.drivers.compute import CachedState
+from isles.outer.drivers.context import SharedResources
+from isles.outer.drivers.state_cache import StateCache
+from isles.outer.merge.nesterov import FragmentState
 from isles.outer.merge.numpy_backend import NumpyBackend
-from isles.outer.optim.nesterov import FragmentState
-from isles.outer.state.cache import StateCache
-from isles.outer.state.checkpointer import Checkpointer
-from isles.outer.state.recovery import StatePoint
+from isles.outer.rounds.recovery import StatePoint
 from isles.proto.codec import decode
 from isles.proto.manifest import TensorSlice
 from isles.proto.messages import Checkpoint, Done, Error, Fenced, Message, Stored, Upload

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.outer.concurrency import ConcurrencyLimiter, Release
+from isles.outer.drivers.concurrency import ConcurrencyLimiter, Release
 
 
 class Jobs:

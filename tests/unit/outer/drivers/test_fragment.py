@@ -8,15 +8,15 @@ from typing import Any
 import numpy as np
 import pytest
 
-from isles.outer.context import SharedResources, Unavailable
-from isles.outer.fragment_driver import FAILURES_MAX, IDLE_SECONDS, FragmentDriver
+from isles.outer.drivers.context import SharedResources, Unavailable
+from isles.outer.drivers.fragment import FAILURES_MAX, IDLE_SECONDS, FragmentDriver
+from isles.outer.drivers.state_cache import StateCache
+from isles.outer.merge.nesterov import parameters_digest
 from isles.outer.merge.numpy_backend import NumpyBackend
-from isles.outer.optim.nesterov import parameters_digest
 from isles.outer.rounds import events
 from isles.outer.rounds.state_machine import RETRY_SECONDS
 from isles.outer.screening.payload_cache import Payload, PayloadCache
 from isles.outer.settings import CHECKPOINT_VERSIONS_MAX, OuterSettings
-from isles.outer.state.cache import StateCache
 from isles.proto.codec import encode
 from isles.proto.errors import RefusedError, StoreError
 from isles.proto.manifest import Manifest, TensorSpec

@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from isles.outer.context import Unavailable
+from isles.outer.drivers.context import Unavailable
+from isles.outer.drivers.prefetch import AHEAD_MAX, AT_ONCE_MAX, PayloadPrefetcher, PrefetchFailure
 from isles.outer.merge.numpy_backend import DeltaDecoder
-from isles.outer.merge.prefetch import AHEAD_MAX, AT_ONCE_MAX, PayloadPrefetcher, PrefetchFailure
 from isles.outer.merge.rules import Vector
 from isles.outer.screening.payload_cache import Payload
 from isles.proto.codec import encode

@@ -2,8 +2,8 @@
 
 import pytest
 
+from isles.outer.drivers import preflight
 from isles.outer.settings import OuterSettings
-from isles.outer.state import preflight
 from isles.proto.errors import ConfigError
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.observability.logs import ListLogger

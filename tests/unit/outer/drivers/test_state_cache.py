@@ -13,10 +13,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.outer.context import Slot
+from isles.outer.drivers.context import Slot
+from isles.outer.drivers.state_cache import StateCache
+from isles.outer.merge.nesterov import FragmentState
 from isles.outer.merge.vector_pool import HUGE_PAGE_BYTES
-from isles.outer.optim.nesterov import FragmentState
-from isles.outer.state.cache import StateCache
 from isles.proto.errors import StoreError, UsageError
 from tests.support.kernels import compiled
 

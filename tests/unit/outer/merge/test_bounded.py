@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 
 from isles.outer.merge.backends import open_backend
+from isles.outer.merge.nesterov import FragmentState
 from isles.outer.merge.numpy_backend import NumpyBackend
 from isles.outer.merge.rules import start_merge
-from isles.outer.optim.nesterov import FragmentState
 from isles.proto.codec import encode
 from isles.proto.run_record import SyncSettings
 from tests.support.kernels import KINDS, compiled, draw, merge_record_of, merged, slices_of

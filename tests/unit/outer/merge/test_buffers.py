@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 import numpy as np
 import pytest
 
-from isles.outer.optim.nesterov import FragmentState, make_version
+from isles.outer.merge.nesterov import FragmentState, make_version
 from isles.outer.rounds.merge_record import make_merge_record
 from isles.proto.manifest import TensorSlice
 from isles.proto.messages import Averages, Contribution, LearnerInfo, MergeRecord

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 from isles.outer.merge.backends import open_backend
+from isles.outer.merge.nesterov import FragmentState
 from isles.outer.merge.vector_pool import VectorPool
-from isles.outer.optim.nesterov import FragmentState
 from isles.proto.automatic import AUTOMATIC, WHITENED
 from isles.proto.codec import encode, parallel
 from isles.proto.manifest import TensorSlice

@@ -11,8 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.outer.merge.rules import CHUNK_VALUES
-from isles.outer.optim.nesterov import (
+from isles.outer.merge.nesterov import (
     FragmentState,
     NewVersion,
     finish_version,
@@ -20,6 +19,7 @@ from isles.outer.optim.nesterov import (
     optimizer_digest,
     parameters_digest,
 )
+from isles.outer.merge.rules import CHUNK_VALUES
 from isles.proto.codec import decode
 from isles.proto.digests import digest_of
 from isles.proto.errors import NonFiniteError, RangeError

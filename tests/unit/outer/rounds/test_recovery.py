@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.outer.optim.nesterov import FragmentState, Vector, make_version, optimizer_digest, parameters_digest
-from isles.outer.state.recovery import (
+from isles.outer.merge.nesterov import FragmentState, Vector, make_version, optimizer_digest, parameters_digest
+from isles.outer.rounds.recovery import (
     HISTORY_PAGE_VERSIONS,
     Event,
     GiveUp,

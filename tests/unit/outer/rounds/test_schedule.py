@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.outer.optim.schedule import WARMUP_START_FRACTION, fragment_progress, outer_rate
+from isles.outer.rounds.schedule import WARMUP_START_FRACTION, fragment_progress, outer_rate
 from isles.proto.messages import VersionInfo
 from isles.proto.run_record import Budget, OuterSchedule, SyncSettings
 

@@ -3,7 +3,7 @@
 import pytest
 
 from isles.outer.rounds.events import Merge, PayloadScreened
-from isles.outer.rounds.weights import normalise_weights
+from isles.outer.weights import normalise_weights
 
 NAMES = "abcdefgh"
 

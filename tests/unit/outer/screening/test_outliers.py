@@ -12,7 +12,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.outer.rounds.weights import median_of_known
 from isles.outer.screening.outliers import (
     DEFAULT_LIMITS,
     GROWTH_MAX,
@@ -27,6 +26,7 @@ from isles.outer.screening.outliers import (
     next_screening_stats,
 )
 from isles.outer.screening.sketch import sketch
+from isles.outer.weights import median_of_known
 from isles.proto.ids import ContributionId
 from isles.proto.messages import COUNT_MAX, BlobRef, Contribution, ScreeningStats
 

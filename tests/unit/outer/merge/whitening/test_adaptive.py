@@ -7,12 +7,12 @@ import sys
 import numpy as np
 import pytest
 
-from isles.outer.merge.adaptive_whitening import whiten_adaptively
 from isles.outer.merge.backends import open_backend
+from isles.outer.merge.nesterov import FragmentState, make_version, outer_gradient
 from isles.outer.merge.numpy_backend import NumpyBackend
 from isles.outer.merge.rules import start_merge
-from isles.outer.merge.whitening import whiten
-from isles.outer.optim.nesterov import FragmentState, make_version, outer_gradient
+from isles.outer.merge.whitening.adaptive import whiten_adaptively
+from isles.outer.merge.whitening.tiles import whiten
 from isles.proto.automatic import CODECS, WHITENED
 from isles.proto.codec import decode, encode, inspect
 from isles.proto.digests import digest_of

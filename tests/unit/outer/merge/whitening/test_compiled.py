@@ -8,9 +8,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from isles.outer.merge import adaptive_whitening, whitening, wide_whitening
-from isles.outer.merge.adaptive_whitening import whiten_adaptively
 from isles.outer.merge.vector_pool import VectorPool
+from isles.outer.merge.whitening import adaptive, wide
+from isles.outer.merge.whitening import tiles as whitening
+from isles.outer.merge.whitening.adaptive import whiten_adaptively
 from isles.proto.codec import parallel
 from tests.support.kernels import KINDS, compiled, draw, matrix_slices
 
@@ -58,7 +59,7 @@ def opposing(gradient, slices, noise):
 
 def assert_same_bits(gradient, slices, momentum):
     with compiled():
-        from isles.outer.merge.compiled_whitening import adapt_bands
+        from isles.outer.merge.whitening.compiled import adapt_bands
 
     found = whitened(gradient, slices, momentum, partial(adapt_bands, pool=DirtyPool()))
     assert np.array_equal(found.view(np.uint32), whitened(gradient, slices, momentum).view(np.uint32))
@@ -83,8 +84,8 @@ def test_any_fragment_has_the_bits_of_numpy(tensors, exponent, noise, block_rows
     parts = [values_of(kind if len(shape) > 1 else "gaussian", shape, seed) for shape, kind in tensors]
     with (
         np.errstate(over="ignore"),
-        patch.multiple(wide_whitening, BLOCK_ROWS=block_rows, BAND_ROWS=band_rows),
-        patch.object(adaptive_whitening, "SAMPLE_ROWS", block_rows),
+        patch.multiple(wide, BLOCK_ROWS=block_rows, BAND_ROWS=band_rows),
+        patch.object(adaptive, "SAMPLE_ROWS", block_rows),
     ):
         gradient = np.ldexp(np.concatenate(parts), exponent)
         assert_same_bits(gradient, slices, None if noise is None else opposing(gradient, slices, noise))

@@ -8,10 +8,10 @@ import sys
 import numpy as np
 import pytest
 
-from isles.outer.merge import whitening
 from isles.outer.merge.backends import open_backend
+from isles.outer.merge.nesterov import FragmentState, make_version
 from isles.outer.merge.numpy_backend import NumpyBackend
-from isles.outer.optim.nesterov import FragmentState, make_version
+from isles.outer.merge.whitening import tiles as whitening
 from isles.proto.automatic import AUTO_OUTER_STEP, WHITENED
 from isles.proto.codec import decode, encode
 from isles.proto.digests import digest_of

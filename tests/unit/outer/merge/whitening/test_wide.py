@@ -9,9 +9,10 @@ import numpy as np
 import pytest
 from threadpoolctl import threadpool_info, threadpool_limits
 
-from isles.outer.merge import exact_products, whitening, wide_whitening
-from isles.outer.merge.adaptive_whitening import whiten_adaptively
-from isles.outer.optim.nesterov import FragmentState, make_version
+from isles.outer.merge.nesterov import FragmentState, make_version
+from isles.outer.merge.whitening import exact_products, wide
+from isles.outer.merge.whitening import tiles as whitening
+from isles.outer.merge.whitening.adaptive import whiten_adaptively
 from isles.proto.automatic import WHITENED, WIDE_WHITENING
 from isles.proto.codec import parallel
 from isles.proto.digests import digest_of
@@ -95,7 +96,7 @@ def test_stacked_experts_and_bands_are_separate_matrices(monkeypatch):
     first, second = spiked(200, 100), noise(200, 100, seed=3)
     expected = np.stack([whitened(first), whitened(second)])
     assert np.array_equal(whitened(np.stack([first, second])), expected)
-    monkeypatch.setattr(wide_whitening, "BAND_ROWS", 200)
+    monkeypatch.setattr(wide, "BAND_ROWS", 200)
     assert np.array_equal(whitened(np.concatenate([first, second])), expected.reshape(400, 100))
 
 
@@ -149,12 +150,12 @@ def test_a_non_finite_delta_fails_the_step(value):
         version_of(matrix)
 
 
-@pytest.mark.parametrize("level_max", [wide_whitening.BLOCK_LEVEL_MAX, wide_whitening.CORRECTION_LEVEL_MAX])
+@pytest.mark.parametrize("level_max", [wide.BLOCK_LEVEL_MAX, wide.CORRECTION_LEVEL_MAX])
 def test_the_largest_possible_sum_is_exact(level_max):
-    left = exact_products.left_factor(np.ones((2, wide_whitening.BLOCK_ROWS), np.float32), level_max)
-    right = exact_products.right_factor(np.abs(noise(wide_whitening.BLOCK_ROWS, 8)).astype(float), level_max)
+    left = exact_products.left_factor(np.ones((2, wide.BLOCK_ROWS), np.float32), level_max)
+    right = exact_products.right_factor(np.abs(noise(wide.BLOCK_ROWS, 8)).astype(float), level_max)
     assert 2**23 < (left.integers.astype(int) @ right.integers.astype(int)).max() <= 2**24
-    assert wide_whitening.BLOCK_ROWS * wide_whitening.BLOCK_LEVEL_MAX**2 <= 2**24
+    assert wide.BLOCK_ROWS * wide.BLOCK_LEVEL_MAX**2 <= 2**24
 
 
 def digest_of_results():

@@ -7,8 +7,8 @@ from unittest.mock import Mock
 import pytest
 
 from isles.brokers.settings import BrokerSettings
+from isles.outer.drivers import preflight as outer
 from isles.outer.settings import OuterSettings
-from isles.outer.state import preflight as outer
 from isles.proto.errors import ConfigError
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import StoreInfo

@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
 
-from isles.outer.optim.nesterov import FragmentState, make_version
+from isles.outer.merge.nesterov import FragmentState, make_version
 from isles.proto.codec import decode
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest
