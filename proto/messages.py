@@ -1018,8 +1018,8 @@ class Progress(Message):
     timing: Timing | None = None
     closed_ports: Endpoints = ()
     """The bulk and events endpoints that the sender cannot connect to."""
-    is_bulk_closed: bool = False
-    """The bulk endpoint is one of them. If it is a relay's, the home broker sees no other sign of the lost work."""
+    is_bulk_blocked: bool = False
+    """Its bulk port is closed, or its uploads stand still. Behind a relay, the home broker sees no other sign."""
 
 
 class Alive(Message):

@@ -36,6 +36,8 @@ class Deliveries:
         """By `_process`."""
         self._accepted_at: dict[str, dict[int, float]] = {}
         """Learner -> fragment -> when its last contribution was accepted."""
+        self._longest_gap: dict[str, float] = {}
+        """Learner -> the longest time after which a transfer has moved again. A slow link takes long for one chunk."""
         self._still_since: dict[tuple[str, Direction], tuple[float, int]] = {}
         """For a learner with a transfer due: the time and the number of commits since which nothing has moved."""
 
@@ -75,7 +77,10 @@ class Deliveries:
             num_fragments: The run's trained fragments.
             now: The broker's time.
         """
-        carriers = self._carriers(link_seconds)
+        sessions = sorted(self._sessions, key=lambda one: one.heard_at)  # so that the newest incarnation counts
+        relays = {one.id: one for one in sessions if one.role == "relay"}
+        workers = {one.id: one for one in sessions if one.role == "worker" and one.id in link_seconds}
+        carriers = {name: _process(relays.get(one.via, one)) for name, one in workers.items()}
         senders = [(_process(session), one) for one in uploads if (session := self._sessions.get(one.session))]
         held_by_disk = {process for process, one in senders if one.is_complete or one.written < one.received}
         sending = {process for process, _ in senders} - held_by_disk
@@ -90,24 +95,21 @@ class Deliveries:
         for name, direction in due:
             since, num_commits = earlier.get((name, direction), (now, self._num_commits))
             if self._moved_at.get((carriers[name], direction), -math.inf) >= since:
+                self._longest_gap[name] = max(self._longest_gap.get(name, 0.0), now - since)
                 since, num_commits = now, self._num_commits
             self._still_since[name, direction] = since, num_commits
             has_missed = self._num_commits - num_commits >= MISSED_VERSIONS * num_fragments
-            if now - since >= BLOCKED_SECONDS or (has_missed and now - since >= QUIET_SECONDS + 2 * link_seconds[name]):
+            usual_seconds = max(link_seconds[name], self._longest_gap.get(name, 0.0))
+            seconds = workers[name].heard_at - since  # after its last heartbeat, the learner may just be dead
+            if seconds >= BLOCKED_SECONDS or (has_missed and seconds >= QUIET_SECONDS + 2 * usual_seconds):
                 blocked[name] = direction
         self._forget_others(carriers)
         return blocked
 
-    def _carriers(self, learners: Collection[str]) -> dict[str, str]:
-        """Return the process that carries each learner's payloads to this broker: itself, or its relay."""
-        sessions = sorted(self._sessions, key=lambda one: one.heard_at)  # so that the newest incarnation counts
-        relays = {one.id: one for one in sessions if one.role == "relay"}
-        workers = (one for one in sessions if one.role == "worker" and one.id in learners)
-        return {one.id: _process(relays.get(one.via, one)) for one in workers}
-
     def _forget_others(self, carriers: Mapping[str, str]) -> None:
         processes = set(carriers.values())
         self._moved_at = {key: at for key, at in self._moved_at.items() if key[0] in processes}
+        self._longest_gap = {name: gap for name, gap in self._longest_gap.items() if name in carriers}
         self._accepted_at = {name: times for name, times in self._accepted_at.items() if name in carriers}
 
 

@@ -6,7 +6,7 @@ need. The result is kept in `Membership`, from which the listings, leads, progre
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -18,11 +18,12 @@ from isles.brokers.core.stragglers import RunLength
 from isles.brokers.monitoring.slow_rounds import straggler_text
 from isles.proto.lead import rounds_wanted
 from isles.proto.messages import Straggler
+from isles.proto.run_record import RunRecord
 
 REVIEW_SECONDS: Final = 0.5
 """Interval between reviews: half a default heartbeat."""
-SILENT_HEARTBEATS: Final = 2
-"""A learner that has missed so many may be dead, so its unfinished transfers say nothing about its link."""
+LAST_ROUNDS_PROGRESS: Final = 0.8
+"""Beyond this merged share of the budget, a learner that drains has finished. Before, it pauses."""
 
 
 def review_fleet(state: State) -> list[Log]:
@@ -31,9 +32,7 @@ def review_fleet(state: State) -> list[Log]:
     if record is None:
         return []
     delays, uploads = membership.delays, state.deliveries.under_way(state.uploads)
-    recently = now - SILENT_HEARTBEATS * state.settings.heartbeat_seconds
-    heard = {name for name in delays if membership.heard_at(name) >= recently} | membership.blocked
-    link_seconds = {name: one.link_seconds for name, one in delays.items() if name in heard}
+    link_seconds = {name: one.link_seconds for name, one in delays.items()}
     behind = membership.work.behind
     blocked = state.deliveries.find_blocked(link_seconds, uploads, behind, record.sync.num_fragments, now)
     blocked |= dict.fromkeys(sorted(delays.keys() & membership.without_bulk), "uploads")
@@ -43,13 +42,15 @@ def review_fleet(state: State) -> list[Log]:
             delays[upload.learner] = own._replace(link_seconds=max(own.link_seconds, seconds))
 
     if not state.ending.is_finished:  # the last rounds and the summary keep the stragglers of the run
-        does_wait = may_wait(record)
-        judged = {name: one for name, one in delays.items() if does_wait and name not in blocked}
-        run = RunLength(record.budget.tokens or 0, partial(rounds_wanted, record.min_rounds), state.merge_seconds)
-        state.straggler_watch.update(judged, run, now)
+        idle = _idle(state, record, blocked) - state.straggler_watch.causes.keys()
+        judged = {name: one for name, one in delays.items() if name not in idle}
+        state.straggler_watch.update(judged, _run_length(state, record), now)
     causes = {name: cause for name, cause in state.straggler_watch.causes.items() if name in delays}
 
-    order = sorted(delays, key=lambda name: (name in blocked, name in causes, delays[name].seconds, name))
+    def rank(name: str) -> tuple[bool, bool, bool, float]:
+        return name in blocked, not delays[name].tokens_per_second, name in causes, delays[name].seconds
+
+    order = sorted(delays, key=rank)
     reasons = _reasons_to_wait(state, order)
     stragglers = {
         name: Straggler(
@@ -60,9 +61,31 @@ def review_fleet(state: State) -> list[Log]:
         for name, cause in causes.items()
     }
     logs = _changes(membership.stragglers, stragglers, [name for name in order if name not in blocked])
-    membership.stragglers, membership.blocked = stragglers, frozenset(blocked.keys() - reasons.keys())
+    membership.stragglers = stragglers
+    can_make_up = bool(delays.keys() - blocked.keys()) or state.ending.is_finished
+    membership.blocked = frozenset(blocked.keys() - reasons.keys() if can_make_up else ())
     state.recorder.set_stragglers({name: stragglers.get(name) for name in delays})
     return [*logs, *state.alerts.record_blocked(blocked, reasons, membership.live, state.unix)]
+
+
+def _idle(state: State, record: RunRecord, blocked: Collection[str]) -> set[str]:
+    """Return the learners that deliver no work, and so must not make stragglers of those that do."""
+    membership = state.membership
+    idle = {*blocked, *filter(membership.work.is_rejected, membership.live)}
+    if len(membership.unawaited & membership.training) > 1 and state.ending.progress(record) < LAST_ROUNDS_PROGRESS:
+        idle.update(filter(membership.is_draining, membership.live))
+    return idle
+
+
+def _run_length(state: State, record: RunRecord) -> RunLength:
+    tokens = record.budget.tokens or 0
+    if may_wait(record):
+        return RunLength(tokens, partial(rounds_wanted, record.min_rounds), state.merge_seconds)
+    rounds = 0
+    if record.sync.is_deterministic:  # which waits for every round of its fixed interval
+        step_tokens = sum(speed.tokens_per_step for speed in state.membership.speeds.values())
+        rounds = int(tokens / max(1.0, step_tokens * record.sync.interval_steps))
+    return RunLength(tokens, lambda _: rounds, state.merge_seconds)
 
 
 def _reasons_to_wait(state: State, order: Sequence[str]) -> dict[str, str]:

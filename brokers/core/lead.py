@@ -14,11 +14,13 @@ from isles.brokers.core.events import Log
 from isles.brokers.core.membership import Speed
 from isles.brokers.core.replies import log
 from isles.brokers.core.state import State
-from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL
+from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL, TRANSFER_ROUND_TRIPS
 from isles.proto.lead import allowed_lead, rounds_wanted
 from isles.proto.messages import COUNT_MAX
 from isles.proto.run_record import RunRecord
 
+WAIT_FIRST_PROTOCOL: Final = (3, 7)
+"""An older outer would close its rounds before the learners have finished their intervals."""
 OUTER_START_SECONDS: Final = 30.0
 """Time that a connected outer may take for its first lease. It loads its libraries once it has the run record."""
 
@@ -61,11 +63,11 @@ def waits_first(state: State, learner: str = "") -> bool:
 def review_wait_order(state: State) -> list[Log]:
     """Decide from the learners' reports whether they wait first."""
     record, order, speeds = state.record, state.wait_order, _speeds(state)
-    measured = [speed.timing.overlapped_seconds for speed in speeds.values() if speed.timing.overlapped_seconds]
+    measured = [_overlapped_seconds(speed) for speed in speeds.values() if speed.timing.overlapped_seconds]
     if record is None or not measured or not _can_wait_first(state, speeds):
         return []
     before = order.waits_first
-    if any(speed.timing.waits_to_whiten for speed in speeds.values()):
+    if 2 * sum(speed.timing.waits_to_whiten for speed in speeds.values()) > len(speeds):  # not just a former straggler
         order.resume()
     rate = math.fsum(_rates(speeds, is_bounded=record.sync.bounded_influence).values())
     order.review(record.min_rounds, statistics.median(measured), (record.budget.tokens or 0) / rate)
@@ -74,11 +76,21 @@ def review_wait_order(state: State) -> list[Log]:
     return [log("info", "rounds.awaited_first") if order.waits_first else log("info", "rounds.overlapped")]
 
 
+def _overlapped_seconds(speed: Speed) -> float:
+    """Return the time of a round with overlap. A learner discounts a whitened round, but its transfers would remain."""
+    timing, costs = speed.timing, speed.costs
+    transfers = 2 * TRANSFER_ROUND_TRIPS * costs.round_trip_seconds + (costs.link_seconds or 0.0)
+    return max(timing.overlapped_seconds or 0.0, min(transfers, timing.round_seconds))
+
+
 def _can_wait_first(state: State, speeds: Mapping[str, Speed]) -> bool:
     """Return whether all would follow. The staggered rounds of a learner that overlaps would hold up the others."""
     if state.record is None or not state.record.may_wait_first or not may_wait(state.record) or len(speeds) <= 1:
         return False
     if AUTO_GRACE not in state.record.features:  # a fixed window may end before the others' intervals do
+        return False
+    outers = (one for one in state.sessions if one.role == "outer" and one.protocol < WAIT_FIRST_PROTOCOL)
+    if any(state.now - one.heard_at < state.settings.outer_lease_seconds for one in outers):
         return False
     return all(speed.timing.can_wait and speed.timing.overlapped_seconds is not None for speed in speeds.values())
 

@@ -98,7 +98,7 @@ class _Learner:
     is_stalled: bool = False
     is_validating: bool = False
     is_not_finite: bool = False
-    is_bulk_closed: bool = False
+    is_bulk_blocked: bool = False
     checkpoint_error: str = ""
     is_starting: bool = False
     """Whether this incarnation has a broker-assigned ID and has sent no heartbeat yet."""
@@ -137,6 +137,7 @@ class Speed(NamedTuple):
     """0 if unknown."""
     tokens_per_step: float
     timing: Timing
+    costs: SyncCosts
 
 
 class Holder(NamedTuple):
@@ -224,7 +225,7 @@ class Membership:
         is_spent = message.privacy is not None and message.privacy.is_spent
         known.unpaced_step_seconds = 0.0 if is_spent else message.unpaced_step_seconds
         known.costs, known.uses_muon = message.costs, message.uses_muon
-        known.scale_max, known.is_bulk_closed = message.scale_max, message.is_bulk_closed
+        known.scale_max, known.is_bulk_blocked = message.scale_max, message.is_bulk_blocked
         if message.peak_rate > self._peak_rate:
             self._index.put_value(PEAK_RATE, repr(message.peak_rate).encode())
             self._peak_rate = message.peak_rate
@@ -273,8 +274,8 @@ class Membership:
 
     @property
     def without_bulk(self) -> frozenset[str]:
-        """The live learners that cannot open their bulk connection."""
-        return frozenset(name for name, known in self._learners.items() if known.is_live and known.is_bulk_closed)
+        """The live learners that report a blocked bulk connection."""
+        return frozenset(name for name, known in self._learners.items() if known.is_live and known.is_bulk_blocked)
 
     @property
     def _unproductive(self) -> frozenset[str]:
@@ -312,6 +313,8 @@ class Membership:
     def workload(self, learner: str, num_fragments: int, num_shards: int) -> Workload:
         """Count the run's merged and unmerged work for a learner whose data set has `num_shards` shards."""
         peers = self.live - {learner, *self._unproductive}
+        if learner in self.blocked:  # or each blocked learner would train for all the others
+            peers |= self.blocked - {learner}
         num_training = sum(not self._learners[name].is_draining for name in peers)
         is_idle = not num_training and self._wake(learner).is_draining
         if is_idle and self.not_finite and learner not in self.not_finite:
@@ -655,7 +658,7 @@ def _throughput(known: _Learner) -> float:
 def _speed(known: _Learner) -> Speed:
     """Prefer the learner's own step time, which is exact after a few steps. A worker before 0.7.0 reports none."""
     rate = _rate_at(known, known.timing.step_seconds) or (_throughput(known) if known.steps >= INTERVAL_MIN else 0.0)
-    return Speed(rate, known.tokens / known.steps, known.timing)
+    return Speed(rate, known.tokens / known.steps, known.timing, known.costs or SyncCosts())
 
 
 def _delay(known: _Learner) -> Delay:

@@ -63,7 +63,8 @@ def find_stragglers(delays: Mapping[str, Delay], run: RunLength) -> dict[str, st
     causes = {name: cause for name in order if (cause := _cause(delays[name], quickest, run.outer_seconds))}
     alike = [delays[name] for name in order if name not in causes]
     rate, longest = sum(one.tokens_per_second for one in alike), alike[-1].seconds
-    seconds = [_run_seconds(run, rate, longest) if len(alike) > 1 else run.tokens / rate]  # one learner never waits
+    is_alone = sum(one.tokens_per_second > 0 for one in alike) == 1
+    seconds = [run.tokens / rate if is_alone else _run_seconds(run, rate, longest)]  # one learner never waits
     for name in causes:
         rate, longest = rate + delays[name].tokens_per_second, max(longest, delays[name].seconds)
         seconds.append(_run_seconds(run, rate, longest))

@@ -415,7 +415,10 @@ class RoundStateMachine:
         """Return the window. An automatic one is bounded only for a learner that is leaving, whose wait times out."""
         if self._is_draining(contributors):
             return min(self._grace_seconds, self.sync.grace_max_seconds)
-        if self._waits_first:  # a learner finishes its interval before it answers
+        missing = (info for info in self._members if info.is_live and info.learner not in contributors)
+        if self._waits_first and any(
+            info.steps for info in missing
+        ):  # a learner finishes its interval before it answers
             return self._grace_seconds + automatic.interval_seconds(self._members, self.budget, self._rounds_wanted)
         return self._grace_seconds
 
@@ -425,7 +428,7 @@ class RoundStateMachine:
     def _has_quorum(self, contributors: set[str]) -> bool:
         able = able_learners(self._expected(contributors), contributors)
         quorum = max(self.sync.quorum, majority(len(able)) if self.sync.bounded_influence else 1)
-        return has_quorum(contributors, able, quorum) and not awaits_members(contributors, self._learners)
+        return has_quorum(contributors, able, quorum) and not awaits_members(contributors, self._expected(contributors))
 
     def _expected(self, contributors: set[str]) -> tuple[LearnerInfo, ...]:
         gone = self._dismissed - contributors

@@ -178,6 +178,10 @@ class Client:
     _superseded: dict[int, Message] = field(default_factory=dict)
     _downloads: dict[int, Download] = field(default_factory=dict)
     _uploads: Uploads = field(default_factory=Uploads)
+    _upload_moved_at: float = 0.0
+    """When an upload last began, or had a chunk acknowledged."""
+    _is_upload_stuck: bool = False
+    """Whether even a repeated upload has timed out since then."""
     _link: LinkState = field(default_factory=LinkState)
     _num_requests: int = 0
     _has_joined: bool = False
@@ -286,6 +290,8 @@ class Client:
             if now >= asked.deadline:
                 asked.retry_seconds = min(2 * asked.retry_seconds, RETRY_SECONDS_MAX)
                 asked.deadline = now + asked.retry_seconds
+                if self._uploads.is_sending(asked.transfer):
+                    self._is_upload_stuck = now - self._upload_moved_at >= 2 * STALL_SECONDS
                 self._uploads.end(asked.transfer)  # free its window; the reply reports its state
                 instructions += self._repeat(asked)
         for download in self._downloads.values():
@@ -417,12 +423,17 @@ class Client:
         number = message.request if request is None else request
         return [Send(channel, message.addressed(request=number, session=self.session), payload)]
 
+    @property
+    def _is_bulk_blocked(self) -> bool:
+        is_stuck = self._is_upload_stuck and any(asked.payload is not None for asked in self._asked.values())
+        return is_stuck or self._link.is_bulk_closed
+
     def _repeat(self, asked: _PendingRequest) -> list[Instruction]:
         message = self._proved(asked.message) if isinstance(asked.message, Offer) else asked.message
         if isinstance(message, PortReport) and message.closed_ports != self._link.closed_ports:
             message = message.changed(closed_ports=self._link.closed_ports)
-        if isinstance(message, Progress) and self._link.is_bulk_closed:
-            message = message.changed(is_bulk_closed=True)
+        if isinstance(message, Progress) and self._is_bulk_blocked:
+            message = message.changed(is_bulk_blocked=True)
         return self._send(Channel.CONTROL, message, request=asked.request)
 
     def _handle_answer(self, asked: _PendingRequest, message: Message, now: float) -> list[Instruction]:
@@ -453,6 +464,7 @@ class Client:
             return []
         asked.deadline = now + STALL_SECONDS
         is_again = asked.transfer == grant.transfer
+        self._upload_moved_at = self._upload_moved_at if is_again else now
         self._uploads.begin(grant, asked.payload, self.limits.chunk_bytes, is_again=is_again)
         asked.transfer = grant.transfer
         return []
@@ -476,6 +488,7 @@ class Client:
     def _handle_credit(self, credit: Credit, now: float) -> list[Instruction]:
         before = self._uploads.offset_taken(credit.transfer)
         if self._uploads.credit(credit, now):
+            self._upload_moved_at, self._is_upload_stuck = now, False
             self.traffic.sent += self._uploads.offset_taken(credit.transfer) - before
             self.traffic.deferral = ""
             for asked in self._asked.values():

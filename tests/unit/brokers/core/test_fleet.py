@@ -6,6 +6,7 @@ import pytest
 
 from isles.brokers.core.deliveries import BLOCKED_SECONDS
 from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.handlers.join import PROTOCOL_MAX
 from isles.proto.automatic import AUTOMATIC
 from isles.proto.messages import (
     Accepted,
@@ -32,6 +33,7 @@ NEEDS = {
     "sync.quorum": {"sync": {"quorum": 3}},
     "outer.require_learners": {"num_required": 3},
     "sync.bounded_influence": {"sync": {"bounded_influence": True}},
+    "sync.is_deterministic": {"sync": {"is_deterministic": True, "interval_steps": 8}, "min_rounds": 0},
     "private data": {"features": (*AUTOMATIC, PRIVATE_SITES)},
 }
 
@@ -54,7 +56,7 @@ class Run:
 
     def join(self, role, name):
         client = self.broker.client(role, name)
-        client.join(features=FEATURES)
+        client.join(features=FEATURES, protocol_max=PROTOCOL_MAX)
         return client
 
     def train(self, seconds):
@@ -237,7 +239,7 @@ def test_the_learners_behind_a_relay_share_the_fate_of_its_connections(run, is_m
     shared = dict.fromkeys(("b", "c"), "relay")  # relayed messages come over the relay's connection
     monkeypatch.setattr(type(relay), "connection", property(lambda one: shared.get(one.id, one.id).encode()))
     for client in (relay, run.workers["b"], run.workers["c"]):
-        client.join(features=FEATURES)
+        client.join(features=FEATURES, protocol_max=PROTOCOL_MAX)
     offer, payload = run.offer("c")
     transfer = second_link.ask(offer).transfer
     for offset in range(LONG_SECONDS):
@@ -281,12 +283,52 @@ def test_the_final_model_waits_for_a_far_learners_work_but_not_for_its_downloads
 
 
 def test_others_make_up_for_a_learner_that_cannot_reach_its_relays_bulk_port(run):
-    run.fields["c"] = {"is_bulk_closed": True}
+    run.fields["c"] = {"is_bulk_blocked": True}
     run.train(2)
     assert run.num_counted == 1
     run.fields.clear()
     run.train(2)
     assert run.num_counted == 2
+
+
+@pytest.mark.parametrize("names", ["ab", "abc"])
+def test_blocked_learners_do_not_make_up_for_each_other(run, names):
+    run.fields = {name: {"is_bulk_blocked": True} for name in names}
+    run.train(2)
+    assert (run.num_counted, len(run.alerts)) == (2, len(names))
+
+
+def test_a_link_that_takes_long_for_each_chunk_does_not_flap(run):
+    offer, payload = run.offer("c")
+    transfer = run.workers["c"].ask(offer).transfer
+    for offset in range(4):
+        for _ in range(7):
+            run.merge("ab")
+            run.train(1)
+        run.workers["c"].deliver(Chunk(transfer=transfer, offset=offset), payload[offset : offset + 1], Channel.BULK)
+    run.train(1)
+    assert run.broker.events().count("learner.blocked") <= 1  # nothing tells the first gap from a blocked link
+    assert (run.num_counted, run.stragglers) == (2, ["c"])
+
+
+@pytest.mark.parametrize("is_rejected", [False, True], ids=["paused", "rejected"])
+def test_stragglers_get_their_rounds_back_while_the_fast_learner_delivers_nothing(run, is_rejected):
+    run.step_seconds |= {"b": 8.0, "c": 8.0}
+    run.train(3)
+    if is_rejected:
+        run.broker.router.state.membership.work.reject("a", 0)
+    else:
+        run.fields["a"] = {"is_draining": True}
+    run.train(2)
+    assert (run.stragglers, run.alive["b"].lead_steps) == ([], 15)
+
+
+def test_a_learner_that_is_still_joining_takes_no_place_in_the_quorum(request):
+    run = Run(request, sync={"quorum": 3})
+    run.step_seconds["c"] = 4.0
+    run.join("worker", "d")
+    run.train(3)
+    assert run.activity["c"].straggler.needed_by == "sync.quorum"
 
 
 def test_an_alert_names_the_fragments_that_lag(run):

@@ -5,6 +5,7 @@ import pytest
 from isles.brokers.core.lead import OUTER_START_SECONDS
 from isles.brokers.core.limits import RoutingSettings
 from isles.ops.monitor.rounds import rounds_view
+from isles.brokers.handlers.join import PROTOCOL_MAX
 from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL, AUTOMATIC
 from isles.proto.messages import AskStatus, Lease, Leave, List, Offer, Progress, SyncCosts, Timing, Upload
 from isles.proto.run_record import FEATURES, Budget
@@ -29,7 +30,7 @@ class Run:
 
     def join(self, role, name):
         client = self.broker.client(role, name)
-        client.join(features=FEATURES)
+        client.join(features=FEATURES, protocol_max=PROTOCOL_MAX)
         return client
 
     def lease(self, **fields):
@@ -108,6 +109,24 @@ def test_a_restarted_broker_keeps_the_order_and_a_set_number_of_rounds_holds(mak
 )
 def test_some_runs_always_overlap(make_run, changes):
     assert order_after(make_run(**changes), 5) == (50, False)
+
+
+def test_the_learners_overlap_while_a_released_outer_runs(make_run):
+    run = make_run(may_wait_first=True)
+    run.broker.client("outer", "old").join(features=FEATURES, protocol_max=(3, 6))
+    assert order_after(run, 5) == (50, False)
+
+
+def test_whitening_does_not_end_waiting_first_if_the_link_sets_the_rounds(make_run):
+    run, fields = make_run(may_wait_first=True), {"costs": SyncCosts(round_trip_seconds=0.6)}
+    assert order_after(run, 2.8, fields=fields)[1]
+    assert order_after(run, 1.4, fields=fields, round_seconds=2.8, waits_to_whiten=True)[1]
+
+
+def test_one_learner_that_waited_first_as_a_straggler_does_not_change_the_order(make_run):
+    run = make_run(may_wait_first=True)
+    run.beat("c", 0.2, round_seconds=1.7, overlapped_seconds=1.7, waits_to_whiten=True)
+    assert not order_after(run, 1.7)[1]
 
 
 def test_the_learners_overlap_while_a_released_worker_trains(make_run):

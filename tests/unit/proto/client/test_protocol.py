@@ -434,6 +434,22 @@ def test_a_reset_resumes_transfers_at_once_and_only_once():
     assert client.follow(LinkState(bulk_resets=1), 0.0) == []
 
 
+def test_the_heartbeat_reports_a_closed_bulk_port_and_an_upload_that_stands_still():
+    client, upload, _ = transferring()
+
+    def is_blocked(now):
+        return sent(client.ask(Progress(), now))[0].is_bulk_blocked
+
+    for now, expected in ((STALL_SECONDS, False), (2 * STALL_SECONDS, True)):
+        client.tick(now)
+        client.handle(Grant(request=upload.request, transfer=77, offset=0, credit_chunks=2), now)
+        assert is_blocked(now) is expected
+    client.handle(Credit(transfer=77, offset=CHUNK_BYTES), now)
+    assert not is_blocked(now)
+    client.follow(LinkState(is_bulk_closed=True), now)
+    assert is_blocked(now)
+
+
 def test_a_reset_of_control_alone_repeats_no_chunks():
     client, _, _ = transferring()
     asked = client.ask(AskHeads(), 0.0)
