@@ -4,8 +4,8 @@ import pytest
 
 from isles.brokers.core.lead import OUTER_START_SECONDS
 from isles.brokers.core.limits import RoutingSettings
-from isles.ops.monitor.rounds import rounds_view
 from isles.brokers.handlers.join import PROTOCOL_MAX
+from isles.ops.monitor.rounds import rounds_view
 from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL, AUTOMATIC
 from isles.proto.messages import AskStatus, Lease, Leave, List, Offer, Progress, SyncCosts, Timing, Upload
 from isles.proto.run_record import FEATURES, Budget
@@ -96,6 +96,12 @@ def test_the_order_does_not_alternate(make_run):
     run = make_run(may_wait_first=True)
     orders = [order_after(run, seconds)[1] for seconds in (2.5, 1.25, 2.5, 1.25, 2.5, 4.5, 2.25)]
     assert orders == [True, False, False, False, False, True, True]
+
+
+def test_a_former_straggler_that_waited_first_does_not_set_the_order(make_run):
+    run = make_run(may_wait_first=True)
+    order_after(run, 1.7)
+    assert not run.beat("b", 0.02, overlapped_seconds=1.7, waits_to_whiten=True).waits_first
 
 
 def test_a_restarted_broker_keeps_the_order_and_a_set_number_of_rounds_holds(make_run):
