@@ -18,20 +18,26 @@ POLL_SECONDS: Final = 1.0
 
 
 def read_or_await(
-    read: Callable[[], RunRecord | None], config: Config, logger: Logger, should_stop: Event
+    read: Callable[[], RunRecord | None],
+    config: Config,
+    logger: Logger,
+    should_stop: Event,
+    must_await: Callable[[], bool] = lambda: False,
 ) -> RunRecord | None:
     """Return the run record, or None if this worker is to start the run. An invited one needs a budget for that.
 
     With `--await-run` the wait has no limit, since the first worker may prepare its data for hours.
+    `must_await`, which is called after the first read, has the same effect.
 
     Raises UnreachableError if no run starts within the join timeout, or on a stop request.
     """
     settings, clock = config.section("worker", WorkerSettings), SystemClock()
     record = read()
     may_start = settings.invite is None or config.stated_in("run").keys() & {"tokens", "rounds", "epochs"}
-    if record is not None or (may_start and not settings.await_run):
+    awaits = settings.await_run or must_await()
+    if record is not None or (may_start and not awaits):
         return record
-    seconds = 0.0 if settings.await_run else settings.join_timeout_seconds
+    seconds = 0.0 if awaits else settings.join_timeout_seconds
     logger.info("run.awaited", seconds=seconds)
     deadline = clock.now() + (seconds or math.inf)
     while clock.now() < deadline and not should_stop.wait(POLL_SECONDS):

@@ -72,7 +72,14 @@ class NextRun:
         self._logger = logger
         self._folder: Path | None = None
         self._note = Note()
+        self._has_foreign_checkpoint = False
         self._consents = [Consent(store=first)] if (first := os.environ.get(HELD_VARIABLE)) else []
+
+    def must_await(self) -> bool:
+        """Return whether this worker's flags and data were meant for another run, so that it must not create this."""
+        if self._settings.follow_any_run or self._has_foreign_checkpoint or not self._consents:
+            return False
+        return all(one.store != self.store for one in self._consents)
 
     def enter(self, folder: Path) -> None:
         """Set aside what a locked checkpoint folder holds of a run that is over. Raises as `admit` does."""
@@ -83,14 +90,19 @@ class NextRun:
             note = Note(store=origin, consent=Consent(store=origin))
         # A replica in a new folder has no more rights than the others.
         notes = [note, *(one for one in map(_read_note, folder.parent.iterdir()) if self._is_replica(one))]
-        self._consents = [one.consent for one in notes if one.consent]
+        # A worker that never saw a run's record was still started for that run alone.
+        awaited = [Consent(store=one.store) for one in notes if one.store]
+        self._consents = [one.consent for one in notes if one.consent] or awaited or self._consents
         is_finished = any(one.is_finished for one in notes if one.store == origin)
         if origin not in ("", status.store_id, *status.replaced_stores) and not is_finished:
+            self._has_foreign_checkpoint = True
             return  # the broker refuses this checkpoint, and says why
-        self._check(status)
+        # Stored, so that a restart does not take the new run for the first.
+        note.consent = note.consent or next((one for one in self._consents if one.store != status.store_id), None)
         self._folder, self._note = folder, note
+        self._save()
+        self._check(status)
         if note.store not in ("", status.store_id):
-            self._save()
             _set_aside(folder, note.store)
             text = "Its last run is over, so this worker joins the next one."
             self._logger.info("run.followed", store=status.store_id, text=text)

@@ -198,7 +198,7 @@ class _Worker:
                 on_status=self.next_run.admit,
                 should_stop=self.should_stop.is_set,
             )
-            record = read_or_await(ask, self.config, self.logger, self.should_stop)
+            record = read_or_await(ask, self.config, self.logger, self.should_stop, self.next_run.must_await)
             return "" if record is None else record.model_dump_json()
 
         text = self.ranks.on_leader(read)

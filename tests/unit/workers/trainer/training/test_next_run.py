@@ -1,5 +1,6 @@
 """When a worker follows into another run, and what it keeps."""
 
+from threading import Event
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -9,7 +10,7 @@ from isles.ops.cli.options import load_config
 from isles.proto.errors import ConfigError, RefusedError
 from isles.proto.run_record import PRIVATE_SITES
 from isles.workers.learner.settings import HELD_VARIABLE
-from isles.workers.trainer.training import next_run
+from isles.workers.trainer.training import await_run, next_run
 
 TRUSTS = "task.trust_remote_code=true"
 
@@ -89,7 +90,8 @@ def test_private_data_and_other_remote_code_need_the_opt_in(join, tmp_path, firs
     assert origin(tmp_path / "slot") == "b"
 
 
-def test_the_same_remote_code_and_a_model_without_any_need_no_opt_in(join, tmp_path):
+def test_the_same_remote_code_and_a_model_without_any_need_no_opt_in(join, tmp_path, monkeypatch):
+    monkeypatch.setenv(HELD_VARIABLE, "a")
     join(run_in("a"), TRUSTS)
     join(run_in("b", "a", learning_rate=0.1, data_revision="2"), TRUSTS)
     join(run_in("c", "b", model="hf://c/d"))
@@ -105,3 +107,34 @@ def test_a_run_that_begins_while_the_worker_waits_is_checked_too(join):
             join(empty).admit(run_in("b", "a", is_private=True))
     with pytest.raises(RefusedError, match="another run"):
         join(empty).admit(run_in("c", "b"))
+
+
+def no_run_in(store, *replaced):
+    return SimpleNamespace(**vars(run_in(store, *replaced)) | {"run_record": None})
+
+
+def test_a_worker_creates_only_its_first_run_unless_it_has_opted_in(join, monkeypatch):
+    def creates(worker):
+        config = load_config(("worker", "run"), file=None, stated=[], assignments=["run.tokens=1000"])
+        return not await_run.read_or_await(iter([None, "record"]).__next__, config, Mock(), Event(), worker.must_await)
+
+    monkeypatch.setattr(await_run, "POLL_SECONDS", 0)
+    assert [creates(join(no_run_in("a"))) for _ in range(2)] == [True, True]
+    join(run_in("a", is_private=True))
+    assert not join(no_run_in("lost")).must_await()  # so that the broker refuses its checkpoint
+    assert not any(creates(join(no_run_in("b", "a"), slot=slot)) for slot in ("slot", "slot", "new", "new"))
+    assert creates(join(no_run_in("b", "a"), "worker.follow_any_run=true"))
+
+
+@pytest.mark.parametrize("has_note", [False, True])
+@pytest.mark.parametrize("is_early", [False, True])
+@pytest.mark.parametrize("cause", ["private data", "remote code"])
+def test_a_worker_that_never_joined_its_first_run_needs_the_opt_in_too(join, monkeypatch, has_note, is_early, cause):
+    if has_note:
+        join(no_run_in("a"))
+    for first_store in ("" if has_note else "a", "b"):  # the second is that of a new supervisor
+        monkeypatch.setenv(HELD_VARIABLE, first_store)
+        if is_early:
+            join(no_run_in("b", "a"))
+        with pytest.raises(ConfigError, match=cause):
+            join(run_in("b", "a", is_private=cause == "private data"), TRUSTS)
