@@ -1,6 +1,7 @@
 """Copies of a script with another LoRA scale, other token IDs or other data are told so."""
 
 import random
+from collections import Counter
 
 import numpy as np
 import pytest
@@ -74,6 +75,17 @@ def test_other_token_ids_are_refused_and_unknown_ones_are_not(join, private_data
         join(net(words), private_data=private_data)
     with pytest.raises(ManifestMismatchError, match="other token IDs"):
         join(net("acb"), private_data=private_data)
+
+
+def test_what_only_resembles_a_tokenizer_states_no_token_ids(join):
+    join(net("abc"))
+    for members in [
+        {"get_vocab": lambda _: Counter(["private", "words"])},
+        {"get_vocab": lambda _, texts: texts, "token_to_id": len},
+        {"get_vocab": lambda _: {0: "a"}, "convert_tokens_to_ids": len},
+    ]:
+        (model := net()).tokenizer = type("Own", (), members)()
+        assert join(model) == []
 
 
 def test_a_run_that_recorded_nothing_admits_any_tokenizer(join):

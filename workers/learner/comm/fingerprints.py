@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from typing import Any, Final
 
 from torch import nn
@@ -65,7 +64,8 @@ def warn_of_other_data(first: Mapping[str, str], own: Mapping[str, str], log: Lo
 def find_tokenizer(*holders: object) -> Any:
     """Return the first of `holders` that is a tokenizer, or has one as `tokenizer` or in its `processor`."""
     for holder in holders:
-        if hasattr(type(holder), "get_vocab"):
+        kind = type(holder)
+        if hasattr(kind, "get_vocab") and (hasattr(kind, "convert_tokens_to_ids") or hasattr(kind, "token_to_id")):
             return holder
         attributes = getattr(holder, "__dict__", {})  # a module's own `__getattr__` may warn or raise
         held = (attributes[name] for name in ("tokenizer", "processor") if attributes.get(name, holder) is not holder)
@@ -76,17 +76,17 @@ def find_tokenizer(*holders: object) -> Any:
 
 def _vocabulary(tokenizer: Any, model: nn.Module, local_tensors: Sequence[str]) -> str:
     """Describe the token IDs, unless their embeddings are local. Those are the table of the nearest size."""
-    vocabulary = None
-    with suppress(NotImplementedError):
-        vocabulary = None if tokenizer is None else tokenizer.get_vocab()
-    if not isinstance(vocabulary, Mapping):
+    if tokenizer is None:
         return ""
-    size, local = len(vocabulary), set(map(id, find_local_tensors(model, local_tensors)))
+    try:
+        pairs = sorted((int(number), str(token)) for token, number in tokenizer.get_vocab().items())
+    except Exception:  # noqa: BLE001 - a script's own class may mean anything by this name
+        return ""
+    size, local = len(pairs), set(map(id, find_local_tensors(model, local_tensors)))
     tables = [(abs(one.num_embeddings - size), one) for one in model.modules() if isinstance(one, nn.Embedding)]
     nearest = min((distance for distance, _ in tables), default=0)
     if any(distance == nearest and id(table.weight) in local for distance, table in tables):
         return ""
-    pairs = sorted((int(number), str(token)) for token, number in vocabulary.items())
     return f"{size} tokens with digest {short_digest(pairs)}"
 
 
