@@ -21,6 +21,8 @@ from isles.workers.learner.settings import EvaluatorSettings, WorkerSettings
 
 ROLES: Final[dict[str, ProcessRole]] = {"worker": "worker", "evaluate": "evaluator", "outer": "outer"}
 ROUTE_SETTINGS: Final = ("broker", "relay", "key", "invite", "region")
+CONTAINER_VARIABLE: Final = "SUPERVISOR_IN_CONTAINER"
+"""The chart sets it to 1. It cannot be detected, because nothing restarts a command in a container's shell."""
 
 
 def build(name: str) -> click.Command:
@@ -29,8 +31,7 @@ def build(name: str) -> click.Command:
     @click.option(
         "--hold",
         is_flag=True,
-        help="Wait while the run needs no process, outlast any outage, and follow into the next run. Exit unasked only "
-        "if the GPU is unavailable, so that a container restarts.",
+        help="Wait while the run needs no process, outlast any outage, and follow into the next run.",
     )
     @click.argument("command", nargs=-1, required=True)
     def supervise(*, hold: bool, command: Sequence[str]) -> int:
@@ -39,7 +40,7 @@ def build(name: str) -> click.Command:
         It is given up after invalid input, a refusal, a lack of memory, or one error three times without progress.
         The broker is told, so that `isles follow` names it. Give the broker and the key as flags or variables.
         """
-        return supervisor_of(command).run(holds=hold)
+        return supervisor_of(command).run(holds=hold, is_container=os.environ.get(CONTAINER_VARIABLE) == "1")
 
     return supervise
 

@@ -157,7 +157,7 @@ def _supervise(arguments: Sequence[str]) -> int:
 
     os.environ[SUPERVISED_VARIABLE] = "1"
     supervisor = supervisor_of([*CONTAINER_ENTRY, *arguments])
-    code = supervisor.run(holds=True, retry_file=KEYS_DIR / FILE_NAME, finished_file=FINISHED_FILE)
+    code = supervisor.run(holds=True, is_container=True, retry_file=KEYS_DIR / FILE_NAME, finished_file=FINISHED_FILE)
     return 0 if supervisor.is_abandoned else code
 
 

@@ -78,7 +78,7 @@ class ProcessSupervisor:
     def __init__(self, process: Supervised, logger: Logger) -> None:
         self._process = process
         self._logger = logger
-        self._holds = False
+        self._holds = self._is_container = False
         self._connection: Connection | None = None
         self._dial_at = self._ask_at = 0.0
         self._acknowledged: ProcessReport | None = None
@@ -104,20 +104,28 @@ class ProcessSupervisor:
     def is_stopping(self) -> bool:
         return bool(self._stop_signal)
 
-    def run(self, *, holds: bool = False, retry_file: Path | None = None, finished_file: Path | None = None) -> int:
+    def run(
+        self,
+        *,
+        holds: bool = False,
+        is_container: bool = False,
+        retry_file: Path | None = None,
+        finished_file: Path | None = None,
+    ) -> int:
         """Run the process until it ends normally, is asked to stop or is given up. Return its last exit code.
 
         Args:
             holds: Return only when asked to stop, because an exit would cause a restart. The process then runs
-                whenever the run needs it, and is never given up for a fault that may pass. The exception is an
-                unavailable GPU, which only a restart of the container may bring back.
+                whenever the run needs it, and is never given up for a fault that may pass.
+            is_container: An exit restarts the container. Return if the GPU is unavailable, since only that restart
+                may bring it back.
             retry_file: When this file is written again, a process that was given up gets another try.
             finished_file: Exists while the run has finished, so that this is known after a reboot without a broker.
         """
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             if signal.getsignal(number) != signal.SIG_IGN or number == signal.SIGTERM:
                 signal.signal(number, self._forward)
-        self._holds, code = holds, 0
+        self._holds, self._is_container, code = holds, is_container, 0
         was_finished = finished_file is not None and finished_file.exists()
         try:
             while True:
@@ -196,7 +204,7 @@ class ProcessSupervisor:
         return 0
 
     def _needs_new_container(self, code: int) -> bool:
-        return self._holds and code == GpuUnavailableError.exit_code and not self.is_stopping
+        return self._is_container and code == GpuUnavailableError.exit_code and not self.is_stopping
 
     def _hold(self, code: int, is_retry_asked: Callable[[], bool], finished_file: Path | None) -> None:
         """Wait without a process, and so without a GPU, until there is a reason to start one."""

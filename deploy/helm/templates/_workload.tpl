@@ -4,6 +4,7 @@
 {{- $labels := dict "app.kubernetes.io/instance" $root.Release.Name "app.kubernetes.io/component" $role.name }}
 {{- $input := and $role.trains $values.inputClaim }}
 {{- $env := $role.env | default dict }}
+{{- if hasPrefix "isles supervise " $role.command }}{{ $_ := set $env "SUPERVISOR_IN_CONTAINER" "1" }}{{ end }}
 {{- range $section, $table := $values.settings }}{{ range $key, $value := $table }}
 {{- $_ := set $env (printf "ISLES_%s__%s" $section $key | upper) (kindIs "string" $value | ternary $value (toJson $value)) }}
 {{- end }}{{ end }}

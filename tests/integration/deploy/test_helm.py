@@ -98,6 +98,7 @@ def test_an_embedded_store_is_persistent_and_workers_get_gpus(helm):
     (worker,) = specs["run-worker-us"]["template"]["spec"]["containers"]
     assert worker["resources"] == {"limits": {"cpu": "4", "nvidia.com/gpu": "1"}, "requests": {"memory": "1Gi"}}
     assert {"name": "ISLES_WORKER__DEVICE", "value": "cuda"} in worker["env"]
+    assert {"name": "SUPERVISOR_IN_CONTAINER", "value": "1"} in worker["env"]
 
 
 def test_scaling_a_region_changes_no_pod_template(helm):

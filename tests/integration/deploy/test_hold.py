@@ -23,7 +23,7 @@ class Held:
         return broker
 
     def held(self, *words):
-        return self.start("isles", "supervise", "--hold", *words, self.address)
+        return self.start("isles", "supervise", "--hold", *words, self.address, SUPERVISOR_IN_CONTAINER="1")
 
     def failing(self, error, code, text="The Hub does not answer."):
         """Hold a stand-in for a worker that always fails with this error."""

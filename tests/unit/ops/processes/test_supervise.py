@@ -1,12 +1,14 @@
 """`isles supervise` around a shell script that stands in for a worker, with no broker to report to."""
 
 import json
+import os
 import re
 import signal
 import subprocess
 
 import pytest
 
+from isles.ops.compose import container
 from isles.ops.processes.child_process import isles_command
 from isles.proto.exit_codes import HOPELESS_CODES
 from support.wait import WAIT_SECONDS, until
@@ -60,6 +62,23 @@ def test_a_killed_process_restarts_and_a_stop_reaches_it(supervise, tmp_path):
 def test_a_process_is_restarted_until_its_gpu_is_back(supervise, tmp_path):
     assert supervise("[ $(wc -l < starts) = 4 ] || exit 13").wait(WAIT_SECONDS) == 0
     assert [line["event"] for line in logged(tmp_path)] == ["child.died"] * 3
+
+
+def test_a_held_process_without_its_gpu_is_restarted_outside_a_container(supervise, tmp_path):
+    process = supervise("[ $(wc -l < starts) = 2 ] || exit 13", "--hold")
+    until(lambda: "child.held" in (tmp_path / "log").read_text(), "the end of the second start", [process])
+    process.terminate()
+    assert process.wait(WAIT_SECONDS) == 0
+
+
+def test_the_entry_point_of_compose_exits_without_its_gpu(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(os, "environ", dict(os.environ))
+    monkeypatch.setattr(signal, "signal", lambda *_: None)
+    monkeypatch.setattr("isles.ops.processes.supervise.GPU_PAUSE_SECONDS", 0)
+    monkeypatch.setattr(container, "FINISHED_FILE", tmp_path / "finished")
+    monkeypatch.setattr(container, "CONTAINER_ENTRY", ["sh", "-c", "exit 13", "isles"])
+    assert container.main(["worker", "--key=missing.key"]) == 13
 
 
 def test_a_pod_stays_up_after_giving_up(supervise, tmp_path):
