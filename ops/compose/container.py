@@ -243,7 +243,7 @@ def _claim(_logger: Logger) -> None:
 def _prepare(logger: Logger) -> None:
     from isles.brokers.store.places import parse_place
     from isles.ops.compose.next_run import RunVolumes
-    from isles.ops.compose.prepare import prepare_next, prepare_run
+    from isles.ops.compose.prepare import prepare_next, prepare_run, stated_settings
     from isles.ops.compose.results import SHARED_UMASK
     from isles.ops.follow.event_command import parse_command
 
@@ -258,7 +258,8 @@ def _prepare(logger: Logger) -> None:
             volumes = RunVolumes(store, LAST_SETTINGS, RESULT_DIR, SAVED_DIR, logger)
             volumes.complete()
             if name:
-                volumes.start_next(name, partial(prepare_next, share, logger=logger, input_dir=INPUT_DIR))
+                prepare = partial(prepare_next, share, logger=logger, input_dir=INPUT_DIR)
+                volumes.start_next(name, stated_settings(share), prepare)
         elif name:
             raise UsageError("NEXT_RUN cannot move a run in PostgreSQL. Stop it, and set another COMPOSE_PROJECT_NAME.")
         prepare_run(share, store, LAST_SETTINGS, logger, INPUT_DIR)

@@ -7,8 +7,9 @@ later start completes it. Meanwhile the volume has no index, so a broker refuses
 from __future__ import annotations
 
 import itertools
+import json
 import shutil
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -42,16 +43,18 @@ class RunVolumes:
     """The evaluator's volume."""
     logger: Logger
 
-    def start_next(self, name: str, prepare: Callable[[Path, Path], None]) -> None:
+    def start_next(self, name: str, settings: Mapping[str, str], prepare: Callable[[Path, Path], None]) -> None:
         """Make `name` the present run, unless it is. `prepare` checks it, given its store and its file of settings.
 
-        Raises UsageError, or what `prepare` raises. Nothing has moved then.
+        Raises UsageError, or what `prepare` raises. Nothing has moved then. The present run may be named only with
+        the `settings` of its last start.
         """
         if not is_name(name):
             raise ConfigError(f"NEXT_RUN={name!r:.80} is not a valid name. Use lower-case letters, digits and dashes.")
         if (self.store / INDEX_NAME).exists():
             with read_store(self.store) as store:
                 if Lineage.read(store.index).name == name:
+                    self._check_repeated(name, settings, has_begun=run_record(store.index) is not None)
                     return
         if self._is_taken(name):
             raise ConfigError(f"NEXT_RUN={name} is the name of an earlier run. Give a new name, or none to resume.")
@@ -60,6 +63,7 @@ class RunVolumes:
             with lock_store(self.store) as old:
                 lineage = Lineage.read(old.index)
                 if run_record(old.index) is None:  # there is nothing to keep
+                    self.last_settings.unlink(missing_ok=True)
                     Lineage(name=name, replaced=lineage.replaced).write(old.index)
                     return
                 shutil.rmtree(draft, ignore_errors=True)
@@ -83,6 +87,17 @@ class RunVolumes:
                 self._swap(ready)
             finally:
                 lock.release()
+
+    def _check_repeated(self, name: str, settings: Mapping[str, str], *, has_begun: bool) -> None:
+        last = json.loads(self.last_settings.read_bytes()) if self.last_settings.exists() else settings
+        if not (keys := sorted({key for key, _ in last.items() ^ settings.items()})):
+            return
+        if has_begun:
+            raise ConfigError(
+                f"NEXT_RUN={name} is the name of the present run, which has other settings: {', '.join(keys)}. Give "
+                "another name to start a new run, or none to change this one."
+            )
+        self.last_settings.unlink()  # a kill may leave the run created and its settings unwritten
 
     def _swap(self, ready: Path) -> None:
         runs = ready.parent

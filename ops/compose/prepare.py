@@ -66,7 +66,7 @@ def prepare_run(share: Share, store: Place, last_file: Path, logger: Logger, inp
         UsageError: If an input cannot be read, or the run cannot have these settings. It is then unchanged.
     """
     config = _load(SECTIONS["prepare"], share.settings)
-    settings = {key: without_secrets(str(one.value)) for key, one in config.stated.items()}
+    settings = stated_settings(share)
     last = json.loads(last_file.read_bytes()) if last_file.exists() else None
     record, progress = _read_run(store)
     if settings != last or progress < 1:  # a finished run needs no data to give its results
@@ -106,6 +106,12 @@ def prepare_next(share: Share, store: Path, last_file: Path, logger: Logger, inp
         task = make_task(None, task_name(config), own_task_settings(config), data_messages)
         shared_task_settings(task)
         plan_budget(config, task)
+
+
+def stated_settings(share: Share) -> dict[str, str]:
+    """Return the run's settings in the form in which those of the last start are kept."""
+    config = _load(SECTIONS["prepare"], share.settings)
+    return {key: without_secrets(str(one.value)) for key, one in config.stated.items()}
 
 
 def _load(sections: Sequence[str], settings: Sequence[Setting]) -> Config:

@@ -14,7 +14,7 @@ from isles.brokers.store.places import lock_store
 from isles.ops.admin.reconfigure import read_record, write_record
 from isles.ops.compose.flags import parse_flags
 from isles.ops.compose.next_run import RunVolumes
-from isles.ops.compose.prepare import prepare_next
+from isles.ops.compose.prepare import prepare_next, stated_settings
 from isles.proto.errors import StoreLockedError, UsageError
 from support.releases import unpack
 
@@ -31,7 +31,8 @@ def volumes(tmp_path, monkeypatch):
 
 def up(volumes, name, flags="--task.corpus corpus --seed 5"):
     volumes.complete()
-    volumes.start_next(name, partial(prepare_next, parse_flags(flags, {"us": 1}).share_of("prepare"), logger=Mock()))
+    share = parse_flags(flags, {"us": 1}).share_of("prepare")
+    volumes.start_next(name, stated_settings(share), partial(prepare_next, share, logger=Mock()))
 
 
 def files():
@@ -110,3 +111,24 @@ def test_a_kill_before_any_move_loses_nothing(volumes, monkeypatch):
         assert (files(), lineage(volumes.store)) == expected, fatal
         assert read_record(volumes.store / "runs/run-1/store") == record
     assert fatal >= 9
+
+
+@pytest.mark.parametrize("flags", ["--seed 5 --tokens 9M", "--seed 5 --task.width 16", ""])
+def test_the_present_name_is_refused_with_other_settings_once_its_run_has_begun(volumes, flags):
+    record = read_record(volumes.store)
+    up(volumes, "second")
+    write_record(volumes.store, record)
+    with pytest.raises(UsageError, match=r"present run, which has other settings: .* another name .* or none"):
+        up(volumes, "second", f"--task.corpus corpus {flags}")
+    up(volumes, "second")
+    assert read_record(volumes.store) == record
+
+
+@pytest.mark.parametrize("name", ["second", "third"])
+def test_a_run_that_has_not_begun_may_be_corrected_also_with_a_kill(volumes, name):
+    record = read_record(volumes.store)
+    up(volumes, "second")
+    up(volumes, name, "--seed 6")
+    write_record(volumes.store, record)  # but not its settings
+    up(volumes, name, "--seed 6")
+    assert lineage(volumes.store).name == name
