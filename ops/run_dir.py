@@ -7,7 +7,7 @@ workers/<id>/       learner checkpoints          summary.json           run summ
 keys/               one key per process          relays/                relay stores and settings
 model/              result of --model            models/tokens-<N>/     models kept by --save-every
 models/best/        lowest validation loss       logs/up.out            output of a detached launcher
-finished-<round>/   result before training on
+finished-<round>/   result before training on    next-run               path of the run that took the keys
 """
 
 from __future__ import annotations
@@ -42,8 +42,23 @@ EPOCH_FILE: Final = "tokens_per_epoch"
 FLAGS_FILE: Final = "start-flags"
 """The flags of the last start that are no settings. An event command may hold a secret, so only its owner reads it."""
 STOP_FILE: Final = "stop-requested"
+STAGED_KEYS: Final = "keys.tmp"
+EARLIER_KEYS: Final = "earlier-keys"
+"""Holds the key folders that `--after` has replaced."""
 FIRST_NAMES: Final = frozenset(
-    {"lock", "logs", "workers", "store", "keys", "state.json.tmp", EPOCH_FILE, FLAGS_FILE, STOP_FILE}
+    {
+        "lock",
+        "logs",
+        "workers",
+        "store",
+        "keys",
+        "state.json.tmp",
+        EPOCH_FILE,
+        FLAGS_FILE,
+        STOP_FILE,
+        STAGED_KEYS,
+        EARLIER_KEYS,
+    }
 )
 """Entries that a run folder may contain before its state is first written."""
 
