@@ -156,10 +156,10 @@ class Ending:
         return _progress(record, self.heads)
 
     def finish_now(self, record: RunRecord, operator: str, now: float) -> list[Log]:
-        """End the run at an operator's request, unless it has ended."""
-        if self._end is not None:
+        """End the run at an operator's request, unless it has ended for a reason that cannot lapse."""
+        if self.reason in ("budget", "operator"):
             return []
-        end = self._begin_end(record, now)
+        end = self._end or self._begin_end(record, now)
         self._index.require_format(FORMAT_WITH_ENDS)
         self._put(end.model_copy(update={"is_ended_by_operator": True}))
         return [Log("info", "run.ended_by_operator", {"num_learners": len(end.learners), "operator": operator})]

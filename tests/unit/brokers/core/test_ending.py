@@ -390,3 +390,13 @@ def test_the_stored_status_names_an_end_by_privacy_budgets(run):
     end = StoredEnd(budget=Budget(tokens=1000), is_final=True, is_privacy_spent=True)
     run.broker.index.put_value(RUN_END, end.model_dump_json().encode())
     assert view_of_index(run.broker.index, "").health.summary == "Every site has spent its privacy budget."
+
+
+@pytest.mark.parametrize("cause", ["is_privacy_spent", "is_patience_spent"])
+def test_finishing_keeps_an_end_from_lapsing(run, cause):
+    ending, record = run.broker.router.state.ending, ledger.run_record(run.broker.index)
+    ending.review(record, (), 0.0, **{cause: True})
+    ending.finish_now(record, "finish", 0.0)
+    run.restart()
+    run.learner("late")
+    assert (stored_reason(run), run.state.final_versions) == ("operator", (0, 0))
