@@ -258,6 +258,7 @@ class Relay:
                 return [Publish(hint)] if link == 0 else []
             case Welcomed(welcome):
                 state.outbox.note_home(welcome.broker_incarnation)
+                state.links.note_store(welcome.store)
                 logged = log("info", "link.joined", link=link, broker_incarnation=welcome.broker_incarnation)
                 return [logged, *forwarding.forward(state), *fetch_handlers.fetch_next(state)]
             case Answered(ask) if isinstance(ask, RelayBeat):

@@ -27,6 +27,7 @@ class Links:
     clients: list[Client]
     bytes_up: int = 0
     bytes_down: int = 0
+    _store: str = ""
     homes: dict[int, str] = field(default_factory=dict)
     """Link -> incarnation of the home broker that opened its session."""
 
@@ -50,6 +51,12 @@ class Links:
         """Reopen the sessions that are not with the broker incarnation `home`. A retry could be seconds away."""
         stale = [link for link, known in self.homes.items() if known != home and self.clients[link].session]
         return [one for link in stale for one in self.split(link, self.clients[link].start(now))[0]]
+
+    def note_store(self, store: str) -> None:
+        """Count the traffic of each run from zero."""
+        if self._store not in ("", store):
+            self.bytes_up = self.bytes_down = 0
+        self._store = store
 
     def note_chunk(self, payload: Bytes | None) -> None:
         """Count the bytes of a chunk from the home broker."""

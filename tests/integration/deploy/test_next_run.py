@@ -58,6 +58,8 @@ def test_an_untouched_region_trains_each_run_that_its_owner_allows(projects):
     twin.down()
     region.down()  # so it misses the end
     at_broker("finish")
+    assert "finished -> training" in at_broker("change", "--tokens=100M")
+    at_broker("finish")
     assert "NEXT_RUN=" in home.wait().finish()
 
     assert next_run("private", "--private-data") is None

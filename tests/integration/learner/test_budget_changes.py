@@ -4,7 +4,7 @@ import pytest
 from integration.learner.test_epochs import Worker, count, flush_until
 
 from isles import Budget
-from isles.proto.messages import RaiseBudget
+from isles.proto.messages import Finish, RaiseBudget
 from isles.proto.observability.logs import ListLogger
 from support.wait import until
 
@@ -43,6 +43,16 @@ def test_a_running_learner_follows_a_raised_budget(make_cluster):
         toy.train_until(lambda: learner.budget_reached)
         assert learner.load_final_weights()
     assert cluster.status().totals.tokens_merged == 400
+
+
+def test_a_script_stops_when_an_operator_ends_the_run_and_its_work_is_merged(make_cluster):
+    cluster = make_cluster()
+    with cluster.make(budget=Budget(tokens=10_000)) as toy:
+        toy.train(10)
+        assert cluster.ask(Finish()).outdated == ()
+        flush_until(toy.learner, lambda: toy.learner.budget_reached)
+        assert toy.learner.load_final_weights()
+    assert cluster.status().totals.tokens_merged == 100
 
 
 def test_the_built_in_trainer_reads_the_added_epochs_on_the_longer_schedule(make_cluster):

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from isles.brokers.relay.proxy import PROXIED_REQUESTS_FROM
+from isles.brokers.relay.upstream import make_links
 from isles.proto.client.protocol import Notified, Refused, Send, Welcomed
 from isles.proto.messages import (
     Accepted,
@@ -186,3 +187,12 @@ def test_a_message_on_the_wrong_channel_is_refused(harness: Any) -> None:
     errors = [send.message for send in harness.sent if isinstance(send.message, Error)]
     assert [error.code for error in errors] == ["bad-message", "bad-message"]
     assert harness.ends == []
+
+
+def test_the_traffic_of_each_run_is_counted_from_zero():
+    links, counts = make_links("relay", "ab" * 8, "us", 1), []
+    for store in ("first", "first", "next"):
+        links.note_store(store)
+        links.note_chunk(b"12345")
+        counts.append(links.bytes_down)
+    assert counts == [5, 10, 5]
