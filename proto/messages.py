@@ -1163,6 +1163,8 @@ class Credit(Message):
     tag = 21
     transfer: Count
     offset: Count
+    arrived_at: float = 0.0
+    """The receiver's monotonic time in seconds, by which the sender tells packet loss from a queue. 0 if unknown."""
 
 
 class Fetch(Message):

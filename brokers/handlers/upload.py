@@ -182,7 +182,7 @@ def handle_chunk(state: State, session: Session, arrival: MessageArrived, messag
 def chunk_written(state: State, event: ChunkWritten) -> list[Instruction]:
     """Send more credit to the uploader."""
     granted = _chunk_gone(state, event.transfer)
-    written = state.uploads.wrote(event.transfer, event.offset)
+    written = state.uploads.wrote(event.transfer, event.offset, state.now)
     if written is None:
         return granted
     upload, credit = written

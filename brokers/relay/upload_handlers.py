@@ -115,7 +115,7 @@ def handle_chunk(state: RelayState, session: Session, arrival: MessageArrived, m
 def chunk_written(state: RelayState, event: ChunkWritten) -> list[Instruction]:
     """Send more credit to the uploader."""
     granted = _chunk_gone(state, event.transfer)
-    written = state.uploads.wrote(event.transfer, event.offset)
+    written = state.uploads.wrote(event.transfer, event.offset, state.now)
     if written is None:
         return granted
     upload, credit = written

@@ -146,7 +146,7 @@ class Downloads:
         while download.pieces and download.pieces[0].end <= download.taken:
             piece = download.pieces.popleft()
         if piece is not None:
-            flow.window.take(piece, now)
+            flow.window.take(piece, now, message.arrived_at)
         if download.taken < download.blob.size_bytes:
             return self._read_on(download)
         self.drop(download.number)

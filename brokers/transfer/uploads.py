@@ -307,13 +307,13 @@ class Uploads:
                 granted.append((upload, self._grant(upload)))
         return granted
 
-    def wrote(self, transfer: int, offset: int) -> tuple[Upload, Credit] | None:
+    def wrote(self, transfer: int, offset: int, now: float) -> tuple[Upload, Credit] | None:
         """Record that the bytes below `offset` are written, and return the CREDIT to send."""
         upload = self._open.get(transfer)
         if upload is None:
             return None
         upload.written = max(upload.written, offset)
-        return upload, Credit(transfer=transfer, offset=upload.written)
+        return upload, Credit(transfer=transfer, offset=upload.written, arrived_at=now)
 
     def finish(self, transfer: int, now: float) -> Upload | None:
         """Remove and return an upload that has become durable."""

@@ -507,6 +507,7 @@ class Client:
             return self._restart(download, str(error))
         if credit is None:
             return []
+        credit = credit.changed(arrived_at=now)
         download.deadline, download.num_passed = now + STALL_SECONDS, 0
         self.traffic.received += len(download.received) - before
         self.traffic.deferral = ""

@@ -92,7 +92,7 @@ class Uploads:
         """Apply an acknowledgement and return whether it belongs to an open upload."""
         upload = self._open.get(credit.transfer)
         if upload is not None and (piece := upload.credit(credit.offset)) is not None:
-            self._window.take(piece, now)
+            self._window.take(piece, now, credit.arrived_at)
         return upload is not None
 
     def end(self, transfer: int) -> bool:

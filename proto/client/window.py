@@ -7,8 +7,9 @@ slow link, the window is a few hundred kilobytes, sent in smaller chunks. On a l
 megabytes, as far as credit allows.
 
 Packet loss delays chunks too, because TCP holds back everything behind a lost packet until it is retransmitted. A
-smaller window does not cure that. The acknowledgements tell the two apart, also through proxies: a queue releases
-chunks at the link's pace, and a retransmission releases several at once, after a pause.
+smaller window does not cure that. The arrival times tell the two apart, also through proxies: a queue releases
+chunks at the link's pace, and a retransmission releases several at once, after a pause. The receiver supplies these
+times, because its acknowledgements also bunch up behind traffic in the other direction.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ LOSS_SECONDS_MAX: Final = 1.0
 LOSS_PIECES: Final = 32 * PIECES
 """Chunks for which a link counts as lossy after the last sign. A time would run out between two transfers."""
 BURST_SPEEDUP: Final = 10
-"""A chunk that is acknowledged at this multiple of the transfer's rate was released with the one before."""
+"""A chunk that arrives at this multiple of the transfer's rate was released with the one before."""
 BURST_BYTES_PER_SECOND_MIN: Final = 50e6
 """Lowest rate of such a release. On a shared link, chunks also come in bursts, but at the whole link's rate."""
 
@@ -71,7 +72,7 @@ class Window:
     """Whether the next chunk waits until nothing is in flight, to measure the minimum RTT."""
     _path_seconds: float = math.inf
     """Lowest RTT ever. It is not renewed, so the queues of other senders cannot raise the delay allowed for loss."""
-    _taken_at: float = -math.inf
+    _arrived_at: float = -math.inf
     _last_rtt_seconds: float = math.inf
     _was_held_up: bool = False
     """Whether the last chunk took much longer than the one before. A queue grows gradually."""
@@ -87,8 +88,8 @@ class Window:
         """Preferred chunk size. The receiver may impose a smaller one."""
         return max(PIECE_BYTES_MIN, round(self.num_bytes) // PIECES)
 
-    def take(self, piece: Piece, now: float) -> None:
-        """Update the window from an acknowledged chunk."""
+    def take(self, piece: Piece, now: float, arrived_at: float = 0.0) -> None:
+        """Update the window from an acknowledged chunk. `arrived_at` is on the receiver's clock, or 0 if unknown."""
         seconds = max(1e-6, now - piece.sent_at)
         is_measured = self._is_probing_rtt and piece.in_flight == piece.num_bytes
         if is_measured or seconds <= self._min_rtt_seconds:
@@ -96,7 +97,8 @@ class Window:
         elif now - self._measured_at > RENEW_SECONDS:
             self._is_probing_rtt = True
         self._path_seconds = min(self._path_seconds, seconds)
-        self._detect_loss(piece, seconds, now)
+        if arrived_at:
+            self._detect_loss(piece, seconds, arrived_at)
         loss_seconds = min(LOSS_SECONDS_MAX, LOSS_ROUND_TRIPS * self._path_seconds) if self._lossy_pieces_left else 0.0
         unqueued_seconds = max(self._min_rtt_seconds, self._path_seconds + loss_seconds)
         ratio = (unqueued_seconds + QUEUE_SECONDS) / seconds
@@ -109,9 +111,9 @@ class Window:
         self.num_bytes += (wanted - self.num_bytes) * piece.num_bytes / piece.in_flight
         self.num_bytes = max(LEAST_BYTES, self.num_bytes)
 
-    def _detect_loss(self, piece: Piece, seconds: float, now: float) -> None:
+    def _detect_loss(self, piece: Piece, seconds: float, arrived_at: float) -> None:
         """Count the link as lossy if this chunk arrived together with one that was held up."""
-        gap, self._taken_at = now - self._taken_at, now
+        gap, self._arrived_at = arrived_at - self._arrived_at, arrived_at
         burst_rate = max(BURST_BYTES_PER_SECOND_MIN, BURST_SPEEDUP * piece.in_flight / seconds)
         is_released = self._was_held_up and gap < piece.num_bytes / burst_rate
         self._lossy_pieces_left = LOSS_PIECES if is_released else max(0, self._lossy_pieces_left - 1)

@@ -3,6 +3,7 @@
 import pytest
 
 from isles.brokers.relay.events import LinkChanged
+from isles.proto.client.window import Window
 from isles.proto.messages import Accepted, AskStatus, Channel, Fetch, Progress, Upload
 from isles.proto.transport.link_state import LinkState
 from support.broker_harness import blob_of
@@ -69,3 +70,14 @@ def test_the_worker_that_starts_a_run_is_named_until_it_is_gone(empty_broker, si
     empty_broker.advance(silent_seconds)
     assert alerts(first).keys() == named
     assert "client.unblocked" not in empty_broker.events()
+
+
+def test_arrival_times_reach_the_sender_in_both_directions_of_both_hops(harness, outer, offer_of, monkeypatch):
+    times = {}
+    monkeypatch.setattr(Window, "take", lambda window, _piece, _now, at: times.update({id(window): at}))
+    outer.send(Upload(blob=blob_of(DATA)), DATA)
+    harness.advance(3)
+    client = harness.new_client().join()
+    client.ask(*offer_of())
+    client.fetch(blob_of(DATA))
+    assert list(times.values()) == [3.0] * 4

@@ -76,7 +76,7 @@ class Link:
             piece = sender.pieces.popleft()
             sender.in_flight -= piece.num_bytes
             sender.num_taken += piece.num_bytes
-            sender.window.take(piece, self.now)
+            sender.window.take(piece, self.now, self.now)
             self._send(number)
         self.now = until
 
@@ -193,3 +193,14 @@ def test_the_bursts_of_a_crowded_link_are_not_taken_for_loss():
     link = Link(200 * MEGABIT, 0.08, num_senders=32)
     link.run(100.0)
     assert link.longest_queue(30.0) < 0.6
+
+
+@pytest.mark.parametrize(
+    ("arrivals", "is_lossy"), [((7.0, 7.4, 7.4), True), ((7.0, 7.1, 7.2), False), ((0, 0, 0), False)]
+)
+def test_acknowledgements_that_bunch_up_on_their_way_back_are_no_sign_of_loss(arrivals, is_lossy):
+    window = Window()
+    for now, arrived_at in zip((0.2, 0.6, 0.6), arrivals, strict=True):
+        before = window.num_bytes
+        window.take(Piece(0, 64 << 10, 0.0, 256 << 10), now, arrived_at)
+    assert (window.num_bytes >= before) is is_lossy
