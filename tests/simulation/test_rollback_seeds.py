@@ -3,7 +3,7 @@
 from isles.ops.simulation.simulator import Simulator
 from isles.workers.learner.sync.state_machine import SyncStateMachine
 
-SEED = 17
+SEED = 38
 
 
 def test_a_run_is_rolled_back_and_forth_among_other_faults():

@@ -198,7 +198,7 @@ def test_the_chunk_size_does_not_affect_a_version(monkeypatch: pytest.MonkeyPatc
     before = [vector.tobytes() for vector in vars(state).values()]
     deltas = [random_vector(4, scale=0.01), random_vector(5, scale=0.01)]
     whole = next_version(state, deltas, record_of([1.0, 2.0], 0.5, sync), sync)
-    for name in ("merge.rules", "optim.nesterov"):
+    for name in ("merge.rules", "merge.nesterov"):
         monkeypatch.setattr(f"isles.outer.{name}.CHUNK_VALUES", 17)
     pieces = next_version(state, deltas, record_of([1.0, 2.0], 0.5, sync), sync)
     assert pieces.update == whole.update
