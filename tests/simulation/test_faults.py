@@ -48,8 +48,8 @@ QUICK_SEEDS = {
     "permanent-row": 12,
     "row-in-version": 0,
     "states-in-commit": 5,
-    "settle": 2,
-    "reset": 2,
+    "settle": 3,
+    "reset": 3,
     "live-quorum": 14,
     "one-open": 0,
     "subtract-when-applied": 0,
@@ -59,7 +59,7 @@ QUICK_SEEDS = {
     "fsync": 2,
     "folder-fsync": 2,
     "digests": 6,
-    "lost-payloads": 9,
+    "lost-payloads": 20,
     "upload-credit": 6,
     "download-credit": 6,
     "relay-receipt": 57,
@@ -70,7 +70,7 @@ QUICK_SEEDS = {
     "stored-budget": 15,
     "rollback-fence": 3,
     "wait-bound": 18,
-    "wait-for-outer": 18,
+    "wait-for-outer": 37,
 }
 """Mutation -> a seed that detects it early, which is tried first."""
 
