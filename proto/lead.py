@@ -61,7 +61,7 @@ def is_one_machine_quicker(break_even: float, num_learners: int) -> bool:
 
     Args:
         break_even: The run's time over that of its steps, which is the machines that the learners must be worth.
-        num_learners: Their number M. In short runs with slow rounds, they were worth about sqrt(M) machines.
+        num_learners: Their number M. In short runs with slow rounds, they were mostly worth less than sqrt(M).
     """
     return num_learners > 1 and break_even > math.sqrt(num_learners)
 

@@ -269,6 +269,15 @@ def test_with_very_slow_rounds_four_workers_are_worth_two_machines_only_by_waiti
     assert waiting.speed_up < hurried.speed_up < 1
 
 
+@pytest.mark.soak
+@pytest.mark.timeout(1800)
+def test_the_mlp_keeps_its_speed_ups_in_the_published_table():
+    table = run("quality/speed_up.py", f"--text={__file__}", "--workloads=mlp", "--workers=8")  # it reads no text
+    for steps, measured in {100: (1.5, 1.3, 1.4, 0.3), 400: (7.4, 7.2, 1.5, 1.5)}.items():
+        found = map(float, cells(table, f"{steps} | 8")[3:])
+        assert all(one >= 0.85 * figure for one, figure in zip(found, measured, strict=True)), table
+
+
 def test_the_worth_is_measured_against_the_best_rate_of_each_length():
     from benchmarks.convergence.results import Results, Run
     from benchmarks.quality.speed_up import RATE_FACTORS, Cell, Study, round_time
