@@ -76,6 +76,7 @@ STARTERS = {
     "ops/processes/child_process.py": "everything that `isles up` supervises, with a log of its own",
     "ops/processes/supervise.py": "the worker or evaluator of `isles supervise`",
     "proto/runtime/staging.py": "two renames, between which a kill of the writer must not fall",
+    "ops/cli/finish.py": "`isles up`, which writes the results of a stopped run",
     "ops/cli/simulate.py": "git, for the current commit",
     "ops/simulation/seeds.py": "a pool that runs seeds in parallel",
     "workers/learner/loader_signals.py": "starts none; sets the signal mask of the DataLoader workers",

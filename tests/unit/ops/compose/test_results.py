@@ -36,4 +36,5 @@ def test_every_hint_is_a_host_path_or_a_command_for_this_project(tmp_path, statu
     assert steps.pop("adapter", "out/model") == "out/model"
     assert ("Ctrl-C" in steps.get("stop", "")) == (status == "finished")
     assert steps
-    assert all(command.startswith("docker compose -p second ") for command in steps.values())
+    commands = (command.removeprefix("NEXT_RUN=new-name ") for command in steps.values())
+    assert all(command.startswith("docker compose -p second ") for command in commands)

@@ -111,6 +111,7 @@ def test_an_old_run_costs_no_more_than_a_young_one(
             checkpoint(outer, version + 4)
 
     def costs(head: int) -> dict[str, int]:
+        worker.ask(AskVersion(fragment=0, base_version=head))  # so that no earlier download is kept for it
         broker.advance(broker.settings.flush_seconds)  # and pruned blobs are deleted
         acts: dict[str, Callable[[], object]] = {
             "HELLO": lambda: broker.client("worker", worker.id, worker.incarnation).join(),
