@@ -30,6 +30,7 @@ from isles.workers.learner.settings import WorkerSettings
 from isles.workers.sampling.shards import ShardPlan, ShardReader
 from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 from isles.workers.trainer.tasks.settings import TaskSettings
+from isles.workers.trainer.training.next_run import NextRun
 from isles.workers.trainer.training.run_task import explicit_settings, make_task, shared_task_settings
 from isles.workers.trainer.training.trainer import Trainer, TrainerRuntime, TrainerSettings
 from isles.workers.trainer.training.worker import _Worker, rate_fractions
@@ -423,8 +424,9 @@ class ScriptedWorker(_Worker):
 
 
 def scripted_worker(*outcomes: str | Exception, finds: list[RunRecord | None]) -> ScriptedWorker:
+    next_run = NextRun(resolve({}), lambda: pytest.fail("this worker follows no run"), ListLogger())
     worker = ScriptedWorker(
-        resolve({}), WorkerSettings(), ListLogger(), Event(), IdentityLock("us-0"), torch.device("cpu")
+        resolve({}), WorkerSettings(), ListLogger(), Event(), IdentityLock("us-0"), next_run, torch.device("cpu")
     )
     for name, value in {"records": finds, "outcomes": list(outcomes), "trained": []}.items():
         object.__setattr__(worker, name, value)
