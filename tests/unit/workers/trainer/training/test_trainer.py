@@ -11,6 +11,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from isles.ops.settings import section_models
 from isles.proto.config.loader import Override, resolve
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import (
@@ -424,7 +425,7 @@ class ScriptedWorker(_Worker):
 
 
 def scripted_worker(*outcomes: str | Exception, finds: list[RunRecord | None]) -> ScriptedWorker:
-    next_run = NextRun(resolve({}), lambda: pytest.fail("this worker follows no run"), ListLogger())
+    next_run = NextRun(resolve(section_models()), lambda: pytest.fail("this worker follows no run"), ListLogger())
     worker = ScriptedWorker(
         resolve({}), WorkerSettings(), ListLogger(), Event(), IdentityLock("us-0"), next_run, torch.device("cpu")
     )
