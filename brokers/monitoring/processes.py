@@ -55,6 +55,8 @@ class Processes:
     def record(self, key_name: str, supervisor: str, report: ProcessReport, unix: float) -> list[Log]:
         """Record a report. Call inside an index transaction."""
         name, unix = f"{key_name}/{supervisor}", max(0.0, unix)
+        if name not in self._table:  # its key changes with its route, and no other client knows its random ID
+            name = next((known for known in self._table if known.endswith(f"/{supervisor}")), name)
         before = self._table.get(name)
         if before is not None and before.report.state != "running":  # its last report is final
             return []

@@ -24,11 +24,20 @@ def test_one_key_cannot_crowd_out_the_failures_of_another():
     index = BrokerHarness().index
     with index.transaction():
         processes = Processes(index)
-        processes.record("honest", "ab", FAILED, 0.0)
+        processes.record("honest", "ab" * 8, FAILED, 0.0)
         for number in range(PROCESSES_MAX):
             processes.record("noisy", f"{number:x}", FAILED.changed(text=""), 1.0)
     assert len(processes.infos()) == PROCESSES_MAX
     assert processes.infos()[0].report == FAILED
+
+
+def test_a_supervisor_that_returns_to_its_relay_stays_one_process():
+    index = BrokerHarness().index
+    with index.transaction():
+        processes = Processes(index)
+        processes.record("tokyo", "ab", FAILED.changed(state="running"), 0.0)
+        processes.record("tokyo.relay", "ab", FAILED, 60.0)
+    assert [(one.report, one.started_unix) for one in processes.infos()] == [(FAILED, 0.0)]
 
 
 def test_only_an_evaluator_announces_models_and_a_repeated_request_counts_once():
