@@ -30,6 +30,8 @@ class Learners(Protocol):
 
     def is_draining(self, learner: str) -> bool: ...
 
+    def is_outpaced(self, learner: str) -> bool: ...
+
     def has_contributed(self, learner: str) -> bool: ...
 
 
@@ -89,7 +91,10 @@ class DataLeases:
             # A learner that asks while idle has found only shards whose epochs are all read.
             if is_draining or not (held or self._index.free_shards(1, num_shards)):
                 self.free(self._learners.stalled.keys() - {learner})
-            self._index.put_shard_holder(self._index.free_shards(num_missing, num_shards), learner)
+            # A slow learner's shards fall epochs behind. If it got them back, the run would wait for all those epochs.
+            avoided = given_back if given_back and self._learners.is_outpaced(learner) else {}
+            free = self._index.free_shards(num_missing + len(avoided), num_shards)
+            self._index.put_shard_holder(sorted(free, key=lambda shard: shard in avoided)[:num_missing], learner)
         return self._index.shards_of(learner)
 
     def _lease_group(self, learner: str, group: ShardGroup, held: Collection[int]) -> None:

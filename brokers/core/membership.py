@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from isles.brokers.core.data_leases import DataLeases
-from isles.brokers.core.stragglers import Delay
+from isles.brokers.core.stragglers import Delay, slower_by
 from isles.brokers.core.unmerged import UnmergedWork
 from isles.brokers.store.index import Index, StoredLearner
 from isles.proto.automatic import INTERVAL_MIN, TRANSFER_ROUND_TRIPS, effective_learners
@@ -377,6 +377,13 @@ class Membership:
         A stalled learner is not told yet, because its communication thread would lease them again.
         """
         return not self._wake(learner).is_stalled and learner in self.shards.lost
+
+    def is_outpaced(self, learner: str) -> bool:
+        """Return whether a learner is a straggler, or another takes clearly quicker steps."""
+        stepping = (one for one in self._learners.values() if one.is_live and one.timing.step_seconds)
+        own = self._wake(learner)
+        quickest = min(stepping, key=lambda one: one.timing.step_seconds, default=own)
+        return learner in self.stragglers or slower_by(_delay(own), _delay(quickest)) == "steps"
 
     def is_draining(self, learner: str) -> bool:
         return self._wake(learner).is_draining

@@ -60,7 +60,7 @@ def find_stragglers(delays: Mapping[str, Delay], run: RunLength) -> dict[str, st
     quickest = next((delays[name] for name in order if delays[name].is_measured), None)
     if quickest is None:
         return {}
-    causes = {name: cause for name in order if (cause := _cause(delays[name], quickest, run.outer_seconds))}
+    causes = {name: cause for name in order if (cause := slower_by(delays[name], quickest, run.outer_seconds))}
     alike = [delays[name] for name in order if name not in causes]
     rate, longest = sum(one.tokens_per_second for one in alike), alike[-1].seconds
     is_alone = sum(one.tokens_per_second > 0 for one in alike) == 1
@@ -73,7 +73,7 @@ def find_stragglers(delays: Mapping[str, Delay], run: RunLength) -> dict[str, st
     return dict(list(causes.items())[num_kept:])
 
 
-def _cause(own: Delay, quickest: Delay, outer_seconds: float) -> str:
+def slower_by(own: Delay, quickest: Delay, outer_seconds: float = 0.0) -> str:
     """Return what makes a learner clearly slower than the quickest, or an empty string."""
     steps = own.step_seconds - SLOWER_FACTOR * quickest.step_seconds - STEP_NOISE_SECONDS
     link = own.link_seconds - SLOWER_FACTOR * quickest.link_seconds - LINK_NOISE_SECONDS - outer_seconds

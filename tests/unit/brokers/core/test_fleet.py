@@ -19,6 +19,7 @@ from isles.proto.messages import (
     List,
     Offer,
     Progress,
+    Shards,
     SyncCosts,
     Timing,
     Upload,
@@ -329,6 +330,19 @@ def test_a_learner_that_is_still_joining_takes_no_place_in_the_quorum(request):
     run.join("worker", "d")
     run.train(3)
     assert run.activity["c"].straggler.needed_by == "sync.quorum"
+
+
+@pytest.mark.parametrize(("step_seconds", "reader"), [(0.1, "c"), (0.5, "a")])
+def test_a_shard_that_fell_epochs_behind_at_a_slow_learner_goes_to_a_quick_one(run, step_seconds, reader):
+    def exchange(name, num_wanted, returned):
+        return run.workers[name].ask(Shards(num_wanted=num_wanted, returned=returned, num_shards=4)).shards
+
+    run.step_seconds["c"] = step_seconds
+    run.train(1)
+    [lagging] = exchange("c", 1, {})
+    exchange("a", 0, dict.fromkeys(exchange("a", 3, {}), 5))
+    held = {"c": exchange("c", 1, {lagging: 1}), "a": exchange("a", 1, {})}
+    assert held[reader] == {lagging: 1}
 
 
 def test_an_alert_names_the_fragments_that_lag(run):
