@@ -416,9 +416,8 @@ class RoundStateMachine:
         if self._is_draining(contributors):
             return min(self._grace_seconds, self.sync.grace_max_seconds)
         missing = (info for info in self._members if info.is_live and info.learner not in contributors)
-        if self._waits_first and any(
-            info.steps for info in missing
-        ):  # a learner finishes its interval before it answers
+        # A learner finishes its interval before it answers. One without a step may still be loading the model.
+        if self._waits_first and any(info.steps for info in missing):
             return self._grace_seconds + automatic.interval_seconds(self._members, self.budget, self._rounds_wanted)
         return self._grace_seconds
 

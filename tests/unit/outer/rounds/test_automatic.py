@@ -234,10 +234,12 @@ def test_a_slow_outer_whitens_for_learners_that_wait_first(start, rows, learners
     assert (record.merge_rule, record.interval_steps) == (rule, steps // 10)
 
 
-def test_a_round_gives_learners_that_wait_first_the_time_for_an_interval(start, rows, learners):
+@pytest.mark.parametrize(("steps", "seconds"), [(1, 0.5 + 20 * 0.1), (0, 0.5)], ids=["training", "still joining"])
+def test_a_round_gives_learners_that_wait_first_the_time_for_an_interval(start, rows, learners, steps, seconds):
     harness = start(100 * 200 * len(learners))
-    list_waiting_first(harness, rows[:1], [one.changed(tokens_per_second=1000) for one in learners])
-    assert harness.timer_at - harness.clock.now() == pytest.approx(0.5 + 20 * 0.1)
+    listed = [one.changed(tokens_per_second=1000, steps=steps, tokens=100 * steps) for one in learners]
+    list_waiting_first(harness, rows[:1], listed)
+    assert harness.timer_at - harness.clock.now() == pytest.approx(seconds)
 
 
 def test_a_fixed_run_records_no_choice_and_refuses_a_whitened_record(choose):
