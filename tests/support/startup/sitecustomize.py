@@ -2,7 +2,11 @@
 
 import atexit
 import gc
+import marshal  # noqa: TID251 - only for a file beside the bytecode, which Python loads in the same way
 import os
+import sys
+from contextlib import suppress
+from importlib.machinery import PathFinder
 
 YOUNG_COLLECTIONS = 200
 """Collections of the second generation before a full one. With the default of 10, those take a tenth of an import."""
@@ -15,5 +19,41 @@ def skip_last_collection(pid):
         gc.freeze()
 
 
+def cache_model_scan(module):
+    """Keep transformers' index of its model files beside its bytecode. Building it takes a fifth of the import."""
+    from pathlib import Path
+
+    source, scan = Path(module.__file__), module.create_import_structure_from_path
+    models = source.parents[1] / "models"
+    cache = Path(module.__spec__.cached).with_suffix(f".{source.stat().st_mtime_ns}.models")  # one per installation
+
+    def cached_scan(path):
+        if Path(path) not in (models, models / "__init__.py"):
+            return scan(path)
+        with suppress(OSError):
+            return marshal.loads(cache.read_bytes())
+        index = scan(path)
+        with suppress(OSError):
+            (partial := cache.with_suffix(f".{os.getpid()}")).write_bytes(marshal.dumps(index))
+            partial.replace(cache)
+        return index
+
+    module.create_import_structure_from_path = cached_scan
+
+
+class ModelScanFinder:
+    def find_spec(self, name, path, target=None):
+        if name != "transformers.utils.import_utils" or not (spec := PathFinder.find_spec(name, path, target)):
+            return None
+
+        def exec_module(module, execute=spec.loader.exec_module):
+            execute(module)
+            cache_model_scan(module)
+
+        spec.loader.exec_module = exec_module
+        return spec
+
+
 gc.set_threshold(*gc.get_threshold()[:2], YOUNG_COLLECTIONS)
 atexit.register(skip_last_collection, os.getpid())
+sys.meta_path.insert(0, ModelScanFinder())
