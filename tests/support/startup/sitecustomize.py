@@ -2,7 +2,6 @@
 
 import atexit
 import gc
-import marshal  # noqa: TID251 - only for a file beside the bytecode, which Python loads in the same way
 import os
 import sys
 from contextlib import suppress
@@ -19,22 +18,35 @@ def skip_last_collection(pid):
         gc.freeze()
 
 
+def to_json(value):
+    """Tag each container with its type. JSON has no sets, and only text as keys."""
+    if isinstance(value, str):
+        return value
+    return {type(value).__name__: list(map(to_json, value.items() if isinstance(value, dict) else value))}
+
+
+def from_json(tagged):
+    [(kind, items)] = tagged.items()
+    return {"dict": dict, "frozenset": frozenset, "set": set, "tuple": tuple}[kind](items)
+
+
 def cache_model_scan(module):
     """Keep transformers' index of its model files beside its bytecode. Building it takes a fifth of the import."""
+    import json
     from pathlib import Path
 
     source, scan = Path(module.__file__), module.create_import_structure_from_path
     models = source.parents[1] / "models"
-    cache = Path(module.__spec__.cached).with_suffix(f".{source.stat().st_mtime_ns}.models")  # one per installation
+    cache = Path(module.__spec__.cached).with_suffix(f".{source.stat().st_mtime_ns}.json")  # one per installation
 
     def cached_scan(path):
         if Path(path) not in (models, models / "__init__.py"):
             return scan(path)
         with suppress(OSError):
-            return marshal.loads(cache.read_bytes())
+            return json.loads(cache.read_bytes(), object_hook=from_json)
         index = scan(path)
         with suppress(OSError):
-            (partial := cache.with_suffix(f".{os.getpid()}")).write_bytes(marshal.dumps(index))
+            (partial := cache.with_suffix(f".{os.getpid()}")).write_text(json.dumps(to_json(index)))
             partial.replace(cache)
         return index
 
