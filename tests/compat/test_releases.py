@@ -166,7 +166,7 @@ def test_a_stored_run_of_private_sites_keeps_its_budget_and_replays(release, tmp
 
 
 @pytest.mark.long
-@of_releases(FOURTH, FIFTH)
+@of_releases(FOURTH, soak(FIFTH))
 def test_a_stored_privacy_ledger_counts_on(release, tmp_path):
     from support.private_site import epsilon_for
 
@@ -184,11 +184,12 @@ def flat_weights(folder):
     ("release", "name"),
     [
         (THIRD, "streamed"),
-        (THIRD, "qlora"),
-        (FOURTH, "classifier"),
-        (FIFTH, "t5"),
-        (SIXTH, "classifier"),
         (SEVENTH, "classifier"),
+        # Other tests in CI resume a run of each of these releases.
+        soak(THIRD, "qlora"),
+        soak(FOURTH, "classifier"),
+        soak(FIFTH, "t5"),
+        soak(SIXTH, "classifier"),
     ],
     indirect=["release"],
 )
