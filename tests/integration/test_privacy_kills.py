@@ -14,6 +14,7 @@ from isles.proto.messages import AskHistory, AskStatus, Hello
 from isles.proto.runtime.clock import SystemClock
 from support import private_site
 from support.private_site import BATCH_SIZE, NOISE, SAMPLE_RATE, epsilon_for, epsilon_of
+from support.speed import python_path
 from support.wait import WAIT_SECONDS, until
 
 STEPS_ALLOWED = 400
@@ -39,7 +40,7 @@ def test_the_epsilon_after_kills_covers_every_step_that_was_sent(address, tmp_pa
     def start():
         """Return the process, and the epsilon that it resumes with."""
         command = [sys.executable, "-m", private_site.__name__, address, tmp_path, repr(limit)]
-        environment = {**os.environ, "PYTHONPATH": str(Path(private_site.__file__).parents[1])}
+        environment = {**os.environ, "PYTHONPATH": python_path(Path(private_site.__file__).parents[1])}
         process = subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         processes.append(process)
         return process, float(process.stdout.readline())

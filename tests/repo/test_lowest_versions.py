@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 from packaging.version import Version
 
+from support.speed import python_path
+
 PRINT_VERSIONS = "import sys; from importlib.metadata import version; print(*map(version, sys.argv[1:]))"
 LOG_TO_A_TERMINAL = """
 import sys
@@ -32,7 +34,7 @@ def test_the_lowest_declared_versions_train(project, tmp_path):
     subprocess.run([sys.executable, "-m", "pip", "install", *options, *pins], check=True)
 
     def run(*command, **variables):
-        environment = {**os.environ, "PYTHONPATH": str(packages), **variables}
+        environment = {**os.environ, "PYTHONPATH": python_path(packages), **variables}
         return subprocess.check_output(command, cwd=tmp_path, env=environment, text=True)
 
     found = run(sys.executable, "-c", PRINT_VERSIONS, *lowest).split()

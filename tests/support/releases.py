@@ -24,6 +24,7 @@ import tomllib
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from support.speed import python_path
 from support.wait import WAIT_SECONDS, until
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -132,7 +133,7 @@ def check_out(commit, folder):
     if (api := folder / "isles" / "isles").is_dir():  # the top of the package, as an installation has it
         shutil.copytree(api, api.parent, dirs_exist_ok=True)
     (folder / "isles" / "__init__.py").touch()
-    return {**os.environ, "PYTHONPATH": str(folder)}
+    return {**os.environ, "PYTHONPATH": python_path(folder)}
 
 
 def unpack(commit, folder):

@@ -38,11 +38,15 @@ def freeze_before_a_new_file(item):
         gc.freeze()
 
 
+def python_path(*folders):
+    """Return a PYTHONPATH of these folders with which a process starts quickly."""
+    return os.pathsep.join(str(folder) for folder in (*folders, STARTUP) if folder)  # an earlier sitecustomize wins
+
+
 @pytest.fixture(autouse=True)
 def quick_child_processes(request):
     """Give the children of a slow test `startup/sitecustomize.py`. The other tests keep the interpreter's defaults."""
     with pytest.MonkeyPatch.context() as patch:  # the fixture `monkeypatch` would then outlast the test's fixtures
         if is_slow(request.node):
-            paths = [os.environ.get("PYTHONPATH"), str(STARTUP)]  # last, since only the first such module is loaded
-            patch.setenv("PYTHONPATH", os.pathsep.join(filter(None, paths)))
+            patch.setenv("PYTHONPATH", python_path(os.environ.get("PYTHONPATH")))
         yield

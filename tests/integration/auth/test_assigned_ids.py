@@ -21,6 +21,7 @@ from isles.proto.errors import RefusedError
 from isles.proto.observability.logs import SilentLogger
 from isles.workers.learner.identity import IDENTITY_NAME
 from isles.workers.trainer.training.worker import serve
+from support.speed import python_path
 
 if TYPE_CHECKING:
     from tests.integration.auth.conftest import BrokerProcess, JsonLines
@@ -43,7 +44,7 @@ class Claimants:
     def __init__(self, lines: Callable[[Any], JsonLines]) -> None:
         program = Path(__file__).with_name("claimants.py")
         environment = {key: value for key, value in os.environ.items() if not key.startswith("ISLES_")}
-        environment["PYTHONPATH"] = str(Path(__file__).parents[2])
+        environment["PYTHONPATH"] = python_path(Path(__file__).parents[2])
         self._process = subprocess.Popen(
             [sys.executable, "-P", str(program)],
             stdin=subprocess.PIPE,

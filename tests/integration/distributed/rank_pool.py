@@ -11,6 +11,7 @@ from pathlib import Path
 import torch
 from torch import distributed as dist
 
+from support.speed import python_path
 from support.wait import TIME_SCALE
 
 COLLECTIVE_SECONDS = 100 * TIME_SCALE
@@ -23,7 +24,7 @@ class RankPool:
         environment = {key: value for key, value in os.environ.items() if not key.startswith("ISLES_")}
         loopback = "lo0" if sys.platform == "darwin" else "lo"
         environment |= {"GLOO_SOCKET_IFNAME": loopback, "NCCL_SOCKET_IFNAME": loopback, "OMP_NUM_THREADS": "1"}
-        environment["PYTHONPATH"] = str(Path(__file__).parents[2])
+        environment["PYTHONPATH"] = python_path(Path(__file__).parents[2])
         self.logs = [folder / f"rank-{rank}.txt" for rank in range(size)]
         self.processes = []
         for rank, path in enumerate(self.logs):

@@ -26,6 +26,7 @@ from isles.proto.errors import BrokerLostError, ManifestMismatchError, UsageErro
 from isles.proto.messages import AskStatus, RaiseBudget
 from isles.proto.observability.logs import ListLogger
 from support.ports import free_address
+from support.speed import python_path
 from support.wait import WAIT_SECONDS
 
 pytestmark = [
@@ -328,7 +329,11 @@ def test_two_ranks_form_one_learner(tmp_path):
     launch = ["--nproc-per-node=2", "--master-addr=127.0.0.1", f"--master-port={free_address().control_port}"]
     command = [sys.executable, "-m", "torch.distributed.run", *launch, here / "callback_ranks.py"]
     loopback = "lo0" if sys.platform == "darwin" else "lo"
-    variables = {"PYTHONPATH": str(here.parents[1]), "GLOO_SOCKET_IFNAME": loopback, "NCCL_SOCKET_IFNAME": loopback}
+    variables = {
+        "PYTHONPATH": python_path(here.parents[1]),
+        "GLOO_SOCKET_IFNAME": loopback,
+        "NCCL_SOCKET_IFNAME": loopback,
+    }
     with subprocess.Popen(command, cwd=tmp_path, env=os.environ | variables) as ranks:
         try:
             assert ranks.wait(2 * WAIT_SECONDS) == 0
