@@ -53,7 +53,7 @@ def cache_model_scan(module):
     module.create_import_structure_from_path = cached_scan
 
 
-class ModelScanFinder:
+class TransformersFinder:
     def find_spec(self, name, path, target=None):
         if name != "transformers.utils.import_utils" or not (spec := PathFinder.find_spec(name, path, target)):
             return None
@@ -61,6 +61,8 @@ class ModelScanFinder:
         def exec_module(module, execute=spec.loader.exec_module):
             execute(module)
             cache_model_scan(module)
+            # The hf extra has no SciPy. With it, every model imports an optimizer for object detection.
+            module.is_scipy_available = lambda: False
 
         spec.loader.exec_module = exec_module
         return spec
@@ -68,4 +70,4 @@ class ModelScanFinder:
 
 gc.set_threshold(*gc.get_threshold()[:2], YOUNG_COLLECTIONS)
 atexit.register(skip_last_collection, os.getpid())
-sys.meta_path.insert(0, ModelScanFinder())
+sys.meta_path.insert(0, TransformersFinder())
