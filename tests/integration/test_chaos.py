@@ -130,7 +130,7 @@ def test_a_corrupted_payload_does_not_stop_the_run(small_run: SmallRun) -> None:
 
 
 def test_chaos_command_attaches_to_a_run_and_refuses_invalid_plans(small_run: SmallRun, tmp_path: Path) -> None:
-    process = small_run.begin(*FLAGS, "--outers=2", "--log-level=debug")
+    process = small_run.begin(*FLAGS, "--outers=2", "--log-level=debug", "--step-seconds=0.2")
     small_run.wait_for(process, lambda: small_run.count("broker", "round.committed") >= 4, "round 4")
     holder = next(one["outer"] for one in small_run.events("broker") if one["event"] == "outer.leased")
     plan = write_plan(

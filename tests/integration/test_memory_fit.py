@@ -10,6 +10,7 @@ import torch
 
 from isles.workers.trainer.models.quantisation import FORMAT
 from isles.workers.trainer.tasks.discovery import load_task
+from support.speed import STARTUP
 from support.wait import WAIT_SECONDS, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(900)]
@@ -107,7 +108,7 @@ def test_a_worker_that_runs_out_of_memory_splits_further(
     small_run, tiny_model, chat_file, tmp_path, monkeypatch, ranks
 ):
     (tmp_path / "faults").mkdir()
-    (tmp_path / "faults" / "sitecustomize.py").write_text(FAULTS)
+    (tmp_path / "faults" / "sitecustomize.py").write_text((STARTUP / "sitecustomize.py").read_text() + FAULTS)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path / "faults"))
     model, data = tiny_model(), chat_file()
     flags = (f"--model={model}", f"--data={data}", "--workers=us=1", "--batch-size=3", "--no-evaluator", "--device=cpu")

@@ -145,7 +145,9 @@ def test_three_workers_stream_a_mixture_through_a_kill_a_joiner_and_server_error
     address = f"--broker=127.0.0.1:{port}"
 
     def start(name, *arguments):
-        command = [sys.executable, "-c", COUNTING_WORKER, tmp_path / f"{name}.seen", *arguments]
+        counting = "-c", COUNTING_WORKER, tmp_path / f"{name}.seen"
+        program = counting if arguments[0] == "worker" else ("-m", "isles.ops.cli.main")
+        command = [sys.executable, *program, *arguments]
         with (tmp_path / f"{name}.log").open("w") as log:
             variables = os.environ | {"AWS_ENDPOINT_URL": proxy.endpoint, "OMP_NUM_THREADS": "1"}
             started[name] = subprocess.Popen(command, stdout=log, stderr=log, env=variables, cwd=tmp_path)
