@@ -61,6 +61,7 @@ def train_through_a_kill(run, *flags):
     return summary
 
 
+@pytest.mark.soak  # the doctor kills a worker too, and test_architectures.py samples and exports
 def test_a_fine_tune_survives_a_kill_resumes_and_gives_the_loss_of_the_cpu(small_run, flags, held_out, capsys):  # noqa: F811
     precisions = ("--precision=bf16", "--set=worker.us-1.precision=fp16")
     first = train_through_a_kill(small_run, *flags, "--load-in-4bit", *precisions)

@@ -200,7 +200,7 @@ def test_interrupted_run_drains_exits_with_130_and_resumes(up: Up, tmp_path: Pat
     assert again["val_loss_first"] == first["val_loss_first"]
 
 
-@pytest.mark.long
+@pytest.mark.soak  # the tests before and after it stop a run and preempt a worker
 def test_sigterm_to_every_process_leaves_a_fresh_checkpoint_and_a_resumable_run(up, tmp_path):
     run_dir = tmp_path / "run"
     flags = ("--workers=us=1", "--no-evaluator", "--set=worker.checkpoint_seconds=3600")
@@ -331,7 +331,7 @@ def test_a_relay_for_each_region_carries_the_run_and_may_be_killed(up: Up, tmp_p
     }  # fmt: skip
 
 
-@pytest.mark.long
+@pytest.mark.soak  # deploy/test_invite_network.py adds a worker to a run too
 def test_manually_started_worker_joins_at_the_head(up: Up, tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     process = up("--workers=us=1", "--no-evaluator", "--step-seconds=0.1", "--rounds=100000")
