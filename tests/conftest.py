@@ -37,9 +37,15 @@ def pytest_collection():
     gc.disable()  # the libraries and the collected tests live until the exit
 
 
-@pytest.hookimpl(trylast=True)
+def pytest_ignore_collect(collection_path, config):
+    return speed.needs_no_import(collection_path, config) or None  # False would override the other rules
+
+
+@pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(items):
     """Order the selected tests, and scale each one's timeout like the limit of its waits."""
+    speed.check_long_marks(items)
+    yield
     speed.start_with_slow_files(items)
     if TIME_SCALE != 1:
         for item in items:

@@ -1,8 +1,9 @@
-"""Hooks and a fixture that shorten a run of many tests: the order of files, and less garbage collection."""
+"""Hooks and a fixture that shorten a run of many tests: the choice and order of files, and less garbage collection."""
 
 import gc
 import os
 from collections import Counter
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -19,6 +20,23 @@ def timeout_seconds(item):
 
 def is_slow(item):
     return item.get_closest_marker("slow") or item.get_closest_marker("long")
+
+
+@cache
+def names_long_mark(path):
+    return "mark.long" in path.read_text(encoding="utf-8")
+
+
+def needs_no_import(path, config):
+    """Return whether `make long` can leave this file out. Each of its processes would collect ten thousand tests."""
+    return config.option.markexpr == "long and not soak" and path.match("test_*.py") and not names_long_mark(path)
+
+
+def check_long_marks(items):
+    """Refuse a long test that `make long` would not find. `make test` collects them all."""
+    for item in items:
+        if item.get_closest_marker("long") and not names_long_mark(item.path):
+            raise pytest.UsageError(f"{item.nodeid} is long, so its file must contain `pytest.mark.long`")
 
 
 def start_with_slow_files(items):
