@@ -7,12 +7,6 @@ ABSENT = {
     "trl",
 }  # fmt: skip
 """torch and the libraries for it. Any other missing module is a failure."""
-ASK_FOR_THEM = {
-    "test_a_custom_task_gets_its_own_unit_and_hints",
-    "test_a_custom_task_with_a_model_gets_transformers",
-    "test_preferred_versions_name_no_build_and_not_isles",
-}
-"""Tests that need one of those to be installed, but do not import it."""
 CATEGORY = "need torch"
 
 
@@ -35,7 +29,7 @@ def pytest_make_collect_report(collector):
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item, call):
     report = yield
-    if call.excinfo and (needs_torch(call.excinfo.value) or item.originalname in ASK_FOR_THEM):
+    if call.excinfo and needs_torch(call.excinfo.value):
         report.outcome, report.longrepr, report.needs_torch = "skipped", (str(item.path), 0, CATEGORY), True
     return report
 
