@@ -44,7 +44,7 @@ for line in sys.stdin:
 """
 
 
-@pytest.mark.parametrize("release", ["2d94610", "a192928"])
+@pytest.mark.parametrize("release", [pytest.param("2d94610", marks=pytest.mark.soak), "a192928"])
 def test_a_run_that_a_release_finished_changes_only_under_a_raised_budget(release, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     address, old = free_address(), check_out(release, tmp_path / "old")

@@ -45,7 +45,7 @@ def broker(store):
     [
         ("94fe3828", True),
         ("c59699b6", False),
-        ("2b818bff", False),
+        pytest.param("2b818bff", False, marks=pytest.mark.soak),
         pytest.param("de1ead89", False, marks=pytest.mark.soak),
     ],
 )

@@ -71,6 +71,7 @@ def check_first_merged(history: dict[str, Any]) -> None:
     assert any("us-1" in one["participants"] for one in later)
 
 
+@pytest.mark.soak  # test_rate_changes.py and test_next_run.py change a stopped run too
 def test_change_command_updates_a_stopped_store(small_run: Any, tmp_path: Path) -> None:
     process = small_run.begin("--workers=us=1", "--no-evaluator", "--rounds=1000")
     small_run.wait_for(process, lambda: small_run.count("broker", "round.committed") >= 2, "round 2")
@@ -127,6 +128,7 @@ def test_live_run_follows_a_raised_budget_and_replays(small_run: Any) -> None:
 # ------------------------------------------------------------------------------------------------------ initial weights
 
 
+@pytest.mark.soak  # test_cli.py runs `isles init` too
 def test_a_run_starts_from_the_weights_of_another(small_runs: Callable[[str], Any]) -> None:
     first, second = small_runs("first"), small_runs("second")
     summary = first.finish(first.begin("--workers=us=1", "--rounds=12"))

@@ -14,7 +14,7 @@ CHECKS = ["forked loader", "bf16 autocast", "fp16 autocast", "fp32", "4-bit", "r
 @pytest.mark.timeout(900)
 @pytest.mark.soak
 def test_all_checks_pass_on_the_cpu(capsys):
-    """`make long` runs them on emulated GPUs."""
+    """`make long` runs all but DDP on emulated GPUs."""
     from isles.ops.cli.main import run
 
     code = run(["doctor", "--device", "cpu", "--json"])

@@ -53,7 +53,9 @@ assert DDPMPipeline.from_pretrained(folder)(num_inference_steps=2).images[0].siz
 @pytest.mark.parametrize(
     "num_workers", [pytest.param(1, marks=pytest.mark.long), pytest.param(2, marks=pytest.mark.soak)]
 )
-@pytest.mark.parametrize("example", USES)
+@pytest.mark.parametrize(  # test_own_samplers.py trains sentence embeddings too
+    "example", [pytest.param("sentence_embeddings", marks=pytest.mark.soak), "whisper_seq2seq", "diffusers_unet"]
+)
 def test_an_example_survives_a_kill_and_its_result_loads_without_isles(tmp_path, example, num_workers):
     def run(*arguments):
         variables = os.environ | {"HF_HUB_OFFLINE": "1", "HF_HOME": str(tmp_path / "hf")}

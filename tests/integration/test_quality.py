@@ -360,7 +360,7 @@ def test_the_defaults_beat_plain_averaging_in_a_short_run(monkeypatch):
     assert unwaited.bits_up + unwaited.bits_down < 64 / 100
 
 
-@pytest.mark.long
+@pytest.mark.soak  # the next test trains a GPT too
 def test_two_learners_pretrain_a_gpt_as_well_as_data_parallel():
     from benchmarks.quality.cases import DATA_PARALLEL, ISLES, Sources, Trial, Workload
     from benchmarks.quality.training import train

@@ -35,6 +35,7 @@ def has_recovered(run: SmallRun, seen: int) -> bool:
     return {"us-0", "eu-0"} <= learners and sum(one["event"] == "round.committed" for one in later) >= 4
 
 
+@pytest.mark.soak  # relay/test_region.py kills relays and cuts their links too
 def test_relay_faults_lose_no_work(small_run: SmallRun) -> None:
     plan = small_run.run_dir.with_name("plan.toml")
     plan.write_text("".join(f"[[fault]]\n{fault}\n" for fault in FAULTS), encoding="utf-8")

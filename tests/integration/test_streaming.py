@@ -129,9 +129,8 @@ def test_one_reader_fetches_its_sample_its_documents_and_a_few_parts_ahead(s3, w
     assert trained_bytes < sum(proxy.sizes) < 1.1 * (trained_bytes + ahead_bytes)
 
 
-@pytest.mark.parametrize(
-    "outage_seconds", [pytest.param(2, marks=pytest.mark.long), pytest.param(60, marks=pytest.mark.soak)]
-)
+@pytest.mark.soak  # the next test streams a mixture, and the reader's unit tests have server errors
+@pytest.mark.parametrize("outage_seconds", [2, 60])
 def test_three_workers_stream_a_mixture_through_a_kill_a_joiner_and_server_errors(
     s3,
     web,

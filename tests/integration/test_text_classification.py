@@ -30,9 +30,8 @@ def model(tmp_path, monkeypatch):
     return save_classifier(tmp_path / "bert", initializer_range=0.1)
 
 
-@pytest.mark.parametrize(
-    "num_workers", [pytest.param(1, marks=pytest.mark.long), pytest.param(2, marks=pytest.mark.soak)]
-)
+@pytest.mark.soak  # tests/gpu trains a classifier, and tests/compat resumes one
+@pytest.mark.parametrize("num_workers", [1, 2])
 def test_a_classifier_survives_a_kill_and_its_result_loads_without_isles(small_run, model, tmp_path, num_workers):
     from support.text_classifiers import WORDS, write_table
 

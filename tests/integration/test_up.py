@@ -162,7 +162,7 @@ def test_run_finishes_and_can_be_extended_sampled_and_exported(up: Up, tmp_path:
     assert exported.read_bytes() == parameters_of(run_dir)
 
 
-@pytest.mark.long
+@pytest.mark.soak  # learner/test_training.py repeats a deterministic run too
 def test_two_deterministic_runs_of_one_seed_have_equal_parameters(up: Up, tmp_path: Path) -> None:
     for folder in ("first", "second"):
         arguments = ("--deterministic", "--workers=1", "--no-evaluator", "--rounds=8", "--step-seconds=0", "--seed=7")
@@ -258,7 +258,7 @@ def progressed(run_dir: Path) -> bool:
     return len(starts) > 1 and "round.committed" in names[starts[-1] :]
 
 
-@pytest.mark.long
+@pytest.mark.soak  # test_restart_policy.py has a second interrupt too
 def test_a_second_interrupt_stops_at_once_and_the_run_keeps_its_seed(up: Up, tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     process = up("--workers=us=1", "--rounds=100000")
@@ -366,7 +366,7 @@ def test_second_up_in_the_same_folder_is_refused(up: Up, tmp_path: Path) -> None
     assert err.count("\n") == 1
 
 
-@pytest.mark.long
+@pytest.mark.soak  # test_fine_tuning.py has a worker that fails its run too
 def test_worker_startup_error_is_reported(up: Up, tmp_path: Path) -> None:
     (tmp_path / "hapless.py").write_text("raise RuntimeError('no such luck')\ndef task(settings): ...\n")
     code, _, err = finish(up("--workers=us=1", "--no-evaluator", "--task=hapless:task", "--rounds=4"))

@@ -35,8 +35,6 @@ from support.wait import WAIT_SECONDS
 
 SEEDS_PER_BLOCK = 5
 BLOCKS = 4
-LONG_BLOCKS = 6
-"""Together, these have two seeds of each rare scenario: automatic synchronisation, and a budget that is raised."""
 SOAK_SEEDS = 3_000
 FEW_SEEDS = 10
 SEEDS_PER_MUTATION = 100
@@ -88,16 +86,10 @@ def test_random_faults_lose_no_work(block: int) -> None:
     check(map(run_seed, range(block * SEEDS_PER_BLOCK, (block + 1) * SEEDS_PER_BLOCK)))
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("block", range(BLOCKS, BLOCKS + LONG_BLOCKS))
-def test_random_faults_lose_no_work_long(block: int) -> None:
-    check(map(run_seed, range(block * SEEDS_PER_BLOCK, (block + 1) * SEEDS_PER_BLOCK)))
-
-
 @pytest.mark.soak
 @pytest.mark.parametrize("block", range(SOAK_SEEDS // 100))
 def test_random_faults_lose_no_work_soak(block: int) -> None:
-    first = (BLOCKS + LONG_BLOCKS) * SEEDS_PER_BLOCK + block * 100
+    first = BLOCKS * SEEDS_PER_BLOCK + block * 100
     check(map(run_seed, range(first, first + 100)))
 
 
@@ -109,7 +101,7 @@ def test_commits_are_safe_without_leases(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("max_staleness", [1, 2])
+@pytest.mark.parametrize("max_staleness", [1, pytest.param(2, marks=pytest.mark.soak)])
 def test_work_is_conserved_when_most_late_contributions_expire(max_staleness, monkeypatch):
     draw = scenario._draw_sync
     monkeypatch.setattr(

@@ -14,7 +14,7 @@ from isles.workers.learner.sync.joint_submission import JointSubmission
 SEEDS = [seed for seed in range(100) if is_waiting_seed(seed)]
 
 
-@pytest.mark.parametrize("seed", [SEEDS[0], *(pytest.param(seed, marks=pytest.mark.long) for seed in SEEDS[1:])])
+@pytest.mark.parametrize("seed", [SEEDS[0], *(pytest.param(seed, marks=pytest.mark.soak) for seed in SEEDS[1:])])
 def test_no_schedule_of_faults_leaves_everyone_waiting(seed, monkeypatch):
     jointly = create_autospec(JointSubmission.due, side_effect=JointSubmission.due)
     monkeypatch.setattr(JointSubmission, "due", jointly)

@@ -15,7 +15,8 @@ import torch
 from support.compose import LocalProject
 from support.wait import WAIT_SECONDS
 
-pytestmark = pytest.mark.timeout(2400)
+# In CI, test_early_stopping.py and test_compose_services.py hand over a best model.
+pytestmark = [pytest.mark.soak, pytest.mark.timeout(2400)]
 
 FLAGS = "--data ./rows.jsonl --eval-data ./held.jsonl --lora-rank 8 --lr-scheduler-type constant --warmup-ratio 0"
 TINY = "--lr 0.01 --epochs 400 --step-seconds 0.1 --early-stopping-patience 8 --set evaluator.quiet_seconds=1"
@@ -83,12 +84,7 @@ def write_task(request, tiny_model):
     return write
 
 
-def sizes(tiny_mark):
-    cases = [pytest.param("tiny", marks=tiny_mark), pytest.param("real", marks=pytest.mark.soak)]
-    return pytest.mark.parametrize("write_task", cases, indirect=True)
-
-
-@sizes(pytest.mark.long)
+@pytest.mark.parametrize("write_task", ["tiny", "real"], indirect=True)
 def test_isles_up_hands_over_the_best_model(write_task, start, tmp_path):
     def run_isles(*arguments):
         process = start("isles", *arguments, HF_HUB_OFFLINE="1")
@@ -99,7 +95,7 @@ def test_isles_up_hands_over_the_best_model(write_task, start, tmp_path):
     check_hints(output, tmp_path / "run", run_isles)
 
 
-@sizes(pytest.mark.soak)
+@pytest.mark.parametrize("write_task", ["tiny", "real"], indirect=True)
 def test_compose_leaves_the_best_model_on_the_host(write_task, start, deploy, tmp_path):
     project = LocalProject(start, tmp_path, deploy.parent)
     (project.folder / ".env").write_text(f'FLAGS="{write_task(project.folder)}"\nEU=0\n')

@@ -120,6 +120,7 @@ def test_a_bad_flag_stops_the_start_before_any_service(project):
     assert "--seed" in json.loads(failed.output)["text"]
 
 
+@pytest.mark.soak  # test_follow.py and test_hold.py fail the waiting command too
 def test_bad_data_fails_the_waiting_command_with_its_cause(project):
     (project.folder / "bad.jsonl").write_text('{"text": "cut off')
     assert project.up("worker-us", "follower", DATA="./bad.jsonl") is None

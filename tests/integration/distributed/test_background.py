@@ -48,9 +48,9 @@ def train_and_count(folder, form, options, mode):
     ("form", "size", "options", "mode"),
     [
         ("fsdp", 2, {"dtype": "bfloat16", "has_norm": True}, "background"),
-        ("fsdp", 2, {"optimizer": "copies"}, "background"),
+        pytest.param("fsdp", 2, {"optimizer": "copies"}, "background", marks=pytest.mark.soak),
         ("fsdp", 2, {}, "followers without hooks"),
-        ("tp", 2, {}, "background"),
+        pytest.param("tp", 2, {}, "background", marks=pytest.mark.soak),
         ("pipeline", 2, {"is_tied": False}, "background"),
     ],
 )

@@ -92,9 +92,9 @@ def assert_match(results, expected):
         ("hsdp", [0, 1, 2, 3], {}),
         ("fsdp_tp", [0, 0, 1, 1], {}),
         ("pipeline_fsdp", [0, 1, 0, 1], {"is_tied": False}),
-        ("ddp", [0, 1], {"rule": "blend"}),
+        pytest.param("ddp", [0, 1], {"rule": "blend"}, marks=pytest.mark.soak),
         ("fsdp", [0, 1], {"rule": "blend"}),
-        ("ddp", [0, 1], {"optimizer": "copies"}),
+        pytest.param("ddp", [0, 1], {"optimizer": "copies"}, marks=pytest.mark.soak),
         ("fsdp", [0, 1], {"optimizer": "copies"}),
     ],
 )
@@ -112,8 +112,12 @@ def test_each_form_matches_a_single_process(ranks, tmp_path, form, data_ranks, o
     ("lives", "options"),
     [
         ([("plain", 2), ("fsdp", 2), ("fsdp", 4), ("fsdp_tp", 4), ("ddp", 2), ("plain", 2)], {}),
-        ([("tp", 2), ("pipeline", 2), ("hsdp", 4), ("pipeline_fsdp", 4), ("plain", 2)], {"is_tied": False}),
-        ([("fsdp", 2), ("ddp", 2), ("fsdp", 4)], {"optimizer": "copies"}),
+        pytest.param(
+            [("tp", 2), ("pipeline", 2), ("hsdp", 4), ("pipeline_fsdp", 4), ("plain", 2)],
+            {"is_tied": False},
+            marks=pytest.mark.soak,
+        ),
+        pytest.param([("fsdp", 2), ("ddp", 2), ("fsdp", 4)], {"optimizer": "copies"}, marks=pytest.mark.soak),
         ([("plain", 2), ("fsdp", 2), ("ddp", 2), ("plain", 2)], {"optimizer": "two"}),
     ],
 )
@@ -127,7 +131,7 @@ def test_a_checkpoint_resumes_in_another_form(ranks, tmp_path, lives, options):
         assert steps == {str(3 * number + 3)}, "older files are deleted"
 
 
-@pytest.mark.parametrize("dtype", ["bfloat16", "float64"])
+@pytest.mark.parametrize("dtype", ["bfloat16", pytest.param("float64", marks=pytest.mark.soak)])
 def test_shards_of_other_dtypes_and_buffers_resume_bit_for_bit(ranks, tmp_path, dtype):
     options = {"dtype": dtype, "has_norm": True}
     before = ranks().run(train, tmp_path, "fsdp", options, 6)
@@ -487,7 +491,10 @@ def end_with_the_final_weights(folder, form, dtype):
     return job.values(), exported
 
 
-@pytest.mark.parametrize(("form", "dtype"), [("ddp", "float32"), ("fsdp", "float32"), ("fsdp", "bfloat16")])
+@pytest.mark.parametrize(
+    ("form", "dtype"),
+    [("ddp", "float32"), pytest.param("fsdp", "float32", marks=pytest.mark.soak), ("fsdp", "bfloat16")],
+)
 def test_all_ranks_follow_a_raised_budget_and_hold_the_final_weights(ranks, tmp_path, form, dtype):
     (first, exported), (second, _) = ranks().run(end_with_the_final_weights, tmp_path, form, dtype)
     assert first == second

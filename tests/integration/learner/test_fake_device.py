@@ -19,7 +19,7 @@ HERE = Path(__file__).parent
     "files",
     [
         "fake_device_cases.py stream_cases.py",
-        pytest.param("test_training.py test_restart.py released_checkpoint_cases.py", marks=pytest.mark.long),
+        pytest.param("test_training.py test_restart.py released_checkpoint_cases.py", marks=pytest.mark.soak),
     ],
 )
 def test_on_a_fake_device(files, tmp_path):

@@ -79,7 +79,10 @@ def rank_pids(run):
     return [one["rank_pids"] for one in run.events("up") if "rank_pids" in one]
 
 
-def test_steps_match_one_process_with_one_large_batch(tiny_model, chat_file, image_folder):
+@pytest.mark.parametrize(
+    "chosen", [pytest.param([0, 2], id="main"), pytest.param([1, 3, 4], id="others", marks=pytest.mark.soak)]
+)
+def test_steps_match_one_process_with_one_large_batch(tiny_model, chat_file, image_folder, chosen):
     text = {"data": str(chat_file(range(13))), "eval_data": str(chat_file(range(2), "held-out.jsonl"))}
     tied = str(tiny_model("gpt2"))
     cases = [
@@ -89,7 +92,7 @@ def test_steps_match_one_process_with_one_large_batch(tiny_model, chat_file, ima
         {**text, "model": str(tiny_model("mixtral", router_aux_loss_coef=1.0))},
         {"model": str(tiny_model("vit")), "data": str(image_folder(count=4)), "lora_rank": 2},
     ]
-    torchrun(Path(__file__).with_name("step_cases.py"), json.dumps(cases))
+    torchrun(Path(__file__).with_name("step_cases.py"), json.dumps([cases[number] for number in chosen]))
 
 
 def test_ddp_ranks_read_every_example_once_per_epoch_and_report_out_of_memory(small_run, tmp_path):
@@ -169,6 +172,7 @@ def test_a_worker_under_torchrun_is_one_learner_with_an_assigned_id(small_run, t
     assert [(one["learner"], one["steps"], one["tokens"]) for one in learners] == [("worker-1", 20, 5120)]
 
 
+@pytest.mark.soak  # test_library_examples.py runs scripts, and launcher/test_script.py ends them
 def test_a_script_gets_its_settings_and_may_end_before_the_budget(small_run, tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
     flags = ("--workers=us=1", "--tokens=120", "--seed=7", "--sync.interval-steps=5", "--json")
