@@ -59,6 +59,7 @@ test: setup ## the tests, in some minutes
 long: setup ## tests that take a minute, download, or need the programs of .ci/install-programs
 	@$(MAKE) --keep-going --jobs=2 long-cpu long-gpu
 
+# For exactly these marks, tests/support/speed.py collects only the files that have long tests.
 long-cpu:
 	@$(PYTEST) $(PARALLEL) -m "long and not soak" $(TEST_FLAGS) || $(NONE_SELECTED)
 

@@ -85,6 +85,7 @@ def test_a_run_that_a_release_finished_changes_only_under_a_raised_budget(releas
         assert status()["totals"]["unused"] == 2
 
         assert tell("join running") == 20
+        assert "Nothing was changed" in isles("change", f"--broker={address}", "--set=sync.quorum=2", code=2).err
         warning = isles("change", f"--broker={address}", "--tokens=40").err
         assert "keep the old budget" in warning
         assert "worker running" in warning

@@ -96,7 +96,7 @@ def test_change_command_updates_a_stopped_store(small_run: Any, tmp_path: Path) 
     assert "interval_steps = 24" in (small_run.run_dir / "config.toml").read_text(encoding="utf-8")
 
 
-@pytest.mark.soak  # learner/test_budget_changes.py raises a live budget, and the previous test changes a live run
+@pytest.mark.soak  # learner/test_budget_changes.py and compat/test_run_end.py raise a live budget
 def test_live_run_follows_a_raised_budget_and_replays(small_run: Any) -> None:
     process = small_run.begin("--workers=us=1", "--rounds=100", "--sync.outer-schedule=linear", "--keep-history")
     small_run.wait_for(process, lambda: small_run.count("broker", "round.committed") >= 8, "round 8")
@@ -128,7 +128,7 @@ def test_live_run_follows_a_raised_budget_and_replays(small_run: Any) -> None:
 # ------------------------------------------------------------------------------------------------------ initial weights
 
 
-@pytest.mark.soak  # test_cli.py runs `isles init` too
+@pytest.mark.soak  # test_cli.py and test_up.py run `isles init` too
 def test_a_run_starts_from_the_weights_of_another(small_runs: Callable[[str], Any]) -> None:
     first, second = small_runs("first"), small_runs("second")
     summary = first.finish(first.begin("--workers=us=1", "--rounds=12"))

@@ -78,7 +78,7 @@ def test_two_sites_wait_for_each_other_survive_a_kill_and_validate_the_final_mod
         assert result.returncode == 0, result.stdout + result.stderr
 
 
-@pytest.mark.soak  # test_site_epoch.py and test_label_order.py test both rules
+@pytest.mark.soak  # test_site_epoch.py and test_supervisor.py have the epoch, and test_defining_site.py the labels
 def test_an_epoch_covers_both_sites_and_the_labels_are_the_operators(small_run, tmp_path):
     run, small = small_run, write_table(tmp_path / "eu.csv", {"tool": "saw"})
     checks = write_table(tmp_path / "checks.csv", {"animal": "owl", "colour": "teal"})

@@ -91,7 +91,7 @@ def test_a_mixture_of_experts_survives_kills_and_trains_further_epochs(small_run
     assert chat_loss(small_run.run_dir / "model", held_out) == pytest.approx(second["val_loss_last"], abs=1e-4)
 
 
-@pytest.mark.soak  # test_text_classification.py has such a run, and unit tests train on images
+@pytest.mark.soak  # tasks/test_pretrained.py trains an image classifier, and test_up.py kills each process
 def test_an_image_classifier_survives_kills_and_reports_its_accuracy(small_run, tiny_model, image_folder):
     from PIL import Image
     from transformers import AutoImageProcessor, AutoModelForImageClassification

@@ -12,7 +12,8 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 
 def test_metrics_silence_and_history_through_a_relay_and_a_broker_crash(small_run):
-    up = small_run.begin("--workers=us=1", "--relays", "--no-evaluator", "--tokens=1G", "--step-seconds=0.1")
+    flags = "--workers=us=1", "--relays", "--no-evaluator", "--tokens=1G", "--step-seconds=0.1", "--dashboard"
+    up = small_run.begin(*flags)
     small_run.wait_for(up, lambda: small_run.count("broker", "broker.started"), "the start")
     with RunSource(small_run.run_dir) as source:
 
@@ -35,7 +36,7 @@ def test_metrics_silence_and_history_through_a_relay_and_a_broker_crash(small_ru
         rounds = source.view.totals.rounds_committed
         wait("more rounds", lambda view: view.totals.rounds_committed > rounds + 2)
         up.terminate()
-        up.communicate(timeout=WAIT_SECONDS)
+        assert "Dashboard: http://127.0.0.1:" in "".join(up.communicate(timeout=WAIT_SECONDS))
     with RunSource(small_run.run_dir) as source:
         after = source.first(WAIT_SECONDS)
     assert (after.health.verdict, after.learners[0].state) == ("stopped", "left")

@@ -17,7 +17,7 @@ import pytest
 pytestmark = [pytest.mark.long, pytest.mark.timeout(480)]
 
 
-@pytest.mark.soak  # test_automatic_sync.py replays after a crash, and unit tests name damage
+@pytest.mark.soak  # test_changes.py replays after a crash, and unit tests name damage
 def test_replay_is_bit_equal_after_kills_and_names_damage(small_run: Any) -> None:
     process = small_run.begin("--workers=us=1,eu=1", "--no-evaluator", "--rounds=50", "--keep-tape")
     for n, victim in enumerate(("us-0", "outer", "broker"), 1):

@@ -13,6 +13,8 @@ from typing import Any
 
 import pytest
 
+from isles.ops.admin.reconfigure import read_record
+from isles.ops.cli.main import run as run_command
 from support.wait import WAIT_SECONDS, until
 
 ISLES = Path(sys.executable).with_name("isles")
@@ -160,6 +162,10 @@ def test_run_finishes_and_can_be_extended_sampled_and_exported(up: Up, tmp_path:
         timeout=WAIT_SECONDS,
     )
     assert exported.read_bytes() == parameters_of(run_dir)
+
+    init = ["init", f"--from={exported}", f"--run-dir={tmp_path / 'second'}", f"--task.corpus={tmp_path / 'corpus'}"]
+    assert (run_command(init), run_command(init)) == (0, 2)
+    assert read_record(tmp_path / "second/store").task_settings["width"] == 32  # from the file's metadata
 
 
 @pytest.mark.soak  # learner/test_training.py repeats a deterministic run too
@@ -315,7 +321,7 @@ def test_each_process_may_be_killed_and_the_run_completes(up: Up, tmp_path: Path
     assert len(set(committed)) == len(committed) <= summary["rounds_committed"]
 
 
-@pytest.mark.soak  # test_relay_chaos.py kills relays too
+@pytest.mark.soak  # relay/test_region.py kills relays, and test_monitoring.py runs with --relays
 def test_a_relay_for_each_region_carries_the_run_and_may_be_killed(up: Up, tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     process = up("--workers=us=1,eu=1", "--relays", "--rounds=24")
@@ -331,7 +337,7 @@ def test_a_relay_for_each_region_carries_the_run_and_may_be_killed(up: Up, tmp_p
     }  # fmt: skip
 
 
-@pytest.mark.soak  # deploy/test_invite_network.py adds a worker to a run too
+@pytest.mark.soak  # deploy/test_next_run.py adds a worker to a run too
 def test_manually_started_worker_joins_at_the_head(up: Up, tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     process = up("--workers=us=1", "--no-evaluator", "--step-seconds=0.1", "--rounds=100000")

@@ -54,7 +54,7 @@ def test_the_lowest_declared_versions_train(project, tmp_path):
 @pytest.mark.parametrize(
     "cases",
     [
-        pytest.param("logged_values or a_restart", marks=pytest.mark.long, id="main"),
+        pytest.param("steps_and_rates or logged_values or a_restart or trl_sft", marks=pytest.mark.long, id="main"),
         pytest.param("test_", marks=pytest.mark.soak, id="all"),
     ],
 )

@@ -18,8 +18,8 @@ HERE = Path(__file__).parent
 @pytest.mark.parametrize(
     "files",
     [
-        "fake_device_cases.py stream_cases.py",
-        pytest.param("test_training.py test_restart.py released_checkpoint_cases.py", marks=pytest.mark.soak),
+        "fake_device_cases.py stream_cases.py released_checkpoint_cases.py",
+        pytest.param("test_training.py test_restart.py", marks=pytest.mark.soak),
     ],
 )
 def test_on_a_fake_device(files, tmp_path):

@@ -81,3 +81,14 @@ def test_the_command_changes_a_stopped_run_and_the_history_shows_it(cluster):
     differences = [record.first_difference({"task_settings.learning_rate": rate}) for rate in (0.001, 0.0005, 0.1)]
     assert differences[:2] == [None, None]
     assert "is 0.0005 in this run" in differences[2]
+
+
+def test_the_command_changes_sync_settings_only_once_the_broker_has_stopped(cluster, tmp_path):
+    log = tmp_path / "change.jsonl"
+    flags = [f"--store={cluster.folder}", "--set=sync.interval_steps=24", f"--log-file={log}"]
+    with cluster.make(**RUN):
+        assert "another broker is using the store" in str(CliRunner().invoke(change.build("change"), flags).exception)
+    cluster.close()
+    assert f"{cluster.sync.interval_steps} -> 24" in CliRunner().invoke(change.build("change"), flags).output
+    assert read_record(cluster.folder).sync.interval_steps == 24
+    assert "run.changed" in log.read_text()

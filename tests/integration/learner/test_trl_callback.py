@@ -47,7 +47,7 @@ def script(request, scripts, tmp_path):
     [
         {"gradient_accumulation_steps": 2, "dataloader_num_workers": 1},
         {"steps_per_generation": 2, "num_iterations": 2},
-        pytest.param({"steps_per_generation": 2, "gradient_accumulation_steps": 3}, marks=pytest.mark.soak),
+        {"steps_per_generation": 2, "gradient_accumulation_steps": 3},
     ],
     ids=str,
 )

@@ -191,3 +191,9 @@ def test_an_old_flag_has_the_effect_of_the_new_one(new, old):
 def test_an_old_command_runs_the_new_one(capsys):
     assert run(["pardon", "../x"]) == 2
     assert "not a valid learner ID" in capsys.readouterr().err
+
+
+def test_the_flag_deterministic_sets_its_setting():
+    up = command("up")
+    flags = flag_overrides(up.params, up.make_context("up", ["--deterministic"]).params)
+    assert setting("sync.is_deterministic", flags=flags) is True

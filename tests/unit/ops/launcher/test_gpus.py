@@ -6,9 +6,9 @@ import pytest
 
 from isles.ops.cli import main
 from isles.ops.launcher import gpus
-from isles.ops.launcher.launch import Launch
+from isles.ops.launcher.launch import Launch, commands
 from isles.ops.launcher.run_config import merge_with_stored, with_default_workers, with_derived
-from isles.ops.run_dir import RunFolder
+from isles.ops.run_dir import RunFolder, State
 from isles.ops.settings import section_models
 from isles.proto.config.loader import from_assignment, resolve
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
@@ -124,3 +124,10 @@ def test_torch_counts_the_visible_gpus(tmp_path, monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1,99")
     monkeypatch.setattr("torch.cuda.device_count", lambda: 2)
     assert gpus.count_gpus() == 2
+
+
+@pytest.mark.parametrize(("parallel", "is_offloaded"), [("ddp", False), ("fsdp", True)])
+def test_the_evaluator_offloads_a_model_that_the_workers_shard(tmp_path, parallel, is_offloaded):
+    config = resolve(section_models(), flags=[*map(from_assignment, ("up.ranks=2", f"up.parallel={parallel}"))])
+    _, command = commands(RunFolder(tmp_path), config, State())["evaluator"]
+    assert ("--offload" in command) == is_offloaded

@@ -172,3 +172,20 @@ def test_each_child_gets_its_local_rank(harness: Harness, monkeypatch: pytest.Mo
     for child in ("eu-0", "us-0", "us-1", "eu-0", "evaluator"):
         harness.supervisor._start(child)
     assert ranks == ["2", "0", "1", "2", "3"]
+
+
+def test_the_epoch_of_all_sites_is_adopted_from_a_record_that_was_read_after_the_wait(tmp_path):
+    def record(tokens):
+        return SimpleNamespace(budget=Budget(tokens=tokens), tokens_per_epoch=tokens)
+
+    follower, requests = Harness(tmp_path).follower, []
+    follower.view.tokens_per_epoch = 100
+    follower.poller.record, follower.poller.ask_record = record(100), lambda: requests.append("record")
+    follower._follow_epoch(Budget(tokens=100), is_waiting=True)
+    assert (follower.is_epoch_open, requests) == (True, [])
+    follower._follow_epoch(Budget(tokens=250), is_waiting=False)
+    assert (follower.is_epoch_open, requests) == (True, ["record"])
+    follower.poller.record = record(250)
+    follower._follow_epoch(Budget(tokens=250), is_waiting=False)
+    assert (follower.is_epoch_open, requests) == (False, ["record"])
+    assert follower.view.tokens_per_epoch == RunFolder(tmp_path).read_epoch_size() == 250
