@@ -1,4 +1,4 @@
-"""The command line in subprocesses: help, error messages and start-up time."""
+"""The command line: help, error messages and start-up time."""
 
 from __future__ import annotations
 
@@ -14,14 +14,13 @@ from pathlib import Path
 import pytest
 from safetensors.torch import save_file
 
-from isles.ops.cli.main import COMMANDS
+from isles.ops.cli.main import COMMANDS, run
 from isles.ops.cli.options import setting_flag
 from isles.ops.settings import section_models
 from isles.workers.trainer.tasks.discovery import load_task
 from support.wait import WAIT_SECONDS, until
 
 ISLES = Path(sys.executable).with_name("isles")
-CPU_SECONDS_MAX = 0.3
 
 
 def isles(*arguments: str, cwd: Path, **variables: str) -> subprocess.CompletedProcess[str]:
@@ -53,7 +52,7 @@ def cpu_seconds(*command: object) -> float:
 
 
 def test_help_costs_little_cpu_time() -> None:
-    assert min(cpu_seconds(ISLES, "--help") for _ in range(3)) < CPU_SECONDS_MAX
+    assert min(cpu_seconds(ISLES, "--help") / cpu_seconds(sys.executable, "-c", "import click") for _ in range(3)) < 2
 
 
 def test_help_imports_no_heavy_module() -> None:
@@ -65,14 +64,14 @@ def test_help_imports_no_heavy_module() -> None:
     subprocess.run([sys.executable, "-P", "-c", program], check=True, capture_output=True, timeout=WAIT_SECONDS)
 
 
-@pytest.mark.parametrize("command", sorted(COMMANDS))
-def test_command_help_imports_no_tensor_library(command: str) -> None:
+def test_command_help_imports_no_tensor_library() -> None:
     program = (
-        f"import sys\nfrom isles.ops.cli.main import run\ncode = run(['{command}', '--help'])\n"
-        "heavy = {'torch', 'numpy', 'zmq', 'structlog'} & set(sys.modules)\n"
-        "assert not heavy, heavy\nsys.exit(code)"
+        "import sys\nfrom isles.ops.cli.main import COMMANDS, run\nfor command in COMMANDS:\n"
+        "    assert run([command, '--help']) == 0, command\n"
+        "    heavy = {'torch', 'numpy', 'zmq', 'structlog'} & set(sys.modules)\n"
+        "    assert not heavy, (command, heavy)"
     )
-    subprocess.run([sys.executable, "-P", "-c", program], check=True, capture_output=True, timeout=WAIT_SECONDS)
+    subprocess.run([sys.executable, "-P", "-c", program], check=True, stdout=subprocess.DEVNULL, timeout=WAIT_SECONDS)
 
 
 @pytest.mark.parametrize(
@@ -159,10 +158,12 @@ def test_version_flag_prints_the_version(tmp_path: Path) -> None:
         (["history", "--timeout", "0", "x"], {}, "is not a number of seconds above 0"),
     ],
 )
-def test_usage_error_is_one_line_with_exit_code_2(
-    arguments: list[str], variables: dict[str, str], message: str, tmp_path: Path
-) -> None:
-    result = isles(*arguments, cwd=tmp_path, **variables)
+def test_usage_error_is_one_line_with_exit_code_2(arguments, variables, message, tmp_path, monkeypatch, capsys):
+    if arguments[0] in {"broker", "outer", "worker"}:  # a service takes over the signals of its process
+        result = isles(*arguments, cwd=tmp_path, **variables)
+    else:
+        monkeypatch.chdir(tmp_path)
+        result = subprocess.CompletedProcess(arguments, run(arguments), *capsys.readouterr())
     assert message in error_line(result)
     assert result.returncode == 2
     assert result.stdout == ""
