@@ -264,8 +264,8 @@ def test_a_sharded_learner_continues_with_the_optimizer_state_of_its_checkpoint(
     assert {int(one) for file in files for one in load_file(file).values() if one.ndim == 0} == {steps["us-0"]}
 
 
-@pytest.mark.long
-@of_releases(FIRST, soak(SECOND), soak(THIRD))
+@pytest.mark.soak  # the released loop trains in CI, and so does a task from a file in test_follow.py
+@of_releases(FIRST, SECOND, THIRD)
 def test_the_released_example_task_trains(release):
     flags = ("--task=examples.own_task:make", "--run-dir=spirals", "--workers=us=1", "--rounds=60")
     summary = json.loads(isles("up", *flags, "--json"))

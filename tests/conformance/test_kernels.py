@@ -44,16 +44,13 @@ def test_without_numba_a_warning_says_that_numpy_is_used():
     assert errors.count("RuntimeWarning: Cannot load the compiled kernels") == 1
 
 
-@pytest.mark.long
+@pytest.mark.soak  # the other tests compare the code for this processor
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     "variables",
     [
         {"NUMBA_CPU_NAME": "generic", "NUMBA_BOUNDSCHECK": "1"},
-        pytest.param(
-            {"NUMBA_CPU_NAME": "haswell" if platform.machine() == "x86_64" else "generic", "NUMBA_CPU_FEATURES": ""},
-            marks=pytest.mark.soak,
-        ),
+        {"NUMBA_CPU_NAME": "haswell" if platform.machine() == "x86_64" else "generic", "NUMBA_CPU_FEATURES": ""},
     ],
     ids=["bounds checked", "narrower vectors"],
 )

@@ -132,7 +132,7 @@ def test_private_sites_train_on_their_own_data_without_leases(small_run, tiny_mo
     assert (other.returncode, "content digest" in other.stderr) == (2, True)
 
 
-@pytest.mark.soak  # unit tests train such tasks, and compat/test_releases.py runs a task from a file
+@pytest.mark.soak  # unit tests train such tasks, and deploy/test_follow.py runs a task from a file
 def test_a_task_with_only_model_data_and_loss_trains(small_run):
     shutil.copy(Path(__file__).parents[2] / "examples" / "minimal_task.py", small_run.run_dir.parent)
     flags = ("--task=minimal_task:Sine", "--workers=2", "--epochs=5", "--batch-size=32", "--lr=0.01")

@@ -114,7 +114,14 @@ def test_the_steps_for_a_loss_are_interpolated_but_never_extrapolated():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "data", ["low-rank", "full-rank", "converged", "masked", "sine", "factorisation", "table", "experts"]
+    "data",
+    [
+        "low-rank",
+        "converged",
+        "table",
+        "experts",
+        *(pytest.param(one, marks=pytest.mark.soak) for one in ("full-rank", "masked", "sine", "factorisation")),
+    ],
 )
 def test_the_defaults_keep_their_published_loss_and_are_at_most_a_tenth_worse_than_the_fixed_preset(data):
     from benchmarks.quality.cases import FIXED, ISLES, WORKLOADS, Trial
@@ -342,7 +349,7 @@ def test_fine_tunes_match_one_worker_at_the_default_rate_but_only_data_parallel_
             assert loss <= loss_ceiling(first, alone, 0.4), high
 
 
-@pytest.mark.long
+@pytest.mark.soak  # other tests keep the published losses and the worth of waiting
 def test_the_defaults_beat_plain_averaging_in_a_short_run(monkeypatch):
     from benchmarks.quality.cases import AVERAGING, DATA_PARALLEL, ISLES, Trial, Workload
     from benchmarks.quality.training import SYNC, Sources, train

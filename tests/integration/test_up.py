@@ -283,7 +283,7 @@ def test_a_second_interrupt_stops_at_once_and_the_run_keeps_its_seed(up: Up, tmp
     assert "the flag --seed: run.seed is 1 in the run of" in err
 
 
-@pytest.mark.long
+@pytest.mark.soak  # test_cli.py ends a process with its supervisor, and test_chaos.py resumes after a crash
 def test_a_killed_supervisor_leaves_no_orphans_and_the_run_can_be_resumed(up: Up, tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     process = up("--workers=us=1", "--rounds=12")

@@ -94,10 +94,11 @@ def test_random_faults_lose_no_work_soak(block: int) -> None:
 
 
 @pytest.mark.long
-def test_commits_are_safe_without_leases(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, FEW_SEEDS), marks=pytest.mark.soak)], ids=str)
+def test_commits_are_safe_without_leases(monkeypatch, seeds):
     """Leases only avoid duplicate work. The check of a commit's base version provides the safety."""
     without_leases(monkeypatch.setattr)
-    check(map(run_seed, range(FEW_SEEDS)))
+    check(map(run_seed, seeds))
 
 
 @pytest.mark.long

@@ -166,7 +166,9 @@ def check_accepted(store: Store, accepted: ContributionId, merged: dict[Contribu
 # ------------------------------------------------------------------------------------------------------------ crashes
 
 
-@pytest.mark.parametrize("is_disk_late", [False, True], ids=["disk at once", "disk late"])
+@pytest.mark.parametrize(
+    "is_disk_late", [pytest.param(False, marks=pytest.mark.soak), True], ids=["disk at once", "disk late"]
+)
 @pytest.mark.parametrize("block", range(BLOCKS))
 def test_a_crash_at_any_point_loses_no_acknowledged_data(
     traces: Traces, record_trace: RecordTrace, tmp_path: Path, block: int, is_disk_late: bool
