@@ -111,12 +111,8 @@ def test_each_form_matches_a_single_process(ranks, tmp_path, form, data_ranks, o
 @pytest.mark.parametrize(
     ("lives", "options"),
     [
-        ([("plain", 2), ("fsdp", 2), ("fsdp", 4), ("hsdp", 4), ("fsdp_tp", 4), ("ddp", 2), ("plain", 2)], {}),
-        pytest.param(
-            [("tp", 2), ("pipeline", 2), ("hsdp", 4), ("pipeline_fsdp", 4), ("plain", 2)],
-            {"is_tied": False},
-            marks=pytest.mark.soak,
-        ),
+        ([("plain", 2), ("fsdp", 2), ("fsdp", 4), ("fsdp_tp", 4), ("ddp", 2), ("plain", 2)], {}),
+        ([("tp", 2), ("pipeline", 2), ("hsdp", 4), ("pipeline_fsdp", 4), ("plain", 2)], {"is_tied": False}),
         pytest.param([("fsdp", 2), ("ddp", 2), ("fsdp", 4)], {"optimizer": "copies"}, marks=pytest.mark.soak),
         ([("plain", 2), ("fsdp", 2), ("ddp", 2), ("plain", 2)], {"optimizer": "two"}),
     ],
