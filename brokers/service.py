@@ -208,7 +208,8 @@ class Broker:
     def _perform(self, instruction: Instruction) -> None:
         match instruction:
             case Send(channel, connection, message, payload):
-                if not self._transport.send(channel, connection, pack(message), payload):
+                is_sent = self._transport.send(channel, connection, pack(message), payload)
+                if not is_sent and not self.router.state.sessions.has_left(channel, connection):
                     self._drops.drop()
             case Publish(hint):
                 self._transport.publish(pack(hint))

@@ -134,6 +134,10 @@ class Sessions:
         )
         return next(found, "")
 
+    def has_left(self, channel: Channel, connection: bytes) -> bool:
+        """Return whether the client on a connection has sent LEAVE, and so awaits no further reply."""
+        return any(one.has_left and one.connections.get(channel) == connection for one in self._by_token.values())
+
     def get(self, token: str) -> Session | None:
         return self._by_token.get(token)
 

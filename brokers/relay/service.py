@@ -223,7 +223,8 @@ class RelayProcess:
     def _perform(self, instruction: Instruction) -> None:
         match instruction:
             case Send(channel, connection, message, payload):
-                if not self._transport.send(channel, connection, pack(message), payload):
+                is_sent = self._transport.send(channel, connection, pack(message), payload)
+                if not is_sent and not self._core.state.sessions.has_left(channel, connection):
                     self._drops.drop()
             case SendUp(link):
                 self._links[link].submit(instruction)

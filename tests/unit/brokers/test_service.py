@@ -36,6 +36,7 @@ from isles.proto.messages import (
     Initialised,
     Lease,
     Leased,
+    Leave,
     MergeInput,
     MergeRecord,
     Message,
@@ -202,6 +203,17 @@ def test_a_full_disk_at_the_address_file_is_a_store_error(tmp_path: Path, monkey
     monkeypatch.setattr("isles.brokers.service.atomic_write", refuse)
     with pytest.raises(StoreFullError, match="is full"):
         _write_address(tmp_path / "address", "tcp://127.0.0.1:7700")
+
+
+def test_a_reply_to_a_client_that_has_left_is_not_counted_as_dropped(harness):
+    gone = harness.connect("operator", "op")
+    gone.ask(Leave())
+    gone.close()
+    for _ in range(2):
+        harness.clock.advance(20.0)
+        harness.broker.work(0.0)
+    assert "client.left" in harness.logger.events()
+    assert "messages.dropped" not in harness.logger.events()
 
 
 def test_undeliverable_replies_are_counted_and_logged(harness: ServiceHarness) -> None:
