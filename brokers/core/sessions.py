@@ -135,8 +135,9 @@ class Sessions:
         return next(found, "")
 
     def has_left(self, channel: Channel, connection: bytes) -> bool:
-        """Return whether the client on a connection has sent LEAVE, and so awaits no further reply."""
-        return any(one.has_left and one.connections.get(channel) == connection for one in self._by_token.values())
+        """Return whether every client on a connection has sent LEAVE. A relay shares its own with its workers."""
+        clients = [one for one in self._by_token.values() if one.connections.get(channel) == connection]
+        return bool(clients) and all(one.has_left for one in clients)
 
     def get(self, token: str) -> Session | None:
         return self._by_token.get(token)

@@ -216,6 +216,17 @@ def test_a_reply_to_a_client_that_has_left_is_not_counted_as_dropped(harness):
     assert "messages.dropped" not in harness.logger.events()
 
 
+def test_a_worker_that_has_left_hides_no_drops_to_its_relay(harness):
+    sessions = harness.broker.router.state.sessions
+    relay, _ = sessions.open(Hello(role="relay", id="eu", incarnation="a" * 16), b"link", 0.0)
+    worker, _ = sessions.open(Hello(role="worker", id="eu-0", incarnation="b" * 16), b"link", 0.0, via="eu")
+    worker.has_left = True
+    assert not sessions.has_left(Channel.CONTROL, b"link")
+    relay.has_left = True
+    assert sessions.has_left(Channel.CONTROL, b"link")
+    assert not sessions.has_left(Channel.CONTROL, b"stranger")
+
+
 def test_undeliverable_replies_are_counted_and_logged(harness: ServiceHarness) -> None:
     for number in range(3):
         gone = harness.connect("operator", f"op-{number}")
