@@ -21,6 +21,7 @@ from isles.workers.trainer.tasks.discovery import load_task
 from support.wait import WAIT_SECONDS, until
 
 ISLES = Path(sys.executable).with_name("isles")
+CPU_SECONDS_MAX = 0.3
 
 
 def isles(*arguments: str, cwd: Path, **variables: str) -> subprocess.CompletedProcess[str]:
@@ -52,7 +53,7 @@ def cpu_seconds(*command: object) -> float:
 
 
 def test_help_costs_little_cpu_time() -> None:
-    assert min(cpu_seconds(ISLES, "--help") / cpu_seconds(sys.executable, "-c", "import click") for _ in range(3)) < 2
+    assert min(cpu_seconds(ISLES, "--help") for _ in range(3)) < CPU_SECONDS_MAX
 
 
 def test_help_imports_no_heavy_module() -> None:
