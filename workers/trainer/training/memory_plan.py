@@ -113,8 +113,9 @@ class MemoryPlanner:
 
     def choose(self) -> MemoryPlan:
         """Return the fastest plan within `budget`. Raises OutOfMemoryError if the leanest exceeds the device."""
-        self.check()
-        fastest, leanest = self._fastest, self._leanest
+        fastest, leanest, capacity = self._fastest, self._leanest, self._capacity
+        if self._estimator.static_bytes > capacity or self.peak(fastest) > capacity:
+            self.check()  # only now, because tracing the leanest plan too takes seconds
         # Recomputing costs a third more time, which is more than small micro-batches cost.
         for checkpointing in dict.fromkeys((fastest.checkpointing, leanest.checkpointing)):
             largest = replace(fastest, checkpointing=checkpointing)

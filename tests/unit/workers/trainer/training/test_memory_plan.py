@@ -184,6 +184,14 @@ def test_memory_is_checked_before_weights_are_loaded(tiny_model, chat_file, tmp_
     assert "It would fit with" in capsys.readouterr().err
 
 
+def test_a_model_with_ample_memory_is_traced_once(tiny_model, text_file, monkeypatch):
+    traces = []
+    monkeypatch.setattr(MemoryEstimator, "_run", lambda _, *arguments: traces.append(arguments[:2]) or 1000)
+    fit = MemoryFit(WorkerSettings(), CPU, SINGLE, None, make_logger("worker", "w"))
+    fit.choose(load_task("hf", {"model": str(tiny_model()), "data": text_file, "batch_size": 2}))
+    assert traces == [(fit.plan.size, fit.plan.checkpointing)] == [(2, False)]
+
+
 def test_less_memory_gives_smaller_micro_batches_and_then_checkpointing(tiny_model, text_file):
     settings = {"model": str(tiny_model(**SMALL)), "data": text_file, "lora_rank": 8, "batch_size": 8}
     task, device = load_task("hf", settings), DeviceMemory("cpu", GIB, GIB)
