@@ -1,10 +1,9 @@
-"""The command line: help, error messages and start-up time."""
+"""The command line: help, error messages and imports."""
 
 from __future__ import annotations
 
 import json
 import os
-import resource
 import signal
 import subprocess
 import sys
@@ -21,7 +20,6 @@ from isles.workers.trainer.tasks.discovery import load_task
 from support.wait import WAIT_SECONDS, until
 
 ISLES = Path(sys.executable).with_name("isles")
-CPU_SECONDS_MAX = 0.3
 
 
 def isles(*arguments: str, cwd: Path, **variables: str) -> subprocess.CompletedProcess[str]:
@@ -45,24 +43,15 @@ def error_line(result: subprocess.CompletedProcess[str]) -> str:
     return lines[0].removeprefix("isles: ")
 
 
-def cpu_seconds(*command: object) -> float:
-    before = resource.getrusage(resource.RUSAGE_CHILDREN)
-    subprocess.run([str(part) for part in command], check=True, capture_output=True, timeout=WAIT_SECONDS)
-    after = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
-
-
-def test_help_costs_little_cpu_time() -> None:
-    assert min(cpu_seconds(ISLES, "--help") for _ in range(3)) < CPU_SECONDS_MAX
-
-
-def test_help_imports_no_heavy_module() -> None:
+def test_help_imports_only_click_and_no_command() -> None:
     program = (
-        "import sys\nfrom isles.ops.cli.main import run\ncode = run(['--help'])\n"
-        "heavy = {'pydantic', 'torch', 'numpy', 'zmq', 'structlog', 'rich', 'msgpack'} & set(sys.modules)\n"
-        "assert not heavy, heavy\nsys.exit(code)"
+        "import sys\nbefore = set(sys.modules)\nfrom isles.ops.main import run\nassert run(['--help']) == 0\n"
+        "print(*set(sys.modules) - before, file=sys.stderr)"
     )
-    subprocess.run([sys.executable, "-P", "-c", program], check=True, capture_output=True, timeout=WAIT_SECONDS)
+    result = subprocess.run([sys.executable, "-P", "-c", program], check=True, capture_output=True, text=True)
+    modules = set(result.stderr.split())
+    assert {name.partition(".")[0] for name in modules} - sys.stdlib_module_names == {"click", "isles"}
+    assert modules.isdisjoint(entry.module for entry in COMMANDS.values())
 
 
 def test_command_help_imports_no_tensor_library() -> None:

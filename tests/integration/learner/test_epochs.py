@@ -160,6 +160,7 @@ def test_the_lost_work_of_a_dead_worker_is_replaced(make_cluster):
     cluster.start_broker()
     dead = Worker(cluster, "a", 40)
     dead.stop_after = 12
+    dead.on_batch = lambda: until(lambda: not dead.learner.is_awaiting_shards, "the return of the finished shards")
     assert not dead.trainer.train()
     dead.learner.close()
     survivor = count(Worker(cluster, "b", 40))

@@ -179,7 +179,8 @@ def test_a_free_section_takes_any_key_and_reads_numbers_as_numbers() -> None:
 
 
 def test_variables_without_the_prefix_are_ignored() -> None:
-    resolve(MODELS, environment={"PATH": "x", "isles_kiln__shelves": "99", "ISLESKILN": "1"})
+    config = resolve(MODELS, environment={"PATH": "x", "isles_kiln__shelves": "99", "ISLESKILN": "1"})
+    assert (config.sections, config.stated) == (resolve(MODELS, environment={}).sections, {})
 
 
 # ------------------------------------------------------------------------------------------------------- what is wrong
