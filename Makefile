@@ -53,10 +53,10 @@ setup: $(VENV)/.installed-dev ## make .venv and install everything (TORCH_SOURCE
 demo: $(VENV)/.installed-train ## train the demo model on this machine in a few minutes
 	@$(BIN)/isles up --run-dir $(RUN_DIR) --dashboard $(UP_FLAGS)
 
-test: setup ## the tests, in some minutes
+test: setup ## the quick tests, in about five minutes
 	@$(PYTEST) $(PARALLEL) $(TEST_FLAGS)
 
-long: setup ## tests that take a minute, download, or need the programs of .ci/install-programs
+long: setup ## tests that are costly, download, or need the programs of .ci/install-programs
 	@$(MAKE) --keep-going --jobs=2 long-cpu long-gpu
 
 # For exactly these marks, tests/support/speed.py collects only the files that have long tests.

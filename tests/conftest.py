@@ -16,12 +16,14 @@ from support import speed
 from support.leaks import leak_watch, record_starts  # noqa: F401 - fixture
 from support.servers import postgres, postgres_server, s3, s3_server  # noqa: F401 - fixtures
 from support.speed import quick_child_processes  # noqa: F401 - fixture
+from support.start_barrier import start_together  # noqa: F401 - fixture
 from support.wait import TIME_SCALE
 
+pytest_plugins = ["support.cpu_time", "support.fork_server.plugin"]
 collect_ignore = ["gpu"]  # needs a process of its own: `pytest tests/gpu`
 
 os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"  # TRL would report each trainer to the Hub
-settings.register_profile("isles", deadline=None)
+settings.register_profile("isles", deadline=None, derandomize=False)  # under CI=true it would ignore the seed
 settings.load_profile("isles")
 record_starts()
 

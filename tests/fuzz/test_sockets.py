@@ -70,6 +70,8 @@ They cover silence, other protocols, a partial greeting, other mechanisms and CU
 false lengths.
 """
 
+pytestmark = pytest.mark.cold_start  # they measure memory
+
 
 class Target:
     """A broker process with keys, an honest client, and a hostile client's sockets."""

@@ -14,6 +14,8 @@ from support.wait import WAIT_SECONDS
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAM = ROOT / "benchmarks" / "scale" / "run.py"
 
+pytestmark = pytest.mark.cold_start  # they measure memory
+
 
 def run(*arguments: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-P", str(PROGRAM), "--short", *arguments]

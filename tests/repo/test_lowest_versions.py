@@ -76,7 +76,8 @@ def test_the_callback_trains_with_the_lowest_declared_versions(project, root, tm
     files = ("tests/integration/learner/test_callbacks.py", "tests/repo/test_docs_own_loop.py")
     chosen = ("-m", "long", "-k", f"((transformers and not transformers_trainer) or trl_sft) and ({cases})")
     options = ("-q", "-p", "pytest_timeout", "-p", "no:cacheprovider", f"--basetemp={tmp_path / 'tests'}")
-    environment = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    options += ("-o", "addopts=--import-mode=importlib")  # the other options need plugins
+    environment = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "TEST_COLD_START": "1"}
     subprocess.run([python, "-P", "-m", "pytest", *options, *chosen, *files], cwd=root, env=environment, check=True)
 
 

@@ -31,6 +31,13 @@ UNSAFE_TEXT = re.compile(
 )
 """The same checks as a pattern, for strings, commands and files that are not Python."""
 
+FORK_SERVER = {
+    ("tests/support/fork_server/client.py", "ctypes"),
+    ("tests/support/fork_server/server.py", "runpy"),
+    ("tests/support/fork_server/server.py", "exec"),
+}
+"""The only exceptions: it calls `prctl`, and runs a test's command in place of the interpreter. It has no address."""
+
 NAMES_BY_VALUE = {
     "benchmarks/hospitals/with_isles.py": "its table of modules to preload",
     "benchmarks/libraries/run.py": "the modules of its own cases",
@@ -133,14 +140,14 @@ def all_trees(trees: dict[Path, ast.Module], root: Path) -> dict[Path, ast.Modul
     return trees | {path: ast.parse(path.read_text(encoding="utf-8")) for path in others}
 
 
-def test_no_file_unpickles_evaluates_or_starts_a_shell(all_trees: dict[Path, ast.Module]) -> None:
-    found = [
-        f"{path}:{getattr(node, 'lineno', 0)}: {name}"
+def test_no_file_unpickles_evaluates_or_starts_a_shell(all_trees: dict[Path, ast.Module], root: Path) -> None:
+    found = {
+        (str(path.relative_to(root)), name)
         for path, tree in all_trees.items()
         for node in ast.walk(tree)
         if (name := unsafe_name(node)) is not None
-    ]
-    assert found == []
+    }
+    assert found == FORK_SERVER
 
 
 def test_no_string_or_script_unpickles(text_files: list[Path], root: Path) -> None:

@@ -29,7 +29,7 @@ from support.wait import WAIT_SECONDS
 if TYPE_CHECKING:
     from tests.integration.auth.conftest import BrokerProcess, JsonLines
 
-pytestmark = needs_linux
+pytestmark = [needs_linux, pytest.mark.cold_start]
 
 MIB = 1 << 20
 WAITING_BYTES_MAX = 64 * MIB

@@ -16,7 +16,7 @@ from isles.workers.trainer.training.parallel.model import ShardedModel
 from isles.workers.trainer.training.parallel.ranks import Ranks
 
 # This file also runs as a script, which cannot import the mark from `support`.
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+pytestmark = [pytest.mark.skipif(sys.platform != "linux", reason="reads /proc"), pytest.mark.cold_start]
 
 CONFIG = {"hidden_size": 5120, "intermediate_size": 14336, "num_hidden_layers": 40, "head_dim": 128}
 VOCABULARY = 131072

@@ -1,4 +1,4 @@
-"""Speed up the start and the exit of every Python process that has this folder on its PYTHONPATH."""
+"""Give each Python process that has this folder on its PYTHONPATH a quick start and exit, and the start barrier."""
 
 import atexit
 import gc
@@ -53,16 +53,43 @@ def cache_model_scan(module):
     module.create_import_structure_from_path = cached_scan
 
 
-class TransformersFinder:
+def speed_up_transformers(module):
+    cache_model_scan(module)
+    # The hf extra has no SciPy. With it, every model imports an optimizer for object detection.
+    module.is_scipy_available = lambda: False
+
+
+def add_start_barrier(module):
+    """Hold this process's first step until the other learners have reached theirs. See `support.start_barrier`."""
+    count, _, folder = os.environ.get("TEST_START_BARRIER", "").partition(" ")
+    step = module.Learner.step
+
+    def first_step(*arguments, **options):
+        from support.wait import until
+
+        module.Learner.step = step
+        os.makedirs(f"{folder}/{os.getpid()}", exist_ok=True)
+        until(lambda: len(os.listdir(folder)) >= int(count), "the other learners", pause_seconds=0.01)
+        return step(*arguments, **options)
+
+    if folder:
+        module.Learner.step = first_step
+
+
+AFTER_IMPORT = {
+    "transformers.utils.import_utils": speed_up_transformers,
+    "isles.workers.learner.learner": add_start_barrier,
+}
+
+
+class Finder:
     def find_spec(self, name, path, target=None):
-        if name != "transformers.utils.import_utils" or not (spec := PathFinder.find_spec(name, path, target)):
+        if name not in AFTER_IMPORT or not (spec := PathFinder.find_spec(name, path, target)):
             return None
 
         def exec_module(module, execute=spec.loader.exec_module):
             execute(module)
-            cache_model_scan(module)
-            # The hf extra has no SciPy. With it, every model imports an optimizer for object detection.
-            module.is_scipy_available = lambda: False
+            AFTER_IMPORT[name](module)
 
         spec.loader.exec_module = exec_module
         return spec
@@ -70,4 +97,4 @@ class TransformersFinder:
 
 gc.set_threshold(*gc.get_threshold()[:2], YOUNG_COLLECTIONS)
 atexit.register(skip_last_collection, os.getpid())
-sys.meta_path.insert(0, TransformersFinder())
+sys.meta_path.insert(0, Finder())
