@@ -7,6 +7,7 @@ import shutil
 import signal
 import subprocess
 import sys
+from pathlib import Path
 
 import click
 import numpy as np
@@ -14,6 +15,7 @@ import pytest
 from safetensors.numpy import load_file
 
 from isles.brokers.core import ledger
+from isles.brokers.core.lineage import Lineage
 from isles.brokers.store.places import read_store
 from isles.ops.cli.main import isles as top_command
 from isles.ops.compose.region import Region
@@ -22,6 +24,7 @@ from isles.proto.auth.key_files import read_allow_list
 from isles.proto.observability.events import EVENTS
 from support.ports import free_address
 from support.releases import (
+    ENDED,
     ISLES,
     NUM_PRIVATE_STEPS,
     ROLLED_BACK,
@@ -31,11 +34,12 @@ from support.releases import (
     train_private_site,
     unpack,
 )
+from support.start_barrier import contributors
 from support.wait import until
 
 pytestmark = pytest.mark.timeout(400)
 FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = "2d94610", "a192928", "f0f8e32c", "94fe3828", "c59699b6", "2b818bff"
-SEVENTH = "de1ead89"
+SEVENTH, EIGHTH = "de1ead89", "77651d4e"
 
 
 def of_releases(*commits):
@@ -70,7 +74,7 @@ def isles(*arguments):
     return result.stdout
 
 
-@of_releases(FIRST, *map(long, (SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH)))  # these import frameworks
+@of_releases(FIRST, *map(long, (SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH)))  # these import frameworks
 def test_released_names_resolve_and_take_their_arguments(interface):
     assert len(interface["names"]) > 200
     lost = {
@@ -79,7 +83,7 @@ def test_released_names_resolve_and_take_their_arguments(interface):
     assert {name: arguments for name, arguments in lost.items() if arguments} == {}
 
 
-@of_releases(FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH)
+@of_releases(FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH)
 def test_released_commands_take_their_flags(interface):
     for words, flags in interface["flags"].items():
         command = top_command
@@ -89,7 +93,7 @@ def test_released_commands_take_their_flags(interface):
         assert set(flags) - known == set(), words
 
 
-@of_releases(FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH)
+@of_releases(FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH)
 def test_released_settings_and_events_keep_their_fields(interface):
     for section, names in interface["settings"].items():
         assert set(names) <= section_models()[section].model_fields.keys()
@@ -123,16 +127,36 @@ def test_a_stored_run_resumes_with_its_settings_and_replays(release, tmp_path):
 
 
 @pytest.mark.long
-@of_releases(SEVENTH)
+@of_releases(SEVENTH, EIGHTH)
 def test_a_stored_run_that_waits_for_rounds_keeps_its_rules(release, tmp_path):
     def record():
         with read_store(tmp_path / "run") as store:
             return ledger.run_record(store.index)
 
     before = record()
-    assert before.min_rounds == 12
+    assert (before.min_rounds, before.may_wait_first) == (12, release == EIGHTH)
     resume(tmp_path / "run")
     assert record() == before
+
+
+@pytest.mark.long
+@of_releases(EIGHTH)
+@pytest.mark.parametrize(
+    ("earlier", "results", "later", "name"),
+    [(ENDED, ENDED, "run", ""), ("volumes/store/runs/run-1", "volumes/results/runs/run-1", "volumes/store", "second")],
+    ids=["isles up --after", "NEXT_RUN"],
+)
+def test_a_replaced_run_stays_ended_exports_and_is_known_to_the_next(release, tmp_path, earlier, results, later, name):
+    with read_store(tmp_path / earlier) as old, read_store(tmp_path / later) as new:
+        assert Lineage.read(new.index) == Lineage(name=name, replaced=[old.index.value(ledger.STORE_NAME).decode()])
+    summary = json.loads((tmp_path / results / "summary.json").read_text())
+    status = isles("status", earlier, "--json")
+    assert json.loads(status)["progress"] == pytest.approx(summary["tokens_merged"] / 12000)
+    assert "An operator has ended the run" in status
+    (tmp_path / "export").mkdir()
+    isles("export", earlier, "--output=export/model.safetensors")
+    assert np.array_equal(flat_weights(tmp_path / "export"), flat_weights(tmp_path / results))
+    isles("replay", earlier)
 
 
 @of_releases(SEVENTH)
@@ -185,6 +209,7 @@ def flat_weights(folder):
     [
         (THIRD, "streamed"),
         (SEVENTH, "classifier"),
+        (EIGHTH, "lora"),
         # Other tests in CI resume a run of each of these releases.
         soak(THIRD, "qlora"),
         soak(FOURTH, "classifier"),
@@ -264,8 +289,8 @@ def test_a_sharded_learner_continues_with_the_optimizer_state_of_its_checkpoint(
     assert {int(one) for file in files for one in load_file(file).values() if one.ndim == 0} == {steps["us-0"]}
 
 
-@pytest.mark.soak  # the released loop trains in CI, and so does a task from a file in test_follow.py
-@of_releases(FIRST, SECOND, THIRD)
+@pytest.mark.long
+@of_releases(FIRST, soak(SECOND), soak(THIRD))
 def test_the_released_example_task_trains(release):
     flags = ("--task=examples.own_task:make", "--run-dir=spirals", "--workers=us=1", "--rounds=60")
     summary = json.loads(isles("up", *flags, "--json"))
@@ -274,9 +299,11 @@ def test_the_released_example_task_trains(release):
 
 @pytest.mark.soak
 @of_releases(SECOND)
-def test_the_released_minimal_task_trains(release):
+def test_the_released_minimal_task_trains(release, start_together):
+    start_together(2)
     flags = ("--task=examples.minimal_task:Sine", "--workers=2", "--epochs=20", "--batch-size=32")
     summary = json.loads(isles("up", "sine", *flags, "--learning-rate=0.01", "--json"))
+    assert len(contributors(Path("sine/logs/broker.jsonl"))) == 2
     assert summary["val_loss_last"] < summary["val_loss_first"] / 10
 
 
@@ -339,8 +366,3 @@ def test_the_released_example_loop_trains_beside_a_learner_of_the_release(releas
             process.wait()
     assert max(errors) < 0.1
     assert contributors(tmp_path / "broker.jsonl") == {"old", "new"}
-
-
-def contributors(log):
-    events = map(json.loads, log.read_text().split("\n")[:-1] if log.exists() else [])
-    return {event["learner"] for event in events if event["event"] == "contribution.accepted"}

@@ -24,12 +24,13 @@ import tomllib
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from support.fork_server.client import ENTRY
 from support.speed import python_path
 from support.wait import WAIT_SECONDS, until
 
 ROOT = Path(__file__).resolve().parents[2]
 ARCHIVES = ROOT / "tests" / "compat" / "releases"
-ISLES = [sys.executable, "-P", "-c", "from isles.ops.main import main; main()"]
+ISLES = [sys.executable, "-P", "-c", ENTRY]
 PLACEHOLDER = b"/RELEASE_FOLDER"
 """Stands for the folder of the recording in an archive's text files."""
 TEXT_SUFFIXES = {".json", ".jsonl", ".md", ".toml"}
@@ -54,6 +55,7 @@ PUBLIC = {
     "c59699b6": f"{FIRST_MODULES} {SECOND_MODULES} {FOURTH_MODULES}",
     "2b818bff": f"{FIRST_MODULES} {SECOND_MODULES} {FOURTH_MODULES}",
     "de1ead89": f"{FIRST_MODULES} {SECOND_MODULES} {FOURTH_MODULES} {SEVENTH_MODULES}",
+    "77651d4e": f"{FIRST_MODULES} {SECOND_MODULES} {FOURTH_MODULES} {SEVENTH_MODULES}",
 }
 EVENT_MODULES = {
     "2d94610": "isles.proto.events",
@@ -63,6 +65,7 @@ EVENT_MODULES = {
     "c59699b6": "isles.proto.observability.events",
     "2b818bff": "isles.proto.observability.events",
     "de1ead89": "isles.proto.observability.events",
+    "77651d4e": "isles.proto.observability.events",
 }
 
 GPT = "--tokens=6000 --task.corpus=corpus --task.layers=1 --task.width=8 --task.heads=1 --task.context=8"
@@ -72,6 +75,18 @@ ROLLED_BACK = "rolled-back"
 """The run that is stopped twice, and then taken back to its first stop."""
 STOPPED_EARLY = "stopped-early"
 """The run that ends by itself, because its learning rate is too high for the validation loss to keep falling."""
+ENDED = "ended"
+"""The run that `isles finish` ends. A copy of it is in `volumes/`, as Compose keeps a run after NEXT_RUN=second."""
+NEXT_RUN = """
+from functools import partial
+from pathlib import Path
+from unittest.mock import Mock
+from isles.ops.compose import flags, next_run, prepare
+
+share = flags.parse_flags("--task.corpus corpus --seed 5", {"us": 1}).share_of("prepare")
+volumes = next_run.RunVolumes(*(Path("volumes", name) for name in ("store", "last.json", "results", "saved")), Mock())
+volumes.start_next("second", prepare.stated_settings(share), partial(prepare.prepare_next, share, logger=Mock()))
+"""
 OFTEN = "--set=evaluator.every_seconds_min=0.2 --set=evaluator.time_fraction_max=1 --set=evaluator.niceness=0"
 REPEATABLE = f"--workers=us=1 --no-evaluator --model=base --data=chats.jsonl {FIXED} {DETERMINISTIC}"
 RUNS = {
@@ -106,6 +121,12 @@ RUNS = {
         "run": f"--workers=us=2 --no-evaluator {GPT} --tokens=12000 --sync.num-fragments=2 --sync.min-rounds=12",
         "classifier": f"--workers=us=1 --no-evaluator --model=encoder --data=repeated.csv --epochs=1 --batch-size=4 "
         f"--learning-rate=0.003 {FIXED} {DETERMINISTIC}",
+    },
+    "77651d4e": {
+        ENDED: f"--workers=us=1 --no-evaluator {GPT} --tokens=12000 {FIXED}",
+        "run": f"--after={ENDED} --workers=us=2 --no-evaluator {GPT} --tokens=12000 --sync.num-fragments=2 "
+        "--sync.min-rounds=12",
+        "lora": f"{REPEATABLE} --lora-rank=2 --epochs=1 --learning-rate=0.003",
     },
 }
 """Release -> run folder -> flags of `isles up`."""
@@ -249,6 +270,16 @@ def train_on_and_roll_back(folder, name, environment):
     (folder / "points.json").write_bytes(subprocess.check_output(command, cwd=folder, env=environment))
 
 
+def end_and_keep(folder, name, environment):
+    """End a stopped run with `isles finish`, and let Compose's next run replace a copy of it."""
+    subprocess.run([*ISLES, "finish", name], cwd=folder, env=environment, check=True)
+    shutil.copytree(folder / name / "store", folder / "volumes/store")
+    (results := folder / "volumes/results").mkdir()
+    for file in ("summary.json", "model.safetensors"):
+        shutil.copy(folder / name / file, results)
+    subprocess.run([sys.executable, "-P", "-c", NEXT_RUN], cwd=folder, env=environment, check=True)
+
+
 def finish_a_copy(folder, name, environment):
     """Keep the summary and weights with which the release finishes a run, and leave the run as it was."""
     run, stopped, results = folder / name, folder / "stopped", folder / "finished" / name
@@ -348,6 +379,8 @@ def record(commit, temporary):
         run_half_way(folder, name, flags, environment)
         if name == ROLLED_BACK:
             train_on_and_roll_back(folder, name, environment)
+        if name == ENDED:
+            end_and_keep(folder, name, environment)
         if DETERMINISTIC in flags:
             finish_a_copy(folder, name, environment)
     if commit in SHARED_STORES:
