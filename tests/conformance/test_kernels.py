@@ -56,7 +56,7 @@ def test_without_numba_a_warning_says_that_numpy_is_used():
 )
 def test_code_for_other_processors_matches_numpy(tmp_path, variables):
     arguments = ["-m", "pytest", "-q", "-p", "no:cacheprovider", f"--basetemp={tmp_path / 'tests'}", *COMPARISONS]
-    assert " passed" in run(*arguments, NUMBA_CACHE_DIR=tmp_path, **variables).stdout
+    assert " passed" in run(*arguments, "-m", "not soak", NUMBA_CACHE_DIR=tmp_path, **variables).stdout
     assert list(tmp_path.rglob("*.nbc"))
 
 

@@ -10,7 +10,6 @@ from integration.conftest import small_run, small_runs  # noqa: F401 - fixtures
 from transformers import AutoModelForCausalLM, AutoModelForSeq2SeqLM, AutoTokenizer
 
 from isles.ops.cli.main import run as run_command
-from isles.ops.doctor import training
 from support.model_sweep import publish
 
 pytestmark = pytest.mark.timeout(900)
@@ -52,9 +51,8 @@ def flags(tiny_model, chat_file, held_out):
 
 def train_through_a_kill(run, *flags):
     process = run.start("--workers=us=2", "--epochs=4", "--step-seconds=0.2", *flags)
-    run.wait_for(
-        process, lambda: run.count("us-1", "learner.joined") and run.count("broker", "round.committed"), "a round"
-    )
+    run.wait_for(process, lambda: run.contributors() == {"us-0", "us-1"}, "work of both workers")
+    run.wait_for(process, lambda: run.count("broker", "round.committed"), "a round")
     os.kill(run.pid("us-1"), signal.SIGKILL)
     summary = run.finish(process)
     assert summary["restarts_by_process"] == {"us-1": 1}
@@ -63,7 +61,14 @@ def train_through_a_kill(run, *flags):
 
 
 @pytest.mark.soak  # the doctor kills a worker too, and test_architectures.py samples and exports
-def test_a_fine_tune_survives_a_kill_resumes_and_gives_the_loss_of_the_cpu(small_run, flags, held_out, capsys):  # noqa: F811
+def test_a_fine_tune_survives_a_kill_resumes_and_gives_the_loss_of_the_cpu(
+    small_run,  # noqa: F811
+    flags,
+    held_out,
+    capsys,
+    start_together,
+):
+    start_together(2)
     precisions = ("--precision=bf16", "--set=worker.us-1.precision=fp16")
     first = train_through_a_kill(small_run, *flags, "--load-in-4bit", *precisions)
     # A worker prepares again if the other one starts the run meanwhile.
@@ -98,18 +103,13 @@ def test_a_model_that_overflows_in_fp16_trains_in_fp32_on_a_gpu_without_bf16(emu
     assert small_run.count("us-0", "step.skipped") == 0
 
 
-@pytest.mark.parametrize("is_whole", [False, pytest.param(True, marks=pytest.mark.soak)], ids=["short", "whole"])
-def test_the_doctor_finds_nothing_wrong(is_emulated, monkeypatch, capsys, is_whole):
+def test_the_doctor_finds_nothing_wrong(is_emulated, monkeypatch, capsys):
     """Its checks train in bf16, fp16, fp32 and 4 bits beside the CPU, and run `isles up` with DDP and FSDP2."""
     if is_emulated:
         monkeypatch.setattr("isles.ops.doctor.device._check_capture", lambda device: [])
         monkeypatch.setattr("isles.ops.doctor.device.BUSY_KERNELS", 1)  # they only keep a real GPU busy
         monkeypatch.setattr("isles.ops.doctor.device.WIDTH", 1024)
     checks = {"float32 async", "forked loader", "fp16 autocast", "fp32", "4-bit", "restart", "ddp", "fsdp"}
-    if is_emulated and not is_whole:  # each run takes minutes there, and FSDP2 goes through the same check
-        checks.remove("ddp")
-        all_checks = training._checks
-        monkeypatch.setattr(training, "_checks", lambda *given: (one for one in all_checks(*given) if one[0] != "ddp"))
     code = run_command(["doctor", "--device", "cuda", "--json"])
     findings = json.loads(capsys.readouterr().out)["findings"]
     assert [finding for finding in findings if finding["verdict"] != "ok"] == []

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from support.start_barrier import contributors
 from support.wait import WAIT_SECONDS, until
 
 ISLES = Path(sys.executable).with_name("isles")
@@ -91,6 +92,20 @@ class SmallRun:
     def count(self, process: str, event: str) -> int:
         return sum(one["event"] == event for one in self.events(process))
 
+    def contributors(self) -> set[str]:
+        return contributors(self.run_dir / "logs" / "broker.jsonl")
+
+    def wait_for_rounds(self, process: subprocess.Popen[str], *learners: str) -> None:
+        """Wait for new work of each of these learners, and for four more rounds."""
+        seen = len(self.events("broker"))
+
+        def has_trained() -> bool:
+            later = self.events("broker")[seen:]
+            accepted = {one["learner"] for one in later if one["event"] == "contribution.accepted"}
+            return accepted >= set(learners) and sum(one["event"] == "round.committed" for one in later) >= 4
+
+        self.wait_for(process, has_trained, f"rounds with {', '.join(learners)}")
+
     def wait_for(self, process: subprocess.Popen[str], condition: Callable[[], bool], description: str) -> None:
         """Poll until `condition` holds. Fail if the process exits or the timeout expires first."""
         until(condition, description, [process])
@@ -98,6 +113,12 @@ class SmallRun:
     def pid(self, child: str) -> int:
         """Return the PID of a child's latest start."""
         return next(one["pid"] for one in reversed(self.events("up")) if one.get("child") == child and "pid" in one)
+
+    def kill_and_await_restart(self, process: subprocess.Popen[str], *children: str) -> None:
+        killed = set(map(self.pid, children))
+        for pid in killed:
+            os.kill(pid, signal.SIGKILL)
+        self.wait_for(process, lambda: killed.isdisjoint(map(self.pid, children)), f"a restart of {children}")
 
     def kill_everything(self, process: subprocess.Popen[str]) -> None:
         """Kill all processes, the supervisor first so that it restarts none."""

@@ -4,8 +4,7 @@ import signal
 
 import pytest
 
-# In CI, rounds/test_automatic.py has the cap, and test_scale_defaults.py replays an automatic run after a kill.
-pytestmark = [pytest.mark.soak, pytest.mark.timeout(480)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(480)]
 
 
 def test_a_capped_run_survives_a_crash_stays_automatic_and_replays_exactly(small_run):

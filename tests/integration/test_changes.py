@@ -36,6 +36,7 @@ def test_resume_with_new_settings_and_workers_rejects_nothing(small_run: Any) ->
     before = small_run.count("broker", "round.committed")
     process = small_run.start(*flags, "--workers=us=1,asia=2")
     small_run.wait_for(process, lambda: small_run.count("broker", "round.committed") >= before + 12, "12 more rounds")
+    small_run.wait_for_rounds(process, "us-0", "asia-0", "asia-1")
     assert "settings were changed once" in small_run.isles("status", "--run-dir", small_run.run_dir).stdout
     process.send_signal(signal.SIGINT)
     process.communicate()
@@ -71,7 +72,6 @@ def check_first_merged(history: dict[str, Any]) -> None:
     assert any("us-1" in one["participants"] for one in later)
 
 
-@pytest.mark.soak  # test_rate_changes.py and test_next_run.py change a stopped run too
 def test_change_command_updates_a_stopped_store(small_run: Any, tmp_path: Path) -> None:
     process = small_run.begin("--workers=us=1", "--no-evaluator", "--rounds=1000")
     small_run.wait_for(process, lambda: small_run.count("broker", "round.committed") >= 2, "round 2")
@@ -96,7 +96,6 @@ def test_change_command_updates_a_stopped_store(small_run: Any, tmp_path: Path) 
     assert "interval_steps = 24" in (small_run.run_dir / "config.toml").read_text(encoding="utf-8")
 
 
-@pytest.mark.soak  # learner/test_budget_changes.py and compat/test_run_end.py raise a live budget
 def test_live_run_follows_a_raised_budget_and_replays(small_run: Any) -> None:
     process = small_run.begin("--workers=us=1", "--rounds=100", "--sync.outer-schedule=linear", "--keep-history")
     small_run.wait_for(process, lambda: small_run.count("broker", "round.committed") >= 8, "round 8")
@@ -128,7 +127,6 @@ def test_live_run_follows_a_raised_budget_and_replays(small_run: Any) -> None:
 # ------------------------------------------------------------------------------------------------------ initial weights
 
 
-@pytest.mark.soak  # test_cli.py and test_up.py run `isles init` too
 def test_a_run_starts_from_the_weights_of_another(small_runs: Callable[[str], Any]) -> None:
     first, second = small_runs("first"), small_runs("second")
     summary = first.finish(first.begin("--workers=us=1", "--rounds=12"))

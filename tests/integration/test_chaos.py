@@ -45,14 +45,7 @@ def run_with_fault(run: SmallRun, kind: str, *flags: str, **fault: Any) -> dict[
     process = run.begin(*FLAGS, *flags, f"--chaos={plan}")
     last = "fault.ended" if "seconds" in fault else "fault.injected"
     run.wait_for(process, lambda: run.count("chaos", last) + run.count("chaos", "fault.skipped") > 0, "the fault")
-    seen = len(run.events("broker"))
-
-    def has_recovered() -> bool:
-        later = run.events("broker")[seen:]
-        learners = {one["learner"] for one in later if one["event"] == "contribution.accepted"}
-        return {"us-0", "eu-0"} <= learners and sum(one["event"] == "round.committed" for one in later) >= 4
-
-    run.wait_for(process, has_recovered, "a round of all workers after the fault")
+    run.wait_for_rounds(process, "us-0", "eu-0")
     process.send_signal(signal.SIGINT)
     out, err = process.communicate(timeout=WAIT_SECONDS)
     assert process.returncode == 130, out + err
@@ -82,7 +75,6 @@ def test_frozen_worker_expires_and_contributes_again(small_run: SmallRun) -> Non
     assert report["restarts"] == []
 
 
-@pytest.mark.soak  # outer/test_failover.py lets a lease expire too
 def test_run_survives_an_outer_frozen_beyond_its_lease(small_run: SmallRun) -> None:
     report = run_with_fault(small_run, "freeze", role="outer", seconds=BEYOND_THE_LEASE)
     assert report["restarts"] == []
@@ -118,7 +110,6 @@ def test_network_fault_causes_no_restart_or_reset(small_run: SmallRun, kind: str
     assert small_run.count("us-0", "learner.reset") == small_run.count("eu-0", "learner.reset") == 0
 
 
-@pytest.mark.soak  # the tests of the store, the relay and the upload handler have a full disk too
 def test_full_disk_defers_uploads_and_loses_nothing(small_run: SmallRun) -> None:
     run_with_fault(small_run, "disk-full", seconds=20.0)  # the broker starts again first, which takes a while
     refused = [one.get("code") for one in small_run.events("broker") if one["event"] == "message.refused"]

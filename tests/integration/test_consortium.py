@@ -78,13 +78,15 @@ def test_two_sites_wait_for_each_other_survive_a_kill_and_validate_the_final_mod
         assert result.returncode == 0, result.stdout + result.stderr
 
 
-@pytest.mark.soak  # test_site_epoch.py and test_supervisor.py have the epoch, and test_defining_site.py the labels
-def test_an_epoch_covers_both_sites_and_the_labels_are_the_operators(small_run, tmp_path):
+@pytest.mark.long
+def test_an_epoch_covers_both_sites_and_the_labels_are_the_operators(small_run, tmp_path, start_together):
+    start_together(2)
     run, small = small_run, write_table(tmp_path / "eu.csv", {"tool": "saw"})
     checks = write_table(tmp_path / "checks.csv", {"animal": "owl", "colour": "teal"})
     task = (f"--model={save_classifier(tmp_path / 'base')}", f"--data={write_table(tmp_path / 'us.csv')}", "--epochs=2")
     sites = ("--private-data", "--workers=us=1,eu=1", f"--set=worker.eu-0.data={small}", f"--eval-data={checks}")
     summary = run.finish(run.start(*task, *sites, "--no-evaluator", "--step-seconds=0.3"))
+    assert run.contributors() == {"us-0", "eu-0"}
     record = read_record(run.run_dir / "store")
     sizes = [site["num_examples"] for site in summary["sites"]]
     assert len(sizes) == 2

@@ -18,9 +18,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 def train_through_kills(run, *flags):
     """Train with two workers, and kill -9 one of them and then the broker."""
     process = run.start("--workers=us=2", *flags)
-    run.wait_for(
-        process, lambda: run.count("us-1", "learner.joined") and run.count("broker", "round.committed"), "a round"
-    )
+    run.wait_for(process, lambda: run.contributors() == {"us-0", "us-1"}, "work of both workers")
+    run.wait_for(process, lambda: run.count("broker", "round.committed"), "a round")
     os.kill(run.pid("us-1"), signal.SIGKILL)
     os.kill(run.pid("broker"), signal.SIGKILL)
     process.wait(3 * WAIT_SECONDS)
@@ -49,7 +48,10 @@ def chat_loss(folder, chats):
     return float(torch.cat(losses).mean())
 
 
-def test_a_lora_run_trains_exactly_its_epochs_and_leaves_usable_models(small_run, tiny_model, chat_file, monkeypatch):
+def test_a_lora_run_trains_exactly_its_epochs_and_leaves_usable_models(
+    small_run, tiny_model, chat_file, monkeypatch, start_together
+):
+    start_together(2)
     monkeypatch.setenv("HF_TOKEN", "hf_secret_of_this_machine")
     model, data, held_out = tiny_model(), chat_file(), chat_file(range(50, 56), "held-out.jsonl")
     flags = (f"--model={model.name}", f"--data={data.name}", f"--eval-data={held_out}", "--lora-rank=4", "--lr=0.01")
@@ -64,6 +66,7 @@ def test_a_lora_run_trains_exactly_its_epochs_and_leaves_usable_models(small_run
         plans = {one["peak_bytes"] for one in small_run.events(worker) if one["event"] == "memory.planned"}
         assert output.count(f"{worker}: Micro-batches of up to") == len(plans) > 0
     summary = small_run.finish(process)
+    assert small_run.contributors() == {"us-0", "us-1"}
     assert summary["val_loss_first"] - 0.1 > summary["val_loss_last"]
     assert chat_loss(small_run.run_dir / "model", held_out) == pytest.approx(summary["val_loss_last"], abs=1e-4)
 
@@ -78,11 +81,17 @@ def test_a_lora_run_trains_exactly_its_epochs_and_leaves_usable_models(small_run
     assert str(best) in output
     saved = sorted((small_run.run_dir / "models").glob("tokens-*"))
     assert chat_loss(saved[0], held_out) < summary["val_loss_first"]
+    merged = small_run.run_dir.parent / "merged"
+    assert small_run.isles("export", small_run.run_dir, "--merge", f"--output={merged}").returncode == 0
+    assert chat_loss(merged, held_out) == pytest.approx(summary["val_loss_last"], abs=1e-4)
     assert not [path for path in small_run.run_dir.rglob("*") if path.is_file() and b"hf_secret" in path.read_bytes()]
 
 
 @pytest.mark.soak
-def test_a_mixture_of_experts_survives_kills_and_trains_further_epochs(small_run, tiny_model, chat_file):
+def test_a_mixture_of_experts_survives_kills_and_trains_further_epochs(
+    small_run, tiny_model, chat_file, start_together
+):
+    start_together(2)
     held_out = chat_file(range(50, 56), "held-out.jsonl")
     flags = (f"--model={tiny_model('mixtral')}", f"--data={chat_file()}", f"--eval-data={held_out}", "--lr=0.003")
     first = train_through_kills(small_run, *flags, "--epochs=10", "--step-seconds=0.2")
@@ -91,8 +100,11 @@ def test_a_mixture_of_experts_survives_kills_and_trains_further_epochs(small_run
     assert chat_loss(small_run.run_dir / "model", held_out) == pytest.approx(second["val_loss_last"], abs=1e-4)
 
 
-@pytest.mark.soak  # tasks/test_pretrained.py trains an image classifier, and test_up.py kills each process
-def test_an_image_classifier_survives_kills_and_reports_its_accuracy(small_run, tiny_model, image_folder):
+@pytest.mark.long
+def test_an_image_classifier_survives_kills_and_reports_its_accuracy(
+    small_run, tiny_model, image_folder, start_together
+):
+    start_together(2)
     from PIL import Image
     from transformers import AutoImageProcessor, AutoModelForImageClassification
 
@@ -108,10 +120,12 @@ def test_an_image_classifier_survives_kills_and_reports_its_accuracy(small_run, 
 
 
 @pytest.mark.soak
-def test_private_sites_train_on_their_own_data_without_leases(small_run, tiny_model, chat_file, capsys):
+def test_private_sites_train_on_their_own_data_without_leases(small_run, tiny_model, chat_file, capsys, start_together):
+    start_together(2)
     own = f"--set=worker.us-1.data={chat_file(range(100, 160), 'site.jsonl')}"
     flags = (f"--model={tiny_model()}", f"--data={chat_file()}", "--private-data", own, "--lora-rank=4", "--lr=0.01")
     summary = small_run.finish(small_run.start(*flags, "--workers=us=2", "--tokens=20k", "--step-seconds=0.1"))
+    assert small_run.contributors() == {"us-0", "us-1"}
     assert summary["val_loss_last"] < summary["val_loss_first"]
     texts = {
         one["text"] for name in ("us-0", "us-1") for one in small_run.events(name) if one["event"] == "data.prepared"
@@ -132,11 +146,13 @@ def test_private_sites_train_on_their_own_data_without_leases(small_run, tiny_mo
     assert (other.returncode, "content digest" in other.stderr) == (2, True)
 
 
-@pytest.mark.soak  # unit tests train such tasks, and deploy/test_follow.py runs a task from a file
-def test_a_task_with_only_model_data_and_loss_trains(small_run):
+@pytest.mark.long
+def test_a_task_with_only_model_data_and_loss_trains(small_run, start_together):
+    start_together(2)
     shutil.copy(Path(__file__).parents[2] / "examples" / "minimal_task.py", small_run.run_dir.parent)
     flags = ("--task=minimal_task:Sine", "--workers=2", "--epochs=5", "--batch-size=32", "--lr=0.01")
     summary = small_run.finish(small_run.start(*flags))
+    assert len(small_run.contributors()) == 2
     assert summary["tokens_merged"] == 5 * 1900
     assert summary["val_loss_last"] < 0.1 * summary["val_loss_first"]
 

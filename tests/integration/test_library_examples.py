@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from support.ports import free_address
+from support.start_barrier import contributors
 from support.wait import WAIT_SECONDS
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
@@ -53,10 +54,10 @@ assert DDPMPipeline.from_pretrained(folder)(num_inference_steps=2).images[0].siz
 @pytest.mark.parametrize(
     "num_workers", [pytest.param(1, marks=pytest.mark.long), pytest.param(2, marks=pytest.mark.soak)]
 )
-@pytest.mark.parametrize(  # test_own_samplers.py trains sentence embeddings too
-    "example", [pytest.param("sentence_embeddings", marks=pytest.mark.soak), "whisper_seq2seq", "diffusers_unet"]
-)
-def test_an_example_survives_a_kill_and_its_result_loads_without_isles(tmp_path, example, num_workers):
+@pytest.mark.parametrize("example", USES)
+def test_an_example_survives_a_kill_and_its_result_loads_without_isles(tmp_path, example, num_workers, start_together):
+    start_together(num_workers)
+
     def run(*arguments):
         variables = os.environ | {"HF_HUB_OFFLINE": "1", "HF_HOME": str(tmp_path / "hf")}
         with subprocess.Popen(
@@ -80,6 +81,7 @@ def test_an_example_survives_a_kill_and_its_result_loads_without_isles(tmp_path,
     output = run(*up, "--", sys.executable, "killed_once.py", EXAMPLES / f"{example}.py")
     assert (tmp_path / "killed").exists()
     assert "the budget is reached" in output
+    assert len(contributors(tmp_path / "run/logs/broker.jsonl")) == num_workers
     folders = list((tmp_path / "out").iterdir())
     assert len(folders) == num_workers
     run("-c", f"import sys; sys.modules['isles'] = None; folder = {str(folders[0])!r}" + USES[example])

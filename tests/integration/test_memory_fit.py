@@ -103,7 +103,6 @@ def test_qlora_workers_with_unequal_memory_survive_a_kill(small_run, tiny_model,
     assert (config["dtype"], config.get("quantization_config")) == ("bfloat16", None)
 
 
-@pytest.mark.soak  # test_memory_plan.py repeats a step, and restarts ranks with a leaner plan
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_a_worker_that_runs_out_of_memory_splits_further(
     small_run, tiny_model, chat_file, tmp_path, monkeypatch, ranks

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import signal
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import pytest
@@ -17,42 +18,35 @@ if TYPE_CHECKING:
 FLAGS: Final = ("--workers=us=1,eu=1", "--relays", "--rounds=100000", "--no-has-evaluator", "--step-seconds=0.05")
 CUT_SECONDS: Final = 10.0
 """Long enough for a relay to report its link as lost, plus some rounds."""
-FAULTS: Final = (
-    f'at = 0.0\nkind = "cut"\nregion = "us"\nseconds = {CUT_SECONDS}',
-    f'at = {CUT_SECONDS + 1}\nkind = "freeze"\nprocess = "relay-eu"\nseconds = 4.0',
-    f'at = {CUT_SECONDS + 6}\nkind = "kill"\nprocess = "relay-us"',
-    f'at = {CUT_SECONDS + 6}\nkind = "disk-lost"\nprocess = "relay-eu"',
-)
-"""No fault targets a process that an earlier one killed, since a restart is slow on a loaded machine."""
+LATER_FAULTS: Final = (("freeze", "relay-eu", "seconds = 4.0"), ("kill", "relay-us", ""), ("disk-lost", "relay-eu", ""))
+"""Each begins when the run has recovered from the one before."""
 
 pytestmark = [needs_linux, pytest.mark.long, pytest.mark.timeout(600)]
 
 
-def has_recovered(run: SmallRun, seen: int) -> bool:
-    """Return whether both workers contributed and rounds were committed after the first `seen` broker events."""
-    later = run.events("broker")[seen:]
-    learners = {one["learner"] for one in later if one["event"] == "contribution.accepted"}
-    return {"us-0", "eu-0"} <= learners and sum(one["event"] == "round.committed" for one in later) >= 4
+def write_plan(run: SmallRun, kind: str, *lines: str) -> Path:
+    plan = run.run_dir.with_name(f"{kind}.toml")
+    plan.write_text("\n".join(["[[fault]]", "at = 0.0", f'kind = "{kind}"', *lines]), encoding="utf-8")
+    return plan
 
 
-@pytest.mark.soak  # relay/test_region.py kills relays and cuts their links too
 def test_relay_faults_lose_no_work(small_run: SmallRun) -> None:
-    plan = small_run.run_dir.with_name("plan.toml")
-    plan.write_text("".join(f"[[fault]]\n{fault}\n" for fault in FAULTS), encoding="utf-8")
-    process = small_run.begin(*FLAGS, f"--chaos={plan}")
-
-    num_started = lambda: sum(small_run.count("chaos", f"fault.{outcome}") for outcome in ("injected", "skipped"))  # noqa: E731
-    small_run.wait_for(process, lambda: num_started() == len(FAULTS), "all faults")
-    seen = len(small_run.events("broker"))
-    small_run.wait_for(process, lambda: has_recovered(small_run, seen), "a round of all workers after the faults")
+    cut = write_plan(small_run, "cut", 'region = "us"', f"seconds = {CUT_SECONDS}")
+    process = small_run.begin(*FLAGS, f"--chaos={cut}")
+    small_run.wait_for(process, lambda: small_run.count("relay-us", "link.restored") > 0, "the end of the cut")
+    small_run.wait_for_rounds(process, "us-0", "eu-0")
+    for kind, relay, duration in LATER_FAULTS:
+        plan = write_plan(small_run, kind, f'process = "{relay}"', duration)
+        [fault] = small_run.ask("chaos", plan, "--run-dir", small_run.run_dir)["faults"]
+        assert (fault["targets"], fault["failure"]) == ([relay], "")
+        small_run.wait_for_rounds(process, "us-0", "eu-0")
+    small_run.wait_for(process, lambda: small_run.count("relay-eu", "process.started") == 2, "the last restart")
     process.send_signal(signal.SIGINT)
     out, err = process.communicate(timeout=WAIT_SECONDS)
     assert process.returncode == 130, out + err
     report: dict[str, Any] = json.loads((small_run.run_dir / "chaos.json").read_text(encoding="utf-8"))
     assert [one for one in report["findings"] if one["verdict"] != "holds"] == []
-    assert [(one["targets"], one["failure"]) for one in report["faults"]] == [
-        (["relay-us"], ""), (["relay-eu"], ""), (["relay-us"], ""), (["relay-eu"], "")
-    ]  # fmt: skip
+    assert [(one["targets"], one["failure"]) for one in report["faults"]] == [(["relay-us"], "")]
     assert "relayed contributions reached the broker" in out
     assert {one["child"] for one in report["restarts"]} == {"relay-us", "relay-eu"}
 

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import re
-import signal
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -17,17 +15,17 @@ import pytest
 pytestmark = [pytest.mark.long, pytest.mark.timeout(480)]
 
 
-@pytest.mark.soak  # test_changes.py replays after a crash, and unit tests name damage
 def test_replay_is_bit_equal_after_kills_and_names_damage(small_run: Any) -> None:
-    process = small_run.begin("--workers=us=1,eu=1", "--no-evaluator", "--rounds=50", "--keep-tape")
-    for n, victim in enumerate(("us-0", "outer", "broker"), 1):
-        small_run.wait_for(process, lambda n=n: small_run.count("broker", "round.committed") >= 8 * n, f"round {8 * n}")
-        os.kill(small_run.pid(victim), signal.SIGKILL)
-    small_run.wait_for(process, lambda: small_run.count("broker", "broker.started") > 1, "the second broker")
-    small_run.wait_for(process, lambda: small_run.count("broker", "round.committed") > 28, "another round")
+    process = small_run.begin("--workers=us=1,eu=1", "--no-evaluator", "--rounds=100000", "--keep-tape")
+    small_run.wait_for_rounds(process, "us-0", "eu-0")
+    for victim in ("us-0", "outer", "broker"):
+        small_run.kill_and_await_restart(process, victim)
+        small_run.wait_for_rounds(process, "us-0", "eu-0")
+    small_run.wait_for(process, lambda: small_run.count("broker", "round.committed") > 28, "round 29")
     live = small_run.ask("replay", small_run.run_dir)
     assert live["is_bit_equal"]
     assert sum(one["num_versions"] for one in live["fragments"]) >= 20
+    assert small_run.isles("finish", small_run.run_dir).returncode == 0
     rounds = small_run.finish(process)["rounds_committed"]
 
     replayed = small_run.ask("replay", small_run.run_dir)

@@ -129,8 +129,8 @@ def test_one_reader_fetches_its_sample_its_documents_and_a_few_parts_ahead(s3, w
     assert trained_bytes < sum(proxy.sizes) < 1.1 * (trained_bytes + ahead_bytes)
 
 
-@pytest.mark.soak  # the next test streams a mixture, and the reader's unit tests have server errors
-@pytest.mark.parametrize("outage_seconds", [2, 60])
+@pytest.mark.long
+@pytest.mark.parametrize("outage_seconds", [2, pytest.param(60, marks=pytest.mark.soak)])
 def test_three_workers_stream_a_mixture_through_a_kill_a_joiner_and_server_errors(
     s3,
     web,
@@ -142,9 +142,10 @@ def test_three_workers_stream_a_mixture_through_a_kill_a_joiner_and_server_error
 ):
     port, started = free_address().control_port, {}
     address = f"--broker=127.0.0.1:{port}"
+    (script := tmp_path / "counting_worker.py").write_text(COUNTING_WORKER)
 
     def start(name, *arguments):
-        counting = "-c", COUNTING_WORKER, tmp_path / f"{name}.seen"
+        counting = script, tmp_path / f"{name}.seen"
         program = counting if arguments[0] == "worker" else ("-m", "isles.ops.cli.main")
         command = [sys.executable, *program, *arguments]
         with (tmp_path / f"{name}.log").open("w") as log:

@@ -30,9 +30,12 @@ def model(tmp_path, monkeypatch):
     return save_classifier(tmp_path / "bert", initializer_range=0.1)
 
 
-@pytest.mark.soak  # tests/gpu trains a classifier, and tests/compat resumes one
-@pytest.mark.parametrize("num_workers", [1, 2])
-def test_a_classifier_survives_a_kill_and_its_result_loads_without_isles(small_run, model, tmp_path, num_workers):
+@pytest.mark.long
+@pytest.mark.parametrize("num_workers", [pytest.param(1, marks=pytest.mark.soak), 2])
+def test_a_classifier_survives_a_kill_and_its_result_loads_without_isles(
+    small_run, model, tmp_path, num_workers, start_together
+):
+    start_together(num_workers)
     from support.text_classifiers import WORDS, write_table
 
     flags = (f"--model={model}", f"--data={write_table(tmp_path / 'a.csv')}", "--lora-rank=8", "--lr=0.005")
@@ -40,7 +43,7 @@ def test_a_classifier_survives_a_kill_and_its_result_loads_without_isles(small_r
     victim = f"us-{num_workers - 1}"
     small_run.wait_for(
         process,
-        lambda: small_run.count(victim, "learner.joined") and small_run.count("broker", "round.committed"),
+        lambda: len(small_run.contributors()) == num_workers and small_run.count("broker", "round.committed"),
         "a round",
     )
     os.kill(small_run.pid(victim), signal.SIGKILL)

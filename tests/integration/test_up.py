@@ -15,6 +15,7 @@ import pytest
 
 from isles.ops.admin.reconfigure import read_record
 from isles.ops.cli.main import run as run_command
+from support.start_barrier import contributors
 from support.wait import WAIT_SECONDS, until
 
 ISLES = Path(sys.executable).with_name("isles")
@@ -107,11 +108,15 @@ def parameters_of(run_dir: Path) -> bytes:
 # -------------------------------------------------------------------------------------------------------- complete runs
 
 
-def test_run_finishes_and_can_be_extended_sampled_and_exported(up: Up, tmp_path: Path) -> None:
+@pytest.mark.long
+@pytest.mark.cold_start
+def test_run_finishes_and_can_be_extended_sampled_and_exported(up: Up, tmp_path: Path, start_together) -> None:
+    start_together(2)
     run_dir = tmp_path / "run"
     code, out, err = finish(up("--workers=us=1,eu=1", "--rounds=16"))
     assert code == 0, err
     assert "Finished after" in out
+    assert contributors(run_dir / "logs/broker.jsonl") == {"us-0", "eu-0"}
     summary = summary_of(run_dir)
     assert summary["status"] == "finished"
     assert summary["rounds_committed"] >= 16
@@ -168,7 +173,7 @@ def test_run_finishes_and_can_be_extended_sampled_and_exported(up: Up, tmp_path:
     assert read_record(tmp_path / "second/store").task_settings["width"] == 32  # from the file's metadata
 
 
-@pytest.mark.soak  # learner/test_training.py repeats a deterministic run too
+@pytest.mark.long
 def test_two_deterministic_runs_of_one_seed_have_equal_parameters(up: Up, tmp_path: Path) -> None:
     for folder in ("first", "second"):
         arguments = ("--deterministic", "--workers=1", "--no-evaluator", "--rounds=8", "--step-seconds=0", "--seed=7")
@@ -182,7 +187,10 @@ def test_two_deterministic_runs_of_one_seed_have_equal_parameters(up: Up, tmp_pa
 
 @pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.soak)])
-def test_interrupted_run_drains_exits_with_130_and_resumes(up: Up, tmp_path: Path, number: signal.Signals) -> None:
+def test_interrupted_run_drains_exits_with_130_and_resumes(
+    up: Up, tmp_path: Path, number: signal.Signals, start_together
+) -> None:
+    start_together(2)
     run_dir = tmp_path / "run"
     process = up("--workers=us=2", "--rounds=100000")
     everything = {"broker": "round.committed", "us-0": "learner.joined", "us-1": "learner.joined"}
@@ -193,6 +201,7 @@ def test_interrupted_run_drains_exits_with_130_and_resumes(up: Up, tmp_path: Pat
     assert "Interrupted after" in out
     first = summary_of(run_dir)
     assert first["status"] == "interrupted"
+    assert contributors(run_dir / "logs/broker.jsonl") == {"us-0", "us-1"}
     assert first["tokens_merged"] >= 0.98 * first["tokens_produced"] > 0
     assert (run_dir / "model.safetensors").is_file()
     assert all(has_event(run_dir, worker, "learner.drained") for worker in ("us-0", "us-1"))
@@ -206,7 +215,7 @@ def test_interrupted_run_drains_exits_with_130_and_resumes(up: Up, tmp_path: Pat
     assert again["val_loss_first"] == first["val_loss_first"]
 
 
-@pytest.mark.soak  # the tests before and after it stop a run and preempt a worker
+@pytest.mark.long
 def test_sigterm_to_every_process_leaves_a_fresh_checkpoint_and_a_resumable_run(up, tmp_path):
     run_dir = tmp_path / "run"
     flags = ("--workers=us=1", "--no-evaluator", "--set=worker.checkpoint_seconds=3600")
@@ -264,7 +273,7 @@ def progressed(run_dir: Path) -> bool:
     return len(starts) > 1 and "round.committed" in names[starts[-1] :]
 
 
-@pytest.mark.soak  # test_restart_policy.py has a second interrupt too
+@pytest.mark.long
 def test_a_second_interrupt_stops_at_once_and_the_run_keeps_its_seed(up: Up, tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     process = up("--workers=us=1", "--rounds=100000")
@@ -283,7 +292,7 @@ def test_a_second_interrupt_stops_at_once_and_the_run_keeps_its_seed(up: Up, tmp
     assert "the flag --seed: run.seed is 1 in the run of" in err
 
 
-@pytest.mark.soak  # test_cli.py ends a process with its supervisor, and test_chaos.py resumes after a crash
+@pytest.mark.long
 def test_a_killed_supervisor_leaves_no_orphans_and_the_run_can_be_resumed(up: Up, tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     process = up("--workers=us=1", "--rounds=12")
@@ -300,19 +309,18 @@ def test_a_killed_supervisor_leaves_no_orphans_and_the_run_can_be_resumed(up: Up
 # ------------------------------------------------------------------------------------------------------------- failures
 
 
-@pytest.mark.long
-def test_each_process_may_be_killed_and_the_run_completes(up: Up, tmp_path: Path) -> None:
-    run_dir = tmp_path / "run"
-    process = up("--workers=us=2", "--rounds=40")
-    for n, victim in enumerate(("us-0", "broker", "outer", "evaluator"), 1):
-        until(lambda n=n: count_rounds(run_dir) >= 6 * n, f"round {6 * n}", [process])
-        os.kill(pids(run_dir)[victim], signal.SIGKILL)
-    until(lambda: count_rounds(run_dir) >= 30, "round 30", [process])
-    for pid in pids(run_dir).values():
-        os.kill(pid, signal.SIGKILL)
+def test_each_process_may_be_killed_and_the_run_completes(small_run):
+    run_dir = small_run.run_dir
+    process = small_run.begin("--workers=us=2", "--rounds=100000")
+    small_run.wait_for_rounds(process, "us-0", "us-1")
+    for victims in (["us-0"], ["broker"], ["outer"], ["evaluator"], list(pids(run_dir))):
+        small_run.kill_and_await_restart(process, *victims)
+        small_run.wait_for_rounds(process, "us-0", "us-1")
+    assert small_run.isles("finish", run_dir).returncode == 0
     code, _, err = finish(process)
     assert code == 0, err
     summary = summary_of(run_dir)
+    assert summary["status"] == "finished"
     assert summary["restarts_by_process"] == {"us-0": 2, "us-1": 1, "broker": 2, "outer": 2, "evaluator": 2}
     assert summary["contributions"]["rejected"] == 0
     committed = [
@@ -321,8 +329,10 @@ def test_each_process_may_be_killed_and_the_run_completes(up: Up, tmp_path: Path
     assert len(set(committed)) == len(committed) <= summary["rounds_committed"]
 
 
-@pytest.mark.soak  # relay/test_region.py kills relays, and test_monitoring.py runs with --relays
-def test_a_relay_for_each_region_carries_the_run_and_may_be_killed(up: Up, tmp_path: Path) -> None:
+@pytest.mark.long
+@pytest.mark.cold_start
+def test_a_relay_for_each_region_carries_the_run_and_may_be_killed(up: Up, tmp_path: Path, start_together) -> None:
+    start_together(2)
     run_dir = tmp_path / "run"
     process = up("--workers=us=1,eu=1", "--relays", "--rounds=24")
     until(lambda: count_rounds(run_dir) >= 6, "round 6", [process])
@@ -332,12 +342,10 @@ def test_a_relay_for_each_region_carries_the_run_and_may_be_killed(up: Up, tmp_p
     summary = summary_of(run_dir)
     assert summary["restarts_by_process"]["relay-us"] == 1
     assert summary["contributions"]["rejected"] == 0
-    assert {one["learner"] for one in events_of(run_dir, "broker") if one["event"] == "contribution.accepted"} == {
-        "us-0", "eu-0"
-    }  # fmt: skip
+    assert contributors(run_dir / "logs/broker.jsonl") == {"us-0", "eu-0"}
 
 
-@pytest.mark.soak  # deploy/test_next_run.py adds a worker to a run too
+@pytest.mark.long
 def test_manually_started_worker_joins_at_the_head(up: Up, tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     process = up("--workers=us=1", "--no-evaluator", "--step-seconds=0.1", "--rounds=100000")
@@ -349,6 +357,7 @@ def test_manually_started_worker_joins_at_the_head(up: Up, tmp_path: Path) -> No
             until(lambda: has_event(run_dir, "late", "learner.joined"), "joining", [process])
             joined = next(one for one in events_of(run_dir, "late") if one["event"] == "learner.joined")
             assert sum(joined["versions"].values()) >= 4
+            until(lambda: "late" in contributors(run_dir / "logs/broker.jsonl"), "its work", [process, late])
             late.send_signal(signal.SIGTERM)
             assert late.wait(WAIT_SECONDS) == 0
         finally:
@@ -372,7 +381,7 @@ def test_second_up_in_the_same_folder_is_refused(up: Up, tmp_path: Path) -> None
     assert err.count("\n") == 1
 
 
-@pytest.mark.soak  # test_fine_tuning.py has a worker that fails its run too
+@pytest.mark.long
 def test_worker_startup_error_is_reported(up: Up, tmp_path: Path) -> None:
     (tmp_path / "hapless.py").write_text("raise RuntimeError('no such luck')\ndef task(settings): ...\n")
     code, _, err = finish(up("--workers=us=1", "--no-evaluator", "--task=hapless:task", "--rounds=4"))
@@ -384,7 +393,8 @@ def test_worker_startup_error_is_reported(up: Up, tmp_path: Path) -> None:
 
 
 @pytest.mark.soak
-def test_a_frozen_outer_is_replaced_and_stands_by_when_it_wakes(up: Up, tmp_path: Path) -> None:
+def test_a_frozen_outer_is_replaced_and_stands_by_when_it_wakes(up: Up, tmp_path: Path, start_together) -> None:
+    start_together(2)
     run_dir = tmp_path / "run"
     process = up("--workers=us=2", "--tokens=300000")
     until(lambda: has_event(run_dir, "outer", "round.merged"), "a first round", [process])
@@ -402,12 +412,14 @@ def test_a_frozen_outer_is_replaced_and_stands_by_when_it_wakes(up: Up, tmp_path
         second.wait()
     assert code == 0, err
     summary = summary_of(run_dir)
+    assert contributors(run_dir / "logs/broker.jsonl") == {"us-0", "us-1"}
     assert summary["tokens_merged"] >= 0.98 * summary["tokens_produced"] > 0
     assert summary["contributions"]["rejected"] == summary["restarts"] == 0
 
 
 @pytest.mark.soak
-def test_killed_outer_is_replaced_by_one_that_recomputes_its_state(up: Up, tmp_path: Path) -> None:
+def test_killed_outer_is_replaced_by_one_that_recomputes_its_state(up: Up, tmp_path: Path, start_together) -> None:
+    start_together(2)
     run_dir = tmp_path / "run"
     process = up("--workers=us=2", "--no-evaluator", "--step-seconds=0.05", "--tokens=1B")
     until(lambda: has_event(run_dir, "outer", "round.merged"), "a first round", [process])
@@ -434,6 +446,7 @@ def test_killed_outer_is_replaced_by_one_that_recomputes_its_state(up: Up, tmp_p
     recovered = [one for one in events_of(run_dir, successor) if one["event"] == "state.recovered"]
     assert sum(one["num_versions"] for one in recovered) > 0
     summary = summary_of(run_dir)
+    assert contributors(run_dir / "logs/broker.jsonl") == {"us-0", "us-1"}
     assert summary["tokens_merged"] >= 0.98 * summary["tokens_produced"] > 0
     assert summary["contributions"]["rejected"] == summary["restarts"] == 0
 

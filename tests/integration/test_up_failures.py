@@ -46,7 +46,6 @@ class Task:
 FLAGS = ("--task=failing:Task", "--device=cpu", "--tokens=400", "--set=evaluator.every_seconds_min=0")
 
 
-@pytest.mark.soak  # test_restart_policy.py gives up the evaluator and a worker too
 def test_a_run_finishes_without_its_evaluator_and_one_worker(small_run, tmp_path):
     (tmp_path / "failing.py").write_text(TASK)
     process = small_run.start(*FLAGS, "--workers=us=2", "--batch-size=4")

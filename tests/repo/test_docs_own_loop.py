@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from support.ports import free_address
+from support.start_barrier import contributors
 from support.wait import WAIT_SECONDS
 
 ISLES = [sys.executable, "-P", "-m", "isles.ops.cli.main"]
@@ -21,7 +22,10 @@ def address(tmp_path: Path) -> Iterator[str]:
     """Start a broker and an outer, and yield the broker's address."""
     address = free_address()
     port = str(address.control_port)
-    commands = [["broker", "--store", "store", "--port", port], ["outer", "--broker", str(address)]]
+    commands = [
+        ["broker", "--log-file=broker.jsonl", "--store", "store", "--port", port],
+        ["outer", "--broker", str(address)],
+    ]
     processes = [
         subprocess.Popen([*ISLES, *command], cwd=tmp_path, stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         for command in commands
@@ -38,7 +42,8 @@ def address(tmp_path: Path) -> Iterator[str]:
 
 
 @pytest.mark.long
-def test_example_loop_finishes_with_two_learners(address: str, root: Path, tmp_path: Path) -> None:
+def test_example_loop_finishes_with_two_learners(address: str, root: Path, tmp_path: Path, start_together) -> None:
+    start_together(2)
     program = [sys.executable, str(root / "examples" / "own_loop.py")]
     learners = [
         subprocess.Popen([*program, name, address, "400000"], cwd=tmp_path, stdout=subprocess.PIPE, text=True)
@@ -50,6 +55,7 @@ def test_example_loop_finishes_with_two_learners(address: str, root: Path, tmp_p
         for learner in learners:
             learner.kill()
     assert [learner.returncode for learner in learners] == [0, 0]
+    assert contributors(tmp_path / "broker.jsonl") == {"us-0", "eu-0"}
     assert all(float(text.removeprefix("error ")) < 0.5 for text in printed)
 
 
@@ -59,12 +65,11 @@ def test_example_loop_finishes_with_two_learners(address: str, root: Path, tmp_p
     ("example", "metric", "low", "high"),
     [
         ("trl_sft", "loss", 0, 2.0),
-        # The callbacks' tests train with each of these libraries, and tests/compat runs a loop with Accelerate.
-        pytest.param("transformers_trainer", "loss", 0, 1.0, marks=pytest.mark.soak),
-        pytest.param("trl_dpo", "loss", 0, 0.1, marks=pytest.mark.soak),  # 0.69 before training
-        pytest.param("trl_grpo", "reward", 0.4, 1, marks=pytest.mark.soak),  # 0.07 before training
-        pytest.param("lightning_module", "loss", 0, 0.1, marks=pytest.mark.soak),
-        pytest.param("accelerate_loop", "loss", 0, 0.1, marks=pytest.mark.soak),
+        ("transformers_trainer", "loss", 0, 1.0),
+        ("trl_dpo", "loss", 0, 0.1),  # 0.69 before training
+        ("trl_grpo", "reward", 0.4, 1),  # 0.07 before training
+        ("lightning_module", "loss", 0, 0.1),
+        ("accelerate_loop", "loss", 0, 0.1),
     ],
 )
 def test_framework_example_learns_and_finishes(address, root, tmp_path, example, metric, low, high):

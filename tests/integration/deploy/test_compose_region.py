@@ -34,7 +34,6 @@ def at_broker(home, *words):
     return home.run("broker", home.services()["broker"], words).finish()
 
 
-@pytest.mark.soak  # test_next_run.py trains in a region, and relay/test_keys.py revokes a relay
 def test_a_region_trains_the_run_that_home_defines_until_it_is_revoked(projects):
     home, region = projects
     (home.folder / "lines.txt").write_text("".join(f"line {number}\n" for number in range(1200)))

@@ -30,6 +30,7 @@ def started_with(project, container):
     return project.events(container, "process.started")[0]["settings"]
 
 
+@pytest.mark.cold_start
 def test_flags_reach_every_service_a_region_joins_live_and_the_run_is_extended(project):
     flags = (
         f"{TINY} --seed 3 --lr-scheduler-type linear --sync.interval-steps 16 --step-seconds 0.03 --keep-history "
@@ -120,7 +121,6 @@ def test_a_bad_flag_stops_the_start_before_any_service(project):
     assert "--seed" in json.loads(failed.output)["text"]
 
 
-@pytest.mark.soak  # test_follow.py and test_hold.py fail the waiting command too
 def test_bad_data_fails_the_waiting_command_with_its_cause(project):
     (project.folder / "bad.jsonl").write_text('{"text": "cut off')
     assert project.up("worker-us", "follower", DATA="./bad.jsonl") is None

@@ -89,7 +89,6 @@ def tinyproxy(start, tmp_path):
     return start_proxy
 
 
-@pytest.mark.soak  # the tests below pass proxies, and test_websocket_port.py has outages and moves
 @pytest.mark.timeout(600)
 def test_a_worker_behind_a_proxy_trains_through_restarts_and_follows_a_move(
     machines, start, nginx, tinyproxy, certificates, tmp_path

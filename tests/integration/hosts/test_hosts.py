@@ -63,7 +63,7 @@ def assert_nothing_is_left(site, *hosts):
         assert list(host.home.rglob("*.key")) == []
 
 
-@pytest.mark.soak  # the script's test trains on hosts, and test_host_plans.py has the built-in worker
+@pytest.mark.cold_start
 def test_the_readmes_fine_tune_finishes_on_a_host_and_can_be_rolled_back(
     site, small_runs, tiny_model, tmp_path, monkeypatch, capsys
 ):

@@ -23,7 +23,7 @@ HERE = Path(__file__).parent
     ],
 )
 def test_on_a_fake_device(files, tmp_path):
-    options = ("-q", "-p", "support.fake_device", "-p", "no:cacheprovider", f"--basetemp={tmp_path}")
+    options = ("-q", "-m", "not soak", "-p", "support.fake_device", "-p", "no:cacheprovider", f"--basetemp={tmp_path}")
     environment = {**os.environ, "TEST_DEVICE": DEVICE, "PYTHONPATH": python_path(HERE.parents[1])}
     subprocess.run(
         [sys.executable, "-P", "-m", "pytest", *options, *files.split()], cwd=HERE, env=environment, check=True

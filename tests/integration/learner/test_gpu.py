@@ -30,5 +30,6 @@ def test_the_doctor_notices_a_copy_that_overtakes_the_optimizer(monkeypatch):
 @pytest.mark.parametrize("copies", ["async", "blocking"])
 def test_learners_train_and_restart(copies, tmp_path):
     command = [sys.executable, "-P", "-m", "pytest", f"--basetemp={tmp_path}", "test_training.py", "test_restart.py"]
+    command += ["-m", "not soak"]
     environment = {**os.environ, "TEST_DEVICE": "cuda:0", "ISLES_WORKER__DEVICE_COPIES": copies}
     subprocess.run(command, cwd=Path(__file__).parent, env=environment, check=True)

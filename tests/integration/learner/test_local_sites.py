@@ -22,7 +22,7 @@ def is_stored(store, tensor):
     return any(values in path.read_bytes() for path in store.rglob("*") if path.is_file())
 
 
-@pytest.mark.soak  # test_local_tensors.py has sites with their own heads, and a restart
+@pytest.mark.long
 def test_heads_learn_stay_at_their_sites_and_survive_a_kill(address, tmp_path):  # noqa: F811
     def start(name):
         command = [sys.executable, "-P", site_script.__file__, name, address, str(NUM_CLASSES[name])]

@@ -138,7 +138,6 @@ def test_a_sharded_worker_survives_a_dead_rank_and_resumes_with_other_ranks(smal
     assert run.isles("check", run.run_dir).returncode == 0
 
 
-@pytest.mark.soak  # the first test has LoRA's steps, and the previous one a sharded run
 def test_lora_under_fsdp_leaves_the_model_that_was_validated(small_run, tiny_model, chat_file):
     from transformers import AutoModelForCausalLM
 
@@ -172,7 +171,6 @@ def test_a_worker_under_torchrun_is_one_learner_with_an_assigned_id(small_run, t
     assert [(one["learner"], one["steps"], one["tokens"]) for one in learners] == [("worker-1", 20, 5120)]
 
 
-@pytest.mark.soak  # test_library_examples.py runs scripts, and launcher/test_script.py ends them
 def test_a_script_gets_its_settings_and_may_end_before_the_budget(small_run, tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
     flags = ("--workers=us=1", "--tokens=120", "--seed=7", "--sync.interval-steps=5", "--json")

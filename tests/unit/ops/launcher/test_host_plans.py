@@ -2,6 +2,7 @@
 
 import io
 import tomllib
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -11,7 +12,7 @@ from isles.ops.follow.live import HostView, LineDisplay, ProgressView, render
 from isles.ops.hosts.host_list import Host
 from isles.ops.hosts.logins import Logins
 from isles.ops.hosts.uploads import find_uploads, remote_name
-from isles.ops.launcher import host_settings
+from isles.ops.launcher import host_plans, host_settings
 from isles.ops.launcher.host_plans import HostPlanner
 from isles.ops.launcher.host_settings import check_hosts, with_hosts
 from isles.ops.launcher.keys import make_run_keys
@@ -28,12 +29,14 @@ from isles.proto.observability.logs import ListLogger
 from isles.proto.run_record import Budget
 
 HOST = Host("us", "gpu1")
+build_wheel_once = cache(host_plans.build_wheel)
 
 
 @pytest.fixture
 def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(host_settings, "count_gpus", lambda: 0)
+    monkeypatch.setattr(host_plans, "build_wheel", build_wheel_once)
     return RunFolder(tmp_path / "run")
 
 
