@@ -34,7 +34,7 @@ PIP_INSTALL = $(BIN)/python -m pip install --only-binary :all: --disable-pip-ver
 
 PYTEST = OMP_NUM_THREADS=$${OMP_NUM_THREADS:-1} $(BIN)/pytest
 # Each file goes to one process, which makes its shared fixtures once, in the order of tests/support/speed.py.
-PARALLEL := -n 3 --dist loadfile --no-loadscope-reorder --durations=30
+PARALLEL := -n 4 --dist loadfile --no-loadscope-reorder --durations=30
 # tests/gpu needs a pytest of its own. TEST_FLAGS may select nothing in one of the two, which then exits with 5.
 NONE_SELECTED = $(if $(TEST_FLAGS),[ $$? = 5 ],false)
 

@@ -56,6 +56,7 @@ def hello(name, **fields):
     return Hello(role="worker", id=name, incarnation="ab" * 8, **fields)
 
 
+@pytest.mark.long
 def test_a_released_broker_and_relay_serve_a_run_with_the_longest_list(release, tmp_path):
     home, relay, blob = free_address(), free_address(), blob_of(PARAMETERS)
     with ExitStack() as stack:

@@ -120,7 +120,7 @@ def resume(folder):
     return after, {name: one["steps"] for name, one in drained.items()}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @of_releases(FIRST, soak(SECOND), soak(THIRD))  # the tests below resume other runs of the later two
 def test_a_stored_run_resumes_with_its_settings_and_replays(release, tmp_path):
     resume(tmp_path / "run")

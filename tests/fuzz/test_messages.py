@@ -112,6 +112,7 @@ print((resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) << (0 if sys
 """
 
 
+@pytest.mark.long
 def test_header_bombs_stay_within_memory_limit() -> None:
     done = subprocess.run([sys.executable, "-P", "-c", BOMBS], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr[-2000:]

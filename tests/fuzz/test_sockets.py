@@ -241,6 +241,7 @@ def test_oversized_frame_is_harmless(target: Target, channel: Channel) -> None:
     client.close()
 
 
+@pytest.mark.long
 def test_large_message_flood_stays_within_memory_limit(target: Target) -> None:
     client = target.dial(Channel.CONTROL)
     client.sndtimeo = 0

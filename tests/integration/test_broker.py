@@ -187,7 +187,7 @@ def fetch(connection: Connection, blob: BlobRef) -> bytes:
     return bytes(event.data)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_sigkill_loses_no_acknowledged_contribution(broker: BrokerProcess, connect: Callable[..., Connection]) -> None:
     rng = random.Random(20)
     acknowledged: dict[ContributionId, bytes] = {}

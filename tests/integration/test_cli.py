@@ -54,6 +54,7 @@ def test_help_imports_only_click_and_no_command() -> None:
     assert modules.isdisjoint(entry.module for entry in COMMANDS.values())
 
 
+@pytest.mark.long
 def test_command_help_imports_no_tensor_library() -> None:
     program = (
         "import sys\nfrom isles.ops.cli.main import COMMANDS, run\nfor command in COMMANDS:\n"
@@ -192,6 +193,7 @@ def wait_for_address(process: subprocess.Popen[bytes], path: Path) -> str:
     return path.read_text(encoding="utf-8").strip()
 
 
+@pytest.mark.long
 def test_status_shows_an_answering_broker_and_exits_with_0(
     broker: tuple[subprocess.Popen[bytes], str], tmp_path: Path
 ) -> None:
@@ -203,6 +205,7 @@ def test_status_shows_an_answering_broker_and_exits_with_0(
     assert answer["totals"]["rounds_committed"] == 0
 
 
+@pytest.mark.long
 def test_init_starts_a_run_once_and_history_lists_version_0(
     broker: tuple[subprocess.Popen[bytes], str], tmp_path: Path
 ) -> None:
@@ -238,6 +241,7 @@ def test_stop_signal_gives_exit_code_0_and_is_logged(
     assert (events[0], events[-1]) == ("process.started", "process.stopped")
 
 
+@pytest.mark.long
 def test_second_broker_on_a_store_is_refused(broker: tuple[subprocess.Popen[bytes], str], tmp_path: Path) -> None:
     result = isles("broker", "--store", str(tmp_path / "store"), "--port", "0", cwd=tmp_path)
     assert result.returncode == 2

@@ -24,7 +24,7 @@ def test_all_checks_pass_on_the_cpu(capsys):
     assert code == 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_device_that_computes_wrongly_is_found(tmp_path, monkeypatch):
     def wrong_under_autocast(inputs, inplace=False):
         return inputs * (30 if torch.is_autocast_enabled("cpu") else inputs.sigmoid())

@@ -11,7 +11,7 @@ from torch.nn.utils import parameters_to_vector
 ROOT = Path(__file__).resolve().parents[2]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("data", "num_steps", "counts", "min_rounds", "ratio_max"),
     [

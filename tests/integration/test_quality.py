@@ -83,6 +83,7 @@ def test_a_saved_run_is_used_only_while_its_settings_are_the_same(tmp_path, monk
     assert is_used()  # the file has kept it
 
 
+@pytest.mark.long
 def test_scavenged_learners_shorten_a_run_of_equal_tokens():
     from benchmarks.quality.cases import DATA_PARALLEL, ISLES, SCAVENGING, Trial, Workload
     from benchmarks.quality.training import train
@@ -112,7 +113,7 @@ def test_the_steps_for_a_loss_are_interpolated_but_never_extrapolated():
     assert [steps_to_reach(loss, curve) for loss in (5.0, 2.0, 0.5, 0.4)] == [None, pytest.approx(200), 1600, None]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "data",
     [
@@ -150,7 +151,7 @@ def low_rank_loss(monkeypatch, **sync):
     return train(Trial(workload, ISLES, workload.rate, 2), None).loss
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("sync", "factor"),
     [({}, 1.1), ({"has_cues": False, "grace_max_seconds": 0}, 2)],
@@ -160,14 +161,14 @@ def test_a_regression_of_low_rank_comes_close_to_its_noise_floor(monkeypatch, sy
     assert low_rank_loss(monkeypatch, **sync) < factor * 0.01**2
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_whitening_beats_rda_in_fifteen_rounds(monkeypatch):
     assert low_rank_loss(monkeypatch, interval_steps=20) < low_rank_loss(
         monkeypatch, interval_steps=20, merge_rule="rda"
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("optimizer", ["sgd", "adamw"])
 def test_wide_whitening_does_no_harm_to_a_regression_of_low_rank(optimizer):
     from benchmarks.quality.cases import ISLES, NARROW, WORKLOADS, Trial
@@ -186,7 +187,7 @@ def loss_of(data, rate, method, num_learners, total_steps):
     return train(Trial(workload, method, rate, 2), None).loss
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_at_a_low_rate_step_scaling_gives_the_loss_of_one_worker_at_that_rate():
     from benchmarks.quality.cases import DATA_PARALLEL, ISLES, UNSCALED
     from benchmarks.quality.ceilings import loss_ceiling
@@ -197,7 +198,7 @@ def test_at_a_low_rate_step_scaling_gives_the_loss_of_one_worker_at_that_rate():
         assert loss_of("full-rank", 0.0003, ISLES, num_learners, 400) < loss_ceiling(first, alone, 0.05)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("data", "rate"), [("converged", 0.002), ("sine", 0.02)])
 def test_at_a_high_rate_step_scaling_does_no_harm(data, rate):
     from benchmarks.quality.cases import ISLES, UNSCALED
@@ -239,7 +240,7 @@ def test_the_rules_see_the_round_time_of_the_virtual_clock(outer_steps, step_sec
     assert simulator.waits_first == (rule == "whitened")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_waiting_first_does_not_keep_itself_on(monkeypatch):
     from benchmarks.convergence.simulator import RoundTime
     from isles.proto.lead import WaitOrder
@@ -250,7 +251,7 @@ def test_waiting_first_does_not_keep_itself_on(monkeypatch):
     assert not with_slow_rounds(100, RoundTime(1, 11, 0.04)).waits_first
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("num_steps", [30, 60, 400])
 def test_the_plan_predicts_the_time_on_the_virtual_clock(num_steps):
     from benchmarks.convergence.simulator import UNWHITENED_SHARE, RoundTime

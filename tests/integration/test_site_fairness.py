@@ -22,6 +22,7 @@ def losses(monkeypatch):
     return train
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("speed", "fast_size"), [pytest.param(4, 1, marks=pytest.mark.soak), (8, 3)])
 def test_a_slow_site_is_served_about_as_well_as_at_equal_speeds(losses, speed, fast_size):
     equal, unequal = losses((fast_size, 1), (1, 1)), losses((fast_size, speed), (1, 1))
@@ -29,6 +30,7 @@ def test_a_slow_site_is_served_about_as_well_as_at_equal_speeds(losses, speed, f
     assert unequal[1] <= 1.15 * equal[1] < by_tokens[1]
 
 
+@pytest.mark.long
 def test_a_large_slow_site_loses_only_by_its_fewer_steps(losses):
     """It takes a ninth of the steps instead of half, and is compared with equal speeds at that number of its steps."""
     unequal = losses((1, 8), (3, 1))
@@ -36,6 +38,7 @@ def test_a_large_slow_site_loses_only_by_its_fewer_steps(losses):
     assert unequal[1] < losses((1, 1), (3, 1), num_steps=2 * STEPS // 9)[1]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "case",
     ["small site 8 times as fast", pytest.param("four sites, smallest 10 times as fast", marks=pytest.mark.soak)],
@@ -48,5 +51,6 @@ def test_pacing_keeps_the_loss_near_that_of_pooled_training(losses, case):
     assert SitesSimulator(task, num_steps=STEPS, seed=1, is_weighted=True, is_paced=True).run() <= 1.15 * pooled
 
 
+@pytest.mark.long
 def test_equal_sites_are_no_worse_than_with_token_weights(losses):
     assert sum(losses((1, 1), (1, 1))) <= 1.02 * sum(losses((1, 1), (1, 1), is_weighted=False))

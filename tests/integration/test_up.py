@@ -372,6 +372,7 @@ def count_rounds(run_dir: Path) -> int:
     return sum(one["event"] == "round.committed" for one in events_of(run_dir, "broker"))
 
 
+@pytest.mark.long
 def test_second_up_in_the_same_folder_is_refused(up: Up, tmp_path: Path) -> None:
     process = up("--workers=us=1", "--no-evaluator", "--rounds=100000")
     until(lambda: has_event(tmp_path / "run", "up", "child.started"), "the start", [process])

@@ -183,7 +183,7 @@ for name in names:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_no_module_imports_an_unsafe_module_at_run_time(package_files: list[Path], root: Path) -> None:
     parts = [path.relative_to(root).with_suffix("").parts for path in package_files]
     names = [".".join(("isles", *(one[:-1] if one[-1] == "__init__" else one))) for one in parts]

@@ -1,5 +1,7 @@
 """The invariants hold while the outer changes the sync interval."""
 
+import pytest
+
 from isles.ops.simulation.nodes.learner import LearnerActor
 from isles.ops.simulation.simulator import Simulator
 from isles.outer.rounds.automatic import RoundInputs
@@ -8,6 +10,7 @@ from isles.proto.automatic import AUTOMATIC
 WITH_CAP = 74
 
 
+@pytest.mark.long
 def test_learners_follow_a_changing_interval_and_lose_nothing(monkeypatch):
     step, complete, used, records, costs = LearnerActor.step, RoundInputs.complete, set(), [], []
 

@@ -81,6 +81,7 @@ def check(reports: Iterable[Report]) -> None:
         assert report.num_deliveries >= DELIVERIES_MIN
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("block", range(BLOCKS))
 def test_random_faults_lose_no_work(block: int) -> None:
     check(map(run_seed, range(block * SEEDS_PER_BLOCK, (block + 1) * SEEDS_PER_BLOCK)))
@@ -126,6 +127,7 @@ def test_crashed_outers_recover_from_checkpoints_and_merge_records(monkeypatch: 
     assert sum(recomputed) > 5
 
 
+@pytest.mark.long
 def test_seed_is_reproducible_across_processes() -> None:
     command = [sys.executable, "-P", "-c", "from isles.ops.simulation.seeds import run_seed as r; print(r(5))"]
     printed = {
@@ -142,6 +144,7 @@ def test_seed_is_reproducible_across_processes() -> None:
     assert printed == {f"{run_seed(5)}\n"}
 
 
+@pytest.mark.long
 def test_the_printed_command_replays_a_failure_exactly(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["simulate", "faults", "--seed", "0", "--without", "payloads-of-versions"]) == 1
     output = capsys.readouterr().out
@@ -155,6 +158,7 @@ def test_the_printed_command_replays_a_failure_exactly(capsys: pytest.CaptureFix
     assert first == again != []
 
 
+@pytest.mark.long
 def test_a_seed_with_a_budget_has_final_models_and_late_work_behind_relays() -> None:
     simulator = Simulator(15)
     assert not simulator.run().fault
@@ -196,11 +200,13 @@ def cut_all_learners_off(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Simulator, "_heal", damage_and_heal)
 
 
+@pytest.mark.long
 def test_learners_that_are_cut_off_from_the_head_get_a_checkpoint(monkeypatch: pytest.MonkeyPatch) -> None:
     cut_all_learners_off(monkeypatch)
     check([run_seed(QUICK_SEEDS["way-to-head"])])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rule", MUTATIONS)
 def test_mutation_violates_an_invariant(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if rule == "way-to-head":

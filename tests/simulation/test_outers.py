@@ -1,10 +1,13 @@
 """In simulated runs with faults, the outers divide the fragments and take over from each other."""
 
+import pytest
+
 from isles.brokers.core.leases import Leases
 from isles.ops.simulation.simulator import Simulator
 from isles.outer.service import Outer
 
 
+@pytest.mark.long
 def test_outers_hand_fragments_over_and_take_them_from_a_failed_one(monkeypatch):
     grant, seen = Leases.grant, set()
 
@@ -28,6 +31,7 @@ def test_outers_hand_fragments_over_and_take_them_from_a_failed_one(monkeypatch)
     assert seen == {"divided", "handed over", "taken over"}
 
 
+@pytest.mark.long
 def test_merges_recoveries_and_checkpoints_overlap_and_tasks_overtake_each_other(monkeypatch):
     work, seen, unfinished = Outer.work, set(), {}
 

@@ -56,6 +56,7 @@ def run(seed: int) -> tuple[Simulator, list[str]]:
     return simulator, history
 
 
+@pytest.mark.long
 def test_regional_traffic_goes_through_the_relay() -> None:
     simulator, history = run(WITH_RELAYS_IN_TWO_REGIONS)
     for machine in simulator.relays.machines:
@@ -66,6 +67,7 @@ def test_regional_traffic_goes_through_the_relay() -> None:
     assert not any(f"broker receives from {name}:" in line for line in history for name in behind)
 
 
+@pytest.mark.long
 def test_a_payload_is_fetched_once_for_a_region() -> None:
     _, history = run(WITH_RELAYS_IN_TWO_REGIONS)
     fetches = [line for line in history if ": Fetch " in line]
@@ -74,6 +76,7 @@ def test_a_payload_is_fetched_once_for_a_region() -> None:
     assert 0 < passed < asked
 
 
+@pytest.mark.long
 def test_learner_fails_over_to_home_and_back() -> None:
     _, history = run(WITH_DIRECT_ROUTE)
     assert any("goes to broker" in line for line in history)

@@ -1,11 +1,14 @@
 """The invariants hold across rollbacks, and catch a learner that ignores one."""
 
+import pytest
+
 from isles.ops.simulation.simulator import Simulator
 from isles.workers.learner.sync.state_machine import SyncStateMachine
 
 SEED = 38
 
 
+@pytest.mark.long
 def test_a_run_is_rolled_back_and_forth_among_other_faults():
     simulator = Simulator(SEED)
     assert "rollback" in str(simulator.scenario)

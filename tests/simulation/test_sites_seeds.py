@@ -1,5 +1,7 @@
 """The invariants hold for sites of unequal size, and catch a broker or an outer that ignores them."""
 
+import pytest
+
 from isles.brokers.core.sites import Sites
 from isles.ops.simulation.nodes.learner import LearnerActor
 from isles.ops.simulation.simulator import Simulator
@@ -9,6 +11,7 @@ from isles.outer.rounds import site_weights
 SEED = 27
 
 
+@pytest.mark.long
 def test_learners_wait_for_the_sites_and_count_by_their_sizes(monkeypatch):
     tick, waited = LearnerActor.tick, set()
 
@@ -24,6 +27,7 @@ def test_learners_wait_for_the_sites_and_count_by_their_sizes(monkeypatch):
     assert simulator.invariants.sites.has_seen_retirement
 
 
+@pytest.mark.long
 def test_a_site_that_left_for_good_and_still_counts_is_caught(monkeypatch):
     monkeypatch.setattr(Sites, "retired", {})
     assert "has left still counts" in Simulator(SEED).run().fault
@@ -34,6 +38,7 @@ def test_a_start_without_the_sites_is_caught(monkeypatch):
     assert "before enough sites had joined" in Simulator(SEED).run().fault
 
 
+@pytest.mark.long
 def test_a_weight_for_each_worker_of_a_site_is_caught(monkeypatch):
     def undivided(present, contributions):
         return {info.learner: info.site_weight for info in present}

@@ -14,6 +14,7 @@ from isles.workers.learner.sync.joint_submission import JointSubmission
 SEEDS = [seed for seed in range(100) if is_waiting_seed(seed)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [SEEDS[0], *(pytest.param(seed, marks=pytest.mark.soak) for seed in SEEDS[1:])])
 def test_no_schedule_of_faults_leaves_everyone_waiting(seed, monkeypatch):
     jointly = create_autospec(JointSubmission.due, side_effect=JointSubmission.due)
@@ -25,6 +26,7 @@ def test_no_schedule_of_faults_leaves_everyone_waiting(seed, monkeypatch):
     assert (jointly.call_count > 50) == (seed % 3 == 0)
 
 
+@pytest.mark.long
 def test_the_work_of_slow_and_half_connected_learners_is_merged_exactly_once(monkeypatch):
     events = set()
 

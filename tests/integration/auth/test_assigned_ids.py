@@ -111,6 +111,7 @@ def identity(claimed: dict[str, Any]) -> tuple[str, str]:
     return claimed["id"], claimed["rejoin"]
 
 
+@pytest.mark.long
 def test_concurrent_workers_get_distinct_ids_and_keep_them(
     make_broker: Callable[..., BrokerProcess], claimants: Claimants, tmp_path: Path
 ) -> None:

@@ -56,6 +56,7 @@ def partial_files(broker: BrokerProcess, at_least: int = 0) -> list[Path]:
     return found
 
 
+@pytest.mark.long
 def test_revocation_during_upload_cleans_up_and_spares_others(
     make_broker: Callable[..., BrokerProcess],
     wait_for_event: Callable[..., Any],
@@ -165,6 +166,7 @@ class Training:
         return str(transport._key.public)
 
 
+@pytest.mark.long
 def test_key_rotation_does_not_interrupt_training(
     broker_with_outer: BrokerProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -71,6 +71,7 @@ def send_until_closed(one: socket.socket, data: bytes, num_bytes_max: int) -> in
     return num_bytes
 
 
+@pytest.mark.long
 def test_unauthenticated_large_frames_are_disconnected(
     make_broker: Callable[..., BrokerProcess], ask_broker: Callable[..., Message]
 ) -> None:
@@ -92,6 +93,7 @@ def test_unauthenticated_large_frames_are_disconnected(
         one.close()
 
 
+@pytest.mark.long
 def test_connection_limit_applies_per_key(
     make_broker: Callable[..., BrokerProcess], ask_broker: Callable[..., Message]
 ) -> None:
@@ -155,6 +157,7 @@ def keyless(tmp_path: Path, read_json_lines: Callable[[Any], JsonLines]) -> Iter
     broker.close()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("channel", [Channel.CONTROL, Channel.BULK])
 def test_endless_message_is_disconnected_within_memory_limit(
     keyless: KeylessBroker, ask_broker: Callable[..., Message], channel: Channel
@@ -170,6 +173,7 @@ def test_endless_message_is_disconnected_within_memory_limit(
     endless.close()
 
 
+@pytest.mark.long
 def test_message_flood_stays_within_memory_limit(keyless: KeylessBroker, ask_broker: Callable[..., Message]) -> None:
     before = memory(keyless.process.pid, "VmRSS")
     flood = keyless.connect(Channel.CONTROL)
@@ -179,6 +183,7 @@ def test_message_flood_stays_within_memory_limit(keyless: KeylessBroker, ask_bro
     flood.close()
 
 
+@pytest.mark.long
 def test_connection_reset_after_heartbeat_does_not_crash_broker(
     keyless: KeylessBroker, ask_broker: Callable[..., Message]
 ) -> None:

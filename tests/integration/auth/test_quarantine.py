@@ -120,6 +120,7 @@ def join_learner(
     return lambda key, name: ScriptedLearner(broker, key, name, ask_broker, wait_for_event)
 
 
+@pytest.mark.long
 def test_rejected_learner_is_quarantined_until_released(
     broker: BrokerProcess,
     join_learner: Callable[..., ScriptedLearner],

@@ -20,6 +20,7 @@ def three(cluster):
         yield [stack.enter_context(cluster.make(f"us-{n}", budget=Budget(tokens=2400))) for n in range(3)]
 
 
+@pytest.mark.long
 def test_unequal_learners_finish_the_budget_with_the_documented_loop(cluster, three):
     while not all(one.learner.budget_reached for one in three):
         for one, num_steps in zip(three, (1, 1, 3), strict=True):

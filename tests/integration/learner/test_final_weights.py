@@ -196,6 +196,7 @@ def test_unmerged_work_stays_in_the_model(cluster):
     assert "its own work was not merged" in warnings_of(log)[-1][1]
 
 
+@pytest.mark.long
 def test_loading_final_weights_does_not_change_a_resumed_run(make_cluster, tmp_path):
     histories = []
     for ending in ("drain", "load_final_weights"):

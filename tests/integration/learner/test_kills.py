@@ -10,6 +10,7 @@ import pytest
 import torch
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_totals_stay_consistent_under_random_kills(cluster: Any, tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)

@@ -109,6 +109,7 @@ def link(cluster, monkeypatch):
     return slow_link
 
 
+@pytest.mark.long
 def test_a_run_starts_drains_checkpoints_and_is_joined_and_exported(link, cluster, tmp_path, monkeypatch):
     log = Log()
     with link.make(log=log, sync=SyncSettings(codec_up="int8", interval_steps=4)) as first:
@@ -145,6 +146,7 @@ def test_a_run_starts_drains_checkpoints_and_is_joined_and_exported(link, cluste
     torch.testing.assert_close(exported, dict(late.model.state_dict()), rtol=0, atol=0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("direction", ["upload", "download"])
 def test_a_join_that_stalls_times_out_and_the_next_process_resumes_it(link, tmp_path, direction):
     link.restart_broker(unused_blob_seconds=600)
@@ -165,6 +167,7 @@ def test_a_join_that_stalls_times_out_and_the_next_process_resumes_it(link, tmp_
     assert not (tmp_path / "own/joining").exists()
 
 
+@pytest.mark.long
 def test_a_learner_without_a_budget_waits_while_another_uploads(link):
     first, waiting = link.make(), link.make("eu-0", budget=None, join_timeout_seconds=300.0)
     with ThreadPoolExecutor(1) as pool:
@@ -191,6 +194,7 @@ def test_an_explicit_limit_that_is_too_low_is_named_before_any_upload(link, give
     assert link.num_bytes == 0
 
 
+@pytest.mark.long
 def test_an_outer_that_cannot_checkpoint_raises_an_alert(link, cluster):
     with link.make():
         pass
@@ -203,6 +207,7 @@ def test_an_outer_that_cannot_checkpoint_raises_an_alert(link, cluster):
     assert "blob_bytes_max" in alert.text
 
 
+@pytest.mark.long
 def test_a_whole_model_preset_computes_the_same_when_it_is_split(link, make_cluster):
     results = {}
     for given in ({}, {"num_fragments": 1}):

@@ -93,6 +93,7 @@ def test_the_ordinary_skips_of_a_grad_scaler_keep_their_tokens(make_cluster, is_
     assert toy.learner.tokens == 300
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_fused", [False, True])
 def test_a_loop_whose_grad_scaler_skips_every_step_fails_and_returns_its_data(make_cluster, is_fused):
     cluster = make_cluster()
@@ -114,6 +115,7 @@ def test_the_examples_of_a_skipped_step_are_counted(make_cluster):
     assert cluster.status().totals.examples_missed == 4
 
 
+@pytest.mark.long
 def test_prefetched_examples_pass_to_the_next_learner(make_cluster):
     cluster, seen = make_cluster(), []
     with cluster.make("us-0") as first, cluster.make("eu-0") as second:
@@ -164,12 +166,14 @@ def train_beside_a_slow_peer(cluster, size, epochs, batch_size, **options):
             return Counter(seen + of_fast.result())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("epochs", "num_workers"), [(1, 0), (1, 1), (3, 0)])
 def test_learners_of_different_speeds_train_each_example_once_per_epoch(make_cluster, epochs, num_workers):
     counts = train_beside_a_slow_peer(make_cluster(), 40, epochs, 1, num_workers=num_workers)
     assert counts == dict.fromkeys(range(40), epochs)
 
 
+@pytest.mark.long
 def test_only_the_padding_of_each_learners_last_step_displaces_examples(make_cluster):
     counts = train_beside_a_slow_peer(make_cluster(), 3001, 1, 50, num_workers=1, prefetch_factor=6)
     assert 3001 - len(counts) <= counts.total() - len(counts) < 2 * 50

@@ -101,6 +101,7 @@ def test_a_restart_restores_local_tensors_and_their_optimizer_state(make_cluster
     assert warned(log) == []
 
 
+@pytest.mark.long
 def test_lost_training_is_never_silent(make_cluster, tmp_path):
     cluster, own, backup = make_cluster(), tmp_path / "own", tmp_path / "backup"
 

@@ -20,6 +20,7 @@ def lossy_cluster(cluster: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
     return cluster
 
 
+@pytest.mark.long
 def test_learners_join_and_sync_without_notifications(lossy_cluster: Any) -> None:
     waiting = lossy_cluster.make("us-1", run="", sync=None, budget=None)
     thread = threading.Thread(target=waiting.learner.start)

@@ -39,6 +39,7 @@ class MixedModel(nn.Module):
         return out
 
 
+@pytest.mark.long
 def test_mixed_model_trains_with_int4_codecs(make_cluster: Callable[..., Any]) -> None:
     cluster = make_cluster(num_fragments=3, codec_up="int4", codec_down="int4")
     torch.manual_seed(11)
@@ -69,6 +70,7 @@ def test_mixed_model_trains_with_int4_codecs(make_cluster: Callable[..., Any]) -
     assert 0 < int(merged["norm.num_batches_tracked"]) <= counts
 
 
+@pytest.mark.long
 def test_mixed_model_restarts_bit_for_bit(make_cluster: Callable[..., Any], tmp_path: Path) -> None:
     cluster = make_cluster(num_fragments=3)
     torch.manual_seed(11)
@@ -89,6 +91,7 @@ def test_mixed_model_restarts_bit_for_bit(make_cluster: Callable[..., Any], tmp_
         assert any(bool(residual.any()) for residual in residuals.values())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_norm", [True, False], ids=["changing", "constant"])
 def test_deterministic_run_is_reproducible_with_buffers(make_cluster: Callable[..., Any], has_norm: bool) -> None:
     results = []

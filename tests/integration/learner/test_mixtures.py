@@ -152,6 +152,7 @@ def test_sources_without_weights_form_one_epoch(make_cluster, load):
     assert worker.batches.metrics() == pytest.approx({"data_share/1 a.jsonl": 1 / 3, "data_share/2 b.jsonl": 2 / 3})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("suffix", [".jsonl", ".jsonl.gz"])
 def test_clean_stops_lose_and_repeat_nothing(make_cluster, load, suffix):
     cluster, data, seen = make_cluster(interval_steps=1000), load({"a": 600}, suffix=suffix, streaming=True), Counter()
@@ -169,6 +170,7 @@ def test_learners_without_a_shard_wait_instead_of_repeating(make_cluster, load):
     assert set(count(*(Worker(cluster, name, data, 2500) for name in "xyz")).values()) == {1}
 
 
+@pytest.mark.long
 def test_a_learner_hands_files_to_those_that_join_and_says_that_they_are_too_few(make_cluster, load, tmp_path):
     load({"a": 400, "b": 400}, suffix=".jsonl.gz", streaming=True)
     data = load_text(DataSettings(data=f"{tmp_path}/*.gz", streaming=True), None, 64)

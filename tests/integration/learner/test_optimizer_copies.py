@@ -47,6 +47,7 @@ def take_empty_step(toy: Any) -> None:
     toy.learner.step(tokens=10)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rule", ["rebase", "overwrite"])
 def test_idle_learner_does_not_undo_peer_progress(make_cluster: Any, rule: str) -> None:
     cluster = make_cluster(apply_rule=rule)

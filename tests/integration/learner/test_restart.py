@@ -41,6 +41,7 @@ def test_a_drained_learner_restarts_without_any_loss(cluster: Any, tmp_path: Pat
         assert "learner.reset" not in log.events()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rule", ["rebase", "blend"])
 def test_a_checkpoint_of_any_age_is_safe(make_cluster: Any, tmp_path: Path, rule: str) -> None:
     cluster = make_cluster(apply_rule=rule)
@@ -117,6 +118,7 @@ def test_submitted_cursor_is_restored_without_a_checkpoint(cluster: Any) -> None
         assert second.learner.shards[shard] == 17
 
 
+@pytest.mark.long
 def test_checkpoint_with_nan_does_not_corrupt_the_restart(cluster: Any, tmp_path: Path) -> None:
     cluster.start_outer()
     folder, kept = tmp_path / "checkpoint", tmp_path / "kept"

@@ -79,6 +79,7 @@ def test_a_callback_reports_its_evaluation_of_the_final_model(cluster, tmp_path,
     assert len(status.reports) >= 2
 
 
+@pytest.mark.long
 def test_the_built_in_trainer_validates_during_the_run_and_at_its_end(cluster):
     task = load_task(
         "gpt", {"width": 16, "layers": 1, "heads": 1, "context": 8, "batch_size": 2, "validation_windows": 2}

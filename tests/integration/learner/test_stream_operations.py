@@ -120,6 +120,7 @@ def check_examples(row, seen, alone):
         assert Counter(seen) == Counter(alone)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "suffix"),
     [

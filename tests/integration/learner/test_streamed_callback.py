@@ -62,6 +62,7 @@ def test_two_learners_train_on_each_example_once_per_epoch(make_cluster, num_fil
     assert epochs[0] != epochs[1]
 
 
+@pytest.mark.long
 def test_the_files_of_a_slow_learner_are_read_as_often_as_the_others(make_cluster):
     cluster, seen = make_cluster(interval_steps=1000), Counter()
     with cluster.make("a") as first, cluster.make("b") as second:
@@ -215,6 +216,7 @@ def test_a_run_of_release_0_5_keeps_its_examples_and_names_what_it_gets_wrong(ma
     assert script.net.seen == [*range(1, 80, 4), 1, 5, 9, 13]  # shards 2 and 3: the second of every four in each file
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:Learner .* left with")
 @pytest.mark.parametrize(
     ("num_files", "is_dispatched", "stop_at", "skipped"),

@@ -27,6 +27,7 @@ def test_learner_trains_submits_all_work_and_leaves(cluster: Any) -> None:
     assert [one.is_live for one in cluster.status().learners] == [False]
 
 
+@pytest.mark.long
 def test_four_learners_train_one_model(cluster: Any) -> None:
     cluster.start_outer()
     toys = [cluster.make(f"us-{index}", seed=index) for index in range(4)]
@@ -146,6 +147,7 @@ def test_budget_is_reached_by_unmerged_work_within_one_step(
     assert cluster.status().totals.tokens_merged == 200
 
 
+@pytest.mark.long
 def test_deterministic_run_is_reproducible(make_cluster: Callable[..., Any]) -> None:
     results = []
     for _ in range(2):

@@ -29,6 +29,7 @@ def train_together(toy, together, is_done=lambda: False):
         toy.train()
 
 
+@pytest.mark.long
 def test_steps_that_outrun_rounds_still_leave_the_run_its_rounds(cluster):
     cluster.start_outer()
     together = threading.Barrier(2)
@@ -40,7 +41,7 @@ def test_steps_that_outrun_rounds_still_leave_the_run_its_rounds(cluster):
         assert timing.round_seconds > 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("role", ["none", "outer", "broker"])
 def test_learners_that_wait_first_get_whitened_versions_and_survive_a_restart(cluster, monkeypatch, role):
     monkeypatch.setattr(lead, "WAIT_FIRST_RATIO", 0.0)

@@ -19,6 +19,7 @@ def examine(capsys: pytest.CaptureFixture[str], region: Any, *more: str) -> tupl
     return code, {finding["check"]: finding for finding in json.loads(capsys.readouterr().out)["findings"]}
 
 
+@pytest.mark.long
 def test_all_checks_pass_through_a_relay(make_region: Any, initialise: Any, capsys: pytest.CaptureFixture[str]) -> None:
     region = make_region(has_keys=True)
     initialise(region.worker())

@@ -35,6 +35,7 @@ def payload() -> Callable[[int], bytes]:
     return lambda number, num_bytes=PAYLOAD_BYTES: random.Random(number).randbytes(num_bytes)
 
 
+@pytest.mark.long
 def test_each_payload_crosses_the_link_once_in_each_direction(
     make_region: Any, initialise: Any, offer_of: Any, commit: Any, payload: Any
 ) -> None:
@@ -66,6 +67,7 @@ def test_each_payload_crosses_the_link_once_in_each_direction(
     assert reply.row.id == offers[1].contribution.id
 
 
+@pytest.mark.long
 def test_payloads_are_spread_over_several_links_and_still_cross_once(
     make_region: Any, initialise: Any, offer_of: Any, payload: Any
 ) -> None:
@@ -83,6 +85,7 @@ def test_payloads_are_spread_over_several_links_and_still_cross_once(
     assert region.link_bytes("up") - before <= OVERHEAD * len(workers) * PAYLOAD_BYTES
 
 
+@pytest.mark.long
 def test_queued_offer_is_forwarded_after_sigkill(
     make_region: Any, initialise: Any, offer_of: Any, payload: Any
 ) -> None:
@@ -105,6 +108,7 @@ def test_queued_offer_is_forwarded_after_sigkill(
     operator.poll_until(lambda: not any((region.relay.store / "offers").iterdir()), "the removal of the offer")
 
 
+@pytest.mark.long
 def test_repeated_relay_kills_lose_no_acknowledged_offer(
     make_region: Any, initialise: Any, offer_of: Any, payload: Any
 ) -> None:
@@ -130,6 +134,7 @@ def test_repeated_relay_kills_lose_no_acknowledged_offer(
     assert sorted(accepted) == ["us-1", "us-2", "us-3"]
 
 
+@pytest.mark.long
 def test_outbox_fills_to_its_quota_and_drains_after_a_cut(
     make_region: Any, initialise: Any, offer_of: Any, payload: Any
 ) -> None:
@@ -158,6 +163,7 @@ def test_outbox_fills_to_its_quota_and_drains_after_a_cut(
     assert sorted(accepted) == ["us-1", "us-2", "us-3", "us-4"]
 
 
+@pytest.mark.long
 def test_learner_offers_again_after_relay_disk_loss(
     make_region: Any, initialise: Any, offer_of: Any, payload: Any
 ) -> None:
@@ -185,6 +191,7 @@ def damage(path: Path) -> None:
     path.write_bytes(data)
 
 
+@pytest.mark.long
 def test_damaged_cache_file_is_fetched_again(make_region: Any, initialise: Any, payload: Any) -> None:
     region = make_region()
     founder = region.at_home("founder", "worker")
@@ -199,6 +206,7 @@ def test_damaged_cache_file_is_fetched_again(make_region: Any, initialise: Any, 
     assert (region.relay.store / "blobs" / blob.digest).read_bytes() == parameters
 
 
+@pytest.mark.long
 def test_region_ack_keeps_the_offer_open_until_home_accepts(
     make_region: Any, initialise: Any, offer_of: Any, payload: Any
 ) -> None:
@@ -216,6 +224,7 @@ def test_region_ack_keeps_the_offer_open_until_home_accepts(
     assert isinstance(worker.answer(offer), Accepted)
 
 
+@pytest.mark.long
 def test_offer_through_two_relays_is_accepted_once(
     make_region: Any, initialise: Any, offer_of: Any, payload: Any
 ) -> None:
@@ -252,6 +261,7 @@ def test_status_lists_relays(make_region: Any, initialise: Any) -> None:
     assert isinstance(worker.status(), Status)
 
 
+@pytest.mark.long
 def test_relay_stops_gracefully_and_restarts(make_region: Any, initialise: Any) -> None:
     region = make_region()
     worker = region.worker()

@@ -1,5 +1,7 @@
 """What the broker keeps of supervisors' reports and of an evaluator's news."""
 
+import pytest
+
 from isles.brokers.monitoring.processes import ABSENT_SECONDS, TAKEOVER_SECONDS, Processes
 from isles.proto.messages import PROCESSES_MAX, AskHeads, AskStatus, ProcessReport, SavedModel
 from support.broker_harness import BrokerHarness
@@ -52,6 +54,7 @@ def test_only_an_evaluator_announces_models_and_a_repeated_request_counts_once()
     assert [one.fields for one in news] == [{"path": "evaluator", "tokens": 5, "round": 1}, {"round": 1}]
 
 
+@pytest.mark.long
 def test_an_outer_that_was_given_up_fails_the_run_until_another_starts():
     broker, outer = BrokerHarness(), ProcessReport(role="outer", state="abandoned", text="too little memory")
     client = broker.client("operator", "supervisor")

@@ -232,6 +232,7 @@ def bare_history(is_kept: Sequence[bool], checkpoints: Collection[int]) -> Count
     return CountingHistory(infos)
 
 
+@pytest.mark.long
 def test_only_retained_versions_are_scanned() -> None:
     history = bare_history([version > 99_950 for version in range(100_000)], range(0, 100_000, 8))
     replay_range = find_replay_range(history, 0)

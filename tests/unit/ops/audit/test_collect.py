@@ -217,6 +217,7 @@ def test_late_lines_of_a_replaced_broker_come_before_those_of_its_successor():
     assert [version for _, version, _ in logged_in(lines)["commits"]] == [1, 2, 3]
 
 
+@pytest.mark.long
 def test_memory_of_a_check_does_not_grow_with_the_log():
     def lines(num_rounds):
         for number in range(1, num_rounds + 1):

@@ -72,6 +72,7 @@ def test_the_evaluator_is_ranked_after_the_workers():
     assert (os.environ["LOCAL_RANK"], os.environ["LOCAL_WORKER_DEVICES"]) == ("2", "auto,auto")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", ["worker", "evaluate", "outer"])
 def test_a_service_that_is_given_up_stays_until_the_next_up_retries_it(command, tmp_path):
     entry = [sys.executable, "-P", "-m", "isles.ops.compose.container", "isles", command, "--no-such-flag"]

@@ -83,7 +83,7 @@ def test_each_run_is_kept_under_its_name_and_replaces_all_earlier_ones(volumes):
         up(volumes, "second")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_kill_before_any_move_loses_nothing(volumes, monkeypatch):
     record, rename = read_record(volumes.store), Path.rename
     shutil.copytree("run", "original")

@@ -152,6 +152,7 @@ def test_a_bad_token_file_never_starts_an_open_dashboard(tmp_path, capsys, conte
     assert str(tmp_path / "token") in capsys.readouterr().err
 
 
+@pytest.mark.long
 def test_the_dashboard_loads_no_tensor_library():
     program = "import sys, isles.ops.cli.dashboard, isles.ops.dashboard.service; print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-P", "-c", program], text=True).split()

@@ -4,6 +4,8 @@ import subprocess
 import sys
 import zipfile
 
+import pytest
+
 from isles import __version__
 from isles.ops.hosts.uploads import find_uploads
 from isles.ops.hosts.wheel import build_wheel, installed_versions
@@ -27,6 +29,7 @@ def test_a_folder_is_copied_without_keys_runs_environments_and_hidden_files(tmp_
     assert names(f"{root}/.env") == [".env"]
 
 
+@pytest.mark.long
 def test_the_wheel_is_reproducible_and_yields_itself_when_installed(tmp_path, request):
     root = request.config.rootpath
     name, content = build_wheel()

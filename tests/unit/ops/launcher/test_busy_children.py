@@ -51,6 +51,7 @@ def test_a_real_process_is_busy_only_while_it_moves_many_bytes():
     assert found == [{}, {"child": True}, {}, {"child": False}]
 
 
+@pytest.mark.long
 @needs_linux
 def test_cpu_time_counts_only_for_children_that_are_expected_to_compute():
     code = "import time\nprint(flush=True); input(); end = time.process_time() + 0.6\n"

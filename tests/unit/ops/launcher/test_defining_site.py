@@ -67,6 +67,7 @@ def test_a_site_that_is_given_up_ends_the_run_only_while_it_is_awaited(num_await
     assert policy.status == status
 
 
+@pytest.mark.long
 def test_a_site_may_have_one_label_but_no_other_label(tmp_path):
     model, data = save_classifier(tmp_path / "base"), write_table(tmp_path / "us.csv")
     config = config_of(f"task.model={model}", f"task.data={data}")

@@ -35,6 +35,7 @@ def test_other_metrics_are_not_losses() -> None:
     assert (curve.last, curve.points) == (None, [])
 
 
+@pytest.mark.long
 @given(st.integers(0, 5 * POINTS_MAX))
 def test_few_losses_are_all_kept_and_many_evenly_with_both_ends(num_losses: int) -> None:
     curve = LossCurve()

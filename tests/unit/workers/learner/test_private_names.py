@@ -42,6 +42,6 @@ def test_a_missing_module_gives_the_fallback(monkeypatch):
     assert private_names.loader_worker_loop is private_names.FALLBACKS["loader_worker_loop"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_learner_is_imported_without_any_of_them():
     subprocess.run([sys.executable, "-P", "-c", WITHOUT_ANY], check=True)

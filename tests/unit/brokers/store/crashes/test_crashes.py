@@ -166,6 +166,7 @@ def check_accepted(store: Store, accepted: ContributionId, merged: dict[Contribu
 # ------------------------------------------------------------------------------------------------------------ crashes
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "is_disk_late", [pytest.param(False, marks=pytest.mark.soak), True], ids=["disk at once", "disk late"]
 )

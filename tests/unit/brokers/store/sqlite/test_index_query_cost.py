@@ -7,6 +7,8 @@ import re
 from collections.abc import Callable
 from contextlib import suppress
 
+import pytest
+
 from isles.brokers.core.membership import ARCHIVE_SECONDS
 from isles.brokers.store.index import CommitStats, RunTotals
 from isles.brokers.store.sqlite.index import IN_MEMORY, SqliteIndex
@@ -98,6 +100,7 @@ def grown(before: dict[str, int], after: dict[str, int]) -> dict[str, tuple[int,
     return {name: (steps, after[name]) for name, steps in before.items() if after[name] > steps}
 
 
+@pytest.mark.long
 def test_an_old_run_costs_no_more_than_a_young_one(
     broker: BrokerHarness,
     worker: FakeClient,

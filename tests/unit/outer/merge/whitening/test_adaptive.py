@@ -116,6 +116,7 @@ def digest_of_results():
     return digest_of(np.stack(results).tobytes())
 
 
+@pytest.mark.long
 def test_the_bits_are_fixed_on_any_processor(pytestconfig):
     assert digest_of_results() == GOLDEN
     found = np.show_config(mode="dicts")["SIMD Extensions"].get("found", [])

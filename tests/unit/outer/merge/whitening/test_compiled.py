@@ -69,6 +69,7 @@ SIDES = st.integers(65, 200)
 SHAPES = st.tuples(SIDES, SIDES) | st.tuples(st.integers(1, 3), SIDES, SIDES) | st.tuples(st.integers(1, 70))
 
 
+@pytest.mark.long
 @settings(max_examples=60)
 @given(
     tensors=st.lists(st.tuples(SHAPES, st.sampled_from(VALUES)), min_size=1, max_size=2),

@@ -124,6 +124,7 @@ def digest_of_results():
     return digest_of(b"".join(whitened(values).tobytes() for values in cases))
 
 
+@pytest.mark.long
 def test_the_bits_are_fixed_on_any_processor_and_number_of_threads(monkeypatch, pytestconfig):
     assert digest_of_results() == GOLDEN
     monkeypatch.setattr(whitening, "TASK_VALUES", 0)

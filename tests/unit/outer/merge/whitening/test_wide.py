@@ -169,6 +169,7 @@ def digest_of_results():
     return digest_of(b"".join(results))
 
 
+@pytest.mark.long
 def test_the_bits_are_fixed_on_any_processor_and_number_of_threads(monkeypatch, pytestconfig):
     assert digest_of_results() == GOLDEN
     monkeypatch.setattr(whitening, "TASK_VALUES", 1 << 40)
@@ -184,6 +185,7 @@ if __name__ == "__main__":
     sys.stdout.write(digest_of_results())
 
 
+@pytest.mark.long
 def test_concurrent_merges_on_many_threads_give_the_same_bits_and_restore_blas(monkeypatch):
     matrix = spiked(4100, 260)
     monkeypatch.setattr(parallel, "available_cores", lambda: 1)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 from isles.proto.errors import RefusedError
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Merged
@@ -71,6 +73,7 @@ print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), mailbox.is_quiet, mail
 """
 
 
+@pytest.mark.long
 def test_mailbox_fails_in_a_forked_child() -> None:
     result = subprocess.run(
         [sys.executable, "-P", "-c", FORK], check=False, capture_output=True, text=True, timeout=WAIT_SECONDS

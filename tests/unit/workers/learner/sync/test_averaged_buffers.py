@@ -110,6 +110,7 @@ class Run:
             assert min(self.held) <= variance <= max(self.held)
 
 
+@pytest.mark.long
 @settings(max_examples=100, deadline=None)
 @given(st.sampled_from([torch.float32, torch.bfloat16, torch.float16]), st.randoms(use_true_random=True))
 def test_values_stay_in_range_under_any_schedule(dtype, random):

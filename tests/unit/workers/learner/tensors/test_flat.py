@@ -99,6 +99,7 @@ def test_scatter_and_add_are_gathered_exactly(dtype: torch.dtype) -> None:
     assert torch.equal(model.weight.flatten(), (values + increment).to(dtype)) or dtype == torch.float64
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("dtype", LOW_PRECISION)
 def test_tiny_updates_accumulate_in_low_precision(dtype: torch.dtype) -> None:
     model = nn.Linear(4, 4, bias=False).to(dtype)

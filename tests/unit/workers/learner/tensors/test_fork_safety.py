@@ -69,7 +69,7 @@ print("disabled", exit_code(gc.collect), gc.isenabled())
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_forked_child_frees_no_device_event():
     environment = {**os.environ, "PYTHONPATH": str(Path(fake_device.__file__).parents[1])}
     result = subprocess.run(

@@ -353,6 +353,7 @@ copies.finish()
 """
 
 
+@pytest.mark.long
 def test_a_forked_child_waits_for_no_snapshot() -> None:
     result = subprocess.run(
         [sys.executable, "-P", "-c", FORK], check=False, capture_output=True, text=True, timeout=WAIT_SECONDS

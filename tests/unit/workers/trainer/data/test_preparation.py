@@ -104,6 +104,7 @@ def test_any_batch_size_gives_the_recorded_result(
     assert digest_of(json.dumps(found, sort_keys=True).encode())[:16] == RECORDED[version, has_tokenizer]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("version", "has_tokenizer"), [(1, False), (2, True)])
 def test_an_interruption_after_every_step_changes_nothing(
     corpus, load, tokenizer, monkeypatch, leak_watch, version, has_tokenizer
@@ -145,6 +146,7 @@ dataset.load_text(settings.DataSettings(data="a.jsonl"), None, 1024)
 """
 
 
+@pytest.mark.long
 def test_after_a_kill_only_the_records_since_the_checkpoint_are_tokenised(write, load, monkeypatch, capsys):
     write("a.jsonl", [{"text": words(400, seed)} for seed in range(40)])
     assert subprocess.run([sys.executable, "-c", KILLED], check=False).returncode == -9

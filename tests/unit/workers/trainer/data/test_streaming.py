@@ -447,6 +447,7 @@ def test_a_gs_object_is_read_with_the_variables_of_its_client(stream, write, ser
     assert_read_once(stream("gs://files/a.jsonl"))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("suffix", ["jsonl", "jsonl.gz"])
 def test_a_small_file_takes_one_request(stream, write, server, suffix):
     for number in range(100):

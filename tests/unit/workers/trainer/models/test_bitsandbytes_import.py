@@ -25,6 +25,7 @@ from kernels import get_kernel
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "settings",
     [

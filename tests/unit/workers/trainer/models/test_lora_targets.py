@@ -108,6 +108,7 @@ def test_an_update_below_the_resolution_of_bf16_weights_still_acts(task_of, kind
     assert 0 < output.abs().max() < 0.01
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("config", "millions"),
     [

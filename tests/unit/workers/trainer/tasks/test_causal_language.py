@@ -104,6 +104,7 @@ def test_untrained_tokens_outside_a_streamed_sample_train_or_are_named(base):
     assert "lacks the untrained tokens <reserved>, so their rows stay frozen" in notes
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("is_tied", "in_4bit"), [(False, False), (True, False), (False, True)])
 def test_a_lora_result_stops_as_an_adapter_and_merged(base, tmp_path, is_tied, in_4bit):
     own = base(stored=torch.bfloat16, tie_word_embeddings=is_tied, initializer_range=0.1)
@@ -190,6 +191,7 @@ def test_a_private_site_is_told_of_a_stop_token_that_the_run_lacks(base, tmp_pat
     assert "Replies at this site end with <|over|>" in make_task(record, "hf", own).data_warnings[-1]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("rank", "in_4bit"), [(0, False), (4, False), (4, True)])
 def test_a_multimodal_result_replaces_the_published_folder(base, tmp_path, rank, in_4bit):
     own, published = base("qwen3_5", torch.bfloat16, template=None), tmp_path / "base"

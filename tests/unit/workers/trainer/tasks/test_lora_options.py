@@ -71,6 +71,7 @@ def test_a_run_that_recorded_no_type_stays_fp32(tiny_model, chat_file):
         make_task(record, "hf", own | {"dtype": "bf16"})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["llama", "qwen2", "gpt2"])
 def test_a_4bit_run_has_its_loss_in_plain_peft_and_when_merged(tiny_model, chat_file, tmp_path, kind):
     folder = tiny_model(kind, dtype=torch.bfloat16, initializer_range=0.1, **WIDE)
@@ -111,6 +112,7 @@ def test_4bit_weights_are_identified_by_their_source(tiny_model, chat_file):
     assert all(other[name] != expected[name] for name in packed)
 
 
+@pytest.mark.long
 def test_a_checkpoint_in_4_bits_trains_as_its_source_does(tiny_model, chat_file, tmp_path):
     folder, saved = tiny_model(dtype=torch.bfloat16, **WIDE), tmp_path / "4bit"
     in_4bit(folder).save_pretrained(saved)

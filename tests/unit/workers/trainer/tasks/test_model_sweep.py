@@ -40,7 +40,7 @@ ROWS = [
 ]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("head", "kind", "is_tied"), ROWS)
 def test_a_run_starts_as_published_and_its_folders_load_as_trained(head, kind, is_tied, tmp_path):
     warnings.filterwarnings("ignore", module="transformers|torch")  # deprecations in their own code

@@ -75,6 +75,7 @@ def outputs(model, folder):
     return logits, torch.nn.functional.cross_entropy(logits, torch.cat([row["labels"][0] for row in rows])).item()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("kind", "is_tied", "rank"), CASES)
 def test_the_published_model_starts_and_the_trained_one_loads(tmp_path, kind, is_tied, rank):
     base = save_model(tmp_path / "base", kind, is_tied)

@@ -59,6 +59,7 @@ def compare(task, plan=None, graphs=(), tolerance=1e-4, **worker):
     return counts
 
 
+@pytest.mark.long
 def test_all_blocks_of_the_gpt_share_one_graph(graphs):
     task = load_task("gpt", {"layers": 3, "width": 8, "heads": 1, "context": 8})
     assert compare(task, graphs=graphs, micro_batch_size=2) == [2] * NUM_STEPS  # with the check of the compiler

@@ -78,6 +78,7 @@ def measured_peak(task, plan, precision):
     return int(allocated) + sum({one.data_ptr(): one.nbytes for one in held if torch.is_tensor(one)}.values())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "settings", "size", "checkpointing", "precision"),
     [
@@ -99,6 +100,7 @@ def test_the_estimate_is_close_to_a_real_step(tiny_model, text_file, kind, setti
     assert estimate.peak == pytest.approx(measured_peak(task, plan, precision), rel=0.15)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("gibibytes", "flags"), [pytest.param(24, [], marks=pytest.mark.soak), (12, ["--load-in-4bit"])]
 )
@@ -112,6 +114,7 @@ def test_an_8b_lora_run_fits_beside_its_evaluator(llama_8b, capsys, gibibytes, f
     assert gpu["peak_bytes"] + gpu["parts"]["evaluator"] < gpu["total_bytes"] < 0.95 * gibibytes * GIB
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("flags", [[], ["--sites=2"]])
 def test_the_plan_for_a_gpu_answers_first_and_adds_the_sites_on_request(tiny_model, capsys, flags):
     assert run(["plan", f"--model={tiny_model()}", "--gpu-memory=24GiB", *flags]) == 0
@@ -120,6 +123,7 @@ def test_the_plan_for_a_gpu_answers_first_and_adds_the_sites_on_request(tiny_mod
     assert ("egress" in output.lower()) == bool(flags)
 
 
+@pytest.mark.long
 def test_a_run_that_cannot_fit_is_refused_with_flags_that_fit(llama_8b, capsys):
     assert run(["plan", "--model", llama_8b, "--gpu-memory=12GiB", "--json"]) == 1
     assert (
@@ -128,6 +132,7 @@ def test_a_run_that_cannot_fit_is_refused_with_flags_that_fit(llama_8b, capsys):
     )
 
 
+@pytest.mark.long
 def test_a_card_that_fits_only_the_worker_goes_to_the_worker(llama_8b, monkeypatch):
     task, gpu = load_task("hf", {"model": llama_8b, "lora_rank": 16}), DeviceMemory.of_gpu(20 * GIB)
     planner = MemoryPlanner(task, StepShape("bf16"), gpu, memory_limit=40 * GIB)
@@ -152,6 +157,7 @@ def test_4_bits_are_advised_only_to_a_run_that_can_add_them(tiny_model, settings
     assert text.endswith("--set evaluator.device=cuda:N.")
 
 
+@pytest.mark.long
 def test_every_kind_of_worker_leaves_room_for_a_model_that_fits_beside_it(tmp_path):
     transformers.LlamaConfig(**LLAMA_8B | {"num_hidden_layers": 3}).save_pretrained(tmp_path)
     gpu = DeviceMemory.of_gpu(24 * GIB)
@@ -168,6 +174,7 @@ def test_validation_under_autocast_keeps_no_cast_of_the_weights():
     assert memory.peak < 2 * 2 * 64 * 64
 
 
+@pytest.mark.long
 def test_memory_is_checked_before_weights_are_loaded(tiny_model, chat_file, tmp_path, capsys):
     own = {"model": str(tiny_model()), "data": str(chat_file())}
     task = load_task("hf", own)
@@ -192,6 +199,7 @@ def test_a_model_with_ample_memory_is_traced_once(tiny_model, text_file, monkeyp
     assert traces == [(fit.plan.size, fit.plan.checkpointing)] == [(2, False)]
 
 
+@pytest.mark.long
 def test_less_memory_gives_smaller_micro_batches_and_then_checkpointing(tiny_model, text_file):
     settings = {"model": str(tiny_model(**SMALL)), "data": text_file, "lora_rank": 8, "batch_size": 8}
     task, device = load_task("hf", settings), DeviceMemory("cpu", GIB, GIB)
