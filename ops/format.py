@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
+from isles.proto.errors import printable as printable  # noqa: PLC0414
 from isles.proto.quantities import amount as amount  # noqa: PLC0414
 from isles.proto.quantities import bytes_text as bytes_text  # noqa: PLC0414
 from isles.proto.quantities import counted as counted  # noqa: PLC0414
@@ -53,11 +54,6 @@ def make_table(left: Sequence[str], right: Sequence[str]) -> Table:
     for name in right:
         table.add_column(name, justify="right", no_wrap=True)
     return table
-
-
-def printable(text: str) -> str:
-    """Escape the terminal control characters in text from a client."""
-    return "".join(one if one.isprintable() else ascii(one)[1:-1] for one in text)
 
 
 def fragments_text(count: int, *, has_buffers: bool) -> str:

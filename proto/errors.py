@@ -194,6 +194,11 @@ def shown(value: object) -> str:
         return "a number of thousands of digits"
 
 
+def printable(text: str) -> str:
+    """Escape the terminal control characters in text from a client."""
+    return "".join(one if one.isprintable() else ascii(one)[1:-1] for one in text)
+
+
 def place_of(keys: Iterable[int | str]) -> str:
     """Join `keys` into a dotted path such as `faults.3.kind` for an error message.
 

@@ -47,7 +47,7 @@ from isles.proto.run_record import (
 )
 
 PROTOCOL_MAJOR: Final = 3
-PROTOCOL_MINOR: Final = 7
+PROTOCOL_MINOR: Final = 8
 BUDGET_PROTOCOL: Final = (3, 2)
 """The first protocol version in which the budget can be raised while the broker runs."""
 CODEC_PROTOCOL: Final = (3, 2)
@@ -109,6 +109,9 @@ ROLLBACK_REASON: Final = "unused: the run was rolled back"
 PROCESSES_MAX: Final = 512
 """Supervised processes that a broker remembers."""
 PROCESS_TEXT_MAX: Final = 1000
+LOG_LINES_MAX: Final = 8
+LOG_TEXT_MAX: Final = 500
+"""Forwarded lines in one message, and the characters of each, which is as many as the timeline keeps."""
 SAVED_MODELS_MAX: Final = 16
 TELEMETRY_PAGE: Final = 256
 """Maximum samples, and maximum timeline entries, in one STATUS."""
@@ -845,6 +848,30 @@ class ProcessInfo(Part):
     seen_unix: NotNegative
 
 
+class LogLine(Part):
+    """A warning, an error or a crash of a supervised process or a relay."""
+
+    level: Literal["warning", "error"]
+    event: Name
+    text: Annotated[str, Field(max_length=LOG_TEXT_MAX)] = ""
+    """From a private site, only an exit code, the error's class and fixed words."""
+    traceback: Annotated[str, Field(max_length=LOG_TEXT_MAX)] = ""
+    """Its last lines. Never from a private site."""
+    is_crash: bool = False
+
+
+class LogBatch(Part):
+    """Lines for the home broker's log, since protocol 3.8. They are sent again until the request is answered."""
+
+    number: Count
+    """Counts the sender's batches from 1."""
+    lines: Annotated[tuple[LogLine, ...], Field(max_length=LOG_LINES_MAX, fail_fast=True)]
+    num_dropped: Count = 0
+    """Lines that the sender has had no room for since its last batch."""
+    is_home: bool = False
+    """The sender's own log is read together with the broker's, so the lines go only to the timeline."""
+
+
 class SavedModel(Part):
     """A model that the evaluator has written on its own machine."""
 
@@ -1453,6 +1480,8 @@ class AskStatus(Message):
     """Random ID of the sender of `process`."""
     store_id: Annotated[str, Field(max_length=64)] = ""
     """The store of the run that `process` is about, if known. A broker with another store does not record it."""
+    logs: LogBatch | None = None
+    """The next lines of `process`."""
 
 
 class Status(Message):
@@ -1518,6 +1547,8 @@ class Status(Message):
     """As `store` in WELCOME."""
     replaced_stores: Annotated[tuple[Token, ...], Field(max_length=REPLACED_STORES_MAX, fail_fast=True)] = ()
     """The stores of the earlier runs that this one replaces on purpose. Set if the run record is requested."""
+    has_private_data: bool | None = None
+    """Set for a supervisor once the run exists."""
 
     @property
     def shown_progress(self) -> float:
@@ -1598,6 +1629,8 @@ class RelayBeat(Message):
     """Digest of the relay's copy of the allow-list. Empty if it has none."""
     closed_ports: Endpoints = ()
     """As in PROGRESS."""
+    logs: LogBatch | None = None
+    """The relay's own next lines."""
 
 
 PortReport = Progress | Upload | RelayBeat

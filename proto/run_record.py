@@ -761,6 +761,11 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
         )
 
     @property
+    def has_private_data(self) -> bool:
+        """Whether each site has its own data. A run from before 0.4.0 says so only in its task's settings."""
+        return PRIVATE_SITES in self.features or bool(self.task_settings.get("private_data"))
+
+    @property
     def needed_features(self) -> tuple[str, ...]:
         """`features`, and those that follow from the rest of the record."""
         derived = {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from typing import Final
 
 REDACTED: Final = "***"
@@ -12,6 +13,10 @@ _DATA_USER: Final = re.compile(r"((?:https?|gs|s3)://)(?:[^\s/?]*:(?!\d+/)[^\s?]
 _DATA_QUERY: Final = re.compile(r"((?:https?|gs|s3)://[^\n?]*)\?[^\n]*", re.IGNORECASE)
 _WEB_SECRET: Final = re.compile(r"(?<=://)[^\s/?@]+(?=@)|(?<=\?)[^\s'\"]*=[^\s'\"]*")
 _WEB_URL: Final = re.compile(r"(?:https?|gs)://\S+", re.IGNORECASE)
+_TOKEN: Final = re.compile(r"\bhf_[A-Za-z0-9]{20,}|(?<=\bBearer )[\w.~+/=-]+")
+_SECRET_VARIABLE: Final = re.compile(r"TOKEN$|SECRET|PASSWORD|(API|ACCESS)_KEY")
+SECRET_LENGTH_MIN: Final = 8
+"""A shorter value, such as `1` or `true`, is a switch."""
 
 
 def redact_sources(sources: str) -> str:
@@ -31,3 +36,11 @@ def redact(text: str) -> str:
     """
     text = _WEB_URL.sub(lambda url: _WEB_SECRET.sub(REDACTED, url[0]), text)
     return _IN_PARAMETER.sub(r"\1***", _IN_URL.sub(r"\1***@", text))
+
+
+def redact_all(text: str, environment: Mapping[str, str]) -> str:
+    """Do what `redact` does, and also replace Hub and bearer tokens, and the values of variables that hold secrets."""
+    for name in filter(_SECRET_VARIABLE.search, environment):
+        if len(environment[name]) >= SECRET_LENGTH_MIN:
+            text = text.replace(environment[name], REDACTED)
+    return _TOKEN.sub(REDACTED, redact(text))

@@ -122,6 +122,10 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "learner.resumed": ("learner",),
     "run.duplicated": ("role", "id", "run", "store", "text"),
     "blob.corrupt": ("digest", "text"),
+    "remote.logged": ("child", "region", "key", "name", "text"),
+    "remote.crashed": ("child", "region", "key", "name", "text"),
+    "remote.dropped": ("key", "num_lines", "text"),
+    "child.crashing": ("child", "region", "text"),
     # relay
     "relay.started": ("address", "upstream", "store", "region"),
     "link.joined": ("link", "broker_incarnation"),

@@ -30,11 +30,14 @@ from isles.proto.messages import (
     KeyInfo,
     LearnerStats,
     Lease,
+    LogBatch,
+    LogLine,
     MergeInput,
     MergeRecord,
     Message,
     Offer,
     Pardon,
+    ProcessReport,
     Progress,
     Proof,
     RaiseBudget,
@@ -50,6 +53,7 @@ from isles.proto.messages import (
     Settle,
     ShardGroup,
     Shards,
+    Status,
     VersionInfo,
     VersionReply,
     pack,
@@ -59,8 +63,15 @@ from isles.proto.run_record import Budget
 
 ID = ContributionId("us-0", 3, "0123456789abcdef", 17)
 BLOB = BlobRef(digest="5e" * 32, size_bytes=99)
+CRASH = LogLine(level="error", event="child.died", text="exit code 1", traceback="line 1", is_crash=True)
+LOGS = LogBatch(number=2, lines=(CRASH,), num_dropped=3, is_home=True)
 
 MESSAGES_BY_NAME: dict[str, Message] = {
+    "ask_status_logs": AskStatus(process=ProcessReport(role="worker"), supervisor="ab", logs=LOGS),
+    "relay_beat_logs": RelayBeat(logs=LOGS),
+    "status_shared_data": Status(
+        run="main", broker_incarnation="cc" * 8, uptime_seconds=1.0, progress=0.0, has_private_data=False
+    ),
     "shards_in_groups": Shards(
         num_wanted=3,
         num_shards=20,

@@ -1,0 +1,59 @@
+"""Decide which text of an error may leave a machine. Any error may quote the data, so the sender filters all of them.
+
+A process declares its data to its supervisor, on standard error. It does not use its log, which may have a higher level
+or go to a file.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from contextlib import suppress
+from enum import IntEnum
+from typing import Final
+
+from isles.proto.config.credentials import redact_all
+from isles.proto.errors import printable
+from isles.proto.messages import PROCESS_TEXT_MAX
+
+MARK_VARIABLE: Final = "SUPERVISOR_MARK"
+"""Set by a supervisor to a random word that begins each declaration, so that no printed row can pass for one."""
+ERROR_CLASS: Final = re.compile(r"[A-Za-z_]\w{0,63}", re.ASCII)
+WITHHELD: Final = "Its text may quote private data, so it is only in the log on that machine."
+
+OOM_TEXT: Final = "The kernel killed it for lack of memory. Lower the batch size or the context, or run fewer workers."
+UNCLEAN_TEXT: Final = "It ended without an error message, as after a kill, a lack of memory or a power failure."
+_NO_CONSENT: Final = (
+    "This machine does not follow into the next run, because {}. Its owner can allow that with --follow-any-run, in "
+    "the machine's own FLAGS or worker command."
+)
+PRIVATE_RUN_TEXT: Final = _NO_CONSENT.format("that run or the last one uses private data")
+OTHER_CODE_TEXT: Final = _NO_CONSENT.format("it trusts remote code, and the model or its commit has changed")
+FIXED_TEXTS: Final = frozenset({OOM_TEXT, UNCLEAN_TEXT, PRIVATE_RUN_TEXT, OTHER_CODE_TEXT})
+"""The only texts that a private site sends."""
+
+
+class DataUse(IntEnum):
+    """What is known of a process's data. The highest declaration counts, so the order of its ranks does not matter."""
+
+    UNKNOWN = 0
+    AS_RUN = 1
+    """It has loaded nothing that could be private in a run with shared data."""
+    OWN_CODE = 2
+    """It loads a task that has yet to say whether its data is private."""
+    SHARED = 3
+    PRIVATE = 4
+
+
+def declare(use: DataUse) -> None:
+    """Tell this process's supervisor, if it has one."""
+    if mark := os.environ.get(MARK_VARIABLE):
+        with suppress(OSError):
+            os.write(2, f"\n{mark} {use.name}\n".encode())
+
+
+def disclosed(text: str, error: str = "", *, is_private: bool) -> str:
+    """Return the line that may be sent about an error with this text and this class, either of which may be empty."""
+    if text in FIXED_TEXTS or (text and not is_private):
+        return printable(" ".join(redact_all(text, os.environ).split()))[:PROCESS_TEXT_MAX]
+    return f"{f'{error}.' if ERROR_CLASS.fullmatch(error) else ''} {WITHHELD if text else ''}".strip()

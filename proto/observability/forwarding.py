@@ -1,0 +1,121 @@
+"""Keep the warnings and errors of a process until its home broker has them. Performs no I/O."""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+from isles.proto.messages import LOG_LINES_MAX, LOG_TEXT_MAX, LogBatch, LogLine
+from isles.proto.observability.disclosure import DataUse, disclosed
+from isles.proto.observability.events import EVENTS
+
+HOME_VARIABLE: Final = "LOGS_AT_HOME"
+"""Set for a process whose own log is read together with the broker's: by `isles up`, Compose and the chart."""
+LINES_KEPT: Final = 50
+"""Unsent lines of one process: several crashes, with the warnings before them."""
+CHARACTERS_KEPT: Final = 4096
+"""Of each text. More than is sent, so that a secret at the end of that part is still recognised."""
+BATCH_SECONDS: Final = 1.0
+BATCH_BYTES: Final = 1000
+"""A batch takes no further line at this size, so that it stays about as small as a heartbeat."""
+WRITER_FIELDS: Final = frozenset({"timestamp", "level", "process", "event", "id", "source", "learner"})
+
+
+@dataclass
+class Start:
+    """One start of a process."""
+
+    use: DataUse
+    has_ended: bool = False
+
+
+@dataclass(frozen=True)
+class LocalText:
+    """A text before the filter. Only `LogOutbox.text_of` turns it into one that may be sent."""
+
+    start: Start
+    text: str
+    error: str = ""
+    heading: str = ""
+    """Always sent, so it may consist only of names, numbers and fixed words."""
+
+
+class LogOutbox:
+    """A bounded queue of lines. They wait until the data is known to be shared or private, or the process has ended."""
+
+    def __init__(self) -> None:
+        self._lines: list[tuple[LogLine, LocalText]] = []
+        self._batch: LogBatch | None = None
+        self._batch_at = -math.inf
+        self._num_batches = self._num_dropped = 0
+        self._is_private = self._is_run_shared = False
+
+    @property
+    def is_empty(self) -> bool:
+        return self._batch is None and not self._lines
+
+    def declare(self, start: Start, use: DataUse) -> None:
+        """Record a declaration of the process. Once private, all its starts are."""
+        start.use = max(start.use, use)
+        self._is_private |= use is DataUse.PRIVATE
+
+    def note_run(self, *, is_private: bool) -> None:
+        self._is_private, self._is_run_shared = self._is_private or is_private, not is_private
+
+    def text_of(self, local: LocalText) -> str:
+        """Return what may be sent of a text, by what is known now."""
+        text = disclosed(local.text[:CHARACTERS_KEPT], local.error, is_private=not self._is_shared(local.start))
+        return ": ".join(filter(None, (local.heading, text)))
+
+    def add_event(self, start: Start, line: Mapping[str, Any]) -> None:
+        """Queue a log line if it is a warning or an error. It may be any JSON that the process has printed."""
+        if line.get("level") not in ("warning", "error"):
+            return
+        event = line["event"] if line["event"] in EVENTS else "output.printed"
+        pairs = (f"{key}={json.dumps(one, default=str)}" for key, one in line.items() if key not in WRITER_FIELDS)
+        text = str(line.get("text") or " ".join(pairs))[:CHARACTERS_KEPT]
+        error = str(line.get("error", ""))[:CHARACTERS_KEPT] if event == "process.failed" else ""
+        traceback = str(line.get("exception") or line.get("traceback") or line.get("stack") or "")[-CHARACTERS_KEPT:]
+        self.add(LogLine(level=line["level"], event=event).changed(traceback=traceback), LocalText(start, text, error))
+
+    def add(self, line: LogLine, text: LocalText) -> None:
+        """Queue a line. A full queue drops its oldest warning first, and a crash last."""
+        self._lines.append((line, text))
+        if len(self._lines) > LINES_KEPT:
+            self._lines.remove(min(self._lines, key=lambda one: (one[0].is_crash, one[0].level == "error")))
+            self._num_dropped += 1
+
+    def batch(self, now: float) -> LogBatch | None:
+        """Return the lines to send with the next request. They stay the same until `acknowledge`."""
+        if self._batch is not None or now < self._batch_at + BATCH_SECONDS:
+            return self._batch
+        lines: list[LogLine] = []
+        for line, local in self._lines[:LOG_LINES_MAX]:
+            is_shared, size = self._is_shared(local.start), sum(len((x.text + x.traceback).encode()) for x in lines)
+            if size >= BATCH_BYTES or not (is_shared or self._is_private or local.start.has_ended):
+                break
+            traceback = _last_lines(line.traceback) if is_shared else ""
+            lines.append(line.changed(text=self.text_of(local)[:LOG_TEXT_MAX], traceback=traceback))
+        if lines:
+            del self._lines[: len(lines)]
+            number, is_home = self._num_batches + 1, HOME_VARIABLE in os.environ
+            self._batch = LogBatch(number=number, lines=tuple(lines), num_dropped=self._num_dropped, is_home=is_home)
+            self._num_batches, self._num_dropped, self._batch_at = number, 0, now
+        return self._batch
+
+    def acknowledge(self, batch: LogBatch | None) -> None:
+        if batch is self._batch:
+            self._batch = None
+
+    def _is_shared(self, start: Start) -> bool:
+        is_shared = start.use is DataUse.SHARED or (start.use is DataUse.AS_RUN and self._is_run_shared)
+        return is_shared and not self._is_private
+
+
+def _last_lines(traceback: str) -> str:
+    text = "\n".join(disclosed(line, is_private=False) for line in traceback.splitlines() if line.strip(" ^~"))
+    return text if len(text) <= LOG_TEXT_MAX else text[-LOG_TEXT_MAX:].split("\n", 1)[-1]
