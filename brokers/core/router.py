@@ -376,6 +376,7 @@ class Router:
         logs += state.alerts.record_waits(
             timings, state.member_costs, state.unix, stragglers, state.uploads.write_seconds
         )
+        logs += state.remote_logs.take_drops()
         logs += state.alerts.record_closed_ports(state.sessions, state.now, state.unix)
         if state.sites.is_in_use and state.record is not None:
             logs += state.alerts.record_sites(state.sites, state.record, state.index.head_version(0) or 0, state.unix)

@@ -27,6 +27,7 @@ from isles.brokers.core.validations import Validations
 from isles.brokers.monitoring.alerts import Alerts
 from isles.brokers.monitoring.processes import Processes
 from isles.brokers.monitoring.recorder import Recorder
+from isles.brokers.monitoring.remote_logs import RemoteLogs
 from isles.brokers.monitoring.site_reports import SiteReports
 from isles.brokers.store.index import DamagedEntryError, Index
 from isles.brokers.transfer.downloads import Downloads
@@ -133,6 +134,7 @@ class State:
             self.privacy = PrivacyBudgets(self.index, self.membership)
             self.processes = Processes(self.index)
             self.recorder = Recorder(self.index, self.membership, self.relays, settings.heartbeat_seconds, now)
+        self.remote_logs = RemoteLogs(self.alerts, self.recorder)
         self.ending = Ending(self.index, self.membership, settings, now)
         self.points = PointKeeper(self.index, settings, self.damaged)
         self.validations = Validations(self.index, settings.early_stopping_patience)

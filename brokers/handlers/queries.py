@@ -210,7 +210,11 @@ def _handle_process_report(
     """Record a supervisor's report. The reply shows only that process's progress, and whether the run needs it."""
     logs: list[Log] = []
     if message.store_id in ("", state.store):
-        logs = state.processes.record(state.access.key_name(arrival.key), message.supervisor, report, state.unix)
+        key, sender = state.access.key_name(arrival.key), message.supervisor
+        logs = state.remote_logs.record(
+            message.logs, sender, key=key, child=report.name, region=report.region, now=state.now, unix=state.unix
+        )
+        logs += state.processes.record(key, sender, report, state.unix)
     learner = report.learner
     activity = state.recorder.activity_of(learner)
     status = Status(
@@ -219,6 +223,7 @@ def _handle_process_report(
         uptime_seconds=max(0.0, state.now - state.started_at),
         progress=0.0,
         store_id=state.store,
+        has_private_data=None if state.record is None else state.record.has_private_data,
         learners=state.membership.infos_of([learner]),
         warnings=tuple(one for one in state.alerts.infos() if learner and one.subject == learner),
         reports=tuple(state.index.reports(0, 1, REPORTS_BYTES_MAX, are_newest=True) if not learner else ()),

@@ -77,10 +77,12 @@ def _retired(name: ContributionId) -> Error:
 def handle_relay_beat(state: State, session: Session, arrival: MessageArrived, message: RelayBeat) -> list[Instruction]:
     """Handle RELAY_BEAT: record the relay's statistics, and send the allow-list if its copy is outdated."""
     state.relays.record(session.id, message.facts, state.now, state.unix, session.incarnation)
+    sender = {"key": session.key_name, "child": session.id, "region": message.facts.region}
+    logs = state.remote_logs.record(message.logs, session.incarnation, **sender, now=state.now, unix=state.unix)
     allowed = state.access.allowed
     if allowed is None:
-        return reply(arrival, RelayAlive(keys=() if message.keys_digest else None))
+        return [*reply(arrival, RelayAlive(keys=() if message.keys_digest else None)), *logs]
     keys = None
     if message.keys_digest != allowed.digest:
         keys = tuple(KeyInfo(name=key.name, role=key.role, public=key.public) for key in allowed)
-    return reply(arrival, RelayAlive(keys_digest=allowed.digest, keys=keys))
+    return [*reply(arrival, RelayAlive(keys_digest=allowed.digest, keys=keys)), *logs]

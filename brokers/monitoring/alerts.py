@@ -21,7 +21,7 @@ from isles.brokers.monitoring.site_alerts import SITE_ALERTS, site_alerts
 from isles.brokers.store.condition import SharedCondition, Standbys
 from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL
 from isles.proto.client.protocol import STALL_SECONDS
-from isles.proto.ids import ContributionId
+from isles.proto.ids import NAME_LENGTH_MAX, ContributionId
 from isles.proto.messages import Straggler, SyncCosts, Timing, VersionInfo, WarningInfo
 from isles.proto.run_record import RunRecord, SyncSettings
 from isles.proto.transport.link_state import closed_ports_text
@@ -49,7 +49,7 @@ DISK_RESOLVED_FACTOR: Final = 5
 SHOWN_SECONDS: Final = 600.0
 """Lifetime of alerts that have no resolving event, such as a join attempt from another run."""
 OTHER_STORE_ALERTS_MAX: Final = 16
-"""Maximum alerts about clients of other runs. Clients choose their names, so they could crowd out other alerts."""
+"""Maximum alerts of each such kind. Clients choose their names, so they could crowd out other alerts."""
 STANDBY_GRACE_SECONDS: Final = 10.0
 """Absence of a standby before its alert fires. After an outage of the database, standbys return within this time."""
 PORT_REPORT_SECONDS: Final = 2 * STALL_SECONDS
@@ -409,12 +409,12 @@ class Alerts:
 
     def record_other_store(self, role: str, name: str, run: str, store: str, text: str, unix: float) -> list[Log]:
         """Record a join attempt from a run with the same name in another store."""
-        key = "run.duplicated", name
-        if len(self._until) >= OTHER_STORE_ALERTS_MAX and key not in self._until:
-            return []
-        begun = self._begin(*key, text, unix, role=role, id=name, run=run, store=store)
-        self._until[key] = unix + SHOWN_SECONDS
-        return begun
+        return self._show_briefly("run.duplicated", name, text, unix, role=role, id=name, run=run, store=store)
+
+    def record_crashes(self, child: str, region: str, error: str, unix: float) -> list[Log]:
+        """Record that a process has crashed repeatedly, the last time with this error."""
+        text = f"{child} in region {region} keeps crashing. Check its log there. Last crash: {error:.600}"
+        return self._show_briefly("child.crashing", child[:NAME_LENGTH_MAX], text, unix, child=child, region=region)
 
     def record_damage(self, digests: Collection[str], unix: float) -> list[Log]:
         """Record which indexed blobs are known to be missing or corrupt."""
@@ -461,6 +461,16 @@ class Alerts:
         if (active := self._active.get((event, ""))) is not None and active.text != text:
             self._active[event, ""] = active.changed(text=text)
         return self._begin(event, "", text, unix, **fields)
+
+    def _show_briefly(self, event: str, subject: str, text: str, unix: float, /, **fields: Any) -> list[Log]:
+        """Begin or renew an alert that has no resolving event."""
+        key = event, subject
+        if key in self._until:
+            self._active[key] = self._active[key].changed(text=text)
+        elif sum(name == event for name, _ in self._until) >= OTHER_STORE_ALERTS_MAX:
+            return []
+        self._until[key] = unix + SHOWN_SECONDS
+        return self._begin(event, subject, text, unix, **fields)
 
     def _begin(self, event: str, subject: str, text: str, unix: float, /, **fields: Any) -> list[Log]:
         if (event, subject) in self._active:

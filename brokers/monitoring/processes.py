@@ -9,6 +9,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from isles.brokers.core.events import Log
 from isles.brokers.store.index import Index
+from isles.proto.errors import printable
 from isles.proto.messages import PROCESSES_MAX, ProcessInfo, ProcessReport
 
 PROCESSES: Final = "processes"
@@ -58,7 +59,11 @@ class Processes:
         if name not in self._table:  # its key changes with its route, and no other client knows its random ID
             name = next((known for known in self._table if known.endswith(f"/{supervisor}")), name)
         before = self._table.get(name)
-        if before is not None and before.report.state != "running":  # its last report is final
+        if before is not None and before.report.state != "running":
+            # Its last report is final, except for a text that was held until the data was known to be shared.
+            if report.changed(text=before.report.text) == before.report != report:
+                self._table[name] = before.changed(report=report)
+                self._save()
             return []
         self._table[name] = ProcessInfo(
             report=report, started_unix=before.started_unix if before else unix, seen_unix=unix
@@ -67,10 +72,14 @@ class Processes:
             return []
         if len(self._table) > PROCESSES_MAX:
             self._evict()
-        self._index.put_value(PROCESSES, _TABLE.dump_json(self._table, exclude_defaults=True))
+        self._save()
         if report.state != "abandoned":
             return []
-        return [Log("warning", "child.abandoned", {"child": report.name, "code": report.code, "text": report.text})]
+        fields = {"child": report.name, "region": report.region, "code": report.code, "text": printable(report.text)}
+        return [Log("warning", "child.abandoned", fields)]
+
+    def _save(self) -> None:
+        self._index.put_value(PROCESSES, _TABLE.dump_json(self._table, exclude_defaults=True))
 
     def _evict(self) -> None:
         """Forget the oldest entry of the key with the most, so that one key cannot crowd out the others."""

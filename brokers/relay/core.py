@@ -205,6 +205,8 @@ class Relay:
     def _handle_upstream(self, event: UpstreamMessage) -> list[Instruction]:
         state, message = self.state, event.message
         instructions = heartbeat.heard(state, self.heartbeats) if event.link == 0 else []
+        if isinstance(message, Welcome) and message.run_record is not None:
+            self.heartbeats.logs.note_run(is_private=message.run_record.has_private_data)
         if event.channel is Channel.CONTROL and message.request >= PROXIED_REQUESTS_FROM:
             return [*instructions, *self._proxy_reply(event)]
         if isinstance(message, Chunk):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from pydantic import ValidationError
@@ -15,6 +15,7 @@ from isles.brokers.transfer.quotas import shares_of
 from isles.proto.auth.keys import AllowedKey, AllowList
 from isles.proto.client.protocol import Answered
 from isles.proto.messages import Channel, Error, RelayAlive, RelayBeat, RelayFacts
+from isles.proto.observability.forwarding import LogOutbox
 
 LOST_SECONDS: Final = 5.0
 """Silence after which the link counts as lost: five default heartbeats. Extended if heartbeats are less frequent."""
@@ -30,6 +31,7 @@ class HeartbeatState:
     round_trip_seconds: float = 0.0
     lost_at: float | None = None
     """Start of the current outage, once it has been logged."""
+    logs: LogOutbox = field(default_factory=LogOutbox)
 
 
 def beat(state: RelayState, heartbeats: HeartbeatState) -> list[Instruction]:
@@ -39,7 +41,8 @@ def beat(state: RelayState, heartbeats: HeartbeatState) -> list[Instruction]:
     is_due = heartbeats.asked_at is None or state.now - heartbeats.asked_at >= link.limits.heartbeat_seconds
     if link.session and is_due and not link.is_asking(RelayBeat):
         heartbeats.asked_at = state.now
-        asked = link.ask(RelayBeat(facts=collect_stats(state, heartbeats), keys_digest=state.keys_digest), state.now)
+        facts, logs = collect_stats(state, heartbeats), heartbeats.logs.batch(state.now)
+        asked = link.ask(RelayBeat(facts=facts, keys_digest=state.keys_digest, logs=logs), state.now)
         instructions += state.links.split(0, asked)[0]
     heard_at = heartbeats.started_at if link.heard_at is None else link.heard_at
     silent_seconds = state.now - heard_at
@@ -83,6 +86,8 @@ def beat_answered(state: RelayState, heartbeats: HeartbeatState, event: Answered
     if heartbeats.asked_at is not None:
         heartbeats.round_trip_seconds = max(0.0, state.now - heartbeats.asked_at)
     alive = event.reply
+    if isinstance(alive, RelayAlive) and isinstance(event.ask, RelayBeat):
+        heartbeats.logs.acknowledge(event.ask.logs)
     if not isinstance(alive, RelayAlive) or alive.keys is None or not state.has_keys:
         return []
     before = state.access.allowed

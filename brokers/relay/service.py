@@ -28,6 +28,7 @@ from isles.brokers.relay.events import (
     SendUp,
     UpstreamMessage,
 )
+from isles.brokers.relay.own_log import ForwardingLogger
 from isles.brokers.relay.store import RelayFolder
 from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.io_pool import IoThreadPool
@@ -151,7 +152,7 @@ class RelayProcess:
         links: Sequence[LinkThread],
         folder: RelayFolder,
         clock: Clock,
-        logger: Logger,
+        logger: ForwardingLogger,
     ) -> None:
         """Set up the driver. No threads start until `run`."""
         self._settings = settings
@@ -188,7 +189,7 @@ class RelayProcess:
         """Run one loop iteration: collect events, handle them and execute the instructions."""
         for event in self._gather(timeout_seconds):
             if isinstance(event, UpstreamMessage) and isinstance(event.message, Welcome) and event.message.run_record:
-                identify(self._logger, run=event.message.run_record.run)
+                identify(self._logger.local, run=event.message.run_record.run)
             if isinstance(event, UpstreamMessage):
                 self._warnings.see(event.message)
             self._perform_all(self._decide(event))
@@ -259,14 +260,16 @@ def serve(settings: BrokerSettings, *, logger: Logger, should_stop: threading.Ev
 
     assert settings.upstream is not None
     allow_descriptors()
-    check_times(times_of("broker", settings), logger)
+    forwarding = ForwardingLogger(logger)
+    check_times(times_of("broker", settings), forwarding)
     key = None if settings.upstream_key is None else read_client_key(settings.upstream_key)
     folder = RelayFolder.open(settings.store)
     links: list[LinkThread] = []
     transport: ZmqBroker | None = None
     clock = SystemClock()
     try:
-        core = _make_core(settings, key, folder, clock, logger)
+        core = _make_core(settings, key, folder, clock, forwarding)
+        core.heartbeats.logs = forwarding.outbox
         own_key = None if key is None else BrokerKey(public=key.public, secret=key.secret)
         transport = open_ports(settings, settings.ports, own_key, lambda public: _is_allowed(core, public), logger)
         links += [
@@ -280,8 +283,11 @@ def serve(settings: BrokerSettings, *, logger: Logger, should_stop: threading.Ev
             store=str(settings.store),
             region=settings.region,
         )
-        with serve_health(settings.host, settings.health_port, lambda: True):
-            RelayProcess(settings, core, transport, links, folder, clock, logger).run(should_stop)
+        with (
+            serve_health(settings.host, settings.health_port, lambda: True),
+            forwarding.reporting_crashes(folder.folder),
+        ):
+            RelayProcess(settings, core, transport, links, folder, clock, forwarding).run(should_stop)
     finally:
         for link in links:
             link.close()

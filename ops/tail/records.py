@@ -6,7 +6,7 @@ import json
 import re
 from collections.abc import Collection, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 from typing import Any, Final
 
@@ -42,6 +42,15 @@ class Record:
         """The learner or other client that the event is about."""
         return str(self.fields.get("learner") or self.fields.get("id") or self.name)
 
+    def attributed(self) -> Record:
+        """Put a forwarded line under its writer's name. It keeps its event, so nothing takes it for a local one."""
+        if self.event not in ("remote.logged", "remote.crashed"):
+            return self
+        fields = {key: value for key, value in self.fields.items() if key not in ("child", "key", "name")}
+        if self.event == "remote.logged":
+            fields["text"] = f"{self.fields.get('name')}: {fields.get('text')}"
+        return replace(self, name=str(self.fields.get("child")), region="", host="", fields=fields)
+
 
 Item = Record | str | None
 """A record, a foreign line, or None when the input is idle."""
@@ -59,7 +68,7 @@ def parse_record(text: str) -> Record | None:
         with suppress(ValueError, RecursionError):
             line, _ = json.JSONDecoder().raw_decode(text, start)
             if all(isinstance(line.get(key), str) for key in HEADER_FIELDS) and line["level"] in LEVELS:
-                return _record_of(line, text, prefix=text[:start])
+                return _record_of(line, text, prefix=text[:start]).attributed()
     return None
 
 

@@ -40,7 +40,7 @@ def read_timeline(source: RunSource, *, should_follow: bool) -> Iterator[Item]:
                     seq = event.seq
                     yield Record(
                         event.unix, event.level, event.event, "broker", {**event.fields, "region": event.region}
-                    )
+                    ).attributed()
             if view.totals.rounds_committed != num_rounds and time.monotonic() >= summary_at:
                 num_rounds, summary_at = view.totals.rounds_committed, time.monotonic() + WINDOW_SECONDS
                 yield _progress(view)
