@@ -32,6 +32,8 @@ from isles.proto.auth.key_files import read_client_key
 from isles.proto.config.loader import Config, Override
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError, IslesError
+from isles.proto.observability.disclosure import DataUse, declare
+from isles.proto.observability.forwarding import HOME_VARIABLE
 from isles.proto.observability.logs import Logger, identify, make_logger
 from isles.proto.runtime.exit_collection import skip_last_collection
 from isles.proto.transport.hop_failures import HOP_FAILURES
@@ -151,6 +153,7 @@ PROCESSES: Final[dict[str, _Process]] = {
 def build(name: str) -> click.Command:
     process = PROCESSES[name]
     own = process.section
+    declare(DataUse.SHARED if process.role == "outer" else DataUse.AS_RUN)  # before a flag can be refused
     parameters: list[click.Parameter] = setting_options(own, process.role.capitalize(), own=own)
     for section, heading in process.others:
         parameters += setting_options(section, heading, own=own)
@@ -162,9 +165,12 @@ def build(name: str) -> click.Command:
     ) -> int:
         known = [own, "log", *(section for section, _ in process.others)]
         config = load_config(known, file=config_file, stated=stated, assignments=assignments)
-        if isinstance(task := config.sections.get("task"), TaskSettings) and task.model:
+        if getattr(task := config.sections.get("task"), "private_data", False):
+            declare(DataUse.PRIVATE)
+        if isinstance(task, TaskSettings) and task.model:
             check_hf_versions()
         if exit_with_parent:
+            os.environ[HOME_VARIABLE] = "1"
             _exit_with_parent()
         return _run(process, config)
 

@@ -31,6 +31,8 @@ from isles.proto.auth.key_files import read_client_key
 from isles.proto.config.credentials import redact
 from isles.proto.config.loader import variable_name
 from isles.proto.errors import ConfigError, IslesError, UsageError
+from isles.proto.observability.disclosure import DataUse, declare
+from isles.proto.observability.forwarding import HOME_VARIABLE
 from isles.proto.observability.logs import Logger, make_logger
 from isles.proto.runtime.cores import available_cores, has_thread_variable, visible_cores
 from isles.proto.runtime.file_locks import try_lock, wait_for_lock
@@ -124,9 +126,10 @@ def main(arguments: Sequence[str]) -> int:
         return _logging_errors("prepare", _prepare)
     is_supervised = command in ("worker", "evaluate", "outer") and {"-h", "--help", "--help-all"}.isdisjoint(arguments)
     computes = is_supervised and command != "outer"
+    if (share := Share.read(KEYS_DIR)).is_home:
+        os.environ[HOME_VARIABLE] = "1"
     if is_supervised and SUPERVISED_VARIABLE not in os.environ:
         return _supervise(arguments)
-    share = Share.read(KEYS_DIR)
     if kept := share.apply(os.environ):
         text = "This service's own variables take precedence over FLAGS."
         make_logger("container", command).warning("settings.ignored", keys=kept, text=text)
@@ -136,6 +139,7 @@ def main(arguments: Sequence[str]) -> int:
         _await_client(arguments[arguments.index("--bind") + 1].removeprefix("tcp://"))
     if not computes:
         return run(arguments)
+    declare(DataUse.AS_RUN)
     try:
         check_local(inputs_of(os.environ), INPUT_DIR)
     except UsageError as error:
@@ -225,6 +229,7 @@ def _deliver_flags(logger: Logger, own_region: Region | None = None) -> None:
     shares = {folder: flags.share_of(folder.name) for folder in KEYS_DIR.iterdir()}
     for folder, share in shares.items():
         share.clone = clone if folder.name == "prepare" else None
+        share.is_home = own_region is None
         share.is_unused = counts.get(folder.name.removeprefix("relay-")) == "0"
         if own_region is not None:
             own_region.complete(folder, share)

@@ -37,6 +37,8 @@ class Share(BaseModel):
     """For `prepare`: the inputs that only single regions have."""
     clone: Clone | None = None
     """For `prepare`: the clone that owns the run once this start has succeeded."""
+    is_home: bool = False
+    """The service is in the broker's own project."""
     is_unused: bool = False
     """For a relay: its region is set to have no workers."""
     worker_devices: list[str] = []

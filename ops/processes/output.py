@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import builtins
 import inspect
 import os
 import sys
@@ -13,6 +14,8 @@ from isles.ops.monitor.logs import Line, parse
 from isles.ops.processes.activities import START_EVENTS
 from isles.proto import errors
 from isles.proto.ids import is_name
+from isles.proto.observability.disclosure import DataUse
+from isles.proto.observability.forwarding import LogOutbox, Start
 from isles.proto.observability.logs import Logger
 from isles.proto.observability.printed_errors import ERROR_PREFIX, find_error
 
@@ -33,9 +36,15 @@ WORKING_EVENTS: Final = frozenset({"learner.joined", "evaluator.ready", "outer.l
 
 
 class OutputRelay:
-    """Reads one process's standard output and error from a pipe, without blocking."""
+    """Reads one process's standard output and error from a pipe, without blocking.
 
-    def __init__(self, descriptor: int, logger: Logger) -> None:
+    Its warnings and errors also go to `outbox`. `mark` begins the lines in which it declares its data.
+    """
+
+    def __init__(self, descriptor: int, logger: Logger, outbox: LogOutbox | None = None, mark: str = "") -> None:
+        self.start = Start(DataUse.UNKNOWN)
+        self._outbox = outbox or LogOutbox()
+        self._declarations = {f"{mark} {use.name}".encode(): use for use in DataUse if mark}
         os.set_blocking(descriptor, False)
         self._descriptor = descriptor
         self._logger = logger
@@ -57,8 +66,9 @@ class OutputRelay:
 
     @property
     def error(self) -> str:
-        """The class of the first error that the process logged."""
-        return str(self._failure.get("error"))
+        """The class of the first error that the process logged, or else of a built-in one that it printed."""
+        printed = find_error(self._printed).partition(":")[0]
+        return str(self._failure.get("error") or (printed if isinstance(vars(builtins).get(printed), type) else ""))
 
     def exit_code(self, code: int) -> int:
         """Return the code of the logged error in place of `code`, since torchrun turns all of them into 1."""
@@ -76,8 +86,13 @@ class OutputRelay:
         if is_last or len(self._pending) > LINE_BYTES_MAX:
             pending, self._pending = self._pending, b""
             self._relay(pending)
+        self.start.has_ended = is_last
 
     def _relay(self, raw: bytes) -> None:
+        for words, use in self._declarations.items():
+            if raw.endswith(words):  # torchrun may put the rank before it
+                self._outbox.declare(self.start, use)
+                return
         if (line := parse(raw)) is None:
             printed = raw.decode(errors="replace").rstrip().rpartition("\r")[2]
             if text := printed.lstrip():
@@ -88,6 +103,7 @@ class OutputRelay:
         with suppress(OSError):
             sys.stderr.buffer.write(raw + b"\n")
             sys.stderr.buffer.flush()
+        self._outbox.add_event(self.start, line)
         if line["event"] in FAILURE_EVENTS and not self._failure:
             self._failure = line
         if line["event"] in START_EVENTS:

@@ -14,7 +14,7 @@ import subprocess
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from types import FrameType
@@ -38,8 +38,10 @@ from isles.proto.errors import (
     RefusedError,
     UnreachableError,
 )
-from isles.proto.exit_codes import RESTARTS
-from isles.proto.messages import COUNT_MAX, PROCESS_TEXT_MAX, AskStatus, ProcessReport, ProcessRole, Status
+from isles.proto.exit_codes import RESTARTS, WAIT_CODES
+from isles.proto.messages import COUNT_MAX, PROCESS_TEXT_MAX, AskStatus, LogLine, ProcessReport, ProcessRole, Status
+from isles.proto.observability.disclosure import MARK_VARIABLE, OOM_TEXT
+from isles.proto.observability.forwarding import LocalText, LogOutbox
 from isles.proto.observability.logs import Logger, identify
 from isles.workers.learner.settings import HELD_VARIABLE
 
@@ -57,7 +59,6 @@ GPU_PAUSE_SECONDS: Final = 10.0
 REFUSED: Final = "refused"
 PROGRESS_SECONDS: Final = 3600.0
 """Uptime that counts as progress if the broker has shown none. The step watchdog ends a hang sooner."""
-OOM_TEXT: Final = "The kernel killed it for lack of memory. Lower the batch size or the context, or run fewer workers."
 OUTER_OOM_TEXT: Final = "The kernel killed it for lack of memory. Give it more (OUTER_MEMORY under Compose)."
 
 
@@ -161,6 +162,9 @@ class ProcessSupervisor:
         self._id = secrets.token_hex(8)
         self._child = Child(role, role, is_progress_known=True)
         self._report = ProcessReport(role=role, region=self._process.region)
+        self._texts: dict[str, LocalText] = {}
+        """The report's fields of free text, which `_filtered_report` adds."""
+        self._outbox = LogOutbox()
         self._store = ""
         """The store of the run that the report is about."""
         self._has_run_changed = False
@@ -169,7 +173,8 @@ class ProcessSupervisor:
     def _supervise(self) -> int:
         child = self._child
         while not self._must_end:
-            code, message, error = self._run_once()
+            code, cause = self._run_once()
+            message, error = cause.text, cause.error
             if self._is_pausing:
                 return 0
             if self._holds and code in (0, RefusedError.exit_code):
@@ -191,17 +196,26 @@ class ProcessSupervisor:
             if child.failure:
                 text = f"{child.failure}: {message}" if message else child.failure
                 self._logger.error("child.abandoned", child=child.name, code=code, text=text)
-                self._update(code=code, text=text[:PROCESS_TEXT_MAX])
+                self._update(code=code)
+                self._texts["text"] = replace(cause, heading=child.failure)
                 return code
             delay, text = round(child.restart_at - child.ended_at, 3), message or describe_exit(code)
             self._logger.warning("child.died", child=child.name, code=code, restart_seconds=delay, text=text)
-            obstacle = text[:PROCESS_TEXT_MAX] if may_pass else ""
+            self._report_death(code, cause, may_pass=may_pass)
             num_restarts = self._report.num_restarts + (not self._needs_new_container(code))  # which counts by itself
-            self._update(num_restarts=num_restarts, is_waiting=False, obstacle=obstacle)
+            self._update(num_restarts=num_restarts, is_waiting=False)
             self._wait(lambda: self._must_end or time.monotonic() >= (child.restart_at or 0.0))
             if self._needs_new_container(code):
                 return code
         return 0
+
+    def _report_death(self, code: int, cause: LocalText, *, may_pass: bool) -> None:
+        death = replace(cause, heading=describe_exit(code))
+        self._texts = {"obstacle": cause if cause.text else death} if may_pass else {}
+        is_crash = not (may_pass or code == 0 or code in WAIT_CODES or RESTARTS.get(code) == "at once")
+        self._outbox.add(
+            LogLine(level="error" if is_crash else "warning", event="child.died", is_crash=is_crash), death
+        )
 
     def _needs_new_container(self, code: int) -> bool:
         return self._is_container and code == GpuUnavailableError.exit_code and not self.is_stopping
@@ -224,16 +238,17 @@ class ProcessSupervisor:
         if finished_file is not None and not self.is_stopping:
             finished_file.unlink(missing_ok=True)
 
-    def _run_once(self) -> tuple[int, str, str]:
-        """Run the process to its end. Return its exit code, its error message and the class of that error."""
+    def _run_once(self) -> tuple[int, LocalText]:
+        """Run the process to its end. Return its exit code and its error."""
         child, command, oom_kills = self._child, self._process.command, count_oom_kills()
         child.started_at, self._has_seen_work = time.monotonic(), False
         self._had_link, self._answered_at, self._first_broker = True, child.started_at, ""
+        mark = secrets.token_hex(8)
         try:
             process = self._running = subprocess.Popen(
                 command,
                 stdin=subprocess.DEVNULL,
-                env=os.environ | ({HELD_VARIABLE: self._first_store} if self._holds else {}),
+                env=os.environ | {MARK_VARIABLE: mark} | ({HELD_VARIABLE: self._first_store} if self._holds else {}),
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
                 start_new_session=True,  # Ctrl-C reaches it once, through this process
@@ -244,7 +259,7 @@ class ProcessSupervisor:
         with process.stdout, GroupGuard(process.pid):
             if self.is_stopping:  # the signal came while it started
                 process.terminate()
-            output = OutputRelay(process.stdout.fileno(), self._logger)
+            output = OutputRelay(process.stdout.fileno(), self._logger, self._outbox, mark)
             code = None
             while code is None:
                 self._exchange()
@@ -253,13 +268,15 @@ class ProcessSupervisor:
                 code = process.poll()
                 output.poll(is_last=code is not None)
                 self._update(learner=output.learner or self._report.learner, is_waiting=output.is_waiting)
-                self._update(obstacle="" if output.is_at_work else self._report.obstacle)
+                if output.is_at_work:
+                    self._texts.pop("obstacle", None)
                 identify(self._logger, name=self._report.learner)
         child.ended_at, self._status = time.monotonic(), None
         if code == -signal.SIGKILL and count_oom_kills() > oom_kills:
             text = OUTER_OOM_TEXT if self._process.role == "outer" else OOM_TEXT
-            return IslesError.exit_code, text, ""  # a neighbour may have taken the memory, so it gets further tries
-        return output.exit_code(code), output.message if code > 0 else "", output.error
+            # A neighbour may have taken the memory, so it gets further tries.
+            return IslesError.exit_code, LocalText(output.start, text)
+        return output.exit_code(code), LocalText(output.start, output.message if code > 0 else "", output.error)
 
     def _pause_if_useless(self, process: subprocess.Popen[bytes]) -> None:
         """Stop a process whose work nothing would merge. A worker keeps that work in its checkpoint."""
@@ -278,7 +295,12 @@ class ProcessSupervisor:
 
     @property
     def _is_reported(self) -> bool:
-        return self._connection is None or self._acknowledged == self._report
+        return self._connection is None or (self._acknowledged == self._filtered_report and self._outbox.is_empty)
+
+    @property
+    def _filtered_report(self) -> ProcessReport:
+        texts = {name: self._outbox.text_of(text)[:PROCESS_TEXT_MAX] for name, text in self._texts.items()}
+        return self._report.changed(**texts)
 
     @property
     def _is_needed(self) -> bool:
@@ -317,16 +339,17 @@ class ProcessSupervisor:
         if (connection := self._connection) is None:
             time.sleep(POLL_SECONDS)
             return
-        is_due = time.monotonic() >= self._ask_at or self._acknowledged != self._report
+        report = self._filtered_report
+        is_due = time.monotonic() >= self._ask_at or self._acknowledged != report
         if is_due and not connection.client.is_asking(AskStatus):
             self._ask_at = time.monotonic() + REPORT_SECONDS
-            connection.ask(
-                AskStatus(reports_after=COUNT_MAX, supervisor=self._id, process=self._report, store_id=self._store)
-            )
+            ask = AskStatus(reports_after=COUNT_MAX, supervisor=self._id, process=report, store_id=self._store)
+            connection.ask(ask.changed(logs=self._outbox.batch(time.monotonic())))
         for event in connection.poll(POLL_SECONDS):
             if isinstance(event, Answered) and isinstance(event.ask, AskStatus):
                 self._acknowledged, self._answered_at = event.ask.process, time.monotonic()
                 if isinstance(event.reply, Status):
+                    self._outbox.acknowledge(event.ask.logs)
                     self._observe(event.reply)
         if connection.client.is_refused:
             connection.close()
@@ -337,6 +360,8 @@ class ProcessSupervisor:
         if self._holds and status.store_id:
             self._first_store, self._store = self._first_store or status.store_id, self._store or status.store_id
             self._has_run_changed = status.store_id != self._store
+        if status.has_private_data is not None and self._process.role != "outer":  # which never sees the data
+            self._outbox.note_run(is_private=status.has_private_data)
         errors, learner = self._child.errors, self._report.learner
         steps = next((one.steps for one in status.learners if one.learner == learner), 0)
         is_not_finite = any((one.name, one.subject) == ("learner.not_finite", learner) for one in status.warnings)

@@ -29,6 +29,7 @@ from safetensors.torch import load_file, save_file
 from isles.proto.digests import begin_digest, digest_of
 from isles.proto.errors import KEEP_LEDGER, ConfigError, place_of
 from isles.proto.ids import ContributionId
+from isles.proto.observability.disclosure import disclosed
 from isles.proto.observability.logs import Logger
 from isles.proto.runtime.atomic_files import atomic_write, replacing, sync_descriptor
 from isles.proto.runtime.clock import Clock
@@ -220,15 +221,16 @@ _COPIED: Final = (
 class CheckpointWriter:
     """Writes checkpoints in a background thread, one at a time, and logs the outcome."""
 
-    def __init__(self, folder: Path, *, learner: str, clock: Clock, log: Logger) -> None:
+    def __init__(self, folder: Path, *, learner: str, clock: Clock, log: Logger, is_private: bool = True) -> None:
         self._folder = folder
+        self._is_private = is_private
         self._learner = learner
         self._clock = clock
         self._log = log
         self._thread: threading.Thread | None = None
         self._num_values = 0
         self.error = ""
-        """Why the last write failed; empty if it did not."""
+        """Why the last write failed, as the broker is told; empty if it did not."""
 
     @property
     def is_busy(self) -> bool:
@@ -257,7 +259,9 @@ class CheckpointWriter:
             path = write_checkpoint(self._folder, checkpoint)
         except (ConfigError, MemoryError, OSError, RuntimeError, SafetensorError) as error:  # torch: RuntimeError
             text = str(error) or repr(error)
-            self.error = f"{text:.300}".encode(errors="replace").decode()  # must fit a heartbeat
+            self.error = disclosed(text, type(error).__name__, is_private=self._is_private)[
+                :300
+            ]  # must fit a heartbeat
             self._log.warning("checkpoint.failed", learner=self._learner, path=str(self._folder), text=text)
             return
         self.error = ""

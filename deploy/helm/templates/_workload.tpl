@@ -5,6 +5,7 @@
 {{- $input := and $role.trains $values.inputClaim }}
 {{- $env := $role.env | default dict }}
 {{- if hasPrefix "isles supervise " $role.command }}{{ $_ := set $env "SUPERVISOR_IN_CONTAINER" "1" }}{{ end }}
+{{- if not $values.secrets.invite }}{{ $_ := set $env "LOGS_AT_HOME" "1" }}{{ end }}
 {{- range $section, $table := $values.settings }}{{ range $key, $value := $table }}
 {{- $_ := set $env (printf "ISLES_%s__%s" $section $key | upper) (kindIs "string" $value | ternary $value (toJson $value)) }}
 {{- end }}{{ end }}

@@ -18,7 +18,7 @@ from isles.proto.errors import ConfigError
 from isles.proto.ids import NAME_LENGTH_MAX, is_name
 from isles.proto.messages import COUNT_MAX, Hello
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import PRIVATE_SITES, Budget, RunRecord, Scalar, SyncSettings
+from isles.proto.run_record import Budget, RunRecord, Scalar, SyncSettings
 from isles.proto.runtime.clock import Clock
 from isles.proto.transport.interface import ClientTransport
 from isles.workers.learner.comm.join import NewRun
@@ -77,7 +77,7 @@ class Options:
 
     def has_private_data(self, record: RunRecord) -> bool:
         """Return whether this learner or its run says so. Nothing about its rows may then leave the site."""
-        return self.private_data or PRIVATE_SITES in record.features
+        return self.private_data or record.has_private_data
 
     def drain_limit(self, total_seconds: float | None) -> float:
         """Return the longest wait without progress in a drain that may take `total_seconds`."""

@@ -10,6 +10,7 @@ from isles.proto.client.blob_cache import BlobCache
 from isles.proto.client.connection import Connection
 from isles.proto.client.link_warnings import LinkWarnings
 from isles.proto.manifest import summarize_roles
+from isles.proto.observability.disclosure import DataUse, declare
 from isles.proto.observability.logs import identify, make_logger
 from isles.proto.run_record import Budget, RunRecord
 from isles.proto.transport.hop_failures import HOP_FAILURES
@@ -73,6 +74,8 @@ class Startup:
     def __init__(
         self, options: Options, access: ModelAccess, identity: IdentityLock, loaded: SavedState | None, tokens: int
     ) -> None:
+        if options.private_data:
+            declare(DataUse.PRIVATE)
         self._options = options
         self._access = access
         self._name, self._folder = identity.name, identity.folder
@@ -132,6 +135,7 @@ class Startup:
                 checkpoint_dir=folder,
                 progress_log=self.progress_log,
             ).join()
+            declare(DataUse.PRIVATE if options.has_private_data(self._joined.record) else DataUse.SHARED)
             self._check_settings(wanted_budget)
             return self._build(should_stop)
         except BaseException:
@@ -302,5 +306,8 @@ class Startup:
                 checkpoint.store = store
             return checkpoint
 
-        writer = None if folder is None else CheckpointWriter(folder, learner=name, clock=clock, log=self.log)
+        is_private = self._options.has_private_data(self._joined.record)
+        writer = None
+        if folder is not None:
+            writer = CheckpointWriter(folder, learner=name, clock=clock, log=self.log, is_private=is_private)
         return CheckpointSchedule(writer, capture, self._options.checkpoint_seconds, clock)

@@ -11,7 +11,7 @@ from typing import Final
 
 from isles.proto.errors import UnreachableError
 from isles.proto.messages import ShardGroup
-from isles.proto.observability.data_metrics import WAIT_METRIC
+from isles.proto.observability.data_metrics import SOURCE_METRIC, WAIT_METRIC
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import Budget
 from isles.workers.learner import Learner
@@ -117,6 +117,10 @@ class PrivateSupply(Supply):
 
     def repeat_data(self) -> None:
         """Do nothing: no other learner holds this data."""
+
+    def metrics(self) -> dict[str, float]:
+        """Leave out the metrics that are named after the site's files."""
+        return {name: value for name, value in super().metrics().items() if not SOURCE_METRIC.match(name)}
 
 
 class SamplerSupply(Supply):

@@ -17,6 +17,7 @@ from isles.proto.config.loader import Config
 from isles.proto.digests import digest_of
 from isles.proto.errors import ConfigError, RefusedError, UsageError
 from isles.proto.messages import Status
+from isles.proto.observability.disclosure import OTHER_CODE_TEXT, PRIVATE_RUN_TEXT
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import PRIVATE_SITES, RunRecord
 from isles.proto.runtime.atomic_files import atomic_write
@@ -148,15 +149,10 @@ class NextRun:
         if self._settings.follow_any_run or any(one.store == run.store for one in self._consents):
             return run
         if self._consents and any(one.has_private_data for one in (run, *self._consents)):
-            cause = "that run or the last one uses private data"
-        elif self._trusts_code and any(one.model != run.model for one in self._consents):
-            cause = "it trusts remote code, and the model or its commit has changed"
-        else:
-            return run
-        raise ConfigError(
-            f"This machine does not follow into the next run, because {cause}. Its owner can allow that with "
-            "--follow-any-run, in the machine's own FLAGS or worker command."
-        )
+            raise ConfigError(PRIVATE_RUN_TEXT)
+        if self._trusts_code and any(one.model != run.model for one in self._consents):
+            raise ConfigError(OTHER_CODE_TEXT)
+        return run
 
     def _save(self) -> None:
         if self._folder is None:

@@ -18,6 +18,7 @@ from isles.proto.config.loader import Config
 from isles.proto.config.settings import RunSettings
 from isles.proto.config.traits import Trait, names_with
 from isles.proto.errors import ConfigError, FencedError, ManifestMismatchError, RefusedError, UnreachableError
+from isles.proto.observability.disclosure import DataUse, declare
 from isles.proto.observability.logs import Logger, identify
 from isles.proto.run_record import KEPT_ELSEWHERE, PRIVATE_SITES, Budget, RunRecord, SyncSettings
 from isles.workers.learner import Learner
@@ -55,6 +56,7 @@ from isles.workers.trainer.training.run_task import (
     make_task,
     own_task_settings,
     shared_task_settings,
+    task_kind,
     task_name,
 )
 from isles.workers.trainer.training.site_validation import SiteValidator
@@ -314,6 +316,7 @@ class _Worker:
         """Tokenise, plan the memory and download. This worker has no session yet, so no timeout is running."""
 
         def before_weights(task: BaseTask) -> None:
+            self._declare_data(record, task)
             log_device(self.device, self.logger, precision=self._precision(task))
             summary, warnings = data_messages(task)
             budget = plan_budget(self.config, task) if record is None else record.budget
@@ -324,6 +327,7 @@ class _Worker:
                 self.logger.warning("data.warning", text=text)
             fit.choose(task)
 
+        self._declare_data(record)
         task = make_task(record, task_name(self.config), own_task_settings(self.config), before_weights)
         epochs = self.config.section("run", RunSettings).epochs
         if record is not None and epochs is not None and not task.private_data:
@@ -331,6 +335,16 @@ class _Worker:
             if difference := record.first_difference({"budget.tokens": tokens}):
                 raise ConfigError(f"--epochs {epochs:g} is not the budget of run {record.run}: {difference}")
         return task
+
+    def _declare_data(self, record: RunRecord | None, task: BaseTask | None = None) -> None:
+        """Tell a supervisor whether errors may quote private data. Call it before and after the task is built."""
+        is_private = own_task_settings(self.config).get("private_data") if task is None else task.private_data
+        if is_private or (record is not None and record.has_private_data):
+            declare(DataUse.PRIVATE)
+        elif task is None and not task_kind(self.config).is_built_in:
+            declare(DataUse.OWN_CODE)
+        elif record is not None or self.settings.invite is None:  # an invited one may just be early for a private run
+            declare(DataUse.SHARED)
 
     def _examples_per_step(self, task: BaseTask) -> int | None:
         batch_size = task.settings.get("batch_size")
