@@ -72,7 +72,7 @@ USER isles
 ENV HF_HOME=/cache HOST_INPUT_DIR=.
 COPY --from=build-train /srv/isles /srv/isles
 COPY --from=package /srv/isles /srv/isles
-# A process that ended has ended its container, so what is left to notice is one that is stopped or a zombie.
+# A process that ended has ended its container, so what is left to notice is one that is stopped, also below an init.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=30s --retries=3 \
-  CMD ["grep", "-q", "^State:.[RSD]", "/proc/1/status"]
+  CMD ["sh", "-c", "! grep -qs '^State:.T' /proc/[0-9]*/status"]
 CMD ["--help"]

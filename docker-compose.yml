@@ -34,6 +34,7 @@ x-process: &process
   image: isles-train # built once, by the service outer
   pull_policy: never # no registry has the images
   entrypoint: *entrypoint
+  init: true # as a container's first process, Python would ignore a stop while it starts
   labels: *labels
   networks: [isles]
   stop_grace_period: 60s # time to hand in what a worker has and to commit it
@@ -55,7 +56,7 @@ x-relay: &relay
   mem_limit: 2g # enough for full transfer windows
   restart: unless-stopped
   healthcheck: # the process alone: without its link a relay goes on serving its region
-    test: [CMD, grep, -q, "^State:.[RSD]", /proc/1/status]
+    test: [CMD-SHELL, "! grep -qs '^State:.T' /proc/[0-9]*/status"]
     interval: 10s
 
 # An empty variable leaves its setting at the default. Local paths are relative to INPUT_DIR.
@@ -136,6 +137,7 @@ x-keys: &keys
   image: isles-broker
   pull_policy: never
   entrypoint: *entrypoint
+  init: true
   user: root # volumes begin as root's; this gives them away
   network_mode: none
   mem_limit: 256m
@@ -221,6 +223,7 @@ services:
     image: isles-broker
     pull_policy: never
     entrypoint: *entrypoint
+    init: true
     labels: *labels
     build:
       context: .

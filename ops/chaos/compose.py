@@ -143,12 +143,14 @@ def container_process(container: dict[str, Any], *, is_ended: bool = False) -> P
     name, number = str(labels.get(SERVICE) or container.get("Name") or "").lstrip("/"), str(labels.get(NUMBER) or "1")
     region = variables.get("ISLES_BROKER__REGION" if role == "relay" else "ISLES_WORKER__REGION", "")
     region = region or ("local" if role in NETWORK_ROLES else "")
+    if pid and (container.get("HostConfig") or {}).get("Init"):
+        pid = _supervised(pid, role)
     pid = _supervised(pid, role) if pid else 0
     return Process(name if number == "1" else f"{name}-{number}", role, region, pid, birth_of(pid) or 0 if pid else 0)
 
 
 def _supervised(pid: int, role: Role) -> int:
-    """Return the worker or evaluator that the container's first process supervises, or else that process."""
+    """Return the child that an init or a supervisor runs, or else the process itself."""
     return next((child for child in children_of(pid) if role_of(command_line(child)) == role), pid)
 
 

@@ -339,7 +339,7 @@ def _set_default(variable: str, value: int | str | Path) -> None:
 
 
 if __name__ == "__main__":
-    # PID 1 ignores a signal without a handler, and the command installs its own only later.
+    # The command installs its own handler only later. Without an init, this is PID 1 and would ignore the signal.
     signal.signal(signal.SIGTERM, lambda *_: os._exit(0 if SERVICES.intersection(sys.argv[2:3]) else EXIT_TERMINATED))
     container_log.start(sys.argv[2:], is_entry_point=True)
     sys.exit(main(sys.argv[2:]))  # `isles` stays on the command line, where `ps` and `isles chaos` look for it

@@ -48,7 +48,8 @@ def start(arguments: Sequence[str], *, is_entry_point: bool = False) -> None:
     role = SERVICES.get(" ".join(arguments[:1])) or SERVICES.get(" ".join(arguments[:2]))
     if role is None or not {"-h", "--help", "--help-all"}.isdisjoint(arguments) or os.isatty(2):
         return
-    if not (is_entry_point or os.getpid() == 1 or _shares_first_stderr()):
+    is_pod_command = os.getppid() == 0 and "POD" in os.environ  # in the chart, the pod's sandbox is the first process
+    if not (is_entry_point or is_pod_command or os.getpid() == 1 or _shares_first_stderr()):
         return
     log = _Log(role)
     sys.stderr = _PrintedLines(log, 2).as_text()

@@ -43,6 +43,7 @@ spec:
       {{- end }}{{ end }}
       automountServiceAccountToken: false
       enableServiceLinks: false
+      shareProcessNamespace: true # as a container's first process, Python would ignore a stop while it starts
       terminationGracePeriodSeconds: {{ $grace }}
       securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch, seccompProfile: {type: RuntimeDefault}}
       imagePullSecrets: {{ toJson $values.imagePullSecrets }}

@@ -2,7 +2,7 @@
 {{- $brokers := include "isles.brokers" . }}
 {{- $isShared := not (empty .Values.secrets.store) }}
 {{- $serve := print "isles broker --store /data/store --bind 0.0.0.0 --health-port 7703" (empty .Values.ingress.host | ternary "" " --websocket-port 7704") }}
-{{- /* The first process of a container ignores SIGTERM unless it has a handler. */}}
+{{- /* A stop also ends the sleep, and counts as a success. */}}
 {{- $idle := "trap 'kill $!; exit 0' TERM; sleep infinity & wait" }}
 
 {{- include "isles.workload" (list . (dict
