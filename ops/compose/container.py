@@ -24,7 +24,7 @@ import click
 
 from isles.ops.cli.main import CONTAINER_ENTRY, EXIT_USAGE, RESULT_VARIABLE, run
 from isles.ops.compose.inputs import PLACE, SELINUX_REMEDY, USER, as_user, check_local, inputs_of
-from isles.ops.compose.owner import Clone, project_name
+from isles.ops.compose.owner import Clone, compose_command, project_name
 from isles.ops.compose.share import FILE_NAME, Setting, Share
 from isles.ops.processes import container_log
 from isles.proto.auth.key_files import read_client_key
@@ -119,11 +119,13 @@ def main(arguments: Sequence[str]) -> int:
         os.chdir(INPUT_DIR)
     command = arguments[0] if arguments else ""
     if command == "keys" and "REGIONS" in os.environ:
-        return _logging_errors("keys", _deliver_flags) or run(arguments)
-    if command in ("claim", "region"):
-        return _logging_errors("keys", _claim if command == "claim" else _deliver_region)
+        return _check_start("keys", lambda: _logging_errors("keys", _deliver_flags) or run(arguments))
+    if command == "claim":
+        return _logging_errors("keys", _claim)
+    if command == "region":
+        return _check_start("keys", lambda: _logging_errors("keys", _deliver_region), is_region=True)
     if command == "prepare":
-        return _logging_errors("prepare", _prepare)
+        return _check_start("prepare", lambda: _logging_errors("prepare", _prepare))
     is_supervised = command in ("worker", "evaluate", "outer") and {"-h", "--help", "--help-all"}.isdisjoint(arguments)
     computes = is_supervised and command != "outer"
     if (share := Share.read(KEYS_DIR)).is_home:
@@ -173,6 +175,22 @@ def _run_with_results(arguments: Sequence[str]) -> int:
     host_folder, project = Path(os.environ[RESULT_VARIABLE]), project_name()
     hints = partial(ComposeHints, mount=RESULT_DIR, host_folder=host_folder, models=MODELS_DIR, project=project)
     return run(arguments, hints)
+
+
+def _check_start(service: str, check: Callable[[], int], *, is_region: bool = False) -> int:
+    """Run a check on which `up` depends. If it fails after an earlier start, say what has become of that."""
+    what, witness = ("this region", "relay") if is_region else ("the run", "broker")
+    has_started, code = os.path.exists(KEYS_DIR / "relay" / FILE_NAME if is_region else LAST_SETTINGS), None
+    try:
+        return (code := check())
+    finally:
+        if has_started and code != 0:
+            compose = compose_command(project_name())
+            text = (
+                f"Compose replaces containers before this check, so {what} is now stopped, unless `{compose} ps` lists "
+                f"its {witness}. Its state is kept. To resume, correct the error and run `{compose} up --detach`."
+            )
+            make_logger(service, service).warning("start.refused", text=text)
 
 
 def _logging_errors(service: str, work: Callable[[Logger], None]) -> int:

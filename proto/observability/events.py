@@ -222,6 +222,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "loss.evaluated": ("value", "versions", "tokens"),
     # keys, dashboard
     "keys.delivered": ("num_keys", "actions"),
+    "start.refused": ("text",),
     "dashboard.started": ("url",),
     # up, change
     "run.awaited": ("seconds",),

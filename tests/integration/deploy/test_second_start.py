@@ -24,7 +24,9 @@ def test_a_second_clone_changes_nothing_until_it_claims_the_run(project, tmp_pat
     shutil.rmtree(tmp_path / "containers")  # Compose replaces them, since their mounts differ
 
     refused = project.up("prepare", FLAGS="--seed 4")
-    assert json.loads(refused.output)["text"].endswith(": docker compose run --rm keys claim")
+    error, stop = map(json.loads, refused.output.splitlines())
+    assert stop["event"] == "start.refused"
+    assert error["text"].endswith(": docker compose run --rm keys claim")
     assert shares
     assert shares == {path: path.read_bytes() for path in shares}
     project.run("keys", project.services()["keys"], ["claim"]).finish()
