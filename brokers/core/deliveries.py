@@ -1,7 +1,7 @@
 """Notice the learners whose heartbeats arrive while their payloads do not move. Pure.
 
 Only chunks and their acknowledgements count, so neither a slow transfer nor an outer's outage looks like a blocked
-connection. A learner behind a relay is judged by that relay's transfers.
+connection. A learner behind a relay is judged by the transfers of all relays with that key.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ class Deliveries:
             now: The broker's time.
         """
         sessions = sorted(self._sessions, key=lambda one: one.heard_at)  # so that the newest incarnation counts
-        relays = {one.id: one for one in sessions if one.role == "relay"}
+        relays = {one.key_name or one.id: one for one in sessions if one.role == "relay"}  # as in `Session.via`
         workers = {one.id: one for one in sessions if one.role == "worker" and one.id in link_seconds}
         carriers = {name: _process(relays.get(one.via, one)) for name, one in workers.items()}
         senders = [(_process(session), one) for one in uploads if (session := self._sessions.get(one.session))]
@@ -114,5 +114,5 @@ class Deliveries:
 
 
 def _process(session: Session) -> str:
-    """Identify a client's process. A relay has one session for each of its connections."""
-    return session.incarnation if session.role == "relay" else session.token
+    """Identify a client's process. A relay has several sessions, and a worker's names only its relay's key."""
+    return (session.key_name or session.incarnation) if session.role == "relay" else session.token
