@@ -77,7 +77,7 @@ class AccessControl:
         if self.allowed is None or self.allowed.find(public) is not None:
             return None
         which = f"Key {public[:SHOWN_CHARACTERS]}.." if public else "A process without a key"
-        text = f"{which} is not in the allow-list of this broker. Ask its operator for a key (isles keys new)."
+        text = f"{which} is not in the allow-list of this broker. Ask its operator for a new invite or key."
         return Error(code="denied", text=text)
 
     def hello_error(self, public: str, hello: Hello, holder: Session | None) -> Error | None:

@@ -205,7 +205,13 @@ class HandshakeState:
         is_early = outcome is Outcome.REFUSED and now - times[0] < REFUSED_SECONDS
         if is_early or len(times) < REFUSALS_MIN:
             return
-        if outcome is Outcome.REFUSED:
+        if outcome is Outcome.REFUSED and self._key is not None and self._key.invite is not None:
+            command = "isles invite --with-relay" if self._key.role == "relay" else "isles invite"
+            self.denial = (
+                f"{self._key_label()} is not in the allow-list of this broker. Write a new invite on the broker's "
+                f"machine (`{command}`) and restart with it."
+            )
+        elif outcome is Outcome.REFUSED:
             self.denial = (
                 f"{self._key_label()} is not in the allow-list of this broker. Create a key on the broker's machine "
                 "(`isles keys new`) and restart with its file."
