@@ -216,10 +216,13 @@ def _refuse_other_store(state: State, hello: Hello) -> tuple[Error, list[Log]]:
         emptying = f"Start it with `isles supervise --hold`, or with an empty checkpoint folder. {KEEP_LEDGER}"
         remedy = emptying if hello.role == "worker" else "Start it again."
         return Error(code="run", text=f"A new run has replaced that of {hello.role} {hello.id}. {remedy}"), []
+    emptying = (
+        f"give {hello.id} an empty checkpoint folder. {KEEP_LEDGER} On a region's own machine, but never at home, "
+        "`docker compose down --volumes` deletes the checkpoints."
+    )
+    remedy = emptying if hello.role == "worker" else f"start {hello.id} again, as Compose does by itself."
     if state.record is None:
         run = f"the run {hello.run}" if hello.run else "a run"
-        emptying = f"give {hello.id} an empty checkpoint folder. {KEEP_LEDGER}"
-        remedy = emptying if hello.role == "worker" else f"start {hello.id} again."
         text = (
             f"This broker's store is new, but the state of {hello.role} {hello.id} belongs to {run} in another store "
             f"({hello.store[:8]}). Give this broker the old store, or {remedy}"
@@ -228,8 +231,7 @@ def _refuse_other_store(state: State, hello: Hello) -> tuple[Error, list[Log]]:
     run = state.record.run
     text = (
         f"There are two runs with the name {run}: this broker's in store {state.store[:8]}, and that of {hello.role} "
-        f"{hello.id} in store {hello.store[:8]}. Check the address, and give each run its own run.id. If the other "
-        f"run is over, give {hello.id} an empty checkpoint folder. {KEEP_LEDGER}"
+        f"{hello.id} in store {hello.store[:8]}. Check the address. If the other run is over or lost, {remedy}"
     )
     warned = state.alerts.record_other_store(hello.role, hello.id, run, hello.store, text, state.unix)
     return Error(code="run", text=text), warned
