@@ -141,13 +141,18 @@ def main(arguments: Sequence[str]) -> int:
         _await_client(arguments[arguments.index("--bind") + 1].removeprefix("tcp://"))
     if not computes:
         return run(arguments)
+    return _run_with_inputs(arguments, share)
+
+
+def _run_with_inputs(arguments: Sequence[str], share: Share) -> int:
+    """Run a worker or the evaluator."""
     declare(DataUse.AS_RUN)
     try:
         check_local(inputs_of(os.environ), INPUT_DIR)
     except UsageError as error:
         click.echo(f"isles: {error}", err=True)
         return EXIT_USAGE
-    if command == "worker":
+    if arguments[0] == "worker":
         return _run_worker(arguments, share)
     _list_neighbours(share, Counter())
     _set_default(RANK_VARIABLE, _declared_workers())  # the first GPU without a worker, if there is one
