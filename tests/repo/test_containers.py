@@ -132,3 +132,9 @@ def test_every_lasting_service_comes_back_after_a_reboot_unless_it_was_stopped(c
     policies = {name: service["restart"] for name, service in yaml.safe_load(compose)["services"].items()}
     one_off = {"keys", "region-keys", "prepare", "wait", "rollback"}
     assert policies == {name: "no" if name in one_off else "unless-stopped" for name in policies}
+
+
+def test_isles_is_never_the_first_process_which_would_ignore_an_early_stop(root, compose, dockerfile) -> None:
+    assert [name for name, service in yaml.safe_load(compose)["services"].items() if not service.get("init")] == []
+    assert "shareProcessNamespace: true" in (root / "deploy/helm/templates/_workload.tpl").read_text()
+    assert "/proc/1/" not in compose + dockerfile

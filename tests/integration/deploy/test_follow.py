@@ -115,9 +115,9 @@ def test_workers_that_fail_before_the_run_exists_fail_it_with_their_error(run):
     (run.folder / "out/model.safetensors").write_text("of another run")
     run.broker()
     follower, waiting = run.follow(), run.wait()
-    run.supervised("worker", "--set=task.no_such_setting=1").finish(2)
+    run.supervised("worker", "--task.corpus=no_such_corpus").finish(2)
     for process in (follower, waiting):
-        assert "no_such_setting" in process.finish(1)
+        assert "no_such_corpus" in process.finish(1)
     assert run.summary["status"] == "failed"
     assert run.events()[-1]["status"] == "failed"
     assert (run.folder / "out/earlier-1/model.safetensors").read_text() == "of another run"

@@ -26,9 +26,11 @@ class Held:
         return self.start("isles", "supervise", "--hold", *words, self.address, SUPERVISOR_IN_CONTAINER="1")
 
     def failing(self, error, code, text="The Hub does not answer."):
-        """Hold a stand-in for a worker that always fails with this error."""
+        """Hold a stand-in for a worker with shared data that always fails with this error."""
         line = json.dumps({"event": "process.failed", "error": error, "text": text})
-        (program := self.folder / "isles").write_text(f"#!/bin/sh\necho '{line}'; exit {code}\n")
+        (program := self.folder / "isles").write_text(
+            f"#!/bin/sh\necho $SUPERVISOR_MARK SHARED\necho '{line}'; exit {code}\n"
+        )
         program.chmod(0o755)
         return self.held(program, "worker")
 

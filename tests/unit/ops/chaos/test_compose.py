@@ -241,3 +241,10 @@ def test_relay_container_is_not_taken_for_the_broker(is_in_command: bool) -> Non
 def test_a_fault_hits_the_worker_and_not_its_supervisor():
     with subprocess.Popen(["sh", "-c", "read -r _", "isles", "worker"], stdin=subprocess.PIPE) as worker:
         until(lambda: container_process(container()).pid == worker.pid, "the child to be found", [worker])
+
+
+@pytest.mark.parametrize(("has_init", "pid"), [(False, 2), (True, 3)])
+def test_the_worker_is_found_below_an_init_and_above_its_data_loaders(monkeypatch, has_init, pid) -> None:
+    monkeypatch.setattr("isles.ops.chaos.compose.children_of", lambda parent: [parent + 1])
+    monkeypatch.setattr("isles.ops.chaos.compose.command_line", lambda _: ["isles", "worker"])
+    assert container_process(container(State={"Pid": 1, "Running": True}, HostConfig={"Init": has_init})).pid == pid

@@ -115,3 +115,10 @@ def test_the_summary_stays_text():
 )
 def test_other_output_stays_text(code, arguments):
     assert run(code + "main.main()", *arguments.split()).stdout.startswith("isles: No such option")
+
+
+@pytest.mark.long
+def test_the_command_of_a_pod_logs_json_although_it_is_not_the_first_process():
+    code = "import os; os.getppid = lambda: 0; container_log.FIRST_PROCESS_STDERR = pathlib.Path('/dev/null');"
+    code += "os.environ['POD'] = 'a'; container_log.start(['broker']); print('text')"
+    assert json.loads(subprocess.check_output(command(code), stderr=subprocess.STDOUT))["event"] == "output.printed"

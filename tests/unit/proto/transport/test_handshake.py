@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from isles.proto.auth.key_files import generate_pair
-from isles.proto.auth.keys import BROKER_KEYS_MAX, ClientKey
+from isles.proto.auth.keys import BROKER_KEYS_MAX, ClientKey, Invite
 from isles.proto.messages import Channel
 from isles.proto.transport.handshake import (
     CUT_SECONDS_MAX,
@@ -220,3 +220,11 @@ def test_nothing_changes_after_a_denial() -> None:
     state.handle(Channel.CONTROL, Outcome.OPENED, 0.0)
     state.handle(Channel.CONTROL, Outcome.LOST, 0.0)
     assert (state.denial, state.wait(0.0)) == (denial, None)
+
+
+@pytest.mark.parametrize(("role", "command"), [("worker", "`isles invite`"), ("relay", "`isles invite --with-relay`")])
+def test_a_refused_invite_needs_a_new_invite(role: str, command: str) -> None:
+    state = HandshakeState(make_key().model_copy(update={"role": role, "invite": Invite.model_construct()}))
+    for number in range(REFUSALS_MIN):
+        state.handle(Channel.CONTROL, Outcome.REFUSED, number * REFUSED_SECONDS)
+    assert command in state.denial
