@@ -12,6 +12,7 @@ from contextlib import suppress
 from enum import IntEnum
 from typing import Final
 
+from isles.proto import errors
 from isles.proto.config.credentials import redact_all
 from isles.proto.errors import printable
 from isles.proto.messages import PROCESS_TEXT_MAX
@@ -54,6 +55,10 @@ def declare(use: DataUse) -> None:
 
 def disclosed(text: str, error: str = "", *, is_private: bool) -> str:
     """Return the line that may be sent about an error with this text and this class, either of which may be empty."""
-    if text in FIXED_TEXTS or (text and not is_private):
+    if text in FIXED_TEXTS:
+        return text
+    if text and not is_private:
+        if error not in text and not hasattr(errors, error):  # the text of a KeyError means nothing by itself
+            text = f"{error}: {text}"
         return printable(" ".join(redact_all(text, os.environ).split()))[:PROCESS_TEXT_MAX]
     return f"{f'{error}.' if ERROR_CLASS.fullmatch(error) else ''} {WITHHELD if text else ''}".strip()

@@ -48,7 +48,9 @@ def test_text_is_sent_only_if_the_data_is_known_to_be_shared(use, is_run_private
         outbox.note_run(is_private=is_run_private)
     is_shared = (use.name, is_run_private) in {("SHARED", None), ("SHARED", False), ("AS_RUN", False)}
     [line] = sent(outbox)
-    assert (line.text, line.traceback) == ((MARKER, MARKER) if is_shared else (f"KeyError. {WITHHELD}", ""))
+    assert (line.text, line.traceback) == (
+        (f"KeyError: {MARKER}", MARKER) if is_shared else (f"KeyError. {WITHHELD}", "")
+    )
 
 
 def test_text_is_held_until_that_is_known():
@@ -94,7 +96,7 @@ def test_a_fixed_text_passes_only_unchanged(text):
 def test_secrets_and_control_codes_are_removed(monkeypatch):
     monkeypatch.setenv("WANDB_API_KEY", MARKER * 3)
     text = f"https://a:{MARKER}@h/?s={MARKER} hf_{'a' * 34} Bearer {MARKER} {MARKER * 3} \x1b[2J\ud800"
-    relayed(outbox := LogOutbox(), "mark SHARED", FAILURE | {"text": text, "exception": text})
+    relayed(outbox := LogOutbox(), "mark SHARED", WARNING | {"text": text, "exception": text})
     [line] = sent(outbox)
     assert line.text == line.traceback == r"https://***@h/?*** *** Bearer *** *** \x1b[2J\ud800"
 
