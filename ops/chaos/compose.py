@@ -144,7 +144,7 @@ def container_process(container: dict[str, Any], *, is_ended: bool = False) -> P
     region = variables.get("ISLES_BROKER__REGION" if role == "relay" else "ISLES_WORKER__REGION", "")
     region = region or ("local" if role in NETWORK_ROLES else "")
     if pid and (container.get("HostConfig") or {}).get("Init"):
-        pid = _supervised(pid, role)
+        pid = _supervised(pid, "broker" if role == "relay" else role)
     pid = _supervised(pid, role) if pid else 0
     return Process(name if number == "1" else f"{name}-{number}", role, region, pid, birth_of(pid) or 0 if pid else 0)
 

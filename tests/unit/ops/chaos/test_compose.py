@@ -248,3 +248,10 @@ def test_the_worker_is_found_below_an_init_and_above_its_data_loaders(monkeypatc
     monkeypatch.setattr("isles.ops.chaos.compose.children_of", lambda parent: [parent + 1])
     monkeypatch.setattr("isles.ops.chaos.compose.command_line", lambda _: ["isles", "worker"])
     assert container_process(container(State={"Pid": 1, "Running": True}, HostConfig={"Init": has_init})).pid == pid
+
+
+def test_a_relay_is_found_below_an_init(monkeypatch) -> None:
+    monkeypatch.setattr("isles.ops.chaos.compose.children_of", lambda parent: [2] * (parent == 1))
+    monkeypatch.setattr("isles.ops.chaos.compose.command_line", lambda _: ["isles", "broker"])
+    found = container(Args=["broker", "--upstream"], State={"Pid": 1, "Running": True}, HostConfig={"Init": True})
+    assert container_process(found).pid == 2
