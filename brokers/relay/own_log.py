@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -21,18 +22,16 @@ class ForwardingLogger:
     """Wraps the relay's logger. Use it only in the thread of the state machine."""
 
     def __init__(self, logger: Logger) -> None:
-        self.local, self.outbox, self._start = logger, LogOutbox(), Start(DataUse.AS_RUN)
+        self.local, self.outbox, self._start = logger, LogOutbox(os.environ), Start(DataUse.AS_RUN)
         self.debug, self.info = logger.debug, logger.info
 
     def warning(self, event: str, **fields: Any) -> None:
-        self._log("warning", event, fields)
+        self.local.warning(event, **fields)
+        self.outbox.add_event(self._start, {**fields, "level": "warning", "event": event})
 
     def error(self, event: str, **fields: Any) -> None:
-        self._log("error", event, fields)
-
-    def _log(self, level: str, event: str, fields: dict[str, Any]) -> None:
-        getattr(self.local, level)(event, **fields)
-        self.outbox.add_event(self._start, {**fields, "level": level, "event": event})
+        self.local.error(event, **fields)
+        self.outbox.add_event(self._start, {**fields, "level": "error", "event": event})
 
     @contextmanager
     def reporting_crashes(self, folder: Path) -> Iterator[None]:

@@ -32,7 +32,8 @@ from isles.proto.auth.key_files import read_client_key
 from isles.proto.config.loader import Config, Override
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError, IslesError
-from isles.proto.observability.disclosure import DataUse, declare
+from isles.proto.observability.declaration import declare
+from isles.proto.observability.disclosure import DataUse
 from isles.proto.observability.forwarding import HOME_VARIABLE
 from isles.proto.observability.logs import Logger, identify, make_logger
 from isles.proto.runtime.exit_collection import skip_last_collection

@@ -31,7 +31,8 @@ from isles.proto.auth.key_files import read_client_key
 from isles.proto.config.credentials import redact
 from isles.proto.config.loader import variable_name
 from isles.proto.errors import ConfigError, IslesError, UsageError
-from isles.proto.observability.disclosure import DataUse, declare
+from isles.proto.observability.declaration import declare
+from isles.proto.observability.disclosure import DataUse
 from isles.proto.observability.forwarding import HOME_VARIABLE
 from isles.proto.observability.logs import Logger, make_logger
 from isles.proto.runtime.cores import available_cores, has_thread_variable, visible_cores

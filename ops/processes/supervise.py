@@ -40,7 +40,8 @@ from isles.proto.errors import (
 )
 from isles.proto.exit_codes import RESTARTS, WAIT_CODES
 from isles.proto.messages import COUNT_MAX, PROCESS_TEXT_MAX, AskStatus, LogLine, ProcessReport, ProcessRole, Status
-from isles.proto.observability.disclosure import MARK_VARIABLE, OOM_TEXT
+from isles.proto.observability.declaration import MARK_VARIABLE
+from isles.proto.observability.disclosure import OOM_TEXT
 from isles.proto.observability.forwarding import LocalText, LogOutbox
 from isles.proto.observability.logs import Logger, identify
 from isles.workers.learner.settings import HELD_VARIABLE
@@ -164,7 +165,7 @@ class ProcessSupervisor:
         self._report = ProcessReport(role=role, region=self._process.region)
         self._texts: dict[str, LocalText] = {}
         """The report's fields of free text, which `_filtered_report` adds."""
-        self._outbox = LogOutbox()
+        self._outbox = LogOutbox(os.environ)
         self._store = ""
         """The store of the run that the report is about."""
         self._has_run_changed = False

@@ -1,14 +1,9 @@
-"""Decide which text of an error may leave a machine. Any error may quote the data, so the sender filters all of them.
-
-A process declares its data to its supervisor, on standard error. It does not use its log, which may have a higher level
-or go to a file.
-"""
+"""Decide which text of an error may leave a machine. Any may quote the data, so the sender filters them all. Pure."""
 
 from __future__ import annotations
 
-import os
 import re
-from contextlib import suppress
+from collections.abc import Mapping
 from enum import IntEnum
 from typing import Final
 
@@ -17,8 +12,6 @@ from isles.proto.config.credentials import redact_all
 from isles.proto.errors import printable
 from isles.proto.messages import PROCESS_TEXT_MAX
 
-MARK_VARIABLE: Final = "SUPERVISOR_MARK"
-"""Set by a supervisor to a random word that begins each declaration, so that no printed row can pass for one."""
 ERROR_CLASS: Final = re.compile(r"[A-Za-z_]\w{0,63}", re.ASCII)
 WITHHELD: Final = "Its text may quote private data, so it is only in the log on that machine."
 
@@ -46,19 +39,15 @@ class DataUse(IntEnum):
     PRIVATE = 4
 
 
-def declare(use: DataUse) -> None:
-    """Tell this process's supervisor, if it has one."""
-    if mark := os.environ.get(MARK_VARIABLE):
-        with suppress(OSError):
-            os.write(2, f"\n{mark} {use.name}\n".encode())
+def disclosed(text: str, error: str = "", *, is_private: bool, environment: Mapping[str, str]) -> str:
+    """Return the line that may be sent about an error with this text and this class, either of which may be empty.
 
-
-def disclosed(text: str, error: str = "", *, is_private: bool) -> str:
-    """Return the line that may be sent about an error with this text and this class, either of which may be empty."""
+    The secrets among the variables in `environment` are redacted.
+    """
     if text in FIXED_TEXTS:
         return text
     if text and not is_private:
         if error not in text and not hasattr(errors, error):  # the text of a KeyError means nothing by itself
             text = f"{error}: {text}"
-        return printable(" ".join(redact_all(text, os.environ).split()))[:PROCESS_TEXT_MAX]
+        return printable(" ".join(redact_all(text, environment).split()))[:PROCESS_TEXT_MAX]
     return f"{f'{error}.' if ERROR_CLASS.fullmatch(error) else ''} {WITHHELD if text else ''}".strip()

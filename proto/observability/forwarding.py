@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import math
-import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
@@ -47,7 +46,8 @@ class LocalText:
 class LogOutbox:
     """A bounded queue of lines. They wait until the data is known to be shared or private, or the process has ended."""
 
-    def __init__(self) -> None:
+    def __init__(self, environment: Mapping[str, str] | None = None) -> None:
+        self._environment = environment or {}
         self._lines: list[tuple[LogLine, LocalText]] = []
         self._batch: LogBatch | None = None
         self._batch_at = -math.inf
@@ -68,7 +68,8 @@ class LogOutbox:
 
     def text_of(self, local: LocalText) -> str:
         """Return what may be sent of a text, by what is known now."""
-        text = disclosed(local.text[:CHARACTERS_KEPT], local.error, is_private=not self._is_shared(local.start))
+        text, is_private = local.text[:CHARACTERS_KEPT], not self._is_shared(local.start)
+        text = disclosed(text, local.error, is_private=is_private, environment=self._environment)
         return ": ".join(filter(None, (local.heading, text)))
 
     def add_event(self, start: Start, line: Mapping[str, Any]) -> None:
@@ -98,11 +99,11 @@ class LogOutbox:
             is_shared, size = self._is_shared(local.start), sum(len((x.text + x.traceback).encode()) for x in lines)
             if size >= BATCH_BYTES or not (is_shared or self._is_private or local.start.has_ended):
                 break
-            traceback = _last_lines(line.traceback) if is_shared else ""
+            traceback = _last_lines(line.traceback, self._environment) if is_shared else ""
             lines.append(line.changed(text=self.text_of(local)[:LOG_TEXT_MAX], traceback=traceback))
         if lines:
             del self._lines[: len(lines)]
-            number, is_home = self._num_batches + 1, HOME_VARIABLE in os.environ
+            number, is_home = self._num_batches + 1, HOME_VARIABLE in self._environment
             self._batch = LogBatch(number=number, lines=tuple(lines), num_dropped=self._num_dropped, is_home=is_home)
             self._num_batches, self._num_dropped, self._batch_at = number, 0, now
         return self._batch
@@ -116,6 +117,7 @@ class LogOutbox:
         return is_shared and not self._is_private
 
 
-def _last_lines(traceback: str) -> str:
-    text = "\n".join(disclosed(line, is_private=False) for line in traceback.splitlines() if line.strip(" ^~"))
+def _last_lines(traceback: str, environment: Mapping[str, str]) -> str:
+    lines = (line for line in traceback.splitlines() if line.strip(" ^~"))
+    text = "\n".join(disclosed(line, is_private=False, environment=environment) for line in lines)
     return text if len(text) <= LOG_TEXT_MAX else text[-LOG_TEXT_MAX:].split("\n", 1)[-1]

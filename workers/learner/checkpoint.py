@@ -12,6 +12,7 @@ unless it held local tensors. Loading never executes code.
 from __future__ import annotations
 
 import json
+import os
 import secrets
 import threading
 from collections.abc import Mapping, Sequence
@@ -259,9 +260,8 @@ class CheckpointWriter:
             path = write_checkpoint(self._folder, checkpoint)
         except (ConfigError, MemoryError, OSError, RuntimeError, SafetensorError) as error:  # torch: RuntimeError
             text = str(error) or repr(error)
-            self.error = disclosed(text, type(error).__name__, is_private=self._is_private)[
-                :300
-            ]  # must fit a heartbeat
+            sent = disclosed(text, type(error).__name__, is_private=self._is_private, environment=os.environ)
+            self.error = sent[:300]  # must fit a heartbeat
             self._log.warning("checkpoint.failed", learner=self._learner, path=str(self._folder), text=text)
             return
         self.error = ""

@@ -18,7 +18,8 @@ from isles.proto.config.loader import Config
 from isles.proto.config.settings import RunSettings
 from isles.proto.config.traits import Trait, names_with
 from isles.proto.errors import ConfigError, FencedError, ManifestMismatchError, RefusedError, UnreachableError
-from isles.proto.observability.disclosure import DataUse, declare
+from isles.proto.observability.declaration import declare
+from isles.proto.observability.disclosure import DataUse
 from isles.proto.observability.logs import Logger, identify
 from isles.proto.run_record import KEPT_ELSEWHERE, PRIVATE_SITES, Budget, RunRecord, SyncSettings
 from isles.workers.learner import Learner

@@ -89,14 +89,14 @@ def test_a_printed_error_gives_only_a_built_in_class(last, error):
 
 @pytest.mark.parametrize("text", sorted(FIXED_TEXTS))
 def test_a_fixed_text_passes_only_unchanged(text):
-    assert disclosed(text, is_private=True) == text
-    assert disclosed(text + MARKER, is_private=True) == WITHHELD
+    assert disclosed(text, is_private=True, environment={}) == text
+    assert disclosed(text + MARKER, is_private=True, environment={}) == WITHHELD
 
 
-def test_secrets_and_control_codes_are_removed(monkeypatch):
-    monkeypatch.setenv("WANDB_API_KEY", MARKER * 3)
+def test_secrets_and_control_codes_are_removed():
+    outbox = LogOutbox({"WANDB_API_KEY": MARKER * 3})
     text = f"https://a:{MARKER}@h/?s={MARKER} hf_{'a' * 34} Bearer {MARKER} {MARKER * 3} \x1b[2J\ud800"
-    relayed(outbox := LogOutbox(), "mark SHARED", WARNING | {"text": text, "exception": text})
+    relayed(outbox, "mark SHARED", WARNING | {"text": text, "exception": text})
     [line] = sent(outbox)
     assert line.text == line.traceback == r"https://***@h/?*** *** Bearer *** *** \x1b[2J\ud800"
 

@@ -1,0 +1,19 @@
+"""Declare a process's data on standard error. Its log would not do, as it may have a higher level or go to a file."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from typing import Final
+
+from isles.proto.observability.disclosure import DataUse
+
+MARK_VARIABLE: Final = "SUPERVISOR_MARK"
+"""Set by a supervisor to a random word that begins each declaration, so that no printed row can pass for one."""
+
+
+def declare(use: DataUse) -> None:
+    """Tell this process's supervisor, if it has one."""
+    if mark := os.environ.get(MARK_VARIABLE):
+        with suppress(OSError):
+            os.write(2, f"\n{mark} {use.name}\n".encode())
