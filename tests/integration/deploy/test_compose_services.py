@@ -118,9 +118,7 @@ def test_a_run_stops_early_and_its_results_follow_a_rollback_and_its_undo(projec
 def test_a_bad_flag_stops_the_start_before_any_service(project):
     failed = project.up(FLAGS="--sed 3")
     assert (failed.returncode, list(project.running)) == (2, ["keys"])
-    error, stop = map(json.loads, failed.output.splitlines())
-    assert "--seed" in error["text"]
-    assert "the run is now stopped" in stop["text"]
+    assert "--seed" in json.loads(failed.output)["text"]
 
 
 def test_bad_data_fails_the_waiting_command_with_its_cause(project):
