@@ -14,11 +14,11 @@ from isles.brokers.core.events import Log
 from isles.brokers.core.lead import may_wait
 from isles.brokers.core.replies import log
 from isles.brokers.core.state import State
-from isles.brokers.core.stragglers import RunLength
 from isles.brokers.monitoring.slow_rounds import straggler_text
 from isles.proto.lead import rounds_wanted
 from isles.proto.messages import Straggler
 from isles.proto.run_record import RunRecord
+from isles.proto.stragglers import RunLength
 
 REVIEW_SECONDS: Final = 0.5
 """Interval between reviews: half a default heartbeat."""

@@ -22,7 +22,6 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from isles.brokers.core.data_leases import DataLeases
-from isles.brokers.core.stragglers import Delay, slower_by
 from isles.brokers.core.unmerged import UnmergedWork
 from isles.brokers.store.index import Index, StoredLearner
 from isles.proto.automatic import INTERVAL_MIN, TRANSFER_ROUND_TRIPS, effective_learners
@@ -38,6 +37,7 @@ from isles.proto.messages import (
     Workload,
 )
 from isles.proto.sites import site_name
+from isles.proto.stragglers import Delay, slower_by
 
 RATE_SECONDS: Final = 10.0
 """Time constant of the moving average of throughput: a few heartbeats or rounds."""

@@ -22,7 +22,6 @@ from isles.brokers.core.rollback_points import PointKeeper
 from isles.brokers.core.sessions import Sessions
 from isles.brokers.core.site_epoch import SiteEpoch
 from isles.brokers.core.sites import Sites
-from isles.brokers.core.stragglers import StragglerWatch
 from isles.brokers.core.validations import Validations
 from isles.brokers.monitoring.alerts import Alerts
 from isles.brokers.monitoring.processes import Processes
@@ -38,6 +37,7 @@ from isles.proto.lead import WaitOrder
 from isles.proto.manifest import Manifest
 from isles.proto.messages import Channel, Hint, Message, Pace, RunState, SyncCosts
 from isles.proto.run_record import PACED_SITES, PRIVATE_SITES, Budget, RunRecord
+from isles.proto.stragglers import StragglerWatch
 
 BYTES_PER_VALUE_MAX: Final = 8
 """Contribution size limit per value. The widest codec takes 4 bytes; headers and failed compression add little."""

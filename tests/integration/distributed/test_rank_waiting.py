@@ -32,7 +32,7 @@ def train(folder, form, waits_first):
     with ExitStack() as stack:
         stack.enter_context(patch("isles.brokers.handlers.join.waits_first", return_value=waits_first))
         # On a busy machine the peer's only step can be so slow that no round would wait for it.
-        stack.enter_context(patch("isles.brokers.core.stragglers.find_stragglers", return_value={}))
+        stack.enter_context(patch("isles.proto.stragglers.find_stragglers", return_value={}))
         stack.callback(cluster.close)
         if dist.get_rank() == 0:
             cluster.lease_seconds = 100.0

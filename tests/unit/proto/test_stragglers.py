@@ -2,7 +2,7 @@
 
 import pytest
 
-from isles.brokers.core.stragglers import RECOVERY_SECONDS, Delay, RunLength, StragglerWatch, find_stragglers
+from isles.proto.stragglers import RECOVERY_SECONDS, Delay, RunLength, StragglerWatch, find_stragglers
 
 
 def learner(step_seconds=0.1, link_seconds=0.02, **fields):
