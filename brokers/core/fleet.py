@@ -1,29 +1,30 @@
-"""Decide which learners the run goes on without. Pure.
+"""Keep the plan of the rounds up to date. Pure.
 
-`stragglers` finds the slow ones, and `deliveries` the blocked ones. The run still waits for those that its settings
-need. The result is kept in `Membership`, from which the listings, leads, progress and alerts take it.
+`isles.proto.round_plan` decides, from the measurements that are gathered here. The plan is kept in `Membership`, from
+which the heartbeats, listings, progress and alerts take it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from functools import partial
 from typing import Final
 
 from isles.brokers.core.events import Log
-from isles.brokers.core.lead import may_wait
 from isles.brokers.core.replies import log
 from isles.brokers.core.state import State
 from isles.brokers.monitoring.slow_rounds import straggler_text
-from isles.proto.lead import rounds_wanted
 from isles.proto.messages import Straggler
+from isles.proto.round_plan import Review, RunShape, plan_rounds
 from isles.proto.run_record import RunRecord
-from isles.proto.stragglers import RunLength
 
 REVIEW_SECONDS: Final = 0.5
 """Interval between reviews: half a default heartbeat."""
 LAST_ROUNDS_PROGRESS: Final = 0.8
 """Beyond this merged share of the budget, a learner that drains has finished. Before, it pauses."""
+WAIT_FIRST_PROTOCOL: Final = (3, 7)
+"""An older outer would close its rounds before the learners have finished their intervals."""
+OUTER_START_SECONDS: Final = 30.0
+"""Time that a connected outer may take for its first lease. It loads its libraries once it has the run record."""
 
 
 def review_fleet(state: State) -> list[Log]:
@@ -41,29 +42,13 @@ def review_fleet(state: State) -> list[Log]:
             seconds = membership.heard_at(upload.learner) - upload.opened_at
             delays[upload.learner] = own._replace(link_seconds=max(own.link_seconds, seconds))
 
-    if not state.ending.is_finished:  # the last rounds and the summary keep the stragglers of the run
-        idle = _idle(state, record, blocked) - state.straggler_watch.causes.keys()
-        judged = {name: one for name, one in delays.items() if name not in idle}
-        state.straggler_watch.update(judged, _run_length(state, record), now)
-    causes = {name: cause for name, cause in state.straggler_watch.causes.items() if name in delays}
-
-    def rank(name: str) -> tuple[bool, bool, bool, float]:
-        return name in blocked, not delays[name].tokens_per_second, name in causes, delays[name].seconds
-
-    order = sorted(delays, key=rank)
-    reasons = _reasons_to_wait(state, order)
-    stragglers = {
-        name: Straggler(
-            cause=cause,
-            seconds=delays[name].step_seconds if cause == "steps" else delays[name].link_seconds,
-            needed_by=reasons.get(name, ""),
-        )
-        for name, cause in causes.items()
-    }
-    logs = _changes(membership.stragglers, stragglers, [name for name in order if name not in blocked])
-    membership.stragglers = stragglers
+    before = membership.stragglers
+    logs = renew_plan(state, Review(now, delays, blocked, _idle(state, record, blocked)))
+    stragglers, reasons = membership.stragglers, membership.plan.needed
+    logs += _changes(before, stragglers, [name for name in delays if name not in blocked])
     can_make_up = bool(delays.keys() - blocked.keys()) or state.ending.is_finished
     membership.blocked = frozenset(blocked.keys() - reasons.keys() if can_make_up else ())
+    membership.forget_census()
     state.recorder.set_stragglers({name: stragglers.get(name) for name in delays})
     return [*logs, *state.alerts.record_blocked(blocked, reasons, membership.live, state.unix)]
 
@@ -77,29 +62,41 @@ def _idle(state: State, record: RunRecord, blocked: Collection[str]) -> set[str]
     return idle
 
 
-def _run_length(state: State, record: RunRecord) -> RunLength:
-    tokens = record.budget.tokens or 0
-    if may_wait(record):
-        return RunLength(tokens, partial(rounds_wanted, record.min_rounds), state.merge_seconds)
-    rounds = 0
-    if record.sync.is_deterministic:  # which waits for every round of its fixed interval
-        step_tokens = sum(speed.tokens_per_step for speed in state.membership.speeds.values())
-        rounds = int(tokens / max(1.0, step_tokens * record.sync.interval_steps))
-    return RunLength(tokens, lambda _: rounds, state.merge_seconds)
+def renew_plan(state: State, review: Review | None = None) -> list[Log]:
+    """Plan the rounds from the newest reports. This takes time in proportion to the learners."""
+    if state.record is None:
+        return []
+    membership, last = state.membership, state.membership.plan
+    plan = membership.plan = plan_rounds(_run_shape(state, state.record), membership.speeds, last, review)
+    if plan.order.waits_first == last.order.waits_first:
+        return []
+    return [log("info", "rounds.awaited_first") if plan.order.waits_first else log("info", "rounds.overlapped")]
 
 
-def _reasons_to_wait(state: State, order: Sequence[str]) -> dict[str, str]:
-    """Return the learners that the run cannot go on without, each with the reason. `order` has the best ones first."""
-    assert state.record is not None
-    sync = state.record.sync
-    if state.has_sites:
-        return dict.fromkeys(order, "private data")
-    if sync.is_deterministic:
-        return dict.fromkeys(order, "sync.is_deterministic")
-    if sync.bounded_influence:  # reported times must not push an honest learner out of the median
-        return dict.fromkeys(order, "sync.bounded_influence")
-    quorum = dict.fromkeys(order[: sync.quorum] if sync.quorum > 1 else (), "sync.quorum")
-    return dict.fromkeys(order[: state.num_required], "outer.require_learners") | quorum
+def _run_shape(state: State, record: RunRecord) -> RunShape:
+    old_outers = (one for one in state.sessions if one.role == "outer" and one.protocol < WAIT_FIRST_PROTOCOL)
+    has_old_outer = any(state.now - one.heard_at < state.settings.outer_lease_seconds for one in old_outers)
+    is_leased = state.leases.were_granted and state.leases.are_held(range(record.sync.num_fragments), state.now)
+    return RunShape(
+        record.sync,
+        record.features,
+        record.budget.tokens or 0,
+        record.min_rounds,
+        has_bandwidth_cap=bool(record.bandwidth_mbit),
+        may_wait_first=record.may_wait_first and not has_old_outer,
+        num_required=state.num_required,
+        outer_seconds=state.merge_seconds,
+        can_merge=(is_leased or is_outer_starting(state)) and len(state.membership.productive) >= state.num_required,
+        is_finished=state.ending.is_finished,
+    )
+
+
+def is_outer_starting(state: State) -> bool:
+    """Return whether an outer has joined this broker process, which has yet to grant its first lease."""
+    if state.leases.were_granted:
+        return False
+    recently = state.now - OUTER_START_SECONDS
+    return any(one.role == "outer" and not one.has_left and one.heard_at > recently for one in state.sessions)
 
 
 def _changes(before: Mapping[str, Straggler], after: Mapping[str, Straggler], present: Sequence[str]) -> list[Log]:

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
@@ -36,6 +36,7 @@ from isles.proto.messages import (
     Timing,
     Workload,
 )
+from isles.proto.round_plan import RoundPlan, Speed
 from isles.proto.sites import site_name
 from isles.proto.stragglers import Delay, slower_by
 
@@ -53,6 +54,10 @@ FIRST_STEP_SECONDS_MAX: Final = 1800.0
 """The same limit while the step time is unknown. A first step may compile for many minutes."""
 WAIT_MEMORY_SECONDS: Final = 3 * RATE_SECONDS
 """Time for which a wait for a round still lowers the measured throughput."""
+CENSUSES_PER_HEARTBEAT: Final = 8
+"""The census and the plan are renewed this often while all learners report once, so a report's mean cost does not grow
+with the fleet. With up to this many learners, every report renews them.
+"""
 PEAK_RATE: Final = "peak_rate"
 """Index key of the highest learning rate so far. It never falls, or step scaling would cancel a lower rate."""
 ARCHIVE_SECONDS: Final = 3 * 3600.0
@@ -130,14 +135,19 @@ class Presence(NamedTuple):
     """It is live, and neither stalled, blocked nor drained."""
 
 
-class Speed(NamedTuple):
-    """A training learner's speed, without its waits for rounds."""
+@dataclass
+class Census:
+    """The figures of the whole fleet that heartbeats are answered from."""
 
-    tokens_per_second: float
-    """0 if unknown."""
-    tokens_per_step: float
-    timing: Timing
-    costs: SyncCosts
+    typical_step_seconds: float
+    scaling: Scaling
+    not_finite: frozenset[str]
+    work: dict[str, tuple[int, int, int, int]]
+    """Productive learner -> what it adds to a peer's `Workload`: itself, tokens, and whether it trains and waits."""
+    totals: list[int]
+    num_settled: int
+    """`UnmergedWork.num_settled` at the time. Tokens that have been merged since would count twice."""
+    num_reports: int = 0
 
 
 class Holder(NamedTuple):
@@ -155,10 +165,11 @@ class Membership:
     def __init__(self, index: Index, *, lease_seconds: float, num_shards: int, now: float) -> None:
         self.work = UnmergedWork(index)
         self.shards = DataLeases(index, self, num_shards)
-        self.stragglers: Mapping[str, Straggler] = {}
-        """Set by `review_fleet`, like `blocked`."""
+        self.plan = RoundPlan()
+        """Set by `isles.brokers.core.fleet`, like `blocked`."""
         self.blocked: frozenset[str] = frozenset()
         """The learners whose payloads do not move, and whose work the others make up for."""
+        self._census: Census | None = None
         self._index = index
         self._lease_seconds = lease_seconds
         self._peak_rate = float(index.value(PEAK_RATE) or 0)
@@ -211,6 +222,7 @@ class Membership:
     def progress(self, learner: str, message: Progress, now: float) -> None:
         """Record a learner's monotonic counters and measure its throughput on the broker's clock."""
         known = self._wake(learner)
+        self._age_census(known, message)
         known.is_starting = False
         has_validated, known.is_validating = known.is_validating and not message.is_validating, message.is_validating
         has_waited = message.timing is not None and message.timing.waited_seconds > known.timing.waited_seconds
@@ -241,6 +253,37 @@ class Membership:
         share = 1.0 if is_first else 1 - math.exp(-elapsed / RATE_SECONDS)
         known.tokens_per_second += share * (rate - known.tokens_per_second)
         known.measured_at, known.measured_tokens = now, known.tokens
+
+    def _age_census(self, known: _Learner, message: Progress) -> None:
+        """Count a report. A learner that begins or ends its training needs a new answer at once."""
+        if (census := self._census) is None:
+            return
+        census.num_reports += 1
+        begins = message.steps > known.steps and (not known.steps or known.is_stalled or known.stepped_at is None)
+        has_changed = (message.is_draining, message.is_not_finite) != (known.is_draining, known.is_not_finite)
+        is_old = CENSUSES_PER_HEARTBEAT * census.num_reports >= len(census.work)
+        if begins or has_changed or is_old or census.num_settled != self.work.num_settled:
+            self.forget_census()
+
+    def forget_census(self) -> None:
+        self._census = None
+
+    @property
+    def is_census_due(self) -> bool:
+        return self._census is None
+
+    @property
+    def census(self) -> Census:
+        """The figures for the answer to the report that `progress` has just recorded."""
+        if self._census is None:
+            work = {name: self._work_of(name) for name in self.productive}
+            figures = self.typical_step_seconds, self.scaling, self.not_finite
+            self._census = Census(*figures, work, _totals(*work.values()), self.work.num_settled)
+        return self._census
+
+    def _work_of(self, learner: str) -> tuple[int, int, int, int]:
+        known = self._learners[learner]
+        return 1, self.work.unmerged([learner]), not known.is_draining, _is_waiting(known)
 
     @property
     def overdue(self) -> list[str]:
@@ -283,6 +326,10 @@ class Membership:
         return self.not_finite.union(self.stalled, self.blocked)
 
     @property
+    def stragglers(self) -> Mapping[str, Straggler]:
+        return self.plan.stragglers
+
+    @property
     def unawaited(self) -> frozenset[str]:
         """The stragglers that rounds do not wait for."""
         return frozenset(name for name, one in self.stragglers.items() if not one.needed_by)
@@ -312,20 +359,25 @@ class Membership:
 
     def workload(self, learner: str, num_fragments: int, num_shards: int) -> Workload:
         """Count the run's merged and unmerged work for a learner whose data set has `num_shards` shards."""
-        peers = self.live - {learner, *self._unproductive}
-        if learner in self.blocked:  # or each blocked learner would train for all the others
-            peers |= self.blocked - {learner}
-        num_training = sum(not self._learners[name].is_draining for name in peers)
+        census = self.census
+        peers = census.totals
+        if learner in census.work:
+            peers = [total - own for total, own in zip(peers, census.work[learner], strict=True)]
+            census.work[learner] = self._work_of(learner)
+            census.totals = _totals(peers, census.work[learner])
+        elif learner in self.blocked:  # or each blocked learner would train for all the others
+            peers = _totals(peers, *map(self._work_of, self.blocked - {learner}))
+        num_peers, tokens_peers, num_training, num_waiting = peers
         is_idle = not num_training and self._wake(learner).is_draining
-        if is_idle and self.not_finite and learner not in self.not_finite:
+        if is_idle and census.not_finite and learner not in census.not_finite:
             is_idle = False  # data may come back, so it is too early to repeat any
         return Workload(
             tokens_merged=min(COUNT_MAX, self.work.merged(num_fragments)),
             tokens_own=min(COUNT_MAX, self.work.unmerged([learner])),
-            tokens_peers=min(COUNT_MAX, self.work.unmerged(peers)),
-            num_peers=len(peers),
+            tokens_peers=min(COUNT_MAX, tokens_peers),
+            num_peers=num_peers,
             num_training=num_training,
-            num_waiting=sum(_is_waiting(self._learners[name]) for name in peers),
+            num_waiting=num_waiting,
             cursor_min=self._index.cursor_min(num_shards) if is_idle else 0,
         )
 
@@ -641,6 +693,10 @@ class Membership:
         self._index.put_work([(name, one.incarnation, one.tokens, one.steps) for name, one in learners.items()])
         for known in learners.values():
             known.is_changed = False
+
+
+def _totals(*rows: Sequence[int]) -> list[int]:
+    return [sum(column) for column in zip((0, 0, 0, 0), *rows, strict=True)]
 
 
 def _is_waiting(known: _Learner) -> bool:

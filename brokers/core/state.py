@@ -33,11 +33,9 @@ from isles.brokers.transfer.downloads import Downloads
 from isles.brokers.transfer.quotas import MemoryQuota, OfferRates, UnusedBlobs, shares_of
 from isles.brokers.transfer.uploads import Uploads
 from isles.proto.auth.keys import AllowList
-from isles.proto.lead import WaitOrder
 from isles.proto.manifest import Manifest
 from isles.proto.messages import Channel, Hint, Message, Pace, RunState, SyncCosts
 from isles.proto.run_record import PACED_SITES, PRIVATE_SITES, Budget, RunRecord
-from isles.proto.stragglers import StragglerWatch
 
 BYTES_PER_VALUE_MAX: Final = 8
 """Contribution size limit per value. The widest codec takes 4 bytes; headers and failed compression add little."""
@@ -81,8 +79,6 @@ class State:
     """Live learners that the leading outer requires for a merge, from its last LEASE."""
     merge_seconds: float = 0.0
     """The outer's typical time for a merge and its commit, from its last COMMIT."""
-    straggler_watch: StragglerWatch = field(default_factory=StragglerWatch)
-    wait_order: WaitOrder = field(default_factory=WaitOrder)
     deliveries: Deliveries = field(init=False)
     notified_at: float = field(init=False)
     started_at: float = field(init=False)

@@ -32,6 +32,8 @@ class UnmergedWork:
     """Merged and unmerged tokens of a run. Totals are sums over fragments, which keeps them exact."""
 
     def __init__(self, index: Index) -> None:
+        self.num_settled = 0
+        """Counts the changes that no report caused: commits, rejections and departures."""
         self._index = index
         self._work: dict[str, _Work] = {}
         self._merged: dict[int, int] = {}
@@ -49,6 +51,7 @@ class UnmergedWork:
 
     def commit(self, head: VersionInfo, ingredients: Sequence[MergeInput]) -> None:
         """Move the tokens of a new version's contributions from unmerged to merged."""
+        self.num_settled += 1
         fragment = head.fragment
         self._merged[fragment] = head.tokens_total
         for ingredient in ingredients:
@@ -61,6 +64,7 @@ class UnmergedWork:
 
     def reject(self, learner: str, fragment: int) -> None:
         """Count none of a learner's work until another of its contributions to this fragment is merged."""
+        self.num_settled += 1
         if learner in self._work:
             self._work[learner].rejected.add(fragment)
 
@@ -84,6 +88,7 @@ class UnmergedWork:
 
     def forget(self, learner: str) -> None:
         """Drop the report of a learner that has left, expired or restarted."""
+        self.num_settled += 1
         self._work.pop(learner, None)
 
     def merged(self, num_fragments: int) -> int:

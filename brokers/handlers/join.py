@@ -13,8 +13,7 @@ from isles.brokers.core.events import (
     Log,
     MessageArrived,
 )
-from isles.brokers.core.fleet import review_fleet
-from isles.brokers.core.lead import lead_steps, review_wait_order, waits_first
+from isles.brokers.core.fleet import renew_plan, review_fleet
 from isles.brokers.core.replies import joined_log, left_log, log, reply, respond
 from isles.brokers.core.sessions import Session
 from isles.brokers.core.state import State
@@ -45,11 +44,11 @@ from isles.proto.messages import (
     Leave,
     Progress,
     RetryAfter,
-    Scaling,
     Shards,
     ShardsLeased,
     Welcome,
 )
+from isles.proto.round_plan import Lead
 from isles.proto.run_record import (
     ABSOLUTE_BUFFERS,
     DATA_SOURCES,
@@ -255,7 +254,7 @@ def _welcome(state: State, session: Session, hello: Hello) -> Welcome:
         keeps_privacy=hello.privacy is not None,
         bytes_starting=state.uploads.bytes_received if state.record is None else 0,
         sites_awaited=state.sites.num_awaited if state.has_sites else 0,
-        scaling=_scaling(state, session),
+        scaling=state.membership.scaling if _shares_scaling(state, session) else None,
     )
 
 
@@ -306,8 +305,10 @@ def handle_init(state: State, session: Session, arrival: MessageArrived, message
 def handle_progress(state: State, session: Session, arrival: MessageArrived, message: Progress) -> list[Instruction]:
     """Handle PROGRESS: acknowledge the heartbeat and record a learner's counters."""
     membership, has_lost_shards, workload = state.membership, False, None
+    is_plan_due = False
     if session.role == "worker":
         membership.progress(session.id, message, state.now)
+        is_plan_due = membership.is_census_due
         count_repeats(state.index, session.incarnation, message)
         if not session.has_left:
             state.recorder.beat(session.id, message, state.now, state.unix)
@@ -317,32 +318,30 @@ def handle_progress(state: State, session: Session, arrival: MessageArrived, mes
                 membership.work.report(session.id, message)
             num_shards = session.last_shards.num_shards if session.last_shards else 0
             workload = membership.workload(session.id, len(message.unmerged), num_shards)
-    typical = membership.typical_step_seconds
     ended: list[Log] = []
     if session.role == "worker" and message.privacy is not None:
         ended += state.privacy.hear(session.id, message.privacy, is_drained=message.is_drained)
     if session.role == "worker" and not session.has_left:
         ended += state.alerts.record_batches(session.id, message.batches_checksum, state.unix)
     ended += state.review_ending() if message.is_drained else []
-    ended += review_wait_order(state)
+    ended += renew_plan(state) if is_plan_due else []
+    lead = membership.plan.lead(session.id) if session.role == "worker" else Lead()
     alive = Alive(
-        typical_step_seconds=typical,
+        typical_step_seconds=(membership.census if session.role == "worker" else membership).typical_step_seconds,
         has_lost_shards=has_lost_shards,
         workload=workload,
         run_state=state.run_state,
         validates_for_site=_validates_for_site(state, session),
-        scaling=_scaling(state, session),
+        scaling=membership.census.scaling if _shares_scaling(state, session) else None,
         pace=state.paces.get(session.id) if session.role == "worker" else None,
-        lead_steps=lead_steps(state, session.id) if session.role == "worker" else 0,
-        waits_first=session.role == "worker" and waits_first(state, session.id),
+        lead_steps=lead.steps,
+        waits_first=lead.waits_first,
     )
     return [*reply(arrival, alive), *ended]
 
 
-def _scaling(state: State, session: Session) -> Scaling | None:
-    if session.role != "worker" or state.record is None or SHARED_SCALING not in state.record.features:
-        return None
-    return state.membership.scaling
+def _shares_scaling(state: State, session: Session) -> bool:
+    return session.role == "worker" and state.record is not None and SHARED_SCALING in state.record.features
 
 
 def _validates_for_site(state: State, session: Session) -> bool:

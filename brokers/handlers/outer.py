@@ -8,7 +8,7 @@ from isles.brokers.core.events import (
     Instruction,
     MessageArrived,
 )
-from isles.brokers.core.lead import planned_rounds, waits_first
+from isles.brokers.core.fleet import renew_plan
 from isles.brokers.core.replies import log, named, reply, respond
 from isles.brokers.core.sessions import Session
 from isles.brokers.core.state import BYTES_PER_VALUE_MAX, State
@@ -65,8 +65,10 @@ def handle_list(state: State, _: Session, arrival: MessageArrived, message: List
     if state.has_sites:
         learners = state.sites.with_weights(learners, state.record)
     wanted = state.points.wanted.get(message.fragment, 0)
-    listing = listing.changed(learners=learners, budget=state.record.budget, rounds_wanted=planned_rounds(state))
-    return reply(arrival, listing.changed(checkpoint_wanted=wanted, waits_first=waits_first(state)))
+    logs = renew_plan(state)
+    plan = state.membership.plan
+    listing = listing.changed(learners=learners, budget=state.record.budget, rounds_wanted=plan.rounds)
+    return [*reply(arrival, listing.changed(checkpoint_wanted=wanted, waits_first=plan.waits_first)), *logs]
 
 
 def handle_settle(state: State, session: Session, arrival: MessageArrived, message: Settle) -> list[Instruction]:

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from typing import Any, Final, cast
 
 from isles.brokers.core.events import Instruction
-from isles.brokers.core.lead import is_outer_starting
+from isles.brokers.core.fleet import is_outer_starting
 from isles.brokers.core.rollback_points import all_points
 from isles.ops.simulation.delivery import Delivery
 from isles.ops.simulation.ending_scenario import BUDGETS, EndingChecker, OperatorActor, is_ending_seed

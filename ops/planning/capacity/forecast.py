@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, replace
+from typing import Final
 
 from isles.ops.planning.capacity.model import GIGA, merge_seconds, site_gbit
 from isles.ops.planning.capacity.settings import PlanSettings
 from isles.outer.rounds.automatic import RoundInputs
 from isles.proto.automatic import AUTOMATIC, CODECS, TRANSFER_ROUND_TRIPS, WHITENED
 from isles.proto.digests import digest_of
-from isles.proto.lead import WaitOrder, allowed_lead, rounds_wanted
-from isles.proto.messages import LearnerInfo, SyncCosts, VersionInfo
+from isles.proto.messages import LearnerInfo, SyncCosts, Timing, VersionInfo
+from isles.proto.round_plan import RoundPlan, RunShape, Speed, plan_rounds
 from isles.proto.run_record import Budget
 from isles.proto.sizing import bits_of
+
+SITE: Final = "site"
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,9 +65,10 @@ def forecast(settings: PlanSettings, progress: float) -> Forecast:
 def duration(settings: PlanSettings) -> Duration:
     """Predict how long the run takes if its sites wait for rounds, as they do by default."""
     found, steps, step_seconds = forecast(settings, 0.5), settings.run_steps, settings.step_seconds
-    waits_first, training = _waits_first(settings), steps * step_seconds
+    plan = _plan(settings, found.codec, is_whitened=found.is_whitened)
+    waits_first, training = plan.waits_first, steps * step_seconds
     seconds = round_seconds(settings, found.codec, is_whitened=found.is_whitened, waits_first=waits_first)
-    lead = allowed_lead(steps, _rounds_wanted(settings, found.codec, is_whitened=found.is_whitened)) or math.inf
+    lead = plan.lead(SITE).steps or math.inf
     rounds = math.ceil(steps / max(found.interval_steps, min(lead, seconds / step_seconds)))
     waiting = rounds * seconds if waits_first else rounds * max(0.0, seconds - lead * step_seconds) + seconds
     total, alone = training + waiting, settings.sites * training
@@ -91,6 +95,7 @@ def planned_round(settings: PlanSettings, progress: float, codec: str, *, is_whi
         scale_max=_scale_max(settings),
     )
     head = VersionInfo(fragment=0, version=0, parameters_digest=digest_of(b""))
+    plan = _plan(settings, codec, is_whitened=is_whitened)
     return RoundInputs(
         settings.sync,
         Budget.model_construct(tokens=num_tokens),
@@ -99,8 +104,8 @@ def planned_round(settings: PlanSettings, progress: float, codec: str, *, is_whi
         learners=[site.changed(learner=f"site-{number}") for number in range(settings.sites)],
         num_model_values=settings.parameters,
         outer_seconds=merge_seconds(settings, is_whitened=is_whitened),
-        rounds_wanted=_rounds_wanted(settings, codec, is_whitened=is_whitened),
-        waits_first=_waits_first(settings),
+        rounds_wanted=plan.rounds,
+        waits_first=plan.waits_first,
     )
 
 
@@ -117,17 +122,16 @@ def _scale_max(settings: PlanSettings) -> float:
     return max(1.0, settings.rate_limit / settings.learning_rate) if settings.learning_rate else 1.0
 
 
-def _rounds_wanted(settings: PlanSettings, codec: str, *, is_whitened: bool) -> int:
-    if settings.sites == 1:
-        return 0
-    seconds = round_seconds(settings, codec, is_whitened=is_whitened)
-    return rounds_wanted("auto", seconds, waits_to_whiten=is_whitened and _waits_first(settings))
-
-
-def _waits_first(settings: PlanSettings) -> bool:
-    order, seconds = WaitOrder(), round_seconds(settings, CODECS[0], is_whitened=False)
-    order.review("auto", seconds, settings.run_steps * settings.step_seconds)
-    return order.waits_first and settings.sites > 1
+def _plan(settings: PlanSettings, codec: str, *, is_whitened: bool) -> RoundPlan:
+    """Return the broker's plan after its first rounds, which are coarse and not whitened. Two sites stand for all."""
+    sites = (SITE, "peer")[: settings.sites]
+    run, plan = RunShape(settings.sync, AUTOMATIC, len(sites) * settings.run_steps), RoundPlan()
+    first = round_seconds(settings, CODECS[0], is_whitened=False)
+    for seconds in (first, round_seconds(settings, codec, is_whitened=is_whitened)):
+        timing = Timing(can_wait=True, waits_to_whiten=is_whitened and plan.waits_first)
+        timing = timing.changed(round_seconds=seconds, overlapped_seconds=first)
+        plan = plan_rounds(run, dict.fromkeys(sites, Speed(1 / settings.step_seconds, 1, timing, SyncCosts())), plan)
+    return plan
 
 
 def _costs(settings: PlanSettings, codec: str) -> SyncCosts:

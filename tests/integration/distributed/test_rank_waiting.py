@@ -11,6 +11,7 @@ from integration.learner.conftest import Cluster
 from torch import distributed as dist
 
 from isles import Budget, SyncSettings
+from isles.proto.round_plan import RoundPlan
 from support.wait import WAIT_SECONDS
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
@@ -30,7 +31,8 @@ def train(folder, form, waits_first):
             is_done.wait(WAIT_SECONDS)
 
     with ExitStack() as stack:
-        stack.enter_context(patch("isles.brokers.handlers.join.waits_first", return_value=waits_first))
+        lead = RoundPlan.lead
+        stack.enter_context(patch.object(RoundPlan, "lead", lambda *of: lead(*of)._replace(waits_first=waits_first)))
         # On a busy machine the peer's only step can be so slow that no round would wait for it.
         stack.enter_context(patch("isles.proto.stragglers.find_stragglers", return_value={}))
         stack.callback(cluster.close)

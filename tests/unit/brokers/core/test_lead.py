@@ -2,7 +2,7 @@
 
 import pytest
 
-from isles.brokers.core.lead import OUTER_START_SECONDS
+from isles.brokers.core.fleet import OUTER_START_SECONDS
 from isles.brokers.core.limits import RoutingSettings
 from isles.brokers.handlers.join import PROTOCOL_MAX
 from isles.ops.monitor.rounds import rounds_view

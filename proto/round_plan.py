@@ -1,0 +1,252 @@
+"""Plan a run's rounds: their mode and number, the learners that they wait for, and each learner's lead. Pure.
+
+The broker, `isles plan` and the benchmarks' virtual clock all call `plan_rounds`, and decide none of this themselves.
+`lead` and `stragglers` have its formulas.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Collection, Mapping, Sequence
+from copy import copy
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Final, Literal, NamedTuple
+
+from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL, TRANSFER_ROUND_TRIPS
+from isles.proto.lead import WaitOrder, allowed_lead, rounds_wanted
+from isles.proto.messages import COUNT_MAX, Straggler, SyncCosts, Timing
+from isles.proto.run_record import PRIVATE_SITES, SyncSettings
+from isles.proto.stragglers import Delay, RunLength, StragglerWatch
+
+Mode = Literal["free", "overlap", "wait_first"]
+MODE_TEXTS: Final[Mapping[str, str]] = {
+    "free": "never wait for rounds",
+    "overlap": "train during rounds",
+    "wait_first": "wait for each round",
+}
+"""What the learners do in each mode."""
+
+
+class RunShape(NamedTuple):
+    """The run's settings, and the state of its outers."""
+
+    sync: SyncSettings
+    features: Collection[str]
+    tokens: int
+    """The budget, or 0 if it is in rounds."""
+    min_rounds: int | Literal["auto"] = "auto"
+    has_bandwidth_cap: bool = False
+    may_wait_first: bool = True
+    """False if the run or one of its outers predates that mode."""
+    num_required: int = 0
+    outer_seconds: float = 0.0
+    can_merge: bool = True
+    is_finished: bool = False
+
+
+class Speed(NamedTuple):
+    """A training learner's speed, without its waits for rounds."""
+
+    tokens_per_second: float
+    """0 if unknown."""
+    tokens_per_step: float
+    timing: Timing
+    costs: SyncCosts
+
+
+class Review(NamedTuple):
+    """The measurements that tell stragglers. They include learners that do not train at present."""
+
+    now: float
+    delays: Mapping[str, Delay]
+    blocked: Collection[str] = ()
+    """The learners whose payloads do not move."""
+    idle: Collection[str] = ()
+    """All that deliver no work, and so must not make stragglers of those that do."""
+
+
+class Lead(NamedTuple):
+    steps: int = 0
+    """Steps that a learner may take while a contribution is open; 0 for no limit."""
+    waits_first: bool = False
+
+
+@dataclass(frozen=True)
+class RoundPlan:
+    """The decisions, and what the next plan needs so that they do not flap."""
+
+    mode: Mode = "free"
+    reason: str = ""
+    """Why the run has this mode, as a clause."""
+    rounds: int = 0
+    """Rounds per fragment that the learners wait for."""
+    leads: Mapping[str, Lead] = field(default_factory=dict)
+    stragglers: Mapping[str, Straggler] = field(default_factory=dict)
+    needed: Mapping[str, str] = field(default_factory=dict)
+    """The learners that the run cannot go on without, each with the reason."""
+    order: WaitOrder = field(default_factory=WaitOrder)
+    watch: StragglerWatch = field(default_factory=StragglerWatch)
+
+    @property
+    def waits_first(self) -> bool:
+        return self.mode == "wait_first"
+
+    def awaits(self, learner: str) -> bool:
+        return learner not in self.stragglers or learner in self.needed
+
+    def lead(self, learner: str) -> Lead:
+        return self.leads.get(learner) or Lead(0, self.waits_first)
+
+
+def plan_rounds(run: RunShape, speeds: Mapping[str, Speed], last: RoundPlan, review: Review | None = None) -> RoundPlan:
+    """Return the plan that follows `last`.
+
+    Args:
+        run: The run as it is now.
+        speeds: The learners that train, and whose work is merged.
+        last: The previous plan, or `RoundPlan()`.
+        review: Without one, the stragglers stay the same.
+    """
+    plan = last if review is None else _with_stragglers(run, speeds, last, review)
+    members = {name: speed for name, speed in speeds.items() if plan.awaits(name)}
+    order = _next_order(run, members, last.order)
+    mode, reason = _mode(run, members, order)
+    rounds = _rounds(run, members, mode)
+    leads = {name: Lead(steps, mode == "wait_first") for name, steps in _lead_steps(run, members, rounds).items()}
+    for name in plan.stragglers.keys() - plan.needed.keys():
+        fleet = members | ({name: speeds[name]} if name in speeds else {})
+        steps = _lead_steps(run, fleet, _rounds(run, fleet, mode))
+        # A far one then holds no unsent work during its long downloads, for which the final model would have to wait.
+        leads[name] = Lead(steps.get(name, 0), plan.stragglers[name].cause == "link" and _can_wait_first(run, fleet))
+    return replace(plan, mode=mode, reason=reason, rounds=rounds, leads=leads, order=order)
+
+
+def _mode(run: RunShape, members: Mapping[str, Speed], order: WaitOrder) -> tuple[Mode, str]:
+    if reason := _why_free(run, members):
+        return "free", reason
+    if reason := _why_overlap(run, members):
+        return "overlap", reason
+    if order.waits_first:
+        return "wait_first", "the rounds take much longer than the steps"
+    return "overlap", "the steps fill enough of the rounds' time"
+
+
+def _why_never_waits(run: RunShape) -> str:
+    if not run.tokens:
+        return "the budget is in rounds"
+    if AUTO_INTERVAL not in run.features:
+        return "the sync interval is fixed"
+    if run.has_bandwidth_cap:
+        return "the run has a bandwidth cap"
+    return "" if run.min_rounds else "sync.min_rounds is 0"
+
+
+def _why_free(run: RunShape, speeds: Mapping[str, Speed]) -> str:
+    if reason := _why_never_waits(run):
+        return reason
+    if len(speeds) <= 1:
+        return "at most one trains and keeps up"
+    return "" if any(one.timing.can_wait for one in speeds.values()) else "they share threads or predate 0.7.0"
+
+
+def _why_overlap(run: RunShape, speeds: Mapping[str, Speed]) -> str:
+    """Return what rules out waiting first. The staggered rounds of one learner that overlaps hold up the others."""
+    if not run.may_wait_first:
+        return "the run or an outer predates 0.8.0"
+    if AUTO_GRACE not in run.features:  # it may end before the others' intervals do
+        return "the grace window is fixed"
+    can_all = all(one.timing.can_wait and one.timing.overlapped_seconds is not None for one in speeds.values())
+    return "" if can_all else "one shares a thread, or it or its relay predates 0.8.0"
+
+
+def _can_wait_first(run: RunShape, speeds: Mapping[str, Speed]) -> bool:
+    return not (_why_free(run, speeds) or _why_overlap(run, speeds))
+
+
+def _next_order(run: RunShape, members: Mapping[str, Speed], last: WaitOrder) -> WaitOrder:
+    measured = [_overlapped_seconds(one) for one in members.values() if one.timing.overlapped_seconds]
+    if not measured or not _can_wait_first(run, members):
+        return last
+    order = copy(last)
+    if 2 * sum(one.timing.waits_to_whiten for one in members.values()) > len(members):  # not just a former straggler
+        order.resume()
+    order.review(run.min_rounds, statistics.median(measured), run.tokens / math.fsum(_rates(run, members).values()))
+    return order
+
+
+def _overlapped_seconds(speed: Speed) -> float:
+    """Return the time of a round with overlap. A learner discounts a whitened round, but its transfers would remain."""
+    timing, costs = speed.timing, speed.costs
+    transfers = 2 * TRANSFER_ROUND_TRIPS * costs.round_trip_seconds + (costs.link_seconds or 0.0)
+    return max(timing.overlapped_seconds or 0.0, min(transfers, timing.round_seconds))
+
+
+def _rounds(run: RunShape, speeds: Mapping[str, Speed], mode: Mode) -> int:
+    if _why_free(run, speeds):
+        return 0
+    measured = [one.timing.round_seconds for one in speeds.values() if one.timing.round_seconds]
+    whitens = mode == "wait_first" and any(one.timing.waits_to_whiten for one in speeds.values())
+    return rounds_wanted(run.min_rounds, statistics.median(measured or [0.0]), waits_to_whiten=whitens)
+
+
+def _lead_steps(run: RunShape, speeds: Mapping[str, Speed], rounds: int) -> dict[str, int]:
+    """Divide the tokens of one round by speed."""
+    rates = _rates(run, speeds)
+    total, steps = math.fsum(rates.values()), dict.fromkeys(speeds, 0)
+    for name, one in speeds.items():
+        if one.timing.can_wait and run.can_merge and not run.is_finished:
+            steps[name] = min(COUNT_MAX, allowed_lead(run.tokens * (rates[name] / total) / one.tokens_per_step, rounds))
+    return steps
+
+
+def _rates(run: RunShape, speeds: Mapping[str, Speed]) -> dict[str, float]:
+    """Return tokens per second. The median replaces an unknown rate and, with bounded influence, a higher one."""
+    known = [one.tokens_per_second for one in speeds.values() if one.tokens_per_second]
+    typical = statistics.median_low(known or [1.0])
+    limit = typical if run.sync.bounded_influence else COUNT_MAX
+    return {name: min(one.tokens_per_second or typical, limit) for name, one in speeds.items()}
+
+
+def _with_stragglers(run: RunShape, speeds: Mapping[str, Speed], last: RoundPlan, review: Review) -> RoundPlan:
+    delays, watch = review.delays, copy(last.watch)
+    if not run.is_finished:  # the last rounds and the summary keep the stragglers of the run
+        judged = {name: one for name, one in delays.items() if name not in review.idle or name in watch.causes}
+        watch.update(judged, _run_length(run, speeds), review.now)
+
+    def rank(name: str) -> tuple[bool, bool, bool, float]:
+        return name in review.blocked, not delays[name].tokens_per_second, name in watch.causes, delays[name].seconds
+
+    needed = _needed(run, sorted(delays, key=rank))
+    stragglers = {
+        name: Straggler(
+            cause=cause,
+            seconds=delays[name].step_seconds if cause == "steps" else delays[name].link_seconds,
+            needed_by=needed.get(name, ""),
+        )
+        for name, cause in watch.causes.items()
+        if name in delays
+    }
+    return replace(last, stragglers=stragglers, needed=needed, watch=watch)
+
+
+def _run_length(run: RunShape, speeds: Mapping[str, Speed]) -> RunLength:
+    if not _why_never_waits(run):
+        return RunLength(run.tokens, partial(rounds_wanted, run.min_rounds), run.outer_seconds)
+    rounds = 0
+    if run.sync.is_deterministic:  # which waits for every round of its fixed interval
+        step_tokens = sum(one.tokens_per_step for one in speeds.values())
+        rounds = int(run.tokens / max(1.0, step_tokens * run.sync.interval_steps))
+    return RunLength(run.tokens, lambda _: rounds, run.outer_seconds)
+
+
+def _needed(run: RunShape, best_first: Sequence[str]) -> dict[str, str]:
+    if PRIVATE_SITES in run.features:
+        return dict.fromkeys(best_first, "private data")
+    if run.sync.is_deterministic:
+        return dict.fromkeys(best_first, "sync.is_deterministic")
+    if run.sync.bounded_influence:  # reported times must not push an honest learner out of the median
+        return dict.fromkeys(best_first, "sync.bounded_influence")
+    quorum = dict.fromkeys(best_first[: run.sync.quorum] if run.sync.quorum > 1 else (), "sync.quorum")
+    return dict.fromkeys(best_first[: run.num_required], "outer.require_learners") | quorum
