@@ -175,17 +175,6 @@ class HostileSimulator(Simulator):
         """Return noise with the same L2 norm."""
         return with_norm(self.noise.standard_normal(delta.size).astype(np.float32), l2_norm(delta))
 
-    def discard(self, learner: Learner, fragment: int) -> None:
-        """Reset a learner to the latest version after a rejection, as the protocol requires."""
-        learner.opened.pop(fragment, None)
-        version, values, _ = learner.arrived.pop(fragment, (learner.bases[fragment], None, False))
-        pending = learner.deltas[fragment]
-        if values is not None:
-            pending.advance(version, values)
-        learner.theta[fragment][:] = pending.reset().values
-        self.fleet.begin_again(learner.member)
-        learner.bases[fragment], learner.steps[fragment] = version, 0
-
     # ------------------------------------------------------------------------------------------------------- the outer
 
     def info_of(self, learner: Learner) -> LearnerInfo:

@@ -1,8 +1,8 @@
 """Simulate learners and an outer in one process, on a virtual clock that counts inner steps.
 
 Step times vary between learners and between steps. A round takes one step, unless `RoundTime` says otherwise. Pending
-deltas, codecs, merge records, merges, outer steps, quorum, grace windows and the allowed lead use production code.
-Transport and storage are omitted.
+deltas, codecs, merge records, merges, outer steps, quorum, grace windows, screening and the plan of the rounds use
+production code. Transport and storage are omitted.
 
 A run ends after a fixed total of inner steps, so runs of one size train on equal tokens regardless of speed. Learning
 rates follow the completed fraction of that total.
@@ -13,8 +13,7 @@ from __future__ import annotations
 import heapq
 import math
 import random
-import statistics
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import count
 from typing import Any, Final, Literal
@@ -24,21 +23,40 @@ import numpy.typing as npt
 import torch
 
 from benchmarks.convergence.fleet import Fleet
+from isles.brokers.core.fleet import REVIEW_SECONDS
 from isles.outer.merge.nesterov import FragmentState, make_version
 from isles.outer.rounds import automatic
-from isles.outer.rounds.grace_window import grace_seconds
+from isles.outer.rounds.grace_window import grace_seconds, typical_step_seconds
 from isles.outer.rounds.load import OuterLoad
 from isles.outer.rounds.merge_record import ACCEPT_ALL, make_merge_record
-from isles.outer.rounds.quorum import has_everyone, has_quorum, live_learners
+from isles.outer.rounds.quorum import awaits_members, has_everyone, has_quorum, live_learners, members_of
 from isles.outer.rounds.schedule import outer_rate
-from isles.outer.screening.outliers import OutlierDecision
-from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL, STEP_SCALING, WHITENED, effective_learners
+from isles.outer.screening.outliers import Candidate, Limits, OutlierDecision, detect_round_outliers
+from isles.outer.weights import token_weight
+from isles.proto.automatic import (
+    AUTO_GRACE,
+    AUTO_INTERVAL,
+    STEP_SCALING,
+    TRANSFER_ROUND_TRIPS,
+    WHITENED,
+    effective_learners,
+)
 from isles.proto.codec import decode, encode
 from isles.proto.ids import ContributionId
-from isles.proto.lead import WaitOrder, allowed_lead, rounds_wanted
 from isles.proto.manifest import Manifest, TensorSpec
-from isles.proto.messages import Averages, BlobRef, Contribution, LearnerInfo, MergeRecord, SyncCosts, VersionInfo
+from isles.proto.messages import (
+    Averages,
+    BlobRef,
+    Contribution,
+    LearnerInfo,
+    MergeRecord,
+    SyncCosts,
+    Timing,
+    VersionInfo,
+)
+from isles.proto.round_plan import Review, RoundPlan, RunShape, Speed, plan_rounds
 from isles.proto.run_record import Budget, Features, SyncSettings
+from isles.proto.stragglers import Delay
 from isles.workers.learner.sync.delta import PendingDelta
 from isles.workers.learner.sync.dynamic_interval import SyncInterval, scaled_interval
 from isles.workers.learner.sync.fragment_state import first_clock
@@ -89,6 +107,16 @@ ONE_STEP: Final = RoundTime()
 
 
 @dataclass(frozen=True)
+class Machine:
+    """One learner's speed and link, in steps of the clock."""
+
+    step_time: float
+    link_steps: float
+    """An upload and a download."""
+    joins_at: float = 0.0
+
+
+@dataclass(frozen=True)
 class Outage:
     """One learner is killed and returns without a checkpoint. Times are fractions of the run."""
 
@@ -118,6 +146,8 @@ class Learner:
     batches: Any
     jitter: random.Random
     step_time: float
+    latency: float
+    costs: SyncCosts
     interval_steps: int
     deltas: list[PendingDelta[Vector]]
     clocks: list[int]
@@ -190,9 +220,17 @@ class Simulator:
         features: Features = (),
         shards_each: int = SHARDS_EACH,
         round_time: RoundTime = ONE_STEP,
+        machines: Sequence[Machine] = (),
+        outer_away: tuple[float, float] = (0, 0),
+        limits: Limits | None = None,
     ) -> None:
-        self.round_time = round_time
-        self.task, self.sync, self.seed = task, sync, seed
+        """Prepare a run.
+
+        `machines` replace `spread` and the link of `round_time`. Nothing is merged between the times of `outer_away`.
+        With `limits`, the outer screens the contributions.
+        """
+        self.machines, self.outer_away, self.screening = machines, outer_away, limits
+        self.task, self.sync, self.seed, self.round_time = task, sync, seed, round_time
         self.features, self.shards_each = features, shards_each
         self.num_steps_all = num_learners * num_steps
         self.budget = Budget(tokens=self.num_steps_all * task.tokens_per_batch)
@@ -223,17 +261,19 @@ class Simulator:
         self.load = OuterLoad([state.parameters.size for state in self.states])
         self.load.leased.update(self.fragments)
         self.min_rounds: int | Literal["auto"] = "auto" if sync.min_rounds is None else sync.min_rounds
-        self.order, self.planned_rounds = WaitOrder(), rounds_wanted(self.min_rounds, 0.0)
-        step_seconds = round_time.step_seconds
-        self.averages = Averages(step_seconds=step_seconds)
-        grace = grace_seconds(self.averages.changed(sync_seconds=round_time.link_steps * step_seconds), sync)
+        self.plan, self.review_at = RoundPlan(), 0.0
         times = [1 + spread * (number / max(1, num_learners - 1) - 0.5) for number in range(num_learners)]
+        times = [machine.step_time for machine in machines] or times
         self.learners = [self.make_learner(number, step_time) for number, step_time in enumerate(times)]
-        if AUTO_GRACE in features:
-            grace = automatic.grace_seconds(list(map(self.info_of, self.learners)), self.averages, sync)
-        self.grace = grace / step_seconds
         for learner in self.learners:
-            self.begin_step(0.0, learner)
+            if machines and (joins_at := machines[learner.member].joins_at):
+                learner.is_up = learner.is_live = False
+                self.at(joins_at, self.on_return, learner)
+            else:
+                self.begin_step(0.0, learner)
+        if any(outer_away):
+            self.at(outer_away[0], self.on_fleet_change)
+            self.at(outer_away[1], self.on_fleet_change)
         if outage is not None:
             learner = self.learners[outage.learner]
             self.at(outage.dies_at * num_steps, self.on_death, learner)
@@ -247,6 +287,11 @@ class Simulator:
         scaler = StepScaler([optimizer])
         if STEP_SCALING in self.features:
             scaler.start(rate_limit(self.manifest))
+        latency, costs = self.round_time.latency, self.round_time.costs
+        if self.machines:
+            latency = self.machines[number].link_steps / 2
+            costs = RoundTime(2 * latency, 0, self.round_time.step_seconds).costs
+            costs = costs.changed(round_trip_seconds=costs.upload_seconds / TRANSFER_ROUND_TRIPS)
         return Learner(
             member=number,
             theta=self.fleet.fragments_of(number),
@@ -255,6 +300,8 @@ class Simulator:
             batches=self.task.batches(shards_of(number, self.shards_each), self.seed),
             jitter=random.Random(1000 * self.seed + number),
             step_time=step_time,
+            latency=latency,
+            costs=costs.changed(cycle_bytes=self.manifest.num_values // 4),
             interval_steps=interval,
             deltas=[PendingDelta.under(self.sync, state.parameters) for state in self.states],
             clocks=[first_clock(one, self.sync.num_fragments, interval) for one in self.fragments],
@@ -280,42 +327,49 @@ class Simulator:
         return len(set(checksums)) < len(checksums)
 
     @property
-    def rounds_wanted(self) -> int:
-        """The rounds that a broker would have the learners wait for."""
-        if not self.interval.is_automatic or sum(learner.is_live for learner in self.learners) < 2:
-            return 0
-        return self.planned_rounds
-
-    @property
     def waits_first(self) -> bool:
-        return self.order.waits_first and bool(self.rounds_wanted)
+        return self.plan.waits_first
 
     @property
-    def training_steps(self) -> float:
-        """The time in which the live learners would take all steps of the run."""
-        return self.num_steps_all / sum(1 / learner.step_time for learner in self.learners if learner.is_live)
+    def has_outer(self) -> bool:
+        return not self.outer_away[0] <= self.now < self.outer_away[1]
 
     def review_rounds(self) -> None:
         """Plan the rounds as a broker does, from the times that the learners have measured."""
-        waits = [learner.wait for learner in self.learners if learner.is_live and learner.wait.round_seconds]
-        if not waits:
-            return
-        overlapped = statistics.median(wait.overlapped_seconds for wait in waits)
-        self.order.review(self.min_rounds, overlapped, self.training_steps * self.round_time.step_seconds)
-        self.planned_rounds = rounds_wanted(
+        unit, tokens = self.round_time.step_seconds, self.task.tokens_per_batch
+        speeds, delays = {}, {}
+        for one in (learner for learner in self.learners if learner.is_live):
+            timing = Timing(
+                can_wait=True,
+                round_seconds=one.wait.round_seconds,
+                overlapped_seconds=one.wait.overlapped_seconds,
+                waits_to_whiten=one.wait.waits_to_whiten,
+            )
+            rate = tokens / one.step_time / unit
+            speeds[one.name] = Speed(rate, tokens, timing, one.costs if self.machines else SyncCosts())
+            delays[one.name] = Delay(rate, one.step_time * unit, 2 * one.latency * unit, bool(timing.round_seconds))
+        run = RunShape(
+            self.sync,
+            self.features,
+            self.num_steps_all * tokens,
             self.min_rounds,
-            statistics.median(wait.round_seconds for wait in waits),
-            waits_to_whiten=self.order.waits_first and any(wait.waits_to_whiten for wait in waits),
+            outer_seconds=(self.load.cycle_seconds or 0.0) / len(self.fragments),
+            can_merge=self.has_outer,
         )
-
-    def lead_of(self, learner: Learner) -> float:
-        """Return the steps that a learner may take while a contribution is open."""
-        return allowed_lead(self.training_steps / learner.step_time, self.rounds_wanted) or math.inf
+        review = None
+        if self.now >= self.review_at:
+            review, self.review_at = Review(self.now * unit, delays), self.now + REVIEW_SECONDS / unit
+        self.plan = plan_rounds(run, speeds, self.plan, review)
 
     @property
     def finished_at(self) -> float:
-        """After `run`, the time at which the learners have the last version."""
-        return self.outer_free_at + self.round_time.latency
+        """After `run`, the time at which the nearest learner has the last version."""
+        return self.outer_free_at + min(learner.latency for learner in self.learners)
+
+    def broadcast(self, now: float, what: Callable[..., None], *details: Any) -> None:
+        """Deliver a message to each group of equally far learners."""
+        for latency in sorted({learner.latency for learner in self.learners}):
+            self.at(now + latency, what, [one for one in self.learners if one.latency == latency], *details)
 
     def run(self) -> float:
         """Train, drain all learners and return the final loss of the global parameters."""
@@ -323,7 +377,7 @@ class Simulator:
             self.now, _, what, details = heapq.heappop(self.events)
             what(self.now, *details)
         # A learner sends the rest of its work once its open contribution is merged.
-        self.drain(max(self.duration, self.finished_at) + self.round_time.latency)
+        self.drain(max(self.duration, self.finished_at) + max(learner.latency for learner in self.learners))
         model = self.fleet.models[0]
         parameters = dict(model.named_parameters())
         for fragment, state in enumerate(self.states):
@@ -345,7 +399,9 @@ class Simulator:
         self.fleet.end(learner.member)
         for group in learner.optimizer.param_groups:
             group["lr"] = self.task.schedule.at(self.progress)
-        throughputs = [1 / peer.step_time for peer in self.learners if peer.is_live]
+        if not self.plan.leads or (self.machines and now >= self.review_at):
+            self.review_rounds()
+        throughputs = [1 / peer.step_time for peer in self.learners if peer.is_live and self.plan.awaits(peer.name)]
         learner.scaler.follow(effective_learners(throughputs), self.task.schedule.peak)
         learner.optimizer.step()
         self.batch_watches[learner.member].end_step()
@@ -358,19 +414,25 @@ class Simulator:
 
     def between_steps(self, now: float, learner: Learner) -> None:
         """Apply versions, send what is due, and then begin a step or wait."""
+        num_open = len(learner.opened)
         for fragment in sorted(learner.arrived):
             self.apply(learner, fragment)
-        learner.wait.waits_first, lead = self.waits_first, self.lead_of(learner)
-        for fragment in self.due(learner, lead):
-            self.at(now + self.round_time.latency, self.on_arrival, self.contribute(learner, fragment))
-        learner.is_waiting = any(self.waits_first or learner.clocks[fragment] >= lead for fragment in learner.opened)
+        if len(learner.opened) < num_open:
+            self.review_rounds()
+        planned, wait = self.plan.lead(learner.name), learner.wait
+        if (planned.steps, planned.waits_first) != (wait.lead_steps, wait.waits_first):
+            wait.limit(planned.steps, waits_first=planned.waits_first)
+        lead, waits_first = planned.steps or math.inf, planned.waits_first and bool(planned.steps)
+        for fragment in self.due(learner, lead, waits_first=waits_first):
+            self.at(now + learner.latency, self.on_arrival, self.contribute(learner, fragment))
+        learner.is_waiting = any(waits_first or learner.clocks[fragment] >= lead for fragment in learner.opened)
         if not learner.is_waiting:
             self.begin_step(now, learner)
 
-    def due(self, learner: Learner, lead: float) -> list[int]:
+    def due(self, learner: Learner, lead: float, *, waits_first: bool) -> list[int]:
         clocks, requested = learner.clocks, learner.requested
         able = [fragment for fragment in self.fragments if fragment not in learner.opened and learner.steps[fragment]]
-        if self.waits_first:
+        if waits_first:
             is_waiting = bool(learner.opened)
             return learner.joint.due(clocks, int(lead), able=set(able), requested=requested, is_waiting=is_waiting)
         return [one for one in able if clocks[one] >= min(learner.interval_steps, lead) or one in requested]
@@ -393,7 +455,6 @@ class Simulator:
             learner.steps[fragment] -= opened.contribution.steps
             is_whitened = (record := self.rounds[fragment].recipe) is not None and record.merge_rule == WHITENED
             learner.wait.end_round(fragment, self.now * self.round_time.step_seconds, is_whitened=is_whitened)
-            self.review_rounds()
 
     def contribute(self, learner: Learner, fragment: int) -> Open:
         unmerged = learner.deltas[fragment].contribution(learner.theta[fragment])
@@ -416,16 +477,33 @@ class Simulator:
         learner.requested.discard(fragment)
         return learner.opened[fragment]
 
-    def on_sync_request(self, now: float, fragment: int, version: int) -> None:
-        for learner in self.learners:
+    def discard(self, learner: Learner, fragment: int) -> None:
+        """Reset a learner to the latest version after a rejection, as the protocol requires."""
+        learner.opened.pop(fragment, None)
+        version, values, _ = learner.arrived.pop(fragment, (learner.bases[fragment], None, False))
+        pending = learner.deltas[fragment]
+        if values is not None:
+            pending.advance(version, values)
+        learner.theta[fragment][:] = pending.reset().values
+        self.fleet.begin_again(learner.member)
+        learner.bases[fragment], learner.steps[fragment] = version, 0
+
+    def on_sync_request(self, now: float, learners: list[Learner], fragment: int, version: int) -> None:
+        for learner in learners:
             if learner.is_up and learner.bases[fragment] <= version and fragment not in learner.opened:
                 learner.requested.add(fragment)
         self.wake(now)
 
     def on_version(
-        self, now: float, fragment: int, version: int, values: Vector, ids: frozenset[ContributionId]
+        self,
+        now: float,
+        learners: list[Learner],
+        fragment: int,
+        version: int,
+        values: Vector,
+        ids: frozenset[ContributionId],
     ) -> None:
-        for learner in self.learners:
+        for learner in learners:
             if not learner.is_up or version <= learner.bases[fragment]:
                 continue
             opened = learner.opened.get(fragment)
@@ -453,6 +531,11 @@ class Simulator:
         if incarnation != learner.incarnation:
             return
         learner.is_live = False
+        self.on_fleet_change(now)
+
+    def on_fleet_change(self, now: float) -> None:
+        self.review_rounds()
+        self.wake(now)
         for fragment, one in enumerate(self.rounds):
             if one.pending:
                 self.consider(now, fragment)
@@ -470,6 +553,7 @@ class Simulator:
             theta[:] = state.parameters
         learner.incarnation += 1
         learner.is_up = learner.is_live = True
+        self.review_rounds()
         self.begin_step(now, learner)
 
     # ------------------------------------------------------------------------------------------------------- the outer
@@ -480,27 +564,56 @@ class Simulator:
         one = self.rounds[fragment]
         one.opened_at = one.opened_at if one.pending else now
         one.pending[contribution.id.learner] = opened
-        if self.sync.has_cues and len(one.pending) == 1:
-            self.at(now + self.round_time.latency, self.on_sync_request, fragment, one.version)
+        if self.sync.has_cues and list(filter(self.plan.awaits, one.pending)) == [contribution.id.learner]:
+            self.broadcast(now, self.on_sync_request, fragment, one.version)
         self.consider(now, fragment)
 
     def consider(self, now: float, fragment: int) -> None:
         """Merge now if all expected contributions have arrived, or schedule a merge if there is a quorum."""
         one = self.rounds[fragment]
-        live = live_learners([self.info_of(learner) for learner in self.learners])
-        if has_everyone(one.pending, live):
+        infos = list(map(self.info_of, self.learners))
+        if not self.has_outer or awaits_members(one.pending, infos):
+            return
+        members = members_of(infos)
+        if has_everyone(one.pending, live_learners(members)):
             self.merge(now, fragment)
-        elif one.merge_at is None and has_quorum(one.pending, live, self.sync.quorum):
-            interval = self.training_steps / self.rounds_wanted if self.waits_first else 0.0
-            one.merge_at = now + self.grace + interval
+        elif one.merge_at is None and has_quorum(one.pending, live_learners(infos), self.sync.quorum):
+            interval = automatic.interval_seconds(members, self.budget, self.plan.rounds) if self.waits_first else 0.0
+            one.merge_at = now + (self.grace_seconds(members) + interval) / self.round_time.step_seconds
             self.at(one.merge_at, self.on_grace_end, fragment, one.version)
 
+    def grace_seconds(self, members: Sequence[LearnerInfo]) -> float:
+        unit = self.round_time.step_seconds
+        averages = Averages(step_seconds=typical_step_seconds(members) if self.machines else unit)
+        if AUTO_GRACE in self.features:
+            return automatic.grace_seconds(members, averages, self.sync)
+        return grace_seconds(averages.changed(sync_seconds=self.round_time.link_steps * unit), self.sync)
+
     def on_grace_end(self, now: float, fragment: int, version: int) -> None:
-        if self.rounds[fragment].version == version:
-            self.merge(now, fragment)
+        if (one := self.rounds[fragment]).version == version:
+            one.merge_at = None
+            if self.has_outer:
+                self.merge(now, fragment)
+
+    def screen(self, head: VersionInfo, limits: Limits) -> OutlierDecision:
+        """Reject the outliers of a round, and return the decision on the rest."""
+        pending, infos = self.rounds[head.fragment].pending, list(map(self.info_of, self.learners))
+        candidates = [
+            Candidate(one.contribution, token_weight(one.contribution, None), float(np.linalg.norm(one.decoded)))
+            for one in pending.values()
+        ]
+        decision = detect_round_outliers(candidates, head, infos, limits)
+        for name in decision.faults:
+            del pending[name.learner]
+            self.discard(next(one for one in self.learners if one.name == name.learner), head.fragment)
+        return self.screen(head, limits) if decision.faults else decision
 
     def merge(self, now: float, fragment: int, decision: OutlierDecision = ACCEPT_ALL) -> None:
         one = self.rounds[fragment]
+        head = VersionInfo(fragment=fragment, version=one.version, parameters_digest="0" * 64, tokens_total=one.tokens)
+        head = head.changed(recipe=one.recipe)
+        if self.screening is not None:
+            decision = self.screen(head, self.screening)
         merged = sorted(one.pending.values(), key=lambda opened: opened.contribution.id)
         contributions, infos = [opened.contribution for opened in merged], list(map(self.info_of, self.learners))
         record = make_merge_record(
@@ -510,29 +623,24 @@ class Simulator:
             head_version=one.version,
             learning_rate=outer_rate(self.sync, self.progress),
             features=self.features,
-            averages=self.averages,
-            grace_seconds=self.grace * self.round_time.step_seconds,
+            averages=Averages(),
+            grace_seconds=0.0,
             waited_seconds=0.0,
             decision=decision,
         )
-        head = VersionInfo(
-            fragment=fragment,
-            version=one.version,
-            parameters_digest="0" * 64,
-            tokens_total=one.tokens,
-            recipe=one.recipe,
-        )
-        rms = automatic.delta_rms((float(np.linalg.norm(opened.decoded)) for opened in merged), merged[0].decoded.size)
+        typical = [opened for opened in merged if self.plan.awaits(opened.contribution.id.learner)] or merged
+        rms = automatic.delta_rms((float(np.linalg.norm(opened.decoded)) for opened in typical), merged[0].decoded.size)
         inputs = automatic.RoundInputs(
             self.sync,
             self.budget,
             head,
-            contributions,
-            infos,
+            [opened.contribution for opened in typical],
+            members_of(infos),
             delta_rms=rms,
             num_model_values=self.manifest.num_values,
             outer_seconds=self.load.cycle_seconds,
-            rounds_wanted=self.rounds_wanted,
+            rounds_wanted=self.plan.rounds,
+            stragglers={info.learner for info in infos if info.is_straggler},
             waits_first=self.waits_first,
         )
         record = one.recipe = inputs.complete(record)
@@ -547,7 +655,7 @@ class Simulator:
         self.waits.append(now - one.opened_at)
         ids = frozenset(opened.contribution.id for opened in merged)
         self.occupy_outer(now, fragment, record)
-        self.at(self.finished_at, self.on_version, fragment, one.version, made.state.parameters, ids)
+        self.broadcast(self.outer_free_at, self.on_version, fragment, one.version, made.state.parameters, ids)
 
     def occupy_outer(self, now: float, fragment: int, record: MergeRecord) -> None:
         """Queue a merge behind the earlier ones."""
@@ -567,7 +675,8 @@ class Simulator:
             last_seen_unix=0.0,
             tokens=1,
             steps=1,
-            costs=self.round_time.costs.changed(cycle_bytes=self.manifest.num_values // 4),
+            costs=learner.costs,
+            is_straggler=not self.plan.awaits(learner.name),
             uses_muon=uses_muon([learner.optimizer]),
             scale_max=learner.scaler.factor_max,
             tokens_per_second=self.task.tokens_per_batch / step_seconds,

@@ -50,6 +50,9 @@ def make_merge_record(
     Buffers always scale the step by the fraction of learners in the round. With full steps, the last or stalest
     learner would replace the statistics of all others.
     """
+    contributors = {contribution.id.learner for contribution in contributions}
+    # A straggler must not shorten the step of every round that it misses.
+    learners = [info for info in learners if not info.is_straggler or info.learner in contributors]
     known = by_name(learners)
     merged = sorted(contributions, key=lambda contribution: contribution.id)
     sites = weigh_sites(merged, learners, is_bounded=sync.bounded_influence) if PRIVATE_SITES in features else None

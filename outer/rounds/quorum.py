@@ -12,6 +12,11 @@ def live_learners(learners: Sequence[LearnerInfo]) -> frozenset[str]:
     return frozenset(info.learner for info in learners if info.is_live)
 
 
+def members_of(learners: Sequence[LearnerInfo]) -> tuple[LearnerInfo, ...]:
+    """Return the learners that a round waits for, and whose measurements the automatic rules use."""
+    return tuple(info for info in learners if not info.is_straggler) or tuple(learners)
+
+
 def able_learners(learners: Sequence[LearnerInfo], contributors: Collection[str]) -> frozenset[str]:
     """Return the live learners that have contributed or still can.
 

@@ -53,6 +53,7 @@ from isles.outer.rounds.quorum import (
     has_everyone,
     has_quorum,
     live_learners,
+    members_of,
     num_present,
 )
 from isles.outer.rounds.schedule import BUFFER_RATE, fragment_progress, net_head, outer_rate
@@ -248,8 +249,7 @@ class RoundStateMachine:
 
     @property
     def _members(self) -> tuple[LearnerInfo, ...]:
-        """The learners that a round waits for, and whose measurements the automatic rules use."""
-        return tuple(info for info in self._learners if not info.is_straggler) or self._learners
+        return members_of(self._learners)
 
     # ----------------------------------------------------------------------------------------------------------- events
 
@@ -502,10 +502,9 @@ class RoundStateMachine:
         progress = fragment_progress(scheduled_head, self.budget, self.sync.num_fragments)
         contributors = {contribution.id.learner for contribution in contributions}
         stragglers = {info.learner for info in self._learners if info.is_straggler}
-        absent = stragglers - contributors  # they must not shorten the step of every round that they miss
         recipe = make_merge_record(
             contributions,
-            [info for info in self._expected(contributors) if info.learner not in absent],
+            self._expected(contributors),
             self.sync,
             head_version=self._head.version,
             learning_rate=BUFFER_RATE if self.is_buffers else outer_rate(self.sync, progress),

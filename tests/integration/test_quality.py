@@ -244,10 +244,11 @@ def test_the_rules_see_the_round_time_of_the_virtual_clock(outer_steps, step_sec
 def test_waiting_first_does_not_keep_itself_on(monkeypatch):
     from benchmarks.convergence.simulator import RoundTime
     from isles.proto.lead import WaitOrder
+    from isles.proto.round_plan import RoundPlan
 
     order = WaitOrder()
     order.resume()
-    monkeypatch.setattr("benchmarks.convergence.simulator.WaitOrder", lambda: order)
+    monkeypatch.setattr("benchmarks.convergence.simulator.RoundPlan", lambda: RoundPlan(order=order))
     assert not with_slow_rounds(100, RoundTime(1, 11, 0.04)).waits_first
 
 
