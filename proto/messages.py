@@ -445,6 +445,9 @@ class SyncInfo(Part):
     bandwidth_mbit: NotNegative | None = None
     codec: Annotated[str, Field(max_length=16)] = ""
     """The newest automatic choice. Empty if the codecs are fixed."""
+    mode: Annotated[str, Field(max_length=16)] = ""
+    """How the learners wait for rounds: `free`, `overlap` or `wait_first`. Empty unless one is training."""
+    mode_reason: Annotated[str, Field(max_length=128)] = ""
 
 
 class LearnerInfo(Part):

@@ -176,7 +176,7 @@ def handle_ask_status(state: State, arrival: MessageArrived, message: AskStatus)
             sites=state.site_reports.added_to(state.sites.infos(state.record, state.paces), state.record),
             sites_awaited=state.sites.num_awaited,
         )
-    status = state.privacy.shown_in(_with_write_time(state, status))
+    status = state.privacy.shown_in(_with_measurements(state, status))
     if message.telemetry_after is not None:
         status = status.changed(
             telemetry=state.recorder.page(state.store, state.record, *message.telemetry_after),
@@ -190,11 +190,13 @@ def handle_ask_status(state: State, arrival: MessageArrived, message: AskStatus)
     return reply(arrival, status)
 
 
-def _with_write_time(state: State, status: Status) -> Status:
+def _with_measurements(state: State, status: Status) -> Status:
     sync, seconds = status.sync, state.uploads.write_seconds
     if sync is not None:
         limit = interval_limit(sync.interval_limit, seconds, state.member_costs, round_times(state.membership.timings))
         sync = sync.changed(interval_limit=limit)
+        if state.membership.training:
+            sync = sync.changed(mode=state.membership.plan.mode, mode_reason=state.membership.plan.reason)
     return status.changed(sync=sync, store=status.store and status.store.changed(write_seconds=seconds))
 
 

@@ -9,6 +9,7 @@ from isles.ops.format import brief, counted, percent
 from isles.ops.monitor.view import RoundsView
 from isles.proto.automatic import AUTO_CODEC, AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP
 from isles.proto.messages import SyncInfo
+from isles.proto.round_plan import MODE_TEXTS
 
 LIMITS: Final = {
     "schedule": "the run's progress",
@@ -61,7 +62,7 @@ def _stragglers(rounds: RoundsView) -> list[SyncPart]:
 
 
 def describe_sync(sync: SyncInfo | None) -> tuple[SyncPart, ...]:
-    """Return the interval, the outer step, the grace window and an automatic codec, or nothing if they are unknown."""
+    """Return the interval, outer step, grace window, automatic codec and mode, as far as they are known."""
     if sync is None:
         return ()
 
@@ -76,4 +77,5 @@ def describe_sync(sync: SyncInfo | None) -> tuple[SyncPart, ...]:
         SyncPart("outer step", step, mode(AUTO_OUTER_STEP)),
         SyncPart("grace window", brief(sync.grace_seconds), mode(AUTO_GRACE)),
         *([SyncPart("codec", sync.codec, mode(AUTO_CODEC))] if sync.codec else []),
+        *([SyncPart("workers", MODE_TEXTS.get(sync.mode, sync.mode), sync.mode_reason)] if sync.mode_reason else []),
     )

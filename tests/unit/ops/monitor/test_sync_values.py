@@ -101,7 +101,7 @@ def test_the_status_of_a_stopped_run_has_its_last_choices(store, view, capsys):
     assert json.loads(capsys.readouterr().out)["sync"] == {
         "automatic": list(FIXED_BY), "interval_steps": 24, "interval_limit": "link", "bandwidth_mbit": 20,
         "merge_rule": "whitened", "outer_learning_rate": 0.9, "outer_momentum": 0.6, "grace_seconds": 0.25,
-        "codec": "",
+        "codec": "", "mode": "", "mode_reason": "",
     }  # fmt: skip
 
 
