@@ -49,6 +49,8 @@ class Duration:
     """The time of one site for the steps of all. It usually reaches their loss in fewer."""
     break_even: float
     """The machines that the sites must be worth per step, to reach their loss as soon as one does."""
+    mode: str
+    mode_reason: str
 
 
 def forecast(settings: PlanSettings, progress: float) -> Forecast:
@@ -72,7 +74,9 @@ def duration(settings: PlanSettings) -> Duration:
     rounds = math.ceil(steps / max(found.interval_steps, min(lead, seconds / step_seconds)))
     waiting = rounds * seconds if waits_first else rounds * max(0.0, seconds - lead * step_seconds) + seconds
     total, alone = training + waiting, settings.sites * training
-    return Duration(steps, found.is_whitened, seconds, rounds, waiting, total, alone, total / training)
+    return Duration(
+        steps, found.is_whitened, seconds, rounds, waiting, total, alone, total / training, plan.mode, plan.reason
+    )
 
 
 def round_seconds(settings: PlanSettings, codec: str, *, is_whitened: bool, waits_first: bool = False) -> float:

@@ -25,6 +25,7 @@ from isles.ops.planning.capacity.model import (
 )
 from isles.ops.planning.capacity.settings import DAY_SECONDS, PUBLISHED_GBIT, PUBLISHED_PARAMETERS, PlanSettings
 from isles.proto.lead import is_one_machine_quicker
+from isles.proto.round_plan import MODE_TEXTS
 from isles.proto.sizing import bits_of
 
 if TYPE_CHECKING:
@@ -101,6 +102,7 @@ def render(settings: PlanSettings) -> list[RenderableType]:
         _automatic_table(settings),
         Text(f"By its length, such a run takes (the last row is --days {settings.days:g}):"),
         _duration_table(settings),
+        Text(_mode_text(duration(settings))),
         Text(_break_even_text(settings)),
     ]
 
@@ -123,6 +125,10 @@ def _duration_table(settings: PlanSettings) -> Table:
             f"{found.break_even:.1f}",
         )
     return table
+
+
+def _mode_text(found: Duration) -> str:
+    return f"In the last row, the sites {MODE_TEXTS[found.mode]}, because {found.mode_reason}."
 
 
 def _break_even_text(settings: PlanSettings) -> str:
