@@ -45,7 +45,9 @@ def assess(view: RunView, status: Status, trends: Trends, losses: LossTrend) -> 
     alerts = list(_alerts(view, status)) if view.is_live else []
     if status.progress >= 1:
         about_store = [one for one in alerts if one.name.startswith("store.")]
-        return Health("finished", _end_text(status), (*about_store, *validation))
+        is_merging = view.is_live and status.run_state is not None and not status.run_state.final_versions
+        missing = [one for one in _missing_processes(view, status) if is_merging and one.name == "outer.missing"]
+        return Health("finished", _end_text(status), (*missing, *about_store, *validation))
     if not view.is_live:
         text = f"The run is stopped at {percent(view.progress)}."
         remedy = "Start it again with the same folder to resume. `isles tail` shows how it ended."

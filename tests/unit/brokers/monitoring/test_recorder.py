@@ -13,6 +13,7 @@ from isles.ops.terminal.status import render
 from isles.proto.messages import (
     AskStatus,
     Committed,
+    Finish,
     LearnerReport,
     Lease,
     Leave,
@@ -211,6 +212,16 @@ def test_each_fault_has_a_finding_with_a_remedy(run, broker, offered):
     view = run.go(5)
     assert findings(view)[:3] == ["critical", "learners.missing", "outer.missing"]
     assert all(one.remedy for one in view.health.findings)
+
+
+def test_a_finished_run_reports_its_missing_outer_until_the_model_is_final(run, broker, offered):
+    offered(0)
+    operator = broker.client("operator", "finish")
+    operator.join()
+    operator.ask(Finish())
+    assert findings(run.go(1)) == ["finished"]
+    run.outer = None
+    assert findings(run.go(15)) == ["finished", "outer.missing"]
 
 
 def test_a_new_run_waits_for_its_outer_for_a_minute(broker, worker):
