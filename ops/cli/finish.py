@@ -22,7 +22,10 @@ TIMEOUT_SECONDS: Final = 60.0
 TEXT: Final = """End a run now, on all of its machines. The workers submit their work and stop.
 
 With RUN, the folder of `isles up`, this returns once the model and the summary are written. With --broker it returns at
-once, and `isles wait` waits for them. To train on, give `isles change` the same or a larger budget.
+once, and `isles wait` waits for them.
+
+The rest of the learning rate's decay is skipped, so the model may be worse than that of a run with a smaller budget.
+The command prints how to train on.
 """
 
 
@@ -34,12 +37,15 @@ def _finish(run: Path | None, broker: str | None, key: Path | None) -> int:
     from isles.ops.follow.report import print_new_summary
 
     if run is None or broker is not None:
-        _request_end(find_endpoint(broker, key, run))
+        endpoint = find_endpoint(broker, key, run)
+        _request_end(
+            endpoint, f"--broker {quote(str(endpoint.address))}" + (f" --key {quote(str(key))}" if key else "")
+        )
         return 0
     folder = RunFolder(run)
     was_running, earlier = folder.is_locked(), folder.read_summary()
     with broker_of(run, TIMEOUT_SECONDS) as endpoint:
-        _request_end(endpoint)
+        _request_end(endpoint, quote(str(run)))
     if was_running:
         while folder.is_locked():  # the launcher limits each of its remaining waits
             time.sleep(POLL_SECONDS)
@@ -51,10 +57,16 @@ def _finish(run: Path | None, broker: str | None, key: Path | None) -> int:
     return 0
 
 
-def _request_end(endpoint: BrokerEndpoint) -> None:
+def _request_end(endpoint: BrokerEndpoint, source: str) -> None:
+    """End the run. `source` names it on a command line."""
     with closing(endpoint.connect("finish")) as connection:
         broker = RunningBroker(connection, endpoint.address, TIMEOUT_SECONDS)
         outdated = broker.finish().outdated
     click.echo(f"Run {broker.record.run} has ended. Its workers submit their remaining work and stop.")
+    budget = broker.record.budget
+    click.echo(
+        "Any remaining decay of the learning rate is skipped. "
+        f"To train on: isles change {source} --{budget.unit} {budget.amount}"
+    )
     if outdated:
         click.echo(f"warning: these run an older isles, and must be stopped by hand: {', '.join(outdated)}", err=True)
