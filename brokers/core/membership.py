@@ -607,6 +607,8 @@ class Membership:
         if (straggler := self.stragglers.get(info.learner)) is not None and not straggler.needed_by:
             return info.changed(is_straggler=True)
         known = self._learners[info.learner]
+        if known.timing.trained_seconds:  # the moving average remembers a compilation for dozens of steps
+            info = info.changed(step_seconds=_delay(known).step_seconds)
         return info.changed(tokens_per_second=_throughput(known)) if _has_waited(known) else info
 
     def _infos(self, learners: Collection[str]) -> tuple[LearnerInfo, ...]:

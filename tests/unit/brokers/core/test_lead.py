@@ -1,13 +1,18 @@
 """The broker limits each learner's lead while a round can come, and takes a waiting learner for a healthy one."""
 
+from unittest.mock import patch
+
 import pytest
 
 from isles.brokers.core.fleet import OUTER_START_SECONDS
 from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.core.membership import CENSUSES_PER_HEARTBEAT
 from isles.brokers.handlers.join import PROTOCOL_MAX
 from isles.ops.monitor.rounds import rounds_view
+from isles.ops.monitor.sync_text import describe_sync
 from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL, AUTOMATIC
 from isles.proto.messages import AskStatus, Lease, Leave, List, Offer, Progress, SyncCosts, Timing, Upload
+from isles.proto.round_plan import plan_rounds
 from isles.proto.run_record import FEATURES, Budget
 from support.broker_harness import BrokerHarness, blob_of
 
@@ -285,5 +290,24 @@ def test_a_slow_store_is_named(
         broker.advance(0.4)
     status = run.outer.ask(AskStatus(telemetry_after=(0, 0)))
     assert status.sync.interval_limit == shown
+    assert describe_sync(status.sync)[-1] == ("workers", "train during rounds", "the run or an outer predates 0.8.0")
     assert words in run.alerts["rounds.slow"]
     assert words in rounds_view(status).advice
+
+
+def test_the_outer_is_told_a_step_time_without_the_compilation(make_run):
+    run = make_run()
+    run.beat("a", 0.4, steps=3, fields={"step_seconds": 12.0})
+    run.beat("b", 0.0, steps=1, fields={"step_seconds": 15.0})
+    run.beat("c", 0.5, fields={"timing": None})
+    assert [one.step_seconds for one in run.listing.learners] == [0.4, 0.0, 0.5]
+
+
+def test_a_large_fleet_shares_its_plans_but_counts_work_exactly_and_answers_a_newcomer_at_once(make_run):
+    run = make_run()
+    run.workers = {name: run.join("worker", name) for name in map("w{}".format, range(37))}
+    assert [bool(run.beat(name).lead_steps) for name in run.workers] == [False] + [True] * 36
+    with patch("isles.brokers.core.fleet.plan_rounds", wraps=plan_rounds) as planner:
+        replies = [run.beat(name, steps=11, fields={"unmerged": ((0, 1), (0, 0))}) for name in run.workers]
+    assert 0 < planner.call_count <= CENSUSES_PER_HEARTBEAT
+    assert [alive.workload.tokens_peers for alive in replies] == list(range(37))
