@@ -27,7 +27,7 @@ from benchmarks.quality.training import (
     train,
 )
 from isles.outer.rounds import automatic, outer_step
-from isles.proto import lead
+from isles.proto import lead, round_plan, stragglers
 from isles.proto.digests import digest_of
 from isles.workers.learner.tensors import step_scaling
 
@@ -61,6 +61,8 @@ def settings_of(trial: Trial, sources: Sources) -> dict[str, Any]:
             **_constants(automatic),
             **_constants(outer_step),
             **_constants(lead),
+            **_constants(round_plan),
+            **_constants(stragglers),
             **_constants(step_scaling),
         }
         settings["clock"] = _constants(simulator)

@@ -1,0 +1,49 @@
+"""The plan names its mode, and depends only on its arguments."""
+
+from copy import deepcopy
+
+import pytest
+
+from isles.proto.automatic import AUTO_INTERVAL, AUTOMATIC
+from isles.proto.messages import SyncCosts, Timing
+from isles.proto.round_plan import Review, RoundPlan, RunShape, Speed, plan_rounds
+from isles.proto.run_record import SyncSettings
+from isles.proto.stragglers import CONFIRM_SECONDS, Delay
+
+RUN = RunShape(SyncSettings(), AUTOMATIC, tokens=2400, min_rounds=20)
+
+
+def speeds(names, seconds=1.0):
+    timing = Timing(can_wait=True, round_seconds=seconds, overlapped_seconds=seconds)
+    return dict.fromkeys(names, Speed(10.0, 1.0, timing, SyncCosts()))
+
+
+def delays(near, far):
+    return dict.fromkeys(near, Delay(10.0, 0.1, 0.0)) | dict.fromkeys(far, Delay(10.0, 0.1, 60.0))
+
+
+@pytest.mark.parametrize(
+    ("changes", "fleet", "mode", "words"),
+    [
+        ({"tokens": 0}, speeds("ab"), "free", "in rounds"),
+        ({"features": ()}, speeds("ab"), "free", "interval is fixed"),
+        ({"has_bandwidth_cap": True}, speeds("ab"), "free", "cap"),
+        ({"min_rounds": 0}, speeds("ab"), "free", "sync.min_rounds"),
+        ({}, speeds("a"), "free", "at most one"),
+        ({}, speeds("ab"), "overlap", "steps fill"),
+        ({"features": (AUTO_INTERVAL,)}, speeds("ab", 20), "overlap", "grace window"),
+        ({}, speeds("ab", 20), "wait_first", "longer than the steps"),
+    ],
+)
+def test_each_mode_has_its_reason(changes, fleet, mode, words):
+    plan = plan_rounds(RUN._replace(**changes), fleet, RoundPlan())
+    assert (plan.mode, plan.lead("a")) == (mode, (0 if mode == "free" else 60, mode == "wait_first"))
+    assert words in plan.reason
+
+
+def test_planning_leaves_the_last_plan_as_it_was():
+    last = plan_rounds(RUN, speeds("abc"), RoundPlan(), Review(0, delays("ab", "c")))
+    kept = deepcopy(last)
+    plan = plan_rounds(RUN, speeds("abc", 20), last, Review(CONFIRM_SECONDS, delays("ab", "c")))
+    assert (plan.waits_first, plan.awaits("c")) == (True, False)
+    assert (last.watch, vars(last.order)) == (kept.watch, vars(kept.order))
