@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -82,7 +82,8 @@ class RoundPlan:
     """Why the run has this mode, as a clause."""
     rounds: int = 0
     """Rounds per fragment that the learners wait for."""
-    leads: Mapping[str, Lead] = field(default_factory=dict)
+    leads: Mapping[str, Lead | Callable[[], Lead]] = field(default_factory=dict)
+    """A straggler's is computed on demand, because each takes a pass over the fleet."""
     stragglers: Mapping[str, Straggler] = field(default_factory=dict)
     needed: Mapping[str, str] = field(default_factory=dict)
     """The learners that the run cannot go on without, each with the reason."""
@@ -97,7 +98,8 @@ class RoundPlan:
         return learner not in self.stragglers or learner in self.needed
 
     def lead(self, learner: str) -> Lead:
-        return self.leads.get(learner) or Lead(0, self.waits_first)
+        lead = self.leads.get(learner) or Lead(0, self.waits_first)
+        return lead if isinstance(lead, Lead) else lead()
 
 
 def plan_rounds(run: RunShape, speeds: Mapping[str, Speed], last: RoundPlan, review: Review | None = None) -> RoundPlan:
@@ -115,12 +117,16 @@ def plan_rounds(run: RunShape, speeds: Mapping[str, Speed], last: RoundPlan, rev
     mode, reason = _mode(run, members, order)
     rounds = _rounds(run, members, mode)
     leads = {name: Lead(steps, mode == "wait_first") for name, steps in _lead_steps(run, members, rounds).items()}
-    for name in plan.stragglers.keys() - plan.needed.keys():
+
+    def straggler_lead(name: str, cause: str) -> Lead:
         fleet = members | ({name: speeds[name]} if name in speeds else {})
         steps = _lead_steps(run, fleet, _rounds(run, fleet, mode))
         # A far one then holds no unsent work during its long downloads, for which the final model would have to wait.
-        leads[name] = Lead(steps.get(name, 0), plan.stragglers[name].cause == "link" and _can_wait_first(run, fleet))
-    return replace(plan, mode=mode, reason=reason, rounds=rounds, leads=leads, order=order)
+        return Lead(steps.get(name, 0), cause == "link" and _can_wait_first(run, fleet))
+
+    unawaited = plan.stragglers.keys() - plan.needed.keys()
+    deferred = {name: partial(straggler_lead, name, plan.stragglers[name].cause) for name in unawaited}
+    return replace(plan, mode=mode, reason=reason, rounds=rounds, leads={**leads, **deferred}, order=order)
 
 
 def _mode(run: RunShape, members: Mapping[str, Speed], order: WaitOrder) -> tuple[Mode, str]:

@@ -1,10 +1,12 @@
 """The plan names its mode, and depends only on its arguments."""
 
 from copy import deepcopy
+from unittest.mock import Mock
 
 import pytest
 
 from isles.proto.automatic import AUTO_INTERVAL, AUTOMATIC
+from isles.proto.lead import allowed_lead
 from isles.proto.messages import SyncCosts, Timing
 from isles.proto.round_plan import Review, RoundPlan, RunShape, Speed, plan_rounds
 from isles.proto.run_record import SyncSettings
@@ -39,6 +41,14 @@ def test_each_mode_has_its_reason(changes, fleet, mode, words):
     plan = plan_rounds(RUN._replace(**changes), fleet, RoundPlan())
     assert (plan.mode, plan.lead("a")) == (mode, (0 if mode == "free" else 60, mode == "wait_first"))
     assert words in plan.reason
+
+
+def test_stragglers_add_no_passes_over_the_fleet_to_a_plan(monkeypatch):
+    last = plan_rounds(RUN, speeds("abcde"), RoundPlan(), Review(0, delays("ab", "cde")))
+    monkeypatch.setattr("isles.proto.round_plan.allowed_lead", counted := Mock(wraps=allowed_lead))
+    plan = plan_rounds(RUN, speeds("abcde"), last, Review(CONFIRM_SECONDS, delays("ab", "cde")))
+    assert counted.call_count == 2
+    assert [plan.lead(name) for name in "ac"] == [(60, False), (40, True)]
 
 
 def test_planning_leaves_the_last_plan_as_it_was():
