@@ -21,6 +21,9 @@ class Process(subprocess.Popen):
         self._log = folder / f"{secrets.token_hex(4)}.log"
         path = f"{folder}/bin:{Path(sys.executable).parent}:{os.environ['PATH']}"
         environment = {"PATH": path, "HOME": str(folder), "OMP_NUM_THREADS": "1", **variables}
+        if "TEST_START_BARRIER" in os.environ:  # from `start_together`
+            names = {"TEST_START_BARRIER", "TEST_TIME_SCALE", "PYTHONPATH"} & os.environ.keys()
+            environment = {name: os.environ[name] for name in names} | environment
         with self._log.open("wb") as log:
             streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
             super().__init__(list(map(str, command)), cwd=folder, env=environment, start_new_session=True, **streams)

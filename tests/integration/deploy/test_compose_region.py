@@ -34,7 +34,8 @@ def at_broker(home, *words):
     return home.run("broker", home.services()["broker"], words).finish()
 
 
-def test_a_region_trains_the_run_that_home_defines_until_it_is_revoked(projects):
+def test_a_region_trains_the_run_that_home_defines_until_it_is_revoked(projects, start_together):
+    start_together(2)
     home, region = projects
     (home.folder / "lines.txt").write_text("".join(f"line {number}\n" for number in range(1200)))
     (home.folder / ".env").write_text(f"US=0\nEU=0\nFLAGS={FLAGS}\n")
@@ -64,6 +65,7 @@ def test_a_region_trains_the_run_that_home_defines_until_it_is_revoked(projects)
     assert summary["val_loss_last"] < summary["val_loss_first"]
     joined = [line for line in region.events("relay", "client.joined") if line["role"] == "worker"]
     assert {(line["id"], line["region"]) for line in joined} == {(f"{key.name}-{number}", "asia") for number in (1, 2)}
+    assert {line["learner"] for line in home.events("broker", "contribution.accepted")} == {one["id"] for one in joined}
 
     revoke = re.search(r"isles (keys revoke \S+)", printed)[1]
     assert "revoked   2 keys" in at_broker(home, *revoke.split(), "--keys=/keys")

@@ -31,7 +31,8 @@ def started_with(project, container):
 
 
 @pytest.mark.cold_start
-def test_flags_reach_every_service_a_region_joins_live_and_the_run_is_extended(project):
+def test_flags_reach_every_service_a_region_joins_live_and_the_run_is_extended(project, start_together):
+    start_together(2)
     flags = (
         f"{TINY} --seed 3 --lr-scheduler-type linear --sync.interval-steps 16 --step-seconds 0.03 --keep-history "
         "--require-learners 2 --save-best --set worker.asia.threads=1"
@@ -50,6 +51,7 @@ def test_flags_reach_every_service_a_region_joins_live_and_the_run_is_extended(p
         project.running[worker].expect("child.held")
     assert [line["region"] for line in project.events("relay-asia", "client.joined")][:1] == ["asia"]
     output = project.wait(ASIA="1").finish()
+    assert len({line["learner"] for line in project.events("broker", "contribution.accepted")}) == 2
     summary = json.loads((project.folder / "results/summary.json").read_text())
     assert (summary["status"], summary["warnings"]) == ("finished", [])
     assert summary["val_loss_last"] < summary["val_loss_first"]
