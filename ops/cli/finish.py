@@ -65,8 +65,8 @@ def _request_end(endpoint: BrokerEndpoint, source: str) -> None:
     click.echo(f"Run {broker.record.run} has ended. Its workers submit their remaining work and stop.")
     budget = broker.record.budget
     click.echo(
-        "Any remaining decay of the learning rate is skipped. "
-        f"To train on: isles change {source} --{budget.unit} {budget.amount}"
+        "Any remaining decay of the learning rate is skipped. To train on, use "
+        f"`isles change {source} --{budget.unit} {budget.amount}`, and start again the processes that have exited."
     )
     if outdated:
         click.echo(f"warning: these run an older isles, and must be stopped by hand: {', '.join(outdated)}", err=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -316,7 +317,8 @@ def test_each_process_may_be_killed_and_the_run_completes(small_run):
     for victims in (["us-0"], ["broker"], ["outer"], ["evaluator"], list(pids(run_dir))):
         small_run.kill_and_await_restart(process, *victims)
         small_run.wait_for_rounds(process, "us-0", "us-1")
-    assert small_run.isles("finish", run_dir).returncode == 0
+    ended = small_run.isles("finish", run_dir)
+    assert ended.returncode == 0
     code, _, err = finish(process)
     assert code == 0, err
     summary = summary_of(run_dir)
@@ -327,6 +329,8 @@ def test_each_process_may_be_killed_and_the_run_completes(small_run):
         (one["fragment"], one["version"]) for one in events_of(run_dir, "broker") if one["event"] == "round.committed"
     ]
     assert len(set(committed)) == len(committed) <= summary["rounds_committed"]
+    hint = shlex.split(ended.stdout.split("`")[1])
+    assert "finished -> training" in small_run.isles(*hint[1:]).stdout
 
 
 @pytest.mark.long
