@@ -49,6 +49,7 @@ def test_a_module_that_never_existed_is_not_found():
         importlib.import_module("isles.workers.tasks.missing")
 
 
+@pytest.mark.cold_start
 @pytest.mark.parametrize("command", [["isles.ops.cli.container", "isles"], ["isles.ops.main"]])
 def test_an_old_entry_point_runs(command):
     assert isles.__version__ in subprocess.check_output([sys.executable, "-P", "-m", *command, "--version"], text=True)

@@ -124,6 +124,7 @@ def detached(tmp_path):
             os.kill(pid, signal.SIGKILL)
 
 
+@pytest.mark.cold_start
 @pytest.mark.parametrize(("num_rounds", "num_learners"), [(48, 6), pytest.param(20_000, 500, marks=pytest.mark.soak)])
 def test_a_detached_run_outlasts_its_learners_in_flat_memory(detached, tmp_path, num_rounds, num_learners):
     folder, pid = detached

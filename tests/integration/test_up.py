@@ -175,6 +175,7 @@ def test_run_finishes_and_can_be_extended_sampled_and_exported(up: Up, tmp_path:
 
 
 @pytest.mark.long
+@pytest.mark.cold_start  # forked runs would share their hash seed
 def test_two_deterministic_runs_of_one_seed_have_equal_parameters(up: Up, tmp_path: Path) -> None:
     for folder in ("first", "second"):
         arguments = ("--deterministic", "--workers=1", "--no-evaluator", "--rounds=8", "--step-seconds=0", "--seed=7")
