@@ -20,6 +20,7 @@ from isles.proto.config.traits import Trait, names_with
 from isles.proto.errors import ConfigError, FencedError, ManifestMismatchError, RefusedError, UnreachableError
 from isles.proto.observability.declaration import declare
 from isles.proto.observability.disclosure import DataUse
+from isles.proto.observability.forwarding import HOME_VARIABLE
 from isles.proto.observability.logs import Logger, identify
 from isles.proto.run_record import KEPT_ELSEWHERE, PRIVATE_SITES, Budget, RunRecord, SyncSettings
 from isles.workers.learner import Learner
@@ -340,11 +341,12 @@ class _Worker:
     def _declare_data(self, record: RunRecord | None, task: BaseTask | None = None) -> None:
         """Tell a supervisor whether errors may quote private data. Call it before and after the task is built."""
         is_private = own_task_settings(self.config).get("private_data") if task is None else task.private_data
+        is_home = self.settings.invite is None and (self.settings.key is None or HOME_VARIABLE in os.environ)
         if is_private or (record is not None and record.has_private_data):
             declare(DataUse.PRIVATE)
         elif task is None and not task_kind(self.config).is_built_in:
             declare(DataUse.OWN_CODE)
-        elif record is not None or self.settings.invite is None:  # an invited one may just be early for a private run
+        elif record is not None or is_home:  # another site's worker may just be early for a private run
             declare(DataUse.SHARED)
 
     def _examples_per_step(self, task: BaseTask) -> int | None:
