@@ -96,6 +96,7 @@ class ProcessSupervisor:
         self._is_pausing = False
         self._stop_signal = 0
         self._first_store = ""
+        self._outbox = LogOutbox(os.environ)
         self._begin()
 
     @property
@@ -165,7 +166,7 @@ class ProcessSupervisor:
         self._report = ProcessReport(role=role, region=self._process.region)
         self._texts: dict[str, LocalText] = {}
         """The report's fields of free text, which `_filtered_report` adds."""
-        self._outbox = LogOutbox(os.environ)
+        self._outbox = self._outbox.successor()
         self._store = ""
         """The store of the run that the report is about."""
         self._has_run_changed = False

@@ -58,6 +58,12 @@ class LogOutbox:
     def is_empty(self) -> bool:
         return self._batch is None and not self._lines
 
+    def successor(self) -> LogOutbox:
+        """Return an empty queue for the same command in another run. Its data is the same, so it stays private."""
+        outbox = LogOutbox(self._environment)
+        outbox._is_private = self._is_private
+        return outbox
+
     def declare(self, start: Start, use: DataUse) -> None:
         """Record a declaration of the process. Once private, all its starts are."""
         start.use = max(start.use, use)

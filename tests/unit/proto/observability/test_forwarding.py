@@ -7,6 +7,7 @@ from itertools import count
 import pytest
 
 from isles.ops.processes.output import OutputRelay
+from isles.ops.processes.supervise import ProcessSupervisor, Supervised
 from isles.proto.messages import LOG_TEXT_MAX, AskStatus, LogLine, pack, unpack
 from isles.proto.observability.disclosure import FIXED_TEXTS, WITHHELD, DataUse, disclosed
 from isles.proto.observability.forwarding import BATCH_BYTES, LINES_KEPT, LocalText, LogOutbox, Start
@@ -80,6 +81,17 @@ def test_nothing_else_releases_it(starts):
         relayed(outbox, *lines)
     [line] = sent(outbox)
     assert MARKER not in repr(line)
+
+
+@pytest.mark.parametrize("was_private", [False, True])
+def test_a_private_site_stays_private_in_a_next_run_with_shared_data(was_private):
+    supervisor = ProcessSupervisor(Supervised(["isles", "worker"], "worker"), ListLogger())
+    supervisor._outbox.note_run(is_private=was_private)
+    supervisor._begin()
+    supervisor._outbox.note_run(is_private=False)
+    relayed(supervisor._outbox, "mark SHARED", FAILURE)
+    [line] = sent(supervisor._outbox)
+    assert (MARKER in repr(line)) != was_private
 
 
 @pytest.mark.parametrize(("last", "error"), [(f"KeyError: {MARKER}", "KeyError"), (f"{MARKER}: positive", "")])
