@@ -60,7 +60,6 @@ def train_through_a_kill(run, *flags):
     return summary
 
 
-@pytest.mark.soak  # the doctor kills a worker too, and test_architectures.py samples and exports
 def test_a_fine_tune_survives_a_kill_resumes_and_gives_the_loss_of_the_cpu(
     small_run,  # noqa: F811
     flags,

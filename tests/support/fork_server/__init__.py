@@ -9,5 +9,6 @@ server of its own, so the workers of `isles up` and the ranks of torchrun are fo
 - `server` forks, and turns the copy into the requested process.
 
 All other processes have a cold start, which is an ordinary one. Forked processes share one hash seed, hold torch in
-memory, and do not notice a missing import. Mark a test `cold_start` if that matters. `TEST_COLD_START=1` marks all.
+memory, and do not notice a missing import. They have the server's resource limits and niceness, and do not flush files
+that they leave open. Mark a test `cold_start` if that matters. `TEST_COLD_START=1` marks all.
 """

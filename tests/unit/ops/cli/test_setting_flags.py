@@ -50,7 +50,6 @@ def configured(command, *arguments):
     return load_config(section_models(), file=None, stated=flag_overrides(command.params, context.params))
 
 
-@pytest.mark.long
 def test_the_field_in_contributing_is_all_that_a_new_flag_needs():
     section = CONTRIBUTING.read_text(encoding="utf-8").partition("## Add a flag")[2]
     snippet = re.search(r"```python\n(.*?) *```", section, re.DOTALL)[1]

@@ -92,7 +92,6 @@ def test_an_error_at_start_up_is_one_event(tmp_path, arguments, text):
     assert text in failure["text"]
 
 
-@pytest.mark.long
 def test_keys_and_dashboard_log_events(tmp_path):
     [line] = events(run("main.main()", "keys", "deliver", "--keys=keys", "a=operator:a", cwd=tmp_path).stdout)
     assert (line["process"], line["actions"]) == ("keys", ["made keys", "allowed a as operator", "wrote a/a.key"])

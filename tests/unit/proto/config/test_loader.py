@@ -357,7 +357,6 @@ def test_the_written_configuration_explains_each_setting_and_names_those_that_ar
     assert "# folder is not set: where the notes are\n" in text
 
 
-@pytest.mark.long
 @given(st.text(alphabet=st.one_of(st.characters(codec="utf-8"), st.sampled_from(string.printable)), max_size=40))
 def test_any_text_survives_being_written(text: str) -> None:
     import tomllib

@@ -53,7 +53,6 @@ def save(folder):
         write(new, {"weights": "new", "config": "new"})
 
 
-@pytest.mark.long
 def test_a_kill_at_any_step_leaves_one_whole_model_and_no_debris(tmp_path, monkeypatch):
     folders = [write(tmp_path / str(number) / "model", EARLIER) for number in range(90)]
     command = [sys.executable, "-c", KILLED_AT_EVERY_STEP, *folders]
