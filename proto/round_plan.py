@@ -26,7 +26,7 @@ MODE_TEXTS: Final[Mapping[str, str]] = {
     "overlap": "train during rounds",
     "wait_first": "wait for each round",
 }
-"""What the learners do in each mode."""
+"""Description of each mode, for `isles status` and `isles plan`."""
 
 
 class RunShape(NamedTuple):

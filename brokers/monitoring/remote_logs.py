@@ -24,7 +24,7 @@ RESERVED_LINES: Final = 40
 """The part of a burst that warnings leave to errors."""
 CRASHES_MIN: Final = 3
 CRASH_SECONDS: Final = 3600.0
-"""So many crashes of one process in this time raise an alert. A preemption or two do not."""
+"""CRASHES_MIN crashes of one process within this time raise an alert. A preemption or two do not."""
 
 
 @dataclass

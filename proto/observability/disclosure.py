@@ -28,7 +28,7 @@ FIXED_TEXTS: Final = frozenset({OOM_TEXT, UNCLEAN_TEXT, PRIVATE_RUN_TEXT, OTHER_
 
 
 class DataUse(IntEnum):
-    """What is known of a process's data. The highest declaration counts, so the order of its ranks does not matter."""
+    """Whether a process's data is private. If its ranks declare different values, the highest one applies."""
 
     UNKNOWN = 0
     AS_RUN = 1

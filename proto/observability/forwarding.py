@@ -17,7 +17,7 @@ HOME_VARIABLE: Final = "LOGS_AT_HOME"
 LINES_KEPT: Final = 50
 """Unsent lines of one process: several crashes, with the warnings before them."""
 CHARACTERS_KEPT: Final = 4096
-"""Of each text. More than is sent, so that a secret at the end of that part is still recognised."""
+"""Length limit of a buffered text. It exceeds the sent length, so that truncation hides no secret from redaction."""
 BATCH_SECONDS: Final = 1.0
 BATCH_BYTES: Final = 1000
 """A batch takes no further line at this size, so that it stays about as small as a heartbeat."""

@@ -1,4 +1,4 @@
-"""What home shows of the lines that other machines forward."""
+"""The broker logs forwarded lines at a limited rate, and raises an alert for repeated crashes."""
 
 import json
 

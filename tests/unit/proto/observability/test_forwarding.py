@@ -1,4 +1,4 @@
-"""What leaves a machine of its warnings and errors."""
+"""Warnings and errors are filtered and redacted before they are forwarded."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""What a worker tells its supervisor about its data before the run exists."""
+"""A worker declares its data as private, shared or unknown before the run exists."""
 
 from types import SimpleNamespace
 

@@ -1,4 +1,4 @@
-"""What a private site reports of its data."""
+"""A private site's metrics do not name its data files."""
 
 from types import SimpleNamespace
 
