@@ -257,7 +257,7 @@ class MergeInput(Part):
     size_bytes: Count = 0
     """Payload size, needed to fetch it when recomputing the version."""
     scale: NotNegative = 1.0
-    """Factor that makes up for the learner's speed, in a run that weighs sites. It is applied together with `clip`."""
+    """Factor that makes up for the learner's speed, or for stragglers in the mean. It is applied with `clip`."""
 
     @property
     def factor(self) -> float:

@@ -27,6 +27,8 @@ MODE_TEXTS: Final[Mapping[str, str]] = {
     "wait_first": "wait for each round",
 }
 """Description of each mode, for `isles status` and `isles plan`."""
+OUTAGE_PARTS: Final = 5
+"""A learner whose work cannot be merged trains on for one of this many parts of its steps in the run."""
 
 
 class RunShape(NamedTuple):
@@ -44,6 +46,7 @@ class RunShape(NamedTuple):
     outer_seconds: float = 0.0
     can_merge: bool = True
     is_finished: bool = False
+    bounds_outages: bool = False
 
 
 class Speed(NamedTuple):
@@ -84,6 +87,8 @@ class RoundPlan:
     """Rounds per fragment that the learners wait for."""
     leads: Mapping[str, Lead | Callable[[], Lead]] = field(default_factory=dict)
     """A straggler's is computed on demand, because each takes a pass over the fleet."""
+    outage_steps: Mapping[str, int] = field(default_factory=dict)
+    """Steps that a learner may take while its work cannot be merged. Absent or 0 for no limit."""
     stragglers: Mapping[str, Straggler] = field(default_factory=dict)
     needed: Mapping[str, str] = field(default_factory=dict)
     """The learners that the run cannot go on without, each with the reason."""
@@ -112,6 +117,9 @@ def plan_rounds(run: RunShape, speeds: Mapping[str, Speed], last: RoundPlan, rev
         review: Without one, the stragglers stay the same.
     """
     plan = last if review is None else _with_stragglers(run, speeds, last, review)
+    if run.bounds_outages:
+        parts = 0 if _why_never_waits(run) else OUTAGE_PARTS
+        plan = replace(plan, outage_steps=_lead_steps(run._replace(can_merge=True), speeds, parts))
     members = {name: speed for name, speed in speeds.items() if plan.awaits(name)}
     order = _next_order(run, members, last.order)
     mode, reason = _mode(run, members, order)

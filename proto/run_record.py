@@ -607,6 +607,10 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
     """The value of `sync.min_rounds`, kept like the cap. The learners of a run from before 0.7.0 never wait."""
     may_wait_first: bool = False
     """Whether learners that mostly wait take their steps after each round. Runs from before 0.8.0 always overlap."""
+    keeps_fast_steps: bool = False
+    """Whether merges keep slow learners from shortening the others' steps. False in runs from before 0.9.0."""
+    bounds_outages: bool = False
+    """Whether learners limit the work that cannot be merged. False in runs from before 0.9.0."""
     past_budgets: Annotated[tuple[Budget, ...], Field(max_length=PAST_BUDGETS_MAX, fail_fast=True)] = ()
     """Budgets that the run had before, oldest first. A process that still states one of them may join."""
     epochs: Positive | None = None

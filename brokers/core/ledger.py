@@ -20,7 +20,7 @@ from isles.brokers.core.retention import (
     version_owner,
 )
 from isles.brokers.core.rollback_points import DEFAULT_NUM_POINTS, NUM_POINTS
-from isles.brokers.store.index import FORMAT_WITH_ENDS, CommitStats, Index, StoredRow
+from isles.brokers.store.index import FORMAT_WITH_ENDS, FORMAT_WITH_FAST_STEPS, CommitStats, Index, StoredRow
 from isles.proto.errors import MessageError
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest
@@ -119,7 +119,7 @@ def init(index: Index, message: Init, *, initialiser: str, unix: float) -> Messa
     if fault := _init_fault(index, message, manifest):
         return Error(code="broken-rule", text=fault)
     put_run_record(index, record)
-    index.require_format(FORMAT_WITH_ENDS)
+    index.require_format(FORMAT_WITH_FAST_STEPS if record.keeps_fast_steps else FORMAT_WITH_ENDS)
     index.put_value(INITIALISER, initialiser.encode())
     index.put_value(DEFAULT_NUM_POINTS, str(NUM_POINTS).encode())
     index.put_value(NUM_PARAMETERS, str(manifest.num_values).encode())

@@ -18,6 +18,8 @@ FORMAT_WITH_ENDS: Final = 10
 """The store format of a run that began under protocol 3.7, or that an operator has ended. An older broker would drop
 fields of its record, or reopen it. The formats that features imply are in `sql/schema.py`.
 """
+FORMAT_WITH_FAST_STEPS: Final = 11
+"""The format of a run that began under protocol 3.8. An older broker would drop fields of its record."""
 
 
 class DamagedEntryError(StoreError):

@@ -19,7 +19,7 @@ from isles.workers.learner.comm import join
         ({"features": ("fixed-order-sums", "bounded-influence")}, b"7"),
     ],
 )
-def test_a_new_run_has_format_10_and_a_released_one_the_lowest_for_its_features(
+def test_a_new_run_has_format_11_and_a_released_one_the_lowest_for_its_features(
     cluster, monkeypatch, changes, expected
 ):
     monkeypatch.setattr(join, "RunRecord", lambda **fields: RunRecord(**fields | changes))
@@ -27,7 +27,7 @@ def test_a_new_run_has_format_10_and_a_released_one_the_lowest_for_its_features(
         pass
     cluster.kill_broker()
     with closing(Store.open(cluster.folder)) as store:
-        assert store.index.value("format") == b"10"
+        assert store.index.value("format") == b"11"
         store.index.put_value("format", b"5")
         ledger.put_run_record(store.index, ledger.run_record(store.index))
         assert store.index.value("format") == expected

@@ -195,6 +195,8 @@ class NewRun:
             corpus_digest=self.corpus_digest,
             min_rounds=AUTO,
             may_wait_first=True,
+            keeps_fast_steps=True,
+            bounds_outages=True,
             epochs=self.epochs,
             tokens_per_epoch=self.tokens_per_epoch,
             stretch_tokens=self.stretch_tokens,
