@@ -45,7 +45,7 @@ def rounds_wanted(min_rounds: int | Literal["auto"], round_seconds: float, *, wa
     return max(ROUNDS_MIN, int(QUICK_SECONDS / round_seconds))
 
 
-def allowed_lead(run_steps: float, rounds: int) -> int:
+def allowed_lead(run_steps: float, rounds: float) -> int:
     """Return the steps that a learner may take while a contribution is open, or 0 for no limit. It also bounds H.
 
     Args:

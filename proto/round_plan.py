@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -27,6 +27,8 @@ MODE_TEXTS: Final[Mapping[str, str]] = {
     "wait_first": "wait for each round",
 }
 """Description of each mode, for `isles status` and `isles plan`."""
+STRAGGLERS_SHARE_MAX: Final = 0.1
+"""The stragglers' joint share of a round's tokens. Their work is stale, and adds little at a high learning rate."""
 OUTAGE_PARTS: Final = 5
 """A learner whose work cannot be merged trains on for one of this many parts of its steps in the run."""
 
@@ -85,8 +87,7 @@ class RoundPlan:
     """Why the run has this mode, as a clause."""
     rounds: int = 0
     """Rounds per fragment that the learners wait for."""
-    leads: Mapping[str, Lead | Callable[[], Lead]] = field(default_factory=dict)
-    """A straggler's is computed on demand, because each takes a pass over the fleet."""
+    leads: Mapping[str, Lead] = field(default_factory=dict)
     outage_steps: Mapping[str, int] = field(default_factory=dict)
     """Steps that a learner may take while its work cannot be merged. Absent or 0 for no limit."""
     stragglers: Mapping[str, Straggler] = field(default_factory=dict)
@@ -103,8 +104,7 @@ class RoundPlan:
         return learner not in self.stragglers or learner in self.needed
 
     def lead(self, learner: str) -> Lead:
-        lead = self.leads.get(learner) or Lead(0, self.waits_first)
-        return lead if isinstance(lead, Lead) else lead()
+        return self.leads.get(learner) or Lead(0, self.waits_first)
 
 
 def plan_rounds(run: RunShape, speeds: Mapping[str, Speed], last: RoundPlan, review: Review | None = None) -> RoundPlan:
@@ -124,17 +124,16 @@ def plan_rounds(run: RunShape, speeds: Mapping[str, Speed], last: RoundPlan, rev
     order = _next_order(run, members, last.order)
     mode, reason = _mode(run, members, order)
     rounds = _rounds(run, members, mode)
-    leads = {name: Lead(steps, mode == "wait_first") for name, steps in _lead_steps(run, members, rounds).items()}
-
-    def straggler_lead(name: str, cause: str) -> Lead:
-        fleet = members | ({name: speeds[name]} if name in speeds else {})
-        steps = _lead_steps(run, fleet, _rounds(run, fleet, mode))
+    steps = _lead_steps(run, members, rounds)
+    leads = {name: Lead(steps[name], mode == "wait_first") for name in members}
+    if stragglers := plan.stragglers.keys() - plan.needed.keys():
+        rates, can_wait_first = _rates(run, speeds), _can_wait_first(run, speeds)
+        share = math.fsum(rates.get(name, 0.0) for name in stragglers) / math.fsum(rates.values()) if members else 0.0
+        steps = _lead_steps(run, speeds, _rounds(run, speeds, mode) * max(1.0, share / STRAGGLERS_SHARE_MAX))
         # A far one then holds no unsent work during its long downloads, for which the final model would have to wait.
-        return Lead(steps.get(name, 0), cause == "link" and _can_wait_first(run, fleet))
-
-    unawaited = plan.stragglers.keys() - plan.needed.keys()
-    deferred = {name: partial(straggler_lead, name, plan.stragglers[name].cause) for name in unawaited}
-    return replace(plan, mode=mode, reason=reason, rounds=rounds, leads={**leads, **deferred}, order=order)
+        for name in stragglers:
+            leads[name] = Lead(steps.get(name, 0), can_wait_first and plan.stragglers[name].cause == "link")
+    return replace(plan, mode=mode, reason=reason, rounds=rounds, leads=leads, order=order)
 
 
 def _mode(run: RunShape, members: Mapping[str, Speed], order: WaitOrder) -> tuple[Mode, str]:
@@ -205,7 +204,7 @@ def _rounds(run: RunShape, speeds: Mapping[str, Speed], mode: Mode) -> int:
     return rounds_wanted(run.min_rounds, statistics.median(measured or [0.0]), waits_to_whiten=whitens)
 
 
-def _lead_steps(run: RunShape, speeds: Mapping[str, Speed], rounds: int) -> dict[str, int]:
+def _lead_steps(run: RunShape, speeds: Mapping[str, Speed], rounds: float) -> dict[str, int]:
     """Divide the tokens of one round by speed."""
     rates = _rates(run, speeds)
     total, steps = math.fsum(rates.values()), dict.fromkeys(speeds, 0)

@@ -126,7 +126,7 @@ def test_a_far_learner_stays_live_but_shortens_no_lead_and_raises_no_rate(run, c
     run.costs["c"] = SyncCosts(**costs)
     run.train(3)
     assert (run.stragglers, run.listed["c"].is_live, run.num_counted) == (["c"], True, 2)
-    assert [one.lead_steps for one in run.alive.values()] == [15, 15, 10]
+    assert [one.lead_steps for one in run.alive.values()] == [15, 15, 3]
     assert run.alive["a"].scaling.num_learners == 2
     assert (run.activity["c"].straggler.cause, run.activity["c"].straggler.seconds) == ("link", 6)
     del run.costs["c"]
