@@ -87,9 +87,9 @@ BEGUN_UNIX: Final = 1e9
 SHORT_TASK: Final = {"layers": 1, "width": 32, "context": 32, "batch_size": 2, "validation_windows": 16}
 
 DEFENCES: Final = {
-    "default": DEFAULT_LIMITS,
+    "default": Limits(credits_speed=True),
     "bounded": DEFAULT_LIMITS,
-    "strict": Limits(claim_factor=64.0, opposition_max=0.25, clips_max=2),
+    "strict": Limits(claim_factor=64.0, opposition_max=0.25, clips_max=2, credits_speed=True),
     "none": Limits(0.0, 0.0, 0.0, 0.0, 1.0),
 }
 """Name -> screening limits. `bounded` adds `sync.bounded_influence`."""
@@ -187,8 +187,8 @@ class HostileSimulator(Simulator):
     def merge(self, now: float, fragment: int, decision: OutlierDecision = ACCEPT_ALL) -> None:
         one, unix = self.rounds[fragment], BEGUN_UNIX + now
         past = one.recipe.conduct if one.recipe else EMPTY_STATS
-        candidates = self.screened(fragment)
-        while (decision := detect_outliers(candidates, past, self.limits, unix=unix)).faults:
+        candidates, infos = self.screened(fragment), list(map(self.info_of, self.learners))
+        while (decision := detect_outliers(candidates, past, self.limits, unix=unix, learners=infos)).faults:
             self.reject(fragment, list(decision.faults))
             candidates = [known for known in candidates if known.contribution.id not in decision.faults]
         one.merge_at = None

@@ -5,6 +5,7 @@ Merge and optimizer settings apply to the whole run and are stored in the run re
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any, Final, Self
 
@@ -16,7 +17,7 @@ from isles.proto.config.timeouts import timeout_errors, times_of
 from isles.proto.config.traits import Flag
 from isles.proto.ids import NAME_LENGTH_MAX, Name, is_name
 from isles.proto.messages import LEARNERS_MAX
-from isles.proto.run_record import NotNegative, Positive, Share
+from isles.proto.run_record import NotNegative, Positive, RunRecord, Share
 from isles.proto.transport.address import DEFAULT_BROKER, BrokerAddress
 
 CLIPS_MAX: Final = 1000
@@ -104,9 +105,10 @@ class OuterSettings(BaseModel):
         description="Number of consecutive clips allowed per learner and fragment before the next oversized delta is "
         "rejected. 0 disables the limit.",
     )
-    weight_factor: NotNegative = Field(
-        default=DEFAULT_LIMITS.weight_factor,
-        description="Cap a learner's weight and throughput at this multiple of the median. 0 disables the cap.",
+    weight_factor: NotNegative | None = Field(
+        default=None,
+        description="Cap a learner's weight and throughput at this multiple of the median. 0 disables the cap. "
+        f"If unset, it is {DEFAULT_LIMITS.weight_factor:g}, and a new run raises it for a learner with quicker steps.",
     )
     claim_factor: NotNegative = Field(
         default=DEFAULT_LIMITS.claim_factor,
@@ -158,10 +160,15 @@ class OuterSettings(BaseModel):
             clip_factor=self.clip_factor,
             reject_factor=self.reject_factor,
             clips_max=self.clips_max,
-            weight_factor=self.weight_factor,
+            weight_factor=DEFAULT_LIMITS.weight_factor if self.weight_factor is None else self.weight_factor,
             claim_factor=self.claim_factor,
             opposition_max=self.opposition_max,
         )
+
+    def limits_for(self, record: RunRecord) -> Limits:
+        """Return the thresholds for a run. A given `weight_factor` caps every weight."""
+        is_allowed = record.keeps_fast_steps and not record.sync.bounded_influence
+        return replace(self.limits, credits_speed=is_allowed and self.weight_factor is None)
 
     def named(self, host: str, token: str) -> Self:
         """Return these settings with an ID, generated from `host` and the random `token` if none is set."""

@@ -92,7 +92,11 @@ def normalise_weights(weights: Sequence[float]) -> tuple[float, ...]:
 
 
 def fraction(
-    merged: Sequence[Contribution], learners: Sequence[LearnerInfo], *, rate_factor: float = math.inf
+    merged: Sequence[Contribution],
+    learners: Sequence[LearnerInfo],
+    *,
+    rate_factor: float = math.inf,
+    speeds: Mapping[str, float] | None = None,
 ) -> float:
     """Return the step fraction f in (0, 1]: the merged learners' throughput over that of all live or merged ones.
 
@@ -101,7 +105,7 @@ def fraction(
     learners has f = 1/M. If no rate is known, learners are counted instead. `merged` must not be empty.
 
     Rates are capped at `rate_factor` times the median. Otherwise a live learner that reports a huge rate would reduce
-    the step of every round without it to almost zero.
+    the step of every round without it to almost zero. A learner's entry in `speeds` can raise its factor.
     """
     known = by_name(learners)
     merged_rates = {c.id.learner: token_rate(c, known.get(c.id.learner)) for c in merged}
@@ -111,9 +115,9 @@ def fraction(
     average = _average([*merged_rates.values(), *(info.tokens_per_second for info in others)])
     other_rates = {info.learner: info.tokens_per_second or (average if info.tokens else 0.0) for info in others}
     typical = median_of_known([*merged_rates.values(), *other_rates.values()])
-    limit = rate_factor * typical if typical else math.inf
-    merged_rates = {name: min(rate, limit) for name, rate in merged_rates.items()}
-    other_rates = {name: min(rate, limit) for name, rate in other_rates.items()}
+    for rates in (merged_rates, other_rates) if typical else ():
+        for name, rate in rates.items():
+            rates[name] = min(rate, typical * max(rate_factor, (speeds or {}).get(name, 0.0)))
     fastest = max(*merged_rates.values(), *other_rates.values())
     if fastest == 0 or max(merged_rates.values()) == 0:
         return len(merged_rates) / (len(merged_rates) + len(other_rates))

@@ -355,6 +355,7 @@ class Simulator:
             self.min_rounds,
             outer_seconds=(self.load.cycle_seconds or 0.0) / len(self.fragments),
             can_merge=self.has_outer,
+            bounds_outages=True,
         )
         review = None
         if self.now >= self.review_at:
@@ -425,6 +426,8 @@ class Simulator:
         lead, waits_first = planned.steps or math.inf, planned.waits_first and bool(planned.steps)
         for fragment in self.due(learner, lead, waits_first=waits_first):
             self.at(now + learner.latency, self.on_arrival, self.contribute(learner, fragment))
+        if not self.has_outer:
+            lead = self.plan.outage_steps.get(learner.name) or math.inf
         learner.is_waiting = any(waits_first or learner.clocks[fragment] >= lead for fragment in learner.opened)
         if not learner.is_waiting:
             self.begin_step(now, learner)
@@ -627,6 +630,7 @@ class Simulator:
             grace_seconds=0.0,
             waited_seconds=0.0,
             decision=decision,
+            keeps_fast_steps=True,
         )
         typical = [opened for opened in merged if self.plan.awaits(opened.contribution.id.learner)] or merged
         rms = automatic.delta_rms((float(np.linalg.norm(opened.decoded)) for opened in typical), merged[0].decoded.size)
@@ -642,6 +646,7 @@ class Simulator:
             rounds_wanted=self.plan.rounds,
             stragglers={info.learner for info in infos if info.is_straggler},
             waits_first=self.waits_first,
+            keeps_fast_steps=True,
         )
         record = one.recipe = inputs.complete(record)
         self.interval.follow(fragment, record.interval_steps)

@@ -28,7 +28,7 @@ from benchmarks.convergence.simulator import SHARDS_EACH, Machine, RoundTime, Si
 from benchmarks.quality.cases import ISLES
 from benchmarks.quality.problems import WIDTH, Problem, ProblemTask, piecewise, vectors
 from benchmarks.quality.training import data_parallel, features_of
-from isles.outer.screening.outliers import DEFAULT_LIMITS
+from isles.outer.screening.outliers import Limits
 from isles.proto.run_record import SyncSettings
 from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 from isles.workers.trainer.tasks.base import Task
@@ -82,7 +82,7 @@ class Case:
             round_time=ROUND_TIME,
             machines=self.machines,
             outer_away=self.outer_away,
-            limits=DEFAULT_LIMITS,
+            limits=Limits(credits_speed=True),
         )
 
 

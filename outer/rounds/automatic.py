@@ -116,6 +116,8 @@ class RoundInputs:
     """They do not count as learners, so the outer step is the same in the rounds that have their work."""
     waits_first: bool = False
     """Whether they take their steps only after the versions have arrived."""
+    keeps_fast_steps: bool = False
+    """Whether learners count by their speed, as in runs since 0.9.0."""
 
     def complete(self, recipe: MergeRecord) -> MergeRecord:
         """Add the choices for the automatic features of `recipe`."""
@@ -149,7 +151,15 @@ class RoundInputs:
         if self.budget.rounds:
             return self.budget.rounds / self.sync.num_fragments * self.sync.interval_steps
         batch = median_of_known(one.tokens / one.steps for one in self.contributions if one.steps)
-        return max(self.budget.tokens or 0, self.head.tokens_total) / (max(1.0, batch) * len(self._active))
+        return max(self.budget.tokens or 0, self.head.tokens_total) / (max(1.0, batch) * self._num_like_fastest)
+
+    @cached_property
+    def _num_like_fastest(self) -> float:
+        """The steps of all learners for each step of the one that opens the rounds."""
+        times = [one.step_seconds for one in self.learners if one.learner in self._active and one.step_seconds]
+        if not self.keeps_fast_steps or not times:
+            return len(self._active)
+        return len(self._active) - len(times) + sum(min(times) / one for one in times)
 
     @property
     def _step_seconds(self) -> float:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import pairwise
+from itertools import compress, pairwise
 from typing import Final
 
 from isles.outer.rounds.site_weights import weigh_sites
@@ -13,12 +13,14 @@ from isles.outer.weights import (
     by_name,
     fraction,
     mean_discount,
+    median_of_known,
+    normalise_weights,
     num_live_or_merged,
     remaining_fraction,
     staleness_discount,
     token_weight,
 )
-from isles.proto.automatic import AUTO_CODEC, AUTO_OUTER_STEP, CODECS, WHITENED
+from isles.proto.automatic import AUTO_CODEC, AUTO_OUTER_STEP, CODECS, WHITENED, effective_learners
 from isles.proto.ids import Name, Version
 from isles.proto.messages import Averages, Contribution, LearnerInfo, MergeInput, MergeRecord
 from isles.proto.run_record import FEATURES, PRIVATE_SITES, Features, SyncSettings
@@ -39,13 +41,15 @@ def make_merge_record(
     grace_seconds: float,
     waited_seconds: float,
     decision: OutlierDecision = ACCEPT_ALL,
+    keeps_fast_steps: bool = False,
 ) -> MergeRecord:
     """Build the merge record of version `head_version` + 1 from one or more contributions of distinct learners.
 
     Inputs are sorted by ID because float32 sums depend on order. A `learning_rate` of None selects the configured
     constant. `decision` supplies the limits, the clip factors and the next round's screening statistics.
 
-    In a run with private data, the sites' weights replace the token weights and their cap.
+    In a run with private data, the sites' weights replace the token weights and their cap. With `keeps_fast_steps`,
+    the other learners take the step that they would take alone, and the stragglers' deltas are added to it.
 
     Buffers always scale the step by the fraction of learners in the round. With full steps, the last or stalest
     learner would replace the statistics of all others.
@@ -58,7 +62,7 @@ def make_merge_record(
     sites = weigh_sites(merged, learners, is_bounded=sync.bounded_influence) if PRIVATE_SITES in features else None
     if sites is None:
         weights = [
-            min(token_weight(contribution, known.get(contribution.id.learner)), decision.weight_max)
+            decision.capped(contribution.id, token_weight(contribution, known.get(contribution.id.learner)))
             for contribution in merged
         ]
     else:
@@ -83,12 +87,24 @@ def make_merge_record(
         )
         for contribution, weight, discount in zip(merged, weights, discounts, strict=True)
     )
+    stragglers = {info.learner for info in learners if info.is_straggler}
+    is_member = [one.id.learner not in stragglers for one in merged]
+    if (
+        keeps_fast_steps
+        and stragglers
+        and not is_buffers
+        and any(one.weight for one in compress(ingredients, is_member))
+    ):
+        learners = [info for info in learners if not info.is_straggler]
+        ingredients = _add_stragglers(ingredients, is_member, discounts, learners)
+        contributions = list(compress(merged, is_member))
+        weights, discounts = list(compress(weights, is_member)), list(compress(discounts, is_member))
     if sites is not None:
         part = sites.fraction
     elif is_buffers:
         part = len(contributions) / num_learners
     else:
-        part = fraction(contributions, learners, rate_factor=decision.rate_factor)
+        part = fraction(contributions, learners, rate_factor=decision.rate_factor, speeds=decision.speeds)
     part *= mean_discount(weights, discounts)
     return MergeRecord(
         ingredients=ingredients,
@@ -103,6 +119,29 @@ def make_merge_record(
         features=features,
         is_by_sites=sites is not None,
     )
+
+
+def _add_stragglers(
+    inputs: Sequence[MergeInput], is_member: Sequence[bool], discounts: Sequence[float], members: Sequence[LearnerInfo]
+) -> tuple[MergeInput, ...]:
+    """Scale the inputs, so that their mean is the members' mean plus a part of each straggler's delta.
+
+    Step scaling has lengthened all steps M times, so a part of 1 / M counts in full. Added work acts like a higher
+    rate, and gets only the room below step scaling's limit. Without room, the part is that in the mean of all.
+    """
+    training = [info for info in members if info.is_live and info.steps]
+    count = effective_learners([info.tokens_per_second for info in training])
+    room = median_of_known(info.scale_max for info in training) / count - 1
+    tokens = sum(one.tokens for one in compress(inputs, is_member))
+    added = min(1.0, room * tokens / max(1, sum(one.tokens for one in inputs) - tokens)) / count
+    shares = normalise_weights([one.weight for one in inputs])
+    of_members = normalise_weights([one.weight * member for one, member in zip(inputs, is_member, strict=True)])
+    parts = [
+        own if member else max(share, added * discount)
+        for member, own, share, discount in zip(is_member, of_members, shares, discounts, strict=True)
+    ]
+    scales = [part / share if share else 1.0 for part, share in zip(parts, shares, strict=True)]
+    return tuple(one.changed(scale=scale) for one, scale in zip(inputs, scales, strict=True))
 
 
 def _merge_input(contribution: Contribution, weight: float, *, clip: float, scale: float, tokens: int) -> MergeInput:

@@ -177,6 +177,7 @@ class RoundStateMachine:
         *,
         is_buffers: bool = False,
         features: Features = (),
+        keeps_fast_steps: bool = False,
         bandwidth_mbit: float | None = None,
         num_values: int = 1,
         num_model_values: int = 1,
@@ -202,6 +203,7 @@ class RoundStateMachine:
         self.epoch = 0
         self._list_seconds = list_seconds
         self._limits = limits
+        self._keeps_fast_steps = keeps_fast_steps
         self._sync_seconds: float | None = None
         """Duration of the last merge and commit, if this outer performed them."""
         self._num_required = required_learners(sync, num_required)
@@ -514,6 +516,7 @@ class RoundStateMachine:
             grace_seconds=self._grace_seconds,
             waited_seconds=now - self._opened_at,
             decision=decision,
+            keeps_fast_steps=self._keeps_fast_steps,
         )
         if not self.is_buffers:
             typical = [one for one in contributions if one.id.learner not in stragglers] or list(contributions)
@@ -533,6 +536,7 @@ class RoundStateMachine:
                 rounds_wanted=self._rounds_wanted,
                 waits_first=self._waits_first,
                 stragglers=stragglers,
+                keeps_fast_steps=self._keeps_fast_steps,
             ).complete(recipe)
         self._plan = Plan(self.fragment, self.epoch, self._head, contributions, recipe)
         self.state, self._merging_since = State.MERGING, now

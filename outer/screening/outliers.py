@@ -10,6 +10,9 @@
     tokens       a learner's reported total is at most C times the larger of the total possible at the median
                  throughput and the total reported by the median live learner
 
+With `credits_speed`, a learner whose steps are S times as quick as the median's gets S for G and W, if that is more.
+Its weight rises only as far as its steps explain, so tokens in another unit gain nothing.
+
 N and D are off by default. An honest site with different data can have larger deltas in every round, and near an
 optimum the deltas sum to zero, so each one opposes the sum of the others.
 
@@ -29,7 +32,7 @@ outer reaches the same decisions after a failover.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 from typing import Final, NamedTuple
@@ -97,6 +100,8 @@ class Limits:
     """D: reject a delta whose cosine to the others in its round is below -D. 1 disables the check."""
     clips_max: int = 0
     """N: consecutive clips allowed per learner and fragment. The next oversized delta is rejected. 0 means no limit."""
+    credits_speed: bool = False
+    """Whether quicker steps raise a learner's G and W."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,6 +160,13 @@ class OutlierDecision:
     """Cap on the step fraction."""
     conduct: ScreeningStats = EMPTY_STATS
     """Screening statistics for the next round, valid if all candidates are merged."""
+    speeds: Mapping[str, float] = field(default_factory=dict)
+    """Each learner's S, which can raise its `rate_factor`."""
+    weights_allowed: Mapping[ContributionId, float] = field(default_factory=dict)
+    """The weights that quick steps explain, even above `weight_max`."""
+
+    def capped(self, name: ContributionId, weight: float) -> float:
+        return min(weight, max(self.weight_max, self.weights_allowed.get(name, 0.0)))
 
     @property
     def rejections(self) -> tuple[Rejection, ...]:
@@ -172,6 +184,7 @@ def detect_outliers(
     *,
     unix: float,
     usual_count: float = 0.0,
+    learners: Sequence[LearnerInfo] = (),
     is_buffers: bool = False,
 ) -> OutlierDecision:
     """Decide which of a round's candidates, one per learner, to clip or reject.
@@ -189,6 +202,8 @@ def detect_outliers(
     rate = _baseline_rate(past, candidates)
     tokens_max = limits.claim_factor * max(_baseline_tokens(past, rate, unix) + rate * SLACK_SECONDS, usual_count)
     habits = {stats.learner: stats for stats in past.habits}
+    sampled = habits.keys() | {one.contribution.id.learner for one in candidates}
+    speeds = _relative_speeds(learners, sampled) if limits.credits_speed else {}
     opposed = find_opposed({one.contribution.id: one.sketch for one in candidates}, limits.opposition_max)
 
     @cache
@@ -203,7 +218,8 @@ def detect_outliers(
     clips: dict[ContributionId, float] = {}
     for one in candidates:
         name = one.contribution.id
-        baseline = baseline_norm(one.contribution.steps) if one.norm and one.norm > norm_min else 0.0
+        growth_max = max(GROWTH_MAX, speeds.get(name.learner, 1.0))
+        baseline = baseline_norm(one.contribution.steps, growth_max) if one.norm and one.norm > norm_min else 0.0
         stats = habits.get(name.learner)
         fault = _check_reported_tokens(one, stats.tokens if stats else 0, tokens_max, limits)
         fault = fault or _check_direction(opposed.get(name), limits)
@@ -219,7 +235,25 @@ def detect_outliers(
         clips,
         weight_max=limits.weight_factor * weight or math.inf,
         rate_factor=limits.weight_factor or math.inf,
+        speeds=speeds,
+        weights_allowed=_explained_weights(candidates, past, speeds, weight),
     )
+
+
+def _relative_speeds(learners: Sequence[LearnerInfo], sampled: Collection[str]) -> dict[str, float]:
+    """Return S from the step times in the heartbeats. A straggler mostly waits, so its steps count as endless."""
+    seconds = {one.learner: math.inf if one.is_straggler else one.step_seconds for one in learners if one.step_seconds}
+    typical = median_of_known(seconds.get(name, 0.0) for name in sampled)
+    return {name: typical / own for name, own in seconds.items() if own < typical}
+
+
+def _explained_weights(
+    candidates: Sequence[Candidate], past: ScreeningStats, speeds: Mapping[str, float], median_weight: float
+) -> dict[ContributionId, float]:
+    per_step = [stats.weight / max(1, stats.steps) for stats in past.habits]
+    typical = median_of_known([*per_step, *(one.weight / max(1, one.contribution.steps) for one in candidates)])
+    quick = [one.contribution for one in candidates if one.contribution.id.learner in speeds]
+    return {one.id: min(one.steps * typical, speeds[one.id.learner] * median_weight) for one in quick}
 
 
 def _check_reported_tokens(
@@ -279,7 +313,9 @@ def detect_round_outliers(
     present = [info for info in learners if info.is_live] or learners
     unix = max((info.last_seen_unix for info in present), default=past.seen_unix)
     usual_count = median_of_known(info.tokens for info in present)
-    decision = detect_outliers(candidates, past, limits, unix=unix, usual_count=usual_count, is_buffers=is_buffers)
+    decision = detect_outliers(
+        candidates, past, limits, unix=unix, usual_count=usual_count, learners=learners, is_buffers=is_buffers
+    )
     if decision.faults:
         return decision
     return replace(
@@ -308,7 +344,7 @@ def next_screening_stats(
             version=version,
             norm=(one.norm or 0.0) * decision.clips.get(name, 1.0),
             steps=one.contribution.steps,
-            weight=min(one.weight, decision.weight_max),
+            weight=decision.capped(name, one.weight),
             rate=one.rate,
             tokens=min(COUNT_MAX, tokens + one.contribution.tokens),
             clips=clips,

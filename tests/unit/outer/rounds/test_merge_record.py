@@ -169,3 +169,25 @@ def test_an_invalid_record_is_explained(changes: dict[str, Any], word: str, reco
 def test_unordered_inputs_are_an_error(record: MergeRecord) -> None:
     backwards = record.model_copy(update={"ingredients": record.ingredients[::-1]})
     assert "order" in str(merge_record_error(backwards, SYNC))
+
+
+@pytest.mark.parametrize(
+    ("options", "scale_max", "parts"),
+    [
+        ({}, 20, [10 / 21, 10 / 21, 1 / 21]),
+        ({"keeps_fast_steps": True, "is_buffers": True}, 20, [10 / 21, 10 / 21, 1 / 21]),
+        ({"keeps_fast_steps": True}, 20, [0.5, 0.5, 0.5]),
+        ({"keeps_fast_steps": True}, 2.05, [0.5, 0.5, 0.25]),
+        ({"keeps_fast_steps": True}, 1, [0.5, 0.5, 1 / 21]),
+    ],
+    ids=["stored run", "buffers", "low rate", "near the limit", "high rate"],
+)
+def test_a_straggler_adds_to_the_step_as_far_as_the_rate_allows(
+    make_contribution, make_learner, options, scale_max, parts
+):
+    merged = [make_contribution(name, tokens=steps, steps=steps) for name, steps in {"a": 10, "b": 10, "c": 1}.items()]
+    fields = {"steps": 10, "tokens_per_second": 100.0, "scale_max": scale_max}
+    learners = [make_learner(name).changed(is_straggler=name in "cd", **fields) for name in "abcd"]
+    record = make_merge_record(merged, learners, SYNC, **TIMES, **options)
+    total = sum(one.weight for one in record.ingredients)
+    assert [record.fraction * one.factor * one.weight / total for one in record.ingredients] == pytest.approx(parts)
