@@ -100,6 +100,8 @@ SCALE_METRIC: Final = "lr_scale"
 
 WHITENED: Final = "whitened"
 """The merge rule of an automatic outer step: `rda`, followed by whitening."""
+WHITENING_COST: Final = 3.0
+"""An outer's time with whitening, relative to that without. This is the upper end, so the choice does not alternate."""
 
 
 def is_auto(value: object) -> bool:

@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 from typing import Final, Literal
 
-from isles.proto.automatic import ROUNDS_MIN
+from isles.proto.automatic import ROUNDS_MIN, WHITENING_COST
 
 ROUNDS_PREFERRED: Final = 20
 """Rounds per fragment that a run waits for if they are quick. Fine-tunes still gain between ten and twenty."""
@@ -24,8 +24,8 @@ WAIT_FIRST_RATIO: Final = 2.0
 """Learners wait first if their rounds take this many times as long as their steps, which is half of the time idle."""
 OVERLAP_RATIO: Final = 1.5
 """They overlap again below this ratio."""
-WHITENED_ROUND_FACTOR: Final = 2.0
-"""Typical time of a whitened round, relative to one without whitening."""
+WHITENED_ROUND_FACTOR: Final = (1 + WHITENING_COST) / 2
+"""Time of a whitened round, relative to one without whitening, of which the outer typically takes half."""
 
 
 def rounds_wanted(min_rounds: int | Literal["auto"], round_seconds: float, *, waits_to_whiten: bool = False) -> int:
@@ -54,6 +54,11 @@ def allowed_lead(run_steps: float, rounds: float) -> int:
         rounds: The result of `rounds_wanted`.
     """
     return max(1, int(round(run_steps / rounds, 6))) if rounds else 0
+
+
+def run_seconds(training_seconds: float, rounds_seconds: float, *, waits_first: bool) -> float:
+    """Return the time of a run, from that of a learner's steps and that of the rounds which it waits for."""
+    return training_seconds + rounds_seconds if waits_first else max(training_seconds, rounds_seconds)
 
 
 def is_one_machine_quicker(break_even: float, num_learners: int) -> bool:

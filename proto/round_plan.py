@@ -246,7 +246,8 @@ def _with_stragglers(run: RunShape, speeds: Mapping[str, Speed], last: RoundPlan
 
 def _run_length(run: RunShape, speeds: Mapping[str, Speed]) -> RunLength:
     if not _why_never_waits(run):
-        return RunLength(run.tokens, partial(rounds_wanted, run.min_rounds), run.outer_seconds)
+        wanted, may_wait_first = partial(rounds_wanted, run.min_rounds), not _why_overlap(run, speeds)
+        return RunLength(run.tokens, wanted, run.outer_seconds, may_wait_first, run.sync.bounded_influence)
     rounds = 0
     if run.sync.is_deterministic:  # which waits for every round of its fixed interval
         step_tokens = sum(one.tokens_per_step for one in speeds.values())

@@ -5,15 +5,18 @@ learners, the run takes the longer of
 
     budget / their tokens per second        and        rounds x (their longest delay + the outer's time)
 
-The set is the largest one that is about as quick as the best. In a long run the first term decides, and the set has
-everyone.
+or their sum, if the learners would wait first. The set is the largest one that is about as quick as the best. In a long
+run the first term decides, and the set has everyone.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import statistics
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
+
+from isles.proto.lead import WAIT_FIRST_RATIO, run_seconds
 
 TOLERANCE: Final = 1.1
 """Factor by which full rounds may lengthen a run. They give the better model."""
@@ -52,6 +55,9 @@ class RunLength(NamedTuple):
     """The time of a round -> the rounds per fragment that the learners wait for."""
     outer_seconds: float = 0.0
     """The outer's part of a round."""
+    may_wait_first: bool = False
+    is_bounded: bool = False
+    """Whether no learner's work counts for more than the median's."""
 
 
 def find_stragglers(delays: Mapping[str, Delay], run: RunLength) -> dict[str, str]:
@@ -62,12 +68,13 @@ def find_stragglers(delays: Mapping[str, Delay], run: RunLength) -> dict[str, st
         return {}
     causes = {name: cause for name in order if (cause := slower_by(delays[name], quickest, run.outer_seconds))}
     alike = [delays[name] for name in order if name not in causes]
-    rate, longest = sum(one.tokens_per_second for one in alike), alike[-1].seconds
-    is_alone = sum(one.tokens_per_second > 0 for one in alike) == 1
-    seconds = [run.tokens / rate if is_alone else _run_seconds(run, rate, longest)]  # one learner never waits
+    rates, longest = [one.tokens_per_second for one in alike], alike[-1].seconds
+    is_alone = sum(rate > 0 for rate in rates) == 1
+    seconds = [run.tokens / sum(rates) if is_alone else _run_seconds(run, rates, longest)]  # one learner never waits
     for name in causes:
-        rate, longest = rate + delays[name].tokens_per_second, max(longest, delays[name].seconds)
-        seconds.append(_run_seconds(run, rate, longest))
+        rates.append(delays[name].tokens_per_second)
+        longest = max(longest, delays[name].seconds)
+        seconds.append(_run_seconds(run, rates, longest))
     allowed = TOLERANCE * min(seconds)
     num_kept = max(count for count, one in enumerate(seconds) if one <= allowed)
     return dict(list(causes.items())[num_kept:])
@@ -82,9 +89,13 @@ def slower_by(own: Delay, quickest: Delay, outer_seconds: float = 0.0) -> str:
     return "steps" if steps > link else "link"
 
 
-def _run_seconds(run: RunLength, tokens_per_second: float, delay_seconds: float) -> float:
+def _run_seconds(run: RunLength, rates: Sequence[float], delay_seconds: float) -> float:
+    if run.is_bounded:
+        typical = statistics.median_low(filter(None, rates))
+        rates = [min(rate, typical) for rate in rates]
     round_seconds = delay_seconds + run.outer_seconds
-    return max(run.tokens / tokens_per_second, run.rounds(round_seconds) * round_seconds)
+    training, rounds = run.tokens / sum(rates), run.rounds(round_seconds) * round_seconds
+    return run_seconds(training, rounds, waits_first=run.may_wait_first and rounds > WAIT_FIRST_RATIO * training)
 
 
 @dataclass

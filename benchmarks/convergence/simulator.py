@@ -24,6 +24,7 @@ import torch
 
 from benchmarks.convergence.fleet import Fleet
 from isles.brokers.core.fleet import REVIEW_SECONDS
+from isles.ops.planning.capacity.settings import PlanSettings
 from isles.outer.merge.nesterov import FragmentState, make_version
 from isles.outer.rounds import automatic
 from isles.outer.rounds.grace_window import grace_seconds, typical_step_seconds
@@ -73,7 +74,8 @@ JITTER: Final = 0.10
 LEASE: Final = 8.0
 """Time for which a dead learner still counts as live, in inner steps of an average learner."""
 SHARDS_EACH: Final = 32
-UNWHITENED_SHARE: Final = 0.45
+RATES: Final = PlanSettings().rates
+UNWHITENED_SHARE: Final = (8 * RATES.contribution + RATES.unwhitened_version) / (8 * RATES.contribution + RATES.version)
 """The outer's time without whitening, as a fraction of that with it. `isles plan` has this for eight learners."""
 
 
@@ -581,8 +583,10 @@ class Simulator:
         if has_everyone(one.pending, live_learners(members)):
             self.merge(now, fragment)
         elif one.merge_at is None and has_quorum(one.pending, live_learners(infos), self.sync.quorum):
-            interval = automatic.interval_seconds(members, self.budget, self.plan.rounds) if self.waits_first else 0.0
-            one.merge_at = now + (self.grace_seconds(members) + interval) / self.round_time.step_seconds
+            seconds = self.grace_seconds(members)
+            if self.waits_first:
+                seconds += automatic.interval_seconds(members, self.budget, self.plan.rounds, self.load.cycle_seconds)
+            one.merge_at = now + seconds / self.round_time.step_seconds
             self.at(one.merge_at, self.on_grace_end, fragment, one.version)
 
     def grace_seconds(self, members: Sequence[LearnerInfo]) -> float:

@@ -29,6 +29,7 @@ from isles.proto.automatic import (
     TIMELY_WHITENING,
     TRANSFER_ROUND_TRIPS,
     WHITENED,
+    WHITENING_COST,
     effective_learners,
 )
 from isles.proto.messages import Averages, Contribution, LearnerInfo, MergeRecord, SyncCosts, VersionInfo
@@ -43,8 +44,8 @@ HEADROOM: Final = 2.0
 """Ratio of the time allowed for a transfer or a merge to the time that it took."""
 CAP_HEADROOM: Final = 1.1
 """The same for the bandwidth cap, so that rounds rarely have to wait for it."""
-STRAGGLER_FACTOR: Final = 4.0
-STRAGGLER_SECONDS: Final = 10.0
+SLOW_LINK_FACTOR: Final = 4.0
+SLOW_LINK_SECONDS: Final = 10.0
 """A slow link counts with at most this multiple of the median, or this time if that is more."""
 JITTER_SECONDS: Final = 0.1
 """Part of the grace window for thread scheduling and disk writes, which can outlast many very short steps."""
@@ -60,8 +61,6 @@ SHORT_RUN_ROUNDS: Final = 20
 """A run of so few rounds cannot afford to whiten its first."""
 WHITENING_ROUNDS_MIN: Final = 8
 """Rounds that a run needs to correct whitening. With four, it lost 20 to 30 % of the gain from scratch."""
-WHITENING_COST: Final = 3.0
-"""An outer's time with whitening, relative to that without. This is the upper end, so the choice does not alternate."""
 
 
 def grace_seconds(learners: Sequence[LearnerInfo], averages: Averages, sync: SyncSettings) -> float:
@@ -71,10 +70,12 @@ def grace_seconds(learners: Sequence[LearnerInfo], averages: Averages, sync: Syn
     return max(sync.grace_min_seconds, seconds)
 
 
-def interval_seconds(learners: Sequence[LearnerInfo], budget: Budget, rounds: int) -> float:
-    """Return the time in which the live learners train the tokens of one of `rounds`; 0 if unknown."""
+def interval_seconds(
+    learners: Sequence[LearnerInfo], budget: Budget, rounds: int, outer_seconds: float | None
+) -> float:
+    """Return the time in which learners that wait first get all versions, and train the tokens of one of `rounds`."""
     rate = rounds * sum(one.tokens_per_second for one in learners if one.is_live)
-    return (budget.tokens or 0) / rate if rate else 0.0
+    return (outer_seconds or 0.0) + ((budget.tokens or 0) / rate if rate else 0.0)
 
 
 def capped_period_seconds(learners: Sequence[LearnerInfo], bandwidth_mbit: float | None) -> float:
@@ -82,7 +83,7 @@ def capped_period_seconds(learners: Sequence[LearnerInfo], bandwidth_mbit: float
     if not bandwidth_mbit:
         return 0.0
     sizes = [one.costs.cycle_bytes for one in learners if one.is_live and one.costs and one.costs.cycle_bytes]
-    largest = min(max(sizes), STRAGGLER_FACTOR * statistics.median_low(sizes)) if sizes else 0
+    largest = min(max(sizes), SLOW_LINK_FACTOR * statistics.median_low(sizes)) if sizes else 0
     return 8e-6 * largest / bandwidth_mbit
 
 
@@ -147,7 +148,7 @@ class RoundInputs:
 
     @property
     def _run_steps(self) -> float:
-        """Inner steps of one learner over the whole budget, or so far if a loop has trained past it."""
+        """Steps of the learner that opens the rounds, over the budget, or so far if a loop has trained past it."""
         if self.budget.rounds:
             return self.budget.rounds / self.sync.num_fragments * self.sync.interval_steps
         batch = median_of_known(one.tokens / one.steps for one in self.contributions if one.steps)
@@ -157,7 +158,7 @@ class RoundInputs:
     def _num_like_fastest(self) -> float:
         """The steps of all learners for each step of the one that opens the rounds."""
         times = [one.step_seconds for one in self.learners if one.learner in self._active and one.step_seconds]
-        if not self.keeps_fast_steps or not times:
+        if not self.keeps_fast_steps or not times or self.sync.has_dynamic_interval or self.sync.bounded_influence:
             return len(self._active)
         return len(self._active) - len(times) + sum(min(times) / one for one in times)
 
@@ -183,7 +184,7 @@ class RoundInputs:
                 return _transfer_seconds(costs) / self.largest_share
             return costs.link_seconds
 
-        return _slowest(self.learners, seconds, STRAGGLER_SECONDS / self.largest_share)
+        return _slowest(self.learners, seconds, SLOW_LINK_SECONDS / self.largest_share)
 
     # -------------------------------------------------------------------------------------------------------- interval
 
@@ -292,7 +293,8 @@ class RoundInputs:
         """Whether this round holds so much of the run that too few others could correct it."""
         if self.waits_first and self.budget.tokens:  # a tenth of the run is near the limit, so count it exactly
             return WHITENING_ROUNDS_MIN * sum(one.tokens for one in self.contributions) > self.budget.tokens
-        return WHITENING_ROUNDS_MIN * median_of_known(one.steps for one in self.contributions) > self._run_steps
+        mean_steps = self._run_steps * (self._num_like_fastest / len(self._active))
+        return WHITENING_ROUNDS_MIN * median_of_known(one.steps for one in self.contributions) > mean_steps
 
     def _would_cost_rounds(self) -> bool:
         """Whether an outer that whitens could not make ROUNDS_MIN rounds in the time of the run's steps."""
@@ -334,8 +336,8 @@ def _latency_seconds(costs: SyncCosts) -> float:
 
 
 def _slowest(
-    learners: Sequence[LearnerInfo], seconds: Callable[[SyncCosts], float], tolerated: float = STRAGGLER_SECONDS
+    learners: Sequence[LearnerInfo], seconds: Callable[[SyncCosts], float], tolerated: float = SLOW_LINK_SECONDS
 ) -> float:
     """Return the longest time of the live learners. It is limited if fewer than half of them are far slower."""
     times = [max(0.0, seconds(one.costs)) for one in learners if one.is_live and one.costs] or [0.0]
-    return min(max(times), max(tolerated, STRAGGLER_FACTOR * statistics.median_high(times)))
+    return min(max(times), max(tolerated, SLOW_LINK_FACTOR * statistics.median_high(times)))

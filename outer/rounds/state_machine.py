@@ -419,9 +419,16 @@ class RoundStateMachine:
             return min(self._grace_seconds, self.sync.grace_max_seconds)
         missing = (info for info in self._members if info.is_live and info.learner not in contributors)
         # A learner finishes its interval before it answers. One without a step may still be loading the model.
-        if self._waits_first and any(info.steps for info in missing):
-            return self._grace_seconds + automatic.interval_seconds(self._members, self.budget, self._rounds_wanted)
-        return self._grace_seconds
+        return self._longest_grace if any(info.steps for info in missing) else self._grace_seconds
+
+    @property
+    def _longest_grace(self) -> float:
+        if not self._waits_first:
+            return self._grace_seconds
+        merging = self._load.cycle_seconds
+        return self._grace_seconds + automatic.interval_seconds(
+            self._members, self.budget, self._rounds_wanted, merging
+        )
 
     def _is_draining(self, contributors: set[str]) -> bool:
         return any(info.is_draining and info.learner in contributors for info in self._learners)
@@ -513,7 +520,7 @@ class RoundStateMachine:
             is_buffers=self.is_buffers,
             features=self._features,
             averages=self._averages,
-            grace_seconds=self._grace_seconds,
+            grace_seconds=self._longest_grace,
             waited_seconds=now - self._opened_at,
             decision=decision,
             keeps_fast_steps=self._keeps_fast_steps,

@@ -11,6 +11,7 @@ from isles.ops.planning.capacity.settings import PlanSettings
 from isles.outer.rounds.automatic import RoundInputs
 from isles.proto.automatic import AUTOMATIC, CODECS, TRANSFER_ROUND_TRIPS, WHITENED
 from isles.proto.digests import digest_of
+from isles.proto.lead import run_seconds
 from isles.proto.messages import LearnerInfo, SyncCosts, Timing, VersionInfo
 from isles.proto.round_plan import RoundPlan, RunShape, Speed, plan_rounds
 from isles.proto.run_record import Budget
@@ -72,7 +73,8 @@ def duration(settings: PlanSettings) -> Duration:
     seconds = round_seconds(settings, found.codec, is_whitened=found.is_whitened, waits_first=waits_first)
     lead = plan.lead(SITE).steps or math.inf
     rounds = math.ceil(steps / max(found.interval_steps, min(lead, seconds / step_seconds)))
-    waiting = rounds * seconds if waits_first else rounds * max(0.0, seconds - lead * step_seconds) + seconds
+    ahead = min(lead * step_seconds, seconds)
+    waiting = rounds * (run_seconds(ahead, seconds, waits_first=waits_first) - ahead) + (0 if waits_first else seconds)
     total, alone = training + waiting, settings.sites * training
     return Duration(
         steps, found.is_whitened, seconds, rounds, waiting, total, alone, total / training, plan.mode, plan.reason
