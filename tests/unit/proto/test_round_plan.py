@@ -43,12 +43,21 @@ def test_each_mode_has_its_reason(changes, fleet, mode, words):
     assert words in plan.reason
 
 
-def test_stragglers_add_no_passes_over_the_fleet_to_a_plan(monkeypatch):
+def test_stragglers_add_one_pass_over_the_fleet_to_a_plan(monkeypatch):
     last = plan_rounds(RUN, speeds("abcde"), RoundPlan(), Review(0, delays("ab", "cde")))
     monkeypatch.setattr("isles.proto.round_plan.allowed_lead", counted := Mock(wraps=allowed_lead))
     plan = plan_rounds(RUN, speeds("abcde"), last, Review(CONFIRM_SECONDS, delays("ab", "cde")))
-    assert counted.call_count == 2
-    assert [plan.lead(name) for name in "ac"] == [(60, False), (40, True)]
+    assert counted.call_count == 2 + 5
+    assert [plan.lead(name) for name in "ac"] == [(60, False), (4, True)]
+
+
+@pytest.mark.parametrize("far", ["cd", "cde", "cdefgh"])
+def test_stragglers_share_a_tenth_of_a_round_while_others_train(far):
+    plan = RoundPlan()
+    for now in (0, CONFIRM_SECONDS):
+        plan = plan_rounds(RUN, speeds("ab" + far), plan, Review(now, delays("ab", far)))
+    assert (plan.lead("a").steps, sum(plan.lead(name).steps for name in far)) == (60, 12)
+    assert plan_rounds(RUN, speeds(far), plan).lead("c").steps == 120 / len(far)
 
 
 def test_planning_leaves_the_last_plan_as_it_was():

@@ -24,6 +24,17 @@ CASES = {
     "a slow outer that hides the link": ([FAST, FAST, FAR], run_of(300, 20.0), {}),
     "two generations": ([FAST, FAST, learner(0.15), learner(0.15)], run_of(20), {}),
     "slow workers that help": ([FAST, *[learner(0.4)] * 3], SHORT, {}),
+    "a slow median that bounds the influence": (
+        [FAST, *[learner(0.8)] * 3],
+        LONG._replace(is_bounded=True),
+        dict.fromkeys("bcd", "steps"),
+    ),
+    "a far majority that overlaps": ([FAST, FAR, FAR, FAR], run_of(1200), {}),
+    "a far majority that waits first": (
+        [FAST, FAR, FAR, FAR],
+        run_of(1200)._replace(may_wait_first=True),
+        dict.fromkeys("bcd", "link"),
+    ),
     "a long run": ([FAST, SLOW, FAR], LONG, {}),
     "evenly slow links": ([FAR, learner(link_seconds=4.0), learner(link_seconds=8.0)], SHORT, {}),
     "evenly slow steps": ([SLOW] * 3, run_of(10), {}),

@@ -26,9 +26,11 @@ from isles.outer.screening.outliers import (
     next_screening_stats,
 )
 from isles.outer.screening.sketch import sketch
-from isles.outer.weights import median_of_known
+from isles.outer.settings import OuterSettings
+from isles.outer.weights import fraction, median_of_known
 from isles.proto.ids import ContributionId
 from isles.proto.messages import COUNT_MAX, BlobRef, Contribution, ScreeningStats
+from isles.proto.run_record import RunRecord, SyncSettings
 
 UNIX = 1e9
 NO_HISTORY = ScreeningStats()
@@ -389,3 +391,28 @@ def test_a_backward_clock_jump_is_ignored() -> None:
 def test_merged_tokens_accumulate() -> None:
     past = stats_after([[candidate("a", tokens=10)], [candidate("b", tokens=1)], [candidate("a", tokens=5)]])
     assert {stats.learner: stats.tokens for stats in past.habits} == {"a": 15, "b": 1}
+
+
+@pytest.mark.parametrize(
+    ("run", "given", "is_credited"),
+    [
+        ({}, {}, True),
+        ({}, {"weight_factor": 4}, False),
+        ({"keeps_fast_steps": False}, {}, False),
+        ({"sync": SyncSettings(bounded_influence=True)}, {}, False),
+    ],
+)
+def test_only_quick_steps_raise_the_default_caps_of_a_new_run(make_learner, run, given, is_credited):
+    record = RunRecord.model_construct(**{"keeps_fast_steps": True, "sync": SyncSettings()} | run)
+    large = [candidate(name, 24.0, 25_000, steps=250, tokens=2500) for name in ("fast", "false-steps")]
+    large.append(candidate("other-unit", weight=25_000))
+    names = [one.contribution.id.learner for one in (*honest(), *large)]
+    learners = [make_learner(name, step_seconds=1 if name in ("fast", "other-unit") else 25) for name in names]
+    limits = OuterSettings(**given).limits_for(record)
+    decision = detect_outliers([*honest(), *large], NO_HISTORY, limits, unix=UNIX, learners=learners)
+    weights = [decision.capped(one.contribution.id, one.weight) for one in large]
+    assert weights == [25_000 if is_credited else 4000, 4000, 4000]
+    assert [decision.clips.get(one.contribution.id, 1) for one in large] == [1 if is_credited else 0.5, 0.5, 1]
+    absent = [one.changed(tokens_per_second=100) for one in learners[:5]]
+    part = fraction([large[0].contribution], absent, rate_factor=4, speeds=decision.speeds)
+    assert part == pytest.approx(25 / 30 if is_credited else 4 / 9)
