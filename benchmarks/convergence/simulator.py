@@ -23,6 +23,7 @@ import numpy.typing as npt
 import torch
 
 from benchmarks.convergence.fleet import Fleet
+from benchmarks.convergence.link import Link
 from isles.brokers.core.fleet import REVIEW_SECONDS
 from isles.ops.planning.capacity.settings import PlanSettings
 from isles.outer.merge.nesterov import FragmentState, make_version
@@ -37,6 +38,7 @@ from isles.outer.weights import token_weight
 from isles.proto.automatic import (
     AUTO_GRACE,
     AUTO_INTERVAL,
+    RECENT_CHOICES,
     STEP_SCALING,
     TRANSFER_ROUND_TRIPS,
     WHITENED,
@@ -94,6 +96,10 @@ class RoundTime:
     """A whitened version of every fragment. The outer makes one at a time."""
     step_seconds: float = 1.0
     """The length of a step, for the rules that count in seconds."""
+    model_steps: float = 0.0
+    """Each link's time for a delta of the whole model at the coarsest codec, in one direction. 0 is no limit."""
+    overhead_steps: float = 0.0
+    """The training time that a learner loses by synchronising every fragment once."""
 
     @property
     def latency(self) -> float:
@@ -157,6 +163,9 @@ class Learner:
     steps: list[int]
     wait: RoundWait
     joint: JointSubmission
+    link: Link | None
+    overhead: float = 0.0
+    """Time of synchronising that its next step has to pay."""
     opened: dict[int, Open] = field(default_factory=dict)
     arrived: dict[int, tuple[int, Vector, bool]] = field(default_factory=dict)
     """Fragment -> newest version, its values, whether the open contribution is in it."""
@@ -225,6 +234,7 @@ class Simulator:
         machines: Sequence[Machine] = (),
         outer_away: tuple[float, float] = (0, 0),
         limits: Limits | None = None,
+        fleet_class: type[Fleet] | None = None,
     ) -> None:
         """Prepare a run.
 
@@ -251,7 +261,7 @@ class Simulator:
         self.sync = sync = sync.model_copy(update={"num_fragments": min(sync.num_fragments, len(specs))})
         self.manifest = Manifest.build(specs, {}, sync.num_fragments)
         self.fragments = range(sync.num_fragments)
-        self.fleet = Fleet(task, self.manifest, seed=seed, num_members=num_learners)
+        self.fleet = (fleet_class or Fleet)(task, self.manifest, seed=seed, num_members=num_learners)
         self.batch_watches = [BatchWatch(member) for member in self.fleet.models]
         self.states = [FragmentState(values.copy()) for values in self.fleet.fragments_of(0)]
         self.rounds = [Round() for _ in self.fragments]
@@ -294,7 +304,11 @@ class Simulator:
             latency = self.machines[number].link_steps / 2
             costs = RoundTime(2 * latency, 0, self.round_time.step_seconds).costs
             costs = costs.changed(round_trip_seconds=costs.upload_seconds / TRANSFER_ROUND_TRIPS)
+        link, unit = None, self.round_time.step_seconds
+        if model_steps := self.round_time.model_steps:
+            link = Link(self.load.merges.sizes, latency=latency, model_steps=model_steps, step_seconds=unit)
         return Learner(
+            link=link,
             member=number,
             theta=self.fleet.fragments_of(number),
             optimizer=optimizer,
@@ -303,7 +317,9 @@ class Simulator:
             jitter=random.Random(1000 * self.seed + number),
             step_time=step_time,
             latency=latency,
-            costs=costs.changed(cycle_bytes=self.manifest.num_values // 4),
+            costs=costs.changed(
+                cycle_bytes=self.manifest.num_values // 4, cycle_seconds=self.round_time.overhead_steps * unit
+            ),
             interval_steps=interval,
             deltas=[PendingDelta.under(self.sync, state.parameters) for state in self.states],
             clocks=[first_clock(one, self.sync.num_fragments, interval) for one in self.fragments],
@@ -348,8 +364,9 @@ class Simulator:
                 waits_to_whiten=one.wait.waits_to_whiten,
             )
             rate = tokens / one.step_time / unit
-            speeds[one.name] = Speed(rate, tokens, timing, one.costs if self.machines else SyncCosts())
-            delays[one.name] = Delay(rate, one.step_time * unit, 2 * one.latency * unit, bool(timing.round_seconds))
+            speeds[one.name] = Speed(rate, tokens, timing, one.costs if self.machines or one.link else SyncCosts())
+            link_seconds = max(2 * one.latency * unit, one.costs.link_seconds or 0.0)
+            delays[one.name] = Delay(rate, one.step_time * unit, link_seconds, bool(timing.round_seconds))
         run = RunShape(
             self.sync,
             self.features,
@@ -367,7 +384,7 @@ class Simulator:
     @property
     def finished_at(self) -> float:
         """After `run`, the time at which the nearest learner has the last version."""
-        return self.outer_free_at + min(learner.latency for learner in self.learners)
+        return self.outer_free_at + min(learner.latency for learner in self.learners) + self.round_time.model_steps
 
     def broadcast(self, now: float, what: Callable[..., None], *details: Any) -> None:
         """Deliver a message to each group of equally far learners."""
@@ -394,7 +411,8 @@ class Simulator:
     def begin_step(self, now: float, learner: Learner) -> None:
         self.fleet.begin(learner.member, learner.batches.next_batch())
         seconds = learner.step_time * learner.jitter.uniform(1 - JITTER, 1 + JITTER)
-        self.at(now + seconds, self.on_step, learner, learner.incarnation)
+        self.at(now + learner.overhead + seconds, self.on_step, learner, learner.incarnation)
+        learner.overhead = 0.0
 
     def on_step(self, now: float, learner: Learner, incarnation: int) -> None:
         if incarnation != learner.incarnation or self.num_done >= self.num_steps_all:
@@ -420,14 +438,14 @@ class Simulator:
         num_open = len(learner.opened)
         for fragment in sorted(learner.arrived):
             self.apply(learner, fragment)
-        if len(learner.opened) < num_open:
+        if len(learner.opened) < num_open and (not learner.link or now >= self.review_at):
             self.review_rounds()
         planned, wait = self.plan.lead(learner.name), learner.wait
         if (planned.steps, planned.waits_first) != (wait.lead_steps, wait.waits_first):
             wait.limit(planned.steps, waits_first=planned.waits_first)
         lead, waits_first = planned.steps or math.inf, planned.waits_first and bool(planned.steps)
         for fragment in self.due(learner, lead, waits_first=waits_first):
-            self.at(now + learner.latency, self.on_arrival, self.contribute(learner, fragment))
+            self.upload(now, learner, self.contribute(learner, fragment))
         if not self.has_outer:
             lead = self.plan.outage_steps.get(learner.name) or math.inf
         learner.is_waiting = any(waits_first or learner.clocks[fragment] >= lead for fragment in learner.opened)
@@ -440,7 +458,23 @@ class Simulator:
         if waits_first:
             is_waiting = bool(learner.opened)
             return learner.joint.due(clocks, int(lead), able=set(able), requested=requested, is_waiting=is_waiting)
-        return [one for one in able if clocks[one] >= min(learner.interval_steps, lead) or one in requested]
+        interval = min(learner.interval_steps, lead)
+        due = [one for one in able if clocks[one] >= interval]
+        if learner.link:  # only a queue makes it matter that a learner spreads its fragments over the interval
+            due = sorted(due, key=lambda one: -clocks[one])[: math.ceil(len(clocks) / interval)]
+            if due and clocks[due[0]] < 2 * interval and min(clocks) < interval // (len(clocks) + 1):
+                due = []
+            if not due and not requested and len(clocks) > RECENT_CHOICES and min(clocks) >= interval / len(clocks):
+                due = [clocks.index(max(clocks))]
+        return [one for one in able if one in due or one in requested]
+
+    def upload(self, now: float, learner: Learner, opened: Open) -> None:
+        arrival, sent = now + learner.latency, opened.contribution
+        learner.overhead += self.round_time.overhead_steps * opened.decoded.size / self.manifest.num_values
+        if learner.link:
+            arrival = learner.link.carry("upload", now, sent.id.fragment, sent.blob.size_bytes)
+            learner.costs = learner.link.meter.report().changed(cycle_seconds=learner.costs.cycle_seconds)
+        self.at(arrival, self.on_arrival, opened)
 
     def wake(self, now: float) -> None:
         """Let the waiting learners handle what has arrived."""
@@ -647,6 +681,7 @@ class Simulator:
             delta_rms=rms,
             num_model_values=self.manifest.num_values,
             outer_seconds=self.load.cycle_seconds,
+            largest_share=self.load.largest_share,
             rounds_wanted=self.plan.rounds,
             stragglers={info.learner for info in infos if info.is_straggler},
             waits_first=self.waits_first,
@@ -664,7 +699,15 @@ class Simulator:
         self.waits.append(now - one.opened_at)
         ids = frozenset(opened.contribution.id for opened in merged)
         self.occupy_outer(now, fragment, record)
-        self.broadcast(self.outer_free_at, self.on_version, fragment, one.version, made.state.parameters, ids)
+        self.download(len(made.update), fragment, one.version, made.state.parameters, ids)
+
+    def download(self, num_bytes: int, fragment: int, *details: Any) -> None:
+        if not self.round_time.model_steps:
+            self.broadcast(self.outer_free_at, self.on_version, fragment, *details)
+        for learner in self.learners:
+            if learner.link:
+                arrival = learner.link.carry("download", self.outer_free_at, fragment, num_bytes)
+                self.at(arrival, self.on_version, [learner], fragment, *details)
 
     def occupy_outer(self, now: float, fragment: int, record: MergeRecord) -> None:
         """Queue a merge behind the earlier ones."""

@@ -104,3 +104,25 @@ class PerceptronTask(ImageTask):
         torch.manual_seed(seed)
         hidden = (nn.Linear(SIDE**2, self.width), nn.ReLU(), nn.Linear(self.width, self.width), nn.ReLU())
         return nn.Sequential(nn.Flatten(), *hidden, nn.Linear(self.width, 10))
+
+
+class ResidualBlock(nn.Module):
+    def __init__(self, width: int) -> None:
+        super().__init__()
+        self.first, self.second = nn.Linear(width, width, bias=False), nn.Linear(width, width, bias=False)
+
+    def forward(self, x: Tensor) -> Tensor:
+        change: Tensor = self.second(self.first(x).relu())
+        return x + change
+
+
+@dataclass
+class DeepPerceptronTask(ImageTask):
+    """The same images at 7 x 7 pixels, for a residual MLP with 16 hidden matrices."""
+
+    width: int = 48
+
+    def build_model(self, seed: int) -> nn.Module:
+        torch.manual_seed(seed)
+        stem = (nn.AvgPool2d(4), nn.Flatten(), nn.Linear((SIDE // 4) ** 2, self.width))
+        return nn.Sequential(*stem, *(ResidualBlock(self.width) for _ in range(8)), nn.Linear(self.width, 10))

@@ -28,21 +28,25 @@ from benchmarks.convergence.cases import EVEN
 from benchmarks.convergence.measurement import configure_process
 from benchmarks.convergence.results import Results, Run
 from benchmarks.convergence.simulator import RoundTime, Simulator
+from benchmarks.convergence.stacked import StackedFleet
 from benchmarks.measure.host import announce
 from benchmarks.quality.adapters import AdapterTask
 from benchmarks.quality.cases import ISLES, steps_to_reach
-from benchmarks.quality.images import ImageTask, PerceptronTask
+from benchmarks.quality.images import DeepPerceptronTask, ImageTask, PerceptronTask
 from benchmarks.quality.training import data_parallel, features_of, gpt_task, pretrained_gpt
 from isles.proto.run_record import SyncSettings
+from isles.proto.sizing import STREAMED_FRAGMENTS
 from isles.workers.sampling.shards import NUM_SHARDS
 from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 from isles.workers.trainer.tasks.base import Task
 
 RATES: Final = {"gpt": 0.008, "cnn": 0.004, "lora": 0.008, "mlp": 0.002}
 """Workload -> the learning rate of the workers and of data parallel."""
+DEEP_RATES: Final = {"deep-gpt": 0.004, "deep-mlp": 0.002}
+"""The same for the workloads of `long_runs.py`."""
 RATE_FACTORS: Final = (0.5, 1.0, 2.0)
 """The multiples of that rate which one machine tries."""
-LENGTHS: Final = tuple(int(12.5 * 2**doublings) for doublings in range(11))
+LENGTHS: Final = tuple(int(12.5 * 2**doublings) for doublings in range(13))
 """The steps of one machine's runs. Only those up to the wanted loss are trained."""
 SMALL: Final = {"context": 32, "validation_windows": 256}
 IMAGES: Final = Path("/usr/share/datasets/fashion-mnist")
@@ -97,7 +101,7 @@ class Study:
 
     def measure(self, cell: Cell) -> Figures:
         loss = self.loss(cell)
-        steps = steps_alone(loss, partial(self._best_loss_alone, cell.workload))
+        steps = steps_alone(loss, partial(self.best_loss, cell.workload, 1))
         duration = statistics.fmean(run.duration or 0.0 for run in self._runs(cell))
         return Figures(loss, steps / cell.num_steps, steps / duration)
 
@@ -105,8 +109,11 @@ class Study:
         """Return the mean final loss over the seeds."""
         return statistics.fmean(run.loss for run in self._runs(cell))
 
-    def _best_loss_alone(self, workload: str, num_steps: int) -> float:
-        return min(self.loss(Cell(workload, 1, num_steps, rate_factor=factor)) for factor in self.rate_factors)
+    def best_loss(self, workload: str, num_workers: int, num_steps: int) -> float:
+        """Return the loss of data parallel at its best rate."""
+        return min(
+            self.loss(Cell(workload, num_workers, num_steps, rate_factor=factor)) for factor in self.rate_factors
+        )
 
     def _runs(self, cell: Cell) -> Iterator[Run]:
         for seed in self.seeds:
@@ -124,18 +131,22 @@ class Study:
             model, num_steps = data_parallel(task, **sizes)
             return Run(str(cell), seed, task.validation_loss(model), duration=num_steps)
         sync = SyncSettings(min_rounds=cell.min_rounds)
+        if cell.workload in DEEP_RATES:
+            sync, sizes["fleet_class"] = sync.with_fallbacks({"num_fragments": STREAMED_FRAGMENTS}), StackedFleet
         simulator = Simulator(task, sync, features=features_of(ISLES), spread=EVEN, round_time=cell.round_time, **sizes)
         loss = simulator.run()
         return Run(str(cell), seed, loss, num_rounds=simulator.rounds[0].version, duration=simulator.finished_at)
 
     def _task(self, cell: Cell) -> Task:
-        rate = cell.rate_factor * RATES[cell.workload]
+        rate = cell.rate_factor * (RATES | DEEP_RATES)[cell.workload]
+        if cell.workload == "deep-gpt":
+            return gpt_task(None, rate, "adamw", width=32, layers=4, batch_size=2, context=32, validation_windows=2048)
         if cell.workload == "gpt":
             return gpt_task(self.text, rate, "adamw", layers=1, batch_size=4, **SMALL)
         if cell.workload == "lora":
             task = gpt_task(self.text, rate, "adamw", batch_size=2, **SMALL)
             return cast("Task", AdapterTask(task, pretrained_gpt()))
-        kind = ImageTask if cell.workload == "cnn" else PerceptronTask
+        kind = {"cnn": ImageTask, "mlp": PerceptronTask, "deep-mlp": DeepPerceptronTask}[cell.workload]
         return cast("Task", kind(self.images, LearningRateSchedule(rate), cell.num_workers))
 
 

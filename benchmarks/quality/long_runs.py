@@ -1,0 +1,55 @@
+"""Measure the speed-up of long runs on a fast and a slow link, on the virtual clock.
+
+    .venv/bin/python -P benchmarks/quality/long_runs.py [--json PATH]
+
+The method is that of `speed_up.py`, and data parallel also gets the best of three rates. The two models are tiny. They
+stand in for larger ones, so they have enough layers for such a model's 16 fragments.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import product
+from pathlib import Path
+from typing import Final
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is not an installed package
+
+from benchmarks.convergence.measurement import configure_process
+from benchmarks.convergence.results import Results
+from benchmarks.convergence.simulator import RoundTime
+from benchmarks.quality.speed_up import DEEP_RATES, IMAGES, Cell, Study
+
+FAST: Final = RoundTime(step_seconds=0.1, model_steps=1, overhead_steps=2)
+LINKS: Final = {"fast": FAST, "slow": replace(FAST, model_steps=48)}
+"""The slow link is like 40 Mbit/s for 135 M parameters. On the fast one, the overhead sets H."""
+
+
+def table(study: Study, workloads: Sequence[str], workers: Sequence[int], num_steps: int) -> Iterator[str]:
+    yield "| Workload | Workers | Link | Loss | Against data parallel | Worth | Speed-up |\n" + "|---" * 7 + "|"
+    for workload, count, link in product(workloads, workers, LINKS):
+        loss, worth, speed_up = study.measure(Cell(workload, count, num_steps, LINKS[link]))
+        excess = loss / study.best_loss(workload, count, num_steps) - 1
+        yield f"| {workload} | {count} | {link} | {loss:.3f} | {100 * excess:+.1f} % | {worth:.1f} | {speed_up:.1f} |"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--images", type=Path, default=IMAGES, help="folder with Fashion-MNIST")
+    parser.add_argument("--json", type=Path, help="results file; runs already in it are skipped")
+    parser.add_argument("--workloads", nargs="+", choices=DEEP_RATES, default=list(DEEP_RATES))
+    parser.add_argument("--workers", type=int, nargs="+", default=[4, 8])
+    parser.add_argument("--steps", type=int, default=3200, help="steps of each worker")
+    parser.add_argument("--seeds", type=int, nargs="+", default=[4])
+    arguments = parser.parse_args()
+    configure_process()
+    study = Study(None, Results.load(arguments.json, {}), arguments.seeds, arguments.json, arguments.images)
+    for line in table(study, arguments.workloads, arguments.workers, arguments.steps):
+        print(line, flush=True)
+
+
+if __name__ == "__main__":
+    main()
