@@ -1,4 +1,4 @@
-"""Compute the gradients of all learners' built-in GPTs in one pass. A tiny model's time goes to calls, not arithmetic."""
+"""Compute the gradients of all learners' built-in GPTs in one pass. That saves most of a tiny model's time."""
 
 from __future__ import annotations
 

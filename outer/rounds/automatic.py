@@ -156,11 +156,16 @@ class RoundInputs:
         batch = median_of_known(one.tokens / one.steps for one in self.contributions if one.steps)
         return max(self.budget.tokens or 0, self.head.tokens_total) / (max(1.0, batch) * self._num_like_fastest)
 
+    @property
+    def _counts_by_speed(self) -> bool:
+        is_weighed_otherwise = self.sync.bounded_influence or any(one.site_weight for one in self.learners)
+        return self.keeps_fast_steps and not is_weighed_otherwise
+
     @cached_property
     def _num_like_fastest(self) -> float:
         """The steps of all learners for each step of the one that opens the rounds."""
         times = [one.step_seconds for one in self.learners if one.learner in self._active and one.step_seconds]
-        if not self.keeps_fast_steps or not times or self.sync.has_dynamic_interval or self.sync.bounded_influence:
+        if not self._counts_by_speed or not times or self.sync.has_dynamic_interval:
             return len(self._active)
         return len(self._active) - len(times) + sum(min(times) / one for one in times)
 
@@ -295,6 +300,7 @@ class RoundInputs:
         facts = RunFacts(
             num_learners=len(self._active),
             effective_learners=effective_learners([info.tokens_per_second for info in active]),
+            counts_by_speed=self._counts_by_speed,
             num_rounds=num_rounds,
             scale_max=median_of_known(info.scale_max for info in active) if SHARED_SCALING in features else 1.0,
             momentum_min=MOMENTUM_MIN if is_adaptive else 0.0,

@@ -48,6 +48,8 @@ class RunFacts:
     """Too few rounds could correct the whitening, or would be left because of its time."""
     is_first_of_few_rounds: bool
     """There is no momentum yet to test the whitening against, and the run is too short to risk a round."""
+    counts_by_speed: bool = False
+    """Whether the effective learners limit the gain. Slow ones average little of a fast one's noise away."""
 
     @property
     def momentum(self) -> float:
@@ -81,7 +83,7 @@ def _usual_step(run: RunFacts, merge_rule: str, momentum: float) -> OuterStep:
     """Take the rate at which the total effect of a delta, rate / (1 - momentum), stays within its limit."""
     if run.is_mostly_muon:
         return OuterStep(merge_rule, 1 - momentum, momentum)
-    gain = min(GAIN_MAX, math.sqrt(run.num_learners))
+    gain = min(GAIN_MAX, math.sqrt(run.effective_learners if run.counts_by_speed else run.num_learners))
     return OuterStep(merge_rule, round(min(1.0, gain * (1 - momentum)), 2), momentum)
 
 

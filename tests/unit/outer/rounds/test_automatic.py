@@ -313,3 +313,11 @@ def test_other_rates_and_stored_runs_keep_the_usual_outer_step(choose, count, sc
     features = tuple(feature for feature in AUTOMATIC if not (is_stored and feature == "shared-scaling"))
     record = choose(count=count, every={"scale_max": scale_max}, features=features)
     assert (record.merge_rule, record.learning_rate, record.momentum) == ("whitened", 0.6, 0.7)
+
+
+@pytest.mark.parametrize(
+    ("is_new", "site", "rate"), [(True, {}, 0.31), (True, {"site_weight": 1.0}, 0.6), (False, {}, 0.6)]
+)
+def test_slow_learners_hardly_raise_the_outer_gain_of_a_new_run(choose, is_new, site, rate):
+    fleet = {"every": {"tokens_per_second": 20, **site}, "last": {"tokens_per_second": 1000}}
+    assert choose(**fleet, keeps_fast_steps=is_new).learning_rate == rate
