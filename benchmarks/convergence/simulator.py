@@ -472,7 +472,7 @@ class Simulator:
         arrival, sent = now + learner.latency, opened.contribution
         learner.overhead += self.round_time.overhead_steps * opened.decoded.size / self.manifest.num_values
         if learner.link:
-            arrival = learner.link.carry("upload", now, sent.id.fragment, sent.blob.size_bytes)
+            arrival = learner.link.carry("upload", now, sent.id.fragment, sent.codec)
             learner.costs = learner.link.meter.report().changed(cycle_seconds=learner.costs.cycle_seconds)
         self.at(arrival, self.on_arrival, opened)
 
@@ -699,14 +699,14 @@ class Simulator:
         self.waits.append(now - one.opened_at)
         ids = frozenset(opened.contribution.id for opened in merged)
         self.occupy_outer(now, fragment, record)
-        self.download(len(made.update), fragment, one.version, made.state.parameters, ids)
+        self.download(record.codec or self.sync.codec_down, fragment, one.version, made.state.parameters, ids)
 
-    def download(self, num_bytes: int, fragment: int, *details: Any) -> None:
+    def download(self, codec: str, fragment: int, *details: Any) -> None:
         if not self.round_time.model_steps:
             self.broadcast(self.outer_free_at, self.on_version, fragment, *details)
         for learner in self.learners:
             if learner.link:
-                arrival = learner.link.carry("download", self.outer_free_at, fragment, num_bytes)
+                arrival = learner.link.carry("download", self.outer_free_at, fragment, codec)
                 self.at(arrival, self.on_version, [learner], fragment, *details)
 
     def occupy_outer(self, now: float, fragment: int, record: MergeRecord) -> None:

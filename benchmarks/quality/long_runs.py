@@ -24,7 +24,7 @@ from benchmarks.convergence.simulator import RoundTime
 from benchmarks.quality.speed_up import DEEP_RATES, IMAGES, Cell, Study
 
 FAST: Final = RoundTime(step_seconds=0.1, model_steps=1, overhead_steps=2)
-LINKS: Final = {"fast": FAST, "slow": replace(FAST, model_steps=48)}
+LINKS: Final = {"fast": FAST, "slow": replace(FAST, model_steps=48, overhead_steps=1)}
 """The slow link is like 40 Mbit/s for 135 M parameters. On the fast one, the overhead sets H."""
 
 
