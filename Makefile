@@ -22,6 +22,7 @@ export PATH := $(PATH):$(CURDIR)/.tools/bin:$(CURDIR)/.soak-tools/bin
 VENV := .venv
 BIN := $(VENV)/bin
 RUN_DIR ?= runs/demo
+SOAK_RECORD := .pytest_cache/soak.txt
 CANDIDATES := python3 python3.11 python3.12 python3.13 python3.14 python3.15
 PACKAGES := brokers ops outer proto workers
 BENCHMARKS = $(sort $(filter-out %/__init__.py,$(wildcard benchmarks/*.py benchmarks/*/run.py)))
@@ -92,11 +93,11 @@ docs: setup ## write the generated pages of docs/reference/
 site: setup ## build the manual into site/; a broken link fails the build
 	@$(BIN)/python -P docs/build_site.py
 
-soak: setup ## the full-size tests: minutes each, and hours in all
+soak: setup ## the full-size tests: hours in all, and a second call resumes
 	@status=0; .ci/install-soak-programs || status=1; \
 	for folder in "" tests/gpu; do \
-	  $(PYTEST) $$folder -m soak --timeout 3600 $(TEST_FLAGS) || $(NONE_SELECTED) || status=1; \
-	done; exit $$status
+	  $(PYTEST) $$folder -m soak --timeout 3600 --resume=$(SOAK_RECORD) $(TEST_FLAGS) || $(NONE_SELECTED) || status=1; \
+	done; echo "The outcomes are in $(SOAK_RECORD). Delete it to repeat the tests that have passed."; exit $$status
 
 bench: $(VENV)/.installed-train ## run the programs in benchmarks/ (ONLY=..., BENCH_FLAGS=...)
 	@set -- $(foreach program,$(BENCHMARKS),$(if $(findstring $(ONLY),$(program)),$(program))); \

@@ -19,7 +19,7 @@ from support.speed import quick_child_processes  # noqa: F401 - fixture
 from support.start_barrier import start_together  # noqa: F401 - fixture
 from support.wait import TIME_SCALE
 
-pytest_plugins = ["support.cpu_time", "support.fork_server.plugin"]
+pytest_plugins = ["support.cpu_time", "support.fork_server.plugin", "support.resume"]
 collect_ignore = ["gpu"]  # needs a process of its own: `pytest tests/gpu`
 
 os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"  # TRL would report each trainer to the Hub
