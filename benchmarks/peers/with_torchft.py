@@ -27,17 +27,22 @@ GLOO_SECONDS: Final = 10
 """As in the example that torchft ships."""
 
 
-def run_lighthouse(plan: Plan, commands: Commands) -> None:
-    """Run the lighthouse. The option `replicas` is the minimum number of replicas."""
+def make_lighthouse(bind: str, min_replicas: int, heartbeat_timeout_ms: int = HEARTBEAT_TIMEOUT_MS) -> Any:
+    """Start a lighthouse in threads of this process."""
     from torchft.coordination import LighthouseServer
 
-    server = LighthouseServer(
-        bind="127.0.0.1:0",
-        min_replicas=int(plan.options["replicas"]),
+    return LighthouseServer(
+        bind=bind,
+        min_replicas=min_replicas,
         join_timeout_ms=JOIN_TIMEOUT_MS,
         quorum_tick_ms=QUORUM_TICK_MS,
-        heartbeat_timeout_ms=HEARTBEAT_TIMEOUT_MS,
+        heartbeat_timeout_ms=heartbeat_timeout_ms,
     )
+
+
+def run_lighthouse(plan: Plan, commands: Commands) -> None:
+    """Run the lighthouse. The option `replicas` is the minimum number of replicas."""
+    server = make_lighthouse("127.0.0.1:0", int(plan.options["replicas"]))
     # It names the host, whose address need not be the one that it is bound to.
     write_address(plan, f"http://127.0.0.1:{urlsplit(server.address()).port}")
     commands.stop.wait()
@@ -52,7 +57,9 @@ def learn(plan: Plan, commands: Commands) -> None:
     loop = Loop(plan)
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     fragments, delay = MODES[plan.options.get("mode", "whole")]
-    manager = _make_manager(loop, plan, store.port)
+    manager = make_manager(
+        loop.model, loop.optimizer, store, lighthouse_addr=plan.address, replica_id=plan.name, min_replica_size=1
+    )
     parts = _parts(loop.model, fragments)
     outer = [torch.optim.SGD(part.parameters(), lr=0.7, momentum=0.9, nesterov=True) for part in parts]
     # torch calls hooks in the order in which they were registered: ours enclose the wrapper's hooks.
@@ -68,27 +75,27 @@ def learn(plan: Plan, commands: Commands) -> None:
     manager.shutdown(wait=False)
 
 
-def _make_manager(loop: Loop, plan: Plan, store_port: int) -> Any:
-    """Create a manager for a replica of one rank, with its store at this port."""
+def make_manager(
+    model: nn.Module, optimizer: torch.optim.Optimizer, store: Any, gloo_seconds: float = GLOO_SECONDS, **options: Any
+) -> Any:
+    """Create a manager for a replica of one rank, on the host of its `TCPStore`. `options` go to the constructor."""
     from torchft import Manager, ProcessGroupGloo
 
     def load(state: dict[str, Any]) -> None:
-        loop.model.load_state_dict(state["model"])
-        loop.optimizer.load_state_dict(state["optimizer"])
+        model.load_state_dict(state["model"])
+        optimizer.load_state_dict(state["optimizer"])
 
     return Manager(
-        pg=ProcessGroupGloo(timeout=timedelta(seconds=GLOO_SECONDS)),
+        pg=ProcessGroupGloo(timeout=timedelta(seconds=gloo_seconds)),
         load_state_dict=load,
-        state_dict=lambda: {"model": loop.model.state_dict(), "optimizer": loop.optimizer.state_dict()},
-        min_replica_size=1,
+        state_dict=lambda: {"model": model.state_dict(), "optimizer": optimizer.state_dict()},
         use_async_quorum=False,  # the wrapper asks for it
         rank=0,
         world_size=1,
-        store_addr="127.0.0.1",
-        store_port=store_port,
-        lighthouse_addr=plan.address,
-        replica_id=plan.name,
-        hostname="127.0.0.1",
+        store_addr=store.host,
+        store_port=store.port,
+        hostname=store.host,
+        **options,
     )
 
 

@@ -152,7 +152,7 @@ def broker_and_outer(sites: Sites, scratch: Path) -> Iterator[str]:
     """Run a broker with keys and an outer at the first site. Yield the broker's address."""
     keys = KeyFolder(scratch / "keys")
     roles: dict[str, KeyRole] = {f"l{site}": "worker" for site in range(len(sites.namespaces))}
-    for name, role in {**roles, "outer": "outer"}.items():
+    for name, role in {**roles, "outer": "outer", "operator": "operator"}.items():
         keys.add(name, role, int(time.time()))
     where = f"tcp://{address(0)}"
     children: list[subprocess.Popen[Any]] = []
