@@ -32,3 +32,18 @@ def test_a_late_worker_and_an_absent_outer_lose_no_work(fleets):
 def test_the_benchmark_names_its_worst_fleet(fleets, capsys):
     fleets.summarise({fleets.draw(seed): fleets.Result(1 + seed / 10, None) for seed in range(8)})
     assert "late:\n1.700  seed 7, long, tuned rate" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("others", [(25, 0.5), (1, 48)], ids=["slow", "far"])
+@pytest.mark.parametrize("rate", ["low", "tuned"])
+def test_a_majority_of_stragglers_does_little_harm(fleets, others, rate):
+    result = fleets.measure(fleets.Case((fleets.Machine(1, 0.5), *[fleets.Machine(*others)] * 5), "short", rate))
+    assert max(result) < 1.1
+
+
+def test_an_outage_takes_about_a_fifth_of_the_budget(fleets):
+    simulator = fleets.Case((fleets.Machine(1, 0.5),) * 2, "short", "low", outer_away=(40, 1000)).simulator()
+    progress = []
+    simulator.at(999, lambda _: progress.append(simulator.progress))
+    simulator.run()
+    assert progress == [pytest.approx(0.4, abs=0.03)]
