@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import select
 import signal
 import subprocess
 import sys
@@ -13,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from isles.ops.chaos.targets import birth_of
 from support.start_barrier import contributors
 from support.wait import WAIT_SECONDS, until
 
@@ -110,6 +112,18 @@ class SmallRun:
         """Poll until `condition` holds. Fail if the process exits or the timeout expires first."""
         until(condition, description, [process])
 
+    def read_until(self, process: subprocess.Popen[str], text: str) -> str:
+        """Read standard output until it has `text`, and return it. `communicate` gives only the rest."""
+        output = bytearray()
+
+        def has_text() -> bool:
+            if select.select([process.stdout], [], [], 0)[0]:
+                output.extend(os.read(process.stdout.fileno(), 1 << 16))
+            return text.encode() in output
+
+        until(has_text, repr(text), [process], details=output.decode)
+        return output.decode()
+
     def pid(self, child: str) -> int:
         """Return the PID of a child's latest start."""
         return next(one["pid"] for one in reversed(self.events("up")) if one.get("child") == child and "pid" in one)
@@ -124,11 +138,13 @@ class SmallRun:
         """Kill all processes, the supervisor first so that it restarts none."""
         process.kill()
         process.communicate()
-        for child in {one["child"] for one in self.events("up") if one["event"] == "child.started"}:
+        pids = {self.pid(one["child"]) for one in self.events("up") if one["event"] == "child.started"}
+        for pid in pids:
             try:
-                os.kill(self.pid(child), signal.SIGKILL)
+                os.kill(pid, signal.SIGKILL)
             except ProcessLookupError:
                 continue
+        until(lambda: not any(map(birth_of, pids)), "the killed processes to release their locks")
 
     def close(self) -> None:
         for process in self._started:

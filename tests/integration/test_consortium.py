@@ -26,6 +26,7 @@ def test_two_sites_wait_for_each_other_survive_a_kill_and_validate_the_final_mod
     flags = ("--private-data", "--min-sites=2", "--workers=us=2", "--relays", "--save-best", "--keep-history")
     up = run.begin(*flags, "--tokens=40k", "--step-seconds=0.15")
     until(lambda: run.count("us-0", "sites.awaited") and run.count("us-1", "sites.awaited"), "the wait", [up])
+    run.read_until(up, "waiting for 1 more site to join")
     invited = run.isles("invite", run.run_dir, "--region=eu", "--name=eu", "--host=127.0.0.1")
     assert invited.returncode == 0, invited.stderr
     waiting = json.loads(run.isles("status", run.run_dir, "--json").stdout)
@@ -54,7 +55,7 @@ def test_two_sites_wait_for_each_other_survive_a_kill_and_validate_the_final_mod
     summary = run.finish(up)
     assert guest.wait(WAIT_SECONDS) == 0
     assert summary["restarts_by_process"] == {"us-1": 1}
-    for text in ("waiting for 1 more site to join", "weighted mean", "worst site: eu"):
+    for text in ("weighted mean", "worst site: eu"):
         assert text in output
     eu, us = summary["sites"]
     assert [(site["site"], site["num_workers"], site["is_final"]) for site in (eu, us)] == [

@@ -301,11 +301,10 @@ def test_a_killed_supervisor_leaves_no_orphans_and_the_run_can_be_resumed(up: Up
     until(lambda: has_event(run_dir, "broker", "round.committed"), "the first round", [process])
     process.kill()
     process.communicate()
-    children = pids(run_dir)
+    until(lambda: not any(map(is_alive, pids(run_dir).values())), "the orphans to end")
     code, _, err = finish(up("--workers=us=1", "--no-evaluator", "--rounds=12"))
     assert code == 0, err
     assert summary_of(run_dir)["rounds_committed"] >= 12
-    assert not any(is_alive(pid) for pid in children.values())
 
 
 # ------------------------------------------------------------------------------------------------------------- failures
