@@ -51,15 +51,17 @@ def chat_loss(folder, chats):
 def test_a_lora_run_trains_exactly_its_epochs_and_leaves_usable_models(
     small_run, tiny_model, chat_file, monkeypatch, start_together
 ):
-    start_together(2)
+    release = start_together(2, is_held=True)
     monkeypatch.setenv("HF_TOKEN", "hf_secret_of_this_machine")
     model, data, held_out = tiny_model(), chat_file(), chat_file(range(50, 56), "held-out.jsonl")
     flags = (f"--model={model.name}", f"--data={data.name}", f"--eval-data={held_out}", "--lora-rank=4", "--lr=0.01")
     single = "--set=worker.us-1.batch_size=2"
     process = small_run.start(*flags, single, "--workers=US=2", "--epochs=2", "--save-every=2k", "--save-best")
-    output, _ = process.communicate(timeout=3 * WAIT_SECONDS)
+    output = small_run.read_until(process, "too few to learn much")  # not printed once the run is over
+    release()
+    output += process.communicate(timeout=3 * WAIT_SECONDS)[0]
     assert output.count("LoRA trains") == 1
-    for part in ("loading libraries", "for each of 2 workers", "too few to learn much", "a LoRA adapter of", "--merge"):
+    for part in ("loading libraries", "for each of 2 workers", "a LoRA adapter of", "--merge"):
         assert part in output, part
     assert f"up --run-dir {small_run.run_dir} --epochs 4\n" in output
     for worker in ("us-0", "us-1"):  # the one that loses the race to start the run may adopt another batch size

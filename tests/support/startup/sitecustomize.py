@@ -70,7 +70,8 @@ def add_start_barrier(module):
         module.Learner.step = step
         os.makedirs(f"{folder}/{os.getpid()}", exist_ok=True)
         until(lambda: len(os.listdir(folder)) >= int(count), "the other learners", pause_seconds=0.01)
-        return step(*arguments, **options)
+        step(*arguments, **options)
+        until(lambda: not os.path.exists(f"{folder}.hold"), "the test")
 
     if folder:
         module.Learner.step = first_step
