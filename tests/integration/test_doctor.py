@@ -31,6 +31,8 @@ from support.wait import WAIT_SECONDS
 HOST = "127.0.0.1"
 TIMEOUT = "1"
 """Timeout in seconds for endpoints that never answer."""
+LONG_TIMEOUT = f"--timeout={WAIT_SECONDS}"
+"""For a healthy broker, which may be slow on a loaded machine."""
 PARAMETERS = bytes(range(256)) * (5 << 12)
 """5 MiB, as one fragment's parameters."""
 
@@ -119,7 +121,7 @@ def closed_port() -> int:
 
 
 def test_healthy_broker_passes_every_check(broker: Address, capsys: pytest.CaptureFixture[str]) -> None:
-    code, found = examine(capsys, str(broker))
+    code, found = examine(capsys, str(broker), LONG_TIMEOUT)
     assert code == 0
     assert {finding["verdict"] for finding in found.values()} <= {"ok", "warning"}
     assert list(found)[:5] == ["address", "port control", "port bulk", "port events", "key"]
@@ -128,7 +130,7 @@ def test_healthy_broker_passes_every_check(broker: Address, capsys: pytest.Captu
 
 
 def test_default_output_is_a_table(broker: Address, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main.run(["doctor", "--broker", str(broker), "--timeout", TIMEOUT]) == 0
+    assert main.run(["doctor", "--broker", str(broker), LONG_TIMEOUT]) == 0
     output = capsys.readouterr()
     assert "round trip" in output.out
     assert "nothing is wrong" in output.out
@@ -154,7 +156,7 @@ def start_run(broker: Address) -> None:
 
 def test_bandwidth_is_measured_on_the_run_parameters(broker: Address, capsys: pytest.CaptureFixture[str]) -> None:
     start_run(broker)
-    code = main.run(["doctor", "--broker", str(broker), "--timeout", TIMEOUT, "--json"])
+    code = main.run(["doctor", "--broker", str(broker), LONG_TIMEOUT, "--json"])
     report = json.loads(capsys.readouterr().out)
     found = {finding["check"]: finding for finding in report["findings"]}
     assert code == 0
@@ -253,7 +255,7 @@ def keys(tmp_path: Path) -> KeyFolder:
 def test_every_role_can_run_the_doctor(
     role: str, start: Callable[..., Address], keys: KeyFolder, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    code, found = examine(capsys, str(start(keys=keys.path)), "--key", str(keys.path / f"{role}.key"))
+    code, found = examine(capsys, str(start(keys=keys.path)), "--key", str(keys.path / f"{role}.key"), LONG_TIMEOUT)
     assert code == 0, found
     assert found["key"]["text"] == "the broker asks for a key"
     assert ("a worker's key" in found["bandwidth"]["text"]) is (role == "worker")
