@@ -1071,9 +1071,13 @@ class Alive(Message):
     scaling: Scaling | None = None
     """Set for a worker of a run with the feature `shared-scaling`."""
     lead_steps: Count = 0
-    """Steps that the learner may take while a contribution is open. 0 for no limit, as when no round can come."""
+    """Steps that the learner may take while a contribution is open. 0 for no lead, as in an outage."""
     waits_first: bool = False
     """The learner takes those steps after its versions have arrived instead."""
+    outage_steps: Count | None = None
+    """Steps that the learner may take while its work cannot be merged. 0 for no limit; None keeps the last value."""
+    outage: Annotated[str, Field(max_length=16)] = ""
+    """What is missing for its work to be merged: `outer`, `learners` or its own `transfers`. Empty if nothing is."""
 
 
 class Leave(Message):

@@ -6,7 +6,7 @@ Holders and cursors are stored in the index. A lease has no expiry of its own: i
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from typing import Final, Protocol
 
 from isles.brokers.store.index import Index
@@ -23,7 +23,7 @@ class Learners(Protocol):
     def live(self) -> frozenset[str]: ...
 
     @property
-    def stalled(self) -> Mapping[str, float]: ...
+    def halted(self) -> set[str]: ...
 
     @property
     def num_active(self) -> int: ...
@@ -90,7 +90,7 @@ class DataLeases:
         if num_missing > 0:
             # A learner that asks while idle has found only shards whose epochs are all read.
             if is_draining or not (held or self._index.free_shards(1, num_shards)):
-                self.free(self._learners.stalled.keys() - {learner})
+                self.free(self._learners.halted - {learner})
             # A slow learner's shards fall epochs behind. If it got them back, the run would wait for all those epochs.
             avoided = given_back if given_back and self._learners.is_outpaced(learner) else {}
             free = self._index.free_shards(num_missing + len(avoided), num_shards)
@@ -105,7 +105,7 @@ class DataLeases:
         if length := group.pass_length:
             cursor_max = (self._index.cursor_min(group.end, group.first) // length + 1) * length - 1
         if not num_held and not self._index.free_shards(1, group.end, group.first, cursor_max):
-            self.free(self._learners.stalled.keys() - {learner})
+            self.free(self._learners.halted - {learner})
         free = self._index.free_shards(group.num_wanted - num_held, group.end, group.first, cursor_max)
         self._index.put_shard_holder(free, learner)
 

@@ -67,6 +67,7 @@ def renew_plan(state: State, review: Review | None = None) -> list[Log]:
     if state.record is None:
         return []
     membership, last = state.membership, state.membership.plan
+    membership.outage = _outage(state, state.record)
     plan = membership.plan = plan_rounds(_run_shape(state, state.record), membership.speeds, last, review)
     if plan.order.waits_first == last.order.waits_first:
         return []
@@ -76,7 +77,6 @@ def renew_plan(state: State, review: Review | None = None) -> list[Log]:
 def _run_shape(state: State, record: RunRecord) -> RunShape:
     old_outers = (one for one in state.sessions if one.role == "outer" and one.protocol < WAIT_FIRST_PROTOCOL)
     has_old_outer = any(state.now - one.heard_at < state.settings.outer_lease_seconds for one in old_outers)
-    is_leased = state.leases.were_granted and state.leases.are_held(range(record.sync.num_fragments), state.now)
     return RunShape(
         record.sync,
         record.features,
@@ -86,9 +86,17 @@ def _run_shape(state: State, record: RunRecord) -> RunShape:
         may_wait_first=record.may_wait_first and not has_old_outer,
         num_required=state.num_required,
         outer_seconds=state.merge_seconds,
-        can_merge=(is_leased or is_outer_starting(state)) and len(state.membership.productive) >= state.num_required,
+        can_merge=not state.membership.outage,
         is_finished=state.ending.is_finished,
+        bounds_outages=record.bounds_outages,
     )
+
+
+def _outage(state: State, record: RunRecord) -> str:
+    is_leased = state.leases.were_granted and state.leases.are_held(range(record.sync.num_fragments), state.now)
+    if not (is_leased or is_outer_starting(state)):
+        return "outer"
+    return "learners" if len(state.membership.productive) < state.num_required else ""
 
 
 def is_outer_starting(state: State) -> bool:

@@ -166,7 +166,9 @@ class Membership:
         self.work = UnmergedWork(index)
         self.shards = DataLeases(index, self, num_shards)
         self.plan = RoundPlan()
-        """Set by `isles.brokers.core.fleet`, like `blocked`."""
+        """Set by `isles.brokers.core.fleet`, like `outage` and `blocked`."""
+        self.outage = ""
+        """Why no round can come, as in ALIVE."""
         self.blocked: frozenset[str] = frozenset()
         """The learners whose payloads do not move, and whose work the others make up for."""
         self._census: Census | None = None
@@ -306,6 +308,15 @@ class Membership:
         return {name: one.stepless_seconds for name, one in self._learners.items() if one.is_stalled}
 
     @property
+    def halted(self) -> set[str]:
+        """The learners that read no data, and whose shards others may need: stalled, or waiting while blocked."""
+        return set(filter(self._is_halted, self._learners))
+
+    def _is_halted(self, learner: str) -> bool:
+        known = self._wake(learner)
+        return known.is_stalled or (learner in self.blocked and _has_waited(known))
+
+    @property
     def hung(self) -> dict[str, float]:
         """`stalled`, without the learners that have paused for a validation."""
         return {name: seconds for name, seconds in self.stalled.items() if not self._learners[name].is_validating}
@@ -426,9 +437,9 @@ class Membership:
     def has_lost_shards(self, learner: str) -> bool:
         """Return whether the learner's shards were freed since it last received its shard list.
 
-        A stalled learner is not told yet, because its communication thread would lease them again.
+        A halted learner is not told yet, because its communication thread would lease them again.
         """
-        return not self._wake(learner).is_stalled and learner in self.shards.lost
+        return not self._is_halted(learner) and learner in self.shards.lost
 
     def is_outpaced(self, learner: str) -> bool:
         """Return whether a learner is a straggler, or another takes clearly quicker steps."""

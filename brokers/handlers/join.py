@@ -336,6 +336,8 @@ def handle_progress(state: State, session: Session, arrival: MessageArrived, mes
         pace=state.paces.get(session.id) if session.role == "worker" else None,
         lead_steps=lead.steps,
         waits_first=lead.waits_first,
+        outage_steps=0 if state.ending.is_finished else membership.plan.outage_steps.get(session.id),
+        outage="transfers" if session.id in membership.blocked else membership.outage,
     )
     return [*reply(arrival, alive), *ended]
 

@@ -166,6 +166,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "weights.not_final": ("learner", "text"),
     "weights.unconfirmed": ("learner", "text"),
     "model.described": ("num_parameters", "num_frozen", "num_tied", "num_averaged", "num_maximum", "num_skipped"),
+    "learner.waiting": ("learner", "cause", "text"),
     "learner.rolled_back": ("learner", "text"),
     "learner.reset": ("learner", "fragment", "reason", "tokens"),
     "learner.progressed": ("learner", "steps", "tokens", "loss", "learning_rate", "progress", "versions"),

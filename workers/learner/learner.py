@@ -1,8 +1,8 @@
 """Connect a PyTorch training loop to an isles run.
 
 Call `Learner.step` after each optimizer step; synchronisation runs in the background. A step costs one subtraction when
-a version has arrived, and one fragment copy to the host if no other thread can make it. During a broker outage training
-continues, and the work is submitted later.
+a version has arrived, and one fragment copy to the host if no other thread can make it. During an outage, training
+continues for up to a fifth of the run, and the work is submitted later.
 
 `Learner` holds the public API and its documentation. It passes each call on to a session: `session.local` in a single
 process, or `session.ranks` if several ranks train the model.
@@ -136,7 +136,7 @@ class Learner:
         checkpoint_seconds: Minimum time between checkpoints. It grows if copying would take over 1% of the time.
         join_timeout_seconds: Longest wait without progress while joining the run, and for the other ranks.
         drain_timeout_seconds: Longest wait without progress for the remaining work to be merged when leaving.
-        broker_timeout_seconds: Longest time to train without a broker. `step` or `flush` then writes a checkpoint and
+        broker_timeout_seconds: Longest time without a broker. `step` or `flush` then writes a checkpoint and
             raises `BrokerLostError`. Defaults to `ISLES_WORKER__BROKER_TIMEOUT_SECONDS`, or else 0: no limit.
         should_stop: Polled while waiting to join, for a round or for the final weights.
             True ends the wait and sets `stop_requested`.
@@ -352,8 +352,9 @@ class Learner:
         """Record one inner step, apply new versions and submit the work that is due.
 
         Call it after each optimizer step. It waits for a round only if the run would otherwise get fewer than
-        `sync.min_rounds`, or if a version is due in a deterministic run. `should_stop` ends such a wait. With
-        `private_data`, it lengthens the steps of a site that is too fast for its share.
+        `sync.min_rounds`, if an outage has lasted for a fifth of this learner's steps in the run, or if a version is
+        due in a deterministic run. `should_stop` ends such a wait. With `private_data`, it lengthens the steps of a
+        site that is too fast for its share.
 
         Args:
             tokens: Number of tokens in the step; 0 if the step was skipped. May be a torch or numpy scalar. Each
@@ -605,7 +606,7 @@ class Learner:
 
     @property
     def seconds_waited(self) -> float:
-        """Seconds for which `step` has waited, so that the run gets `sync.min_rounds`."""
+        """Seconds for which `step` has waited in outages, or so that the run gets `sync.min_rounds`."""
         return self._session.view.seconds_waited if self._session.is_started else 0.0
 
     @property

@@ -7,9 +7,12 @@ import pytest
 
 from isles import Budget
 from isles.proto import lead
-from isles.proto.messages import Lease
-from isles.proto.run_record import SyncSettings
-from isles.workers.learner.comm import thread
+from isles.proto.errors import BrokerLostError
+from isles.proto.messages import Finish, Lease
+from isles.proto.observability.logs import ListLogger
+from isles.proto.run_record import RunRecord, SyncSettings
+from isles.workers.learner.comm import join, thread
+from isles.workers.learner.sync import outage_wait
 from support.wait import WAIT_SECONDS, until
 
 STEPS = 400
@@ -77,7 +80,9 @@ class HungOuter:
 
 
 @pytest.mark.parametrize("ending", ["stop", "outer", "broker", "peer"])
-def test_a_wait_ends_with_a_stop_request_or_when_no_round_can_come(cluster, monkeypatch, ending):
+def test_a_wait_ends_with_a_stop_request_or_in_a_stored_run_when_no_round_can_come(cluster, monkeypatch, ending):
+    if ending in {"outer", "broker"}:
+        monkeypatch.setattr(join, "RunRecord", lambda **fields: RunRecord(**fields | {"bounds_outages": False}))
     cluster.kill_broker()
     cluster.lease_seconds = 600.0
     cluster.start_broker(outer_lease_seconds=2.0 if ending == "outer" else 600.0, session_idle_seconds=6000.0)
@@ -105,6 +110,42 @@ def test_a_wait_ends_with_a_stop_request_or_when_no_round_can_come(cluster, monk
                     b.learner.drain()
             training.result(WAIT_SECONDS)
             assert (a.learner.num_steps < STEPS / 2) == (ending == "stop")
+        finally:
+            stop.set()
+
+
+@pytest.mark.parametrize(
+    ("outage", "ending"),
+    [("outer", "return"), ("outer", "stop"), ("outer", "finish"), ("broker", "stop"), ("broker", "timeout")],
+)
+def test_a_learner_trains_through_a_fifth_of_the_run_in_an_outage(cluster, monkeypatch, outage, ending):
+    monkeypatch.setattr(outage_wait, "NOTICE_SECONDS", 0.0)
+    monkeypatch.setattr(thread, "LOST_SECONDS", 0.2 if outage == "broker" else 600.0)
+    stop, log = threading.Event(), ListLogger()
+    with cluster.make(should_stop=stop.is_set, log=log, **OPTIONS) as toy, ThreadPoolExecutor() as pool:
+
+        def train():
+            while not toy.learner.budget_reached and not stop.is_set():
+                toy.train()
+
+        if outage == "broker":
+            cluster.kill_broker()
+        until(lambda: toy.learner._running.comm_thread._lead.outage == outage, "the outage")
+        training = pool.submit(train)
+        try:
+            until(lambda: "learner.waiting" in log.events() and toy.learner.seconds_waited, "the wait")
+            assert toy.learner.num_steps == toy.learner._running.machine.fragments[0].open.taken_at + STEPS // 5
+            match ending:
+                case "return":
+                    cluster.start_outer()
+                case "stop":
+                    stop.set()
+                case "finish":
+                    cluster.ask(Finish())
+                case "timeout":
+                    toy.learner._options.broker_timeout_seconds = 0.1
+            assert isinstance(training.exception(WAIT_SECONDS), BrokerLostError if ending == "timeout" else type(None))
+            assert (toy.learner.num_steps >= STEPS) == (ending == "return")
         finally:
             stop.set()
 

@@ -5,8 +5,10 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
+from isles.proto.messages import SyncCosts, Timing
 from isles.proto.observability.logs import Logger
 from isles.proto.observability.validation_marks import stretches_done
+from isles.proto.round_plan import RoundPlan, RunShape, Speed, plan_rounds
 from isles.proto.run_record import PRIVATE_SITES, Budget, RunRecord, raise_budget_command
 from isles.workers.learner.comm.thread import CommThread
 from isles.workers.learner.sync.counters import Counters
@@ -96,6 +98,14 @@ class RunProgress:
         estimate = self._comm_thread.estimate
         num_reports = REPORTS_PER_BUDGET * (1 + (estimate.workload.num_peers if estimate else 0))
         return (self.record.budget.tokens or math.inf) / num_reports
+
+    def guess_outage_steps(self, step_tokens: int) -> int:
+        """Return the limit in an outage for learners of equal speed. The broker may fail before it has seen a step."""
+        record, estimate = self.record, self._comm_thread.estimate
+        share = math.ceil((record.budget.tokens or 0) / (1 + (estimate.workload.num_peers if estimate else 0)))
+        run = RunShape(record.sync, record.features, share, record.min_rounds, bool(record.bandwidth_mbit))
+        speeds = {"own": Speed(0.0, step_tokens, Timing(can_wait=True), SyncCosts())}
+        return plan_rounds(run._replace(bounds_outages=True), speeds, RoundPlan()).outage_steps.get("own", 0)
 
     def warn_if_short(self, watch: ShortRunWatch, scale_max: float) -> None:
         """Log a warning if the live learners get too few steps each.

@@ -16,6 +16,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from concurrent.futures import Executor, ThreadPoolExecutor
+from dataclasses import replace
 from functools import partial
 from queue import SimpleQueue
 from typing import Final, TypeVar
@@ -231,7 +232,7 @@ class CommThread:
                     self.is_connected = since is None or self._clock.now() - since <= LOST_SECONDS
                     self.watch.count_silence(since, self._clock.now())
                     if not self.is_connected:
-                        self._limit_lead(LeadLimited(0))
+                        self._limit_lead(LeadLimited(0, outage="broker"))
         except IslesError as error:
             self.mailbox.fail(error)
         except BaseException:
@@ -445,13 +446,15 @@ class CommThread:
         self.watch.pace = alive.pace
         self.watch.scaling = alive.scaling
         self.estimate = Estimate(report, alive.workload) if alive.workload and report.unmerged else None
-        self._limit_lead(LeadLimited(alive.lead_steps, alive.waits_first))
+        self._limit_lead(LeadLimited(alive.lead_steps, alive.waits_first, alive.outage_steps, alive.outage))
         if self._sync.has_dynamic_interval:
             self.mailbox.set_step_times(StepTimesReported(alive.typical_step_seconds, report.step_seconds))
         if alive.has_lost_shards and self._shard_request.num_wanted and not self._connection.client.is_asking(Shards):
             self._ask_shards()
 
     def _limit_lead(self, lead: LeadLimited) -> None:
+        if lead.outage_steps is None:  # this event may replace an undelivered one
+            lead = replace(lead, outage_steps=self._lead.outage_steps)
         if lead != self._lead:
             self._lead = lead
             self.mailbox.limit_lead(lead)

@@ -164,6 +164,8 @@ class LocalSession(LearnerSession):
         tokens = parts.faults.check_step(tokens, cursor, self._has_bad_metrics)
         if self._is_flushing:
             self._end_flush()
+        if tokens and not own_progress.counters.tokens and self.record.bounds_outages:
+            parts.machine.assume_outage_steps(parts.run_progress.guess_outage_steps(tokens))
         seconds = own_progress.count_step(tokens, begun)
         parts.checkpoints.has_unsaved_steps = True
         parts.executor.take_step(tokens, seconds, cursor)  # applies new versions, and submits the deltas that are due
@@ -179,7 +181,7 @@ class LocalSession(LearnerSession):
         """Cross boundaries without steps, for as long as the state machine says and another step is wanted."""
         parts, clock = self.parts, self._options.clock
         while (until := parts.machine.wait_until) is not None:
-            if parts.run_progress.budget_reached or self._access.poll_stop():
+            if parts.run_progress.budget_reached or self._access.poll_stop() or self.has_lost_broker():
                 break
             parts.executor.snapshots.finish()
             parts.comm_thread.mailbox.wait(min(SLICE_SECONDS, until - clock.now()))

@@ -47,11 +47,14 @@ class StepTimesReported:
 
 @value
 class LeadLimited:
-    """The steps that the learner may take while a contribution is open. 0 for no limit, as when no round can come."""
+    """The steps that the learner may take while a contribution is open. 0 for no lead, as in an outage."""
 
     steps: int
     waits_first: bool = False
     """Whether it takes them after the versions have arrived instead."""
+    outage_steps: int | None = None
+    outage: str = ""
+    """Both as in ALIVE. The outage is `broker` while that does not answer."""
 
 
 @value

@@ -29,7 +29,7 @@ class RoundWait:
         self.waits_first = False
         """Whether those steps follow the versions instead."""
         self.until: float | None = None
-        """The time at which the present wait runs out, or None if the learner does not wait."""
+        """The time at which the present wait runs out, or None if the learner does not wait. Infinite in an outage."""
         self._rounds = WorkMeter([1] * num_fragments)
         self._overlapped = WorkMeter([1] * num_fragments)
         self._whitened: set[int] = set()
@@ -91,7 +91,7 @@ class RoundWait:
     def wait(self, states: Sequence[FragmentSyncState], now: float) -> None:
         """Begin or continue to wait for the oldest open contribution, unless that wait has run out."""
         _, fragment, awaited = min((one.open.taken_at, one.fragment, one.open.id) for one in states if one.open)
-        if self.until is None or awaited != self._awaited:
+        if self.until is None or self.until == math.inf or awaited != self._awaited:
             self._awaited, self.until = awaited, now + self.bound_seconds
         elif now >= self.until:
             self._given_up, self.until = (fragment, states[fragment].base), None

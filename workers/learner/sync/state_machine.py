@@ -8,14 +8,14 @@ and seconds are subtracted when a version that contains it is applied, just like
 
 A learner that has reached its allowed lead takes no step while `wait_until` is set. It still crosses boundaries, and so
 applies versions and answers the sync requests of peers that wait for another fragment. One that waits first does so
-while any contribution is open (see `joint_submission`).
+while any contribution is open (see `joint_submission`). In an outage, the limit is that of `outage_wait`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from math import ceil
+from math import ceil, inf
 from types import MappingProxyType
 from typing import Final
 
@@ -70,6 +70,7 @@ from isles.workers.learner.sync.fragment_state import (
     stagger,
 )
 from isles.workers.learner.sync.joint_submission import JointSubmission
+from isles.workers.learner.sync.outage_wait import OutageWait
 from isles.workers.learner.sync.round_wait import RoundWait
 
 NOT_FINITE: Final = "not finite"
@@ -104,6 +105,7 @@ class SyncStateMachine:
         self._num_steps = num_steps
         self._interval = SyncInterval(sync, is_automatic=is_automatic)
         self._wait = RoundWait(sync.num_fragments)
+        self._outage = OutageWait()
         self._joint = JointSubmission(sync.num_fragments)
         self.encoding: ContributionId | None = None
         """The contribution whose PayloadEncoded the next fragment of a joint submission waits for."""
@@ -258,6 +260,11 @@ class SyncStateMachine:
         """Cancel a drain: contributions follow the sync interval again."""
         self._is_draining = False
 
+    def assume_outage_steps(self, steps: int) -> None:
+        """Set the limit in an outage, unless the broker has given one."""
+        if self._outage.steps_max is None:
+            self._outage.steps_max = steps
+
     def release_shards(self, shards: Iterable[int]) -> None:
         """Stop reporting the cursors of data shards that were returned to the broker."""
         for shard in shards:
@@ -284,7 +291,9 @@ class SyncStateMachine:
             case RolledBack():
                 return self._handle_rollback(event.versions)
             case LeadLimited(steps=steps):
-                self._wait.limit(steps, waits_first=event.waits_first)
+                if steps or self._wait.lead_steps:  # or a learner without a lead would never measure a round
+                    self._wait.limit(steps, waits_first=event.waits_first)
+                self._outage.limit(event.outage_steps, event.outage)
                 self._interval.limit(steps)
                 return []
             case DrainRequested():
@@ -396,19 +405,27 @@ class SyncStateMachine:
             instructions = self._complete_rollback()
         else:
             instructions = self._cross_in_order() if self.sync.is_deterministic else self._cross_freely()
-        if self._is_ahead and not any(map(self._owes_step, self._trained)):
-            self._wait.wait(self._trained, self._now)
-        else:
+        if not self._is_ahead or any(map(self._owes_step, self._trained)):
             self._wait.until = None
+        else:
+            if self._is_lead_spent:
+                self._wait.wait(self._trained, self._now)
+            if self._outage.is_waiting and not self._is_lead_spent:  # also if that wait has just run out
+                self._wait.until = inf
+            instructions += self._outage.explain(self.learner, self._now)
         counted = self._tokens_counted
         self._offsets = tuple((state.base or 0, state.tokens - counted) for state in self._trained)
         return instructions
 
     @property
     def _is_ahead(self) -> bool:
-        """Whether the allowed lead is used up. A drain or a rollback does not wait here."""
+        """Whether the allowed steps are used up. A drain or a rollback does not wait here."""
         if self._is_draining or self._is_rolling_back:
             return False
+        return self._is_lead_spent or self._outage.is_waiting
+
+    @property
+    def _is_lead_spent(self) -> bool:
         return self._wait.steps_left(self._trained, self._num_steps) <= 0
 
     @property
@@ -445,6 +462,8 @@ class SyncStateMachine:
         if self._needs_order and self.is_ready:
             self._needs_order = False
             stagger(self._states, self.sync.num_fragments, self._interval.steps)
+        if self._outage.steps_max is not None:
+            self._outage.review(self._trained, self._num_steps, self._now, self._wait.bound_seconds)
         instructions += self._contribute()
         self._num_quiet = self._count_quiet()
         return instructions
@@ -457,7 +476,7 @@ class SyncStateMachine:
                 return 0
             if state.can_contribute:
                 longest = max(longest, state.clock)
-        until_wait = self._wait.steps_left(self._trained, self._num_steps)
+        until_wait = min(wait.steps_left(self._trained, self._num_steps) for wait in (self._wait, self._outage))
         remaining = min(self._interval.steps - longest, self._steps_until_turn(), until_wait)
         return 0 if self._is_draining or self._waits_first else max(0, int(remaining) - 1)
 
@@ -629,8 +648,10 @@ class SyncStateMachine:
         return state.tokens > 0 or (self._is_draining and self._is_exact_drain)
 
     def _is_urgent(self, state: FragmentSyncState) -> bool:
-        if self._is_draining or self._pending[state.fragment].sync_request is None:
-            return self._is_draining
+        if self._is_draining or self._outage.is_waiting:  # an outage may also have lost the sync requests
+            return True
+        if self._pending[state.fragment].sync_request is None:
+            return False
         # Without steps nothing becomes due, so a learner that waits answers even where sync requests are off.
         return not self.sync.is_deterministic and (self.sync.has_cues or self._is_ahead)
 
@@ -639,6 +660,7 @@ class SyncStateMachine:
         new_id = ContributionId(self.learner, state.fragment, self.incarnation, self._num_contributions)
         self._pending[state.fragment].sync_request = None
         self._wait.begin_round(state.fragment, self._now)
+        self._outage.begin_round(state.fragment, self._now)
         return state.open_contribution(new_id, taken_at=self._num_steps, cursor=dict(self._cursor))
 
     def _opened(self, named: ContributionId) -> FragmentSyncState | None:

@@ -11,7 +11,7 @@ from isles.brokers.handlers.join import PROTOCOL_MAX
 from isles.ops.monitor.rounds import rounds_view
 from isles.ops.monitor.sync_text import describe_sync
 from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL, AUTOMATIC
-from isles.proto.messages import AskStatus, Lease, Leave, List, Offer, Progress, SyncCosts, Timing, Upload
+from isles.proto.messages import AskStatus, Lease, Leave, List, Offer, Progress, Shards, SyncCosts, Timing, Upload
 from isles.proto.round_plan import plan_rounds
 from isles.proto.run_record import FEATURES, Budget
 from support.broker_harness import BrokerHarness, blob_of
@@ -188,7 +188,7 @@ def test_a_released_worker_gets_no_limit_but_counts_in_the_shares(make_run):
     assert run.beat("b", 0.15).lead_steps == 25
 
 
-def test_nobody_waits_while_the_outer_is_away_or_lacks_its_learners(make_run):
+def test_there_is_no_lead_while_the_outer_is_away_or_lacks_its_learners(make_run):
     run = make_run()
     run.broker.advance(RoutingSettings().outer_lease_seconds)
     assert run.leads(0.1, 0.1) == [0, 0]
@@ -196,6 +196,32 @@ def test_nobody_waits_while_the_outer_is_away_or_lacks_its_learners(make_run):
     assert run.leads(0.1, 0.1) == [0, 0]
     run.lease(num_required=3)
     assert run.leads(0.1, 0.1) == [50, 50]
+
+
+@pytest.mark.parametrize(
+    ("fields", "steps"), [({"bounds_outages": True}, 300), ({"bounds_outages": True, "min_rounds": 0}, 0), ({}, None)]
+)
+def test_a_learner_is_told_its_limit_in_an_outage_and_the_cause(make_run, fields, steps):
+    run = make_run(**fields)
+    run.leads(0.1, 0.3)
+    replies = [run.beat("a")]
+    run.broker.advance(RoutingSettings().outer_lease_seconds)
+    replies.append(run.beat("a"))
+    run.lease(num_required=4)
+    replies.append(run.beat("a"))
+    assert [(one.outage_steps, one.outage) for one in replies] == [(steps, ""), (steps, "outer"), (steps, "learners")]
+
+
+def test_a_blocked_learner_that_waits_keeps_its_limit_but_not_the_data_that_others_need(make_run):
+    run = make_run(bounds_outages=True)
+    wanted = Shards(num_wanted=1, num_shards=1)
+    assert run.workers["a"].ask(wanted).shards
+    for waited_seconds in (0, 1):
+        run.beat("b")
+        alive = run.beat("a", fields={"is_bulk_blocked": True}, waited_seconds=waited_seconds)
+        run.broker.advance(1)
+        assert len(run.workers["b"].ask(wanted).shards) == waited_seconds
+    assert (alive.outage_steps, alive.outage) == (None, "transfers")
 
 
 def test_learners_wait_for_an_outer_that_is_still_starting(make_run):

@@ -7,6 +7,7 @@ from isles.workers.learner.sync.events import (
     Boundary,
     DrainRequested,
     LeadLimited,
+    Log,
     PayloadEncoded,
     RolledBack,
     SubmitDelta,
@@ -191,3 +192,65 @@ def test_the_whitening_that_waiting_first_allows_is_left_out_of_the_report(kit, 
     [delta] = run_ahead(kit, machine)
     merge(kit, machine, delta, now=8.0, is_whitened=is_whitened)
     assert (machine.round_seconds, machine.overlapped_seconds, machine.waits_to_whiten) == (8, seconds, seconds == 4)
+
+
+def causes_at(machine, now):
+    logs = [one for one in machine.handle(Boundary(), now) if isinstance(one, Log)]
+    return [one.fields["cause"] for one in logs if one.event == "learner.waiting"]
+
+
+@pytest.mark.parametrize("outage", ["outer", "learners", "broker", "transfers", "a later cause"])
+def test_an_outage_allows_its_steps_and_then_a_wait_that_is_explained_once(kit, outage):
+    machine = kit.make_started()
+    machine.handle(LeadLimited(4, outage_steps=20), 0.0)
+    machine.handle(LeadLimited(0, outage=outage), 0.0)
+    [delta] = run_ahead(kit, machine)
+    assert [causes_at(machine, now) for now in (1.0, 5.0, 1e6)] == [[], [outage], []]
+    run_ahead(kit, machine)
+    assert machine.num_steps == delta.steps + 20
+    merge(kit, machine, delta)
+    assert machine.wait_until is None
+
+
+@pytest.mark.parametrize(("lead", "waits_first"), [(0, False), (4, False), (4, True)])
+def test_an_overdue_round_counts_as_an_outage(kit, lead, waits_first):
+    machine = kit.make_started()
+    machine.handle(LeadLimited(lead, waits_first, 20), 0.0)
+    [delta] = run_ahead(kit, machine, 10)
+    machine.handle(Boundary(), FIRST_WAIT_SECONDS)
+    run_ahead(kit, machine)
+    assert (machine.num_steps, causes_at(machine, 1e6)) == (delta.steps + 20, ["overdue"])
+
+
+def test_without_an_outage_a_single_learner_never_waits_and_measures_its_rounds(kit):
+    machine = kit.make_started()
+    machine.handle(LeadLimited(0, outage_steps=20), 0.0)
+    [delta] = run_ahead(kit, machine)
+    machine.handle(LeadLimited(0, outage_steps=21), 0.0)
+    merge(kit, machine, delta, now=7.0)
+    assert (machine.num_steps, machine.round_seconds) == (100, 7.0)
+
+
+@pytest.mark.parametrize(
+    ("event", "is_over"),
+    [
+        (LeadLimited(0), False),
+        (LeadLimited(30, outage_steps=60), False),
+        (LeadLimited(0, outage_steps=0), True),
+        (DrainRequested(), True),
+        (RolledBack([7]), True),
+    ],
+)
+def test_a_broker_that_knows_too_few_speeds_does_not_end_the_wait(kit, event, is_over):
+    machine = kit.make_started()
+    machine.handle(LeadLimited(0, outage_steps=20, outage="broker"), 0.0)
+    run_ahead(kit, machine)
+    machine.handle(event, 1.0)
+    machine.handle(Boundary(), 1.0)
+    assert (machine.wait_until is None) == is_over
+
+
+def test_a_learner_submits_every_fragment_before_it_waits_in_an_outage(kit):
+    machine = kit.make_started(num_fragments=3, interval_steps=30)
+    machine.handle(LeadLimited(0, outage_steps=2, outage="outer"), 0.0)
+    assert work_of(run_ahead(kit, machine)) == {0: 10, 1: 12, 2: 12}
