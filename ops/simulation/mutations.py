@@ -32,6 +32,7 @@ from isles.proto.client.transfers import Download as Receiving
 from isles.proto.client.transfers import Upload
 from isles.proto.messages import Accepted
 from isles.workers.learner.sync import state_machine
+from isles.workers.learner.sync.outage_wait import OutageWait
 from isles.workers.learner.sync.round_wait import RoundWait
 from isles.workers.learner.sync.state_machine import SyncStateMachine
 
@@ -221,6 +222,10 @@ def _waiting_without_a_bound(patch: Patch) -> None:
     patch(RoundWait, "bound_seconds", float("inf"))
 
 
+def _training_through_any_outage(patch: Patch) -> None:
+    patch(OutageWait, "steps_left", lambda *args: float("inf"))
+
+
 def _waiting_for_outers_that_are_away(patch: Patch) -> None:
     patch(Leases, "are_held", lambda *args: True)
 
@@ -255,6 +260,7 @@ MUTATIONS: Final[dict[str, Callable[[Patch], None]]] = {
     "rollback-fence": _merging_work_from_before_a_rollback,
     "wait-bound": _waiting_without_a_bound,
     "wait-for-outer": _waiting_for_outers_that_are_away,
+    "outage-bound": _training_through_any_outage,
 }
 """Rule name -> function that disables the rule."""
 

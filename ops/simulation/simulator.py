@@ -441,7 +441,7 @@ class Simulator:
         self._schedule_fault()
         timeline.plan(FAULT_TICK_SECONDS, self._maybe_inject_fault)
         timeline.plan(LEAVE_TICK_SECONDS, self._consider_leave)
-        self.waits = WaitChecker()
+        self.waits = WaitChecker(seed)
         self.ending = EndingChecker(self.machine.broker.index)
         self._operator = self._start_operator() if is_ending_seed(seed) else None
 
@@ -613,7 +613,8 @@ class Simulator:
         if actor.session.is_draining:
             actor.boundary(now)
         else:
-            self.waits.on_turn(slot, self.timeline.now, has_outer=self._has_outer(), is_waiting=actor.is_waiting)
+            has_outer, has_disk = self._has_outer(), not self.machine.is_disk_full
+            self.waits.on_turn(slot, actor.session, self.timeline.now, has_outer=has_outer, has_disk=has_disk)
             if actor.take_turn():
                 item = item_id_of(slot.index, actor.session.cursor.get(slot.index, 0))
                 self.invariants.rollbacks.on_step(item, bases)

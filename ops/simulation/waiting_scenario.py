@@ -11,6 +11,7 @@ from isles.ops.simulation.ending_scenario import is_ending_seed
 from isles.ops.simulation.nodes.process import LearnerSlot
 from isles.proto.automatic import AUTOMATIC
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.workers.learner.sync.state_machine import SyncStateMachine
 
 SEED_PERIOD: Final = 19
 """With SEED_OFFSET, selects the seeds. Some of them also have relays, sites or rollbacks."""
@@ -23,13 +24,20 @@ OUTERS_AWAY_SECONDS: Final = 45.0
 DISK_FULL_SECONDS: Final = 180.0
 """Length of an outage that no learner is told of, so that only the bound ends its wait."""
 NOTICE_SECONDS: Final = 20.0
-"""Longest wait of a learner while the outers are away: a lease, a heartbeat and a network fault."""
+"""Longest wait in a run from before 0.9.0 while the outers are away: a lease, a heartbeat and a network fault."""
+OUTAGE_STEPS_MAX: Final = 4 * STEPS_PER_ROUND
+"""The limit in an outage of a learner that trains alone."""
 STANDSTILL_SECONDS_MAX: Final = 150.0
 """Longest time for which every learner may wait. Rounds that other faults have slowed lengthen the bound."""
 
 
 def is_waiting_seed(seed: int) -> bool:
     return seed % SEED_PERIOD == SEED_OFFSET and not is_ending_seed(seed)
+
+
+def bounds_outages(seed: int) -> bool:
+    """Return whether a seed limits the steps in an outage. The other waiting seeds are like runs from before 0.9.0."""
+    return is_waiting_seed(seed) and bool(seed // (2 * SEED_PERIOD) % 2)
 
 
 def with_quorum(seed: int, sync: SyncSettings) -> SyncSettings:
@@ -46,23 +54,36 @@ def with_waiting(record: RunRecord) -> RunRecord:
         return record
     budget = Budget(tokens=STEPS_PER_ROUND * MIN_ROUNDS)
     update = {"features": AUTOMATIC, "bandwidth_mbit": None, "budget": budget, "min_rounds": MIN_ROUNDS}
-    return record.model_copy(update=update | {"may_wait_first": record.seed % 3 == 0})
+    rules = {"may_wait_first": record.seed % 3 == 0, "bounds_outages": bounds_outages(record.seed)}
+    return record.model_copy(update=update | rules)
 
 
 class WaitChecker:
-    """Checks that no schedule of faults leaves everyone waiting, and that nobody waits for an outer that is away."""
+    """Checks that no schedule of faults leaves everyone waiting, and that learners follow the rule for outages."""
 
-    def __init__(self) -> None:
+    def __init__(self, seed: int) -> None:
+        self._bounds_outages = bounds_outages(seed)
+        self._steps_in_vain: dict[str, int] = {}
+        """Incarnation -> its step count once it had time to notice that the outers are away."""
+        self._outer_seen_at = 0.0
         self.num_waits = 0
         """Turns in which a learner took no step."""
         self._stepped_at = 0.0
         self._seconds_in_vain: dict[str, float] = defaultdict(float)
 
-    def on_turn(self, slot: LearnerSlot, now: float, *, has_outer: bool, is_waiting: bool) -> None:
+    def on_turn(
+        self, slot: LearnerSlot, machine: SyncStateMachine, now: float, *, has_outer: bool, has_disk: bool
+    ) -> None:
         """Check a turn of a learner that is training."""
+        is_bounded = self._bounds_outages and any(state.open for state in machine.fragments)
         if has_outer:
+            self._outer_seen_at = now
             self._seconds_in_vain.clear()
-        if not is_waiting:
+            self._steps_in_vain.clear()
+        elif is_bounded and now - self._outer_seen_at > NOTICE_SECONDS:
+            steps = machine.num_steps - self._steps_in_vain.setdefault(machine.incarnation, machine.num_steps)
+            assert steps <= OUTAGE_STEPS_MAX, f"{slot.name} trains on although no outer runs"
+        if machine.wait_until is None or (self._bounds_outages and not (has_outer and has_disk)):
             self._stepped_at = now
             return
         self.num_waits += 1

@@ -8,14 +8,17 @@ from isles.brokers.core import router
 from isles.brokers.core.fleet import review_fleet
 from isles.ops.simulation.mixed_scenario import is_mixed_seed
 from isles.ops.simulation.simulator import Simulator
-from isles.ops.simulation.waiting_scenario import is_waiting_seed
+from isles.ops.simulation.waiting_scenario import bounds_outages, is_waiting_seed
 from isles.workers.learner.sync.joint_submission import JointSubmission
 
 SEEDS = [seed for seed in range(100) if is_waiting_seed(seed)]
+CI_SEEDS = SEEDS[0], next(filter(bounds_outages, SEEDS))
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", [SEEDS[0], *(pytest.param(seed, marks=pytest.mark.soak) for seed in SEEDS[1:])])
+@pytest.mark.parametrize(
+    "seed", [pytest.param(one, marks=() if one in CI_SEEDS else pytest.mark.soak) for one in SEEDS]
+)
 def test_no_schedule_of_faults_leaves_everyone_waiting(seed, monkeypatch):
     jointly = create_autospec(JointSubmission.due, side_effect=JointSubmission.due)
     monkeypatch.setattr(JointSubmission, "due", jointly)

@@ -201,6 +201,10 @@ class BrokerMachine:
         self._files.free = 0
         self._timeline.plan(until, self._empty_disk)
 
+    @property
+    def is_disk_full(self) -> bool:
+        return not self._files.free
+
     def _empty_disk(self) -> None:
         self._files.free = FREE_BYTES
 

@@ -46,6 +46,8 @@ from isles.workers.learner.sync.delta import PendingDelta
 from isles.workers.learner.sync.fragment_state import FragmentSyncState
 from isles.workers.learner.sync.state_machine import SyncStateMachine
 
+OUTAGE_STEPS_DIVISOR: Final = 5000
+"""Shortens the limit in an outage to four leads, as in a run of twenty rounds. A waiting seed's budget is endless."""
 ROUND_TIME_FACTOR: Final = 20.0
 """Learners report their rounds as this much slower, so that a run which may wait first mostly does."""
 
@@ -145,7 +147,7 @@ class LearnerActor:
             self.start(now)
         self._handle_client_output(self.client.tick(now), now)
         if self.client.is_asking(Progress) and now - self._beat_at > LOST_SECONDS:
-            self._dispatch(events.LeadLimited(0), now)
+            self._dispatch(events.LeadLimited(0, outage="broker"), now)
 
     def poll(self, now: float) -> None:
         """Request the latest version of each fragment with a new notification."""
@@ -336,7 +338,8 @@ class LearnerActor:
                 self._follow_run(reply, now)
 
     def _follow_run(self, alive: Alive, now: float) -> None:
-        self._dispatch(events.LeadLimited(alive.lead_steps, alive.waits_first), now)
+        outage_steps = alive.outage_steps and max(1, alive.outage_steps // OUTAGE_STEPS_DIVISOR)
+        self._dispatch(events.LeadLimited(alive.lead_steps, alive.waits_first, outage_steps, alive.outage), now)
         if (state := alive.run_state) is None or state.budget.amount < self._budget_amount:
             return
         is_raised, self._budget_amount = state.budget.amount > self._budget_amount, state.budget.amount
