@@ -686,6 +686,8 @@ class Workload(Part):
     """Lowest cursor of all data shards once every live learner is draining; 0 until then."""
     num_waiting: Count = 0
     """Other live learners whose last report showed a wait for a round."""
+    is_due: bool = False
+    """`tokens_peers` will soon be merged or lost: no peer has paused, or one that holds some has fallen silent."""
 
 
 class Scaling(Part):

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
@@ -48,6 +48,10 @@ OVERDUE_STEPS: Final = 3.0
 """Step durations without progress before a learner's throughput decays. With minute-long steps, most PROGRESS
 messages report nothing new.
 """
+PAUSE_SECONDS_MIN: Final = 1.0
+"""A learner whose step is overdue has paused, as at a barrier, after at least this time. Quick steps vary widely."""
+SILENT_LEASES: Final = 0.25
+"""Part of a lease without a message after which a learner may have died: over two default heartbeats."""
 STALLED_STEPS: Final = 10.0
 """Step durations without a step after which a learner is stalled. The limit is at least one lease period."""
 FIRST_STEP_SECONDS_MAX: Final = 1800.0
@@ -135,6 +139,17 @@ class Presence(NamedTuple):
     """It is live, and neither stalled, blocked nor drained."""
 
 
+class _Work(NamedTuple):
+    """What some learners add to a peer's `Workload`."""
+
+    num_peers: int = 0
+    tokens: int = 0
+    num_training: int = 0
+    num_waiting: int = 0
+    num_paused: int = 0
+    tokens_silent: int = 0
+
+
 @dataclass
 class Census:
     """The figures of the whole fleet that heartbeats are answered from."""
@@ -142,9 +157,9 @@ class Census:
     typical_step_seconds: float
     scaling: Scaling
     not_finite: frozenset[str]
-    work: dict[str, tuple[int, int, int, int]]
-    """Productive learner -> what it adds to a peer's `Workload`: itself, tokens, and whether it trains and waits."""
-    totals: list[int]
+    work: dict[str, _Work]
+    """Of each productive learner."""
+    totals: _Work
     num_settled: int
     """`UnmergedWork.num_settled` at the time. Tokens that have been merged since would count twice."""
     num_reports: int = 0
@@ -172,6 +187,7 @@ class Membership:
         self.blocked: frozenset[str] = frozenset()
         """The learners whose payloads do not move, and whose work the others make up for."""
         self._census: Census | None = None
+        self._reported_at = now
         self._index = index
         self._lease_seconds = lease_seconds
         self._peak_rate = float(index.value(PEAK_RATE) or 0)
@@ -224,6 +240,7 @@ class Membership:
     def progress(self, learner: str, message: Progress, now: float) -> None:
         """Record a learner's monotonic counters and measure its throughput on the broker's clock."""
         known = self._wake(learner)
+        self._reported_at = now
         self._age_census(known, message)
         known.is_starting = False
         has_validated, known.is_validating = known.is_validating and not message.is_validating, message.is_validating
@@ -283,9 +300,12 @@ class Membership:
             self._census = Census(*figures, work, _totals(*work.values()), self.work.num_settled)
         return self._census
 
-    def _work_of(self, learner: str) -> tuple[int, int, int, int]:
-        known = self._learners[learner]
-        return 1, self.work.unmerged([learner]), not known.is_draining, _is_waiting(known)
+    def _work_of(self, learner: str) -> _Work:
+        known, tokens = self._learners[learner], self.work.unmerged([learner])
+        step_seconds = known.timing.step_seconds or known.step_seconds
+        has_paused = known.stepless_seconds > max(PAUSE_SECONDS_MIN, OVERDUE_STEPS * step_seconds)
+        is_silent = self._reported_at - known.heard_at > SILENT_LEASES * self._lease_seconds
+        return _Work(1, tokens, not known.is_draining, _is_waiting(known), has_paused, tokens * is_silent)
 
     @property
     def overdue(self) -> list[str]:
@@ -373,12 +393,12 @@ class Membership:
         census = self.census
         peers = census.totals
         if learner in census.work:
-            peers = [total - own for total, own in zip(peers, census.work[learner], strict=True)]
+            peers = _Work(*(total - own for total, own in zip(peers, census.work[learner], strict=True)))
             census.work[learner] = self._work_of(learner)
             census.totals = _totals(peers, census.work[learner])
         elif learner in self.blocked:  # or each blocked learner would train for all the others
             peers = _totals(peers, *map(self._work_of, self.blocked - {learner}))
-        num_peers, tokens_peers, num_training, num_waiting = peers
+        num_peers, tokens_peers, num_training, num_waiting, num_paused, tokens_silent = peers
         is_idle = not num_training and self._wake(learner).is_draining
         if is_idle and census.not_finite and learner not in census.not_finite:
             is_idle = False  # data may come back, so it is too early to repeat any
@@ -389,6 +409,7 @@ class Membership:
             num_peers=num_peers,
             num_training=num_training,
             num_waiting=num_waiting,
+            is_due=bool(tokens_silent if num_paused else tokens_peers),
             cursor_min=self._index.cursor_min(num_shards) if is_idle else 0,
         )
 
@@ -708,8 +729,8 @@ class Membership:
             known.is_changed = False
 
 
-def _totals(*rows: Sequence[int]) -> list[int]:
-    return [sum(column) for column in zip((0, 0, 0, 0), *rows, strict=True)]
+def _totals(*rows: _Work) -> _Work:
+    return _Work(*map(sum, zip(*rows, strict=True)))
 
 
 def _is_waiting(known: _Learner) -> bool:

@@ -26,13 +26,11 @@ from isles.workers.integrations.data_sample import sample_data
 from isles.workers.integrations.held_shards import HeldShards, Lease, Slot, put_back
 from isles.workers.learner import Learner
 from isles.workers.learner.leases import STEPS_AHEAD, PeerStallWatch, ShardLeases
+from isles.workers.learner.session.last_work import FLUSH_SECONDS
 from isles.workers.sampling.sampler import ExampleSampler, shuffled_index
 
 POLL_SECONDS: Final = 0.002
 """Poll interval while waiting for shard leases."""
-
-FLUSH_SECONDS: Final = 0.05
-"""Longest wait between checks for the end of the run."""
 
 SPARE_FRACTION_MAX: Final = 1 / 64
 """Largest fraction of the shards that is held to hide a round trip longer than a step."""

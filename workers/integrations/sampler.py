@@ -117,7 +117,12 @@ class LeasedSampler(Sampler[list[int]]):
 
     def _await_work(self) -> bool:
         self._leased.await_data()
-        return not self._learner.budget_reached and not self._learner.stop_requested
+        while self._learner.budget_reached:  # peers may have reached it during the wait for data
+            self._learner._await_peers()  # noqa: SLF001
+            if self._learner.budget_reached:
+                return False
+            self._leased.await_data()
+        return not self._learner.stop_requested
 
     def step(self, tokens: int, *, metrics: Mapping[str, Any] | None = None) -> None:
         """Call `Learner.step`, and mark all batches yielded so far as read. Call it after each optimizer step.

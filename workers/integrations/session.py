@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader
 from isles.proto.errors import UsageError
 from isles.proto.run_record import PRIVATE_SITES, STREAM_SOURCES, Budget, RunRecord, Scalar
 from isles.workers.integrations.epoch_sampler import EpochSampler
-from isles.workers.integrations.leased_batches import FLUSH_SECONDS, LeasedBatches
+from isles.workers.integrations.leased_batches import LeasedBatches
 from isles.workers.integrations.leased_stream import LeasedStream
 from isles.workers.integrations.loaders import (
     TokenCounter,
@@ -31,10 +31,10 @@ from isles.workers.integrations.script_stream import ScriptStream
 from isles.workers.integrations.site_validation import CallbackValidation
 from isles.workers.integrations.stream_files import RULES
 from isles.workers.learner import Learner
-from isles.workers.learner.comm.run_end import PEER_STEP_SECONDS_MAX
 from isles.workers.learner.environment import default_budget, worker_settings
 from isles.workers.learner.loader_signals import shield_spawned_workers
 from isles.workers.learner.seeding import generator_digest, script_seed
+from isles.workers.learner.session.last_work import await_last_work
 
 # Keys of the run record's task settings.
 NUM_EXAMPLES: Final = "script_examples"
@@ -63,6 +63,9 @@ class _ScriptLearner(Learner):
     def declare_tokenizer(self, tokenizer: object) -> None:
         """State the tokenizer before the join, so that its token IDs are compared with the run's."""
         self._options.tokenizer = tokenizer
+
+    def _await_peers(self) -> None:
+        """Do nothing: the session calls `await_last_work` between its steps."""
 
     def _wanted_budget(self, own: Budget, record: RunRecord, /) -> Budget:
         settings, first = record.task_settings, (*record.past_budgets, record.budget)[0]
@@ -267,21 +270,15 @@ class FrameworkSession:
         learner = self.learner
         if self._leased is not None:
             self._leased.await_data()
-        merged_at = active_at = time.monotonic()
-        # Wait for the peers' last work: the script saves the model next, and work that is lost must be replaced.
-        while learner.budget_reached and not learner.is_finished and not learner.stop_requested:
-            merged = learner.merged_progress
-            learner.flush(FLUSH_SECONDS)
-            now, workload = time.monotonic(), learner.workload
-            if learner.merged_progress > merged:
-                merged_at = active_at = now
-            # One step of a peer may take longer than the timeout.
-            is_peer_training = learner.is_connected and workload is not None and workload.num_training > 0
-            if is_peer_training and now - merged_at < PEER_STEP_SECONDS_MAX:
-                active_at = now
-            if learner.broadcast(now - active_at >= self._timeout_seconds):
-                self.leave(is_stalled=True)
-                return
+        if not await_last_work(
+            learner,
+            learner.flush,
+            is_over=lambda: learner.is_finished or learner.stop_requested,
+            read_time=lambda: learner.broadcast(time.monotonic()),
+            timeout_seconds=self._timeout_seconds,
+        ):
+            self.leave(is_stalled=True)
+            return
         if learner.is_finished or learner.stop_requested:
             self.leave()
             return

@@ -356,6 +356,10 @@ class Learner:
         due in a deterministic run. `should_stop` ends such a wait. With `private_data`, it lengthens the steps of a
         site that is too fast for its share.
 
+        In a loop that reads `budget_reached`, the step that reaches the budget waits until the other learners' work is
+        merged. If some is lost, the loop goes on. That wait also ends if a peer pauses, in an outage, at a signal that
+        the script handles, and after `drain_timeout_seconds` without progress.
+
         Args:
             tokens: Number of tokens in the step; 0 if the step was skipped. May be a torch or numpy scalar. Each
                 rank passes its own; a batch that tensor or pipeline ranks share counts once.
@@ -387,6 +391,7 @@ class Learner:
                 return
         self._local.note_scaling(self._scaler)
         self._session.step(tokens, cursor, self._local.metrics.add(metrics, self._options.clock.now()))
+        self._await_peers()
         self._scaler.follow(*self._session.view.scaling)
         if self._session.has_lost_broker():
             self._abandon_run()
@@ -556,8 +561,9 @@ class Learner:
 
         It becomes false again if some of that work is lost, or the budget is raised. A deterministic run counts no
         unmerged work of others. It is also true once this site has spent its `privacy` budget, and after an early stop.
+        The first read after a `step` may leave out work that the others have reported since.
         """
-        return self._session.view.budget_reached
+        return self._session.ends_loop()
 
     @property
     def is_finished(self) -> bool:
@@ -703,6 +709,10 @@ class Learner:
         self.wait_for_snapshot()
 
     # -------------------------------------------------------------------------------------------------------- internals
+
+    def _await_peers(self) -> None:
+        """See `LearnerSession.await_peers`. Call it on all ranks."""
+        self._session.await_peers()
 
     def _wanted_budget(self, own: Budget, _record: RunRecord, /) -> Budget:
         """Return the budget that the run would need for this learner's purpose. The callbacks override it."""

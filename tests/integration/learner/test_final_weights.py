@@ -15,7 +15,7 @@ from isles.proto.observability.logs import ListLogger
 from isles.proto.runtime.clock import SystemClock
 from isles.workers.learner.comm import run_end
 from isles.workers.learner.session import local
-from support.wait import WAIT_SECONDS
+from support.wait import WAIT_SECONDS, until
 
 BUDGET = Budget(tokens=200)
 """Twenty steps."""
@@ -120,6 +120,23 @@ def test_a_step_of_a_peer_may_outlast_the_drain_timeout(make_cluster, monkeypatc
             assert all(polls.acquire(timeout=WAIT_SECONDS) for _ in range(2))
             slow.learner.drain()
         assert result.result(WAIT_SECONDS) is not is_hung
+
+
+def test_a_paused_peers_work_reaches_the_budget_and_holds_up_no_step(make_cluster):
+    cluster = make_cluster(interval_steps=1000, has_cues=False)
+    with (
+        cluster.make("peer", budget=BUDGET) as peer,
+        cluster.make(budget=BUDGET) as own,
+        ThreadPoolExecutor(1) as own_thread,
+    ):
+        until(lambda: own.learner.workload and own.learner.workload.num_peers, "the peer")
+        own_thread.submit(own.train, 14).result(WAIT_SECONDS)
+        peer.learner.ignore_peers()
+        peer.train(6)
+        until(lambda: own.learner.progress == 1, "the peer's work")
+        assert own.learner.budget_reached
+        own_thread.submit(own.train).result(WAIT_SECONDS)
+        assert own.learner.budget_reached  # a wait would have lasted until the peer counted as stalled
 
 
 def test_a_learner_that_joins_a_finished_run_gets_its_weights(make_cluster):

@@ -114,6 +114,7 @@ def test_a_wait_ends_with_a_stop_request_or_in_a_stored_run_when_no_round_can_co
             stop.set()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("outage", "ending"),
     [("outer", "return"), ("outer", "stop"), ("outer", "finish"), ("broker", "stop"), ("broker", "timeout")],
@@ -130,7 +131,7 @@ def test_a_learner_trains_through_a_fifth_of_the_run_in_an_outage(cluster, monke
 
         if outage == "broker":
             cluster.kill_broker()
-        until(lambda: toy.learner._running.comm_thread._lead.outage == outage, "the outage")
+        until(lambda: toy.learner._running.comm_thread.outage == outage, "the outage")
         training = pool.submit(train)
         try:
             until(lambda: "learner.waiting" in log.events() and toy.learner.seconds_waited, "the wait")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from isles.proto.messages import SyncCosts, Timing
+from isles.proto.messages import SyncCosts, Timing, Workload
 from isles.proto.observability.logs import Logger
 from isles.proto.observability.validation_marks import stretches_done
 from isles.proto.round_plan import RoundPlan, RunShape, Speed, plan_rounds
@@ -28,6 +28,10 @@ class RunProgress:
         """Whether this site has spent its privacy budget."""
         self.has_reached_budget = False
         """Whether `budget_reached` has ever been true under the present budget."""
+        self.is_loop_going = False
+        """Whether the script has seen `budget_reached` false since its last step, and so may make up for lost work."""
+        self.was_short_at_step = False
+        """Whether the step of such a loop has just ended short of the budget."""
         self._record = record
         self._session = session
         self._comm_thread = comm_thread
@@ -81,6 +85,29 @@ class RunProgress:
         is_reached = (self.merged_progress if self._record.sync.bounded_influence else self._estimate()) >= 1.0
         self.has_reached_budget |= is_reached
         return is_reached or self.is_site_spent() or self.is_stopped_early
+
+    @property
+    def is_connected(self) -> bool:
+        return self._comm_thread.is_connected
+
+    @property
+    def workload(self) -> Workload | None:
+        estimate = self._comm_thread.estimate
+        return None if estimate is None else estimate.workload
+
+    @property
+    def is_peer_work_due(self) -> bool:
+        """Whether `budget_reached` counts work of peers that will soon be either merged or lost."""
+        if self.is_training_over or self.is_site_spent() or self._comm_thread.outage:
+            return False
+        return self.counts_peers and not self._record.sync.is_deterministic and (self.workload or Workload()).is_due
+
+    def ends_loop(self) -> bool:
+        """Return `budget_reached` to a script's loop, which must not end before its step has waited for the peers."""
+        was_short, self.was_short_at_step = self.was_short_at_step, False  # once, so that a loop may poll
+        is_reached = self.budget_reached and not (was_short and self.is_peer_work_due)
+        self.is_loop_going |= not is_reached
+        return is_reached
 
     @property
     def is_stopped_early(self) -> bool:

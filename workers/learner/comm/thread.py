@@ -193,6 +193,11 @@ class CommThread:
 
     # ---------------------------------------------------------------------------------------------- for other threads
 
+    @property
+    def outage(self) -> str:
+        """As in `LeadLimited`."""
+        return self._lead.outage
+
     def start(self) -> None:
         """Start the thread, which then owns the connection."""
         self._thread.start()

@@ -46,6 +46,12 @@ class LearnerSession(Protocol):
 
     def step(self, tokens: SupportsInt, cursor: Mapping[int, int] | None, reading: Reading | None) -> None: ...
 
+    def ends_loop(self) -> bool:
+        """Return `Learner.budget_reached`."""
+
+    def await_peers(self) -> None:
+        """Keep a loop that is about to end at `budget_reached` until the peers' work is merged or lost."""
+
     def flush(self, timeout_seconds: float) -> bool: ...
 
     def poll(self) -> None: ...

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Final, SupportsInt
 
 from isles.proto.errors import UsageError
@@ -18,10 +19,12 @@ from isles.workers.learner.distributed.topology import Topology, find_topology
 from isles.workers.learner.identity import IdentityLock
 from isles.workers.learner.session.components import Components
 from isles.workers.learner.session.interface import LearnerSession, already_left, not_started
+from isles.workers.learner.session.last_work import await_last_work
 from isles.workers.learner.session.model_access import LocalAccess, ModelAccess
 from isles.workers.learner.session.options import Options
 from isles.workers.learner.session.pacer import Pacer
 from isles.workers.learner.session.saved_state import SavedState
+from isles.workers.learner.session.signal_watch import watch_signals
 from isles.workers.learner.session.startup import Startup, WantedBudget, lock_identity
 from isles.workers.learner.session.view import View
 from isles.workers.learner.sync.counters import parse_step
@@ -132,7 +135,7 @@ class LocalSession(LearnerSession):
         startup = Startup(self._options, access, self._identity, self.loaded, self._first_tokens)
         self._log = startup.log
         self._progress_log = startup.progress_log
-        self._parts = startup.join(wanted_budget, lambda: access.poll_stop() or self.has_lost_broker())
+        self._parts = startup.join(wanted_budget, self._must_stop)
         self._parts.run_progress.counts_peers = self._counts_peers
         self._parts.own_progress.thread.claim()
         if PACED_SITES in self.record.features:
@@ -181,7 +184,7 @@ class LocalSession(LearnerSession):
         """Cross boundaries without steps, for as long as the state machine says and another step is wanted."""
         parts, clock = self.parts, self._options.clock
         while (until := parts.machine.wait_until) is not None:
-            if parts.run_progress.budget_reached or self._access.poll_stop() or self.has_lost_broker():
+            if parts.run_progress.budget_reached or self._must_stop():
                 break
             parts.executor.snapshots.finish()
             parts.comm_thread.mailbox.wait(min(SLICE_SECONDS, until - clock.now()))
@@ -189,6 +192,33 @@ class LocalSession(LearnerSession):
                 parts.checkpoints.write_if_due()
             parts.executor.process_pending()
             parts.own_progress.count_wait()
+
+    def ends_loop(self) -> bool:
+        run = self.parts.run_progress
+        return run.budget_reached if self.has_left else run.ends_loop()
+
+    def await_peers(self) -> None:
+        parts, run = self.parts, self.parts.run_progress
+        is_going, run.is_loop_going, run.was_short_at_step = run.is_loop_going, False, False
+        if not is_going or parts.own_progress.thread.is_shared:
+            return
+        if not run.budget_reached:
+            run.was_short_at_step = True
+        elif run.is_peer_work_due:
+            with watch_signals() as has_signal:
+                await_last_work(
+                    run,
+                    partial(self.flush, may_end=False),
+                    is_over=lambda: not run.is_peer_work_due or has_signal() or self._must_stop(),
+                    read_time=self._options.clock.now,
+                    timeout_seconds=self._options.drain_timeout_seconds,
+                )
+                run.was_short_at_step = not run.budget_reached
+            self._end_flush()  # the script may train on or pause, and a learner that drains is never seen to stall
+            parts.own_progress.report(parts.comm_thread, run)
+
+    def _must_stop(self) -> bool:
+        return self._access.poll_stop() or self.has_lost_broker()
 
     def _has_bad_metrics(self) -> bool:
         own_progress = self.parts.own_progress
@@ -224,8 +254,10 @@ class LocalSession(LearnerSession):
             return None
         return None if self.parts.run_progress.budget_reached or self.parts.own_progress.thread.is_shared else pace
 
-    def flush(self, timeout_seconds: float) -> bool:
+    def flush(self, timeout_seconds: float, *, may_end: bool = True) -> bool:
+        """See `Learner.flush`. With `may_end`, a finished run's model may become final without more work from here."""
         parts = self._active_parts
+        parts.run_progress.was_short_at_step = False
         parts.faults.load_watch.check()
         if self._is_flushing:
             parts.comm_thread.mailbox.wait(timeout_seconds)
@@ -236,7 +268,7 @@ class LocalSession(LearnerSession):
             self._is_flushing = True
             own_progress.add_readings([self.metrics.finish()], self._options.clock.now())
             own_progress.report(parts.comm_thread, parts.run_progress)
-        is_drained = parts.machine.is_drained and self._is_training_over()
+        is_drained = may_end and parts.machine.is_drained and self._is_training_over()
         if own_progress.is_drained != is_drained:
             own_progress.is_drained = is_drained
             own_progress.report(parts.comm_thread, parts.run_progress)

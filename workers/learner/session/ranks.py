@@ -107,6 +107,15 @@ class RankSession(LearnerSession):
         self._group.rank.note_step()
         self._call_on_model("step", lead, lambda: (*parse_step(tokens, cursor), reading))
 
+    def ends_loop(self) -> bool:
+        if self._local.is_started:
+            self._local.parts.run_progress.is_loop_going |= not self.view.budget_reached
+        return self.view.budget_reached
+
+    def await_peers(self) -> None:
+        if self.view.budget_reached:
+            self._call_on_model("wait for peers", lambda _: self._local.await_peers())
+
     def flush(self, timeout_seconds: float) -> bool:
         return bool(self._call_on_model("flush", lambda _: self._local.flush(timeout_seconds)))
 

@@ -147,7 +147,7 @@ class Startup:
         """Start the threads and hooks, and wait for the versions that were newest when this learner joined."""
         options, joined = self._options, self._joined
         if options.privacy is not None:
-            options.privacy.start(joined.welcome, parts.machine.num_steps, lambda: parts.run_progress.budget_reached)
+            options.privacy.start(joined.welcome, parts.machine.num_steps, parts.run_progress.ends_loop)
             parts.run_progress.is_site_spent = options.privacy.is_spent
         parts.comm_thread.watch.scaling = joined.welcome.scaling
         parts.comm_thread.start()

@@ -27,6 +27,7 @@ from isles.proto.run_record import Budget
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.workers.learner import Learner
 from isles.workers.learner.leases import PeerStallWatch
+from isles.workers.learner.session.last_work import await_last_work
 from isles.workers.learner.settings import WorkerSettings
 from isles.workers.sampling.stream import as_stream
 from isles.workers.trainer.tasks.base import Batches, Task
@@ -185,25 +186,32 @@ class Trainer:
         """Wait until a step is needed and has data (True), or training is over (False)."""
         learner, supply = self._learner, self._supply
         stall = PeerStallWatch(learner)
-        healthy_at = -math.inf
-        while not self._should_stop() and not learner.is_finished:
-            budget_reached = learner.budget_reached
-            if not budget_reached and supply.prepare_step(self._shared_now()):
-                return True
-            now = self._shared_now()
-            workload = learner.workload
+
+        def is_over() -> bool:
+            return self._should_stop() or learner.is_finished
+
+        def replace_hung_peers(now: float) -> None:
             if stall.is_stalled(now):
                 learner.ignore_peers()
                 supply.repeat_data()
-            if not budget_reached and supply.expects_data:
-                self._pause()
-                continue
-            is_merged = learner.flush(SLICE_SECONDS)
-            # A round may wait for a peer that is in the middle of a long step.
-            is_peer_training = workload is not None and workload.num_training > 0
-            if not budget_reached or (learner.is_connected and (is_merged or is_peer_training)):
-                healthy_at = now
-            elif now - max(healthy_at, stall.progressed_at) >= self._settings.drain_timeout_seconds:
+
+        while not is_over():
+            if not learner.budget_reached:
+                if supply.prepare_step(self._shared_now()):
+                    return True
+                replace_hung_peers(self._shared_now())
+                if supply.expects_data:
+                    self._pause()
+                else:
+                    learner.flush(SLICE_SECONDS)
+            elif not await_last_work(
+                learner,
+                learner.flush,
+                is_over=is_over,
+                read_time=self._shared_now,
+                timeout_seconds=self._settings.drain_timeout_seconds,
+                replace_hung_peers=replace_hung_peers,
+            ):
                 learner.drain(timeout_seconds=None if learner.is_connected else 0.0)  # an upload may be under way
                 self._validator = None  # the learner has left
                 break

@@ -126,6 +126,9 @@ def _share_identity(
 class _TaskLearner(Learner):
     """The learner of a task, which unlike a script can count its data in tokens."""
 
+    def _await_peers(self) -> None:
+        """Do nothing: the trainer calls `await_last_work` between its steps."""
+
     def declare_epoch(self, tokens_per_epoch: int, epochs: float | None) -> None:
         """State this site's size and a new run's epochs before the join, so that the broker can add up the sites."""
         options = self._options

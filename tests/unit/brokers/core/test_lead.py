@@ -224,6 +224,15 @@ def test_a_blocked_learner_that_waits_keeps_its_limit_but_not_the_data_that_othe
     assert (alive.outage_steps, alive.outage) == (None, "transfers")
 
 
+def test_the_work_of_a_peer_is_due_unless_it_has_paused_and_still_answers(make_run):
+    run, fields = make_run(), {"unmerged": ((0, 50), (0, 50))}
+    found = [run.beat("a", fields=fields).workload.is_due]
+    for names in ("ba", "ba", "a"):
+        found.append([run.beat(name, fields=fields) for name in names][-1].workload.is_due)
+        run.broker.advance(3)
+    assert found == [False, True, False, True]
+
+
 def test_learners_wait_for_an_outer_that_is_still_starting(make_run):
     run = make_run(is_leased=False)
     assert run.leads(0.1, 0.1) == [50, 50]
