@@ -228,7 +228,7 @@ def _alerts(view: RunView, status: Status) -> Iterator[Finding]:
     for region in view.regions:
         if region.relays and not any(relay.is_live for relay in region.relays):
             text = f"No relay of region {region.region} has a link to the broker."
-            remedy = "Check the relay and its link. Its workers keep training behind it or connect directly."
+            remedy = "Check the relay and its link. Its workers train on for a while, or connect directly."
             names, since = tuple(one.relay for one in region.relays), max(one.last_seen_unix for one in region.relays)
             yield Finding("relay.silent", "warning", text, remedy, names, since)
     for process in abandoned(status):

@@ -217,8 +217,7 @@ class WorkerSettings(_ClientSettings):
     )
     broker_timeout_seconds: NotNegative = Field(
         default=0.0,
-        description="seconds of training without a broker before writing a checkpoint and exiting with code 12; "
-        "0 = no limit",
+        description="seconds without a broker before writing a checkpoint and exiting with code 12; 0 = no limit",
     )
     log_every_seconds: Positive = Field(default=5.0, description="seconds between progress log lines")
 
