@@ -1,6 +1,8 @@
 """The ranks of a learner wait for a round together, inside `Learner.step`."""
 
+import math
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 from unittest.mock import patch
@@ -12,7 +14,7 @@ from torch import distributed as dist
 
 from isles import Budget, SyncSettings
 from isles.proto.round_plan import RoundPlan
-from support.wait import WAIT_SECONDS
+from support.wait import WAIT_SECONDS, until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -61,3 +63,39 @@ def test_all_ranks_wait_and_stay_equal(ranks, tmp_path, form, waits_first):
     leader, follower = ranks(2).run(train, tmp_path, form, waits_first)
     assert leader == follower
     assert leader["rounds"] >= 5
+
+
+def outlive_peer(folder):
+    """Train beside a peer that holds half of the budget, and dies once the last step waits for it."""
+    cluster, job = Cluster(Path(folder, "store")), Job("fsdp")
+    sync = SyncSettings(num_fragments=2, interval_steps=1000, has_cues=False, grace_max_seconds=0.2)
+    budget = Budget(tokens=20 * BATCH)
+    arguments = {"run": "toy", "sync": sync, "budget": budget, "connect": cluster.transport.connect}
+
+    def run_peer():
+        with cluster.make("peer", model=Job("plain").net, **arguments) as peer:
+            peer.learner.step(tokens=10 * BATCH)
+            until(lambda: any(one.is_draining for one in cluster.status().learners), "the wait")
+            peer.learner._running.comm_thread.stop(leave_seconds=WAIT_SECONDS)
+            peer.learner.close()
+
+    with ExitStack() as stack:
+        stack.enter_context(patch("isles.brokers.core.membership.PAUSE_SECONDS_MIN", math.inf))
+        stack.enter_context(patch("isles.brokers.core.fleet._outage", return_value=""))
+        stack.callback(cluster.close)
+        if dist.get_rank() == 0:
+            cluster.lease_seconds = 100.0
+            cluster.start_broker()
+            cluster.start_outer()
+        learner = stack.enter_context(job.join(learner="node", **arguments))
+        if dist.get_rank() == 0:
+            stack.enter_context(ThreadPoolExecutor(1)).submit(run_peer)
+        until(lambda: learner.workload and learner.workload.is_due, "the peer's work", between=learner.poll)
+        while not learner.budget_reached:
+            job.train()
+        return [learner.load_final_weights(), learner.tokens]
+
+
+def test_all_ranks_make_up_for_a_peer_that_dies_late(ranks, tmp_path):
+    leader, follower = ranks(2).run(outlive_peer, tmp_path)
+    assert leader == follower == [True, 20 * BATCH]
