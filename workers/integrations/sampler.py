@@ -116,13 +116,14 @@ class LeasedSampler(Sampler[list[int]]):
                 raise UsageError("learner.step() does not record the data position. Call sampler.step() instead.")
 
     def _await_work(self) -> bool:
-        self._leased.await_data()
-        while self._learner.budget_reached:  # peers may have reached it during the wait for data
-            self._learner._await_peers()  # noqa: SLF001
-            if self._learner.budget_reached:
-                return False
+        learner = self._learner
+        while True:
             self._leased.await_data()
-        return not self._learner.stop_requested
+            if not learner.budget_reached:
+                return not learner.stop_requested
+            learner._await_peers()  # noqa: SLF001 - they may have reached the budget during the wait for data
+            if learner.budget_reached:
+                return False
 
     def step(self, tokens: int, *, metrics: Mapping[str, Any] | None = None) -> None:
         """Call `Learner.step`, and mark all batches yielded so far as read. Call it after each optimizer step.

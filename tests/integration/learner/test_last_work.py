@@ -3,7 +3,7 @@
 import math
 import signal
 from concurrent.futures import ThreadPoolExecutor
-from threading import Event
+from threading import Event, main_thread
 
 import pytest
 
@@ -80,7 +80,7 @@ def test_the_wait_ends_with_the_budget_reached(pair, monkeypatch, ending):
     actions = {
         "stop": pair.stop.set,
         "pause": lambda: monkeypatch.setattr(membership, "PAUSE_SECONDS_MIN", 0.0),
-        "signal": lambda: signal.raise_signal(signal.SIGUSR1),
+        "signal": lambda: signal.pthread_kill(main_thread().ident, signal.SIGUSR1),
     }
     pair.fill_budget()
     before = signal.signal(signal.SIGUSR1, lambda *_: None)

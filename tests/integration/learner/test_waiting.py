@@ -1,5 +1,6 @@
 """Learners wait for slow rounds, against a real broker and outer."""
 
+import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -149,6 +150,25 @@ def test_a_learner_trains_through_a_fifth_of_the_run_in_an_outage(cluster, monke
             assert (toy.learner.num_steps >= STEPS) == (ending == "return")
         finally:
             stop.set()
+
+
+def test_a_signal_lets_a_loop_see_its_own_stop_flag_in_an_outage(cluster):
+    signals = []
+    with cluster.make(**OPTIONS) as toy, ThreadPoolExecutor() as pool:
+
+        def interrupt():
+            until(lambda: toy.learner.seconds_waited, "the wait")
+            signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+
+        until(lambda: toy.learner._running.comm_thread.outage, "the outage")
+        before = signal.signal(signal.SIGUSR1, lambda number, _: signals.append(number))
+        try:
+            pool.submit(interrupt)
+            while not signals:
+                toy.train()
+        finally:
+            signal.signal(signal.SIGUSR1, before)
+        assert toy.learner.num_steps < STEPS / 2
 
 
 def test_learners_that_take_turns_on_one_thread_never_wait(cluster):

@@ -178,13 +178,14 @@ class LocalSession(LearnerSession):
         parts.checkpoints.write_if_due()
         own_progress.end_step(begun)
         if parts.machine.wait_until is not None and not own_progress.thread.is_shared:
-            self._await_round()
+            with watch_signals() as has_signal:
+                self._await_round(has_signal)
 
-    def _await_round(self) -> None:
+    def _await_round(self, has_signal: Callable[[], bool]) -> None:
         """Cross boundaries without steps, for as long as the state machine says and another step is wanted."""
         parts, clock = self.parts, self._options.clock
         while (until := parts.machine.wait_until) is not None:
-            if parts.run_progress.budget_reached or self._must_stop():
+            if parts.run_progress.budget_reached or self._must_stop() or (until == math.inf and has_signal()):
                 break
             parts.executor.snapshots.finish()
             parts.comm_thread.mailbox.wait(min(SLICE_SECONDS, until - clock.now()))
