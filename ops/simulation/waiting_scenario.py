@@ -64,7 +64,7 @@ class WaitChecker:
     def __init__(self, seed: int) -> None:
         self._bounds_outages = bounds_outages(seed)
         self._steps_in_vain: dict[str, int] = {}
-        """Incarnation -> its step count once it had time to notice that the outers are away."""
+        """Incarnation -> its step count when it had to wait for the outers. It may owe each fragment a step."""
         self._outer_seen_at = 0.0
         self.num_waits = 0
         """Turns in which a learner took no step."""
@@ -75,14 +75,16 @@ class WaitChecker:
         self, slot: LearnerSlot, machine: SyncStateMachine, now: float, *, has_outer: bool, has_disk: bool
     ) -> None:
         """Check a turn of a learner that is training."""
-        is_bounded = self._bounds_outages and any(state.open for state in machine.fragments)
+        # Unlike a real learner, a simulated one trains from its checkpoint before it has joined and has a limit.
+        own = [one.open for one in machine.fragments if one.open and one.open.id.incarnation == machine.incarnation]
+        is_ahead = any(machine.num_steps - one.taken_at > OUTAGE_STEPS_MAX for one in own)
         if has_outer:
             self._outer_seen_at = now
             self._seconds_in_vain.clear()
             self._steps_in_vain.clear()
-        elif is_bounded and now - self._outer_seen_at > NOTICE_SECONDS:
+        elif self._bounds_outages and is_ahead and now - self._outer_seen_at > NOTICE_SECONDS:
             steps = machine.num_steps - self._steps_in_vain.setdefault(machine.incarnation, machine.num_steps)
-            assert steps <= OUTAGE_STEPS_MAX, f"{slot.name} trains on although no outer runs"
+            assert steps <= NUM_FRAGMENTS, f"{slot.name} trains on although no outer runs"
         if machine.wait_until is None or (self._bounds_outages and not (has_outer and has_disk)):
             self._stepped_at = now
             return

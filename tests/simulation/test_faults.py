@@ -69,7 +69,7 @@ QUICK_SEEDS = {
     "rollback-fence": 3,
     "wait-bound": 18,
     "wait-for-outer": 37,
-    "outage-bound": 56,
+    "outage-bound": 75,
 }
 """Mutation -> a seed that detects it early, which is tried first."""
 

@@ -48,6 +48,8 @@ from isles.workers.learner.sync.state_machine import SyncStateMachine
 
 OUTAGE_STEPS_DIVISOR: Final = 5000
 """Shortens the limit in an outage to four leads, as in a run of twenty rounds. A waiting seed's budget is endless."""
+OUTAGE_STEPS_GUESS: Final = 4
+"""That limit until the broker has given one: the share of one of eight equal learners."""
 ROUND_TIME_FACTOR: Final = 20.0
 """Learners report their rounds as this much slower, so that a run which may wait first mostly does."""
 
@@ -307,6 +309,8 @@ class LearnerActor:
                 case Welcomed(welcome):
                     self._is_admitted = True
                     self._dispatch(events.Welcomed(welcome.heads, welcome.rows), now)
+                    if welcome.run_record is not None and welcome.run_record.bounds_outages:
+                        self.session.assume_outage_steps(OUTAGE_STEPS_GUESS)
                     if welcome.run_record is not None and (rollback := welcome.run_record.last_rollback):
                         self._dispatch(events.RolledBack(rollback.versions), now)
                 case Answered(ask, reply):
