@@ -139,6 +139,8 @@ DATA_VERSION_5: Final = "data-version-5"
 """Feature: the task reads its data by the rules of `data_version` 5."""
 DATA_VERSION_6: Final = "data-version-6"
 """Feature: the task reads its data by the rules of `data_version` 6."""
+DATA_VERSION_7: Final = "data-version-7"
+"""Feature: the task reads its data by the rules of `data_version` 7."""
 MODEL_KIND: Final = "meta_model_kind"
 """The task setting that names this kind of model."""
 STREAM_SOURCES: Final = "script_stream_sources"
@@ -163,6 +165,7 @@ FEATURES: Final = (
     EARLY_STOPPING,
     DATA_VERSION_5,
     DATA_VERSION_6,
+    DATA_VERSION_7,
 )
 """The features that this release implements. Add new ones at the end. Protocol 3.0 has none."""
 LISTED_FEATURES_MAX: Final = 32

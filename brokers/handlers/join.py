@@ -56,6 +56,7 @@ from isles.proto.run_record import (
     DATA_VERSION_4,
     DATA_VERSION_5,
     DATA_VERSION_6,
+    DATA_VERSION_7,
     EARLY_STOPPING,
     FIXED_ORDER_SUMS,
     LR_SCHEDULER,
@@ -91,6 +92,7 @@ FEATURE_ROLES: Final = {
     DATA_VERSION_4: ("outer", "worker", "evaluator"),
     DATA_VERSION_5: ("outer", "worker", "evaluator"),
     DATA_VERSION_6: ("outer", "worker", "evaluator"),
+    DATA_VERSION_7: ("outer", "worker", "evaluator"),
     PRIVATE_SITES: ("outer", "worker", "relay"),  # an older relay would drop the sizes in HELLO
     RATE_CHANGES: ("worker", "relay"),  # an older relay would drop the rate in WELCOME and ALIVE
     PACED_SITES: ("outer", "worker", "relay"),  # an older relay would drop the pace in ALIVE
