@@ -36,21 +36,28 @@ def stored_classes(path: Path, digest: str, labels: Sequence[str], label_of: Cal
     return np.frombuffer((folder / "classes").read_bytes(), "<i4").astype(np.int32)
 
 
-def hold_out_by_class(classes: Classes) -> list[int]:
+def hold_out_by_class(classes: Classes, *, is_ranked: bool = False) -> list[int]:
     """Choose validation rows in proportion to the classes, and at least one of each class that has enough.
 
-    Small classes give one row each until the usual share of all rows is reached.
+    Small classes give one row each until the usual share of all rows is reached. If the rows are ranked, the first
+    are chosen; otherwise they are spread evenly.
     """
     counts = np.bincount(classes)
     if counts.max() < 2:  # there must be some row to validate on
-        return np.flatnonzero(classes == counts.argmax())[-1:].tolist() if len(classes) > 1 else []
+        return [0 if is_ranked else int(classes.argmin())] if len(classes) > 1 else []
     sizes, total = np.where(counts < CLASS_ROWS_MIN, 0, counts), held_out_size(len(classes))
     quotas = _shares(sizes, max(1, round(total * sizes.sum() / len(classes)))) if sizes.any() else sizes
     small = np.flatnonzero((counts >= 2) & (counts < CLASS_ROWS_MIN))
-    if (num_lacking := min(len(small), total - int(quotas.sum()))) > 0:
-        quotas[small[hold_out(len(small), num_lacking)]] = 1
     members = np.split(np.argsort(classes, kind="stable"), np.cumsum(counts)[:-1])
-    chosen = (rows[hold_out(len(rows), int(quota))] for rows, quota in zip(members, quotas, strict=True) if quota)
+    if is_ranked:
+        small = small[np.argsort([members[index][0] for index in small])]
+
+    def pick(rows: NDArray[np.intp], count: int) -> NDArray[np.intp]:
+        return rows[:count] if is_ranked else rows[hold_out(len(rows), count)]
+
+    if (num_lacking := min(len(small), total - int(quotas.sum()))) > 0:
+        quotas[pick(small, num_lacking)] = 1
+    chosen = (pick(rows, int(quota)) for rows, quota in zip(members, quotas, strict=True) if quota)
     return sorted(np.concatenate(list(chosen)).tolist())
 
 

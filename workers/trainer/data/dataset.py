@@ -257,11 +257,14 @@ def _open(entry: _Entry, split: Split, decode: Callable[[bytes], Any], *, counts
     size = "" if counts_examples else f" with {counted(num_tokens, 'token')}"
     size += f" with {len(metadata['labels']):,} classes" if metadata["labels"] else ""
     layout = metadata["layout"] + (f" in {', '.join(map(shown, metadata['columns']))}" if "columns" in metadata else "")
+    digest = metadata["digest"]
+    if split.keys is not None:  # other texts with the same tokens are split differently
+        digest = digest_of(digest.encode() + split.keys.tobytes())
     return PreparedData(
         train=train,
         validation=validation,
         num_tokens=num_tokens,
-        digest=metadata["digest"],
+        digest=digest,
         layout=metadata["layout"],
         labels=tuple(metadata["labels"]),
         warnings=tuple(warnings),
@@ -281,6 +284,7 @@ def _open(entry: _Entry, split: Split, decode: Callable[[bytes], Any], *, counts
         longest=metadata.get("longest", 0),
         chat_template=metadata.get("chat_template", ""),
         validation_classes=classes.get("validation"),
+        validation_keys=split.keys,
         used_labels=tuple(used),
         system_prompt=metadata.get("system_prompt", ""),
     )

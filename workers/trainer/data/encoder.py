@@ -194,18 +194,18 @@ class Encoder:
             ids = self._with_bos(ids)
         return ids, np.concatenate([np.zeros(len(ids) - len(mask), bool), mask])
 
-    def pieces(self, blocks: Iterable[str]) -> Iterator[str]:
-        """Cut a document into texts that are tokenised separately. The last ends with EOS. Blank text yields none."""
+    def pieces(self, blocks: Iterable[str]) -> Iterator[tuple[str, bool]]:
+        """Cut a document into texts that are tokenised separately, and mark the last. Blank text yields none."""
         pending, is_long = "", False
         for block in blocks:
             pending += block
             while len(pending) > 2 * PIECE_CHARS:
                 breaks = (pattern.match(pending, 0, PIECE_CHARS) for pattern in _LAST_BREAKS)
                 cut = next((match.end() for match in breaks if match), PIECE_CHARS)
-                yield pending[:cut]
+                yield pending[:cut], False
                 pending, is_long = pending[cut:], True
         if is_long or pending.strip():
-            yield self.with_eos(pending)
+            yield pending, True
 
     def _with_bos(self, ids: Ids) -> Ids:
         return np.concatenate([self._bos, ids]) if self._bos and ids[:1].tolist() != self._bos else ids

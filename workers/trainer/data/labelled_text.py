@@ -33,8 +33,10 @@ from isles.workers.trainer.data.records.layouts import QUESTIONS
 from isles.workers.trainer.data.records.nested import NestedColumns, declared_names
 from isles.workers.trainer.data.records.text_column import NUMBER
 from isles.workers.trainer.data.records.values import as_text, column_key, is_empty
+from isles.workers.trainer.data.row_keys import row_key
 from isles.workers.trainer.data.settings import DataSettings
 from isles.workers.trainer.data.storage.progress import ReadProgress
+from isles.workers.trainer.data.storage.store import Keyed
 from isles.workers.trainer.data.tables import table_rows
 from isles.workers.trainer.data.text import PREVIEW_RECORDS
 from isles.workers.trainer.data.token_checks import TokenChecks
@@ -155,9 +157,11 @@ class LabelledTextBuilder:
             rows = self._rows(path, progress)
             while group := list(islice(rows, ENCODED_TOGETHER)):
                 places, texts, labels = zip(*group, strict=True)
-                for inputs, label in zip(self._encode(places, texts), labels, strict=True):
+                for inputs, parts, label in zip(self._encode(places, texts), texts, labels, strict=True):
                     self._longest = max(self._longest, len(inputs["input_ids"]))
-                    yield msgpack.packb([inputs, label])
+                    # Many tokenizers of classifiers ignore case and spacing, so such variants count as copies.
+                    key = row_key([part.lower().split() for part in parts], label)
+                    yield Keyed(msgpack.packb([inputs, label]), [(0, key)])
 
     def describe(self) -> dict[str, Any]:
         """Return the metadata of all splits, once they have been read."""

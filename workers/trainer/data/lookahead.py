@@ -46,6 +46,7 @@ class Step:
         place: The record's file and line.
         notes: Warnings from reading the record, to be given before `run`.
         position: The position after this step.
+        key: The `row_key` of the record, or of this piece of a document; 0 if it has none.
     """
 
     run: Callable[[Encoded | None], Iterable[bytes]]
@@ -55,6 +56,7 @@ class Step:
     place: str = ""
     notes: Deferred = ()
     position: Position = START
+    key: int = 0
 
 
 _Ready = tuple[Step, Encoded | None]

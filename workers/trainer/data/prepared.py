@@ -56,6 +56,7 @@ class PreparedData:
             `train`, `num_tokens` and the counts describe only a sample.
         longest: The tokens of the longest labelled text.
         validation_classes: For a classifier, the index in `labels` of each validation example.
+        validation_keys: The key of each validation example, if the sample is chosen by content.
         used_labels: The labels that have examples, in either split. A table may declare others.
         system_prompt: The system prompt that all training examples have, from the data or the chat template. Empty if
             they have none, or several.
@@ -80,6 +81,7 @@ class PreparedData:
     validation_classes: Any = None
     used_labels: tuple[str, ...] = ()
     system_prompt: str = ""
+    validation_keys: Any = None
 
 
 def shared_prompt(prompts: Iterable[str]) -> str:

@@ -14,8 +14,8 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from isles.proto.digests import digest_of
 from isles.workers.trainer.data.classes import Classes, hold_out_by_class
+from isles.workers.trainer.data.row_keys import Keys, key_of_bytes, ranked
 from isles.workers.trainer.data.storage.cache import cached
 from isles.workers.trainer.data.storage.store import (
     HELD_OUT_SHARE,
@@ -25,6 +25,7 @@ from isles.workers.trainer.data.storage.store import (
     hold_out,
     record_starts,
     stored_bytes,
+    stored_keys,
 )
 from isles.workers.trainer.data.text import TOKEN_TYPE
 from isles.workers.trainer.data.versions import DataRules
@@ -33,6 +34,8 @@ REPEATED_SHARE: Final = 0.1
 """A smaller overlap of training and validation examples is usual in data with duplicates."""
 DISTINCT_MIN: Final = 5
 """With fewer different rows, the copies of one are too much of the data to hold out."""
+DOCUMENT_SHARE_MAX: Final = 0.25
+"""A larger document would be missed too much in training, so its source is split by windows."""
 SHORTEST: Final = 2 * TOKEN_TYPE.itemsize
 """Bytes of the shortest example: a lone token has no target."""
 
@@ -59,6 +62,8 @@ class Split(NamedTuple):
     """The rows of `train` that are validation examples."""
     repeated_share: float
     """The share of its validation data that any source trains on."""
+    keys: Keys | None
+    """The key of each validation example, from data version 7 on."""
 
 
 def split_stored(sources: Sequence[StoredSource], data_version: int) -> list[Split]:
@@ -71,7 +76,8 @@ def split_stored(sources: Sequence[StoredSource], data_version: int) -> list[Spl
         if not (is_apart := train.with_suffix(".data").exists()):
             train, validation = source.folder / "train", source.folder / "validation"
         supplied = validation if is_apart or source.has_validation else None
-        splits.append(Split(train, supplied, metadata["rows"][number], metadata["shares"][number]))
+        keys = stored_keys(folder / f"sample-{number}") if DataRules(data_version).splits_by_content else None
+        splits.append(Split(train, supplied, metadata["rows"][number], metadata["shares"][number], keys))
     return splits
 
 
@@ -84,16 +90,23 @@ class _Items:
 
     Attributes:
         bounds: The offset of each item in `data`, and the end of the last.
-        keys: A digest of each item.
+        keys: A digest of each item as it is stored.
+        row_keys: What decides its side: with `by_content` the key of its row, if it has one, and else that digest.
+        has_rows: Whether each item has such a key.
         validated: The share of each item that is validation data.
     """
 
-    def __init__(self, path: Path, *, are_documents: bool) -> None:
+    def __init__(self, path: Path, *, are_documents: bool = False, by_content: bool = False) -> None:
         self.data, offsets = stored_bytes(path)
         self.bounds = np.append(document_starts(path), offsets[-1]) if are_documents else offsets[record_starts(path)]
         view = self.data.data
-        digests = (int(digest_of(view[start:end])[:16], 16) for start, end in pairwise(self.bounds))
+        digests = (key_of_bytes(view[start:end]) for start, end in pairwise(self.bounds))
         self.keys = np.fromiter(digests, np.uint64, len(self.bounds) - 1)
+        own = np.zeros_like(self.keys)
+        if by_content:
+            _, items, starts = np.intersect1d(self.bounds, document_starts(path), return_indices=True)
+            own[items] = stored_keys(path)[starts]
+        self.row_keys, self.has_rows = np.where(own, own, self.keys), bool(own.all())
         self.validated = np.full(len(self.keys), float(path.name == "validation"))
 
     def validate_like(self, other: _Items) -> None:
@@ -105,7 +118,8 @@ class _Items:
 def _build(sources: Sequence[StoredSource], rules: DataRules, folder: Path) -> dict[str, Any]:
     def read(source: StoredSource, *, are_documents: bool) -> list[_Items]:
         names = ["train", "validation"] if source.has_validation else ["train"]
-        return [_Items(source.folder / name, are_documents=are_documents) for name in names]
+        by_content = rules.splits_by_content and (are_documents or not source.window)
+        return [_Items(source.folder / name, are_documents=are_documents, by_content=by_content) for name in names]
 
     records = [read(source, are_documents=False) for source in sources]
     open_sources = [number for number, source in enumerate(sources) if not source.has_validation]
@@ -117,8 +131,8 @@ def _build(sources: Sequence[StoredSource], rules: DataRules, folder: Path) -> d
     for number, (train, *_) in documents.items():
         train.validate_like(records[number][0])
     overlaps = dict(zip(documents, _repeated_shares([*documents.values()], by_size=True), strict=True))
-    if rules.keeps_copies_together and any(overlaps.get(number, 0) >= REPEATED_SHARE for number in open_sources):
-        apart = [number for number in open_sources if number in documents and _can_pack_apart(documents[number][0])]
+    has_copies = rules.keeps_copies_together and any(overlaps.get(n, 0) >= REPEATED_SHARE for n in open_sources)
+    if apart := [n for n in open_sources if n in documents and _packs_apart(documents[n][0], has_copies=has_copies)]:
         _hold_out([(documents[number][0], None) for number in apart], rules)
         for number in apart:
             _pack_apart(documents[number][0], sources[number].window, _packed_paths(folder, number))
@@ -129,6 +143,11 @@ def _build(sources: Sequence[StoredSource], rules: DataRules, folder: Path) -> d
         np.flatnonzero(np.repeat(train.validated, np.diff(record_starts(source.folder / "train")))).tolist()
         for source, (train, *_) in zip(sources, records, strict=True)
     ]
+    for number, source in enumerate(sources if rules.splits_by_content else ()):
+        path = source.folder / ("validation" if source.has_validation else "train")
+        keys = np.repeat(records[number][-1].row_keys, np.diff(record_starts(path)))[rows[number] or slice(None)]
+        keys = _Items(_packed_paths(folder, number)[1]).keys if number in apart else keys
+        keys.astype("<u8").tofile(folder / f"sample-{number}.keys")
     return {"rows": rows, "shares": [max(share, overlaps.get(number, 0)) for number, share in enumerate(shares)]}
 
 
@@ -138,22 +157,26 @@ def _hold_out(sources: Sequence[tuple[_Items, Classes | None]], rules: DataRules
     for items, classes in sources:
         candidates, can_spare = np.arange(len(items.keys)), False
         if rules.keeps_copies_together:
-            _, firsts, counts = np.unique(items.keys, return_index=True, return_counts=True)
+            _, firsts, counts = np.unique(items.row_keys, return_index=True, return_counts=True)
             # A row that fills much of the data would be missed in training, and would be all that is validated.
             distinct = np.sort(firsts[counts <= max(held_out_size(len(items.keys)), np.median(counts))])
             can_spare = (len(distinct) if classes is None else np.bincount(classes[distinct]).max()) >= DISTINCT_MIN
             candidates = distinct if can_spare else candidates
+        if rules.splits_by_content:
+            candidates = candidates[ranked(items.row_keys[candidates], "split")]
         if classes is not None and rules.stratifies_validation:
-            picked = candidates[hold_out_by_class(classes[candidates])]
+            picked = candidates[hold_out_by_class(classes[candidates], is_ranked=rules.splits_by_content)]
+        elif rules.splits_by_content:
+            picked = candidates[: min(held_out_size(len(candidates)), len(candidates) - 1)]
         else:
             picked = candidates[hold_out(len(candidates)) if len(candidates) > 1 else []]
         items.validated = np.zeros(len(items.keys))
         items.validated[picked] = 1
         if can_spare:
-            chosen.append((items, items.keys[picked]))
+            chosen.append((items, items.row_keys[picked]))
     for items, own in chosen:
-        is_copy = np.isin(items.keys, np.concatenate([keys for _, keys in chosen]))
-        items.validated = (np.isin(items.keys, own) if is_copy.all() else is_copy).astype(float)
+        is_copy = np.isin(items.row_keys, np.concatenate([keys for _, keys in chosen]))
+        items.validated = (np.isin(items.row_keys, own) if is_copy.all() else is_copy).astype(float)
 
 
 def _repeated_shares(sources: Sequence[Sequence[_Items]], *, by_size: bool) -> list[float]:
@@ -171,9 +194,14 @@ def _repeated_shares(sources: Sequence[Sequence[_Items]], *, by_size: bool) -> l
     return shares
 
 
-def _can_pack_apart(documents: _Items) -> bool:
-    """Return whether any documents that are held out fill an example, and take no more than the usual share."""
-    return bool(len(np.unique(documents.keys)) * HELD_OUT_SHARE >= 1 and np.diff(documents.bounds).min() >= SHORTEST)
+def _packs_apart(documents: _Items, *, has_copies: bool) -> bool:
+    """Return whether to hold out whole documents. They must fill an example, and take about the usual share."""
+    sizes, count = np.diff(documents.bounds), len(np.unique(documents.row_keys))
+    is_wanted, fills_example = has_copies, sizes.min() >= SHORTEST
+    if documents.has_rows:
+        is_wanted = sizes.max() <= DOCUMENT_SHARE_MAX * sizes.sum()
+        fills_example |= held_out_size(count // 2) > 1  # at least half of them are candidates
+    return bool(is_wanted and fills_example and count * HELD_OUT_SHARE >= 1)
 
 
 def _pack_apart(documents: _Items, window: int, paths: Sequence[Path]) -> None:
@@ -181,8 +209,10 @@ def _pack_apart(documents: _Items, window: int, paths: Sequence[Path]) -> None:
     size = window * TOKEN_TYPE.itemsize
     for side, path in enumerate(paths):
         with ExampleWriter(path) as writer:
-            pending = bytearray()
-            for index in np.flatnonzero(documents.validated == side):
+            pending, indices = bytearray(), np.flatnonzero(documents.validated == side)
+            if side and documents.has_rows:  # the same rows give the same windows, and copies are no neighbours
+                indices = indices[ranked(documents.row_keys[indices], "split")]
+            for index in indices:
                 pending += documents.data[documents.bounds[index] : documents.bounds[index + 1]].data
                 while len(pending) >= size:
                     writer.write([bytes(pending[:size])])

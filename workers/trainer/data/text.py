@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import copy
 import sys
-from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
@@ -27,11 +26,12 @@ from isles.workers.trainer.data.formats.table import read_records
 from isles.workers.trainer.data.lookahead import Position, Step, encode_ahead
 from isles.workers.trainer.data.notes import TALLIED, DeferredNotes, Notes, RecordError
 from isles.workers.trainer.data.prepared import shared_prompt
-from isles.workers.trainer.data.records.content import Details
+from isles.workers.trainer.data.records.content import Details, Tokens, content_key
 from isles.workers.trainer.data.records.layouts import IGNORED_LABEL, Chat, Completion, Content, Document, Layouts
+from isles.workers.trainer.data.row_keys import row_key
 from isles.workers.trainer.data.settings import DataSettings
 from isles.workers.trainer.data.storage.progress import ReadProgress
-from isles.workers.trainer.data.storage.store import Continuation, Window
+from isles.workers.trainer.data.storage.store import Continuation, Keyed
 from isles.workers.trainer.data.token_checks import TokenChecks
 
 TOKEN_TYPE: Final = np.dtype("<i4")
@@ -91,7 +91,9 @@ class TextBuilder:
         self._limit = context if truncate else sys.maxsize
         self._pending: list[Ids] = []
         self._num_pending = 0
-        self._starts: list[int] = []  # of the documents among the pending tokens
+        self._starts: list[tuple[int, int]] = []  # of the documents among the pending tokens, with their keys
+        self._has_keys = settings.data_rules.splits_by_content and not settings.streaming
+        self._key = 0  # of the running step
         self._is_all_packed = self._is_training_split = True
         self._system_prompts: set[str] = set()
         self._position = Position()
@@ -241,8 +243,11 @@ class TextBuilder:
     def _plan_record(self, record: Any, place: str) -> Iterator[Step]:
         noun = "file" if isinstance(record, Document) else "row"
         try:
-            for step in self._plan_content(*self._layouts.convert(record, place), noun, place):
-                step.place, step.notes = place, self._early_notes.take()
+            layout, content = self._layouts.convert(record, place)
+            has_key = self._has_keys and not isinstance(record, Tokens)  # a token file has no rows
+            key = content_key(content) if has_key and not isinstance(content, Document) else 0
+            for step in self._plan_content(layout, content, noun, place):
+                step.place, step.notes, step.key = place, self._early_notes.take(), step.key or key
                 yield step
         except RecordError as error:
             self._early_notes.skip(noun, str(error), place)
@@ -252,8 +257,10 @@ class TextBuilder:
 
     def _plan_content(self, layout: str, content: Content, noun: str, place: str) -> Iterator[Step]:
         if isinstance(content, Document):
-            for index, text in enumerate(self._encoder.pieces(content.blocks)):
-                yield Step(partial(self._pack_text, text, not index, place), text, size=len(text))
+            for index, (piece, is_last) in enumerate(self._encoder.pieces(content.blocks)):
+                text = self._encoder.with_eos(piece) if is_last else piece
+                key = row_key(piece) if self._has_keys else 0
+                yield Step(partial(self._pack_text, text, not index, place), text, size=len(text), key=key)
         elif isinstance(content, Chat):
             yield self._plan_chat(content, layout, place)
             return
@@ -321,6 +328,7 @@ class TextBuilder:
     def _run(self, step: Step, known: Encoded | None) -> list[bytes]:
         for note, arguments in step.notes:
             note(*arguments)
+        self._key = step.key
         try:
             return list(step.run(known))
         except UnicodeEncodeError as error:
@@ -346,7 +354,7 @@ class TextBuilder:
             self._notes.add("Kept", "row", f"empty {name}", place, "Fill in or remove such rows, unless that is meant.")
         for name in details.empty_options:
             self._notes.add(TALLIED, "row", f"empty {name}", place)
-        return [first, *map(Continuation, others)]
+        return [Keyed(first, [(0, self._key)]) if self._key else first, *map(Continuation, others)]
 
     def _end_document(self, layout: str, noun: str, place: str, _: object) -> list[bytes]:
         if self._has_tokens:
@@ -410,11 +418,12 @@ class TextBuilder:
         if not len(ids):
             return []
         self._checks.check_range(ids, place)
+        if self._key or not self._has_tokens:
+            self._starts.append((self._num_pending, self._key))
         if not self._has_tokens:
             shown = ids[:PREVIEW_DOCUMENT_TOKENS]
             self._preview(shown, np.ones(len(shown), bool))
             self._has_tokens = True
-            self._starts.append(self._num_pending)
         self._pending.append(ids.astype(np.int64, copy=False))
         self._num_pending += len(ids)
         if (size := (self._num_pending - 2) // self._context * self._context) <= 0:
@@ -437,10 +446,9 @@ class TextBuilder:
         """Store the first pending tokens, each row with the documents that begin in it."""
         windows: list[bytes] = []
         for row in rows:
-            windows.append(window := Window(self._stored(row)))
-            count = bisect_left(self._starts, len(row))
-            window.starts = [start * TOKEN_TYPE.itemsize for start in self._starts[:count]]
-            self._starts = [start - len(row) for start in self._starts[count:]]
+            starts = [(start * TOKEN_TYPE.itemsize, key) for start, key in self._starts if start < len(row)]
+            windows.append(Keyed(self._stored(row), starts))
+            self._starts = [(start - len(row), key) for start, key in self._starts[len(starts) :]]
         return windows
 
     def _preview(self, ids: Ids, mask: Mask) -> None:

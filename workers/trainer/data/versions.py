@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-DATA_VERSION: Final = 6
+DATA_VERSION: Final = 7
 """The rules of new runs. A change to the examples, their order or the validation sample needs a new version."""
 MODEL_VERSION: Final = 3
 """The same for a change to the model's class, adapters or arithmetic."""
@@ -74,6 +74,8 @@ class DataRules:
     """Copies of a row or document are all in training or all in validation."""
     records_system_prompt = _Since(6)
     """The run records a system prompt that all examples share."""
+    splits_by_content = _Since(7)
+    """Unless it is streamed, a row is held out and sampled by its own content, and not by its position."""
 
 
 @dataclass(frozen=True)

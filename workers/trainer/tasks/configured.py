@@ -21,7 +21,8 @@ from isles.workers.learner.extras import require_extra
 from isles.workers.learner.private_names import BatchNorm
 from isles.workers.learner.tensors.memory import is_out_of_memory
 from isles.workers.sampling.sampler import ExampleSampler, sampled_row
-from isles.workers.trainer.data.classes import Classes, covering
+from isles.workers.trainer.data.classes import covering
+from isles.workers.trainer.data.row_keys import ranked
 from isles.workers.trainer.data.settings import split_sources
 from isles.workers.trainer.models.bitsandbytes_import import import_bitsandbytes
 from isles.workers.trainer.models.causal_loss import IGNORE_INDEX
@@ -276,15 +277,22 @@ class DataTask(MicroBatchTask):
         finally:
             self._validates_all = False
 
+    def _validation_sample(self) -> list[int]:
+        data, settings, rules = self.data, self._settings, self._settings.data_rules
+        count = min(len(data.validation), settings.validation_windows)
+        classes = data.validation_classes if rules.stratifies_validation else None
+        if data.validation_keys is not None:
+            order = ranked(data.validation_keys, "sample")
+            return sorted(order[slice(count) if classes is None else covering(range(count), classes[order])].tolist())
+        [rows] = validation_indices(len(data.validation), settings, count, is_random=rules.validates_on_random_sample)
+        return rows if classes is None else covering(rows, classes)
+
     def _validation_batches(self, size: int = 0) -> Iterator[Batch]:
-        examples, settings = self.data.validation, self._settings
-        if self._validates_all:
-            settings = settings.model_copy(update={"validation_windows": len(examples)})
-        self.num_validated = min(len(examples), settings.validation_windows)
-        is_random = settings.data_rules.validates_on_random_sample
-        classes = self.data.validation_classes if settings.data_rules.stratifies_validation else None
-        for indices in validation_indices(len(examples), settings, size, is_random=is_random, classes=classes):
-            yield self._collate([examples[index] for index in indices])
+        examples, sample, size = self.data.validation, self._validation_sample(), size or self._settings.batch_size
+        rows = range(len(examples)) if self._validates_all else sample
+        self.num_validated = len(rows)
+        for first in range(0, len(rows), size):
+            yield self._collate([examples[row] for row in rows[first : first + size]])
 
 
 class TextTask(DataTask):
@@ -366,16 +374,14 @@ def select_rows(batch: Batch, rows: list[int]) -> Batch:
 
 
 def validation_indices(
-    num_examples: int, settings: TaskSettings, size: int = 0, *, is_random: bool = False, classes: Classes | None = None
+    num_examples: int, settings: TaskSettings, size: int = 0, *, is_random: bool = False
 ) -> Iterator[list[int]]:
     """Yield batches of at most `validation_windows` indices in all, which `sampled_row` chooses.
 
-    A batch has `size` indices, or by default the task's batch size. With `classes`, they cover every class that fits.
+    A batch has `size` indices, or by default the task's batch size.
     """
     count, size = min(num_examples, settings.validation_windows), size or settings.batch_size
     indices = sorted(sampled_row(number, count, num_examples, is_random=is_random) for number in range(count))
-    if classes is not None:
-        indices = covering(indices, classes)
     for first in range(0, count, size):
         yield indices[first : first + size]
 

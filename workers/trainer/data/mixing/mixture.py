@@ -21,6 +21,7 @@ from isles.workers.sampling.sampler import ExampleSampler, sampled_row, shuffled
 from isles.workers.trainer.data.mixing.blocks import Block, BlockSource
 from isles.workers.trainer.data.mixing.mixed_stream import MixedStream
 from isles.workers.trainer.data.prepared import ExampleSet, PreparedData, shared_prompt
+from isles.workers.trainer.data.row_keys import ranked
 from isles.workers.trainer.data.settings import joined_pins
 from isles.workers.trainer.data.text import TOKEN_TYPE, decode_example
 from isles.workers.trainer.data.versions import DataRules
@@ -34,10 +35,17 @@ Collate = Callable[[Sequence[Any]], Any]
 
 
 class Selection:
-    """All examples of several sets, or a sample of each, one set after the other."""
+    """All examples of several sets, or a sample of each, one set after the other. `orders` rank their rows."""
 
-    def __init__(self, sets: Sequence[ExampleSet], counts: Sequence[int] = (), *, is_random: bool = False) -> None:
-        self._sets = sets
+    def __init__(
+        self,
+        sets: Sequence[ExampleSet],
+        counts: Sequence[int] = (),
+        orders: Sequence[Any] = (),
+        *,
+        is_random: bool = False,
+    ) -> None:
+        self._sets, self._orders = sets, orders
         self._is_random = is_random
         self._firsts = list(accumulate(counts or map(len, sets), initial=0))
 
@@ -51,12 +59,17 @@ class Selection:
     def __len__(self) -> int:
         return self._firsts[-1]
 
-    def __getitem__(self, index: int) -> Any:
-        index = range(len(self))[index]
+    def locate(self, index: int) -> tuple[int, int]:
+        """Return an example's set, and its row there."""
         source = self.source_of(index)
         first, end = self._firsts[source : source + 2]
-        examples = self._sets[source]
-        return examples[sampled_row(index - first, end - first, len(examples), is_random=self._is_random)]
+        if self._orders:
+            return source, int(self._orders[source][index - first])
+        return source, sampled_row(index - first, end - first, len(self._sets[source]), is_random=self._is_random)
+
+    def __getitem__(self, index: int) -> Any:
+        source, row = self.locate(range(len(self))[index])
+        return self._sets[source][row]
 
     def __iter__(self) -> Iterator[Any]:
         return (self[index] for index in range(len(self)))
@@ -153,10 +166,16 @@ def combine(
     shares = weights or [part.num_tokens / num_tokens for part in parts]
     sources = [PreparedSource(part.train, SHARDS_MAX // len(parts)) for part in parts]
     lines = (f"{label} ({share:.1%}): {part.summary}" for label, share, part in zip(labels, shares, parts, strict=True))
-    held_out = [part.validation for part in parts]
+    validation, keys = parts[0].validation, parts[0].validation_keys
+    if not has_eval:
+        orders = [] if keys is None else [ranked(part.validation_keys, "mixture") for part in parts]
+        validation = mixed = mixed_validation([part.validation for part in parts], shares, data_version, orders)
+        if orders:
+            keys = np.array([parts[n].validation_keys[row] for n, row in map(mixed.locate, range(len(mixed)))])
     return PreparedData(
         train=train,
-        validation=held_out[0] if has_eval else mixed_validation(held_out, shares, data_version),
+        validation=validation,
+        validation_keys=keys,
         num_tokens=num_tokens,
         digest=digest_of(json.dumps([part.digest for part in parts]).encode()),
         layout=parts[shares.index(max(shares))].layout,
@@ -174,15 +193,20 @@ def combine(
     )
 
 
-def mixed_validation(sets: Sequence[ExampleSet], shares: Sequence[float], data_version: int) -> Selection:
+def mixed_validation(
+    sets: Sequence[ExampleSet], shares: Sequence[float], data_version: int, orders: Sequence[Any] = ()
+) -> Selection:
     """Select as many examples as possible whose tokens have the given shares, and at least one of each set."""
     is_random = DataRules(data_version).validates_on_random_sample
-    probes = [Selection([examples], [min(len(examples), BLOCK_EXAMPLES)], is_random=is_random) for examples in sets]
+    probes = [
+        Selection([one], [min(len(one), BLOCK_EXAMPLES)], orders[n : n + 1], is_random=is_random)
+        for n, one in enumerate(sets)
+    ]
     sizes = [len(one) * fmean(len(ids) for ids, _ in probe) for one, probe in zip(sets, probes, strict=True)]
     total = min(size / share for size, share in zip(sizes, shares, strict=True))
     rows = zip(sets, sizes, shares, strict=True)
     counts = [max(1, round(len(examples) * total * share / size)) for examples, size, share in rows]
-    return Selection(sets, counts, is_random=is_random)
+    return Selection(sets, counts, orders, is_random=is_random)
 
 
 def interleaved(lists: Sequence[Sequence[Any]]) -> list[Any]:

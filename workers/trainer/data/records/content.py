@@ -11,6 +11,7 @@ import numpy as np
 from isles.workers.trainer.data.notes import RecordError
 from isles.workers.trainer.data.records.messages import Message
 from isles.workers.trainer.data.records.values import as_list
+from isles.workers.trainer.data.row_keys import row_key
 
 IGNORED_LABEL: Final = -100
 
@@ -59,6 +60,16 @@ class Chat:
 
 
 Content = Document | Tokens | Completion | Chat
+
+
+def content_key(content: Tokens | Completion | Chat) -> int:
+    """Return the key of a row. The IDs and other bookkeeping fields of messages do not count."""
+    if isinstance(content, Chat):
+        calls = [call["function"] for message in content.messages for call in message.get("tool_calls", ())]
+        return row_key(*(message["content"] for message in content.messages), *calls)
+    if isinstance(content, Completion):
+        return row_key(content.prompt, content.completion)
+    return row_key(*(ids.tolist() for ids in content.blocks))
 
 
 def to_tokens(value: Any, row: dict[str, Any], mask_columns: Iterable[str]) -> Tokens:

@@ -23,10 +23,15 @@ class Continuation(bytes):
     """An example that repeats text of the one before it, so that validation must take both or neither."""
 
 
-class Window(bytes):
-    """An example of packed text. `starts` are the offsets in it at which documents begin."""
+class Keyed(bytes):
+    """An example with the offset and the `row_key` of each row or document that begins in it. A key of 0 is none."""
 
-    starts: Sequence[int] = ()
+    starts: Sequence[tuple[int, int]]
+
+    def __new__(cls, example: bytes, starts: Sequence[tuple[int, int]] = ()) -> Self:
+        self = super().__new__(cls, example)
+        self.starts = starts
+        return self
 
 
 def _file_sizes(path: Path, count: int, size: int) -> dict[Path, int]:
@@ -58,9 +63,11 @@ class ExampleWriter:
                 file.truncate(length)  # also writes the first offset, 0
                 file.seek(length)
             self._starts = stack.enter_context(path.with_suffix(".starts").open("ab"))
+            self._keys = stack.enter_context(path.with_suffix(".keys").open("ab"))
             starts = document_starts(path)  # a power failure may have left zeros after those that are kept
             is_kept = (starts < size) & (np.diff(starts, prepend=-1) > 0)
-            self._starts.truncate(8 * int(np.logical_and.accumulate(is_kept).sum()))
+            for index in (self._starts, self._keys):
+                index.truncate(8 * int(np.logical_and.accumulate(is_kept).sum()))
             self._stack = stack.pop_all()
 
     def __enter__(self) -> Self:
@@ -78,8 +85,9 @@ class ExampleWriter:
         """Append examples."""
         for example in examples:
             self._continued.write(b"\1" if isinstance(example, Continuation) else b"\0")
-            for start in example.starts if isinstance(example, Window) else ():
+            for start, key in example.starts if isinstance(example, Keyed) else ():
                 self._starts.write((self._size + start).to_bytes(8, "little"))
+                self._keys.write(key.to_bytes(8, "little"))
             self.count += 1
             self._size += self._data.write(example)
             end = self._size.to_bytes(8, "little")
@@ -88,7 +96,7 @@ class ExampleWriter:
 
     def sync(self) -> tuple[int, int]:
         """Make the examples so far survive a power failure, and return the `count` and `size` that keep them."""
-        for file in (*self._files, self._starts):
+        for file in (*self._files, self._starts, self._keys):
             file.flush()
             sync_descriptor(file.fileno())
         return self.count, self._size
@@ -126,9 +134,14 @@ def record_starts(path: Path) -> NDArray[np.int64]:
 
 
 def document_starts(path: Path) -> NDArray[np.int64]:
-    """Return the offsets at which packed documents begin."""
+    """Return the offsets at which packed documents and keyed rows begin."""
     content = path.with_suffix(".starts").read_bytes()
     return np.frombuffer(content, "<i8", len(content) // 8)  # an interruption may have cut the last
+
+
+def stored_keys(path: Path) -> NDArray[np.uint64]:
+    """Return the keys at `path`. A file of examples has one for each of its `document_starts`."""
+    return np.frombuffer(path.with_suffix(".keys").read_bytes(), "<u8")
 
 
 class Examples:

@@ -47,6 +47,53 @@ def test_the_copies_of_a_row_stay_together_and_none_is_lost(write, load, layout)
     assert data.warnings == ()
 
 
+@pytest.mark.parametrize("layout", ROWS)
+def test_other_rows_and_their_order_do_not_change_a_rows_side(write, load, layout):
+    def held_out(name, numbers):
+        return set(crates(load(write(name, rows(numbers, layout)), context=100).validation))
+
+    first = held_out("a.jsonl", range(200))
+    assert len(first) == 10
+    assert held_out("b.jsonl", shuffled(range(200))) == first
+    assert held_out("c.jsonl", range(209)) <= first | {*range(200, 209)}
+    assert held_out("d.jsonl", range(1, 200)) >= first - {0}
+
+
+@pytest.mark.parametrize("layout", ROWS)
+def test_tokenizer_template_and_context_do_not_change_a_rows_side(write, load, tokenizer, layout):
+    expected = crates(load(name := write("a.jsonl", rows(range(60), layout))).validation)
+    template = write("own.jinja", "{% for turn in messages %}{{ turn.content }}</s>{% endfor %}")
+    data = load(name, tokenizer, 40, chat_template=template)
+    text = "".join(tokenizer.decode(ids) for ids, _ in data.validation)
+    assert list(map(int, re.findall(r"crate(\d+)x", text))) == expected
+
+
+@pytest.mark.parametrize("columns", [["input_ids"], ["input_ids", "labels"]])
+def test_rows_of_token_ids_keep_their_side_when_they_are_cut(write, load, columns):
+    records = [dict.fromkeys(columns, tuple(b"crate%dx and more" % number)) for number in range(60)]
+    whole, cut = load(write("a.jsonl", records)), load(write("b.jsonl", records[::-1]), context=10)
+    assert sorted(crates(whole.validation)) == sorted(crates(cut.validation)) != []
+
+
+@pytest.mark.parametrize("num_classes", [3, 50, 100])
+def test_labelled_rows_keep_their_side_in_classes_of_any_size(write, tokenizer, num_classes):
+    records = [{"text": f"thing {number}", "label": number % num_classes} for number in range(100)]
+    first = load_labelled_text(DataSettings(data=write("a.jsonl", records)), None, 99)
+    second = load_labelled_text(DataSettings(data=write("b.jsonl", shuffled(records))), tokenizer, 99)
+    texts = {tokenizer.decode(inputs["input_ids"][1:]) for inputs, _ in second.validation}
+    assert texts == {bytes(inputs["input_ids"]).decode() for inputs, _ in first.validation}
+
+
+def test_a_document_that_fills_the_data_is_never_held_out_whole(write, load):
+    data = load(write("a.jsonl", [*rows(range(30), "text"), {"text": str([*range(2000)])}]), context=100)
+    assert len(data.validation) == round(0.05 * (len(data.train) + len(data.validation)))
+
+
+def test_equal_tokens_that_are_split_differently_have_other_digests(write, load):
+    files = [[{"prompt": str(number), "completion": "y" * size} for number in range(40)] for size in (20, 21)]
+    assert load(write("a.jsonl", files[0]), context=9).digest != load(write("b.jsonl", files[1]), context=9).digest
+
+
 def test_data_without_copies_is_split_as_before(write, load):
     new, old = (load(write("a.jsonl", rows(range(100))), data_version=version) for version in (6, 5))
     assert crates(new.validation) == crates(old.validation) == [3, 21, 51, 68, 84]

@@ -1,0 +1,37 @@
+"""Identify rows by their content, and order them by it. A change to either needs a new `data_version`."""
+
+from __future__ import annotations
+
+import json
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from isles.proto.digests import digest_of
+
+MIXER: Final = np.uint64(0x9E3779B97F4A7C15)
+"""Odd, so that multiplying by it permutes the keys."""
+
+Keys = NDArray[np.uint64]
+
+
+def key_of_bytes(content: bytes | memoryview) -> int:
+    return int(digest_of(content)[:16], 16)
+
+
+def row_key(*values: object) -> int:
+    """Return the key of a row with these values, before any template, tokenizer or truncation."""
+    return key_of_bytes(json.dumps(values, default=str).encode())
+
+
+def ranked(keys: Keys, purpose: str) -> NDArray[np.intp]:
+    """Return the rows in a random order, in which other rows do not change which of two comes first.
+
+    Each purpose has an independent order, and the copies of a row are scattered.
+    """
+    order = np.argsort(keys, kind="stable")
+    keys = keys[order]
+    copy_numbers = np.arange(1, len(keys) + 1) - np.searchsorted(keys, keys)
+    ranks = (keys ^ np.uint64(row_key(purpose))) * MIXER ** copy_numbers.astype(np.uint64)
+    return order[np.argsort(ranks, kind="stable")]
