@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple, Self
 
 from isles.proto.messages import ReportInfo
-from isles.proto.observability.validation import LOSS_NAME, examples_of
+from isles.proto.observability.validation import LOSS_NAME, examples_digest_of, examples_of
 
 ACCURACY_NAME: Final = "validation_accuracy"
 POINTS_MAX: Final = 512
@@ -34,6 +34,8 @@ class LossCurve:
         """Loss of the newest parameters. The last report wins if there are several."""
         self.num_examples: int | None = None
         """Examples that `last` covers, if known."""
+        self.digest: str | None = None
+        """Their digest, if known."""
         self.accuracy: float | None = None
         """Last reported accuracy, for classification tasks."""
         self._newest = -1
@@ -72,7 +74,7 @@ class LossCurve:
             self.first = report.value
         if newest >= self._newest:
             self._newest, self.last = newest, report.value
-            self.num_examples = examples_of(report)
+            self.num_examples, self.digest = examples_of(report), examples_digest_of(report)
         self._end = Point(report.tokens, report.value)
         if self._num_taken % self._every == 0:
             if len(self._kept) == POINTS_MAX - 1:

@@ -19,6 +19,10 @@ EVALUATOR: Final = ""
 """The site name in an evaluator's reports."""
 EXAMPLES_METRIC: Final = "num_examples"
 """In the `metrics` of an evaluator's or a site's report: the number of examples that its values cover."""
+DIGEST_METRIC: Final = "examples_digest"
+"""In the `metrics` of an evaluator's report: the start of a digest of those examples, as a number."""
+DIGEST_DIGITS: Final = 12
+"""Hexadecimal digits of that digest. A float holds them exactly."""
 RISE_FRACTION: Final = 0.25
 """A loss is far above the best one if it exceeds it by this fraction."""
 GAIN_FRACTION: Final = 0.05
@@ -35,6 +39,12 @@ def losses_in(report: ReportInfo) -> dict[str, float | None]:
 def examples_of(report: ReportInfo) -> int | None:
     """Return the number of examples that a reported value covers, if it is known."""
     return int(report.metrics.get(EXAMPLES_METRIC) or 0) or None
+
+
+def examples_digest_of(report: ReportInfo) -> str | None:
+    """Return the digest of the examples that a reported value covers, if it is known."""
+    value = report.metrics.get(DIGEST_METRIC)
+    return None if value is None else f"{int(value):0{DIGEST_DIGITS}x}"
 
 
 def coverage_text(num_examples: int | None) -> str:

@@ -9,12 +9,14 @@ from contextlib import contextmanager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
+import msgpack
 import torch
 from torch import Tensor, nn
 from torch.nn.utils.rnn import pad_sequence
 from torch.optim import AdamW, Optimizer
 
 from isles.proto.config.credentials import without_secrets
+from isles.proto.digests import digest_of
 from isles.proto.errors import ConfigError
 from isles.proto.run_record import Scalar
 from isles.workers.learner.extras import require_extra
@@ -100,6 +102,9 @@ class MicroBatchTask(ConfiguredTask, ABC):
 
     Sizes are counted in examples of `example_tokens_max` tokens.
     """
+
+    validation_digest = ""
+    """A digest of the examples that the last validation covered, in any order; empty if unknown."""
 
     @property
     def micro_batching(self) -> MicroBatchTask | None:
@@ -290,9 +295,13 @@ class DataTask(MicroBatchTask):
     def _validation_batches(self, size: int = 0) -> Iterator[Batch]:
         examples, sample, size = self.data.validation, self._validation_sample(), size or self._settings.batch_size
         rows = range(len(examples)) if self._validates_all else sample
-        self.num_validated = len(rows)
+        self.num_validated, digests = len(rows), dict[int, str]()
         for first in range(0, len(rows), size):
-            yield self._collate([examples[row] for row in rows[first : first + size]])
+            batch = {row: examples[row] for row in rows[first : first + size]}
+            digests |= {row: content_digest(example) for row, example in batch.items()}
+            yield self._collate(list(batch.values()))
+        sampled = sorted(digests[row] for row in sample)  # the best loss is the sample's, even if the last covers all
+        self.validation_digest = content_digest(self.data.labels, sorted(digests.values()), sampled)
 
 
 class TextTask(DataTask):
@@ -384,6 +393,11 @@ def validation_indices(
     indices = sorted(sampled_row(number, count, num_examples, is_random=is_random) for number in range(count))
     for first in range(0, count, size):
         yield indices[first : first + size]
+
+
+def content_digest(*values: object) -> str:
+    """Hash plain values, arrays and images."""
+    return digest_of(msgpack.packb(values, default=lambda one: one.tobytes()))
 
 
 def weighted_mean(parts: Sequence[tuple[float, float]]) -> float:

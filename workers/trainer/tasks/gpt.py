@@ -17,7 +17,7 @@ from isles.workers.learner.tensors.uploads import upload
 from isles.workers.sampling.shards import ShardPlan, ShardReader, validation_windows
 from isles.workers.trainer.data.corpus import Corpus, load_corpus
 from isles.workers.trainer.models.gpt import GPT, VOCABULARY, GPTConfig
-from isles.workers.trainer.tasks.configured import Batch, MicroBatchTask, TextTask
+from isles.workers.trainer.tasks.configured import Batch, MicroBatchTask, TextTask, content_digest
 from isles.workers.trainer.tasks.micro_batches import MicroBatchLimit, WeightedBatch, row_ranges
 from isles.workers.trainer.tasks.settings import TaskSettings
 from isles.workers.trainer.tasks.sharing import MODEL_ONLY, recorded
@@ -137,6 +137,7 @@ class GPTTask(_GPTModel):
         settings = self._settings
         inputs, targets = validation_windows(self._corpus.validation, settings.validation_windows, settings.context)
         self.num_validated = len(inputs)
+        self.validation_digest = content_digest(len(inputs), inputs.numpy(), targets.numpy())
         total = 0.0
         for first in range(0, len(inputs), VALIDATION_BATCH):
             rows = slice(first, first + VALIDATION_BATCH)

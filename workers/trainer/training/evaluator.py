@@ -36,7 +36,14 @@ from isles.proto.messages import (
     Status,
 )
 from isles.proto.observability.logs import Logger
-from isles.proto.observability.validation import EXAMPLES_METRIC, LOSS_NAME, NOT_FINITE_NAME, LossTrend
+from isles.proto.observability.validation import (
+    DIGEST_DIGITS,
+    DIGEST_METRIC,
+    EXAMPLES_METRIC,
+    LOSS_NAME,
+    NOT_FINITE_NAME,
+    LossTrend,
+)
 from isles.proto.observability.validation_marks import QUARTER, stretches_done
 from isles.proto.run_record import PRIVATE_SITES, RunRecord
 from isles.proto.runtime.clock import Clock, SystemClock
@@ -55,6 +62,7 @@ from isles.workers.learner.tensors.memory import explain_out_of_memory, is_out_o
 from isles.workers.trainer.tasks.adapter import as_task
 from isles.workers.trainer.tasks.base import Task
 from isles.workers.trainer.tasks.discovery import import_libraries
+from isles.workers.trainer.tasks.kinds import kind_of
 from isles.workers.trainer.training.best_at_sites import SiteJury
 from isles.workers.trainer.training.device_memory import release_cache
 from isles.workers.trainer.training.evaluator_model import (
@@ -455,6 +463,9 @@ class Evaluator:
             **coverage,
         )
         self._trend.add(loss if math.isfinite(loss) else None, parameters.tokens)
+        built_in = self._task.micro_batching if kind_of(self._record.task).is_built_in else None  # others define a loss
+        if built_in is not None and built_in.validation_digest and not self._record.has_private_data:
+            coverage[DIGEST_METRIC] = float(int(built_in.validation_digest[:DIGEST_DIGITS], 16))
         values = {f"validation_{name}": value for name, value in metrics.items()} | {LOSS_NAME: loss}
         self._unreported = [
             Report(name=name, value=value, versions=parameters.versions, tokens=parameters.tokens, metrics=coverage)

@@ -12,6 +12,7 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
+from isles.ops.monitor.loss_curve import LossCurve
 from isles.proto.errors import ManifestMismatchError, RefusedError
 from isles.proto.manifest import Manifest
 from isles.proto.messages import (
@@ -157,6 +158,20 @@ def test_only_a_final_classifier_is_validated_on_all_examples(broker, tmp_path, 
     reported = [(report.metrics["num_examples"], report.value) for report in broker.reports]
     assert reported == [(count, 1 / count) for count in counts]
     assert json.loads((tmp_path / "best" / "validation.json").read_text())["validation_loss"] == 0.1
+
+
+@pytest.mark.parametrize(
+    ("name", "features", "digest"), [("hf", (), "0fedcba98765"), ("hf", (PRIVATE_SITES,), None), ("own:task", (), None)]
+)
+def test_the_examples_digest_is_reported_unless_the_data_is_private_or_the_loss_custom(broker, name, features, digest):
+    class DigestedTask(SampledTask):
+        micro_batching = property(lambda self: self)
+        validation_digest = "0fedcba987654321"
+
+    broker.record = broker.record.model_copy(update={"task": name, "features": features})
+    start(broker, DigestedTask()).poll()
+    curve = LossCurve.of(broker.reports)
+    assert (curve.last, curve.digest) == (0.1, digest)
 
 
 def test_finish_without_new_versions_only_leaves(broker: Any) -> None:
