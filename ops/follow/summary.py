@@ -88,6 +88,8 @@ class Summary(BaseModel):
     """Accuracy of the same parameters, for classification tasks."""
     val_examples_last: int | None = None
     """Examples that these two figures cover. None if the task does not say."""
+    validation_digest: str | None = None
+    """Runs with the same digest have losses that compare. None for private data, or if unknown."""
     best: BestValidation | None = None
     """The lowest validation loss, and the last rollback point before it."""
     early_stop: EarlyStop | None = None
@@ -184,7 +186,7 @@ def summarise(
     chosen = chosen_evenly(curve.points, LOSSES_MAX)
     own["losses"] = tuple(Loss(tokens=point.tokens, value=point.value) for point in chosen)
     own |= {"val_loss_first": curve.first, "val_loss_last": curve.last, "val_accuracy_last": curve.accuracy}
-    own["val_examples_last"] = curve.num_examples
+    own |= {"val_examples_last": curve.num_examples, "validation_digest": curve.digest}
     summary = Summary(**own, **({} if status is None else _broker_fields(status, num_fragments)))
     if has_lost_evaluator and not summary.is_validated:
         return summary.model_copy(update=dict.fromkeys(("val_loss_last", "val_accuracy_last", "val_examples_last")))
