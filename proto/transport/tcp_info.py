@@ -25,6 +25,8 @@ INFO_BYTES: Final = 216
 ACKNOWLEDGED_AT: Final = 120
 SENT_AT: Final = 200
 """Offsets of two pairs of 64-bit counters: (acknowledged, received) and (sent, retransmitted)."""
+SEGMENTS_IN: Final = struct.Struct("=140xI")
+"""Linux counts the handshake here. gVisor leaves it at 0, like its byte counters."""
 SENDING: Final = struct.Struct("=24xI40xI8xI16xI40xII4xI")
 """The fields unacked, rtt, snd_cwnd, total_retrans, notsent_bytes, min_rtt and data_segs_out."""
 FULL_WINDOW_FRACTION: Final = 0.75
@@ -45,13 +47,13 @@ def _borrowed(descriptor: int) -> Iterator[socket.socket]:
 
 
 def count(descriptor: int) -> Counts | None:
-    """Return a connection's byte counters, or None if the descriptor is not a TCP connection."""
+    """Return a connection's byte counters, or None if it is no TCP connection or the kernel does not count."""
     try:
         with _borrowed(descriptor) as borrowed:
             info = borrowed.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, INFO_BYTES)
     except OSError:
         return None
-    if len(info) < INFO_BYTES:
+    if len(info) < INFO_BYTES or SEGMENTS_IN.unpack_from(info) == (0,):
         return None
     acknowledged, received = struct.unpack_from("=QQ", info, ACKNOWLEDGED_AT)
     sent, sent_again = struct.unpack_from("=QQ", info, SENT_AT)
