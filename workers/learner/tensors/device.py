@@ -17,8 +17,8 @@ from isles.workers.learner.tensors.allocator import drop_expandable_segments
 from isles.workers.learner.tensors.memory import is_out_of_memory
 
 DEVICE_FILES: Final = Path("/dev")
-GPU_FILE_PATTERNS: Final = {"cuda": "nvidia[0-9]*", "rocm": "kfd"}
-"""Device files of the NVIDIA and AMD drivers. They exist whichever build of torch is installed."""
+GPU_FILE_PATTERNS: Final = (("cuda", "nvidia[0-9]*"), ("rocm", "kfd"), ("cuda", "dxg"), ("rocm", "dxg"))
+"""Device files of the NVIDIA, AMD and WSL drivers. They exist whichever build of torch is installed."""
 NO_KERNEL_MARKERS: Final = ("no kernel image", "invalid device function")
 """How CUDA and ROCm say that a program was built for other cards."""
 BUSY_MARKER: Final = "busy or unavailable"
@@ -147,7 +147,7 @@ def _local_rank() -> int:
 def _gpu_fault() -> ConfigError | None:
     """Return why torch cannot use a GPU that the machine has, unless the user has hidden it on purpose."""
     is_hidden = os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1")
-    drivers = [name for name, pattern in GPU_FILE_PATTERNS.items() if any(DEVICE_FILES.glob(pattern))]
+    drivers = [name for name, pattern in GPU_FILE_PATTERNS if any(DEVICE_FILES.glob(pattern))]
     if is_hidden or not drivers or torch.cuda.is_available():
         return None
     failure = f"A GPU is present, but torch {torch.__version__} cannot use it"

@@ -34,7 +34,8 @@ def test_a_wrong_index_is_rejected(name, words, current):
 
 
 @pytest.mark.parametrize(
-    ("file", "visible", "warnings"), [("nvidia0", "0", ["gpu.unusable"]), ("nvidia0", "", []), ("null", "0", [])]
+    ("file", "visible", "warnings"),
+    [("nvidia0", "0", ["gpu.unusable"]), ("dxg", "0", ["gpu.unusable"]), ("nvidia0", "", []), ("null", "0", [])],
 )
 def test_an_unusable_gpu_is_reported_unless_hidden(file, visible, warnings, tmp_path, monkeypatch):
     (tmp_path / file).touch()
