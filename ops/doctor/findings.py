@@ -230,7 +230,7 @@ def judge_congestion_control(measured: LinkMeasurements, name: str | None) -> li
         return []
     text = f"TCP on this machine uses {name}"
     if min(measured.round_trips, default=0.0) >= LONG_ROUND_TRIP_SECONDS:
-        remedy = f"if this link loses packets, run `{BBR_COMMAND}` as root at both ends"
+        remedy = f"if this link loses packets, run `{BBR_COMMAND}` as root at both ends, and keep it in /etc/sysctl.d"
         text += "; the other end needs it too" if tolerates_loss(name) else f"; {remedy}"
     return [Finding("congestion", "ok", text)]
 

@@ -70,7 +70,8 @@ class LinkWarnings:
         text = (
             f"Packet loss slows this {self._role}'s uploads: {100 * loss:.2g} % are lost at a round trip of "
             f"{1000 * tcp.min_rtt_seconds:.0f} ms, and TCP's {name} takes that for congestion. Run `{BBR_COMMAND}` as "
-            f"root at both ends and restart isles there, or {relay} connections (--upstream-connections)."
+            f"root at both ends and restart isles there, or {relay} connections (--upstream-connections). "
+            "To keep BBR after a reboot, also set it in /etc/sysctl.d."
         )
         self._log.warning("link.lossy", congestion_control=name, loss_fraction=round(loss, 5), text=text)
 
