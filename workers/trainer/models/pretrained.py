@@ -114,7 +114,9 @@ class ModelSource:
         if (folder / ADAPTER_CONFIG).exists():
             raise UsageError(f"--model {self.name} is a LoRA adapter. Merge it first with `isles export --merge`.")
         if not (folder / "config.json").is_file():
-            raise UsageError(f"--model {self.name} has no config.json. Pass a folder written by save_pretrained().")
+            has_result = any((folder / "model" / name).is_file() for name in ("config.json", ADAPTER_CONFIG))
+            other = Path(self.name, "model") if has_result else "a folder written by save_pretrained()"
+            raise UsageError(f"--model {self.name} has no config.json. Pass {other}.")
         return folder
 
     @property

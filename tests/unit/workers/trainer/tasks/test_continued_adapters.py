@@ -220,3 +220,11 @@ def test_other_kinds_of_adapter_are_refused_by_name(tiny_model, chat_file):
     weights.rename(adapter / "adapter_model.bin")
     with pytest.raises(UsageError, match=r"pickled adapter_model\.bin"):
         task_of(adapter, chat_file()).build_model(1)
+
+
+@pytest.mark.parametrize("name", ["config.json", "adapter_config.json"])
+def test_a_run_folder_as_the_model_names_its_result(tmp_path, name):
+    (result := tmp_path / "run/model").mkdir(parents=True)
+    (result / name).touch()
+    with pytest.raises(UsageError, match=r"Pass .*run/model\.$"):
+        task_of(result.parent, "")
