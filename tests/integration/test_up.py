@@ -154,6 +154,7 @@ def test_run_finishes_and_can_be_extended_sampled_and_exported(up: Up, tmp_path:
     assert longer["tokens_merged"] > summary["tokens_merged"]
     assert longer["wall_seconds"] > summary["wall_seconds"]
     assert longer["val_loss_first"] == summary["val_loss_first"]
+    assert longer["validation_digest"] == summary["validation_digest"] is not None
 
     text = subprocess.run(
         [ISLES, "sample", "--run-dir", run_dir, "--prompt", "line", "--num-tokens", "20", "--device", "cpu"],

@@ -55,6 +55,7 @@ def test_flags_reach_every_service_a_region_joins_live_and_the_run_is_extended(p
     summary = json.loads((project.folder / "results/summary.json").read_text())
     assert (summary["status"], summary["warnings"]) == ("finished", [])
     assert summary["val_loss_last"] < summary["val_loss_first"]
+    assert summary["validation_digest"]
     assert " results/model.safetensors\n" in output
     assert " results/models/best\n" in output
     hint = shlex.split(re.search(r"docker compose exec follower isles (sample .*)", output)[1])
