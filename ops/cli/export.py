@@ -25,6 +25,7 @@ from isles.ops.monitor.client import BrokerEndpoint, key_option
 from isles.proto.config.loader import variable_name
 from isles.workers.trainer.tasks.base import SHARD_BYTES
 from isles.workers.trainer.tasks.kinds import kind_of
+from isles.workers.trainer.training.saved_models import protect_models
 
 DTYPE_NAMES: Final = {
     "auto": "auto",
@@ -149,6 +150,9 @@ def build(name: str) -> click.Command:
             parameters, read_reports = stack.enter_context(opened)
             file = None
             has_folder = kind_of(parameters.record.task).exports_folder(parameters.record.task_settings)
+            if has_folder:
+                started = local_settings(run_dir)
+                protect_models(path, (model, base_model, started["model"], started["base_model"]))
             if has_folder and not is_file:
                 model_output = path
             elif merge or dtype:

@@ -14,6 +14,12 @@ ADAPTER_CONFIG: Final = "adapter_config.json"
 ADAPTER_WEIGHTS: Final = "adapter_model.safetensors"
 CLASSES_CONFIG: Final = "base_config/config.json"
 """Where the adapter of an image classifier names its classes."""
+ADAPTER_FOLDER: Final = "adapter"
+"""Holds the adapter within a result that is merged."""
+FOLDER_DESCRIPTION: Final = "isles.json"
+"""In a model folder: the run, task and versions that it holds, and the files that isles wrote."""
+BASE_DIGEST: Final = "base_digest"
+"""In that file, after LoRA: the digest of the model that the adapter was trained on."""
 ADAPTER_FILES: Final = (ADAPTER_CONFIG, ADAPTER_WEIGHTS, CLASSES_CONFIG)
 
 ALWAYS_WRITTEN: Final = frozenset(

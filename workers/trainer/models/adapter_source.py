@@ -17,8 +17,10 @@ from isles.proto.errors import ConfigError, UsageError
 from isles.workers.trainer.data.settings import HUB_PREFIX
 from isles.workers.trainer.models.adapter_files import (
     ADAPTER_CONFIG,
+    ADAPTER_FOLDER,
     ADAPTER_WEIGHTS,
     CLASSES_CONFIG,
+    FOLDER_DESCRIPTION,
     MERGE_FIRST,
     local_base,
     read_adapter_config,
@@ -49,6 +51,17 @@ class Adapter(ModelSource):
                 if path.is_file() and (labels := json.loads(path.read_bytes()).get("id2label")):
                     return [labels[key] for key in sorted(labels, key=int)]
         return []
+
+    @cached_property
+    def description(self) -> dict[str, Any]:
+        """What isles wrote about the adapter's run; empty for the adapter of another tool."""
+        if not self.is_local:
+            self._download((FOLDER_DESCRIPTION,), self.revision)
+        folders = [self.folder, self.folder.parent] if self.folder.name == ADAPTER_FOLDER else [self.folder]
+        paths = [path for folder in folders if (path := folder / FOLDER_DESCRIPTION).is_file()]
+        with self._loading(FOLDER_DESCRIPTION):
+            about = dict(json.loads(paths[0].read_bytes())) if paths else {}
+            return about if {ADAPTER_CONFIG, ADAPTER_FOLDER}.intersection(about.get("files", ())) else {}
 
     def tensors(self) -> dict[str, Tensor]:
         """Read the weights. Downloads them."""
@@ -87,6 +100,15 @@ class AdaptedSource(ModelSource):
         found = local_base(adapter.folder, adapter.entries) if adapter.is_local else ""
         super().__init__(name or found or HUB_PREFIX + named, revision, trust_remote_code)
         self.adapter = adapter
+        self.is_named_base = (self.name, revision) == (named, adapter.entries.get("revision") or "")
+        """Whether the base is where the adapter says, and not one that the user chose."""
+        if self.is_local:
+            self.is_named_base = bool(found) and self.published_folder.samefile(found)
+
+    @cached_property
+    def base_digest(self) -> str:
+        """The digest of the base model alone. Downloads its weights."""
+        return super().digest(with_weights=True)
 
     @cached_property
     def folder(self) -> Path:
@@ -158,7 +180,7 @@ class AdaptedSource(ModelSource):
         """Hash the adapter and the base model. Where the adapter says that its base is does not count."""
         entries = self.adapter.entries | {"base_model_name_or_path": None, "revision": None}
         classes = [] if self.head.is_causal else self.classes
-        parts = [self.adapter.digest(with_weights=with_weights), super().digest(with_weights=with_weights)]
+        parts = [self.adapter.digest(with_weights=with_weights), self.base_digest]
         return digest_of(json.dumps([*parts, entries, classes], sort_keys=True).encode())
 
 

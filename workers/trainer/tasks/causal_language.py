@@ -176,15 +176,18 @@ class CausalLanguageTask(PretrainedTask, TextTask):
         own = _end_tokens(self._source.generation_config())
         if self._settings.lora_rank and self.data.stop_token_ids and not own:
             remedy = "Merge it with `isles export --merge`, or pass eos_token_id to generate()."
-            return [*self.data.warnings, f"The base model has no eos_token_id, so its adapter will not stop. {remedy}"]
+            return [
+                *super().data_warnings,
+                f"The base model has no eos_token_id, so its adapter will not stop. {remedy}",
+            ]
         known = {*own, *self._stop_tokens, *self._replaced_stops, self._tokenizer.eos_token_id}
         if not (unknown := set(self.data.stop_token_ids) - known):
-            return self.data.warnings
+            return super().data_warnings
         warning = (
             f"Replies at this site end with {self._shown(sorted(unknown))}, which the data that started the run did "
             "not have. Add that to eos_token_id in the result's generation_config.json."
         )
-        return [*self.data.warnings, warning]
+        return [*super().data_warnings, warning]
 
     def inspect(self, model: Any) -> list[str]:
         sentences = super().inspect(model)

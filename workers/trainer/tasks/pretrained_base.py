@@ -18,7 +18,7 @@ from isles.proto.run_record import MODEL_KIND, Scalar
 from isles.workers.learner.tensors.names import renamer
 from isles.workers.trainer.data.prepared import PreparedData
 from isles.workers.trainer.data.settings import HUB_PREFIX
-from isles.workers.trainer.models.adapter_files import CLASSES_CONFIG
+from isles.workers.trainer.models.adapter_files import ADAPTER_FOLDER, BASE_DIGEST, CLASSES_CONFIG
 from isles.workers.trainer.models.adapter_source import AdaptedSource
 from isles.workers.trainer.models.casting import cast_on_use, compute_dtype
 from isles.workers.trainer.models.causal_checks import described, find_fault, is_rejected_input
@@ -65,8 +65,7 @@ SYSTEM_PROMPT_CHARS_MAX: Final = 1 << 16
 """A longer system prompt is not recorded, since every process gets the record when it joins."""
 DTYPES: Final = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
 HOST: Final = torch.device("cpu")
-ADAPTER_FOLDER: Final = "adapter"
-"""Holds the adapter within a result that is merged."""
+MOVED_MODEL: Final = "A run that trains on keeps its earlier result in RUN/finished-ROUND/model."
 AUTOCAST_EXPERTS: Final = "meta_autocast_experts"
 """In the record of a run whose fp32 experts follow autocast. Earlier runs multiply them in fp32."""
 TOKENS_SHOWN: Final = 8
@@ -109,8 +108,45 @@ class PretrainedTask(DataTask):
             name = f"{self._adapter.name} with its base {self._source.name}" if self._adapter else self._source.name
             raise ConfigError(
                 f"--model {name} has content digest {self._model_digest[:12]}, but the run's model has "
-                f"{expected!s:.12}. Use an exact copy of its config, tokenizer and weight files."
+                f"{expected!s:.12}. Use an exact copy of its config, tokenizer and weight files. {MOVED_MODEL}"
             )
+
+    @property
+    def model_folders(self) -> list[Path]:
+        """The folders of the model and of an adapter that it continues."""
+        return [source.folder for source in (self._source, self._adapter) if source]
+
+    def describe_base(self) -> dict[str, str]:
+        """Return what an export must record for `_check_base`."""
+        if isinstance(self._source, AdaptedSource):
+            return {BASE_DIGEST: self._source.base_digest}
+        return {BASE_DIGEST: self._model_digest} if self._settings.lora_rank else {}
+
+    def _check_base(self) -> list[str]:
+        """Warn if a new run continues an adapter on another base. Raises ConfigError unless the user chose that."""
+        source = self._source
+        if self._metadata or not isinstance(source, AdaptedSource) or not (about := source.adapter.description):
+            return []
+        run, name = about.get("task_settings", {}), source.adapter.name
+        before_0_9 = None if run.get(CONTINUES_ADAPTER) else run.get("meta_model_digest")
+        if not (expected := about.get(BASE_DIGEST, before_0_9)):
+            return [f"The adapter {name} has no digest of its base. Make sure that it was trained on {source.name}."]
+        if expected == source.base_digest:
+            return []
+        text = (
+            f"The adapter {name} was trained on a model with content digest {expected!s:.12}, but {source.name} has "
+            f"{source.base_digest[:12]}: its weights, config or tokenizer differ."
+        )
+        if source.is_named_base:
+            raise ConfigError(
+                f"{text} Pass the original as --base-model, or a copy of the changed model if you mean to use that. "
+                f"{MOVED_MODEL}"
+            )
+        return [text]
+
+    @property
+    def data_warnings(self) -> Sequence[str]:
+        return (*super().data_warnings, *self._check_base())
 
     def _load_data(self) -> PreparedData:
         return self.read_data(self._settings, self._source, self._settings.context)
@@ -179,6 +215,7 @@ class PretrainedTask(DataTask):
         shared = {name: value for name, value in super().shared_settings.items() if name not in GPT_ONLY}
         sources = {"model": self._source}
         if self._adapter:
+            self._check_base()
             sources = {"model": self._adapter, "base_model": self._source}
             shared[CONTINUES_ADAPTER] = True
         for name, source in sources.items():
@@ -380,6 +417,8 @@ class PretrainedTask(DataTask):
 
     def export(self, model: Any, folder: Path) -> None:
         if self._must_merge(model):  # merging changes the model
+            vars(self).pop("_model_digest", None)  # the base is read again, and may have been replaced since
+            vars(self._source).pop("base_digest", None)
             plain = renamer(model)
             trained = {plain(name): values for name, values in model.named_parameters() if values.requires_grad}
             buffers = {plain(name): values for name, values in model.named_buffers()}

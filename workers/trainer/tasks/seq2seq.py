@@ -51,7 +51,7 @@ class Seq2SeqTask(PretrainedTask, TextTask):
 
     @property
     def data_warnings(self) -> Sequence[str]:
-        warnings = list(self.data.warnings)
+        warnings = list(super().data_warnings)
         if self._source.tokenizer.chat_template:
             warnings.append(
                 "The chat template of an encoder-decoder model is not applied. Put any markup into the prompts."

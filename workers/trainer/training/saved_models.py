@@ -7,23 +7,24 @@ folder. The processes that write results repeat it when they join, since their f
 from __future__ import annotations
 
 import json
+import os
 import re
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
 from pydantic import BaseModel
 
+from isles.proto.errors import UsageError
 from isles.proto.run_record import RunRecord
 from isles.proto.runtime.file_locks import open_folder, wait_for_lock
 from isles.proto.runtime.staging import clean_staging
+from isles.workers.trainer.models.adapter_files import FOLDER_DESCRIPTION as FOLDER_DESCRIPTION  # noqa: PLC0414
 from isles.workers.trainer.tasks.base import METADATA_KEY
 
 MODEL_FILE: Final = "model.safetensors"
-FOLDER_DESCRIPTION: Final = "isles.json"
-"""In a model folder: the run, task and versions that it holds, and the files that isles wrote."""
 SAVE_PREFIX: Final = "tokens-"
 """Intermediate models are named after their merged tokens."""
 BEST_FOLDER: Final = "best"
@@ -41,6 +42,7 @@ FINISHED_PREFIX: Final = "finished-"
 HEADER_BYTES_MAX: Final = 100 << 20
 """Header limit of the safetensors library."""
 
+_WEIGHTS: Final = re.compile(r"(adapter_)?model.*\.safetensors")
 _RESULT: Final = re.compile(
     r"(?:undone-\d+-)?(?P<name>model|model\.safetensors|merged|summary\.json|tokens-\d+|best-before-.+)"
     r"|best(?:-undone-\d+)?"
@@ -84,6 +86,25 @@ def trained_file(best: Path) -> Path | None:
 def is_result(name: str) -> bool:
     """Return whether isles saves a result under this name, or suggests to."""
     return name == MERGED_BEST or bool(_RESULT.fullmatch(name) or re.fullmatch(rf"{FINISHED_PREFIX}\d+", name))
+
+
+def protect_models(output: Path, models: Iterable[object]) -> None:
+    """Raise UsageError if writing `output` would change one of the model folders that a run was started from."""
+    target = output.resolve()
+    for folder in (Path(str(model)).expanduser().resolve() for model in models if model):
+        weights = [path.resolve() for path in folder.glob("*.safetensors") if _WEIGHTS.fullmatch(path.name)]
+        homes = [home for path in weights for home in (path.parent, folder, folder.parent)]
+        is_beside = _WEIGHTS.fullmatch(output.name) and _is_same_folder(output.parent, folder)
+        if is_beside or target in weights or any(_is_same_folder(target, home) for home in homes):
+            raise UsageError(
+                f"Writing {output} would change {folder}, which this run was started from and still needs. "
+                "Export to another --output."
+            )
+
+
+def _is_same_folder(first: Path, second: Path) -> bool:
+    """Unlike equal paths, this also holds for two mounts of a folder."""
+    return os.path.isdir(first) and os.path.isdir(second) and first.samefile(second)
 
 
 def read_metadata(path: Path) -> Any:

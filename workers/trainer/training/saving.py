@@ -34,6 +34,7 @@ from isles.workers.trainer.training.saved_models import (
     RECORD_FILE,
     TRAINED_FOLDER,
     BestModel,
+    protect_models,
     read_best,
 )
 from isles.workers.trainer.training.tensor_files import Specs, TensorFile, exported_specs, num_bytes, split_into_shards
@@ -79,7 +80,7 @@ def save_folder(
 
     The `best` model also gets what `isles export --best` needs, so that it works without the run's store.
     """
-    with _replacing_folder(parameters, output) as partial:
+    with _replacing_folder(parameters, output, task.pretrained if task.exports_folder else None) as partial:
         if task.exports_folder:
             task.export(model, partial)
         else:
@@ -114,7 +115,7 @@ def save_pretrained(
     The model card gives the validation loss if `reports` has one for exactly these versions, and nothing is rounded.
     """
     task.saved_dtype(merge=merge, dtype=dtype)  # refuses a wrong dtype before the slow work
-    with _replacing_folder(parameters, output) as partial, tempfile.TemporaryDirectory(dir=partial) as scratch:
+    with _replacing_folder(parameters, output, task) as partial, tempfile.TemporaryDirectory(dir=partial) as scratch:
         _check_space(parameters, output, num_copies=1 if file else 2)
         manifest = parameters.manifest
         is_whole = exported_specs(manifest).keys() == manifest.names  # otherwise the base model supplies the rest
@@ -179,14 +180,16 @@ def _check_space(parameters: GlobalParameters, output: Path, num_copies: int = 1
 
 
 @contextmanager
-def _replacing_folder(parameters: GlobalParameters, output: Path) -> Iterator[Path]:
+def _replacing_folder(parameters: GlobalParameters, output: Path, pretrained: Any = None) -> Iterator[Path]:
     """Yield a temporary folder, and move its files to `output` together with a description of `parameters`.
 
     The files of an earlier export are replaced in one step, once the new ones are complete; other files stay.
 
     Raises:
-        UsageError: If the folder cannot be written, or holds a model that isles did not write.
+        UsageError: If the folder cannot be written, holds a model that isles did not write, or is one that the
+            `pretrained` task loads.
     """
+    protect_models(output, pretrained.model_folders if pretrained else ())
     try:
         clean_staging(output.parent)  # which may put the earlier export back
         earlier = _earlier_files(output)
@@ -195,7 +198,8 @@ def _replacing_folder(parameters: GlobalParameters, output: Path) -> Iterator[Pa
             if (output / CARD_FILE).exists() and CARD_FILE not in earlier:  # the user's own
                 (partial / CARD_FILE).unlink(missing_ok=True)
             names = sorted(path.name for path in partial.iterdir())
-            description = json.dumps(describe(parameters) | {"files": names}, indent=2, sort_keys=True)
+            base = pretrained.describe_base() if pretrained else {}
+            description = json.dumps(describe(parameters) | base | {"files": names}, indent=2, sort_keys=True)
             (partial / FOLDER_DESCRIPTION).write_text(description + "\n", encoding="utf-8")
             for path in partial.glob("*.safetensors"):
                 change_mode(path, 0o666 & ~_umask())

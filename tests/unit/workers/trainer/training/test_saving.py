@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import weakref
 
@@ -24,7 +25,7 @@ from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.inspection import describe
 from isles.workers.trainer.tasks.discovery import load_task
 from isles.workers.trainer.training import saving
-from isles.workers.trainer.training.saved_models import BestModel
+from isles.workers.trainer.training.saved_models import BestModel, protect_models
 
 
 def streamed(model, fails_at=None):
@@ -122,6 +123,7 @@ def test_kept_models_are_exported_and_sampled_without_their_run(
         torch.testing.assert_close(found, expected, rtol=0, atol=0)
     assert run_command(["sample", "--model", str(best), "--num-tokens=1"]) == 0
     assert run_command(["export", str(best), "--merge", "--output", str(best)]) == 2
+    assert run_command(["export", str(best), "--output", f"{base}/model.safetensors"]) == 2
     (finished / "run.json").unlink()
     assert run_command(["export", str(finished), "--output", str(tmp_path / "out")]) == 2
 
@@ -167,3 +169,47 @@ def test_a_users_own_readme_is_kept(tiny_model, chat_file, tmp_path):
     for _ in range(2):
         saving.save_folder(task, model, streamed(model), out)
     assert (out / "README.md").read_text() == "mine"
+
+
+@pytest.mark.parametrize("output", ["a/base", "link", "link/../base", "link/model.safetensors", "a", "blobs"])
+def test_an_output_that_would_change_the_runs_model_is_refused(tmp_path, output):
+    (base := tmp_path / "a/base").mkdir(parents=True)
+    (tmp_path / "link").symlink_to(base)
+    (tmp_path / "blobs").mkdir()
+    (tmp_path / "blobs/weights").touch()
+    (base / "model-1.safetensors").symlink_to(tmp_path / "blobs/weights")
+    with pytest.raises(UsageError, match="still needs"):
+        protect_models(tmp_path / output, ["", "owner/name", base])
+    for harmless in (base / "merged", base / "tuned.safetensors", tmp_path / "a/base-2"):
+        protect_models(harmless, [base])
+
+
+@pytest.mark.long
+def test_an_adapter_is_never_silently_paired_with_another_base(tiny_model, chat_file, tmp_path):
+    def task_of(model, **settings):
+        return load_task("hf", {"model": str(model), "data": str(chat_file()), "lora_rank": 2} | settings)
+
+    def export(task, output, merge=False):
+        model = task.build_model(1)
+        for parameter in filter(lambda one: one.requires_grad, model.parameters()):
+            nn.init.normal_(parameter)
+        saving.save_pretrained(task, streamed(model), output, file=None, merge=merge, shard_bytes=1 << 30)
+
+    base, first, second, old = (tmp_path / name for name in ("merged", "first", "second", "old"))
+    export(origin := task_of(tiny_model("llama")), base, merge=True)
+    export(task := task_of(base), first)
+    export(continued := task_of(first), second)
+    about = {"files": ["adapter_config.json"], "task_settings": task.shared_settings}  # as 0.8.0 wrote it
+    (shutil.copytree(first, old) / "isles.json").write_text(json.dumps(about))
+    for one, output in ((task, base), (continued, base), (continued, first)):
+        with pytest.raises(UsageError, match="still needs"):
+            export(one, output, merge=True)
+
+    original = shutil.copytree(base, tmp_path / "original")
+    export(task_of(original), base, merge=True)
+    for adapter in (first, second, old):
+        for named in ("", str(base)):  # `isles up` fills in the latter
+            with pytest.raises(UsageError, match="Pass the original as --base-model"):
+                _ = task_of(adapter, base_model=named).shared_settings
+        assert task_of(adapter, base_model=str(original)).data_warnings == task.data_warnings
+        assert "was trained on a model" in " ".join(task_of(adapter, base_model=origin.config.model).data_warnings)
