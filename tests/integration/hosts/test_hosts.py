@@ -75,6 +75,7 @@ def test_the_readmes_fine_tune_finishes_on_a_host_and_can_be_rolled_back(
     up, model = commands["up"], tiny_model(initializer_range=0.2, max_position_embeddings=512)
     up[up.index("--model") + 1] = model.name
     del up[up.index("--workers") : up.index("--workers") + 2]
+    up[up.index("--epochs") + 1] = "8"  # with fewer, whether the tiny model learns the word depends on the batches
     run = small_runs(up[1])
     summary = run.finish(site.start(*up, "--hosts=us=gpu1", *host_flags(site), "--lr=0.01", "--no-evaluator"))
     assert (summary["status"], summary["restarts"]) == ("finished", 0)
