@@ -1558,6 +1558,8 @@ class Status(Message):
     """The stores of the earlier runs that this one replaces on purpose. Set if the run record is requested."""
     has_private_data: bool | None = None
     """Set for a supervisor once the run exists."""
+    name: Annotated[str, Field(max_length=64)] = ""
+    """The name that Compose's NEXT_RUN gave the run, if any."""
 
     @property
     def shown_progress(self) -> float:

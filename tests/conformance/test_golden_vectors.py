@@ -72,6 +72,7 @@ MESSAGES_BY_NAME: dict[str, Message] = {
     "status_shared_data": Status(
         run="main", broker_incarnation="cc" * 8, uptime_seconds=1.0, progress=0.0, has_private_data=False
     ),
+    "status_named": Status(run="main", broker_incarnation="cc" * 8, uptime_seconds=1.0, progress=0.0, name="second"),
     "shards_in_groups": Shards(
         num_wanted=3,
         num_shards=20,
