@@ -38,6 +38,11 @@ def redact(text: str) -> str:
     return _IN_PARAMETER.sub(r"\1***", _IN_URL.sub(r"\1***@", text))
 
 
+def is_secret_name(name: str) -> bool:
+    """Return whether a setting is named like a variable that holds a secret."""
+    return bool(_SECRET_VARIABLE.search(name.upper()))
+
+
 def redact_all(text: str, environment: Mapping[str, str]) -> str:
     """Do what `redact` does, and also replace Hub and bearer tokens, and the values of variables that hold secrets."""
     for name in filter(_SECRET_VARIABLE.search, environment):

@@ -242,6 +242,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "run.progressed": ("progress", "text"),
     "run.alerted": ("name", "text", "remedy"),
     "result.moved": ("path", "text"),
+    "export.failed": ("text",),
     "run.waiting": ("text",),
     "run.stopping": ("status", "text"),
     "run.finished": ("status", "summary"),
