@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import IO, Any, Final, Self
 
 from isles.ops.format import bytes_text
+from isles.proto.config.settings import RunSettings
 from isles.proto.errors import UsageError
 from isles.proto.observability.printed_errors import find_error, read_last_lines
 from isles.proto.observability.rotation import part_numbers
@@ -104,6 +105,11 @@ class RunFolder:
     @property
     def keys(self) -> Path:
         return self.path / "keys"
+
+    def name_of(self, run: str) -> str:
+        """Return the name under which to show a run: that of its run folder, unless it was given another."""
+        is_unnamed = run == RunSettings.model_fields["id"].default
+        return self.path.resolve().name if is_unnamed and self.store.is_dir() else run
 
     def relay_store(self, relay: str) -> Path:
         """Return the folder that holds a relay's outbox and cache."""

@@ -7,6 +7,7 @@ from typing import Final
 
 from isles.brokers.core import ledger
 from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.core.lineage import Lineage
 from isles.brokers.monitoring.undone import marked
 from isles.brokers.store.condition import SharedCondition
 from isles.brokers.store.index import Index
@@ -67,6 +68,7 @@ def make_status(
         totals = totals.changed(examples_missed=_count_missed(index, totals.tokens_merged - record.budget.tokens))
     return Status(
         run="" if record is None else record.run,
+        name=Lineage.read(index).name,
         broker_incarnation=broker_incarnation,
         uptime_seconds=uptime_seconds,
         progress=progress,

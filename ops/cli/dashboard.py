@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -76,7 +76,7 @@ def build(name: str) -> click.Command:
             stack.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, signal.default_int_handler))
             source = stack.enter_context(open_source(run, broker, key))
             server = stack.enter_context(closing(Dashboard(lambda: source.view, host=host, port=port, token=token)))
-            for sink in _sinks(tensorboard, wandb):
+            for sink in _sinks(tensorboard, wandb, source):
                 stack.enter_context(closing(SinkWriter(sink, lambda: source.view, _warn)))
             if not container_log.logged("info", "dashboard.started", url=server.url):
                 click.echo(f"Dashboard: {server.url}")
@@ -86,8 +86,12 @@ def build(name: str) -> click.Command:
     return dashboard
 
 
-def _sinks(tensorboard: Path | None, wandb: str | None) -> list[Sink]:
+def _sinks(tensorboard: Path | None, wandb: str | None, source: RunSource) -> list[Sink]:
+    from isles.ops.admin.run_settings import public_settings
     from isles.ops.dashboard.sinks import TensorBoardSink, WandbSink
+
+    def read_settings() -> Mapping[str, object]:
+        return public_settings(record) if (record := source.read_record(OUTAGE_SECONDS)) else {}
 
     sinks: list[Sink] = []
     if tensorboard is not None:
@@ -95,7 +99,7 @@ def _sinks(tensorboard: Path | None, wandb: str | None) -> list[Sink]:
         sinks.append(TensorBoardSink(tensorboard))
     if wandb is not None:
         require("wandb")
-        sinks.append(WandbSink(wandb))
+        sinks.append(WandbSink(wandb, read_settings))
     return sinks
 
 

@@ -33,8 +33,11 @@ Cursor = dict[str, float]
 class Sink(Protocol):
     name: str
 
-    def open(self, run: str) -> Cursor:
-        """Start or resume the run with this unique name."""
+    def open(self, view: RunView) -> Cursor:
+        """Start or resume the run of this view."""
+
+    def describe(self) -> None:
+        """Record the present settings of the open run, if this sink keeps any."""
 
     def write(self, points: Sequence[tuple[Point, str]], cursor: Cursor) -> None:
         """Write tagged points, which are sorted by time, and the cursor after them."""
@@ -57,15 +60,19 @@ class TensorBoardSink:
         self._root = self._folder = folder
         self._writer: Any = None
 
-    def open(self, run: str) -> Cursor:
+    def open(self, view: RunView) -> Cursor:
         from tensorboard.summary import Writer
 
-        self._folder = self._root / run
+        begun = (path.parent for path in sorted(self._root.glob(f"*-{view.store[:8]}/{CURSOR_FILE}")))  # by any name
+        self._folder = next(begun, self._root / _unique(view.name or view.run, view).replace("/", "-"))
         self._writer = Writer(str(self._folder))
         try:
             return dict(json.loads((self._folder / CURSOR_FILE).read_bytes()))
         except (FileNotFoundError, ValueError):  # TensorBoard replaces points whose steps are written again
             return {}
+
+    def describe(self) -> None:
+        """Keep no settings."""
 
     def write(self, points: Sequence[tuple[Point, str]], cursor: Cursor) -> None:
         for point, tag in points:
@@ -84,9 +91,10 @@ class WandbSink:
 
     name = "Weights & Biases"
 
-    def __init__(self, project: str) -> None:
+    def __init__(self, project: str, read_settings: Callable[[], Mapping[str, object]]) -> None:
         import wandb
 
+        self._read_settings = read_settings
         entity, _, project = project.rpartition("/")
         self._run: Any = None
         try:
@@ -104,12 +112,16 @@ class WandbSink:
                 "WANDB_API_KEY or WANDB_MODE=offline."
             ) from error
 
-    def open(self, run: str) -> Cursor:
+    def open(self, view: RunView) -> Cursor:
         import wandb
 
-        self._run = wandb.init(id=run, name=run, resume="allow", settings=self._settings)
+        name = wandb.setup().settings.run_name or view.name
+        self._run = wandb.init(id=_unique(view.run, view), name=name, resume="allow", settings=self._settings)
         self._run.define_metric("*", step_metric="tokens")
         return dict(json.loads(self._run.summary.get(CURSOR_KEY, "{}")))
+
+    def describe(self) -> None:
+        self._run.config.update(dict(self._read_settings()), allow_val_change=True)
 
     def write(self, points: Sequence[tuple[Point, str]], cursor: Cursor) -> None:
         for (unix, tokens), group in groupby(points, key=lambda one: (one[0].unix, one[0].tokens)):
@@ -130,6 +142,7 @@ class SinkWriter:
         self._latest = latest
         self._warn = warn
         self._run = ""
+        self._described: object = None
         self._cursor: Cursor = {}
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._follow, name="isles-sink", daemon=True)
@@ -162,16 +175,25 @@ class SinkWriter:
     def _write(self, view: RunView) -> None:
         if not view.run:
             return
-        run = f"{view.run}-{view.store[:8]}".rstrip("-")
+        run = _unique(view.run, view)
         if run != self._run:
             self._sink.close()
-            self._cursor = self._sink.open(run)
-            self._run = run
+            self._cursor = self._sink.open(view)
+            self._run, self._described = run, None
         curves = _tagged_curves(view.history)
         points = sorted((one, tag) for tag in curves for one in curves[tag] if one.unix > self._cursor.get(tag, 0.0))
         if points:
             self._cursor |= {tag: point.unix for point, tag in points}
             self._sink.write(points, self._cursor)
+        state = view.status.run_state if view.status else None
+        changeable = (view.status and view.status.settings_epoch, state and (state.budget, state.rate_change))
+        if changeable != self._described and view.health.verdict != "unreachable":
+            self._sink.describe()
+            self._described = changeable
+
+
+def _unique(name: str, view: RunView) -> str:
+    return f"{name}-{view.store[:8]}".rstrip("-")
 
 
 def _tagged_curves(history: History) -> Mapping[str, Series]:

@@ -8,9 +8,11 @@ from dataclasses import dataclass
 from typing import Final
 
 from isles.ops.follow.outcome import End, Failure, Finishing, Situation, decide
+from isles.ops.format import percent
 from isles.ops.monitor.processes import abandoned, running
 from isles.ops.monitor.view import RunView, TimelineEvent
 from isles.proto.messages import ProcessInfo, Status
+from isles.proto.observability.validation import early_stop_text
 
 SETTLE_SECONDS: Final = 15.0
 """A failure must last this long. Workers that were started together report within it."""
@@ -55,6 +57,15 @@ class EndingWatch:
         if culprit and now - self._since < SETTLE_SECONDS:
             awaited = "another outer" if status.outer_failure else "other workers"
         return Ending(f"{view.store} {key}", End(verdict.status, verdict.text, warnings, has_lost_evaluator), awaited)
+
+
+def early_end_text(status: Status) -> str:
+    """Say why a run has finished short of its budget; empty if it has not."""
+    if (done := status.ended_progress) is not None:
+        return f"an operator ended the run at {percent(done)}, so any decay of the learning rate is incomplete"
+    if status.early_stop is not None:
+        return early_stop_text(status.early_stop)
+    return "every site has spent its privacy budget" if status.run_state and status.run_state.is_privacy_spent else ""
 
 
 def _failure(process: ProcessInfo, prefix: str = "") -> Failure:

@@ -10,13 +10,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from isles.ops.admin.export import read_description
+from isles.ops.admin.run_settings import given_paths, settings_of
+from isles.ops.follow.ending import early_end_text
 from isles.ops.follow.event_command import EventCommand
 from isles.ops.follow.finalize import Finalizer
 from isles.ops.follow.kept_results import displaced_best_warnings
 from isles.ops.follow.live import Display, ProgressView
 from isles.ops.follow.outcome import End, Finalized
 from isles.ops.follow.summary import Summary, summarise
-from isles.ops.format import percent
 from isles.ops.monitor.client import BrokerEndpoint
 from isles.ops.monitor.status_poller import StatusPoller
 from isles.ops.run_dir import RunFolder, atomic_write
@@ -24,7 +25,7 @@ from isles.proto.errors import UsageError
 from isles.proto.manifest import Manifest, summarize_roles
 from isles.proto.messages import LearnerInfo, Status
 from isles.proto.observability.logs import Logger, identify
-from isles.proto.observability.validation import coverage_text, early_stop_text, examples_of
+from isles.proto.observability.validation import coverage_text, examples_of
 from isles.proto.run_record import Budget
 from isles.proto.runtime.clock import Clock
 
@@ -74,6 +75,8 @@ class Follower:
             return None
         if poller.record is not None and poller.record.last_rollback != status.rollback:
             poller.record, self._has_asked_record = None, False  # it would take undone models for current ones
+        if poller.record is not None and len(poller.record.past_sync) < status.settings_epoch:
+            poller.record, self._has_asked_record = None, False
         self._note_changes(status)
         self._describe_model()
         self._follow_budget(status)
@@ -128,13 +131,8 @@ class Follower:
         poller = self.poller
         record = poller.record  # a script may have chosen its own settings
         run_state = poller.status.run_state if poller.status else None
-        if end.status == "finished" and run_state and run_state.is_privacy_spent:
-            end = replace(end, text="every site has spent its privacy budget")
-        if end.status == "finished" and poller.status and (stop := poller.status.early_stop):
-            end = replace(end, text=early_stop_text(stop))
-        if end.status == "finished" and poller.status and (done := poller.status.ended_progress) is not None:
-            text = f"an operator ended the run at {percent(done)}, so any decay of the learning rate is incomplete"
-            end = replace(end, text=text)
+        if end.status == "finished" and poller.status:
+            end = replace(end, text=early_end_text(poller.status) or end.text)
         try:
             corpus_digest = str(read_description(self._folder.model).get("corpus_digest", ""))
         except UsageError:
@@ -154,7 +152,9 @@ class Follower:
             has_lost_evaluator=end.has_lost_evaluator,
             record=record,
             train_loss=poller.view.train_loss if poller.view else None,
+            settings=settings_of(record, given_paths(self._folder), run_state) if record else {},
         )
+        summary = summary.model_copy(update={"name": self._folder.name_of(summary.name)})
         atomic_write(self._folder.summary, summary.model_dump_json(indent=2) + "\n")
         return summary
 

@@ -14,7 +14,7 @@ from isles.ops.monitor.view import RoundsView, SiteMean, SiteView
 from isles.ops.monitor.wire_bits import bits_down, bits_up
 from isles.proto.manifest import Manifest
 from isles.proto.messages import LOSS_METRIC, BestValidation, EarlyStop, RelayInfo, Status
-from isles.proto.run_record import RunRecord
+from isles.proto.run_record import RunRecord, Scalar
 
 LOSSES_MAX: Final = 200
 """Maximum loss points in a summary: enough to plot, and under 20 KB."""
@@ -63,6 +63,8 @@ class Summary(BaseModel):
     warnings: tuple[str, ...] = ()
     """One message for each worker or evaluator that failed for good, while the run went on."""
     run: str = ""
+    name: str = ""
+    """From NEXT_RUN, or else a chosen `run.id`, or else the run folder."""
     task: str = "gpt"
     progress: float = 0.0
     tokens_produced: int = 0
@@ -126,6 +128,8 @@ class Summary(BaseModel):
     sites: tuple[SiteView, ...] = ()
     """The sites of a run with private data, each with its last validation."""
     site_mean: SiteMean | None = None
+    settings: dict[str, Scalar] = {}
+    """The run's settings at its end, without secrets. A `task` setting that is missing has its default."""
 
     @property
     def site_loss(self) -> float | None:
@@ -165,6 +169,7 @@ def summarise(
     has_lost_evaluator: bool = False,
     record: RunRecord | None = None,
     train_loss: float | None = None,
+    settings: Mapping[str, Scalar] | None = None,
 ) -> Summary:
     """Build the summary from the launcher's own data and the broker's last status, if there is one.
 
@@ -173,6 +178,7 @@ def summarise(
     own: dict[str, Any] = {
         "status": ended,
         "text": text,
+        "settings": settings or {},
         "warnings": tuple(warnings),
         "wall_seconds": round(wall_seconds, 3),
         "starts": starts,
@@ -207,6 +213,7 @@ def _broker_fields(status: Status, num_fragments: int) -> dict[str, Any]:
     totals = status.totals
     return {
         "run": status.run,
+        "name": status.name or status.run,
         "progress": status.shown_progress,
         "best": status.best,
         "early_stop": status.early_stop,

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import threading
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Final, NamedTuple, Self
 
+from isles.brokers.core.ledger import run_record
+from isles.brokers.store.places import read_store
 from isles.ops.format import seconds_text
 from isles.ops.monitor.client import BrokerEndpoint, key_in
 from isles.ops.monitor.health import unreachable
@@ -17,6 +19,7 @@ from isles.ops.monitor.stored_run import read_stored_run
 from isles.ops.monitor.view import Health, RunView
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import IslesError, UsageError, unanswered
+from isles.proto.run_record import RunRecord
 from isles.proto.runtime.file_locks import is_locked
 
 POLL_SECONDS: Final = 0.5
@@ -96,6 +99,14 @@ class RunSource:
             self.wait(view.revision, SLICE_SECONDS)
         return view
 
+    def read_record(self, timeout_seconds: float) -> RunRecord | None:
+        """Fetch the run record, which is too large for every view. Raises IslesError."""
+        if (link := self._link) is None:
+            with read_store(Path(self._place)) as store:
+                return run_record(store.index)
+        with closing(link.endpoint.connect()) as connection:
+            return connection.wait_for_welcome(timeout_seconds, address=link.endpoint.address).welcome.run_record
+
     def _run(self) -> None:
         try:
             while not self._closed.is_set():
@@ -149,6 +160,8 @@ class RunSource:
         self._publish(replace(self.view, health=unreachable(str(error)), is_live=False, eta_seconds=None), error)
 
     def _publish(self, view: RunView, error: IslesError | None = None) -> None:
+        if self._folder is not None:
+            view = replace(view, name=RunFolder(self._folder.path).name_of(view.name))
         with self._changed:
             self.error, self.view = error, replace(view, revision=self.view.revision + 1)
             self._changed.notify_all()

@@ -21,6 +21,7 @@ def view_as_json(view: RunView) -> dict[str, Any]:
             entry |= {name: one for name, one in asdict(learners[entry["learner"]]).items() if name not in entry}
     return {
         **values,
+        "name": view.name,
         "is_live": view.is_live,
         "eta_seconds": view.eta_seconds,
         "tokens_per_second": view.tokens_per_second,

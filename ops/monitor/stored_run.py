@@ -8,6 +8,7 @@ from typing import Final
 
 from isles.brokers.core import ledger
 from isles.brokers.core.ending import stored_end
+from isles.brokers.core.lineage import Lineage
 from isles.brokers.core.rollback_points import with_point_round
 from isles.brokers.core.validations import stored_validations
 from isles.brokers.monitoring.recorder import read_telemetry, start_time
@@ -58,6 +59,7 @@ def view_of_index(index: Index, place: str) -> RunView:
     totals, progress = measure_progress(index, record, heads, min(COUNT_MAX, produced))
     status = Status(
         run="" if record is None else record.run,
+        name=Lineage.read(index).name,
         broker_incarnation=NO_BROKER,
         uptime_seconds=0.0,
         progress=progress,

@@ -241,6 +241,8 @@ class RunView:
     """Whether a broker is answering."""
     run: str = ""
     """Empty until the first worker creates the run."""
+    name: str = ""
+    """What the user calls the run, as from NEXT_RUN or its folder."""
     store: str = ""
     """Random store ID. If it changes, this is another run, and event sequence numbers start again."""
     unix: float = 0.0

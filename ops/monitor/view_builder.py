@@ -124,6 +124,7 @@ class ViewBuilder:
             health=Health("waiting", ""),
             is_live=is_live,
             run=status.run,
+            name=status.name or status.run,
             store=page.store if page else "",
             unix=status.unix,
             started_unix=page.started_unix if page else None,

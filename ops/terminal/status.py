@@ -164,7 +164,7 @@ def _headline(view: RunView) -> list[Text]:
     totals, verdict = view.totals, view.health.verdict
     as_of = "" if view.is_live else f", as of {_clock_text(view.unix)}"
     return [
-        Text.assemble((f"run {view.run}", "bold"), _plain(f" at {view.place}{as_of}")),
+        Text.assemble((f"run {printable(view.name)}", "bold"), _plain(f" at {view.place}{as_of}")),
         Text.assemble((verdict, f"bold {STYLES.get(verdict, '')}"), ": ", _plain(view.health.summary)),
         Text(
             f"{_progress(view)}: {amount(totals.tokens_merged)} tokens merged in "

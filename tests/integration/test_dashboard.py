@@ -232,6 +232,7 @@ def test_prometheus_answers_every_grafana_query_and_the_sinks_get_the_curves(dep
     stop(dashboard)
     expected = [(round(one.tokens), 2.5) for one in read_stored_run(deployment.store).history.train_loss]
     assert expected
+    assert b"run.seed" in next(tmp_path.glob("wandb/offline-*/*.wandb")).read_bytes()
     for curves in (read_tensorboard(*tmp_path.glob("board/*")), read_wandb(*tmp_path.glob("wandb/offline-*/*.wandb"))):
         assert curves["train/loss"] == expected
         assert curves["eval/validation_loss"] == [(80, 2.75)]

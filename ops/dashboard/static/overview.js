@@ -20,11 +20,11 @@ const YEAR_SECONDS = 365 * 86400;
 export function showOverview(state) {
   const { verdict, summary, findings } = state.health;
   const [label, tone] = VERDICTS[verdict];
-  document.title = [label, state.run && percent(state.progress), state.run, "isles"].filter(Boolean).join(" · ");
+  document.title = [label, state.run && percent(state.progress), state.name, "isles"].filter(Boolean).join(" · ");
   document.body.classList.toggle("outdated", verdict === "unreachable" || verdict === "disconnected");
   byId("health").className = `card ${tone}`;
   byId("figures").hidden = !state.run;
-  update(byId("run"), state.run);
+  update(byId("run"), state.name);
   update(byId("about"), state.run && `${amount(state.num_parameters)} parameters · `, state.place);
   update(byId("verdict"), label);
   update(byId("summary"), !findings.some((one) => one.text === summary) && prose(summary));

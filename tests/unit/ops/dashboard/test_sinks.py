@@ -1,11 +1,14 @@
 """Sinks get each point once, across restarts and failures."""
 
+import sys
 from contextlib import closing
+from dataclasses import replace
 from queue import Queue
+from unittest.mock import Mock
 
 import pytest
 
-from isles.ops.dashboard.sinks import SinkWriter, TensorBoardSink
+from isles.ops.dashboard.sinks import SinkWriter, TensorBoardSink, WandbSink
 from isles.ops.monitor.view import Health, History, Point, RunView
 from isles.proto.errors import UsageError
 from support.wait import WAIT_SECONDS
@@ -47,3 +50,18 @@ def test_an_unwritable_folder_is_refused_at_once(tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(UsageError, match="Pass a writable folder"):
         TensorBoardSink(tmp_path / "file" / "board")
+
+
+def test_a_folder_has_the_name_of_its_run_unless_it_was_begun_under_another(tmp_path):
+    for view in (view_of(1), replace(view_of(2), name="first"), replace(view_of(1, store="bb"), name="second")):
+        SinkWriter(TensorBoardSink(tmp_path), lambda view=view: view, print).close()
+    assert {folder.name: len(read(folder)) for folder in tmp_path.iterdir()} == {"demo-aa": 2, "second-bb": 1}
+
+
+@pytest.mark.parametrize("variable", [None, "chosen"])
+def test_wandb_keeps_the_id_and_gets_the_name_and_the_settings(monkeypatch, variable):
+    monkeypatch.setitem(sys.modules, "wandb", wandb := Mock())
+    wandb.setup().settings.run_name, wandb.init().summary = variable, {}
+    SinkWriter(WandbSink("project", lambda: {"run.seed": 3}), lambda: replace(view_of(1), name="first"), print).close()
+    assert [wandb.init.call_args.kwargs[key] for key in ("id", "name")] == ["demo-aa", variable or "first"]
+    wandb.init().config.update.assert_called_once_with({"run.seed": 3}, allow_val_change=True)
