@@ -34,6 +34,7 @@ SHORT_HELP: Final = {
         "--from --run-dir --broker --key --task --tokens --config --set",
     ),
     "sample": ShortHelp('isles sample runs/demo --prompt "import "'),
+    "compare": ShortHelp("isles compare runs/first runs/lower-rate"),
     "export": ShortHelp("isles export runs/demo --output model.safetensors"),
     "broker": ShortHelp(
         "isles broker --store store --keys keys --bind 0.0.0.0",

@@ -60,6 +60,7 @@ GROUPS: Final[dict[str, dict[str, _Entry]]] = {
         "data": _Entry("isles.ops.cli.data", "Preview how a dataset will be read and trained on."),
         "init": _Entry("isles.ops.cli.init", "Create a run from existing weights."),
         "sample": _Entry("isles.ops.cli.sample", "Generate text with a trained model."),
+        "compare": _Entry("isles.ops.cli.compare", "Print a table of runs, with their losses and settings."),
         "export": _Entry("isles.ops.cli.export", "Write the trained model as a folder or a safetensors file."),
     },
     "Deploy across machines": {
@@ -130,8 +131,9 @@ class Commands(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         width = max(map(len, COMMANDS))
-        for heading, group in GROUPS.items():
-            with formatter.section(heading):
+        for number, (heading, group) in enumerate(GROUPS.items()):
+            formatter.write_heading(f"\n{heading}" if number else heading)
+            with formatter.indentation():
                 formatter.write_dl([(name.ljust(width), entry.summary) for name, entry in group.items()])
 
 

@@ -88,6 +88,7 @@ class ComposeHints(BrokerHints):
 
     def _start_over(self, folder: RunFolder, task: str) -> list[Step]:
         return [
+            ("compare", f"{self._isles} compare {quote(str(folder.path))}"),
             ("start over", f"{next_run_command(self.project)}  # with new FLAGS; this run is kept"),
             ("stop", f"{self._compose} stop  # or Ctrl-C, which is safe now"),
         ]

@@ -74,6 +74,9 @@ def test_an_untouched_region_trains_each_run_that_its_owner_allows(projects):
     kept = home.folder / "results/runs/wide"
     assert "an operator ended the run" in json.loads((kept / "summary.json").read_text())["text"]
     assert (kept / "model.safetensors").exists()
+    summary = json.loads((kept / "summary.json").read_text())
+    assert (summary["name"], summary["settings"]["task.width"]) == ("wide", 16)
+    assert summary["settings"]["task.data"] == "./lines.txt"
 
 
 @pytest.mark.soak
@@ -120,6 +123,8 @@ def test_an_invited_worker_follows_isles_up_after_a_run_that_was_finished_early(
     assert (tmp_path / "second/workers/site/privacy.json").read_text() == "a count"
     assert "an operator ended the run" in isles("finish", "second")
     second.finish()
+    assert json.loads((tmp_path / "second/summary.json").read_text())["name"] == "second"
+    assert re.search(r"first finished at .* width=8 second finished at .* width=16", isles("compare", "."))
     assert all((tmp_path / run / "model.safetensors").exists() for run in ("first", "second"))
     assert "an operator ended the run" in isles("up", "second", "--after=first", "--tokens=100M")
     isles("change", "second", "--tokens=100M")

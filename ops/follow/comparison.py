@@ -1,0 +1,97 @@
+"""Compare the results of several runs."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from isles.ops.admin.export import read_description
+from isles.ops.admin.run_settings import described_settings
+from isles.ops.follow.result_folder import LOCK_FILE, ResultFolder
+from isles.ops.follow.summary import Summary
+from isles.ops.format import amount, percent, seconds_text
+from isles.proto.errors import UsageError
+from isles.proto.run_record import Scalar
+from isles.workers.trainer.tasks.sharing import INPUT_PATHS
+from isles.workers.trainer.training.saved_models import is_result
+
+COLUMNS: Final = ("run", "ended", "tokens", "time", "best loss", "last loss", "validation", "settings that differ")
+
+
+class Result(NamedTuple):
+    summary: Summary
+    settings: Mapping[str, Scalar]
+    validation_digest: str | None
+
+    @property
+    def is_undecayed(self) -> bool:
+        return self.summary.progress < 1 and self.settings.get("task.lr_scheduler_type") != "constant"
+
+    def knows(self, key: str) -> bool:
+        """Whether a missing key means the default. Before 0.9.0, only the model kept some of the settings."""
+        is_described = key.startswith("task.") and key.removeprefix("task.") not in INPUT_PATHS
+        return key in self.settings or bool(self.summary.settings or (self.settings and is_described))
+
+
+def read_results(paths: Sequence[Path], warn: Callable[[str], None]) -> dict[str, Result]:
+    """Read the runs in and below these folders by name, oldest first. Raises UsageError if there is none."""
+    if missing := [path for path in paths if not os.path.exists(path)]:
+        raise UsageError(f"There is no folder {missing[0]}. Give run folders, or /results under Compose.")
+    found = []
+    below = {one.resolve(): one for top in paths for one in (top, *top.glob("[!.]*/"), *top.glob("runs/[!.]*/"))}
+    for resolved, path in below.items():
+        folder, is_followed = ResultFolder(path), os.path.exists(path / LOCK_FILE)
+        if (summary := folder.summary_model()) is not None:
+            settings = summary.settings
+            with suppress(UsageError):
+                settings = settings or described_settings(read_description(folder.model))
+            result = Result(summary, settings, (folder.read_summary() or {}).get("validation_digest"))
+            name = str(path) if is_result(path.name) else (is_followed and summary.name) or resolved.name
+            found.append((folder.summary.stat().st_mtime, str(path), name, result))
+        elif is_followed or any(map(os.path.exists, (folder.config, folder.summary))):
+            warn(f"{path} is left out: its run has not ended, or its summary.json cannot be read.")
+    if not found:
+        raise UsageError(f"No summary.json is in {', '.join(map(str, paths))}. Give the folders of ended runs.")
+    names = [name for _, _, name, _ in found]
+    return {name if names.count(name) == 1 else path: result for _, path, name, result in sorted(found)}
+
+
+def render(results: Mapping[str, Result]) -> Iterator[str]:
+    """Yield the lines of the table, and notes on the losses that do not compare."""
+    runs, rows = list(results.values()), [list(COLUMNS)]
+    sets = list(dict.fromkeys(one.validation_digest for one in runs if one.validation_digest))
+    for name, run in results.items():
+        summary = run.summary
+        ended: str = "early stop" if summary.early_stop and summary.status == "finished" else summary.status
+        ended += (f" at {percent(summary.progress)}" if summary.progress < 1 else "") + " *" * run.is_undecayed
+        best = summary.best.loss if summary.best else min((one.value for one in summary.losses), default=None)
+        last = summary.val_loss_last if summary.is_validated else None
+        last = last if summary.site_loss is None else summary.site_loss
+        cells = [name, ended, amount(summary.tokens_merged - summary.tokens_undone), seconds_text(summary.wall_seconds)]
+        cells += ["-" if loss is None else f"{loss:.4f}" for loss in (best, last)]
+        cells.append(f"set {sets.index(run.validation_digest) + 1}" if run.validation_digest else "unknown")
+        first, *more = list(_differences(run, runs)) or ["" if run.settings else "unknown"]
+        rows += [[*cells, first], *([""] * len(cells) + [one] for one in more)]
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    yield from ("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
+    if len(sets) > 1:
+        yield "Losses on different validation sets do not compare."
+    if not all(one.validation_digest for one in runs):
+        yield "Losses on an unknown validation set may not compare."
+    if any(one.is_undecayed for one in runs):
+        yield "* Ended before its learning rate had decayed, which usually leaves a higher loss."
+        yield "  `isles finish` skips the decay, and a budget cannot be lowered. Give a short trial a small budget."
+
+
+def _differences(run: Result, runs: Sequence[Result]) -> Iterator[str]:
+    """Compare a run with those of its task, since two tasks differ in nearly everything."""
+    peers = [one for one in runs if one.summary.task == run.summary.task]
+    if len(peers) < len(runs):
+        yield f"task={run.summary.task or 'script'}"
+    for key in filter(run.knows, sorted({key for one in peers for key in one.settings})):
+        if len({one.settings.get(key) for one in peers if one.knows(key)}) > 1:
+            value = str(run.settings.get(key, "default"))[: 8 if key.endswith("_digest") else None].replace("\n", ",")
+            yield f"{key.removeprefix('task.').removeprefix('run.')}={value}"

@@ -1,0 +1,77 @@
+"""`isles compare` shows what differs between runs, and marks the losses that do not compare."""
+
+import json
+import os
+from pathlib import Path
+
+import pytest
+
+from isles.ops.admin.export import read_description
+from isles.ops.cli.main import run
+from support.releases import RUNS, unpack
+
+
+@pytest.fixture
+def compare(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+
+    def read(*folders, code=0):
+        assert run(["compare", *folders]) == code
+        return [" ".join(line.split()) for line in "".join(capsys.readouterr()).splitlines()]
+
+    return read
+
+
+def write(folder, settings=(), **fields):
+    summary = {"status": "finished", "progress": 1, "tokens_merged": 900, "wall_seconds": 65, "val_loss_last": 2.5}
+    summary |= {"losses": [{"tokens": 450, "value": 2}, {"tokens": 900, "value": 2.5}], "validation_digest": "aa"}
+    Path(folder).mkdir(parents=True, exist_ok=True)
+    path = Path(folder, "summary.json")
+    path.write_text(json.dumps(summary | fields | {"settings": {"run.seed": 1, **dict(settings)}}))
+    os.utime(path, (0, len(list(Path().rglob("summary.json")))))
+
+
+def test_the_results_of_compose_are_listed_with_the_settings_that_differ(compare):
+    write("results/runs/run-1", {"task.learning_rate": 0.01}, name="main")
+    write("results", {"task.learning_rate": 0.001, "task.note": "[red]\x1b"}, name="lower")
+    Path("results/.follower.lock").touch()
+    assert compare("results", "results/runs")[1:] == [
+        "run-1 finished 900 1 min 05 s 2.0000 2.5000 set 1 learning_rate=0.01",
+        "note=default",
+        "lower finished 900 1 min 05 s 2.0000 2.5000 set 1 learning_rate=0.001",
+        r"note=[red]\x1b",
+    ]
+
+
+def test_other_examples_an_early_end_and_an_outdated_loss_are_marked(compare):
+    write("a", progress=0.5)
+    write("b", {"task.lr_scheduler_type": "constant"}, progress=0.5, validation_digest="bb", task="hf")
+    write("c", status="interrupted", tokens_merged=950, validation_digest=None)
+    lines = compare(".")
+    assert lines[1:4] == [
+        "a finished at 50.0 % * 900 1 min 05 s 2.0000 2.5000 set 1 task=gpt",
+        "b finished at 50.0 % 900 1 min 05 s 2.0000 2.5000 set 2 task=hf",
+        "c interrupted 950 1 min 05 s 2.0000 - unknown task=gpt",
+    ]
+    assert all(text in "".join(lines[4:]) for text in ("do not compare", "may not compare", "cannot be lowered"))
+
+
+def test_no_run_is_left_out_silently(compare):
+    assert "No summary.json" in compare(".", code=2)[0]
+    for folder in ("a/one", "b/one", "b/torn"):
+        write(folder)
+    Path("b/torn/summary.json").write_text("{")
+    assert [line.split()[0] for line in compare("a", "b")] == ["run", "a/one", "b/one", "warning:"]
+    assert "no folder c" in compare("a", "c", code=2)[0]
+
+
+@pytest.mark.parametrize("release", RUNS)
+def test_a_released_result_has_the_settings_of_its_model(compare, tmp_path, release):
+    unpack(release, tmp_path)
+    model = min(tmp_path.glob("*/summary.json")).with_name("model.safetensors")
+    task = json.loads(model.with_name("summary.json").read_text())["task"]
+    write("new", {"task.learning_rate": 0.5, "sync.codec_up": "int8"}, task=task)
+    text = " ".join(compare("."))
+    assert f"learning_rate={read_description(model)['task_settings']['learning_rate']}" in text
+    assert "codec_up" not in text
+    assert "left out" not in text
