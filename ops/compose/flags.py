@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import click
 
+from isles.brokers.settings import BrokerSettings
 from isles.ops.cli import up
 from isles.ops.cli.main import isles
 from isles.ops.cli.options import SettingOption, flag_overrides, load_config
@@ -106,6 +107,7 @@ class Flags:
             own = (self._own(f"{region}-0") for region, count in self.regions.items() if count)
             variables = ({variable_name(key): one.value for key, one in settings.items()} for settings in own)
             share.inputs = [found for one in variables for found in inputs_of(one)]
+            share.patience = self.config.section("broker", BrokerSettings).early_stopping_patience
             if not any(self.regions.values()):
                 shared = (one for key, one in self._shared().items() if not key.startswith(HOME_BROKER_ONLY))
                 share.new_run = [one for one in shared if one.key.partition(".")[0] in NEW_RUN]

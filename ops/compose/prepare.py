@@ -10,6 +10,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
+from isles.brokers.core.ending import stored_end
 from isles.brokers.core.ledger import run_record
 from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.places import Place, read_store
@@ -68,7 +69,7 @@ def prepare_run(share: Share, store: Place, last_file: Path, logger: Logger, inp
     config = _load(SECTIONS["prepare"], share.settings)
     settings = stated_settings(share)
     last = json.loads(last_file.read_bytes()) if last_file.exists() else None
-    record, progress = _read_run(store)
+    record, progress = read_run(store)
     if settings != last or progress < 1:  # a finished run needs no data to give its results
         _check_inputs(share, config, record, input_dir)
     if settings == last and (record is not None or share.new_run is None):
@@ -89,6 +90,7 @@ def prepare_run(share: Share, store: Place, last_file: Path, logger: Logger, inp
         except UsageError as error:
             raise ConfigError(_other_run_text(str(error), progress, store)) from error
         if changes := differences(record, new):
+            _check_effect(store, new, share.patience, format_changes(changes))
             try:
                 write_record(store, new)
             except StoreLockedError as error:
@@ -143,6 +145,15 @@ def _check_inputs(share: Share, config: Config, record: RunRecord | None, folder
         check_on_hub(unknown, config.section("task", TaskSettings))
 
 
+def _check_effect(store: Place, new: RunRecord, patience: int | None, changes: str) -> None:
+    """Raise ConfigError if the changed run would not train. A site may return with a larger privacy budget."""
+    with read_store(store) as opened:
+        end = stored_end(opened.index, new, patience)
+    if end is not None and end.reason != "privacy":
+        limit = "--early-stopping-patience" if end.reason == "patience" else "the budget"
+        raise ConfigError(_other_run_text(f"{changes} would have no effect unless you raise {limit}", 1.0, store))
+
+
 def _other_run_text(cause: str, progress: float, store: Place) -> str:
     """Say that the volumes hold another run, and end with the command for a new one."""
     project = project_name()
@@ -171,7 +182,7 @@ def _with_settings(
     return new
 
 
-def _read_run(store: Place) -> tuple[RunRecord | None, float]:
+def read_run(store: Place) -> tuple[RunRecord | None, float]:
     """Read the record and the progress without the store's lock, since the broker may be running."""
     if isinstance(store, Path):
         exists = (store / INDEX_NAME).is_file()

@@ -35,6 +35,8 @@ class Share(BaseModel):
     """With private data, if this service must not start the run with any other: the data that defines the labels."""
     inputs: list[tuple[str, str]] = []
     """For `prepare`: the inputs that only single regions have."""
+    patience: int | None = None
+    """For `prepare`: the broker's early-stopping patience, which may reopen the run."""
     clone: Clone | None = None
     """For `prepare`: the clone that owns the run once this start has succeeded."""
     is_home: bool = False

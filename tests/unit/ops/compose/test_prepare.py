@@ -18,7 +18,7 @@ from isles.proto.manifest import Manifest
 from isles.proto.run_record import Budget
 from isles.workers.learner.tensors.inspection import describe
 from isles.workers.trainer.training.run_task import make_task
-from support.releases import unpack
+from support.releases import ENDED, RUNS, STOPPED_EARLY, unpack
 
 CORPUS = "--task.corpus corpus"
 
@@ -105,6 +105,36 @@ def test_new_settings_beside_a_finished_run_end_with_the_command_for_the_next_ru
     with pytest.raises(ConfigError, match="hold a finished run with other settings") as caught:
         prepare(store, text)
     assert str(caught.value).endswith(": NEXT_RUN=new-name docker compose up --detach")
+
+
+@pytest.mark.parametrize("change", ["--lr 0.001", "--sync.codec-up int8"])
+def test_a_finished_run_changes_only_with_a_larger_budget(store, prepare, change):
+    finish(store)
+    before = read_record(store)
+    with pytest.raises(ConfigError, match=r"no effect unless you raise the budget.*NEXT_RUN"):
+        prepare(store, f"{CORPUS} {change}")
+    assert read_record(store) == before
+    prepare(store, f"{CORPUS} {change} --tokens 9000")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("release", "name", "flag"),
+    [
+        ("77651d4e", ENDED, "--tokens 9M"),
+        ("77651d4e", ENDED, ""),
+        (next(one for one in RUNS if STOPPED_EARLY in RUNS[one]), STOPPED_EARLY, "--early-stopping-patience 0"),
+    ],
+)
+def test_a_run_that_ended_early_takes_a_new_rate_once_it_can_train(prepare, tmp_path, monkeypatch, release, name, flag):
+    unpack(release, tmp_path)
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(ConfigError, match="would have no effect"):
+        prepare(tmp_path / name / "store", f"{CORPUS} --lr 0.0007")
+    if not flag:
+        assert run(["rollback", name, "--to=0"]) == 0
+    prepare(tmp_path / name / "store", f"{CORPUS} --lr 0.0007 {flag}")
+    assert read_record(tmp_path / name / "store").learning_rate == 0.0007
 
 
 def test_a_missing_input_fails_every_start_that_would_train(store, prepare, tmp_path):
