@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from isles.ops.cli.main import CONTAINER_ENTRY, EXIT_USAGE, RESULT_VARIABLE, run
-from isles.ops.compose.inputs import PLACE, SELINUX_REMEDY, USER, as_user, check_local, inputs_of
+from isles.ops.compose.inputs import PATH_SETTINGS, PLACE, SELINUX_REMEDY, USER, as_user, check_local, inputs_of
 from isles.ops.compose.owner import Clone, compose_command, project_name
 from isles.ops.compose.share import FILE_NAME, Setting, Share
 from isles.ops.processes import container_log
@@ -136,6 +136,8 @@ def main(arguments: Sequence[str]) -> int:
     if kept := share.apply(os.environ):
         text = "This service's own variables take precedence over FLAGS."
         make_logger("container", command).warning("settings.ignored", keys=kept, text=text)
+    if command in ("export", "sample") and RESULT_DIR.is_dir():
+        _use_earlier_inputs(arguments)
     if RESULT_VARIABLE in os.environ:
         return _run_with_results([command, *share.words, *arguments[1:]] if command == "follow" else arguments)
     if command == "broker" and share.is_unused and "--bind" in arguments:
@@ -143,6 +145,20 @@ def main(arguments: Sequence[str]) -> int:
     if not computes:
         return run(arguments)
     return _run_with_inputs(arguments, share)
+
+
+def _use_earlier_inputs(arguments: Sequence[str]) -> None:
+    """If a command reads an earlier run, replace the inputs from FLAGS by those in that run's summary."""
+    from isles.ops.compose.results import SHARED_UMASK
+    from isles.ops.run_dir import RunFolder
+
+    os.umask(SHARED_UMASK)
+    for before, word in itertools.pairwise(arguments):
+        path = Path(word.removeprefix("--run-dir="))
+        if before != "--output" and path.parent in (STORE_DIR / "runs", RESULT_DIR / "runs"):
+            settings = (RunFolder(RESULT_DIR / "runs" / path.name).read_summary() or {}).get("settings", {})
+            for name in PATH_SETTINGS if settings else ():
+                os.environ[variable_name(f"task.{name}")] = settings.get(f"task.{name}", "")
 
 
 def _run_with_inputs(arguments: Sequence[str], share: Share) -> int:
@@ -272,7 +288,7 @@ def _claim(_logger: Logger) -> None:
 def _prepare(logger: Logger) -> None:
     from isles.brokers.store.places import parse_place
     from isles.ops.compose.next_run import RunVolumes
-    from isles.ops.compose.prepare import prepare_next, prepare_run, stated_settings
+    from isles.ops.compose.prepare import prepare_next, prepare_run, read_run, stated_settings
     from isles.ops.compose.results import SHARED_UMASK
     from isles.ops.follow.event_command import parse_command
 
@@ -283,14 +299,17 @@ def _prepare(logger: Logger) -> None:
         for program in share.words:  # here, because a follower that refused it would only restart
             parse_command(program)
         name = os.environ.get("NEXT_RUN")
+        local = store if isinstance(store, Path) else STORE_DIR
+        volumes = RunVolumes(local, LAST_SETTINGS, RESULT_DIR, SAVED_DIR, logger)
         if isinstance(store, Path):
-            volumes = RunVolumes(store, LAST_SETTINGS, RESULT_DIR, SAVED_DIR, logger)
             volumes.complete()
             if name:
                 prepare = partial(prepare_next, share, logger=logger, input_dir=INPUT_DIR)
                 volumes.start_next(name, stated_settings(share), prepare)
         elif name:
             raise UsageError("NEXT_RUN cannot move a run in PostgreSQL. Stop it, and set another COMPOSE_PROJECT_NAME.")
+        if read_run(store)[0] is None:  # its follower will set older results aside
+            volumes.check_staying(stated_settings(share))
         prepare_run(share, store, LAST_SETTINGS, logger, INPUT_DIR)
     except UsageError as error:
         if os.access(INPUT_DIR, os.X_OK) or PLACE in str(error):

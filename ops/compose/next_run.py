@@ -8,28 +8,38 @@ from __future__ import annotations
 
 import itertools
 import json
+import os
 import shutil
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from subprocess import TimeoutExpired
 from typing import Final
 
 from isles.brokers.core.ledger import run_record
 from isles.brokers.core.lineage import Lineage
+from isles.brokers.store.index import Index
 from isles.brokers.store.local.lock import StoreLock
 from isles.brokers.store.places import lock_store, read_store
 from isles.brokers.store.store import INDEX_NAME
+from isles.ops.compose.inputs import inputs_of
+from isles.ops.compose.owner import compose_command, project_name
+from isles.ops.compose.replaced_run import write_results
 from isles.ops.follow.result_folder import ResultFolder
-from isles.proto.errors import ConfigError, StoreLockedError
+from isles.proto.config.loader import variable_name
+from isles.proto.errors import ConfigError, IslesError, StoreLockedError, UsageError
 from isles.proto.ids import is_name
 from isles.proto.observability.logs import Logger
 from isles.proto.runtime.atomic_files import atomic_write
+from isles.workers.trainer.models.adapter_files import local_base_of
 
 RUNS: Final = "runs"
 """In each volume, and in the host's result folder: one subfolder for each earlier run."""
 STAYING: Final = frozenset({RUNS, "lock", "lost+found"})
 SETTINGS_NAME: Final = "settings.json"
 REPLACES_NAME: Final = "replaces"
+PREVIEW: Final = Path(".preview")
 
 
 @dataclass(frozen=True)
@@ -57,7 +67,10 @@ class RunVolumes:
                     self._check_repeated(name, settings, has_begun=run_record(store.index) is not None)
                     return
         if self._is_taken(name):
-            raise ConfigError(f"NEXT_RUN={name} is the name of an earlier run. Give a new name, or none to resume.")
+            raise ConfigError(
+                f"NEXT_RUN={name} is the name of an earlier run. Give a new name, or none to resume. A new run trains "
+                f"on from a fine-tuned one with --model results/{RUNS}/{name}/model."
+            )
         draft = self.store / RUNS / ".draft"
         try:
             with lock_store(self.store) as old:
@@ -69,24 +82,79 @@ class RunVolumes:
                 shutil.rmtree(draft, ignore_errors=True)
                 with lock_store(draft / "store") as new:
                     Lineage.after(old.index, name).write(new.index)
-                prepare(draft / "store", draft / SETTINGS_NAME)
+                names = itertools.chain([lineage.name], (f"run-{number}" for number in itertools.count(1)))
+                kept_name = next(one for one in names if one not in ("", name) and not self._is_taken(one))
+                self.check_staying(settings, kept_name)
+                is_input = any((RUNS, kept_name) in itertools.pairwise(path.parts) for path in _inputs(settings))
+                if is_input:
+                    self._write_results(old.index, kept_name, is_needed=True)
+                with self._preview(kept_name) if is_input else nullcontext():
+                    prepare(draft / "store", draft / SETTINGS_NAME)
+                if not is_input:  # last, so that bad flags are refused at once
+                    self._write_results(old.index, kept_name, is_needed=False)
         except StoreLockedError as error:
             text = "Cannot start the next run while the broker runs. Run `docker compose stop` first."
             raise StoreLockedError(text) from error
-        names = itertools.chain([lineage.name], (f"run-{number}" for number in itertools.count(1)))
-        kept_name = next(one for one in names if one not in ("", name) and not self._is_taken(one))
         atomic_write(draft / REPLACES_NAME, kept_name)
         draft.rename(draft.with_name(".ready"))
         self.complete()
 
     def complete(self) -> None:
         """Make the moves of a committed change, if there is one. Each step may be repeated."""
+        self._end_preview()
         if (ready := self.store / RUNS / ".ready").exists():
             lock = StoreLock(self.store)
             try:
                 self._swap(ready)
             finally:
                 lock.release()
+
+    def check_staying(self, settings: Mapping[str, str], kept_name: str = "") -> None:
+        """Raise ConfigError if a new run would read one of the results that make way for its own."""
+        for path in _inputs(settings):
+            real = Path(os.path.realpath(path))
+            for top in (real, *real.parents):  # the result folder is mounted twice
+                if ResultFolder(self.results).is_of_run(top.name) and _is_same(top.parent, self.results):
+                    kept = os.path.relpath(top.parent / RUNS / kept_name / real.relative_to(top.parent))
+                    remedy = f"Name its next place, {kept}," if kept_name else "Copy it elsewhere, and name the copy"
+                    raise ConfigError(
+                        f"A new run cannot read {os.path.relpath(real)}, which moves away when it starts. {remedy} "
+                        "in FLAGS; for an adapter's base, with --base-model."
+                    )
+
+    def _write_results(self, index: Index, name: str, *, is_needed: bool) -> None:
+        given = json.loads(self.last_settings.read_bytes()) if self.last_settings.exists() else {}
+        folder = ResultFolder(self.results)
+        try:
+            write_results(index, self.store, folder, models=self.saved / "models", name=name, given=given)
+        except (IslesError, OSError, TimeoutExpired) as error:
+            text = f"The model of the run {name} could not be written: {str(error).rstrip('.')}."
+            if is_needed:
+                raise ConfigError(f"{text} Correct that, or start from another model.") from error
+            output = folder.model_dir if "task.model" in given else folder.model
+            text += (
+                f" Its weights are kept. Export them with: {compose_command(project_name())} run --rm --no-deps "
+                f"prepare export /data/{RUNS}/{name} --output /results/{RUNS}/{name}/{output.name}"
+            )
+            self.logger.warning("export.failed", text=text)
+
+    @contextmanager
+    def _preview(self, name: str) -> Iterator[None]:
+        """Link the results to where they will be, so that the next run is checked before anything moves."""
+        try:
+            (links := self.results / RUNS / PREVIEW).mkdir(parents=True)
+            for path in ResultFolder(self.results).results():
+                (links / path.name).symlink_to(Path("../..", path.name))
+            links.with_name(name).symlink_to(PREVIEW)
+            yield
+        finally:
+            self._end_preview()
+
+    def _end_preview(self) -> None:
+        for path in self.results.glob(f"{RUNS}/*"):
+            if path.is_symlink() and path.readlink() == PREVIEW:
+                path.unlink()
+        shutil.rmtree(self.results / RUNS / PREVIEW, ignore_errors=True)
 
     def _check_repeated(self, name: str, settings: Mapping[str, str], *, has_begun: bool) -> None:
         last = json.loads(self.last_settings.read_bytes()) if self.last_settings.exists() else settings
@@ -115,6 +183,18 @@ class RunVolumes:
 
     def _is_taken(self, name: str) -> bool:
         return any((folder / RUNS / name).exists() for folder in (self.store, self.results, self.saved))
+
+
+def _inputs(settings: Mapping[str, str]) -> list[Path]:
+    """Return the paths that the settings may name, with the base that an adapter names."""
+    named = [source for _, source in inputs_of({variable_name(key): value for key, value in settings.items()})]
+    with suppress(UsageError):  # the task says what is wrong with its adapter
+        named.append(settings.get("task.base_model") or local_base_of(settings.get("task.model", "")))
+    return [Path(one) for one in named if one]
+
+
+def _is_same(one: Path, other: Path) -> bool:
+    return os.path.exists(one) and os.path.exists(other) and one.samefile(other)
 
 
 def _store_entries(store: Path) -> list[Path]:

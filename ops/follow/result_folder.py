@@ -84,13 +84,16 @@ class ResultFolder(RunFolder):
     def write_memory(self, memory: Memory) -> None:
         atomic_write(self.path / MEMORY_FILE, memory.model_dump_json())
 
+    def results(self) -> list[Path]:
+        """Return the entries that belong to the present run."""
+        return [path for path in self.path.glob("*") if self.is_of_run(path.name)]
+
+    def is_of_run(self, name: str) -> bool:
+        return is_result(name) or name == self.intermediate_models.name
+
     def set_results_aside(self, folder: Path | None = None) -> Path | None:
         """Move another run's results into `folder` or else a new subfolder, and return it. Raises UsageError."""
-        if not (
-            results := [
-                path for path in self.path.iterdir() if is_result(path.name) or path == self.intermediate_models
-            ]
-        ):
+        if not (results := self.results()):
             return None
         numbered = (self.path / f"earlier-{number}" for number in itertools.count(1))
         folder = folder or next(path for path in numbered if not path.exists())

@@ -231,7 +231,7 @@ class StandaloneFollower:
         before = self._folder.summary_model() if memory.ending else None
         counts = restarts(run.status) + Counter(memory.restarts)
         summary = self._follower.write_summary(
-            end, wall_seconds=_wall_seconds(run, run.status), starts=1, restarts=counts, num_fragments=0
+            end, wall_seconds=wall_seconds(run, run.status), starts=1, restarts=counts, num_fragments=0
         )
         if not memory.ending or (before is not None and before.status != summary.status):
             if not fault:
@@ -266,7 +266,7 @@ class StandaloneFollower:
             self._saved = self._memory.model_copy(deep=True)
 
 
-def _wall_seconds(run: RunView, status: Status) -> float:
+def wall_seconds(run: RunView, status: Status) -> float:
     """Return the time from the start of the first process, or else of the run, to its last round or failure."""
     began = [one.started_unix for one in status.processes] + ([run.started_unix] if run.started_unix else [])
     ended = [head.committed_unix for head in status.fragments] + [one.seen_unix for one in abandoned(status)]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -39,7 +40,7 @@ from isles.proto.messages import (
     Totals,
     VersionInfo,
 )
-from isles.proto.run_record import Budget, RunRecord
+from isles.proto.run_record import Budget
 
 TRAINED: dict[str, Any] = {"task": "gpt", "num_fragments": 1}
 
@@ -409,8 +410,7 @@ def test_summary_shows_the_results(view: ProgressView) -> None:
 )
 def test_summary_tells_trained_from_frozen_parameters(view, settings, dtype, expected):
     specs = [TensorSpec("a", (1000,), "float32", "parameter"), TensorSpec("b", (2000, 3000), dtype, "frozen")]
-    run = {"run": "demo", "seed": 1, "sync": {}, "budget": {"rounds": 1}, "manifest_digest": "0" * 64}
-    record = RunRecord(**run, manifest=Manifest.build(specs, {}, 1).to_text(), task_settings=settings)
+    record = SimpleNamespace(manifest=Manifest.build(specs, {}, 1).to_text(), task_settings=settings)
     ending = {"ended": "finished", "text": "", "wall_seconds": 1.0, "restarts": {}}
     summary = summarise(view.status, view.curve, **ending, **TRAINED, record=record)
     assert line_of(text_of(render_summary(summary)), "trained").split(maxsplit=1)[1] == expected
