@@ -47,6 +47,7 @@ nav:
   - Deploy:
       - guides/machines.md
       - guides/compose.md
+      - guides/experiments.md
       - guides/regions.md
       - guides/deployment.md
       - guides/storage.md
