@@ -94,7 +94,7 @@ def work(job: Job, arguments: argparse.Namespace, barrier: Barrier) -> Outcome:
             time.sleep(1)  # the outer loads its libraries only once the run exists
         barrier.wait(START_SECONDS)
         learner.flush()  # so that the wait does not count as a step
-        begun = time.monotonic()
+        begun, budget_seconds = time.monotonic(), 0.0
         while not learner.budget_reached:
             due = time.monotonic() + job.step_seconds
             optimizer.param_groups[0]["lr"] = task.schedule.at(learner.progress)
@@ -102,8 +102,8 @@ def work(job: Job, arguments: argparse.Namespace, barrier: Barrier) -> Outcome:
             optimizer.step()
             optimizer.zero_grad()
             time.sleep(max(0.0, due - time.monotonic()))
+            budget_seconds = time.monotonic() - begun  # the last call waits for the others
             learner.step(tokens=task.tokens_per_batch)
-        budget_seconds = time.monotonic() - begun
         if not learner.load_final_weights():
             raise RuntimeError(f"w{job.number} did not get the final weights")
         times = budget_seconds, time.monotonic() - begun, learner.num_steps / budget_seconds
