@@ -29,6 +29,8 @@ MODE_TEXTS: Final[Mapping[str, str]] = {
 """Description of each mode, for `isles status` and `isles plan`."""
 STRAGGLERS_SHARE_MAX: Final = 0.1
 """The stragglers' joint share of a round's tokens. Their work is stale, and adds little at a high learning rate."""
+FIRST_LEAD_PROTOCOL: Final = (3, 8)
+"""An older worker would shorten its interval to `RoundPlan.first_lead`."""
 OUTAGE_PARTS: Final = 5
 """A learner whose work cannot be merged trains on for one of this many parts of its steps in the run."""
 
@@ -88,6 +90,8 @@ class RoundPlan:
     rounds: int = 0
     """Rounds per fragment that the learners wait for."""
     leads: Mapping[str, Lead] = field(default_factory=dict)
+    first_lead: Lead = field(default_factory=Lead)
+    """For a learner that has reported no step. A far one would otherwise spend the budget until its lead arrives."""
     outage_steps: Mapping[str, int] = field(default_factory=dict)
     """Steps that a learner may take while its work cannot be merged. Absent or 0 for no limit."""
     stragglers: Mapping[str, Straggler] = field(default_factory=dict)
@@ -120,6 +124,7 @@ def plan_rounds(run: RunShape, speeds: Mapping[str, Speed], last: RoundPlan, rev
     if run.bounds_outages:
         parts = 0 if _why_never_waits(run) else OUTAGE_PARTS
         plan = replace(plan, outage_steps=_lead_steps(run._replace(can_merge=True), speeds, parts))
+        plan = replace(plan, first_lead=Lead(1 if parts and not run.is_finished else 0))
     members = {name: speed for name, speed in speeds.items() if plan.awaits(name)}
     order = _next_order(run, members, last.order)
     mode, reason = _mode(run, members, order)

@@ -48,7 +48,7 @@ from isles.proto.messages import (
     ShardsLeased,
     Welcome,
 )
-from isles.proto.round_plan import Lead
+from isles.proto.round_plan import FIRST_LEAD_PROTOCOL, Lead
 from isles.proto.run_record import (
     ABSOLUTE_BUFFERS,
     DATA_SOURCES,
@@ -328,6 +328,13 @@ def handle_progress(state: State, session: Session, arrival: MessageArrived, mes
     ended += state.review_ending() if message.is_drained else []
     ended += renew_plan(state) if is_plan_due else []
     lead = membership.plan.lead(session.id) if session.role == "worker" else Lead()
+    if (
+        session.role == "worker"
+        and not message.steps
+        and session.protocol >= FIRST_LEAD_PROTOCOL
+        and len(membership.live) > 1
+    ):
+        lead = membership.plan.first_lead
     alive = Alive(
         typical_step_seconds=(membership.census if session.role == "worker" else membership).typical_step_seconds,
         has_lost_shards=has_lost_shards,

@@ -26,6 +26,8 @@ from isles.proto.messages import Averages, Contribution, LearnerInfo, MergeInput
 from isles.proto.run_record import FEATURES, PRIVATE_SITES, Features, SyncSettings
 
 ACCEPT_ALL: Final = OutlierDecision()
+ROOM_MIN: Final = 0.2
+"""Work that stragglers may add at any learning rate, as a fraction of the others' work."""
 
 
 def make_merge_record(
@@ -127,11 +129,11 @@ def _add_stragglers(
     """Scale the inputs, so that their mean is the members' mean plus a part of each straggler's delta.
 
     Step scaling has lengthened all steps M times, so a part of 1 / M counts in full. Added work acts like a higher
-    rate, and gets only the room below step scaling's limit. Without room, the part is that in the mean of all.
+    rate, and gets the room below step scaling's limit, or ROOM_MIN. No part is less than in the mean of all.
     """
     training = [info for info in members if info.is_live and info.steps]
     count = effective_learners([info.tokens_per_second for info in training])
-    room = median_of_known(info.scale_max for info in training) / count - 1
+    room = max(ROOM_MIN, median_of_known(info.scale_max for info in training) / count - 1)
     tokens = sum(one.tokens for one in compress(inputs, is_member))
     added = min(1.0, room * tokens / max(1, sum(one.tokens for one in inputs) - tokens)) / count
     shares = normalise_weights([one.weight for one in inputs])

@@ -55,6 +55,8 @@ class LeadLimited:
     outage_steps: int | None = None
     outage: str = ""
     """Both as in ALIVE. The outage is `broker` while that does not answer."""
+    is_first: bool = False
+    """Whether the broker had seen no step. Such a lead lasts for a round trip, and leaves the interval alone."""
 
 
 @value

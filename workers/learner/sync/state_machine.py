@@ -294,7 +294,7 @@ class SyncStateMachine:
                 if steps or self._wait.lead_steps:  # or a learner without a lead would never measure a round
                     self._wait.limit(steps, waits_first=event.waits_first)
                 self._outage.limit(event.outage_steps, event.outage)
-                self._interval.limit(steps)
+                self._interval.limit(0 if event.is_first else steps)
                 return []
             case DrainRequested():
                 self._is_draining, self._is_exact_drain = True, event.is_exact

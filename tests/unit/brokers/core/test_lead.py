@@ -346,3 +346,9 @@ def test_a_large_fleet_shares_its_plans_but_counts_work_exactly_and_answers_a_ne
         replies = [run.beat(name, steps=11, fields={"unmerged": ((0, 1), (0, 0))}) for name in run.workers]
     assert 0 < planner.call_count <= CENSUSES_PER_HEARTBEAT
     assert [alive.workload.tokens_peers for alive in replies] == list(range(37))
+
+
+@pytest.mark.parametrize(("fields", "lead"), [({}, 1), ({"min_rounds": 0}, 0), ({"bounds_outages": False}, 0)])
+def test_a_learner_of_a_new_run_has_a_lead_before_its_first_step(make_run, fields, lead):
+    run = make_run(**{"bounds_outages": True} | fields)
+    assert [run.beat("a", steps=steps).lead_steps for steps in (0, 1)] == [lead, 0]

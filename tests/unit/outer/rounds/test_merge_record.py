@@ -174,20 +174,27 @@ def test_unordered_inputs_are_an_error(record: MergeRecord) -> None:
 @pytest.mark.parametrize(
     ("options", "scale_max", "parts"),
     [
-        ({}, 20, [10 / 21, 10 / 21, 1 / 21]),
-        ({"keeps_fast_steps": True, "is_buffers": True}, 20, [10 / 21, 10 / 21, 1 / 21]),
+        ({}, 20, [1 / 3, 1 / 3, 1 / 3]),
+        ({"keeps_fast_steps": True, "is_buffers": True}, 20, [1 / 3, 1 / 3, 1 / 3]),
         ({"keeps_fast_steps": True}, 20, [0.5, 0.5, 0.5]),
-        ({"keeps_fast_steps": True}, 2.05, [0.5, 0.5, 0.25]),
-        ({"keeps_fast_steps": True}, 1, [0.5, 0.5, 1 / 21]),
+        ({"keeps_fast_steps": True}, 2.8, [0.5, 0.5, 0.4]),
+        ({"keeps_fast_steps": True}, 1, [0.5, 0.5, 1 / 3]),
     ],
     ids=["stored run", "buffers", "low rate", "near the limit", "high rate"],
 )
 def test_a_straggler_adds_to_the_step_as_far_as_the_rate_allows(
     make_contribution, make_learner, options, scale_max, parts
 ):
-    merged = [make_contribution(name, tokens=steps, steps=steps) for name, steps in {"a": 10, "b": 10, "c": 1}.items()]
+    merged = [make_contribution(name, tokens=steps, steps=steps) for name, steps in {"a": 10, "b": 10, "c": 10}.items()]
     fields = {"steps": 10, "tokens_per_second": 100.0, "scale_max": scale_max}
     learners = [make_learner(name).changed(is_straggler=name in "cd", **fields) for name in "abcd"]
     record = make_merge_record(merged, learners, SYNC, **TIMES, **options)
     total = sum(one.weight for one in record.ingredients)
     assert [record.fraction * one.factor * one.weight / total for one in record.ingredients] == pytest.approx(parts)
+
+
+def test_a_little_work_of_a_straggler_counts_in_full_at_any_rate(make_contribution, make_learner):
+    merged = [make_contribution(name, tokens=steps, steps=steps) for name, steps in {"a": 9, "b": 1}.items()]
+    learners = [make_learner(name, steps=10, scale_max=1, is_straggler=name == "b") for name in "ab"]
+    record = make_merge_record(merged, learners, SYNC, **TIMES, keeps_fast_steps=True)
+    assert [one.factor * one.weight / 10 for one in record.ingredients] == pytest.approx([1, 1])

@@ -254,3 +254,10 @@ def test_a_learner_submits_every_fragment_before_it_waits_in_an_outage(kit):
     machine = kit.make_started(num_fragments=3, interval_steps=30)
     machine.handle(LeadLimited(0, outage_steps=2, outage="outer"), 0.0)
     assert work_of(run_ahead(kit, machine)) == {0: 10, 1: 12, 2: 12}
+
+
+def test_the_first_lead_leaves_the_interval_alone(kit):
+    machine = kit.make_started()
+    machine.handle(LeadLimited(1, is_first=True), 0.0)
+    [delta] = run_ahead(kit, machine)
+    assert (delta.steps, machine.num_steps) == (4, 5)
