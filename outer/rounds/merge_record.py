@@ -26,6 +26,8 @@ from isles.proto.messages import Averages, Contribution, LearnerInfo, MergeInput
 from isles.proto.run_record import FEATURES, PRIVATE_SITES, Features, SyncSettings
 
 ACCEPT_ALL: Final = OutlierDecision()
+SCALE_MAX: Final = 1000.0
+"""Keeps a delta whose weight was cut to almost nothing from counting in full."""
 ROOM_MIN: Final = 0.2
 """Work that stragglers may add at any learning rate, as a fraction of the others' work."""
 
@@ -130,6 +132,8 @@ def _add_stragglers(
 
     Step scaling has lengthened all steps M times, so a part of 1 / M counts in full. Added work acts like a higher
     rate, and gets the room below step scaling's limit, or ROOM_MIN. No part is less than in the mean of all.
+
+    Under `rda`, the parts set only the length. The weights set the direction.
     """
     training = [info for info in members if info.is_live and info.steps]
     count = effective_learners([info.tokens_per_second for info in training])
@@ -142,7 +146,7 @@ def _add_stragglers(
         own if member else max(share, added * discount)
         for member, own, share, discount in zip(is_member, of_members, shares, discounts, strict=True)
     ]
-    scales = [part / share if share else 1.0 for part, share in zip(parts, shares, strict=True)]
+    scales = [min(part / share, SCALE_MAX) if share else 1.0 for part, share in zip(parts, shares, strict=True)]
     return tuple(one.changed(scale=scale) for one, scale in zip(inputs, scales, strict=True))
 
 

@@ -198,3 +198,10 @@ def test_a_little_work_of_a_straggler_counts_in_full_at_any_rate(make_contributi
     learners = [make_learner(name, steps=10, scale_max=1, is_straggler=name == "b") for name in "ab"]
     record = make_merge_record(merged, learners, SYNC, **TIMES, keeps_fast_steps=True)
     assert [one.factor * one.weight / 10 for one in record.ingredients] == pytest.approx([1, 1])
+
+
+def test_a_straggler_with_an_impossible_speed_adds_nothing(make_contribution, make_learner):
+    merged = [make_contribution("a"), make_contribution("b", seconds=1e-158)]
+    learners = [make_learner(name, steps=10, tokens_per_second=100, is_straggler=name == "b") for name in "ab"]
+    _, straggler = make_merge_record(merged, learners, SYNC, **TIMES, keeps_fast_steps=True).ingredients
+    assert straggler.factor * straggler.weight == pytest.approx(0)
