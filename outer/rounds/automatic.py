@@ -53,6 +53,8 @@ BITS_PER_STEP: Final = 0.29
 """Mean traffic per value, step and direction: 1/100 of fp32's, less a tenth for rounds that start early."""
 MOMENTUM_MIN: Final = 0.05
 """Adaptive whitening compares each delta with the momentum, so it needs some."""
+MOSTLY_ONE: Final = 1.5
+"""Fewer effective learners count as one, if their step times confirm it. A rate of tokens can lag."""
 WHITENING_DISTANCE: Final = 0.004
 """Movement per weight after which whitening begins: a fifth of the usual initial standard deviation."""
 EARLY_ROUNDS_MAX: Final = 50
@@ -281,9 +283,11 @@ class RoundInputs:
         active = [info for info in self.learners if info.learner in self._active]
         num_rounds = self._run_steps / interval
         is_adaptive, is_timely = ADAPTIVE_WHITENING in features, TIMELY_WHITENING in features
+        effective = effective_learners([info.tokens_per_second for info in active])
         facts = RunFacts(
             num_learners=len(self._active),
-            effective_learners=effective_learners([info.tokens_per_second for info in active]),
+            effective_learners=effective,
+            is_mostly_one=max(effective, self._num_like_fastest) < MOSTLY_ONE,
             counts_by_speed=self._counts_by_speed,
             num_rounds=num_rounds,
             scale_max=median_of_known(info.scale_max for info in active) if SHARED_SCALING in features else 1.0,

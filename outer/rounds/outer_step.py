@@ -1,6 +1,6 @@
 """Choose the merge rule, the learning rate and the momentum of an automatic outer step. Pure.
 
-`RoundInputs` in `automatic` measures the facts. `docs/concepts/algorithm.md` has the same six cases as `outer_step`.
+`RoundInputs` in `automatic` measures the facts. `docs/concepts/algorithm.md` has the same cases as `outer_step`.
 """
 
 from __future__ import annotations
@@ -50,6 +50,8 @@ class RunFacts:
     """There is no momentum yet to test the whitening against, and the run is too short to risk a round."""
     counts_by_speed: bool = False
     """Whether the effective learners limit the gain. Slow ones average little of a fast one's noise away."""
+    is_mostly_one: bool = False
+    """One learner does nearly all the work, so whitening and momentum would amplify its noise."""
 
     @property
     def momentum(self) -> float:
@@ -70,6 +72,8 @@ def outer_step(run: RunFacts) -> OuterStep:
         return OuterStep("mean", rate=1.0, momentum=0.0)
     if run.has_low_inner_rate:
         return _low_rate_step(run)
+    if run.is_mostly_one:
+        return OuterStep("mean", round(math.sqrt(run.effective_learners), 2), momentum=0.0)
     if run.has_barely_moved:
         return _usual_step(run, "rda", run.momentum)
     if run.lacks_rounds_to_whiten:

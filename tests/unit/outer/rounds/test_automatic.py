@@ -321,3 +321,10 @@ def test_other_rates_and_stored_runs_keep_the_usual_outer_step(choose, count, sc
 def test_slow_learners_hardly_raise_the_outer_gain_of_a_new_run(choose, is_new, site, rate):
     fleet = {"every": {"tokens_per_second": 20, **site}, "last": {"tokens_per_second": 1000}}
     assert choose(**fleet, keeps_fast_steps=is_new).learning_rate == rate
+
+
+@pytest.mark.parametrize(("is_new", "step"), [(True, ("mean", 1.05, 0)), (False, ("whitened", 0.42, 0.7))])
+def test_a_learner_that_does_nearly_all_the_work_follows_its_own_loop(choose, is_new, step):
+    fleet = {"every": {"tokens_per_second": 1000}, "last": {"tokens_per_second": 50, "step_seconds": 2}}
+    record = choose(count=2, **fleet, keeps_fast_steps=is_new)
+    assert (record.merge_rule, record.learning_rate, record.momentum) == step
