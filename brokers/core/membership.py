@@ -280,6 +280,7 @@ class Membership:
         census.num_reports += 1
         begins = message.steps > known.steps and (not known.steps or known.is_stalled or known.stepped_at is None)
         has_changed = (message.is_draining, message.is_not_finite) != (known.is_draining, known.is_not_finite)
+        has_changed |= (message.timing or known.timing).can_wait != known.timing.can_wait  # unknown after a restart
         is_old = CENSUSES_PER_HEARTBEAT * census.num_reports >= len(census.work)
         if begins or has_changed or is_old or census.num_settled != self.work.num_settled:
             self.forget_census()

@@ -212,6 +212,19 @@ def test_a_learner_is_told_its_limit_in_an_outage_and_the_cause(make_run, fields
     assert [(one.outage_steps, one.outage) for one in replies] == [(steps, ""), (steps, "outer"), (steps, "learners")]
 
 
+def test_a_restarted_broker_does_not_lift_the_limit_of_learners_that_wait(make_run):
+    run = make_run(bounds_outages=True)
+    names = [f"w{number}" for number in range(2 * CENSUSES_PER_HEARTBEAT)]
+    for name in names:
+        run.workers[name] = run.join("worker", name)
+        run.beat(name)
+    run.broker.advance(6)  # which stores their steps
+    run.broker.restart()
+    for name in names:
+        run.workers[name].join(features=FEATURES, protocol_max=PROTOCOL_MAX)
+    assert [run.beat(name).outage_steps for name in names] == [400 // len(names)] * len(names)
+
+
 def test_a_blocked_learner_that_waits_keeps_its_limit_but_not_the_data_that_others_need(make_run):
     run = make_run(bounds_outages=True)
     wanted = Shards(num_wanted=1, num_shards=1)
