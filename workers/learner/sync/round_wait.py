@@ -62,7 +62,7 @@ class RoundWait:
 
     def limit(self, lead_steps: int, *, waits_first: bool = False) -> None:
         """Set the allowed lead. It is 0 while no round can come, and rounds that span such a time are not measured."""
-        if not self.lead_steps:
+        if lead_steps and not self.lead_steps:  # a learner that never has a lead still measures its rounds
             self._taken_at.clear()
         self.lead_steps, self.waits_first = lead_steps, waits_first
 

@@ -291,8 +291,7 @@ class SyncStateMachine:
             case RolledBack():
                 return self._handle_rollback(event.versions)
             case LeadLimited(steps=steps):
-                if steps or self._wait.lead_steps:  # or a learner without a lead would never measure a round
-                    self._wait.limit(steps, waits_first=event.waits_first)
+                self._wait.limit(steps, waits_first=event.waits_first)
                 self._outage.limit(event.outage_steps, event.outage)
                 self._interval.limit(0 if event.is_first else steps)
                 return []

@@ -194,6 +194,15 @@ def test_the_whitening_that_waiting_first_allows_is_left_out_of_the_report(kit, 
     assert (machine.round_seconds, machine.overlapped_seconds, machine.waits_to_whiten) == (8, seconds, seconds == 4)
 
 
+def test_a_learner_without_a_lead_learns_that_it_no_longer_waits_first(kit):
+    machine = limited(kit, 4, waits_first=True)
+    for waits_first in (True, False):
+        machine.handle(LeadLimited(0, waits_first), 0.0)
+    [delta] = run_ahead(kit, machine)
+    merge(kit, machine, delta, now=8.0, is_whitened=True)
+    assert (machine.overlapped_seconds, machine.waits_to_whiten) == (8, False)
+
+
 def causes_at(machine, now):
     logs = [one for one in machine.handle(Boundary(), now) if isinstance(one, Log)]
     return [one.fields["cause"] for one in logs if one.event == "learner.waiting"]
