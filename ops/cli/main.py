@@ -14,7 +14,7 @@ A failed command prints a one-line error to standard error. The exit codes are:
     9    this learner is quarantined
     10   out of memory
     11   all ranks of this worker must restart
-    12   this worker trained without a broker for too long
+    12   this worker was without a broker for too long
     13   the GPU is unavailable for now
     70   internal error; the traceback is in the log
     130  interrupted

@@ -13,7 +13,7 @@ from isles.proto.errors import UsageError
 TEXT: Final = """Stop the `isles up` of a run folder as Ctrl-C would, and print its summary.
 
 The workers submit their work and the model is saved before this command returns. `isles up RUN` resumes the run.
-Invited workers train on meanwhile; `isles finish` ends the run for them too.
+Invited workers keep running meanwhile; `isles finish` ends the run for them too.
 """
 
 

@@ -139,7 +139,7 @@ def judge_answer(measured: LinkMeasurements, timeout_seconds: float, *, is_relay
             return [Finding("answer", "wrong", measured.refusal)]
         if is_relay:
             text = f"ZeroMQ accepts the connection, but no broker answered through it within {timeout_seconds:g} s"
-            advice = "if the relay's log has `link.lost`, its link to the broker is down; its workers keep training"
+            advice = "if the relay's log has `link.lost`, its link to the broker is down; its workers keep their work"
             return [Finding("answer", "wrong", text, advice)]
         text = f"ZeroMQ accepts the connection, but no broker answered within {timeout_seconds:g} s"
         advice = "another program may use ZeroMQ there: check the port; or raise --timeout, if the broker is very busy"

@@ -117,7 +117,7 @@ class StandaloneFollower:
                 self._send_end()
         if now - poller.answered_at >= UNREACHABLE_SECONDS and self._summary is None:
             text = f"The broker at {self._request.endpoint.address} does not answer."
-            health = unreachable(text, "Check that it runs. Workers train on meanwhile, and submit their work later.")
+            health = unreachable(text, "Check that it runs. Workers keep their work, and submit it later.")
             self._follower.view.run = replace(run or RunView("", health), health=health)
         self._follower.show()
         self._save()

@@ -169,7 +169,7 @@ class RestartPolicy:
     num_required: int = 0
     """Learners without which the outer does not merge."""
     unreachable_seconds: float = 0.0
-    """How long a worker trains on without a broker. The run waits that long for a host that is out of reach."""
+    """How long a worker keeps running without a broker. The run waits that long for a host that is out of reach."""
     takes_invites: bool = False
     """Other machines can reach the broker."""
     host_file: str = ""
