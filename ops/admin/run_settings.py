@@ -14,6 +14,7 @@ from isles.proto.config.loader import resolve, variable_name
 from isles.proto.errors import UsageError
 from isles.proto.messages import RunState
 from isles.proto.run_record import RunRecord, Scalar
+from isles.workers.trainer.data.settings import split_sources
 from isles.workers.trainer.tasks.kinds import kind_of
 from isles.workers.trainer.tasks.sharing import INPUT_PATHS
 
@@ -25,13 +26,24 @@ def settings_of(record: RunRecord, given: Mapping[str, str], state: RunState | N
     sync = record.sync.model_dump(mode="json")
     sync |= {"bandwidth_mbit": record.bandwidth_mbit, "min_rounds": record.min_rounds}
     rates = [record.task_settings.get("learning_rate"), *(one.learning_rate for one in record.rate_changes)]
-    own = {name: record.task_settings.get(name) or given.get(f"task.{name}") for name in INPUT_PATHS}
+    own = {name: _sources(record.task_settings.get(name), given.get(f"task.{name}", "")) for name in INPUT_PATHS}
     own |= {"learning_rate": rates.pop(), "earlier_learning_rates": ",".join(str(one or "unset") for one in rates)}
     return {
         f"run.{record.budget.unit}": record.budget.amount,
         **described_settings(dict(record) | {"task_settings": record.task_settings | own}),
         **{f"sync.{name}": value for name, value in sync.items() if value is not None},
     }
+
+
+def _sources(recorded: Scalar | None, given: str) -> Scalar:
+    """Fill in the sources that a record leaves empty. Of a mixture, `given` names either those or all."""
+    if not isinstance(recorded, str) or len(names := split_sources(recorded)) == 1:
+        return recorded or given
+    own = split_sources(given)
+    if len(own) == len(names):
+        own = [one for one, name in zip(own, names, strict=True) if not name]
+    missing = iter(own)
+    return "\n".join(name or next(missing, "") for name in names)
 
 
 def described_settings(description: Mapping[str, Any]) -> dict[str, Scalar]:
@@ -44,7 +56,7 @@ def described_settings(description: Mapping[str, Any]) -> dict[str, Scalar]:
             found[f"task.{name}"] = REDACTED if value and is_secret_name(name) else shown
         elif name.endswith("_digest"):  # the other entries come from the data, such as its system prompt
             found[name.removeprefix("meta_")] = value
-    return {key: value for key, value in found.items() if value not in (None, "")}
+    return {key: value for key, value in found.items() if value is not None and str(value).strip("\n")}
 
 
 def public_settings(record: RunRecord) -> dict[str, Scalar]:

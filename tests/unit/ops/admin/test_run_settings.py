@@ -34,6 +34,20 @@ def test_secrets_are_nowhere_and_a_users_text_stays_at_home(record):
     assert {key: one for key, one in public_settings(record).items() if "task" in key} == {"task.depth": 3}
 
 
+@pytest.mark.parametrize(
+    ("recorded", "given", "shown"),
+    [
+        ("\n", "a\nhttps://host/b?signature=SECRET", "a\nhttps://host/b"),
+        ("hf://org/a\n", "org/a\nb", "hf://org/a\nb"),
+        ("hf://org/a\n", "b", "hf://org/a\nb"),
+        ("\n", "", None),
+    ],
+)
+def test_a_summary_names_every_source_of_a_mixture(record, recorded, given, shown):
+    record = record.model_copy(update={"task_settings": {"data": recorded}})
+    assert settings_of(record, {"task.data": given}).get("task.data") == shown
+
+
 @pytest.mark.parametrize(("given", "shown"), [("", "run"), ("second", "second")])
 def test_a_run_is_named_after_next_run_or_its_folder(record, tmp_path, given, shown):
     with lock_store(tmp_path / "run/store") as store:
