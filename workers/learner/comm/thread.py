@@ -451,9 +451,8 @@ class CommThread:
         self.watch.pace = alive.pace
         self.watch.scaling = alive.scaling
         self.estimate = Estimate(report, alive.workload) if alive.workload and report.unmerged else None
-        self._limit_lead(
-            LeadLimited(alive.lead_steps, alive.waits_first, alive.outage_steps, alive.outage, not report.steps)
-        )
+        is_first = alive.lead_steps > 0 and not report.steps
+        self._limit_lead(LeadLimited(alive.lead_steps, alive.waits_first, alive.outage_steps, alive.outage, is_first))
         if self._sync.has_dynamic_interval:
             self.mailbox.set_step_times(StepTimesReported(alive.typical_step_seconds, report.step_seconds))
         if alive.has_lost_shards and self._shard_request.num_wanted and not self._connection.client.is_asking(Shards):
