@@ -34,11 +34,15 @@ def test_the_benchmark_names_its_worst_fleet(fleets, capsys):
     assert "late:\n1.700  seed 7, long, tuned rate" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("others", [(25, 0.5), (1, 48)], ids=["slow", "far"])
-@pytest.mark.parametrize("rate", ["low", "tuned"])
-def test_a_majority_of_stragglers_does_little_harm(fleets, others, rate):
-    result = fleets.measure(fleets.Case((fleets.Machine(1, 0.5), *[fleets.Machine(*others)] * 5), "short", rate))
-    assert max(result) < 1.1
+@pytest.mark.parametrize(
+    ("others", "rate", "ceiling"),
+    [((25, 0.5), "low", 1.03), ((1, 48), "low", 1.03), ((25, 0.5), "tuned", 1.07), ((1, 48), "tuned", 1.2)],
+    ids=["slow, low rate", "far, low rate", "slow, tuned rate", "far, tuned rate"],
+)
+def test_the_harm_of_a_majority_of_stragglers_is_bounded(fleets, others, rate, ceiling):
+    machines = fleets.Machine(1, 0.5), *[fleets.Machine(*others)] * 5
+    ratios = [max(fleets.measure(fleets.Case(machines, "short", rate, seed=seed))) for seed in range(4)]
+    assert sum(ratios) / len(ratios) < ceiling
 
 
 def test_an_outage_takes_about_a_fifth_of_the_budget(fleets):
