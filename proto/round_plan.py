@@ -132,12 +132,13 @@ def plan_rounds(run: RunShape, speeds: Mapping[str, Speed], last: RoundPlan, rev
     steps = _lead_steps(run, members, rounds)
     leads = {name: Lead(steps[name], mode == "wait_first") for name in members}
     if stragglers := plan.stragglers.keys() - plan.needed.keys():
-        rates, can_wait_first = _rates(run, speeds), _can_wait_first(run, speeds)
+        rates, can_wait_first = _rates(run, speeds), not (_why_free(run, speeds) or _why_overlap(run, members))
         share = math.fsum(rates.get(name, 0.0) for name in stragglers) / math.fsum(rates.values()) if members else 0.0
         steps = _lead_steps(run, speeds, _rounds(run, speeds, mode) * max(1.0, share / STRAGGLERS_SHARE_MAX))
         # A far one then holds no unsent work during its long downloads, for which the final model would have to wait.
         for name in stragglers:
-            leads[name] = Lead(steps.get(name, 0), can_wait_first and plan.stragglers[name].cause == "link")
+            is_able = can_wait_first and not (name in speeds and _why_overlap(run, {name: speeds[name]}))
+            leads[name] = Lead(steps.get(name, 0), is_able and plan.stragglers[name].cause == "link")
     return replace(plan, mode=mode, reason=reason, rounds=rounds, leads=leads, order=order)
 
 

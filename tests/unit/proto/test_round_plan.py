@@ -66,3 +66,10 @@ def test_planning_leaves_the_last_plan_as_it_was():
     plan = plan_rounds(RUN, speeds("abc", 20), last, Review(CONFIRM_SECONDS, delays("ab", "c")))
     assert (plan.waits_first, plan.awaits("c")) == (True, False)
     assert (last.watch, vars(last.order)) == (kept.watch, vars(kept.order))
+
+
+def test_a_straggler_that_cannot_wait_first_does_not_keep_another_from_it():
+    fleet, plan = speeds("abc") | {"d": Speed(10.0, 1.0, Timing(can_wait=True), SyncCosts())}, RoundPlan()
+    for now in (0, CONFIRM_SECONDS):
+        plan = plan_rounds(RUN, fleet, plan, Review(now, delays("ab", "cd")))
+    assert [plan.lead(name).waits_first for name in "cd"] == [True, False]
