@@ -1079,7 +1079,7 @@ class Alive(Message):
     outage_steps: Count | None = None
     """Steps that the learner may take while its work cannot be merged. 0 for no limit; None keeps the last value."""
     outage: Annotated[str, Field(max_length=16)] = ""
-    """What is missing for its work to be merged: `outer`, `learners` or its own `transfers`. Empty if nothing is."""
+    """Cause of an outage: no `outer`, too few `learners`, or blocked `transfers`. Empty without an outage."""
 
 
 class Leave(Message):

@@ -32,7 +32,7 @@ STRAGGLERS_SHARE_MAX: Final = 0.1
 FIRST_LEAD_PROTOCOL: Final = (3, 8)
 """An older worker would shorten its interval to `RoundPlan.first_lead`."""
 OUTAGE_PARTS: Final = 5
-"""A learner whose work cannot be merged trains on for one of this many parts of its steps in the run."""
+"""In an outage, a learner trains on for 1 / OUTAGE_PARTS of its steps in the run."""
 
 
 class RunShape(NamedTuple):

@@ -3,7 +3,7 @@
     .venv/bin/python -P benchmarks/quality/long_runs.py [--json PATH]
 
 The method is that of `speed_up.py`, and data parallel also gets the best of three rates. The two models are tiny. They
-stand in for larger ones, so they have enough layers for such a model's 16 fragments.
+stand in for larger ones, so they have enough layers for 16 fragments.
 """
 
 from __future__ import annotations

@@ -140,7 +140,7 @@ class Presence(NamedTuple):
 
 
 class _Work(NamedTuple):
-    """What some learners add to a peer's `Workload`."""
+    """Counts of learners and unmerged tokens, which are summed into a peer's `Workload`."""
 
     num_peers: int = 0
     tokens: int = 0
@@ -158,7 +158,7 @@ class Census:
     scaling: Scaling
     not_finite: frozenset[str]
     work: dict[str, _Work]
-    """Of each productive learner."""
+    """The counts of each productive learner, by its name."""
     totals: _Work
     num_settled: int
     """`UnmergedWork.num_settled` at the time. Tokens that have been merged since would count twice."""

@@ -242,7 +242,7 @@ class RunView:
     run: str = ""
     """Empty until the first worker creates the run."""
     name: str = ""
-    """What the user calls the run, as from NEXT_RUN or its folder."""
+    """The run's display name, from NEXT_RUN or its folder."""
     store: str = ""
     """Random store ID. If it changes, this is another run, and event sequence numbers start again."""
     unix: float = 0.0

@@ -54,7 +54,7 @@ BITS_PER_STEP: Final = 0.29
 MOMENTUM_MIN: Final = 0.05
 """Adaptive whitening compares each delta with the momentum, so it needs some."""
 MOSTLY_ONE: Final = 1.5
-"""Fewer effective learners count as one, if their step times confirm it. A rate of tokens can lag."""
+"""Below this many effective learners, the outer takes the plain mean. Token rates lag, so step times must agree."""
 WHITENING_DISTANCE: Final = 0.004
 """Movement per weight after which whitening begins: a fifth of the usual initial standard deviation."""
 EARLY_ROUNDS_MAX: Final = 50
@@ -150,7 +150,7 @@ class RoundInputs:
 
     @property
     def _run_steps(self) -> float:
-        """Steps of the learner that opens the rounds, over the budget, or so far if a loop has trained past it."""
+        """The fastest learner's steps in the whole run, or so far if a loop has trained past it."""
         if self.budget.rounds:
             return self.budget.rounds / self.sync.num_fragments * self.sync.interval_steps
         batch = median_of_known(one.tokens / one.steps for one in self.contributions if one.steps)
@@ -163,7 +163,7 @@ class RoundInputs:
 
     @cached_property
     def _num_like_fastest(self) -> float:
-        """The steps of all learners for each step of the one that opens the rounds."""
+        """The learners' summed step rate, as a multiple of the fastest one's."""
         times = [one.step_seconds for one in self.learners if one.learner in self._active and one.step_seconds]
         if not self._counts_by_speed or not times or self.sync.has_dynamic_interval:
             return len(self._active)

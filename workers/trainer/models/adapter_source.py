@@ -54,7 +54,7 @@ class Adapter(ModelSource):
 
     @cached_property
     def description(self) -> dict[str, Any]:
-        """What isles wrote about the adapter's run; empty for the adapter of another tool."""
+        """The contents of the adapter's `isles.json`; empty if another tool made the adapter."""
         if not self.is_local:
             self._download((FOLDER_DESCRIPTION,), self.revision)
         folders = [self.folder, self.folder.parent] if self.folder.name == ADAPTER_FOLDER else [self.folder]
