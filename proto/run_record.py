@@ -240,7 +240,8 @@ class SyncSettings(BaseModel):
     num_fragments: Annotated[int, Field(ge=1, le=4096)] = Field(
         default=4,
         description="Number of fragments (P): disjoint sets of tensors that are synchronised in turn. If unset, a new "
-        "run uses more above 268 million parameters (unless its budget is in rounds), and at most one per tensor.",
+        "run has at least 16 from 4 million parameters on, and at most one per tensor. A preset keeps its count "
+        "up to 268 million, and a budget in rounds always does.",
     )
     codec_up: CodecName = Field(
         default="step1.5", description="Codec for the deltas that learners send. Automatic if unset."

@@ -35,6 +35,7 @@ from benchmarks.quality.cases import ISLES, steps_to_reach
 from benchmarks.quality.images import DeepPerceptronTask, ImageTask, PerceptronTask
 from benchmarks.quality.training import data_parallel, features_of, gpt_task, pretrained_gpt
 from isles.proto.run_record import SyncSettings
+from isles.proto.sizing import STREAMED_FRAGMENTS
 from isles.workers.sampling.shards import NUM_SHARDS
 from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 from isles.workers.trainer.tasks.base import Task
@@ -43,7 +44,6 @@ RATES: Final = {"gpt": 0.008, "cnn": 0.004, "lora": 0.008, "mlp": 0.002}
 """Workload -> the learning rate of the workers and of data parallel."""
 DEEP_RATES: Final = {"deep-gpt": 0.004, "deep-mlp": 0.002}
 """The same for the workloads of `long_runs.py`."""
-DEEP_FRAGMENTS: Final = 16
 RATE_FACTORS: Final = (0.5, 1.0, 2.0)
 """The multiples of that rate which one machine tries."""
 LENGTHS: Final = tuple(int(12.5 * 2**doublings) for doublings in range(13))
@@ -132,7 +132,7 @@ class Study:
             return Run(str(cell), seed, task.validation_loss(model), duration=num_steps)
         sync = SyncSettings(min_rounds=cell.min_rounds)
         if cell.workload in DEEP_RATES:
-            sync, sizes["fleet_class"] = sync.with_fallbacks({"num_fragments": DEEP_FRAGMENTS}), StackedFleet
+            sync, sizes["fleet_class"] = sync.with_fallbacks({"num_fragments": STREAMED_FRAGMENTS}), StackedFleet
         simulator = Simulator(task, sync, features=features_of(ISLES), spread=EVEN, round_time=cell.round_time, **sizes)
         loss = simulator.run()
         return Run(str(cell), seed, loss, num_rounds=simulator.rounds[0].version, duration=simulator.finished_at)

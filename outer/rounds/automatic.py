@@ -40,8 +40,10 @@ FREE_INTERVAL_MAX: Final = 48
 """H late in a long run, even if synchronising costs nothing."""
 OVERHEAD_MAX: Final = 0.03
 """Fraction of a learner's time that synchronisation may take, on average over the run."""
-HEADROOM: Final = 2.0
-"""Ratio of the time allowed for a transfer or a merge to the time that it took."""
+WIDE_HEADROOM: Final = 2.0
+"""Allowed time over measured time, for round trips, a single upload, a finer codec and a learner that catches up."""
+HEADROOM: Final = 1.25
+"""The same for the link or the outer that limits H, which is then 80 % busy."""
 CAP_HEADROOM: Final = 1.1
 """The same for the bandwidth cap, so that rounds rarely have to wait for it."""
 SLOW_LINK_FACTOR: Final = 4.0
@@ -68,7 +70,7 @@ WHITENING_ROUNDS_MIN: Final = 8
 def grace_seconds(learners: Sequence[LearnerInfo], averages: Averages, sync: SyncSettings) -> float:
     """Return a window in which learners can finish a step and upload. A round ends earlier once all have."""
     upload = _slowest(learners, lambda costs: costs.round_trip_seconds + costs.upload_seconds)
-    seconds = sync.overlap_steps * averages.step_seconds + HEADROOM * upload + JITTER_SECONDS
+    seconds = sync.overlap_steps * averages.step_seconds + WIDE_HEADROOM * upload + JITTER_SECONDS
     return max(sync.grace_min_seconds, seconds)
 
 
@@ -183,6 +185,16 @@ class RoundInputs:
         return self.head.recipe is not None and self.head.recipe.merge_rule == WHITENED
 
     @property
+    def _is_one_catching_up(self) -> bool:
+        """Whether a learner still loads the model, or trains several versions behind."""
+        is_loading = any(one.is_live and not one.step_seconds for one in self.learners)
+        return is_loading or any(self.head.version - one.base_version > 1 for one in self.contributions)
+
+    @property
+    def _round_trips_seconds(self) -> float:
+        return _slowest(self.learners, _latency_seconds) - _slowest(self.learners, _payload_seconds)
+
+    @property
     def _busiest_link_seconds(self) -> float:
         """Time for which one payload of each fragment occupies the slowest learner's slower direction."""
 
@@ -225,9 +237,14 @@ class RoundInputs:
         return (0.5 + self._progress) * seconds / OVERHEAD_MAX / self._step_seconds
 
     def _link_limit(self) -> float:
-        """An interval outlasts the transfers of one round, and the payloads of all fragments."""
-        seconds = max(_slowest(self.learners, _latency_seconds), self._busiest_link_seconds)
-        return HEADROOM * seconds / self._step_seconds
+        """An interval outlasts the payloads of all fragments, and the transfers of an average fragment's round.
+
+        A larger fragment, such as an embedding, misses its turn while its contribution is open.
+        """
+        round_trips, busiest = self._round_trips_seconds, self._busiest_link_seconds
+        latency = min(_slowest(self.learners, _latency_seconds), round_trips + 3 * busiest / self.sync.num_fragments)
+        headroom = WIDE_HEADROOM if self._is_one_catching_up else HEADROOM
+        return max(WIDE_HEADROOM * round_trips, headroom * max(latency, busiest)) / self._step_seconds
 
     def _outer_limit(self) -> float:
         """An interval outlasts the outer's work. Until that is measured, the previous outer's limit holds."""
@@ -268,13 +285,12 @@ class RoundInputs:
         """
         available_steps = math.ceil(min(interval, max(self._bounds_without_payloads().values())))
         link_seconds = max(_slowest(self.learners, _payload_seconds), self._busiest_link_seconds)
-        measured_steps = max(HEADROOM * link_seconds / self._step_seconds, self._cap_limit())
+        measured_steps = max(WIDE_HEADROOM * link_seconds / self._step_seconds, self._cap_limit())
         return measured_bits * available_steps / measured_steps if measured_steps else math.inf
 
     def _bounds_without_payloads(self) -> dict[str, float]:
         """Return `bounds` as they would be if only round trips took time."""
-        round_trips = _slowest(self.learners, _latency_seconds) - _slowest(self.learners, _payload_seconds)
-        return self.bounds() | {"link": HEADROOM * round_trips / self._step_seconds}
+        return self.bounds() | {"link": WIDE_HEADROOM * self._round_trips_seconds / self._step_seconds}
 
     # ------------------------------------------------------------------------------------------------------ outer step
 

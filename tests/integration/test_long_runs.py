@@ -32,19 +32,18 @@ def simulate(round_time, num_steps):
     return simulator
 
 
-def test_a_slow_link_is_half_busy_and_has_the_planned_interval_and_delay():
+def test_a_slow_link_is_busy_and_has_the_planned_interval_and_delay():
     from benchmarks.convergence.simulator import RoundTime
 
-    simulator = simulate(RoundTime(0, step_seconds=0.25, model_steps=30), 1400)
+    simulator = simulate(RoundTime(0, step_seconds=0.25, model_steps=30), 900)
     links = {"up_gbit": 1.35e-3 / 7.5, "down_gbit": 1.35e-3 / 7.5, "round_trip_seconds": 0}
     job = PlanSettings(parameters=10**6, num_fragments=16, sites=2, step_seconds=0.25, **links)
     planned, last = forecast(job, 0), simulator.rounds[0]
-    for chosen in (planned, last.recipe):
-        assert (chosen.interval_steps, chosen.interval_limit) == (pytest.approx(60, abs=1), "link")
-    assert 0.45 < 30 * last.version / simulator.duration < 0.6
+    assert (last.recipe.interval_steps, last.recipe.interval_limit) == (planned.interval_steps, "link") == (38, "link")
+    assert 0.7 < 30 * last.version / simulator.duration < 0.9
     delay = planned_round(job, 0, planned.codec).learners[0].costs.payload_seconds
     assert simulator.learners[0].wait.round_seconds == pytest.approx(delay, rel=0.3)
-    assert 1400 / simulator.duration > 0.95
+    assert 900 / simulator.duration > 0.95
 
 
 def test_the_overhead_takes_time_and_sets_the_interval():

@@ -108,6 +108,14 @@ def test_an_explicit_or_stored_count_wins_and_a_small_model_keeps_the_presets(pr
         assert (choose_num_fragments(large, same), same.digest) == (count, sync.digest)
 
 
+@pytest.mark.parametrize(
+    ("sizes", "count"),
+    [([10**5] * 39, 4), ([10**5] * 40, 16), ([10**6] * 6, 6), ([10**7] * 50, 16), ([10**7] * 200, 30)],
+)
+def test_a_default_run_has_at_least_16_fragments_from_four_million_parameters_on(sizes, count):
+    assert choose_num_fragments(sizes, SyncSettings()) == count
+
+
 @pytest.mark.parametrize("codec", ["fp32", "bf16", "int8", "int4", "step0.5", "step2.5"])
 def test_the_payload_bound_covers_every_codec(codec):
     assert all(bound_bytes(codec, 3**power) <= blob_bytes_bound(3**power) for power in range(25))

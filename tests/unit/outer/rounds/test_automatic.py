@@ -61,10 +61,10 @@ def commit(harness, rows, learners, seconds=0.0):
         ({"every": {"costs": SyncCosts(cycle_seconds=0.2)}}, (67, "overhead")),
         ({"every": {"costs": SyncCosts(cycle_seconds=0.2)}, "progress": 0}, (34, "overhead")),
         ({"last": {"costs": FAR}, "progress": 0}, (30, "link")),
-        ({"last": {"costs": FAR.changed(download_seconds=2.5)}}, (160, "link")),
+        ({"last": {"costs": FAR.changed(download_seconds=2.5)}}, (100, "link")),
         ({"every": {"costs": FAR}, "last": {"step_seconds": 0.05}}, (60, "link")),
-        ({"every": SLOW_STEPS, "last": {"costs": SyncCosts(upload_seconds=99)}, "progress": 0}, (40, "link")),
-        ({"every": SLOW_STEPS, "last": {"costs": SyncCosts(upload_seconds=99)}, "count": 2}, (396, "link")),
+        ({"every": SLOW_STEPS, "last": {"costs": SyncCosts(upload_seconds=99)}, "progress": 0}, (25, "link")),
+        ({"every": SLOW_STEPS, "last": {"costs": SyncCosts(upload_seconds=99)}, "count": 2}, (248, "link")),
         ({"steps": 1, "progress": 1600}, (20, "schedule")),
         ({"every": {"costs": SyncCosts(upload_seconds=99)}}, (500, "link")),
         ({"every": {"costs": SyncCosts(cycle_bytes=10**7)}, "bandwidth_mbit": 0.7}, (1258, "cap")),
@@ -81,7 +81,7 @@ def test_a_slower_link_never_shortens_the_interval(choose, count):
     slower = [{"costs": SyncCosts(upload_seconds=one, download_seconds=one)} for one in (1, 4, 9.9, 10.1, 30, 600)]
     intervals = [choose(count=count, every=SLOW_STEPS, last=one, progress=0).interval_steps for one in slower]
     assert intervals == sorted(intervals)
-    assert intervals[-1] >= 40
+    assert intervals[-1] >= 25
 
 
 def link(mbit, bits=1.35, round_trip=0.0):
@@ -133,11 +133,11 @@ def test_a_slow_outer_lengthens_the_interval(start, rows, learners):
     harness = start()
     commit(harness, rows, learners, seconds=2)
     record = harness.merge_all(rows, learners, version=1).recipe
-    assert (record.interval_steps, record.interval_limit) == (40, "outer")
+    assert (record.interval_steps, record.interval_limit) == (25, "outer")
     successor = start()
     successor.deliver_listing(rows, learners, 2, recipe=record)
     successor.pass_screen(*rows)
-    assert successor.one(Merge).plan.recipe.interval_steps == 40
+    assert successor.one(Merge).plan.recipe.interval_steps == 25
 
 
 @pytest.mark.parametrize(

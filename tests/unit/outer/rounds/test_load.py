@@ -6,7 +6,7 @@ from isles.outer.rounds.events import LeaseGranted, LeaseLost, Merged
 from isles.outer.rounds.load import OuterLoad
 from isles.outer.rounds.state_machine import RoundStateMachine
 from isles.proto.automatic import AUTOMATIC
-from isles.proto.messages import Committed
+from isles.proto.messages import Committed, SyncCosts
 from isles.proto.run_record import Budget, SyncSettings
 from isles.workers.learner.sync.costs import CostMeter
 
@@ -55,14 +55,14 @@ def choose_after_burst(make_outer, rows, learners):
 @pytest.mark.parametrize("sizes", MODELS)
 @pytest.mark.parametrize(("num_outers", "num_merges"), [(1, 1), (2, 1), (1, 4), (2, 2)])
 def test_outers_and_merges_share_the_work_of_all_fragments(choose_after_burst, sizes, num_outers, num_merges):
-    expected = 240 // num_outers // num_merges
+    expected = {1: 150, 2: 75, 4: 38}[num_outers * num_merges]
     if sizes is EMBEDDING:  # whose own merge takes 91.25 steps
-        expected = {(1, 1): 240, (2, 1): 210}.get((num_outers, num_merges), 183)
+        expected = {(1, 1): 150, (2, 1): 132}.get((num_outers, num_merges), 115)
     assert choose_after_burst(sizes, num_outers, num_merges) == expected
 
 
 def test_a_cold_merge_and_the_queue_behind_it_barely_count(choose_after_burst):
-    assert choose_after_burst([4] * 24, cold_seconds=600) == 270
+    assert choose_after_burst([4] * 24, cold_seconds=600) == 169
 
 
 @pytest.mark.parametrize("sizes", MODELS)
@@ -76,4 +76,18 @@ def test_a_link_carries_each_fragment_once(make_outer, make_learner, make_contri
     names = [f"l{number}" for number in range(num_learners)]
     learners = [make_learner(name, costs=meter.report()) for name in names]
     record = make_outer(sizes)[0].merge_all(list(map(make_contribution, names)), learners).recipe
-    assert (record.interval_steps, record.interval_limit) == (240, "link")
+    assert (record.interval_steps, record.interval_limit) == (150, "link")
+
+
+@pytest.mark.parametrize(
+    ("step_seconds", "base_version", "interval"),
+    [(0.1, 4, 150), (0, 5, 240), (0.1, 3, 240)],
+    ids=["up to date", "loading", "behind"],
+)
+def test_a_joiner_lengthens_the_interval_but_an_embedding_does_not(
+    make_outer, make_learner, make_contribution, step_seconds, base_version, interval
+):
+    costs = SyncCosts(upload_seconds=9, download_seconds=9, link_seconds=12, payload_seconds=27)
+    learners = [make_learner("a", costs=costs), make_learner("b", step_seconds=step_seconds)]
+    rows = [make_contribution("a", base_version=5), make_contribution("b", base_version=base_version)]
+    assert make_outer(EMBEDDING)[0].merge_all(rows, learners, version=5).recipe.interval_steps == interval

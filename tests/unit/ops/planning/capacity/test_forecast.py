@@ -17,11 +17,11 @@ def plan(**given):
 @pytest.mark.parametrize(
     ("given", "expected"),
     [
-        ({}, (96, "outer", "step0.5")),
-        ({"num_fragments": 200}, (96, "outer", "step0.5")),
-        ({"outers": 2}, (48, "outer", "step0.5")),
-        ({"outers": 8, "largest_fragment": 5 * 10**8}, (48, "outer", "step0.5")),
-        ({"up_gbit": 0.011}, (254, "link", "step1.5")),
+        ({}, (60, "outer", "step0.5")),
+        ({"num_fragments": 200}, (60, "outer", "step0.5")),
+        ({"outers": 2}, (30, "outer", "step0.5")),
+        ({"outers": 8, "largest_fragment": 5 * 10**8}, (30, "outer", "step0.9")),
+        ({"up_gbit": 0.011}, (159, "link", "step1.5")),
         ({"parameters": 10**6}, (5, "schedule", "step0.5")),
         ({"days": 100 / 86_400}, (10, "budget", "step1.5")),
     ],
@@ -65,7 +65,7 @@ def test_the_plan_says_when_one_site_is_probably_quicker(parameters, is_slower):
 
 def test_a_long_run_is_whitened_and_waits_only_for_its_last_version():
     found = lasting(9600)
-    assert (found.is_whitened, found.rounds, found.waiting_seconds) == (True, 100, 48)
+    assert (found.is_whitened, found.rounds, found.waiting_seconds) == (True, 160, 48)
 
 
 @pytest.mark.parametrize("given", [{"sites": 1}, {"learning_rate": 1e-6, "rate_limit": 1e-4}])
