@@ -26,7 +26,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # `benchmarks` is 
 from benchmarks.broker import ASK_SECONDS, MIB, Learner, RunningBroker, manifest_of
 from benchmarks.measure.host import announce
 from benchmarks.wan.links import Shape, Sites, address, unsupported_reason
-from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.base.limits import RoutingSettings
 from isles.ops.admin.key_dir import KeyFolder
 from isles.ops.doctor.tcp_buffers import read_tcp_buffers, sysctl_command
 from isles.proto.digests import digest_of

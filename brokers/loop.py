@@ -6,7 +6,7 @@ import traceback
 from collections import Counter
 from typing import Final
 
-from isles.brokers.core.events import GarbageArrived, MessageArrived
+from isles.brokers.base.events import GarbageArrived, MessageArrived
 from isles.proto.errors import IslesError, MessageError
 from isles.proto.messages import Channel, unpack
 from isles.proto.observability.logs import Logger

@@ -17,7 +17,7 @@ from isles import __version__
 from isles.brokers.allocator import keep_freed_memory
 from isles.brokers.auth.allow_list import AllowListFile
 from isles.brokers.auth.shared_keys import embedded_allow_list
-from isles.brokers.core.events import (
+from isles.brokers.base.events import (
     AllowListChanged,
     Event,
     Instruction,

@@ -7,8 +7,8 @@ from typing import Annotated, Self
 
 from pydantic import ConfigDict, Field, StringConstraints, field_serializer, model_validator
 
-from isles.brokers.core.limits import Seconds
-from isles.brokers.relay.limits import RelayingSettings
+from isles.brokers.base.limits import Seconds
+from isles.brokers.base.relay_limits import RelayingSettings
 from isles.brokers.store.condition import ORPHAN_SECONDS
 from isles.brokers.store.urls import BlobsUrl, IndexUrl, is_url
 from isles.proto.config.traits import Flag

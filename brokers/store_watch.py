@@ -6,8 +6,8 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from isles.brokers.core.events import Log
-from isles.brokers.core.replies import log
+from isles.brokers.base.events import Log
+from isles.brokers.base.replies import log
 from isles.brokers.core.state import State
 from isles.brokers.store.condition import SharedCondition, Standbys, Survey
 from isles.brokers.store.errors import StoreUnavailableError

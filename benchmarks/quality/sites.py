@@ -21,7 +21,7 @@ from torch.nn import functional
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is not an installed package
 
 from benchmarks.convergence.simulator import SHARDS_EACH, Learner, Simulator
-from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core.pacing import plan_paces
 from isles.proto.automatic import AUTOMATIC
 from isles.proto.messages import LearnerInfo

@@ -17,8 +17,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from isles.brokers.base.sessions import Session, Sessions
 from isles.brokers.core.membership import ARCHIVE_SECONDS, Holder, Membership
-from isles.brokers.core.sessions import Session, Sessions
 from isles.proto.auth.keys import AllowedKey, AllowList, KeyRole
 from isles.proto.auth.proofs import hello_words
 from isles.proto.digests import digest_of

@@ -5,9 +5,9 @@ Sessions opened through a revoked relay end without an error, so that their clie
 
 from __future__ import annotations
 
-from isles.brokers.core.events import AbandonUpload, AllowListChanged, Instruction, Send
-from isles.brokers.core.replies import log
-from isles.brokers.core.sessions import Session
+from isles.brokers.base.events import AbandonUpload, AllowListChanged, Instruction, Send
+from isles.brokers.base.replies import log
+from isles.brokers.base.sessions import Session
 from isles.brokers.core.state import State
 from isles.proto.messages import Channel, Error
 

@@ -10,7 +10,7 @@ import math
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final, Literal
 
-from isles.brokers.core.sessions import Session, Sessions
+from isles.brokers.base.sessions import Session, Sessions
 from isles.brokers.transfer.uploads import Upload
 from isles.proto.ids import ContributionId
 

@@ -18,8 +18,8 @@ from typing import Final, Literal
 
 from pydantic import BaseModel, ValidationError
 
-from isles.brokers.core.events import Log
-from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.base.events import Log
+from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core.membership import Membership, Presence
 from isles.brokers.core.validations import stored_validations
 from isles.brokers.store.index import FORMAT_WITH_ENDS, Index

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
-from isles.brokers.core.events import Log
-from isles.brokers.core.replies import log
+from isles.brokers.base.events import Log
+from isles.brokers.base.replies import log
 from isles.brokers.core.state import State
 from isles.brokers.monitoring.slow_rounds import straggler_text
 from isles.proto.messages import Straggler

@@ -11,7 +11,7 @@ from typing import Final
 
 from pydantic import BaseModel, TypeAdapter
 
-from isles.brokers.core.events import Log
+from isles.brokers.base.events import Log
 from isles.brokers.core.membership import Membership
 from isles.brokers.store.index import Index
 from isles.proto.messages import Error, Hello, PrivacyReport, Status

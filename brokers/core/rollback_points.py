@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from collections.abc import Set as AbstractSet
 from typing import Final
 
-from isles.brokers.core.events import Log
-from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.base.events import Log
+from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core.retention import newest_checkpoint, state_blobs
 from isles.brokers.store.index import Index
 from isles.brokers.store.sql.encoding import decode, encode

@@ -25,8 +25,7 @@ from isles.brokers.auth.quarantine import (
     quarantine_error,
 )
 from isles.brokers.auth.revocation import apply_allow_list
-from isles.brokers.core import ledger
-from isles.brokers.core.events import (
+from isles.brokers.base.events import (
     AbandonUpload,
     AllowListChanged,
     ChunkRead,
@@ -42,11 +41,12 @@ from isles.brokers.core.events import (
     UploadDurable,
     UploadFailed,
 )
+from isles.brokers.base.limits import VERSIONS_KEPT_MIN, RoutingSettings
+from isles.brokers.base.replies import joined_log, log, refusal_log, refuse, reply
+from isles.brokers.base.sessions import Session
+from isles.brokers.core import ledger
 from isles.brokers.core.fleet import REVIEW_SECONDS, review_fleet
-from isles.brokers.core.limits import VERSIONS_KEPT_MIN, RoutingSettings
-from isles.brokers.core.replies import joined_log, log, refusal_log, refuse, reply
 from isles.brokers.core.retention import prune
-from isles.brokers.core.sessions import Session
 from isles.brokers.core.state import State
 from isles.brokers.handlers.budget import handle_change_rate, handle_finish, handle_raise_budget
 from isles.brokers.handlers.download import chunk_read, handle_credit, handle_fetch, read_failed

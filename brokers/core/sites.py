@@ -16,8 +16,8 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Final
 
+from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core.ending import ABSENT_HEARTBEATS
-from isles.brokers.core.limits import RoutingSettings
 from isles.brokers.core.membership import Membership
 from isles.brokers.core.pacing import plan_paces
 from isles.brokers.store.index import Index

@@ -7,19 +7,19 @@ from dataclasses import dataclass, field
 from typing import Final, Literal
 
 from isles.brokers.auth.access import AccessControl
+from isles.brokers.base.events import Bytes, Instruction, Log, Publish, Send
+from isles.brokers.base.limits import RoutingSettings
+from isles.brokers.base.sessions import Sessions
 from isles.brokers.core import ledger
 from isles.brokers.core.deliveries import Deliveries
 from isles.brokers.core.ending import Ending
-from isles.brokers.core.events import Bytes, Instruction, Log, Publish, Send
 from isles.brokers.core.leases import Leases
-from isles.brokers.core.limits import RoutingSettings
 from isles.brokers.core.lineage import Lineage
 from isles.brokers.core.membership import Membership
 from isles.brokers.core.pinned_chains import PinnedChains
 from isles.brokers.core.privacy import PrivacyBudgets
 from isles.brokers.core.relay_registry import RelayRegistry
 from isles.brokers.core.rollback_points import PointKeeper
-from isles.brokers.core.sessions import Sessions
 from isles.brokers.core.site_epoch import SiteEpoch
 from isles.brokers.core.sites import Sites
 from isles.brokers.core.validations import Validations

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from isles.brokers.core.events import (
+from isles.brokers.base.events import (
     ChunkRead,
     Instruction,
     MessageArrived,
     ReadFailed,
 )
-from isles.brokers.core.replies import log, refuse, respond
-from isles.brokers.core.sessions import Session
+from isles.brokers.base.replies import log, refuse, respond
+from isles.brokers.base.sessions import Session
 from isles.brokers.core.state import State
 from isles.proto.messages import (
     Channel,

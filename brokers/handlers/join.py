@@ -6,16 +6,16 @@ from typing import Final
 
 from isles.brokers.auth.access import Principal, ResolvedHello, resolve_learner_id
 from isles.brokers.auth.quarantine import quarantine_error
-from isles.brokers.core import ledger, retention
-from isles.brokers.core.events import (
+from isles.brokers.base.events import (
     AbandonUpload,
     Instruction,
     Log,
     MessageArrived,
 )
+from isles.brokers.base.replies import joined_log, left_log, log, reply, respond
+from isles.brokers.base.sessions import Session
+from isles.brokers.core import ledger, retention
 from isles.brokers.core.fleet import renew_plan, review_fleet
-from isles.brokers.core.replies import joined_log, left_log, log, reply, respond
-from isles.brokers.core.sessions import Session
 from isles.brokers.core.state import State
 from isles.brokers.monitoring.status import count_repeats
 from isles.proto.automatic import (

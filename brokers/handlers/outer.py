@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from isles.brokers.auth.quarantine import record_rejections
-from isles.brokers.core import ledger, retention
-from isles.brokers.core.events import (
+from isles.brokers.base.events import (
     Instruction,
     MessageArrived,
 )
+from isles.brokers.base.replies import log, named, reply, respond
+from isles.brokers.base.sessions import Session
+from isles.brokers.core import ledger, retention
 from isles.brokers.core.fleet import renew_plan
-from isles.brokers.core.replies import log, named, reply, respond
-from isles.brokers.core.sessions import Session
 from isles.brokers.core.state import BYTES_PER_VALUE_MAX, State
 from isles.proto.messages import (
     Checkpoint,

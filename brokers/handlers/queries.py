@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import Final
 
 from isles.brokers.auth.quarantine import quarantine_infos
-from isles.brokers.core import ledger, retention
-from isles.brokers.core.events import (
+from isles.brokers.base.events import (
     Instruction,
     Log,
     MessageArrived,
 )
-from isles.brokers.core.replies import log, reply, respond
-from isles.brokers.core.sessions import Session
+from isles.brokers.base.replies import log, reply, respond
+from isles.brokers.base.sessions import Session
+from isles.brokers.core import ledger, retention
 from isles.brokers.core.state import State
 from isles.brokers.monitoring.alerts import WARNINGS_MAX
 from isles.brokers.monitoring.slow_rounds import interval_limit, round_times

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from isles.brokers.core import ledger
-from isles.brokers.core.events import (
+from isles.brokers.base.events import (
     ChunkWritten,
     Instruction,
     MessageArrived,
     UploadDurable,
     UploadFailed,
 )
-from isles.brokers.core.replies import log, named, refusal_log, refuse, reply, respond
-from isles.brokers.core.sessions import Owner, Session
+from isles.brokers.base.replies import log, named, refusal_log, refuse, reply, respond
+from isles.brokers.base.sessions import Owner, Session
+from isles.brokers.core import ledger
 from isles.brokers.core.state import State
 from isles.brokers.handlers.relay import for_offerer, offer_error
 from isles.brokers.transfer.uploads import DISK_FULL_RETRY_SECONDS

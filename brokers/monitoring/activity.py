@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
-from isles.brokers.core.events import Log
-from isles.brokers.core.replies import log
+from isles.brokers.base.events import Log
+from isles.brokers.base.replies import log
 from isles.proto.messages import (
     COUNT_MAX,
     LEARNERS_MAX,

@@ -11,10 +11,10 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
-from isles.brokers.core.events import Log
-from isles.brokers.core.limits import RoutingSettings
-from isles.brokers.core.replies import log
-from isles.brokers.core.sessions import Sessions
+from isles.brokers.base.events import Log
+from isles.brokers.base.limits import RoutingSettings
+from isles.brokers.base.replies import log
+from isles.brokers.base.sessions import Sessions
 from isles.brokers.core.sites import Sites
 from isles.brokers.monitoring import slow_rounds
 from isles.brokers.monitoring.site_alerts import SITE_ALERTS, site_alerts

@@ -7,7 +7,7 @@ from typing import Final
 
 from pydantic import TypeAdapter, ValidationError
 
-from isles.brokers.core.events import Log
+from isles.brokers.base.events import Log
 from isles.brokers.store.index import Index
 from isles.proto.errors import printable
 from isles.proto.messages import PROCESSES_MAX, ProcessInfo, ProcessReport

@@ -14,11 +14,11 @@ from typing import Final, TypeVar
 
 import msgpack
 
+from isles.brokers.base.events import Instruction, Log
+from isles.brokers.base.replies import log
 from isles.brokers.core import ledger
-from isles.brokers.core.events import Instruction, Log
 from isles.brokers.core.membership import Membership
 from isles.brokers.core.relay_registry import RelayRegistry
-from isles.brokers.core.replies import log
 from isles.brokers.monitoring.activity import Activity
 from isles.brokers.monitoring.history import add_sample, mean_metrics
 from isles.brokers.monitoring.status import measure_progress

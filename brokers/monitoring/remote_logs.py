@@ -8,8 +8,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
-from isles.brokers.core.events import Log
-from isles.brokers.core.replies import log
+from isles.brokers.base.events import Log
+from isles.brokers.base.replies import log
 from isles.brokers.monitoring.alerts import Alerts
 from isles.brokers.monitoring.recorder import Recorder
 from isles.proto.errors import printable

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core.sites import Sites
 from isles.proto.messages import SiteInfo
 from isles.proto.run_record import PRIVATE_SITES, RunRecord

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core import ledger
-from isles.brokers.core.limits import RoutingSettings
 from isles.brokers.core.lineage import Lineage
 from isles.brokers.monitoring.undone import marked
 from isles.brokers.store.condition import SharedCondition

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any, Final
 
-from isles.brokers.core.events import Log
+from isles.brokers.base.events import Log
 from isles.proto.messages import COUNT_MAX, TimelineEntry
 
 EVENTS_MAX: Final = 1000

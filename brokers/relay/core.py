@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import Final, assert_never
 
-from isles.brokers.core.events import (
+from isles.brokers.base.events import (
     ChunkRead,
     ChunkWritten,
     GarbageArrived,
@@ -24,7 +24,8 @@ from isles.brokers.core.events import (
     UploadDurable,
     UploadFailed,
 )
-from isles.brokers.core.replies import joined_log, left_log, log, refuse, reply
+from isles.brokers.base.relay_limits import RelayingSettings
+from isles.brokers.base.replies import joined_log, left_log, log, refuse, reply
 from isles.brokers.relay import fetch_handlers, forwarding, heartbeat, upload_handlers
 from isles.brokers.relay.events import (
     BlobMapped,
@@ -41,7 +42,6 @@ from isles.brokers.relay.events import (
     SendUp,
     UpstreamMessage,
 )
-from isles.brokers.relay.limits import RelayingSettings
 from isles.brokers.relay.proxy import PROXIED_REQUESTS_FROM, ProxiedRequest
 from isles.brokers.relay.state import FETCHED_FROM, RelayState, StoredState
 from isles.brokers.relay.upstream import LinkEvent

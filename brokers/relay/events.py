@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from isles.brokers.core import events
+from isles.brokers.base import events
 from isles.proto.ids import ContributionId
 from isles.proto.messages import BlobRef, Channel, Message, Offer, RelayAlive
 from isles.proto.runtime.dataclass import value

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from isles.brokers.core.events import (
+from isles.brokers.base.events import (
     ChunkRead,
     DeleteBlob,
     FinishUpload,
@@ -11,8 +11,8 @@ from isles.brokers.core.events import (
     UploadFailed,
     WriteChunk,
 )
-from isles.brokers.core.replies import log, respond
-from isles.brokers.core.sessions import Session
+from isles.brokers.base.replies import log, respond
+from isles.brokers.base.sessions import Session
 from isles.brokers.relay.events import Instruction
 from isles.brokers.relay.pending_fetches import PendingFetch
 from isles.brokers.relay.state import RelayState

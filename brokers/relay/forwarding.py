@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from isles.brokers.core.events import DeleteBlob
-from isles.brokers.core.replies import log, named
+from isles.brokers.base.events import DeleteBlob
+from isles.brokers.base.replies import log, named
 from isles.brokers.relay.events import BlobMapped, BlobUnmappable, DropOffer, Instruction, MapBlob
 from isles.brokers.relay.outbox import SENT_MAX, OutboxEntry
 from isles.brokers.relay.state import RelayState

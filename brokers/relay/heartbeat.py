@@ -7,8 +7,8 @@ from typing import Final
 
 from pydantic import ValidationError
 
-from isles.brokers.core.replies import log
-from isles.brokers.core.sessions import Session
+from isles.brokers.base.replies import log
+from isles.brokers.base.sessions import Session
 from isles.brokers.relay.events import Instruction, KeepKeys, Recheck
 from isles.brokers.relay.state import RelayState
 from isles.brokers.transfer.quotas import shares_of

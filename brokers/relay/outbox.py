@@ -14,7 +14,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
-from isles.brokers.core.sessions import Session
+from isles.brokers.base.sessions import Session
 from isles.proto.ids import ContributionId
 from isles.proto.messages import BlobRef, Message, Offer, Role, Upload
 

@@ -12,7 +12,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Final
 
-from isles.brokers.core.events import MessageArrived
+from isles.brokers.base.events import MessageArrived
 from isles.proto.messages import Channel, Hello, Leave, Message, pack
 
 PROXIED_REQUESTS_FROM: Final = 1 << 40

@@ -11,7 +11,7 @@ import threading
 from collections.abc import Sequence
 from typing import Final
 
-from isles.brokers.core.events import Log, MessageArrived, Publish, Send, Tick
+from isles.brokers.base.events import Log, MessageArrived, Publish, Send, Tick
 from isles.brokers.health import serve_health
 from isles.brokers.loop import INTERNAL_ERRORS, DropCounter, log_internal_error, read_arrival
 from isles.brokers.relay.core import Relay

@@ -7,12 +7,12 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from isles.brokers.auth.access import AccessControl
-from isles.brokers.core.events import AbandonUpload, Bytes, DeleteBlob, Send
-from isles.brokers.core.replies import log
-from isles.brokers.core.sessions import Session, Sessions
+from isles.brokers.base.events import AbandonUpload, Bytes, DeleteBlob, Send
+from isles.brokers.base.relay_limits import CACHE_BYTES, OUTBOX_BYTES, RelayingSettings
+from isles.brokers.base.replies import log
+from isles.brokers.base.sessions import Session, Sessions
 from isles.brokers.relay.cache import Cache
 from isles.brokers.relay.events import Instruction
-from isles.brokers.relay.limits import CACHE_BYTES, OUTBOX_BYTES, RelayingSettings
 from isles.brokers.relay.outbox import Outbox, Requester
 from isles.brokers.relay.pending_fetches import PendingFetches
 from isles.brokers.relay.proxy import RequestProxy

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from isles.brokers.core.events import ChunkWritten, DeleteBlob, MessageArrived, UploadDurable, UploadFailed
-from isles.brokers.core.replies import log, named, refusal_log, refuse, reply, respond
-from isles.brokers.core.sessions import Session
+from isles.brokers.base.events import ChunkWritten, DeleteBlob, MessageArrived, UploadDurable, UploadFailed
+from isles.brokers.base.replies import log, named, refusal_log, refuse, reply, respond
+from isles.brokers.base.sessions import Session
 from isles.brokers.relay.events import Instruction, OfferSaved, OfferSaveFailed, SaveOffer
 from isles.brokers.relay.forwarding import forward
 from isles.brokers.relay.outbox import OutboxEntry, blob_of, key_of, requester_of

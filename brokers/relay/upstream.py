@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from isles.brokers.core.events import Bytes
+from isles.brokers.base.events import Bytes
 from isles.brokers.relay.events import Instruction, SendUp
 from isles.proto.client import protocol
 from isles.proto.client.protocol import Answered, Client, Fetched, FetchFailed, Notified, Refused, Send, Welcomed

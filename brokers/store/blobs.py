@@ -12,7 +12,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import IO, Final, Protocol
 
-from isles.brokers.core.events import Bytes
+from isles.brokers.base.events import Bytes
 from isles.brokers.store.errors import FULL_ERRORS, store_error
 from isles.brokers.store.local.files import DiskFiles, Files
 from isles.brokers.store.local.recycling import RecycledFiles

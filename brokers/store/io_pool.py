@@ -12,7 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, Generic, Protocol, TypeVar
 
-from isles.brokers.core.events import (
+from isles.brokers.base.events import (
     AbandonUpload,
     ChunkRead,
     ChunkWritten,

@@ -14,9 +14,9 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass, field
 
-from isles.brokers.core.events import Instruction, ReadChunk
-from isles.brokers.core.limits import RoutingSettings
-from isles.brokers.core.sessions import Session
+from isles.brokers.base.events import Instruction, ReadChunk
+from isles.brokers.base.limits import RoutingSettings
+from isles.brokers.base.sessions import Session
 from isles.brokers.transfer.quotas import DiskQueue, MemoryQuota
 from isles.proto.client.window import Piece, Window
 from isles.proto.messages import BlobRef, Channel, Credit, Error, Fetch, Message, RetryAfter

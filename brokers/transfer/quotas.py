@@ -10,8 +10,8 @@ from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
 from typing import Final, Self
 
-from isles.brokers.core.limits import RoutingSettings
-from isles.brokers.core.sessions import Owner
+from isles.brokers.base.limits import RoutingSettings
+from isles.brokers.base.sessions import Owner
 from isles.proto.auth.keys import AllowList
 
 MINUTE_SECONDS: Final = 60.0

@@ -17,9 +17,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from isles.brokers.core.events import AbandonUpload, Bytes, FinishUpload, Instruction, Send, WriteChunk
-from isles.brokers.core.limits import RoutingSettings, SizeLimits
-from isles.brokers.core.sessions import Owner, Session
+from isles.brokers.base.events import AbandonUpload, Bytes, FinishUpload, Instruction, Send, WriteChunk
+from isles.brokers.base.limits import RoutingSettings, SizeLimits
+from isles.brokers.base.sessions import Owner, Session
 from isles.brokers.transfer.quotas import DiskQueue, MemoryQuota
 from isles.proto.ids import ContributionId
 from isles.proto.messages import BlobRef, Channel, Chunk, Contribution, Credit, Error, Grant, RetryAfter

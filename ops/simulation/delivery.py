@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from isles.brokers.core import events as broker
+from isles.brokers.base import events as broker
 from isles.ops.simulation.event_queue import Timeline
 from isles.ops.simulation.invariants import CREDIT_MESSAGES, CreditChecker
 from isles.ops.simulation.network import Network

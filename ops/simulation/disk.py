@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Final, Literal, cast
 
-from isles.brokers.core.events import Bytes
+from isles.brokers.base.events import Bytes
 
 FOLDER: Final = Path("blobs")
 """The file system's only directory."""

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
-from isles.brokers.core import events as broker
+from isles.brokers.base import events as broker
 from isles.brokers.core import ledger
 from isles.brokers.store.index import Index
 from isles.proto.client.protocol import Answered, Client, Instruction, Send

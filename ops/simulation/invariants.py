@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from isles.brokers.core import events as broker
+from isles.brokers.base import events as broker
 from isles.brokers.core import retention
 from isles.brokers.store.index import Index
 from isles.ops.simulation.merge_backend import POISON, Values, make_version

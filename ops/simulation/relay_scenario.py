@@ -6,8 +6,8 @@ import random
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from isles.brokers.core.limits import RoutingSettings
-from isles.brokers.relay.limits import RelayingSettings
+from isles.brokers.base.limits import RoutingSettings
+from isles.brokers.base.relay_limits import RelayingSettings
 from isles.ops.simulation.faults import RELAY_FAULTS, RelayFault
 from isles.ops.simulation.network import REGIONS
 

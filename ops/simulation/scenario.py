@@ -6,7 +6,7 @@ import random
 from dataclasses import dataclass, replace
 from typing import Final
 
-from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.base.limits import RoutingSettings
 from isles.ops.simulation.automatic_scenario import NUM_FRAGMENTS, is_automatic_seed, with_automatic_sync
 from isles.ops.simulation.ending_scenario import is_ending_seed, with_first_budget
 from isles.ops.simulation.faults import ROLLBACK, Faults

@@ -20,7 +20,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, cast
 
-from isles.brokers.core.events import Instruction
+from isles.brokers.base.events import Instruction
 from isles.brokers.core.fleet import is_outer_starting
 from isles.brokers.core.rollback_points import all_points
 from isles.ops.simulation.delivery import Delivery

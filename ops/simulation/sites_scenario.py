@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final
 
-from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.base.limits import RoutingSettings
 from isles.ops.simulation.network import REGIONS
 from isles.outer.rounds.site_weights import SCALE_MAX
 from isles.proto.messages import Hello, MergeRecord, SiteInfo

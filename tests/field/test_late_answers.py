@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from isles.brokers.core.events import MessageArrived, Send
+from isles.brokers.base.events import MessageArrived, Send
 from isles.ops.doctor.link import LinkProbe
 from isles.ops.monitor.status_poller import StatusPoller
 from isles.proto.client.connection import Connection

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from isles.brokers.core.events import GarbageArrived, MessageArrived, ReadChunk, WriteChunk
-from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.base.events import GarbageArrived, MessageArrived, ReadChunk, WriteChunk
+from isles.brokers.base.limits import RoutingSettings
 from isles.proto.auth.keys import AllowedKey, AllowList, KeyRole
 from isles.proto.errors import MessageError
 from isles.proto.ids import ContributionId

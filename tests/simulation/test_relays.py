@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from isles.brokers.core import events as broker
+from isles.brokers.base import events as broker
 from isles.brokers.store.blobs import FolderBlobs
 from isles.ops.simulation.delivery import Delivery
 from isles.ops.simulation.disk import FOLDER, SimulatedFiles

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from isles.brokers.core.events import (
+from isles.brokers.base.events import (
     AllowListChanged,
     DiskEvent,
     DiskInstruction,
@@ -21,7 +21,7 @@ from isles.brokers.core.events import (
     Send,
     Tick,
 )
-from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core.router import Router
 from isles.brokers.store.blobs import BlobStore, MemoryBlobs
 from isles.brokers.store.io_pool import perform

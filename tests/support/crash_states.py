@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Final, Literal
 
-from isles.brokers.core.events import Bytes
+from isles.brokers.base.events import Bytes
 from isles.brokers.store.local.files import DiskFiles
 from isles.brokers.store.sqlite.index import SqliteIndex
 from isles.proto.digests import digest_of

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, TypeVar
 
-from isles.brokers.core.events import Bytes
+from isles.brokers.base.events import Bytes
 from isles.brokers.store.blobs import DiskFullError, MissingBlobError
 from isles.brokers.store.cluster.bucket import PART_BYTES, Bucket
 from isles.brokers.store.cluster.cache import BlobCache

@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, Final, Protocol
 
-from isles.brokers.core.events import Bytes
+from isles.brokers.base.events import Bytes
 from isles.proto.runtime.atomic_files import sync_descriptor
 
 SYNC_AHEAD_BYTES: Final = 2 << 20

@@ -19,7 +19,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core.rollback_points import NUM_POINTS, SPACE_SHARE
 from isles.ops.planning.capacity.settings import DAY_SECONDS, PUBLISHED_BITS, Direction, PlanSettings
 from isles.outer.rounds.load import CORES_PER_MERGE, unhindered_merges

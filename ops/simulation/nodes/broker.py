@@ -11,9 +11,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Literal
 
-from isles.brokers.core import events as broker
+from isles.brokers.base import events as broker
+from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core import ledger
-from isles.brokers.core.limits import RoutingSettings
 from isles.brokers.core.router import Router
 from isles.brokers.store.blobs import BlobStore, MemoryBlobs
 from isles.brokers.store.io_pool import perform

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Any, Final
 
-from isles.brokers.core import events as broker
+from isles.brokers.base import events as broker
 from isles.brokers.store.blobs import FolderBlobs
 from isles.brokers.store.local.recycling import SPARE_BYTES_MAX
 from isles.brokers.store.sqlite.index import IN_MEMORY, SqliteIndex

@@ -13,7 +13,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from isles.brokers.core import events as broker
+from isles.brokers.base import events as broker
+from isles.brokers.base.relay_limits import RelayingSettings
 from isles.brokers.relay.core import Relay
 from isles.brokers.relay.events import (
     End,
@@ -24,7 +25,6 @@ from isles.brokers.relay.events import (
     SendUp,
     UpstreamMessage,
 )
-from isles.brokers.relay.limits import RelayingSettings
 from isles.brokers.relay.store import DIGEST_LENGTH, RelayFolder
 from isles.brokers.store.blobs import FolderBlobs
 from isles.ops.simulation.delivery import Delivery

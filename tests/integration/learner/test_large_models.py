@@ -11,7 +11,7 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
-from isles.brokers.core import limits
+from isles.brokers.base import limits
 from isles.brokers.service import Broker
 from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.store import Store

@@ -7,9 +7,9 @@ from functools import cache
 import pytest
 import torch
 
-from isles.brokers.core.events import Tick, UploadDurable
-from isles.brokers.core.limits import RoutingSettings
-from isles.brokers.relay.limits import RelayingSettings
+from isles.brokers.base.events import Tick, UploadDurable
+from isles.brokers.base.limits import RoutingSettings
+from isles.brokers.base.relay_limits import RelayingSettings
 from isles.brokers.relay.state import RelayState
 from isles.proto.codec import bound_bytes
 from isles.proto.messages import (

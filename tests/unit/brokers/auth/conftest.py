@@ -7,7 +7,7 @@ from itertools import count
 
 import pytest
 
-from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.base.limits import RoutingSettings
 from isles.proto.auth.keys import AllowedKey, AllowList, KeyRole
 from isles.proto.messages import Initialised, Lease, Role, Welcome
 from support.broker_harness import BrokerHarness, FakeClient

@@ -8,8 +8,8 @@ from contextlib import contextmanager
 
 import pytest
 
+from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core import membership
-from isles.brokers.core.limits import RoutingSettings
 from isles.brokers.core.membership import ARCHIVE_SECONDS
 from isles.proto.auth.keys import AllowList
 from isles.proto.messages import (

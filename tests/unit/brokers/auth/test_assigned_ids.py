@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from isles.brokers.auth.access import hash_token
-from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.base.limits import RoutingSettings
 from isles.proto.auth.keys import AllowList
 from isles.proto.client.protocol import Client
 from isles.proto.messages import (

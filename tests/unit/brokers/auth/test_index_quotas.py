@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.base.limits import RoutingSettings
 from isles.proto.auth.keys import AllowList
 from isles.proto.messages import HEADER_BYTES_MAX, AskStatus, Done, Error, Message, Report, Status, Welcome, pack
 from support.broker_harness import BrokerHarness, FakeClient

@@ -8,9 +8,9 @@ from itertools import count
 
 import pytest
 
-from isles.brokers.core.events import MessageArrived, WriteChunk
-from isles.brokers.core.limits import RoutingSettings
-from isles.brokers.core.sessions import Owner
+from isles.brokers.base.events import MessageArrived, WriteChunk
+from isles.brokers.base.limits import RoutingSettings
+from isles.brokers.base.sessions import Owner
 from isles.brokers.transfer.quotas import RELAY_SHARES, MemoryQuota, OfferRates
 from isles.proto.auth.keys import AllowList
 from isles.proto.client.protocol import Answered, Client, Fetched, Instruction, Send

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.base.limits import RoutingSettings
 from isles.proto.messages import (
     Accepted,
     AskHeads,

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from isles.brokers.core.events import DeleteBlob
+from isles.brokers.base.events import DeleteBlob
 from isles.brokers.core.rollback_points import put_points
 from isles.proto.messages import (
     Alive,

@@ -2,8 +2,8 @@
 
 import pytest
 
+from isles.brokers.base.sessions import Session
 from isles.brokers.core.deliveries import BLOCKED_SECONDS, Deliveries
-from isles.brokers.core.sessions import Session
 
 
 @pytest.mark.parametrize("moves", [True, False])

@@ -4,8 +4,8 @@ from itertools import count
 
 import pytest
 
+from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core.deliveries import BLOCKED_SECONDS
-from isles.brokers.core.limits import RoutingSettings
 from isles.brokers.handlers.join import PROTOCOL_MAX
 from isles.proto.automatic import AUTOMATIC
 from isles.proto.messages import (

@@ -4,8 +4,8 @@ from unittest.mock import patch
 
 import pytest
 
+from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core.fleet import OUTER_START_SECONDS
-from isles.brokers.core.limits import RoutingSettings
 from isles.brokers.core.membership import CENSUSES_PER_HEARTBEAT
 from isles.brokers.handlers.join import PROTOCOL_MAX
 from isles.ops.monitor.rounds import rounds_view

@@ -4,7 +4,7 @@ from itertools import permutations
 
 import pytest
 
-from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.base.limits import RoutingSettings
 from isles.proto.messages import BudgetRaised, Leave, RaiseBudget
 from isles.proto.run_record import BUDGET_MAX, FEATURES, PRIVATE_SITES, Budget
 from support.broker_harness import BrokerHarness

@@ -5,8 +5,8 @@ import itertools
 import pytest
 from pydantic import ValidationError
 
+from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core import ledger
-from isles.brokers.core.limits import RoutingSettings
 from isles.brokers.monitoring.site_alerts import CYCLES_MIN
 from isles.proto.messages import (
     AskStatus,

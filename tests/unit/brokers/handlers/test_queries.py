@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from isles.brokers.core.events import ChunkRead, GarbageArrived, ReadFailed
+from isles.brokers.base.events import ChunkRead, GarbageArrived, ReadFailed
 from isles.proto.messages import (
     AskStatus,
     AskVersion,

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from isles.brokers.core.events import Log
-from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.base.events import Log
+from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.monitoring.alerts import (
     ALONE_CYCLES,
     DISK_FACTOR,

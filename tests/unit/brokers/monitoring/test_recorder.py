@@ -3,8 +3,8 @@
 import pytest
 from rich.console import Console, Group
 
+from isles.brokers.base.replies import log
 from isles.brokers.core.ledger import RUN_RECORD
-from isles.brokers.core.replies import log
 from isles.brokers.monitoring import history, timeline
 from isles.brokers.monitoring.recorder import read_telemetry
 from isles.ops.monitor.stored_run import view_of_index

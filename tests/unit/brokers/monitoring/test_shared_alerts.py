@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.monitoring.alerts import STANDBY_GRACE_SECONDS, Alerts
 from isles.brokers.store.cluster.standbys import Period, StandbyList, count_standbys
 from isles.brokers.store.condition import BucketCondition, SharedCondition, Standbys

@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from isles.brokers.core.events import Log, MessageArrived, Publish, Send, Tick
+from isles.brokers.base.events import Log, MessageArrived, Publish, Send, Tick
+from isles.brokers.base.relay_limits import RelayingSettings
 from isles.brokers.relay.core import Relay
 from isles.brokers.relay.events import (
     BlobMapped,
@@ -25,7 +26,6 @@ from isles.brokers.relay.events import (
     SendUp,
     UpstreamMessage,
 )
-from isles.brokers.relay.limits import RelayingSettings
 from isles.brokers.relay.state import StoredState
 from isles.brokers.store.blobs import MemoryBlobs, MissingBlobError
 from isles.brokers.store.io_pool import perform

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from isles.brokers.relay.limits import RelayingSettings
+from isles.brokers.base.relay_limits import RelayingSettings
 from isles.proto.auth.keys import AllowedKey, AllowList, KeyRole
 from isles.proto.auth.proofs import hello_words, offer_words
 from isles.proto.client.protocol import Refused, Welcomed

@@ -6,7 +6,7 @@ from collections import deque
 
 import pytest
 
-from isles.brokers.core.events import Tick
+from isles.brokers.base.events import Tick
 from isles.brokers.relay import state
 from isles.proto.client.progress import StallTimer
 from isles.proto.messages import Channel, Stored, Upload

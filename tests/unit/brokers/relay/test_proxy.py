@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from isles.brokers.core.events import MessageArrived
+from isles.brokers.base.events import MessageArrived
 from isles.brokers.relay import proxy
 from isles.brokers.relay.proxy import PROXIED_REQUESTS_FROM, PROXIED_SECONDS, RequestProxy
 from isles.proto.messages import AskHeads, Channel, Hello, Message

@@ -9,7 +9,7 @@ from typing import IO, Any
 
 import pytest
 
-from isles.brokers.core.events import FinishUpload, WriteChunk
+from isles.brokers.base.events import FinishUpload, WriteChunk
 from isles.brokers.relay.events import (
     BlobMapped,
     BlobUnmappable,

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from isles.brokers.core.events import (
+from isles.brokers.base.events import (
     AbandonUpload,
     ChunkRead,
     ChunkWritten,

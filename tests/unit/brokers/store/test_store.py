@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from isles.brokers.core.events import (
+from isles.brokers.base.events import (
     ChunkRead,
     ReadChunk,
     ReadFailed,

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from isles.brokers.core.sessions import Owner
+from isles.brokers.base.sessions import Owner
 from isles.brokers.settings import BrokerSettings
 from isles.brokers.transfer.downloads import Downloads
 from isles.brokers.transfer.quotas import MemoryQuota

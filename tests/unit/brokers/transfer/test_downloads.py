@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from isles.brokers.core.events import Send
-from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.base.events import Send
+from isles.brokers.base.limits import RoutingSettings
 from isles.proto.client.window import FIRST_BYTES, PIECE_BYTES_MIN
 from isles.proto.messages import Channel, Chunk, Credit, Fetch, Initialised, Stored, Upload
 from support.broker_harness import BrokerHarness, FakeClient, blob_of

@@ -2,7 +2,7 @@
 
 import pytest
 
-from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.base.limits import RoutingSettings
 from isles.ops.doctor.findings import LocalMachine, judge_broker
 from isles.ops.doctor.link import LinkMeasurements
 from isles.ops.doctor.tcp_buffers import read_congestion_control, read_tcp_buffers

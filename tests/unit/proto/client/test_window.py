@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.base.limits import RoutingSettings
 from isles.proto.client.window import LARGE_BYTES, LEAST_BYTES, LOSS_SECONDS_MAX, QUEUE_SECONDS, Piece, Window
 
 MEGABIT = 125_000.0

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from isles.brokers.core.limits import RoutingSettings
+from isles.brokers.base.limits import RoutingSettings
 from isles.proto.auth.key_files import generate_pair
 from isles.proto.auth.keys import AllowedKey, AllowList, ClientKey, KeyRole
 from isles.proto.auth.proofs import Prover, Verifier

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from isles.brokers.core.events import AbandonUpload
+from isles.brokers.base.events import AbandonUpload
 from isles.proto.auth.keys import AllowList, ClientKey
 from isles.proto.messages import (
     Accepted,

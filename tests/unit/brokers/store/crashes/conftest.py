@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from isles.brokers.core.events import DiskEvent, DiskInstruction
+from isles.brokers.base.events import DiskEvent, DiskInstruction
 from isles.brokers.service import Broker
 from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.blobs import FolderBlobs

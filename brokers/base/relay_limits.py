@@ -6,7 +6,7 @@ from typing import Annotated, Final, Literal
 
 from pydantic import Field
 
-from isles.brokers.core.limits import Bytes, RoutingSettings
+from isles.brokers.base.limits import Bytes, RoutingSettings
 from isles.proto.ids import Name, NameOrNone
 
 OUTBOX_BYTES: Final = 4 << 30

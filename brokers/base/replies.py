@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Literal
 
-from isles.brokers.core.events import GarbageArrived, Instruction, Log, MessageArrived, Send
-from isles.brokers.core.sessions import Session
+from isles.brokers.base.events import GarbageArrived, Instruction, Log, MessageArrived, Send
+from isles.brokers.base.sessions import Session
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Error, Message
 

@@ -1,0 +1,1 @@
+"""What all layers of a broker or relay share: events, instructions, sessions and limits."""
