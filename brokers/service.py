@@ -27,10 +27,10 @@ from isles.brokers.base.events import (
     Send,
     Tick,
 )
-from isles.brokers.core.router import Router
 from isles.brokers.health import serve_health
 from isles.brokers.lease_keeper import LeaseKeeper
 from isles.brokers.loop import INTERNAL_ERRORS, DropCounter, log_internal_error, read_arrival
+from isles.brokers.routing.router import Router
 from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.condition import Standbys
 from isles.brokers.store.errors import StoreFencedError, StoreUnavailableError, store_error

@@ -8,7 +8,7 @@ from typing import Final
 
 from isles.brokers.base.events import Log
 from isles.brokers.base.replies import log
-from isles.brokers.core.state import State
+from isles.brokers.routing.state import State
 from isles.brokers.store.condition import SharedCondition, Standbys, Survey
 from isles.brokers.store.errors import StoreUnavailableError
 from isles.brokers.store.store import Store

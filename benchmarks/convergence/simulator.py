@@ -24,7 +24,7 @@ import torch
 
 from benchmarks.convergence.fleet import Fleet
 from benchmarks.convergence.link import Link
-from isles.brokers.core.fleet import REVIEW_SECONDS
+from isles.brokers.routing.fleet import REVIEW_SECONDS
 from isles.ops.planning.capacity.settings import PlanSettings
 from isles.outer.merge.nesterov import FragmentState, make_version
 from isles.outer.rounds import automatic

@@ -181,7 +181,7 @@ class Membership:
         self.work = UnmergedWork(index)
         self.shards = DataLeases(index, self, num_shards)
         self.plan = RoundPlan()
-        """Set by `isles.brokers.core.fleet`, like `outage` and `blocked`."""
+        """Set by `isles.brokers.routing.fleet`, like `outage` and `blocked`."""
         self.outage = ""
         """Why no round can come, as in ALIVE."""
         self.blocked: frozenset[str] = frozenset()

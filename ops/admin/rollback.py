@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from isles.brokers.core import ledger, retention
-from isles.brokers.core.rollback import mean_tokens, roll_back
 from isles.brokers.core.rollback_points import (
     DEFAULT_NUM_POINTS,
     SHORTAGE,
@@ -25,6 +24,7 @@ from isles.brokers.core.validations import stored_validations
 from isles.brokers.monitoring.recorder import read_telemetry
 from isles.brokers.monitoring.site_reports import SiteReports
 from isles.brokers.monitoring.status import all_reports, measure_progress
+from isles.brokers.routing.rollback import mean_tokens, roll_back
 from isles.brokers.store.blobs import DiskFullError, MissingBlobError
 from isles.brokers.store.index import Index
 from isles.brokers.store.places import Place, lock_store, read_store, store_of

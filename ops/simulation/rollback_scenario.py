@@ -8,8 +8,8 @@ from contextlib import suppress
 from typing import Any, Final, cast
 
 from isles.brokers.core import ledger
-from isles.brokers.core.rollback import roll_back
 from isles.brokers.core.rollback_points import Point, all_points
+from isles.brokers.routing.rollback import roll_back
 from isles.brokers.store.index import Index
 from isles.ops.simulation.merge_backend import Values
 from isles.ops.simulation.values import ItemId, missing, num_counted, one_hot, ref_of

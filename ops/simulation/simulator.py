@@ -21,8 +21,8 @@ from dataclasses import dataclass
 from typing import Any, Final, cast
 
 from isles.brokers.base.events import Instruction
-from isles.brokers.core.fleet import is_outer_starting
 from isles.brokers.core.rollback_points import all_points
+from isles.brokers.routing.fleet import is_outer_starting
 from isles.ops.simulation.delivery import Delivery
 from isles.ops.simulation.ending_scenario import BUDGETS, EndingChecker, OperatorActor, is_ending_seed
 from isles.ops.simulation.event_queue import Timeline

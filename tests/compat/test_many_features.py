@@ -8,7 +8,7 @@ from contextlib import ExitStack, closing
 import pytest
 from pydantic import ValidationError
 
-from isles.brokers.handlers import join
+from isles.brokers.routing import join
 from isles.proto import messages, run_record
 from isles.proto.client.route import Route
 from isles.proto.manifest import Manifest, TensorSpec

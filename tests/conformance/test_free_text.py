@@ -1,6 +1,6 @@
 """Every field in which a worker, its supervisor or a relay can send text says why no private row gets into it."""
 
-from isles.brokers.core.router import HANDLERS
+from isles.brokers.routing.router import HANDLERS
 from isles.proto.messages import AskStatus, Hello
 
 CLASSES = {

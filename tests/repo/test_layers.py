@@ -15,7 +15,7 @@ PURE_MODULES = (
     "brokers.core.data_leases",
     "brokers.core.membership",
     "brokers.core.ledger",
-    "brokers.core.router",
+    "brokers.routing.router",
     "ops.chaos.scheduler",
     "ops.audit.invariants",
     "ops.chaos.metrics",

@@ -4,8 +4,8 @@ from unittest.mock import create_autospec
 
 import pytest
 
-from isles.brokers.core import router
-from isles.brokers.core.fleet import review_fleet
+from isles.brokers.routing import router
+from isles.brokers.routing.fleet import review_fleet
 from isles.ops.simulation.mixed_scenario import is_mixed_seed
 from isles.ops.simulation.simulator import Simulator
 from isles.ops.simulation.waiting_scenario import bounds_outages, is_waiting_seed

@@ -22,7 +22,7 @@ from isles.brokers.base.events import (
     Tick,
 )
 from isles.brokers.base.limits import RoutingSettings
-from isles.brokers.core.router import Router
+from isles.brokers.routing.router import Router
 from isles.brokers.store.blobs import BlobStore, MemoryBlobs
 from isles.brokers.store.io_pool import perform
 from isles.brokers.store.sqlite.index import IN_MEMORY, SqliteIndex

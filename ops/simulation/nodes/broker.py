@@ -14,7 +14,7 @@ from typing import Literal
 from isles.brokers.base import events as broker
 from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core import ledger
-from isles.brokers.core.router import Router
+from isles.brokers.routing.router import Router
 from isles.brokers.store.blobs import BlobStore, MemoryBlobs
 from isles.brokers.store.io_pool import perform
 from isles.brokers.store.sqlite.index import IN_MEMORY, SqliteIndex

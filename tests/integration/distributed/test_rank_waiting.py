@@ -81,7 +81,7 @@ def outlive_peer(folder):
 
     with ExitStack() as stack:
         stack.enter_context(patch("isles.brokers.core.membership.PAUSE_SECONDS_MIN", math.inf))
-        stack.enter_context(patch("isles.brokers.core.fleet._outage", return_value=""))
+        stack.enter_context(patch("isles.brokers.routing.fleet._outage", return_value=""))
         stack.callback(cluster.close)
         if dist.get_rank() == 0:
             cluster.lease_seconds = 100.0

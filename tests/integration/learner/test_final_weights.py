@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from isles import Budget
-from isles.brokers.core.state import State
+from isles.brokers.routing.state import State
 from isles.proto.errors import UsageError
 from isles.proto.messages import RaiseBudget
 from isles.proto.observability.logs import ListLogger

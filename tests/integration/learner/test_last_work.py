@@ -50,7 +50,9 @@ class Pair:
 def pair(make_cluster, monkeypatch):
     monkeypatch.setattr(membership, "PAUSE_SECONDS_MIN", math.inf)
     monkeypatch.setattr(membership.Membership, "overdue", [])
-    monkeypatch.setattr("isles.brokers.core.fleet._outage", lambda *_: "")  # a busy machine may delay the outer's lease
+    monkeypatch.setattr(
+        "isles.brokers.routing.fleet._outage", lambda *_: ""
+    )  # a busy machine may delay the outer's lease
     cluster, stop = make_cluster(interval_steps=1000, has_cues=False), Event()
     with (
         cluster.make("peer", budget=BUDGET) as peer,

@@ -11,7 +11,7 @@ from safetensors.torch import load_file
 from torch import nn
 
 from isles import Budget, SyncSettings
-from isles.brokers.handlers.join import _hello_fault
+from isles.brokers.routing.join import _hello_fault
 from isles.ops.admin.export import write_model, write_parameters
 from isles.ops.admin.sampling import read_parameters
 from isles.ops.follow.hints import Hints

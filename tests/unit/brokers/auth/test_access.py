@@ -8,7 +8,7 @@ from typing import get_args
 import pytest
 
 from isles.brokers.base.events import AbandonUpload, GarbageArrived, Send
-from isles.brokers.core.router import HANDLERS
+from isles.brokers.routing.router import HANDLERS
 from isles.proto.auth.keys import AllowList
 from isles.proto.client.protocol import Client, Refused
 from isles.proto.ids import ContributionId

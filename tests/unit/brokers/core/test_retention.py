@@ -8,8 +8,8 @@ import pytest
 
 from isles.brokers.core import ledger
 from isles.brokers.core.retention import newest_checkpoint
-from isles.brokers.core.rollback import roll_back
 from isles.brokers.core.rollback_points import all_points, put_points
+from isles.brokers.routing.rollback import roll_back
 from isles.ops.audit.lost_blobs import needed_to_resume
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import (

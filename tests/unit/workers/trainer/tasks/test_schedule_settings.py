@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from isles.brokers.handlers.join import _hello_fault
+from isles.brokers.routing.join import _hello_fault
 from isles.proto.errors import ConfigError
 from isles.proto.messages import Hello
 from isles.proto.run_record import FEATURES, LR_SCHEDULER, Budget, SyncSettings

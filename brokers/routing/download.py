@@ -10,7 +10,7 @@ from isles.brokers.base.events import (
 )
 from isles.brokers.base.replies import log, refuse, respond
 from isles.brokers.base.sessions import Session
-from isles.brokers.core.state import State
+from isles.brokers.routing.state import State
 from isles.proto.messages import (
     Channel,
     Chunk,

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Final
 
 from isles.brokers.auth.access import Principal, ResolvedHello, resolve_learner_id
-from isles.brokers.auth.quarantine import quarantine_error
 from isles.brokers.base.events import (
     AbandonUpload,
     Instruction,
@@ -15,9 +14,10 @@ from isles.brokers.base.events import (
 from isles.brokers.base.replies import joined_log, left_log, log, reply, respond
 from isles.brokers.base.sessions import Session
 from isles.brokers.core import ledger, retention
-from isles.brokers.core.fleet import renew_plan, review_fleet
-from isles.brokers.core.state import State
 from isles.brokers.monitoring.status import count_repeats
+from isles.brokers.routing.fleet import renew_plan, review_fleet
+from isles.brokers.routing.quarantine import quarantine_error
+from isles.brokers.routing.state import State
 from isles.proto.automatic import (
     ADAPTIVE_WHITENING,
     AUTO_CODEC,

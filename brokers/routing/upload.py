@@ -12,8 +12,8 @@ from isles.brokers.base.events import (
 from isles.brokers.base.replies import log, named, refusal_log, refuse, reply, respond
 from isles.brokers.base.sessions import Owner, Session
 from isles.brokers.core import ledger
-from isles.brokers.core.state import State
-from isles.brokers.handlers.relay import for_offerer, offer_error
+from isles.brokers.routing.relay import for_offerer, offer_error
+from isles.brokers.routing.state import State
 from isles.brokers.transfer.uploads import DISK_FULL_RETRY_SECONDS
 from isles.proto.ids import ContributionId
 from isles.proto.messages import (

@@ -11,8 +11,8 @@ from typing import Final
 
 from isles.brokers.base.events import Log
 from isles.brokers.base.replies import log
-from isles.brokers.core.state import State
 from isles.brokers.monitoring.slow_rounds import straggler_text
+from isles.brokers.routing.state import State
 from isles.proto.messages import Straggler
 from isles.proto.round_plan import Review, RunShape, plan_rounds
 from isles.proto.run_record import RunRecord

@@ -6,7 +6,7 @@ import pytest
 
 from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core.deliveries import BLOCKED_SECONDS
-from isles.brokers.handlers.join import PROTOCOL_MAX
+from isles.brokers.routing.join import PROTOCOL_MAX
 from isles.proto.automatic import AUTOMATIC
 from isles.proto.messages import (
     Accepted,

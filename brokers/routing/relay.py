@@ -11,11 +11,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from isles.brokers.auth.quarantine import quarantine_error
 from isles.brokers.base.events import Instruction, MessageArrived
 from isles.brokers.base.replies import reply
 from isles.brokers.base.sessions import Session
-from isles.brokers.core.state import State
+from isles.brokers.routing.quarantine import quarantine_error
+from isles.brokers.routing.state import State
 from isles.proto.auth.proofs import offer_words
 from isles.proto.ids import ContributionId
 from isles.proto.messages import (

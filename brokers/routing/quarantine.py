@@ -12,7 +12,7 @@ from typing import Final
 from isles.brokers.base.events import AbandonUpload, Instruction, MessageArrived
 from isles.brokers.base.replies import log, reply, respond
 from isles.brokers.base.sessions import Session
-from isles.brokers.core.state import State
+from isles.brokers.routing.state import State
 from isles.brokers.store.index import QuarantineState, StoredRow
 from isles.proto.messages import Done, Error, Message, Offer, Pardon, Settle, Shards, Upload, WarningInfo
 

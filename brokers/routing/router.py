@@ -17,14 +17,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
-from isles.brokers.auth.quarantine import (
-    BLOCKED_MESSAGES,
-    cap_deadlines,
-    handle_unquarantine,
-    is_quarantined,
-    quarantine_error,
-)
-from isles.brokers.auth.revocation import apply_allow_list
 from isles.brokers.base.events import (
     AbandonUpload,
     AllowListChanged,
@@ -45,22 +37,31 @@ from isles.brokers.base.limits import VERSIONS_KEPT_MIN, RoutingSettings
 from isles.brokers.base.replies import joined_log, log, refusal_log, refuse, reply
 from isles.brokers.base.sessions import Session
 from isles.brokers.core import ledger
-from isles.brokers.core.fleet import REVIEW_SECONDS, review_fleet
 from isles.brokers.core.retention import prune
-from isles.brokers.core.state import State
-from isles.brokers.handlers.budget import handle_change_rate, handle_finish, handle_raise_budget
-from isles.brokers.handlers.download import chunk_read, handle_credit, handle_fetch, read_failed
-from isles.brokers.handlers.join import handle_hello, handle_init, handle_leave, handle_progress, handle_shards
-from isles.brokers.handlers.outer import handle_checkpoint, handle_commit, handle_lease, handle_list, handle_settle
-from isles.brokers.handlers.queries import (
+from isles.brokers.monitoring.status import BYTES_DOWN_COUNTER
+from isles.brokers.routing.budget import handle_change_rate, handle_finish, handle_raise_budget
+from isles.brokers.routing.download import chunk_read, handle_credit, handle_fetch, read_failed
+from isles.brokers.routing.fleet import REVIEW_SECONDS, review_fleet
+from isles.brokers.routing.join import handle_hello, handle_init, handle_leave, handle_progress, handle_shards
+from isles.brokers.routing.outer import handle_checkpoint, handle_commit, handle_lease, handle_list, handle_settle
+from isles.brokers.routing.quarantine import (
+    BLOCKED_MESSAGES,
+    cap_deadlines,
+    handle_unquarantine,
+    is_quarantined,
+    quarantine_error,
+)
+from isles.brokers.routing.queries import (
     handle_ask_heads,
     handle_ask_history,
     handle_ask_status,
     handle_ask_version,
     handle_report,
 )
-from isles.brokers.handlers.relay import PROXIED_MESSAGES, handle_relay_beat
-from isles.brokers.handlers.upload import (
+from isles.brokers.routing.relay import PROXIED_MESSAGES, handle_relay_beat
+from isles.brokers.routing.revocation import apply_allow_list
+from isles.brokers.routing.state import State
+from isles.brokers.routing.upload import (
     chunk_written,
     handle_chunk,
     handle_offer,
@@ -68,7 +69,6 @@ from isles.brokers.handlers.upload import (
     upload_durable,
     upload_failed,
 )
-from isles.brokers.monitoring.status import BYTES_DOWN_COUNTER
 from isles.brokers.store.index import DamagedEntryError, Index
 from isles.proto.auth.keys import AllowList
 from isles.proto.messages import (

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from isles.brokers.auth.quarantine import _begin
 from isles.brokers.base.events import AbandonUpload
 from isles.brokers.base.limits import RoutingSettings
+from isles.brokers.routing.quarantine import _begin
 from isles.proto.auth.keys import ClientKey
 from isles.proto.auth.proofs import Prover
 from isles.proto.messages import (

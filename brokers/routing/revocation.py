@@ -8,7 +8,7 @@ from __future__ import annotations
 from isles.brokers.base.events import AbandonUpload, AllowListChanged, Instruction, Send
 from isles.brokers.base.replies import log
 from isles.brokers.base.sessions import Session
-from isles.brokers.core.state import State
+from isles.brokers.routing.state import State
 from isles.proto.messages import Channel, Error
 
 

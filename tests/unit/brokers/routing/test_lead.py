@@ -5,9 +5,9 @@ from unittest.mock import patch
 import pytest
 
 from isles.brokers.base.limits import RoutingSettings
-from isles.brokers.core.fleet import OUTER_START_SECONDS
 from isles.brokers.core.membership import CENSUSES_PER_HEARTBEAT
-from isles.brokers.handlers.join import PROTOCOL_MAX
+from isles.brokers.routing.fleet import OUTER_START_SECONDS
+from isles.brokers.routing.join import PROTOCOL_MAX
 from isles.ops.monitor.rounds import rounds_view
 from isles.ops.monitor.sync_text import describe_sync
 from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL, AUTOMATIC
@@ -355,7 +355,7 @@ def test_a_large_fleet_shares_its_plans_but_counts_work_exactly_and_answers_a_ne
     run = make_run()
     run.workers = {name: run.join("worker", name) for name in map("w{}".format, range(37))}
     assert [bool(run.beat(name).lead_steps) for name in run.workers] == [False] + [True] * 36
-    with patch("isles.brokers.core.fleet.plan_rounds", wraps=plan_rounds) as planner:
+    with patch("isles.brokers.routing.fleet.plan_rounds", wraps=plan_rounds) as planner:
         replies = [run.beat(name, steps=11, fields={"unmerged": ((0, 1), (0, 0))}) for name in run.workers]
     assert 0 < planner.call_count <= CENSUSES_PER_HEARTBEAT
     assert [alive.workload.tokens_peers for alive in replies] == list(range(37))

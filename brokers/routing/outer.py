@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from isles.brokers.auth.quarantine import record_rejections
 from isles.brokers.base.events import (
     Instruction,
     MessageArrived,
@@ -10,8 +9,9 @@ from isles.brokers.base.events import (
 from isles.brokers.base.replies import log, named, reply, respond
 from isles.brokers.base.sessions import Session
 from isles.brokers.core import ledger, retention
-from isles.brokers.core.fleet import renew_plan
-from isles.brokers.core.state import BYTES_PER_VALUE_MAX, State
+from isles.brokers.routing.fleet import renew_plan
+from isles.brokers.routing.quarantine import record_rejections
+from isles.brokers.routing.state import BYTES_PER_VALUE_MAX, State
 from isles.proto.messages import (
     Checkpoint,
     Commit,

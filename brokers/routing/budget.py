@@ -5,7 +5,7 @@ from __future__ import annotations
 from isles.brokers.base.events import Instruction, MessageArrived
 from isles.brokers.base.replies import log, reply, respond
 from isles.brokers.base.sessions import Session
-from isles.brokers.core.state import State
+from isles.brokers.routing.state import State
 from isles.proto.errors import ConfigError
 from isles.proto.messages import (
     BUDGET_PROTOCOL,

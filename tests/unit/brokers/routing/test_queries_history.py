@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from isles.brokers.core import retention
-from isles.brokers.handlers import queries
+from isles.brokers.routing import queries
 from isles.proto.ids import NAME_LENGTH_MAX, ContributionId
 from isles.proto.messages import (
     COUNT_MAX,
