@@ -14,8 +14,8 @@ from typing import Final
 
 from pydantic import Field
 
-from isles.brokers.monitoring.site_reports import SiteReports
-from isles.brokers.monitoring.status import all_reports
+from isles.brokers.core.site_reports import SiteReports
+from isles.brokers.core.status import all_reports
 from isles.brokers.store.index import DamagedEntryError, Index
 from isles.brokers.store.sql.encoding import decode, encode
 from isles.proto.messages import BestValidation, Part, ReportInfo, SiteInfo

@@ -19,11 +19,11 @@ from isles.brokers.base.replies import log
 from isles.brokers.core import ledger
 from isles.brokers.core.membership import Membership
 from isles.brokers.core.relay_registry import RelayRegistry
+from isles.brokers.core.status import measure_progress
+from isles.brokers.core.undone import marked
 from isles.brokers.monitoring.activity import Activity
 from isles.brokers.monitoring.history import add_sample, mean_metrics
-from isles.brokers.monitoring.status import measure_progress
 from isles.brokers.monitoring.timeline import add_entries, is_notable, make_entry
-from isles.brokers.monitoring.undone import marked
 from isles.brokers.store.index import DamagedEntryError, Index
 from isles.brokers.store.sql.encoding import encode
 from isles.proto.messages import (

@@ -14,7 +14,7 @@ from isles.brokers.base.events import (
 from isles.brokers.base.replies import joined_log, left_log, log, reply, respond
 from isles.brokers.base.sessions import Session
 from isles.brokers.core import ledger, retention
-from isles.brokers.monitoring.status import count_repeats
+from isles.brokers.core.status import count_repeats
 from isles.brokers.routing.fleet import renew_plan, review_fleet
 from isles.brokers.routing.quarantine import quarantine_error
 from isles.brokers.routing.state import State

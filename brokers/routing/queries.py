@@ -12,9 +12,9 @@ from isles.brokers.base.events import (
 from isles.brokers.base.replies import log, reply, respond
 from isles.brokers.base.sessions import Session
 from isles.brokers.core import ledger, retention
+from isles.brokers.core.status import REPORTS_BYTES_MAX, make_status, make_store_info, with_end
 from isles.brokers.monitoring.alerts import WARNINGS_MAX
 from isles.brokers.monitoring.slow_rounds import interval_limit, round_times
-from isles.brokers.monitoring.status import REPORTS_BYTES_MAX, make_status, make_store_info, with_end
 from isles.brokers.routing.quarantine import quarantine_infos
 from isles.brokers.routing.state import State
 from isles.proto.messages import (

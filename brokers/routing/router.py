@@ -38,7 +38,7 @@ from isles.brokers.base.replies import joined_log, log, refusal_log, refuse, rep
 from isles.brokers.base.sessions import Session
 from isles.brokers.core import ledger
 from isles.brokers.core.retention import prune
-from isles.brokers.monitoring.status import BYTES_DOWN_COUNTER
+from isles.brokers.core.status import BYTES_DOWN_COUNTER
 from isles.brokers.routing.budget import handle_change_rate, handle_finish, handle_raise_budget
 from isles.brokers.routing.download import chunk_read, handle_credit, handle_fetch, read_failed
 from isles.brokers.routing.fleet import REVIEW_SECONDS, review_fleet

@@ -21,13 +21,13 @@ from isles.brokers.core.privacy import PrivacyBudgets
 from isles.brokers.core.relay_registry import RelayRegistry
 from isles.brokers.core.rollback_points import PointKeeper
 from isles.brokers.core.site_epoch import SiteEpoch
+from isles.brokers.core.site_reports import SiteReports
 from isles.brokers.core.sites import Sites
 from isles.brokers.core.validations import Validations
 from isles.brokers.monitoring.alerts import Alerts
 from isles.brokers.monitoring.processes import Processes
 from isles.brokers.monitoring.recorder import Recorder
 from isles.brokers.monitoring.remote_logs import RemoteLogs
-from isles.brokers.monitoring.site_reports import SiteReports
 from isles.brokers.store.index import DamagedEntryError, Index
 from isles.brokers.transfer.downloads import Downloads
 from isles.brokers.transfer.quotas import MemoryQuota, OfferRates, UnusedBlobs, shares_of

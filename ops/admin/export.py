@@ -62,7 +62,7 @@ def _ask_reports(endpoint: BrokerEndpoint, timeout: float) -> Sequence[ReportInf
 
 
 def _stored_reports(place: Place) -> Sequence[ReportInfo]:
-    from isles.brokers.monitoring.status import REPORTS_BYTES_MAX, REPORTS_MAX
+    from isles.brokers.core.status import REPORTS_BYTES_MAX, REPORTS_MAX
     from isles.brokers.store.places import read_store
 
     with read_store(place) as store:

@@ -20,10 +20,10 @@ from isles.brokers.core.rollback_points import (
     newest_point,
     with_point_round,
 )
+from isles.brokers.core.site_reports import SiteReports
+from isles.brokers.core.status import all_reports, measure_progress
 from isles.brokers.core.validations import stored_validations
 from isles.brokers.monitoring.recorder import read_telemetry
-from isles.brokers.monitoring.site_reports import SiteReports
-from isles.brokers.monitoring.status import all_reports, measure_progress
 from isles.brokers.routing.rollback import mean_tokens, roll_back
 from isles.brokers.store.blobs import DiskFullError, MissingBlobError
 from isles.brokers.store.index import Index

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from isles.brokers.core.ledger import run_record
-from isles.brokers.monitoring.status import all_reports
+from isles.brokers.core.status import all_reports
 from isles.brokers.store.index import Index
 from isles.ops.admin.run_settings import settings_of
 from isles.ops.follow.ending import early_end_text

@@ -10,17 +10,17 @@ from isles.brokers.core import ledger
 from isles.brokers.core.ending import stored_end
 from isles.brokers.core.lineage import Lineage
 from isles.brokers.core.rollback_points import with_point_round
-from isles.brokers.core.validations import stored_validations
-from isles.brokers.monitoring.recorder import read_telemetry, start_time
-from isles.brokers.monitoring.site_reports import SiteReports
-from isles.brokers.monitoring.status import (
+from isles.brokers.core.site_reports import SiteReports
+from isles.brokers.core.status import (
     REPORTS_BYTES_MAX,
     REPORTS_MAX,
     make_sync_info,
     measure_progress,
     with_end,
 )
-from isles.brokers.monitoring.undone import marked
+from isles.brokers.core.undone import marked
+from isles.brokers.core.validations import stored_validations
+from isles.brokers.monitoring.recorder import read_telemetry, start_time
 from isles.brokers.store.index import DamagedEntryError, Index
 from isles.brokers.store.places import read_store
 from isles.ops.monitor.view import RunView

@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from typing import Final
 
+from isles.brokers.core.status import REPORTS_MAX
 from isles.brokers.monitoring.history import add_sample
-from isles.brokers.monitoring.status import REPORTS_MAX
 from isles.brokers.monitoring.timeline import add_entries
 from isles.ops.monitor.data_sources import data_sources
 from isles.ops.monitor.event_text import describe_entry

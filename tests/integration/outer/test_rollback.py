@@ -12,7 +12,7 @@ import pytest
 
 from isles.brokers.core import ledger
 from isles.brokers.core.rollback_points import DEFAULT_NUM_POINTS, PointKeeper, stored_points
-from isles.brokers.monitoring.site_reports import SiteReports
+from isles.brokers.core.site_reports import SiteReports
 from isles.brokers.routing.join import _check_hello, _hello_fault
 from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.store import Store

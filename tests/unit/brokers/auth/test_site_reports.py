@@ -3,7 +3,7 @@
 import pytest
 from pydantic import ValidationError
 
-from isles.brokers.monitoring.site_reports import HISTORY_SECONDS_MIN
+from isles.brokers.core.site_reports import HISTORY_SECONDS_MIN
 from isles.proto.messages import METRICS_MAX, AskStatus, Done, Leave, PrivacyReport, Progress, Report
 from isles.proto.observability.validation import SITE_REPORT_NAME
 from isles.proto.run_record import FEATURES, PRIVATE_SITES

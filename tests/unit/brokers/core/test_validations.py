@@ -4,9 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from isles.brokers.core.site_reports import SiteReports
 from isles.brokers.core.validations import STANDING, Validations
 from isles.brokers.monitoring.history import SAMPLES_MAX, add_sample
-from isles.brokers.monitoring.site_reports import SiteReports
 from isles.proto.messages import ReportInfo, Sample, SiteInfo
 from isles.proto.run_record import Budget, Rollback, RunRecord
 

@@ -173,12 +173,12 @@ def test_too_many_reports_give_the_oldest_or_the_newest(broker: BrokerHarness, m
         assert isinstance(status, Status)
         return [report.seq for report in status.reports]
 
-    monkeypatch.setattr("isles.brokers.monitoring.status.REPORTS_MAX", 3)
+    monkeypatch.setattr("isles.brokers.core.status.REPORTS_MAX", 3)
     assert report_numbers() == [1, 2, 3]
     assert report_numbers(wants_newest=True) == [5, 6, 7]
     assert report_numbers(reports_after=6, wants_newest=True) == [7]
     assert report_numbers(reports_after=7, wants_newest=True) == []
-    monkeypatch.setattr("isles.brokers.monitoring.status.REPORTS_BYTES_MAX", 1)
+    monkeypatch.setattr("isles.brokers.core.status.REPORTS_BYTES_MAX", 1)
     assert report_numbers() == [1]
     assert report_numbers(wants_newest=True) == [7]
 

@@ -7,7 +7,7 @@ from typing import Final
 
 from pydantic import TypeAdapter, ValidationError
 
-from isles.brokers.monitoring.undone import is_undone
+from isles.brokers.core.undone import is_undone
 from isles.brokers.store.index import Index
 from isles.proto.messages import HEADER_BYTES_MAX, LOSS_METRIC, Error, Report, ReportInfo, SiteInfo
 from isles.proto.observability.validation import SITE_REPORT_NAME

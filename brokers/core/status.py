@@ -8,7 +8,7 @@ from typing import Final
 from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core import ledger
 from isles.brokers.core.lineage import Lineage
-from isles.brokers.monitoring.undone import marked
+from isles.brokers.core.undone import marked
 from isles.brokers.store.condition import SharedCondition
 from isles.brokers.store.index import Index
 from isles.proto.automatic import FIXED_BY, RECENT_CHOICES
