@@ -1,1 +1,1 @@
-"""Client authentication, the allow-list, key revocation and quarantine."""
+"""Client authentication and the allow-list."""

@@ -1,1 +1,1 @@
-"""The broker's state machine: routing, sessions, membership, leases, the ledger and retention."""
+"""The rules of a run: the ledger, membership, leases, sites, retention, its status and its end."""

@@ -1,1 +1,1 @@
-"""Run status and health alerts."""
+"""Alerts, the run's history and timeline, and what other processes report about themselves."""

@@ -1,1 +1,1 @@
-"""The home broker's message handlers."""
+"""The home broker's state machine: the router, its state, and the handlers that change that state."""

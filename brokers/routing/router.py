@@ -3,10 +3,10 @@
 `handle` takes one event and returns instructions. The caller wraps it in an index transaction and executes the
 instructions only once that is durable, so a crash cannot undo anything that was acknowledged.
 
-    authentication         auth.access, auth.quarantine
+    authentication         auth.access, routing.quarantine
     permitted messages     HANDLERS, below
     durable state          core.ledger, core.retention, core.ending
-    message handling       handlers
+    message handling       routing.join, routing.upload and the other modules that HANDLERS names
     leases and transfers   core.membership, core.leases, transfer
 """
 
