@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from isles.brokers.base.sessions import Session, Sessions
-from isles.brokers.core.membership import ARCHIVE_SECONDS, Holder, Membership
+from isles.brokers.core.learner_registry import ARCHIVE_SECONDS, Holder, LearnerRegistry
 from isles.proto.auth.keys import AllowedKey, AllowList, KeyRole
 from isles.proto.auth.proofs import hello_words
 from isles.proto.digests import digest_of
@@ -178,7 +178,7 @@ class ResolvedHello:
 
 
 def resolve_learner_id(
-    hello: Hello, key_name: str, learners: Membership, sessions: Sessions, token: str, *, learners_per_key_max: int
+    hello: Hello, key_name: str, learners: LearnerRegistry, sessions: Sessions, token: str, *, learners_per_key_max: int
 ) -> ResolvedHello | Error:
     """Authorise the ID in a worker's HELLO, or assign one if it has none. `token` is random and unused.
 
@@ -204,7 +204,7 @@ def resolve_learner_id(
 
 
 def _authorise_id(
-    hello: Hello, key_name: str, learners: Membership, learners_per_key_max: int
+    hello: Hello, key_name: str, learners: LearnerRegistry, learners_per_key_max: int
 ) -> ResolvedHello | Error:
     holder = learners.holder(hello.id)
     if holder is not None and key_name and (error := _holder_error(hello, key_name, holder)):
@@ -234,7 +234,7 @@ def _holder_error(hello: Hello, key_name: str, holder: Holder) -> Error | None:
     return None
 
 
-def _capacity_error(key_name: str, learners: Membership, learners_per_key_max: int) -> Error | None:
+def _capacity_error(key_name: str, learners: LearnerRegistry, learners_per_key_max: int) -> Error | None:
     """Return an error if a learner limit is reached. Round and status messages must fit all active learners."""
     hours = ARCHIVE_SECONDS / 3600
     if learners.num_active >= LEARNERS_MAX:
@@ -253,7 +253,7 @@ def _capacity_error(key_name: str, learners: Membership, learners_per_key_max: i
     return None
 
 
-def _next_name(key_name: str, learners: Membership) -> str:
+def _next_name(key_name: str, learners: LearnerRegistry) -> str:
     """Find an unused ID by exponential search, since tens of thousands may be taken."""
     base = assigned_id_base(key_name)
 

@@ -80,7 +80,7 @@ def outlive_peer(folder):
             peer.learner.close()
 
     with ExitStack() as stack:
-        stack.enter_context(patch("isles.brokers.core.membership.PAUSE_SECONDS_MIN", math.inf))
+        stack.enter_context(patch("isles.brokers.core.census.PAUSE_SECONDS_MIN", math.inf))
         stack.enter_context(patch("isles.brokers.routing.fleet._outage", return_value=""))
         stack.callback(cluster.close)
         if dist.get_rank() == 0:

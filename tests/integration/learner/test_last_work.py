@@ -8,7 +8,7 @@ from threading import Event, main_thread
 import pytest
 
 from isles import Budget
-from isles.brokers.core import membership
+from isles.brokers.core import census, membership
 from support.wait import WAIT_SECONDS, until
 
 BUDGET = Budget(tokens=200)
@@ -48,7 +48,7 @@ class Pair:
 
 @pytest.fixture
 def pair(make_cluster, monkeypatch):
-    monkeypatch.setattr(membership, "PAUSE_SECONDS_MIN", math.inf)
+    monkeypatch.setattr(census, "PAUSE_SECONDS_MIN", math.inf)
     monkeypatch.setattr(membership.Membership, "overdue", [])
     monkeypatch.setattr(
         "isles.brokers.routing.fleet._outage", lambda *_: ""
@@ -81,7 +81,7 @@ def test_steps_after_the_wait_still_count(pair):
 def test_the_wait_ends_with_the_budget_reached(pair, monkeypatch, ending):
     actions = {
         "stop": pair.stop.set,
-        "pause": lambda: monkeypatch.setattr(membership, "PAUSE_SECONDS_MIN", 0.0),
+        "pause": lambda: monkeypatch.setattr(census, "PAUSE_SECONDS_MIN", 0.0),
         "signal": lambda: signal.pthread_kill(main_thread().ident, signal.SIGUSR1),
     }
     pair.fill_budget()

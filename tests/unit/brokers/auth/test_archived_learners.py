@@ -9,8 +9,8 @@ from contextlib import contextmanager
 import pytest
 
 from isles.brokers.base.limits import RoutingSettings
-from isles.brokers.core import membership
-from isles.brokers.core.membership import ARCHIVE_SECONDS
+from isles.brokers.core import learner_registry
+from isles.brokers.core.learner_registry import ARCHIVE_SECONDS
 from isles.proto.auth.keys import AllowList
 from isles.proto.messages import (
     Accepted,
@@ -176,7 +176,7 @@ class RandomWorkload:
 @contextmanager
 def without_archiving(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     with monkeypatch.context() as patch:
-        patch.setattr(membership, "ARCHIVE_SECONDS", float("inf"))
+        patch.setattr(learner_registry, "ARCHIVE_SECONDS", float("inf"))
         yield
 
 

@@ -5,7 +5,7 @@ from unittest.mock import patch
 import pytest
 
 from isles.brokers.base.limits import RoutingSettings
-from isles.brokers.core.membership import CENSUSES_PER_HEARTBEAT
+from isles.brokers.core.census import CENSUSES_PER_HEARTBEAT
 from isles.brokers.routing.fleet import OUTER_START_SECONDS
 from isles.brokers.routing.join import PROTOCOL_MAX
 from isles.ops.monitor.rounds import rounds_view

@@ -5,7 +5,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from isles.brokers.core.membership import ARCHIVE_SECONDS
+from isles.brokers.core.learner_registry import ARCHIVE_SECONDS
 from isles.brokers.store.blobs import BlobStore, MissingBlobError
 from isles.brokers.store.errors import StoreIntegrityError
 from isles.brokers.store.index import CommitStats, Index, StoredLearner

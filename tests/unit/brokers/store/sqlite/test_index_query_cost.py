@@ -9,7 +9,7 @@ from contextlib import suppress
 
 import pytest
 
-from isles.brokers.core.membership import ARCHIVE_SECONDS
+from isles.brokers.core.learner_registry import ARCHIVE_SECONDS
 from isles.brokers.store.index import CommitStats, RunTotals
 from isles.brokers.store.sqlite.index import IN_MEMORY, SqliteIndex
 from isles.proto.messages import (
