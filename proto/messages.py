@@ -1562,6 +1562,11 @@ class Status(Message):
     """The name that Compose's NEXT_RUN gave the run, if any."""
 
     @property
+    def has_ended(self) -> bool:
+        """Whether training is over, for any reason. The last merges may still follow: see `run_state`."""
+        return self.progress >= 1
+
+    @property
     def shown_progress(self) -> float:
         """`progress`, or the fraction at which the run was stopped early."""
         if self.ended_progress is not None:

@@ -31,6 +31,7 @@ from isles.proto.config.credentials import without_secrets
 from isles.proto.config.loader import Config, Override, variable_name
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError, OfflineError, StoreLockedError, UsageError
+from isles.proto.messages import Status
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import RunRecord
 from isles.proto.runtime.atomic_files import atomic_write
@@ -69,8 +70,8 @@ def prepare_run(share: Share, store: Place, last_file: Path, logger: Logger, inp
     config = _load(SECTIONS["prepare"], share.settings)
     settings = stated_settings(share)
     last = json.loads(last_file.read_bytes()) if last_file.exists() else None
-    record, progress = read_run(store)
-    if settings != last or progress < 1:  # a finished run needs no data to give its results
+    record, status = read_run(store)
+    if settings != last or not (status and status.has_ended):  # a finished run needs no data to give its results
         _check_inputs(share, config, record, input_dir)
     if settings == last and (record is not None or share.new_run is None):
         return
@@ -88,7 +89,9 @@ def prepare_run(share: Share, store: Place, last_file: Path, logger: Logger, inp
         except OfflineError:
             raise
         except UsageError as error:
-            raise ConfigError(_other_run_text(str(error), progress, store)) from error
+            assert status is not None
+            run = "a finished run" if status.has_ended else f"an unfinished run, at {percent(status.progress)},"
+            raise ConfigError(_other_run_text(str(error), run, store)) from error
         if changes := differences(record, new):
             _check_effect(store, new, share.patience, format_changes(changes))
             try:
@@ -151,16 +154,16 @@ def _check_effect(store: Place, new: RunRecord, patience: int | None, changes: s
         end = stored_end(opened.index, new, patience)
     if end is not None and end.reason != "privacy":
         limit = "--early-stopping-patience" if end.reason == "patience" else "the budget"
-        raise ConfigError(_other_run_text(f"{changes} would have no effect unless you raise {limit}", 1.0, store))
+        cause = f"{changes} would have no effect unless you raise {limit}"
+        raise ConfigError(_other_run_text(cause, "a finished run", store))
 
 
-def _other_run_text(cause: str, progress: float, store: Place) -> str:
+def _other_run_text(cause: str, run: str, store: Place) -> str:
     """Say that the volumes hold another run, and end with the command for a new one."""
     project = project_name()
     remedy = f"To keep it and start the next one: {next_run_command(project)}"
     if not isinstance(store, Path):
         remedy = f"To delete it for good, with the keys but not the results: {compose_command(project)} down --volumes"
-    run = "a finished run" if progress >= 1 else f"an unfinished run, at {percent(progress)},"
     return (
         f"The volumes hold {run} with other settings: {cause.rstrip('.')}. To resume that run, correct the settings. "
         f"{remedy}"
@@ -182,8 +185,8 @@ def _with_settings(
     return new
 
 
-def read_run(store: Place) -> tuple[RunRecord | None, float]:
-    """Read the record and the progress without the store's lock, since the broker may be running."""
+def read_run(store: Place) -> tuple[RunRecord | None, Status | None]:
+    """Read the record and the status without the store's lock, since the broker may be running."""
     if isinstance(store, Path):
         exists = (store / INDEX_NAME).is_file()
     else:
@@ -192,7 +195,6 @@ def read_run(store: Place) -> tuple[RunRecord | None, float]:
         with closing(SharedStore(store)) as shared:
             exists = shared.exists()
     if not exists:
-        return None, 0.0
+        return None, None
     with read_store(store) as opened:
-        status = view_of_index(opened.index, "").status
-        return run_record(opened.index), status.progress if status else 0.0
+        return run_record(opened.index), view_of_index(opened.index, "").status

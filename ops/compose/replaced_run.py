@@ -46,7 +46,7 @@ def write_results(
     old = folder.summary_model()
     if old is None or old.rounds_committed != rounds:
         keep_finished(folder, record)
-        is_over = view.status.progress >= 1
+        is_over = view.status.has_ended
         summary = summarise(
             view.status.changed(name=name),
             LossCurve.of(one for one in all_reports(index, record) if not one.is_undone),

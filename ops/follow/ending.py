@@ -79,7 +79,7 @@ def _final_round(status: Status) -> int:
 
 def _finished_key(status: Status) -> str:
     """Name the final model. A broker before 0.3.0 does not say when a model is final."""
-    is_final = status.progress >= 1 if status.run_state is None else bool(status.run_state.final_versions)
+    is_final = status.has_ended if status.run_state is None else bool(status.run_state.final_versions)
     return f"finished in round {_final_round(status)}" if is_final else ""
 
 

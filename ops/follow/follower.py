@@ -227,7 +227,7 @@ class Follower:
     def _departure_text(self, learner: str) -> str:
         """Describe a learner that is no longer live, which may simply have finished."""
         child = self.view.children.get(learner)
-        is_over = self.poller.status is not None and self.poller.status.progress >= 1
+        is_over = self.poller.status is not None and self.poller.status.has_ended
         if is_over or (child is not None and child.is_done and child.host != "removed"):
             return "has finished"
         learners = self.poller.view.learners if self.poller.view else ()

@@ -177,7 +177,7 @@ class StandaloneFollower:
         view.awaited = "the model to be saved" if self._exporting else ending.awaited if ending else ""
         if self._summary is not None:
             view.phase = "finished"
-        elif ending is not None or status.progress >= 1:
+        elif ending is not None or status.has_ended:
             view.phase = "finishing" if ending is None or ending.end.status == "finished" else "stopping"
         else:
             view.phase = "training" if status.run else "starting"

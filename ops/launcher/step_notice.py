@@ -59,7 +59,7 @@ class StepNotice:
         progress = status.progress if status else 0.0
         # A slow host must not delay the first notice beyond the start of training.
         is_due = len(sizes) == len(workers) or (self._num_announced is None and _is_training(status))
-        if not sizes or not is_due or progress >= 1:
+        if not sizes or not is_due or (status is not None and status.has_ended):
             return []
         if budget.tokens:
             budget_per_step = fmean(sizes)
@@ -89,7 +89,7 @@ class StepNotice:
 
     def poll_script(self, budget: Budget, workers: Collection[str], status: Status | None) -> list[str]:
         """Warn if copies of a script get too few steps. They report no size, so the broker's counts give it."""
-        if status is None or status.sites or status.progress >= 1:
+        if status is None or status.sites or status.has_ended:
             return []
         if len(workers) <= max(1, self._num_workers_checked) or not budget.tokens:
             return []

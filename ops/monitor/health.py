@@ -43,7 +43,7 @@ def assess(view: RunView, status: Status, trends: Trends, losses: LossTrend) -> 
     validation = [Finding(one.name, "warning", one.text, one.remedy) for one in [losses.problem] if one]
     validation += _site_problems(view)
     alerts = list(_alerts(view, status)) if view.is_live else []
-    if status.progress >= 1:
+    if status.has_ended:
         about_store = [one for one in alerts if one.name.startswith("store.")]
         is_merging = view.is_live and status.run_state is not None and not status.run_state.final_versions
         missing = [one for one in _missing_processes(view, status) if is_merging and one.name == "outer.missing"]
@@ -118,7 +118,7 @@ def unreachable(text: str, remedy: str = "") -> Health:
 def broker_alerts(view: RunView, status: Status) -> list[Finding]:
     """Return the findings that need no history: missing required learners, silent relays and the broker's alerts."""
     alerts = list(_alerts(view, status))
-    if status.run and status.progress < 1:
+    if status.run and not status.has_ended:
         return [*_missing_required(view, status), *alerts]
     return [one for one in alerts if one.name != "relay.silent"]
 

@@ -20,7 +20,7 @@ def rounds_view(status: Status) -> RoundsView | None:
     merged = {one.learner: one.tokens_merged for one in learners}
     total = max(1, sum(merged.values()))
     live = {one.learner for one in status.learners if one.is_live}
-    if live and status.progress < 1:  # a run that has ended also lists those that have left
+    if live and not status.has_ended:  # a run that has ended also lists those that have left
         slow = {name: one for name, one in slow.items() if name in live}
     stragglers = tuple(
         StragglerView(name, one.cause, one.seconds, one.needed_by, merged[name] / total)

@@ -65,7 +65,7 @@ def site_mean(status: Status) -> SiteMean | None:
 
 
 def _is_final(report: ReportInfo, status: Status) -> bool:
-    return status.progress >= 1 and report.versions == {head.fragment: head.version for head in status.fragments}
+    return status.has_ended and report.versions == {head.fragment: head.version for head in status.fragments}
 
 
 def _notes(mean: SiteMean, counted: Mapping[str, ReportInfo], status: Status) -> Iterator[str]:
@@ -78,7 +78,7 @@ def _notes(mean: SiteMean, counted: Mapping[str, ReportInfo], status: Status) ->
         first, last = amount(min(tokens)), amount(max(tokens))
         span = f"about {last}" if first == last else f"{first} to {last}"
         yield f"The mean mixes versions of the model, at {span} tokens."
-    if status.progress >= 1 and not mean.is_final:
+    if status.has_ended and not mean.is_final:
         behind = [site for site, report in counted.items() if not _is_final(report, status)]
         yield f"The final model has not been validated at {_few(behind)}."
     if any(site.intended_share is None for site in status.sites):

@@ -112,12 +112,12 @@ class ViewBuilder:
     def build(self, status: Status, *, is_live: bool = True) -> RunView:
         """Build the view at the time of `status`, whose own reports, samples and events have been added."""
         trends, totals, page = Trends(self._samples, len(status.fragments)), status.totals, status.telemetry
-        is_over = status.progress >= 1 and not any(site.num_live for site in status.sites)
+        is_over = status.has_ended and not any(site.num_live for site in status.sites)
         if is_over and self._site_curves.add_mean(status.sites):  # without the sites that are away
             self._history = None
         history = self._history = self._history or self._site_curves.added_to(trends.history(self._evaluations))
         regions = _regions(status, self._events, is_live=is_live)
-        is_active = status.progress < 1 and any(region.num_working for region in regions)
+        is_active = not status.has_ended and any(region.num_working for region in regions)
         merged_unix = max((head.committed_unix for head in status.fragments if head.version), default=None)
         view = RunView(
             place=self._place,
@@ -213,7 +213,7 @@ def _state(
     if ("learner.quarantined", info.learner) in alerts:
         return "quarantined"
     if presence == "silent" or not info.is_live:
-        if presence == "left" or (info.is_draining and status.progress >= 1):  # its LEAVE may have been lost
+        if presence == "left" or (info.is_draining and status.has_ended):  # its LEAVE may have been lost
             return "left"
         if status.unix - info.last_seen_unix > GONE_SECONDS or presence not in ("silent", "joined"):
             return "gone"

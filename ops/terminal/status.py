@@ -77,7 +77,7 @@ def render(view: RunView) -> list[RenderableType]:
         return [_plain(view.health.summary)]
     parts: list[RenderableType] = [*_headline(view), _totals(status, is_live=view.is_live), *_metric_lines(view)]
     parts += [_finding(one, view) for one in view.health.findings]
-    parts += render_sites(view.sites, view.site_mean, is_live=view.is_live and status.progress < 1)
+    parts += render_sites(view.sites, view.site_mean, is_live=view.is_live and not status.has_ended)
     counters = ("steps", "tokens", "tokens/s", "s/step", "shards", "last seen")
     learners, folded = _fold(view.learners)
     parts.append(_learner_table(learners, NAME_COLUMNS, counters if view.is_live else ("steps", "tokens", "s/step")))

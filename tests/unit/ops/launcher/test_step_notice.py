@@ -7,6 +7,7 @@ import pytest
 from isles.ops.launcher.step_notice import StepNotice
 from isles.ops.settings import section_models
 from isles.proto.config.loader import Override, resolve
+from isles.proto.messages import Status
 from isles.proto.observability.logs import ListLogger
 from isles.proto.run_record import Budget
 from isles.workers.learner.sync.short_run import STEPS_MIN, Batching, StepCount
@@ -19,7 +20,7 @@ BUDGET = Budget(tokens=60_000)
 def status(progress=0.0, steps=0, scale_max=1.0):
     learners = [SimpleNamespace(is_live=True, steps=steps, tokens=500 * steps, scale_max=scale_max if steps else 0.0)]
     sync = SimpleNamespace(interval_steps=30)
-    return SimpleNamespace(progress=progress, learners=learners, sync=sync, fragments=range(4), sites=())
+    return Status.model_construct(progress=progress, learners=learners, sync=sync, fragments=range(4), sites=())
 
 
 def logged(settings, budget, num_ranks=1):
