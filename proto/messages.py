@@ -618,6 +618,8 @@ class WarningInfo(Part):
     text: Text
     """Human-readable description and remedy."""
     since_unix: NotNegative
+    remedy: Text = ""
+    """The end of `text` that says what to do, since protocol 3.8."""
 
 
 class StoreInfo(Part):

@@ -19,6 +19,7 @@ from isles.brokers.core.status import all_reports
 from isles.brokers.store.index import DamagedEntryError, Index
 from isles.brokers.store.sql.encoding import decode, encode
 from isles.proto.messages import BestValidation, Part, ReportInfo, SiteInfo
+from isles.proto.observability.alert import Alert
 from isles.proto.observability.site_mean import is_better, mean_loss, site_weights
 from isles.proto.observability.validation import EVALUATOR, losses_in
 from isles.proto.observability.validation_marks import stretches_done
@@ -76,24 +77,24 @@ class Validations:
     def is_patience_spent(self) -> bool:
         return 0 < self.patience <= self._standing.num_without_improvement
 
-    def problem(self, record: RunRecord, tokens_merged: float, rounds_committed: int) -> str:
-        """Say why the patience cannot end a run with these totals; empty if it can, or is off."""
+    def problem(self, record: RunRecord, tokens_merged: float, rounds_committed: int) -> Alert | None:
+        """Say why the patience cannot end a run with these totals; None if it can, or is off."""
         progress = record.progress(tokens_merged=tokens_merged, rounds_committed=rounds_committed)
         if not self.patience or not progress:
-            return ""
+            return None
         ignored = f"--early-stopping-patience {self.patience} cannot end this run"
         if progress >= UNVALIDATED_PROGRESS and self._standing.last_round <= 0 and not record.rollbacks:
-            return (
-                f"{ignored}, because no validation loss of a trained model has arrived. It needs an evaluator that "
-                "keeps up, or private data with sites that report their loss."
+            return Alert(
+                f"{ignored}, because no validation loss of a trained model has arrived.",
+                "It needs an evaluator that keeps up, or private data with sites that report their loss.",
             )
         total = round(stretches_done(record, tokens_merged, rounds_committed) / progress)
         if record.stretch_tokens is not None and self.patience >= total:
-            return (
-                f"{ignored}, whose budget has {total} stretches. Patience counts epochs or tenths of the budget, "
-                "whichever are shorter, so give a smaller number."
+            return Alert(
+                f"{ignored}, whose budget has {total} stretches.",
+                "Patience counts epochs or tenths of the budget, whichever are shorter, so give a smaller number.",
             )
-        return ""
+        return None
 
     def read(self, record: RunRecord, sites: Sequence[SiteInfo]) -> None:
         """Take in the reports that were stored since the last call."""

@@ -23,8 +23,9 @@ from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL
 from isles.proto.client.protocol import STALL_SECONDS
 from isles.proto.ids import NAME_LENGTH_MAX, ContributionId
 from isles.proto.messages import Straggler, SyncCosts, Timing, VersionInfo, WarningInfo
+from isles.proto.observability.alert import Alert
 from isles.proto.run_record import RunRecord, SyncSettings
-from isles.proto.transport.link_state import closed_ports_text
+from isles.proto.transport.link_state import closed_ports_alert
 
 ALONE_CYCLES: Final = 10
 """Cycles with one sole contributor before it counts as isolated. A peer joins or recovers from a crash in fewer."""
@@ -123,12 +124,13 @@ class Alerts:
         name = "learner.stalled"
         logs = self._end_others(name, "learner.resumed", stalled, live)
         for learner, seconds in stalled.items():
-            text = (
+            alert = Alert(
                 f"Learner {learner} sends heartbeats but takes no steps, so rounds go on without it until it steps "
-                "again. If it hangs, check its device and data loader, and restart it. Before a planned pause, call "
-                "Learner.flush()."
+                "again.",
+                "If it hangs, check its device and data loader, and restart it. Before a planned pause, call "
+                "Learner.flush().",
             )
-            logs += self._begin(name, learner, text, unix, learner=learner, seconds=round(seconds, 1))
+            logs += self._begin(name, learner, alert, unix, learner=learner, seconds=round(seconds, 1))
         return logs
 
     def record_not_finite(self, learners: Collection[str], training: Collection[str], unix: float) -> list[Log]:
@@ -136,12 +138,12 @@ class Alerts:
         name = "learner.not_finite"
         logs = self._end_others(name, "learner.recovered", learners, training)
         for learner in sorted(learners):
-            text = (
-                f"Learner {learner} keeps computing NaN or infinity, so rounds go on without it. If the others train "
-                "well, check its device. Otherwise lower the learning rate (`isles change --learning-rate`, or in your "
-                "script), or check the data."
+            alert = Alert(
+                f"Learner {learner} keeps computing NaN or infinity, so rounds go on without it.",
+                "If the others train well, check its device. Otherwise lower the learning rate (`isles change "
+                "--learning-rate`, or in your script), or check the data.",
             )
-            logs += self._begin(name, learner, text, unix, learner=learner)
+            logs += self._begin(name, learner, alert, unix, learner=learner)
         return logs
 
     def record_checkpoint_errors(self, errors: Mapping[str, str], training: Collection[str], unix: float) -> list[Log]:
@@ -149,11 +151,11 @@ class Alerts:
         name = "checkpoint.failing"
         logs = self._end_others(name, "checkpoint.recovered", errors, training)
         for learner, error in errors.items():
-            text = (
-                f"Learner {learner} cannot write its checkpoint, so a restart would lose its recent work. Free space "
-                f"in its checkpoint folder, or check that disk. The error: {error:.300}"
+            alert = Alert(
+                f"Learner {learner} cannot write its checkpoint, so a restart would lose its recent work.",
+                f"Free space in its checkpoint folder, or check that disk. The error: {error:.300}",
             )
-            logs += self._begin(name, learner, text, unix, learner=learner)
+            logs += self._begin(name, learner, alert, unix, learner=learner)
         return logs
 
     def record_blocked(
@@ -165,13 +167,11 @@ class Alerts:
         for learner, direction in blocked.items():
             reason = needed_by.get(learner)
             effect = f"The run needs it because of {reason}" if reason else "Any other learners make up for it"
-            text = (
-                f"Learner {learner} sends heartbeats, but its {direction} do not move, so its work is not merged. "
-                f"{effect}. Check its bulk connection (the broker's second port), or its relay's, with `isles doctor`."
+            alert = Alert(
+                f"Learner {learner} sends heartbeats, but its {direction} do not move, so its work is not merged.",
+                f"{effect}. Check its bulk connection (the broker's second port), or its relay's, with `isles doctor`.",
             )
-            if active := self._active.get((name, learner)):
-                self._active[name, learner] = active.changed(text=text)
-            logs += self._begin(name, learner, text, unix, learner=learner, direction=direction)
+            logs += self._update(name, learner, alert, unix, learner=learner, direction=direction)
         return logs
 
     def record_fragments(self, heads: Sequence[VersionInfo], unix: float) -> list[Log]:
@@ -181,12 +181,12 @@ class Alerts:
         lagging = [head.fragment for head in heads if head.tokens_total < fraction * first.tokens_total]
         if not lagging or first.version < LAG_VERSIONS_MIN:
             return self._end(name, "", "fragments.caught_up")
-        text = (
+        alert = Alert(
             f"Part of the model is hardly trained: fragment {first.fragment} has merged far more tokens than "
-            f"{_few([str(one) for one in lagging])}. If workers are killed within one interval, lower "
-            "sync.interval_steps. Otherwise check the outer's log."
+            f"{_few([str(one) for one in lagging])}.",
+            "If workers are killed within one interval, lower sync.interval_steps. Otherwise check the outer's log.",
         )
-        return self._show(name, text, unix, fragments=lagging)
+        return self._show(name, alert, unix, fragments=lagging)
 
     def record_closed_ports(self, sessions: Sessions, now: float, unix: float) -> list[Log]:
         """Keep one alert for each connected client that reaches only some of its peer's ports."""
@@ -197,9 +197,9 @@ class Alerts:
             ended = self._end(name, client, "client.unblocked", id=client)
             logs += ended if client in present else []
         for client, one in blocked.items():
-            text = closed_ports_text(f"{one.role.capitalize()} {client}", [f"{port:.300}" for port in one.closed_ports])
-            logs += self._begin(name, client, text, unix, role=one.role, id=client)
-            self._active[name, client] = self._active[name, client].changed(text=text)  # one port may have opened
+            ports = [f"{port:.300}" for port in one.closed_ports]
+            alert = closed_ports_alert(f"{one.role.capitalize()} {client}", ports)
+            logs += self._update(name, client, alert, unix, role=one.role, id=client)  # one port may have opened
         return logs
 
     def record_waits(
@@ -250,11 +250,11 @@ class Alerts:
                 if is_automatic
                 else "check sync.overlap_steps and sync.grace_max_seconds"
             )
-            text = (
-                f"Many rounds have one participant, the last only {learner} although {_few(others)} also trained. "
-                f"Slower learners miss the grace window, and their work goes into later rounds; {remedy}."
+            alert = Alert(
+                f"Many rounds have one participant, the last only {learner} although {_few(others)} also trained.",
+                f"Slower learners miss the grace window, and their work goes into later rounds; {remedy}.",
             )
-            return self._begin(name, "", text, unix, **where, learner=learner, num_others=len(others))
+            return self._begin(name, "", alert, unix, **where, learner=learner, num_others=len(others))
         self._num_shared += 1
         if self._num_shared < cycle:
             return []
@@ -275,16 +275,16 @@ class Alerts:
         if self._num_only < ALONE_CYCLES * cycle:
             return []
         if others:
-            cause = f"{_few(others)} also trained but submitted nothing. Check their logs and their uplinks."
+            cause, remedy = f"{_few(others)} also trained but submitted nothing", "Check their logs and their uplinks."
         elif idle := set(live) - set(learners):
-            cause = (
-                f"{_few(idle)} joined but took no steps. Their logs say why: they may be starting, or the data may "
-                "have too few parts for all learners."
-            )
+            cause = f"{_few(idle)} joined but took no steps"
+            remedy = "Their logs say why: they may be starting, or the data may have too few parts for all learners."
         else:
-            cause = "no other learner trains. If you expect other learners, check the broker address that they use."
-        text = f"Learner {self._only} was the only contributor in the last {ALONE_CYCLES} cycles: {cause}"
-        begun = self._begin(name, self._only, text, unix, learner=self._only, num_cycles=ALONE_CYCLES)
+            cause = "no other learner trains"
+            remedy = "If you expect other learners, check the broker address that they use."
+        problem = f"Learner {self._only} was the only contributor in the last {ALONE_CYCLES} cycles: {cause}."
+        alert = Alert(problem, remedy)
+        begun = self._begin(name, self._only, alert, unix, learner=self._only, num_cycles=ALONE_CYCLES)
         return begun if others else [replace(entry, level="info") for entry in begun]  # one worker may be the plan
 
     # --------------------------------------------------------------------------------------------------- contributions
@@ -299,13 +299,13 @@ class Alerts:
         if num < EXPIRED_IN_A_ROW:
             return []
         shorter = "" if AUTO_INTERVAL in features else "with a smaller sync.interval_steps or "
-        text = (
-            f"The last {EXPIRED_IN_A_ROW} contributions of learner {name.learner} all came too late: its steps or "
-            "its link are too slow for sync.max_staleness. Raise that limit, or contribute more often "
-            f"{shorter}with sync.has_dynamic_interval."
+        alert = Alert(
+            f"The last {EXPIRED_IN_A_ROW} contributions of learner {name.learner} all came too late: its steps or its "
+            "link are too slow for sync.max_staleness.",
+            f"Raise that limit, or contribute more often {shorter}with sync.has_dynamic_interval.",
         )
         fields = {"learner": name.learner, "num_expired": num, "versions_behind": versions_behind}
-        return self._begin("learner.outdated", name.learner, text, unix, **fields)
+        return self._begin("learner.outdated", name.learner, alert, unix, **fields)
 
     def record_acceptance(self, learner: str) -> list[Log]:
         """Record an accepted contribution and resolve the learner's staleness alert."""
@@ -324,25 +324,23 @@ class Alerts:
         copies = sorted(name for name, checksum in self._batches.items() if checksum and counts[checksum] > 1)
         if not copies:
             return self._end("batches.duplicated", "", "batches.distinct")
-        text = (
-            f"Learners {_few(copies)} train on the same batches, so they repeat each other's work. Seed the data with "
-            "learner.data_seed, or divide it with LeasedSampler."
+        alert = Alert(
+            f"Learners {_few(copies)} train on the same batches, so they repeat each other's work.",
+            "Seed the data with learner.data_seed, or divide it with LeasedSampler.",
         )
-        return self._show("batches.duplicated", text, unix, learners=copies)
+        return self._show("batches.duplicated", alert, unix, learners=copies)
 
     # ----------------------------------------------------------------------------------------------------------- sites
 
     def record_sites(self, sites: Sites, record: RunRecord, num_cycles: int, unix: float) -> list[Log]:
         """Bring the alerts about sites up to date, after `num_cycles` versions of each fragment. Call periodically."""
         active = {key for key in self._active if key[0] in SITE_ALERTS}
-        texts = site_alerts(sites, record, self.settings, num_cycles=num_cycles, active=active)
+        alerts = site_alerts(sites, record, self.settings, num_cycles=num_cycles, active=active)
         logs = []
-        for name, site in sorted(active - texts.keys()):
+        for name, site in sorted(active - alerts.keys()):
             logs += self._end(name, site, "site.alert_ended", site=site, alert=name)
-        for (name, site), text in texts.items():
-            if (name, site) in active:
-                self._active[name, site] = self._active[name, site].changed(text=text)
-            logs += self._begin(name, site, text, unix, site=site)
+        for (name, site), alert in alerts.items():
+            logs += self._update(name, site, alert, unix, site=site)
         return logs
 
     # ---------------------------------------------------------------------------------------------- storage, other runs
@@ -368,11 +366,11 @@ class Alerts:
             return self._end("store.filling", "disk", "store.relieved", **fields)
         if free >= DISK_FACTOR * limit:
             return []
-        text = (
-            f"The store's disk has {free} bytes left, and uploads pause below {limit} (broker.disk_free_bytes_min). "
-            "Free disk space or lower broker.versions_kept."
+        alert = Alert(
+            f"The store's disk has {free} bytes left, and uploads pause below {limit} (broker.disk_free_bytes_min).",
+            "Free disk space or lower broker.versions_kept.",
         )
-        return self._begin("store.filling", "disk", text, unix, **fields)
+        return self._begin("store.filling", "disk", alert, unix, **fields)
 
     def _check_stored(self, stored: int, unix: float) -> list[Log]:
         limit = self.settings.stored_bytes_max
@@ -383,11 +381,12 @@ class Alerts:
             return self._end("store.filling", "stored", "store.relieved", **fields)
         if stored < FULL_FRACTION * limit:
             return []
-        text = (
+        alert = Alert(
             f"The store holds {stored} of at most {limit} bytes (broker.stored_bytes_max), and uploads pause at the "
-            "limit. Raise it, or lower broker.versions_kept or outer.checkpoint_versions."
+            "limit.",
+            "Raise it, or lower broker.versions_kept or outer.checkpoint_versions.",
         )
-        return self._begin("store.filling", "stored", text, unix, **fields)
+        return self._begin("store.filling", "stored", alert, unix, **fields)
 
     def record_checkpoint(self, fragment: int, fault: str, unix: float) -> list[Log]:
         """Record why a fragment's checkpoint cannot be stored or, if `fault` is empty, that it was stored."""
@@ -396,36 +395,39 @@ class Alerts:
             self._unsaved.discard(fragment)
             return [] if self._unsaved else self._end(name, "", "checkpoint.unblocked", fragment=fragment)
         self._unsaved.add(fragment)
-        text = (
-            f"The outer cannot checkpoint fragment {fragment}: {fault:.500}. Free space in the store or raise the "
-            "broker's limit; until then nothing is pruned, and a new outer has more versions to recompute."
+        alert = Alert(
+            f"The outer cannot checkpoint fragment {fragment}: {fault:.500}.",
+            "Free space in the store or raise the broker's limit; until then nothing is pruned, and a new outer has "
+            "more versions to recompute.",
         )
-        return self._begin(name, "", text, unix, fragment=fragment)
+        return self._begin(name, "", alert, unix, fragment=fragment)
 
     def record_points(self, shortage: str, unix: float) -> list[Log]:
         """Record why the store keeps fewer rollback points than it should or, if `shortage` is empty, that all fit."""
         name = "rollback.points_limited"
-        return self._show(name, shortage, unix) if shortage else self._end(name, "", "rollback.points_fit")
+        if not shortage:
+            return self._end(name, "", "rollback.points_fit")
+        return self._show(name, Alert.from_text(shortage), unix)
 
-    def record_other_store(self, role: str, name: str, run: str, store: str, text: str, unix: float) -> list[Log]:
+    def record_other_store(self, role: str, name: str, run: str, store: str, alert: Alert, unix: float) -> list[Log]:
         """Record a join attempt from a run with the same name in another store."""
-        return self._show_briefly("run.duplicated", name, text, unix, role=role, id=name, run=run, store=store)
+        return self._show_briefly("run.duplicated", name, alert, unix, role=role, id=name, run=run, store=store)
 
     def record_crashes(self, child: str, region: str, error: str, unix: float) -> list[Log]:
         """Record that a process has crashed repeatedly, the last time with this error."""
-        text = f"{child} in region {region} keeps crashing. Check its log there. Last crash: {error:.600}"
-        return self._show_briefly("child.crashing", child[:NAME_LENGTH_MAX], text, unix, child=child, region=region)
+        alert = Alert(f"{child} in region {region} keeps crashing.", f"Check its log there. Last crash: {error:.600}")
+        return self._show_briefly("child.crashing", child[:NAME_LENGTH_MAX], alert, unix, child=child, region=region)
 
     def record_damage(self, digests: Collection[str], unix: float) -> list[Log]:
         """Record which indexed blobs are known to be missing or corrupt."""
         if not digests:
             return self._end("store.damaged", "", "store.repaired")
-        text = (
-            f"Stored blobs are missing or corrupt ({len(digests)} in all: {_few([one[:12] for one in digests])}). "
-            "Check the disk, or remove the bucket's expiry rule, and run `isles check`. The alert ends when they have "
-            "been pruned or uploaded again; restart the broker if you restore them yourself."
+        alert = Alert(
+            f"Stored blobs are missing or corrupt ({len(digests)} in all: {_few([one[:12] for one in digests])}).",
+            "Check the disk, or remove the bucket's expiry rule, and run `isles check`. The alert ends when they "
+            "have been pruned or uploaded again; restart the broker if you restore them yourself.",
         )
-        return self._show("store.damaged", text, unix, num_blobs=len(digests))
+        return self._show("store.damaged", alert, unix, num_blobs=len(digests))
 
     # ---------------------------------------------------------------------------------------------------- shared store
 
@@ -436,7 +438,7 @@ class Alerts:
             ("store.unavailable", "store.available", shared.bucket.outage),
             ("store.deletes_refused", "store.deletes_resumed", shared.bucket.deletes_refused),
         ):
-            logs += self._show(name, text, unix) if text else self._end(name, "", ending)
+            logs += self._show(name, Alert.from_text(text), unix) if text else self._end(name, "", ending)
         return logs + self._check_standbys(shared.standbys, unix)
 
     def _check_standbys(self, standbys: Standbys, unix: float) -> list[Log]:
@@ -447,36 +449,38 @@ class Alerts:
             self._standby_missing_since = unix
         if unix - self._standby_missing_since < STANDBY_GRACE_SECONDS:
             return []
-        text = (
-            f"Only {standbys.num_live} of {standbys.num_expected} standby brokers are running. Start another broker "
-            "with the same --index and --blobs. If you want fewer, the alert ends after a day, or when all brokers "
-            "are stopped and started again."
+        alert = Alert(
+            f"Only {standbys.num_live} of {standbys.num_expected} standby brokers are running.",
+            "Start another broker with the same --index and --blobs. If you want fewer, the alert ends after a day, "
+            "or when all brokers are stopped and started again.",
         )
-        return self._show("standby.lost", text, unix, num_standbys=standbys.num_live)
+        return self._show("standby.lost", alert, unix, num_standbys=standbys.num_live)
 
     # ------------------------------------------------------------------------------------------------------ alert state
 
-    def _show(self, event: str, text: str, unix: float, /, **fields: Any) -> list[Log]:
+    def _show(self, event: str, alert: Alert, unix: float, /, **fields: Any) -> list[Log]:
         """Begin an alert about the whole run, or bring its text up to date."""
-        if (active := self._active.get((event, ""))) is not None and active.text != text:
-            self._active[event, ""] = active.changed(text=text)
-        return self._begin(event, "", text, unix, **fields)
+        return self._update(event, "", alert, unix, **fields)
 
-    def _show_briefly(self, event: str, subject: str, text: str, unix: float, /, **fields: Any) -> list[Log]:
+    def _show_briefly(self, event: str, subject: str, alert: Alert, unix: float, /, **fields: Any) -> list[Log]:
         """Begin or renew an alert that has no resolving event."""
         key = event, subject
-        if key in self._until:
-            self._active[key] = self._active[key].changed(text=text)
-        elif sum(name == event for name, _ in self._until) >= OTHER_STORE_ALERTS_MAX:
+        if key not in self._until and sum(name == event for name, _ in self._until) >= OTHER_STORE_ALERTS_MAX:
             return []
         self._until[key] = unix + SHOWN_SECONDS
-        return self._begin(event, subject, text, unix, **fields)
+        return self._update(event, subject, alert, unix, **fields)
 
-    def _begin(self, event: str, subject: str, text: str, unix: float, /, **fields: Any) -> list[Log]:
+    def _update(self, event: str, subject: str, alert: Alert, unix: float, /, **fields: Any) -> list[Log]:
+        """Begin an alert, or bring its text up to date."""
+        if (active := self._active.get((event, subject))) is not None and active.text != alert.text:
+            self._active[event, subject] = alert.info(event, subject, active.since_unix)
+        return self._begin(event, subject, alert, unix, **fields)
+
+    def _begin(self, event: str, subject: str, alert: Alert, unix: float, /, **fields: Any) -> list[Log]:
         if (event, subject) in self._active:
             return []
-        self._active[event, subject] = WarningInfo(name=event, subject=subject, text=text, since_unix=max(0.0, unix))
-        return [log("warning", event, **fields, text=text)]
+        self._active[event, subject] = alert.info(event, subject, unix)
+        return [log("warning", event, **fields, text=alert.text)]
 
     def _end(self, event: str, subject: str, ending: str, /, **fields: Any) -> list[Log]:
         return [] if self._active.pop((event, subject), None) is None else [log("info", ending, **fields)]

@@ -7,6 +7,7 @@ from typing import Final
 from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core.sites import Sites
 from isles.proto.messages import SiteInfo
+from isles.proto.observability.alert import Alert
 from isles.proto.run_record import PRIVATE_SITES, RunRecord
 from isles.proto.sites import BY_EXAMPLES
 
@@ -24,59 +25,64 @@ SITE_ALERTS: Final = frozenset({"site.share_off", "site.cycling", "site.size_unc
 
 def site_alerts(
     sites: Sites, record: RunRecord, settings: RoutingSettings, *, num_cycles: int, active: set[tuple[str, str]]
-) -> dict[tuple[str, str], str]:
-    """Return the text of each alert that applies, by its name and site. `active` are those that applied before."""
+) -> dict[tuple[str, str], Alert]:
+    """Return each alert that applies, by its name and site. `active` are those that applied before."""
     if PRIVATE_SITES not in record.features:
         if not settings.min_sites and settings.site_weights == BY_EXAMPLES:
             return {}
-        text = (
-            f"--min-sites and --site-weights have no effect: run {record.run} was started without private data, or "
-            "by an earlier release. Start a new run with --private-data, or with private_data=True in a script."
+        alert = Alert(
+            f"--min-sites and --site-weights have no effect: run {record.run} was started without private data, or by "
+            "an earlier release.",
+            "Start a new run with --private-data, or with private_data=True in a script.",
         )
-        return {("sites.settings_unused", ""): text}
+        return {("sites.settings_unused", ""): alert}
     alerts = {}
     infos = [info for info in sites.infos(record) if not info.retired]
     remaining = sum(info.actual_share or 0.0 for info in infos)
     for info in infos:
         factor = SHARE_RESOLVED_FACTOR if ("site.share_off", info.site) in active else SHARE_FACTOR
-        alerts["site.share_off", info.site] = _share_text(info, remaining, factor) if num_cycles >= CYCLES_MIN else ""
-        alerts["site.cycling", info.site] = _passes_text(info)
-        alerts["site.size_unclear", info.site] = _size_text(info, sites)
-    return {key: text for key, text in alerts.items() if text}
+        if num_cycles >= CYCLES_MIN:
+            alerts["site.share_off", info.site] = _share_alert(info, remaining, factor)
+        alerts["site.cycling", info.site] = _passes_alert(info)
+        alerts["site.size_unclear", info.site] = _size_alert(info, sites)
+    return {key: alert for key, alert in alerts.items() if alert}
 
 
-def _share_text(info: SiteInfo, remaining: float, factor: float) -> str:
+def _share_alert(info: SiteInfo, remaining: float, factor: float) -> Alert | None:
     """Compare a site's shares. `remaining` is the actual share of all sites that are not retired."""
     intended = info.intended_share
     actual = (info.actual_share or 0.0) / remaining if remaining else None
     if intended is None or actual is None or intended / factor <= actual <= intended * factor:
-        return ""
+        return None
     cause = (
         "It was away, or is much slower than the others. Give it more workers, or smaller batches."
         if actual < intended
         else "Other sites were away, or are much slower. --min-sites holds the start until they have joined."
     )
-    return f"Site {info.site} has had {actual:.0%} of the influence on the model, instead of {intended:.0%}. {cause}"
+    problem = f"Site {info.site} has had {actual:.0%} of the influence on the model, instead of {intended:.0%}."
+    return Alert(problem, cause)
 
 
-def _passes_text(info: SiteInfo) -> str:
+def _passes_alert(info: SiteInfo) -> Alert | None:
     if info.passes is None or info.passes < PASSES_MAX:
-        return ""
-    return (
+        return None
+    return Alert(
         f"Site {info.site} has trained on its {info.num_examples:,} examples more than {PASSES_MAX:g} times, so the "
-        "model may memorise them. Watch that site's validation, and lower the budget if it gets worse."
+        "model may memorise them.",
+        "Watch that site's validation, and lower the budget if it gets worse.",
     )
 
 
-def _size_text(info: SiteInfo, sites: Sites) -> str:
+def _size_alert(info: SiteInfo, sites: Sites) -> Alert | None:
     if len(sizes := sites.declared_sizes(info.site)) > 1:
-        return (
+        return Alert(
             f"The workers of site {info.site} declare from {min(sizes):,} to {max(sizes):,} examples, and the largest "
-            "number counts. Workers that share a key are one site, so give each data set an invite of its own."
+            "number counts.",
+            "Workers that share a key are one site, so give each data set an invite of its own.",
         )
     if info.intended_share is not None and sites.lacks_size(info.site):
-        return (
-            f"Site {info.site} declares no number of examples, so it counts like the median site. Pass private_data="
-            "True and num_examples in its script, or give the broker --site-weights."
+        return Alert(
+            f"Site {info.site} declares no number of examples, so it counts like the median site.",
+            "Pass private_data=True and num_examples in its script, or give the broker --site-weights.",
         )
-    return ""
+    return None

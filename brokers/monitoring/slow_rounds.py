@@ -9,6 +9,7 @@ from typing import Final
 
 from isles.proto.lead import is_one_machine_quicker
 from isles.proto.messages import Straggler, SyncCosts, Timing
+from isles.proto.observability.alert import Alert
 
 LARGE_FRACTION: Final = 0.25
 """Share of the learners' time spent waiting at which the alert fires."""
@@ -85,12 +86,12 @@ def _transfer_seconds(costs: Sequence[SyncCosts]) -> float:
 
 def advice(
     times: RoundTimes, costs: Sequence[SyncCosts], stragglers: Mapping[str, Straggler], write_seconds: float
-) -> str:
+) -> Alert:
     """Explain a large share of waiting. `costs` are the transfer times of the learners that rounds wait for."""
     if needed := [name for name, one in stragglers.items() if one.needed_by]:
         slowest = max(needed, key=lambda name: stragglers[name].seconds)
         waiting = f"Workers wait for rounds {100 * times.waiting_fraction:.0f} % of the time."
-        return f"{waiting} {straggler_text(slowest, stragglers[slowest])}"
+        return Alert(waiting, straggler_text(slowest, stragglers[slowest]))
     if is_store_slow(write_seconds, costs, times.round_seconds):
         remedy = f"The broker's store takes {write_seconds:.2f} s to save a payload: use a faster disk or bucket."
     elif 2 * _transfer_seconds(costs) > times.round_seconds:
@@ -101,8 +102,8 @@ def advice(
     verdict = f"To finish sooner than one machine, they must be worth {break_even:.1f} machines per step."
     if is_one_machine_quicker(break_even, times.num_learners):
         verdict += " One machine alone is probably quicker."
-    return (
+    return Alert(
         f"Workers wait for rounds {100 * times.waiting_fraction:.0f} % of the time: a round takes "
-        f"{times.round_steps:.0f} steps ({times.round_seconds:.1f} s), and the run would otherwise get too few. "
-        f"{verdict} {remedy} A lower sync.min_rounds saves time, but may give a worse model."
+        f"{times.round_steps:.0f} steps ({times.round_seconds:.1f} s), and the run would otherwise get too few.",
+        f"{verdict} {remedy} A lower sync.min_rounds saves time, but may give a worse model.",
     )

@@ -48,6 +48,7 @@ from isles.proto.messages import (
     ShardsLeased,
     Welcome,
 )
+from isles.proto.observability.alert import Alert
 from isles.proto.round_plan import FIRST_LEAD_PROTOCOL, Lead
 from isles.proto.run_record import (
     ABSOLUTE_BUFFERS,
@@ -230,12 +231,13 @@ def _refuse_other_store(state: State, hello: Hello) -> tuple[Error, list[Log]]:
         )
         return Error(code="run", text=text), []
     run = state.record.run
-    text = (
+    alert = Alert(
         f"There are two runs with the name {run}: this broker's in store {state.store[:8]}, and that of {hello.role} "
-        f"{hello.id} in store {hello.store[:8]}. Check the address. If the other run is over or lost, {remedy}"
+        f"{hello.id} in store {hello.store[:8]}.",
+        f"Check the address. If the other run is over or lost, {remedy}",
     )
-    warned = state.alerts.record_other_store(hello.role, hello.id, run, hello.store, text, state.unix)
-    return Error(code="run", text=text), warned
+    warned = state.alerts.record_other_store(hello.role, hello.id, run, hello.store, alert, state.unix)
+    return Error(code="run", text=alert.text), warned
 
 
 def _welcome(state: State, session: Session, hello: Hello) -> Welcome:

@@ -15,6 +15,7 @@ from isles.brokers.base.sessions import Session
 from isles.brokers.routing.state import State
 from isles.brokers.store.index import QuarantineState, StoredRow
 from isles.proto.messages import Done, Error, Message, Offer, Pardon, Settle, Shards, Upload, WarningInfo
+from isles.proto.observability.alert import Alert
 
 REASON_MAX: Final = 1000
 """Characters of the outer's rejection reason to quote in messages."""
@@ -86,31 +87,28 @@ def quarantine_error(state: State, learner: str) -> Error | None:
     """Return the error to send to a learner, or None if it is not quarantined."""
     if not is_quarantined(state, learner):
         return None
-    return Error(code="quarantined", text=_reason_text(state, learner, state.index.quarantine_state(learner)))
+    return Error(code="quarantined", text=_alert(state, learner, state.index.quarantine_state(learner)).text)
 
 
 def quarantine_infos(state: State) -> tuple[WarningInfo, ...]:
     """Return the active quarantines as status warnings."""
     lasting = {learner: until for learner, until in state.quarantined.items() if state.unix < until}
     streaks = state.index.quarantine_states(lasting) if lasting else {}
+    seconds = state.settings.quarantine_seconds
     return tuple(
-        WarningInfo(
-            name="learner.quarantined",
-            subject=learner,
-            text=_reason_text(state, learner, streaks.get(learner)),
-            since_unix=max(0.0, until - state.settings.quarantine_seconds),
-        )
+        _alert(state, learner, streaks.get(learner)).info("learner.quarantined", learner, until - seconds)
         for learner, until in sorted(lasting.items(), key=lambda one: one[1])
     )
 
 
-def _reason_text(state: State, learner: str, streak: QuarantineState | None) -> str:
+def _alert(state: State, learner: str, streak: QuarantineState | None) -> Alert:
     streak = streak or QuarantineState()
     minutes = (state.quarantined[learner] - state.unix) / 60
-    return (
+    return Alert(
         f"Too many consecutive contributions of learner {learner} were rejected (last reason: "
-        f"{streak.reason[:REASON_MAX]}). Fix its training or data, then restart it in {minutes:.0f} min or after "
-        f"an operator runs `isles unquarantine {learner}`. The limit is broker.quarantine_rejections."
+        f"{streak.reason[:REASON_MAX]}).",
+        f"Fix its training or data, then restart it in {minutes:.0f} min or after an operator runs `isles "
+        f"unquarantine {learner}`. The limit is broker.quarantine_rejections.",
     )
 
 

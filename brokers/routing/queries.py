@@ -35,7 +35,6 @@ from isles.proto.messages import (
     Telemetry,
     Totals,
     VersionReply,
-    WarningInfo,
 )
 
 HISTORY_BYTES_MAX: Final = HEADER_BYTES_MAX // 4
@@ -164,11 +163,9 @@ def handle_ask_status(state: State, arrival: MessageArrived, message: AskStatus)
     status = status.changed(store_id=state.store, best=state.points.with_round(state.record, state.validations.best))
     if state.record is not None and (run_state := state.run_state) is not None:
         status = with_end(status, state.record, run_state)
-        text = state.validations.problem(state.record, status.totals.tokens_merged, status.totals.rounds_committed)
-        if text and not run_state.is_stopped_early:
-            warning = WarningInfo(
-                name="patience.ineffective", text=text, since_unix=max(0.0, state.unix - status.uptime_seconds)
-            )
+        alert = state.validations.problem(state.record, status.totals.tokens_merged, status.totals.rounds_committed)
+        if alert and not run_state.is_stopped_early:
+            warning = alert.info("patience.ineffective", "", state.unix - status.uptime_seconds)
             status = status.changed(warnings=(*status.warnings, warning)[:WARNINGS_MAX])
     if state.record is not None and state.has_sites:
         status = status.changed(

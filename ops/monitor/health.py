@@ -14,6 +14,7 @@ from isles.ops.monitor.series import Trends
 from isles.ops.monitor.view import WORKING_STATES, Finding, Health, RunView
 from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL
 from isles.proto.messages import LOSS_METRIC, Status
+from isles.proto.observability.alert import Alert
 from isles.proto.observability.data_metrics import WAIT_METRIC
 from isles.proto.observability.validation import LossTrend, early_stop_text
 
@@ -239,10 +240,10 @@ def _alerts(view: RunView, status: Status) -> Iterator[Finding]:
         text, remedy = f"{report.name} cannot start yet: {report.obstacle}", "It keeps trying."
         yield Finding("child.retrying", "warning", text, remedy, (report.name,))
     for alert in status.warnings:
-        text, stop, remedy = alert.text.partition(". ")
+        text, remedy = Alert.from_info(alert)
         is_expected = alert.name == "learner.alone" and sum(region.num_working for region in view.regions) <= 1
         subjects = (alert.subject,) if alert.subject else ()
-        finding = Finding(alert.name, "warning", text + stop.strip(), remedy, subjects, alert.since_unix)
+        finding = Finding(alert.name, "warning", text, remedy, subjects, alert.since_unix)
         if alert.name in BLOCKING_ALERTS:
             finding = replace(finding, level="critical")
         yield replace(finding, level="info") if is_expected else finding

@@ -36,6 +36,6 @@ def rounds_view(status: Status) -> RoundsView | None:
         steps=times.round_steps,
         seconds=times.round_seconds,
         waiting_fraction=times.waiting_fraction,
-        advice=advice(times, costs, slow, write_seconds) if times.is_waiting_long else "",
+        advice=advice(times, costs, slow, write_seconds).text if times.is_waiting_long else "",
         stragglers=stragglers,
     )

@@ -6,7 +6,7 @@ from typing import Final
 
 from isles.proto.messages import Message, VersionReply
 from isles.proto.observability.logs import Logger
-from isles.proto.transport.link_state import LinkState, TcpSample, closed_ports_text
+from isles.proto.transport.link_state import LinkState, TcpSample, closed_ports_alert
 
 BBR_COMMAND: Final = "sysctl -w net.ipv4.tcp_congestion_control=bbr"
 LOSS_FRACTION_MIN: Final = 1e-4
@@ -51,7 +51,7 @@ class LinkWarnings:
         if link.closed_ports != self._closed_ports:
             self._closed_ports = link.closed_ports
             if link.closed_ports:
-                text = closed_ports_text(f"This {self._role}", link.closed_ports)
+                text = closed_ports_alert(f"This {self._role}", link.closed_ports).text
                 self._log.warning("port.closed", endpoints=list(link.closed_ports), text=text)
             else:
                 self._log.info("port.opened")

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from isles.proto.messages import Channel
+from isles.proto.observability.alert import Alert
 
 CLOSED_SECONDS: Final = 15.0
 """Time for which only control must be open before another port counts as closed. It allows for two connect timeouts,
@@ -43,11 +44,11 @@ class LinkState:
     """A recent sample of the bulk connection, on Linux."""
 
 
-def closed_ports_text(who: str, endpoints: Sequence[str]) -> str:
-    return (
-        f"{who} cannot connect to {' and '.join(endpoints)}, although its control connection works. Until all three "
-        "connections open, its work arrives late or not at all. Check the firewall, port forwarding or proxy on that "
-        "path; no restart is needed."
+def closed_ports_alert(who: str, endpoints: Sequence[str]) -> Alert:
+    return Alert(
+        f"{who} cannot connect to {' and '.join(endpoints)}, although its control connection works.",
+        "Until all three connections open, its work arrives late or not at all. Check the firewall, port forwarding "
+        "or proxy on that path; no restart is needed.",
     )
 
 

@@ -56,6 +56,7 @@ from isles.proto.messages import (
     Status,
     VersionInfo,
     VersionReply,
+    WarningInfo,
     pack,
     unpack,
 )
@@ -73,6 +74,13 @@ MESSAGES_BY_NAME: dict[str, Message] = {
         run="main", broker_incarnation="cc" * 8, uptime_seconds=1.0, progress=0.0, has_private_data=False
     ),
     "status_named": Status(run="main", broker_incarnation="cc" * 8, uptime_seconds=1.0, progress=0.0, name="second"),
+    "status_remedy": Status(
+        run="main",
+        broker_incarnation="cc" * 8,
+        uptime_seconds=1.0,
+        progress=0.0,
+        warnings=(WarningInfo(name="store.filling", text="Full. Free it.", since_unix=1.0, remedy="Free it."),),
+    ),
     "shards_in_groups": Shards(
         num_wanted=3,
         num_shards=20,

@@ -160,7 +160,7 @@ def test_stretches_are_counted_anew_from_a_rollback(broker):
 
 def test_a_patience_that_cannot_end_the_run_is_named(broker):
     assert not Validations(broker.index, patience=3).problem(run_of(0), 200, 20)
-    assert "no validation loss" in Validations(broker.index, patience=3).problem(run_of(0), 300, 30)
-    assert "has 10 stretches" in Validations(broker.index, patience=50).problem(run_of(0), 10, 1)
+    assert "no validation loss" in Validations(broker.index, patience=3).problem(run_of(0), 300, 30).text
+    assert "has 10 stretches" in Validations(broker.index, patience=50).problem(run_of(0), 10, 1).text
     assert not Validations(broker.index, patience=50).problem(run_of(10), 10, 1)
     assert not Validations(broker.index, patience=50).problem(run_of(None), 10, 1)

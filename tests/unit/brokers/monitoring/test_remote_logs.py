@@ -66,6 +66,7 @@ def test_repeated_crashes_raise_an_alert_with_the_last_error(broker):
         send(broker, number, CRASH.changed(text=f"error {number}"))
         [alert] = status_of(broker).warnings
         assert (alert.name, alert.subject, alert.text[-7:]) == ("child.crashing", "tokyo-1", f"error {number}")
+        assert alert.remedy == f"Check its log there. Last crash: error {number}"
     broker.advance(SHOWN_SECONDS)
     assert not status_of(broker).warnings
 

@@ -10,6 +10,8 @@ from unittest import mock
 import pytest
 from rich.console import Console
 
+from isles.brokers.base.limits import RoutingSettings
+from isles.brokers.monitoring.alerts import Alerts
 from isles.ops.cli import main
 from isles.ops.dashboard.exporter import render as render_metrics
 from isles.ops.monitor.client import running_broker
@@ -277,6 +279,20 @@ def with_alert(status, name):
 def test_only_check_fails_on_a_critical_verdict(healthy, answer, alert, flags, code):
     answer(with_alert(healthy, alert))
     assert main.run(["status", "--broker", "mock", *flags]) == code
+
+
+def test_a_cause_of_several_sentences_is_not_taken_for_the_remedy(healthy):
+    alerts = Alerts(RoutingSettings())
+    [logged] = alerts.record_checkpoint(0, "No space. Errno 28", 990.0)
+    [alert] = alerts.infos()
+    [finding] = view_of(healthy.changed(warnings=(alert,))).health.findings
+    assert finding.text == "The outer cannot checkpoint fragment 0: No space. Errno 28."
+    assert alert.text == logged.fields["text"] == f"{finding.text} {finding.remedy}"
+
+
+def test_the_remedy_of_a_released_broker_follows_the_first_sentence(healthy):
+    [finding] = view_of(with_alert(healthy, "store.unavailable")).health.findings
+    assert (finding.text, finding.remedy) == ("S3 says ExpiredToken.", "Renew the key.")
 
 
 @pytest.mark.parametrize(("name", "verdict"), [("store.unavailable", "critical"), ("store.deletes_refused", "warning")])

@@ -1,0 +1,35 @@
+"""The words of an alert: its problem and its remedy. Pure."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from isles.proto.messages import WarningInfo
+
+
+class Alert(NamedTuple):
+    problem: str
+    """One sentence, which can serve as a headline."""
+    remedy: str
+    """What to do, with the details that help to choose."""
+
+    @classmethod
+    def from_text(cls, text: str) -> Alert:
+        """Take the first sentence as the problem. This is for texts that come in one piece, such as an error's."""
+        problem, stop, remedy = text.partition(". ")
+        return cls(problem + stop.strip(), remedy)
+
+    @classmethod
+    def from_info(cls, info: WarningInfo) -> Alert:
+        """Read an alert of a status. Brokers and relays before 0.9.0 send only its text."""
+        if not info.remedy:
+            return cls.from_text(info.text)
+        return cls(info.text.removesuffix(info.remedy).rstrip(), info.remedy)
+
+    @property
+    def text(self) -> str:
+        return f"{self.problem} {self.remedy}" if self.remedy else self.problem
+
+    def info(self, name: str, subject: str, since_unix: float) -> WarningInfo:
+        since_unix = max(0.0, since_unix)
+        return WarningInfo(name=name, subject=subject, text=self.text, since_unix=since_unix, remedy=self.remedy)
