@@ -18,6 +18,7 @@ from isles.ops.admin.reconfigure import (
 )
 from isles.ops.cli.options import (
     HeadedOption,
+    SettingOption,
     Timeout,
     load_config,
     set_option,
@@ -30,6 +31,7 @@ from isles.ops.monitor.client import find_endpoint, key_option
 from isles.ops.run_dir import RunFolder
 from isles.ops.settings import LogSettings
 from isles.proto.config.loader import Config, Override
+from isles.proto.config.settings import RunSettings
 from isles.proto.run_record import RunRecord
 
 SECTIONS: Final = ("run", "sync", "log")
@@ -39,12 +41,15 @@ TEXT: Final = """Change the budget or learning rate of a run, or the sync settin
 RUN is the folder of `isles up`, running or stopped. For other runs, pass --broker, or --store if the broker is stopped.
 
 The budget and the learning rate can change while the run goes on, and running processes follow them. A larger budget
-reopens a finished run, as does the same one after `isles finish`. Start again the processes that have exited.
+reopens a finished run. To undo `isles finish`, use the command that it printed, which repeats the budget in tokens or
+rounds. Then start again the processes that have exited.
 
 For sync settings, stop all processes first and restart them afterwards. Every one can change except the number of
 fragments. Pending contributions are still merged, workers resume from their checkpoints, and earlier versions can still
 be replayed.
 """
+TOKENS_HELP: Final = "New total budget in merged tokens, also for a run that was started with --epochs."
+ROUNDS_HELP: Final = "New total budget in committed rounds, for a run that was started with --rounds."
 
 
 def build(name: str) -> click.Command:
@@ -67,7 +72,8 @@ def build(name: str) -> click.Command:
             metavar="DIR|URL",
             help="The store folder or index URL of the stopped broker.",
         ),
-        *setting_options("run", "Run", own="change", only=("tokens", "rounds")),
+        SettingOption("run.tokens", RunSettings, "--tokens", "Run", TOKENS_HELP),
+        SettingOption("run.rounds", RunSettings, "--rounds", "Run", ROUNDS_HELP),
         # Not a setting: the file or variable that started the run must not undo a later change.
         HeadedOption(
             ["--learning-rate", "--lr"],

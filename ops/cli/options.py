@@ -58,7 +58,8 @@ class _RepeatedFlag(Override):
 class SettingOption(click.Option):
     """The option for one setting. Its value stays a string until the section is validated."""
 
-    def __init__(self, key: str, model: type[BaseModel], flag: str, heading: str) -> None:
+    def __init__(self, key: str, model: type[BaseModel], flag: str, heading: str, text: str = "") -> None:
+        """`text` replaces the setting's own help."""
         section, _, name = key.partition(".")
         self.key = key
         self.flag = flag
@@ -73,9 +74,9 @@ class SettingOption(click.Option):
             multiple=schema.get("separator") == "\n",
             type=None if is_switch else str,
             metavar=None if is_switch else _metavar(schema),
-            help=_help_text(model, name),
+            help=text or _help_text(model, name),
         )
-        self.brief_help = _help_text(model, name, is_brief=True)
+        self.brief_help = text or _help_text(model, name, is_brief=True)
 
 
 class HeadedOption(click.Option):
