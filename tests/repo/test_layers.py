@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from graphlib import TopologicalSorter
@@ -36,6 +37,19 @@ PURE_MODULES = (
     "workers.learner.sync.events",
     "workers.learner.sync.state_machine",
 )
+PURE_DOCSTRING = re.compile(r'"""(?:(?!""").)*?\b(pure|(no|without)\s+I/O)\b', re.DOTALL | re.IGNORECASE)
+UNCHECKED = {
+    "isles.ops.chaos.descriptions",
+    "isles.ops.doctor.findings",
+    "isles.ops.follow.ending",
+    "isles.ops.launcher.failure_text",
+    "isles.ops.launcher.step_notice",
+    "isles.ops.monitor.health",
+    "isles.ops.monitor.view_builder",
+    "isles.workers.learner.comm.delta_encoding",
+    "isles.workers.trainer.data.streaming.sample",
+}
+"""These do no I/O, but import a forbidden module: for a type, for arithmetic, or through another module."""
 
 
 def pure_contract(project: dict[str, Any]) -> dict[str, Any]:
@@ -52,14 +66,25 @@ def linked(root, project, tmp_path):
     return tmp_path
 
 
-def test_the_import_contracts_hold(root: Path, linked: Path) -> None:
+@pytest.fixture
+def declared_pure(root, package_files):
+    """The modules whose docstrings promise that they do no I/O."""
+    paths = [path.relative_to(root) for path in package_files if PURE_DOCSTRING.match(path.read_text())]
+    return {".".join(("isles", *path.with_suffix("").parts)) for path in paths} - UNCHECKED
+
+
+def test_the_import_contracts_hold(root: Path, linked: Path, declared_pure: set[str]) -> None:
+    start = "source_modules = [\n"
+    before, after = (root / "pyproject.toml").read_text().split(start)
+    added = "".join(f'"{name}",' for name in sorted(declared_pure))
+    (linked / "pyproject.toml").write_text(before + start + added + after)
     result = subprocess.run(
         [
             Path(sys.executable).with_name("lint-imports"),
             "--no-logo",
             "--no-cache",
             "--config",
-            root / "pyproject.toml",
+            linked / "pyproject.toml",
         ],
         cwd=linked,
         capture_output=True,
@@ -69,10 +94,10 @@ def test_the_import_contracts_hold(root: Path, linked: Path) -> None:
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-def test_every_pure_module_is_under_the_contract(project: dict[str, Any]) -> None:
+def test_every_pure_module_is_under_the_contract(project: dict[str, Any], declared_pure: set[str]) -> None:
     contracted = pure_contract(project)["source_modules"]
-    missing = sorted({f"isles.{name}" for name in PURE_MODULES} - set(contracted))
-    assert missing == [], "add them to source_modules of the contract on state machines in pyproject.toml"
+    missing = sorted({f"isles.{name}" for name in PURE_MODULES} - set(contracted) - declared_pure)
+    assert missing == [], 'say "Pure" in their docstrings'
 
 
 LIST_IMPORTS = """
