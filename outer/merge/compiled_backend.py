@@ -1,6 +1,7 @@
 """The backend for large fragments of parameters. It has the results of `numpy_backend`, and uses it for rare cases.
 
-Screening decompresses a payload and measures its tensors. The merge reuses both, if the payload cache had room.
+Screening decompresses a payload and measures its tensors. The merge reuses both, if the payload cache had room:
+about half a byte per value and contribution. Screening with `outer.max_negative_cosine` uses numpy.
 """
 
 from __future__ import annotations

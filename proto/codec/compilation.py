@@ -3,6 +3,9 @@
 Without `fastmath`, LLVM neither reorders sums nor fuses multiplications with additions, so every processor gives the
 same bits.
 
+No compiler needs to be installed. Kernels are cached in the first writable folder of NUMBA_CACHE_DIR, the package's
+`__pycache__` and the user's cache folder.
+
 numba does not invalidate its cache when a callee in another file changes. So a kernel's callees share its file, and
 nothing here may affect a result.
 """

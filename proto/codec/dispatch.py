@@ -1,4 +1,7 @@
-"""The codecs' entry points. Large vectors go to the compiled kernels and others to numpy, with equal results."""
+"""The codecs' entry points. Large vectors go to the compiled kernels and others to numpy, with equal results.
+
+The kernels encode only the step codecs with packed levels, which are those below S = 1.6.
+"""
 
 from __future__ import annotations
 

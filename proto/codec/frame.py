@@ -13,6 +13,9 @@
         28     4  CRC-32 of the 28 bytes above
         32        zstd frame with content size and checksum, up to the end of the payload
 
+`registry` has each codec's layout of the frame's content. That content is the same on every machine, but its compressed
+bytes depend on the build of zstd.
+
 The header's checksum matters: with small fragments two codecs may need the same number of raw bytes, and one flipped
 bit of the codec id would go unnoticed. Sizes are compared before anything is allocated for them, because the
 decompressor trusts the size that a frame declares.

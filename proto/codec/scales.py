@@ -2,7 +2,7 @@
 
 Scales are stored as float16 with one shared power-of-two exponent that puts the largest near the top of the float16
 range. A payload thus covers 29 binades below its largest scale at any magnitude. Plain float16 would lose precision
-below 6e-5, a typical size for deltas.
+below 6e-5, a typical size for deltas. A block whose scale is below the payload's range is sent as zeros.
 """
 
 from __future__ import annotations
