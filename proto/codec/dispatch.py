@@ -19,8 +19,8 @@ from isles.proto.codec.parallel import run_spans
 from isles.proto.codec.registry import packed_codec
 from isles.proto.runtime.cores import available_cores
 
-LARGE_VALUES: Final = 1 << 23
-"""Size from which the kernels repay loading numba, which takes about a second and 100 MB, within a few rounds."""
+LARGE_VALUES: Final = 1 << 21
+"""Size from which the kernels repay loading numba, about a second and 100 MB, within a few rounds of 16 fragments."""
 
 
 def uses_kernels(num_values: int) -> bool:
