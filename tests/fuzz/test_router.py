@@ -16,6 +16,7 @@ from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     Accepted,
     BlobRef,
+    BudgetRaised,
     Channel,
     Chunk,
     Commit,
@@ -33,6 +34,7 @@ from isles.proto.messages import (
     MergeRecord,
     Message,
     Offer,
+    RaiseBudget,
     Stored,
     Upload,
     VersionInfo,
@@ -172,6 +174,11 @@ class HonestClients:
         self.outer.join()
         self.version = 0
 
+    def reopen_run(self) -> None:
+        admin = self.broker.client("operator", "admin", key="a" * 40)
+        admin.join()
+        assert isinstance(admin.ask(RaiseBudget(budget=self.broker.router.state.record.budget)), BudgetRaised)
+
     def run_round(self) -> None:
         answer = self.outer.ask(Lease(fragments=(0, 1)))
         assert isinstance(answer, Leased)
@@ -249,7 +256,11 @@ def fuzz(seed: int, num_acts: int, run_record: RunRecord, mutator: Mutator, samp
     hostile = [HostileClient(broker, letter, mutator, known, samples) for letter in "wwvvr"]
     broker.is_disk_slow = True
     for number in range(num_acts):
-        rng.choice(hostile).act()
+        client = rng.choice(hostile)
+        client.act()
+        if broker.router.state.ending.is_finished:
+            assert client.letter == "v", "only an operator's key may finish the run"
+            honest.reopen_run()
         check_bounds(broker)
         if number % 40 == 0:
             honest.run_round()
