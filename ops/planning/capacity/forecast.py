@@ -103,7 +103,7 @@ def planned_round(settings: PlanSettings, progress: float, codec: str, *, is_whi
     head = VersionInfo(fragment=0, version=0, parameters_digest=digest_of(b""))
     plan = _plan(settings, codec, is_whitened=is_whitened)
     return RoundInputs(
-        settings.sync,
+        settings.sync.model_copy(update={"num_fragments": settings.num_fragments}),
         Budget.model_construct(tokens=num_tokens),
         head.changed(tokens_total=round(progress * num_tokens)),
         contributions=(),
