@@ -12,6 +12,7 @@ from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.base.relay_limits import RelayingSettings
 from isles.brokers.relay.state import RelayState
 from isles.proto.codec import bound_bytes
+from isles.proto.codec.dispatch import LARGE_VALUES
 from isles.proto.messages import (
     BlobRef,
     Channel,
@@ -114,6 +115,11 @@ def test_an_explicit_or_stored_count_wins_and_a_small_model_keeps_the_presets(pr
 )
 def test_a_default_run_has_at_least_16_fragments_from_four_million_parameters_on(sizes, count):
     assert choose_num_fragments(sizes, SyncSettings()) == count
+
+
+@pytest.mark.parametrize("millions", [34, 135, 1000])
+def test_the_fragments_of_a_mid_sized_model_are_large_enough_for_the_kernels(millions):
+    assert millions * 10**6 / choose_num_fragments([10**6] * millions, SyncSettings()) >= LARGE_VALUES
 
 
 @pytest.mark.parametrize("codec", ["fp32", "bf16", "int8", "int4", "step0.5", "step2.5"])
