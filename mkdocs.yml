@@ -26,7 +26,6 @@ nav:
   - Start:
       - tutorial.md
       - when-to-use.md
-      - recipes.md
       - platforms.md
   - Train:
       - guides/fine-tuning.md

@@ -155,7 +155,7 @@ JOBS = {
 
 
 def test_every_installation_command_has_a_job():
-    pages = [ROOT / name for name in ("README.md", "docs/README.md", "docs/tutorial.md", "docs/recipes.md")]
+    pages = [ROOT / name for name in ("README.md", "docs/README.md", "docs/tutorial.md")]
     text = "\n".join(path.read_text(encoding="utf-8") for path in (*pages, *ROOT.glob("docs/guides/*.md")))
     assert set(re.findall(r"(?:pip|make) install[^`\n]*", text)) == set(JOBS)
 
