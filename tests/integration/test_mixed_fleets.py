@@ -28,6 +28,7 @@ def test_a_very_slow_worker_is_a_straggler_and_does_not_spoil_the_model():
     assert loss <= 1.15 * found["1 fast alone"][0]
 
 
+@pytest.mark.timeout(3600)
 @pytest.mark.soak
 @pytest.mark.parametrize("num_steps", [300, 1200])
 def test_mixed_fleets_end_near_the_loss_of_their_fast_workers(num_steps):

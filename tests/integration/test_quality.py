@@ -331,6 +331,7 @@ def test_real_workers_that_outrun_the_outer_get_their_rounds_and_a_low_loss(work
     assert float(rounds) >= 10, output
 
 
+@pytest.mark.timeout(3600)
 @pytest.mark.soak
 def test_fine_tunes_match_one_worker_at_the_default_rate_but_only_data_parallel_at_a_tuned_one():
     import pydoc_data.topics
@@ -415,6 +416,7 @@ def test_every_row_keeps_its_ceiling_though_muon_many_learners_and_skewed_labels
     assert [row for row in rows if not row[-2] <= row[-1]] == []
 
 
+@pytest.mark.timeout(3600)
 @pytest.mark.soak
 def test_real_processes_on_slow_links_match_data_parallel():
     table = run("wan/loss.py", "--only=isles", "--only=data-parallel")
