@@ -34,7 +34,7 @@ from isles.proto.automatic import (
 )
 from isles.proto.messages import Averages, Contribution, LearnerInfo, MergeRecord, SyncCosts, VersionInfo
 from isles.proto.run_record import INTERVAL_STEPS_MAX, Budget, SyncSettings
-from isles.proto.sizing import bits_of
+from isles.proto.sizing import FRAGMENT_VALUES, UNSPLIT_FRAGMENTS, bits_of
 
 FREE_INTERVAL_MAX: Final = 48
 """H late in a long run, even if synchronising costs nothing."""
@@ -203,7 +203,8 @@ class RoundInputs:
                 return _transfer_seconds(costs) / self.largest_share
             return costs.link_seconds
 
-        return _slowest(self.learners, seconds, SLOW_LINK_SECONDS / self.largest_share)
+        num_parts = min(1 / self.largest_share, max(UNSPLIT_FRAGMENTS, self.num_model_values / FRAGMENT_VALUES))
+        return _slowest(self.learners, seconds, num_parts * SLOW_LINK_SECONDS)  # a finer split excuses no slower link
 
     # -------------------------------------------------------------------------------------------------------- interval
 

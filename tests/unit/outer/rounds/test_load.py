@@ -18,11 +18,13 @@ SECONDS_PER_VALUE = 0.125
 
 @pytest.fixture
 def make_outer(make_harness):
-    def make(sizes, num_outers=1, num_merges=1):
+    def make(sizes, num_outers=1, num_merges=1, **options):
         load, sync, harnesses = OuterLoad(sizes, num_merges), SyncSettings(num_fragments=len(sizes)), []
         for fragment in range(len(sizes)):
             harness = make_harness(has_lease=False)
-            harness.rounds = RoundStateMachine(fragment, sync, Budget(tokens=10**9), features=AUTOMATIC, load=load)
+            harness.rounds = RoundStateMachine(
+                fragment, sync, Budget(tokens=10**9), features=AUTOMATIC, load=load, **options
+            )
             harness.handle(LeaseGranted(1))
             if fragment % num_outers:
                 harness.handle(LeaseLost())
@@ -91,3 +93,13 @@ def test_a_joiner_lengthens_the_interval_but_an_embedding_does_not(
     learners = [make_learner("a", costs=costs), make_learner("b", step_seconds=step_seconds)]
     rows = [make_contribution("a", base_version=5), make_contribution("b", base_version=base_version)]
     assert make_outer(EMBEDDING)[0].merge_all(rows, learners, version=5).recipe.interval_steps == interval
+
+
+@pytest.mark.parametrize(("count", "millions", "interval"), [(4, 100, 50), (16, 100, 50), (16, 1100, 200)])
+def test_more_fragments_do_not_let_one_slow_link_lengthen_the_interval(
+    make_outer, make_learner, make_contribution, count, millions, interval
+):
+    links = {"a": 1, "b": 1, "c": 999}
+    learners = [make_learner(name, step_seconds=1, costs=SyncCosts(link_seconds=one)) for name, one in links.items()]
+    outer = make_outer([1] * count, num_model_values=millions * 10**6)[0]
+    assert outer.merge_all(list(map(make_contribution, links)), learners).recipe.interval_steps == interval
