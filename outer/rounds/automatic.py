@@ -123,6 +123,8 @@ class RoundInputs:
     """Whether they take their steps only after the versions have arrived."""
     keeps_fast_steps: bool = False
     """Whether learners count by their speed, as in runs since 0.9.0."""
+    versions_undone: int = 0
+    """Versions that `head` leaves out because of rollbacks. The contributions' bases include them."""
 
     def complete(self, recipe: MergeRecord) -> MergeRecord:
         """Add the choices for the automatic features of `recipe`."""
@@ -188,7 +190,8 @@ class RoundInputs:
     def _is_one_catching_up(self) -> bool:
         """Whether a learner still loads the model, or trains several versions behind."""
         is_loading = any(one.is_live and not one.step_seconds for one in self.learners)
-        return is_loading or any(self.head.version - one.base_version > 1 for one in self.contributions)
+        newest = self.head.version + self.versions_undone
+        return is_loading or any(newest - one.base_version > 1 for one in self.contributions)
 
     @property
     def _round_trips_seconds(self) -> float:

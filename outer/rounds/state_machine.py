@@ -544,6 +544,7 @@ class RoundStateMachine:
                 waits_first=self._waits_first,
                 stragglers=stragglers,
                 keeps_fast_steps=self._keeps_fast_steps,
+                versions_undone=self._head.version - scheduled_head.version,
             ).complete(recipe)
         self._plan = Plan(self.fragment, self.epoch, self._head, contributions, recipe)
         self.state, self._merging_since = State.MERGING, now

@@ -7,7 +7,7 @@ from isles.outer.rounds.load import OuterLoad
 from isles.outer.rounds.state_machine import RoundStateMachine
 from isles.proto.automatic import AUTOMATIC
 from isles.proto.messages import Committed, SyncCosts
-from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.run_record import Budget, Rollback, SyncSettings
 from isles.workers.learner.sync.costs import CostMeter
 
 EMBEDDING = [73] + [1] * 23
@@ -103,3 +103,10 @@ def test_more_fragments_do_not_let_one_slow_link_lengthen_the_interval(
     learners = [make_learner(name, step_seconds=1, costs=SyncCosts(link_seconds=one)) for name, one in links.items()]
     outer = make_outer([1] * count, num_model_values=millions * 10**6)[0]
     assert outer.merge_all(list(map(make_contribution, links)), learners).recipe.interval_steps == interval
+
+
+def test_a_learner_that_is_behind_is_noticed_after_a_rollback(make_outer, make_learner, make_contribution):
+    rollback = Rollback(versions=(10,) * 4, at_round=40, to_round=0, tokens_undone=0, rounds_undone=40, unix=0)
+    rows, learners = [make_contribution("a", base_version=13)], [make_learner("a", costs=SyncCosts(link_seconds=12))]
+    outer = make_outer([24] * 4, rollback=rollback)[0]
+    assert outer.merge_all(rows, learners, version=15).recipe.interval_steps == 240
