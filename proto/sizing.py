@@ -27,6 +27,8 @@ STREAMED_FRAGMENTS: Final = 16
 """Fewest fragments without a preset. Each version is then back early in its interval, even on a full link."""
 STREAMED_VALUES_MIN: Final = 4_000_000
 """Model size from which that applies. In a smaller one, each fragment's messages and writes cost too much."""
+FRAGMENT_VALUES_MIN: Final = 1 << 14
+"""No fragment is added for fewer values. It would shorten no round, and a lone bias has too noisy a norm to screen."""
 
 VALUE_BYTES: Final = 4
 STATE_PARTS: Final = 3
@@ -84,14 +86,15 @@ def choose_num_fragments(tensor_sizes: Sequence[int], sync: SyncSettings) -> int
     """Return the fragment count of a new run whose trainable tensors have these sizes.
 
     An explicit count wins. Otherwise a tensor of at least the target size gets its own fragment, and the others fill
-    fragments of about that size. The result is at least the preset's count or STREAMED_FRAGMENTS, if there are that
-    many tensors.
+    fragments of about that size. The result is at least the preset's count or STREAMED_FRAGMENTS, if the tensors
+    can fill that many.
     """
     if sync.has_explicit_fragments:
         return sync.num_fragments
     total, count = sum(tensor_sizes), sync.num_fragments
     if total >= STREAMED_VALUES_MIN and "preset" not in sync.model_fields_set:
-        count = STREAMED_FRAGMENTS
+        num_filled = sum(min(size, FRAGMENT_VALUES_MIN) for size in tensor_sizes) // FRAGMENT_VALUES_MIN
+        count = max(count, min(STREAMED_FRAGMENTS, num_filled))
     if total > UNSPLIT_FRAGMENTS * FRAGMENT_VALUES:
         target = max(FRAGMENT_VALUES, math.ceil(total / FRAGMENTS_TARGET))
         count = max(count, math.ceil(sum(min(size, target) for size in tensor_sizes) / target))

@@ -117,6 +117,13 @@ def test_a_default_run_has_at_least_16_fragments_from_four_million_parameters_on
     assert choose_num_fragments(sizes, SyncSettings()) == count
 
 
+@pytest.mark.parametrize(
+    ("sizes", "count"), [([2**20, 1024] * 6 + [1024, 1], 6), ([10**7, 64, 64, 8, 8, 1], 4), ([4096] * 1000, 16)]
+)
+def test_no_fragment_is_added_for_a_few_biases(sizes, count):
+    assert choose_num_fragments(sizes, SyncSettings()) == count
+
+
 @pytest.mark.parametrize("millions", [34, 135, 1000])
 def test_the_fragments_of_a_mid_sized_model_are_large_enough_for_the_kernels(millions):
     assert millions * 10**6 / choose_num_fragments([10**6] * millions, SyncSettings()) >= LARGE_VALUES
