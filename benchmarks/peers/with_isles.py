@@ -86,7 +86,8 @@ def sync_settings(options: Mapping[str, str], **more: Any) -> SyncSettings:
         more["preset"] = options["preset"]
     if "fragments" in options:
         more["num_fragments"] = int(options["fragments"])
-    return SyncSettings(**more)
+    sync = SyncSettings(**more)
+    return sync.model_copy(update={"num_fragments": sync.num_fragments})  # at every size: the results divide by it
 
 
 def codec_text(options: Mapping[str, str]) -> str:

@@ -120,6 +120,14 @@ def test_isles_cost_is_divided_by_the_number_of_syncs() -> None:
     assert cost_of_isles(isles(), [record, record], Plan(**PLAN), 1).wall == 4.0
 
 
+def test_a_large_model_has_the_fragments_by_which_its_cost_is_divided() -> None:
+    from benchmarks.peers.with_isles import sync_settings
+    from isles.proto.sizing import choose_num_fragments
+
+    sync = sync_settings({})
+    assert choose_num_fragments([10**6] * 100, sync) == sync.num_fragments
+
+
 def test_lost_time_is_the_excess_over_the_baseline() -> None:
     from benchmarks.peers.failures import loss_of
     from benchmarks.peers.plan import Plan
