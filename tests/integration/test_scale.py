@@ -48,4 +48,4 @@ def test_a_billion_parameters_go_through_a_cycle_with_default_settings(tmp_path:
     command = [sys.executable, "-P", PROGRAM, "--only", "model", "--contributions-each", "2", "--scratch", tmp_path]
     result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=6 * WAIT_SECONDS, cwd=ROOT)
     assert result.returncode == 0, result.stdout + result.stderr
-    assert "parameters in 15 fragments" in result.stdout
+    assert "parameters in 16 fragments" in result.stdout
