@@ -21,7 +21,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is 
 from benchmarks.convergence.measurement import configure_process
 from benchmarks.convergence.results import Results
 from benchmarks.convergence.simulator import RoundTime
-from benchmarks.quality.speed_up import DEEP_RATES, IMAGES, Cell, Study
+from benchmarks.quality.speed_up import DEEP_RATES, IMAGES, LENGTHS, Cell, Study
 
 FAST: Final = RoundTime(step_seconds=0.1, model_steps=1, overhead_steps=2)
 LINKS: Final = {"fast": FAST, "slow": replace(FAST, model_steps=48, overhead_steps=1)}
@@ -33,7 +33,9 @@ def table(study: Study, workloads: Sequence[str], workers: Sequence[int], num_st
     for workload, count, link in product(workloads, workers, LINKS):
         loss, worth, speed_up = study.measure(Cell(workload, count, num_steps, LINKS[link]))
         excess = loss / study.best_loss(workload, count, num_steps) - 1
-        yield f"| {workload} | {count} | {link} | {loss:.3f} | {100 * excess:+.1f} % | {worth:.1f} | {speed_up:.1f} |"
+        bound = "" if any(study.best_loss(workload, 1, steps) <= loss for steps in LENGTHS) else "over "
+        figures = f"{loss:.3f} | {100 * excess:+.1f} % | {bound}{worth:.1f} | {bound}{speed_up:.1f}"
+        yield f"| {workload} | {count} | {link} | {figures} |"
 
 
 def main() -> None:

@@ -77,14 +77,19 @@ class Figures(NamedTuple):
 
 
 def steps_alone(loss: float, loss_after: Callable[[int], float]) -> float:
-    """Return the steps that one machine needs for a loss, given its final loss in a run of any length."""
+    """Return the steps that one machine needs for a loss, given its final loss in a run of any length.
+
+    If no run reaches that loss, return the steps of the best run, which are a lower bound.
+    """
     curve = []
     for num_steps in LENGTHS:
         curve.append((num_steps, loss_after(num_steps)))
         if curve[-1][1] <= loss:
             break
+    else:
+        return min(curve, key=lambda point: point[1])[0]
     if (steps := steps_to_reach(loss, curve)) is None:
-        raise ValueError(f"the loss {loss:.3f} lies outside one machine's runs of {LENGTHS[0]} to {LENGTHS[-1]} steps")
+        raise ValueError(f"the loss {loss:.3f} is above one machine's after {LENGTHS[0]} steps")
     return steps
 
 

@@ -79,3 +79,17 @@ def speed_ups(workload, workers, steps, **options):
 def test_a_slow_link_makes_a_tiny_run_slower_than_one_machine():
     fast, slow = speed_ups("deep-gpt", 2, 40, rate_factors=[1])
     assert 0 < slow < min(1, fast)
+
+
+def test_a_loss_that_one_machine_never_reaches_counts_as_its_best_run():
+    from benchmarks.quality.speed_up import steps_alone
+
+    assert steps_alone(0.5, lambda steps: 1 + abs(steps - 800)) == 800
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(7200)
+def test_eight_workers_keep_their_published_speed_ups():
+    fast, slow = speed_ups("deep-gpt", 8, 3200)
+    assert fast >= 0.85 * 6.2
+    assert slow >= 0.85 * 4.0
