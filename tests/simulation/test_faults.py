@@ -88,6 +88,7 @@ def test_random_faults_lose_no_work(block: int) -> None:
     check(map(run_seed, range(block * SEEDS_PER_BLOCK, (block + 1) * SEEDS_PER_BLOCK)))
 
 
+@pytest.mark.timeout(7200)  # the blocks take 40 minutes together, so they run late
 @pytest.mark.soak
 @pytest.mark.parametrize("block", range(SOAK_SEEDS // 100))
 def test_random_faults_lose_no_work_soak(block: int) -> None:
