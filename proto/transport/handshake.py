@@ -140,6 +140,8 @@ class HandshakeState:
 
     def probed(self, *, has_keys: bool) -> None:
         """Record whether the probe found a broker that requires keys."""
+        if not self.wants_probe:  # a handshake has proved the key meanwhile, or the key has changed
+            return
         self.wants_probe = False
         self._num_turns = 0
         self._cut = set()

@@ -126,6 +126,19 @@ def test_one_successful_handshake_proves_the_key() -> None:
     assert state.denial is None
 
 
+def test_a_probe_that_ends_after_a_handshake_does_not_count_in_the_next_outage() -> None:
+    state = HandshakeState(make_key())
+    for is_probe_late in (True, False) * PROBES_MIN:
+        while not state.wants_probe:
+            cut_everywhere(state)
+        if is_probe_late:
+            state.handle(Channel.CONTROL, Outcome.OPENED, 0.0)
+        state.probed(has_keys=True)
+        assert state.denial is None
+        if not is_probe_late:
+            state.handle(Channel.CONTROL, Outcome.OPENED, 0.0)
+
+
 def test_failures_on_two_of_three_sockets_prove_nothing() -> None:
     state = HandshakeState(make_key(2))
     for _ in range(50):
