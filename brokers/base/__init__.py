@@ -1,1 +1,1 @@
-"""What all layers of a broker or relay share: events, instructions, sessions and limits."""
+"""Events, instructions, sessions and limits, shared by all layers of a broker or relay."""

@@ -1,4 +1,4 @@
-"""What the broker knows about one learner: its counters, its last report and its measured speed. Pure.
+"""One learner's state in the broker: its counters, its last report and its measured speed. Pure.
 
 A learner that waits for a round is neither stalled nor slow. The rules see its speed without the waits, and only the
 status shows its real throughput.

@@ -11,7 +11,7 @@ class Alert(NamedTuple):
     problem: str
     """One sentence, which can serve as a headline."""
     remedy: str
-    """What to do, with the details that help to choose."""
+    """The suggested fix, with supporting details."""
 
     @classmethod
     def from_text(cls, text: str) -> Alert:
