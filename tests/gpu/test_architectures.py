@@ -62,7 +62,13 @@ def check(kind, mode, folder):
     offload_blocks(offloaded := copy_to_host(task, model), lambda values: values.to(device))
     assert validate(offloaded) == pytest.approx(loss, rel=TOLERANCE)
     task.save(copy_to_host(task, model), folder / "result", merge=mode != "full")
-    assert next_token_loss(load(kind, folder / "result"), batch) == pytest.approx(loss, rel=TOLERANCE)
+    exported = load(kind, folder / "result")
+    if mode == "full":
+        # Each precision is compared with itself, because autocast moves some recurrent models' loss by 0.6 %.
+        assert next_token_loss(exported, batch) == pytest.approx(task.validation_loss(model.eval()), rel=1e-5)
+        exported, batch = exported.to(device), {name: values.to(device) for name, values in batch.items()}
+    with autocast(precision, device):  # it leaves a model on the CPU in fp32
+        assert next_token_loss(exported, batch) == pytest.approx(loss, rel=TOLERANCE)
 
 
 @pytest.mark.parametrize(("kind", "mode"), [("qwen3_moe", "full"), ("gpt_oss", "lora"), ("jamba:dense", "4-bit")])
@@ -73,8 +79,5 @@ def test_each_mode_trains_samples_and_exports(kind, mode, tmp_path):
 @pytest.mark.soak
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("kind", TRAINED)
-def test_every_architecture_trains_samples_and_exports(kind, mode, tmp_path, request):
-    if (kind, mode) == ("xlstm", "full"):
-        reason = "in plain transformers too, bf16 autocast moves this model's loss by 0.6 %"
-        request.applymarker(pytest.mark.xfail(reason=reason, raises=AssertionError, strict=True))
+def test_every_architecture_trains_samples_and_exports(kind, mode, tmp_path):
     check(kind, mode, tmp_path)
