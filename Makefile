@@ -95,7 +95,7 @@ site: setup ## build the manual into site/; a broken link fails the build
 
 soak: setup ## the full-size tests: hours in all, and a second call resumes
 	@status=0; .ci/install-soak-programs || status=1; \
-	for folder in "" tests/gpu; do \
+	for folder in tests/gpu ""; do \
 	  $(PYTEST) $$folder -m soak --timeout 3600 --resume=$(SOAK_RECORD) $(TEST_FLAGS) || $(NONE_SELECTED) || status=1; \
 	done; echo "The outcomes are in $(SOAK_RECORD). Delete it to repeat the tests that have passed."; exit $$status
 
