@@ -65,7 +65,8 @@ def check(kind, mode, folder):
     exported = load(kind, folder / "result")
     if mode == "full":
         # Each precision is compared with itself, because autocast moves some recurrent models' loss by 0.6 %.
-        assert next_token_loss(exported, batch) == pytest.approx(task.validation_loss(model.eval()), rel=1e-5)
+        on_host = task.validation_loss(copy_to_host(task, model).eval())
+        assert next_token_loss(exported, batch) == pytest.approx(on_host, rel=1e-5)
         exported, batch = exported.to(device), {name: values.to(device) for name, values in batch.items()}
     with autocast(precision, device):  # it leaves a model on the CPU in fp32
         assert next_token_loss(exported, batch) == pytest.approx(loss, rel=TOLERANCE)
