@@ -34,8 +34,8 @@ def make_rows(size, seed):
 class Watch(transformers.TrainerCallback):
     """Checks the sharding. With `kill_at`, worker b dies at that step, and worker a waits there for its return."""
 
-    def __init__(self, kill_at):
-        self.kill_at, self.seen = kill_at, []
+    def __init__(self, kill_at, callback):
+        self.kill_at, self.callback, self.seen = kill_at, callback, []
 
     def on_train_begin(self, args, state, control, model, **_):
         self.first_step = state.global_step
@@ -44,9 +44,16 @@ class Watch(transformers.TrainerCallback):
             assert parameter.is_cuda
             assert parameter.to_local().numel() == parameter.numel() // 2
         model.get_input_embeddings().register_forward_pre_hook(self.record)
-        if self.kill_at:
-            Path(f"{NAME}.{'resumed' if self.first_step else 'joined'}").touch()
-            until(lambda: Path("a.joined").exists() and Path("b.joined").exists(), "both workers")
+        if self.first_step:
+            Path(f"{NAME}.resumed").touch()
+        elif self.kill_at:
+            # Wait only for the peer's join. It cannot get here until a step of this worker frees some of the stream.
+            until(self.has_peer, "the other worker")
+
+    def has_peer(self):
+        learner = self.callback.learner
+        learner.poll()
+        return learner.workload and learner.workload.num_peers
 
     def record(self, module, inputs):
         if module.training:
@@ -83,7 +90,8 @@ def main(options):
     config = transformers.LlamaConfig(
         vocab_size=VOCABULARY, hidden_size=32, intermediate_size=64, num_hidden_layers=1, num_attention_heads=2
     )
-    rows, watch, callback = make_rows(32 * options.steps, seed=1), Watch(options.kill_at), IslesCallback()
+    rows, callback = make_rows(32 * options.steps, seed=1), IslesCallback()
+    watch = Watch(options.kill_at, callback)
     trainer = trainer_class(
         transformers.LlamaForCausalLM(config),
         args,
