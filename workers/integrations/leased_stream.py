@@ -166,11 +166,14 @@ class LeasedStream:
 
     def _warn_of_repeats(self, source: SourceShards) -> None:
         if not self._has_warned:
+            if self._may_get_shards(source):
+                advice = "They free some after their next step, so check that they are training."
+            else:
+                advice = "Split the data into more files than there are learners."
             self._has_warned = True
             warnings.warn(
                 f"Other learners hold all {len(source.shards)} shards of {self._name_of(source)}, so "
-                f"{self._learner.name} repeats their examples until one is free. Split the data into more files than "
-                "there are learners.",
+                f"{self._learner.name} repeats their examples until one is free. {advice}",
                 stacklevel=2,
             )
 

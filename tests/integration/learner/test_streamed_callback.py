@@ -153,11 +153,26 @@ def test_a_learner_without_a_shard_warns_and_takes_over_the_next_free_one(make_c
         stream = leased(second, rows(1))
         with cluster.make("a") as first:
             train(leased(first, rows(1)), 10)
-            with pytest.warns(UserWarning, match="repeats their examples"):
+            with pytest.warns(UserWarning, match="repeats their examples.*more files"):
                 assert train(stream, 2) == [0, 1]
         until(lambda: second.learner.shards, "the lease", between=lambda: stream.read_ahead(0))
         until(lambda: not second.learner.is_awaiting_shards, "the answer")
         assert train(stream, 2) == [10, 11]
+
+
+def test_a_learner_stops_waiting_for_a_peer_that_holds_all_shards_and_does_not_step(make_cluster, monkeypatch):
+    monkeypatch.setattr("isles.workers.integrations.leased_stream.HANDOVER_SECONDS", 0)
+    cluster = make_cluster()
+    with cluster.make("a") as first:
+        early = leased(first, rows(8).shuffle(seed=1))
+        early.read_ahead(4)
+        with cluster.make("b") as second:
+            meet(first, second)
+            late = leased(second, rows(8).shuffle(seed=1))
+            with pytest.warns(UserWarning, match="hold all 8 shards.*after their next step"):
+                assert len(train(late, 4)) == 4
+            train(early, 4)
+            until(lambda: second.learner.shards, "the lease", between=lambda: late.read_ahead(0))
 
 
 def test_a_learner_goes_on_while_the_broker_is_away_and_then_leases_again(make_cluster):
