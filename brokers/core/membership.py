@@ -406,5 +406,6 @@ class Membership(LearnerRegistry):
             return info.changed(is_straggler=True)
         known = self._learners[info.learner]
         if known.timing.trained_seconds:  # the moving average remembers a compilation for dozens of steps
-            info = info.changed(step_seconds=known.delay.step_seconds)
+            # 0 means unknown. The lower bound in `delay` would make a new learner the fastest, and lengthen H.
+            info = info.changed(step_seconds=known.timing.step_seconds)
         return info.changed(tokens_per_second=known.throughput) if known.has_waited else info

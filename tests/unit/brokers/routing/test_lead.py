@@ -351,6 +351,17 @@ def test_the_outer_is_told_a_step_time_without_the_compilation(make_run):
     assert [one.step_seconds for one in run.listing.learners] == [0.4, 0.0, 0.5]
 
 
+def test_a_learner_in_its_second_step_does_not_look_like_the_fastest(make_run):
+    run = make_run()
+    run.beat("a", 4.0, steps=3)
+    for _ in range(2):
+        run.beat("b", 0.0, steps=1, fields={"step_seconds": 4.0})
+        run.broker.advance(0.1)
+    assert [one.step_seconds for one in run.listing.learners][:2] == [4.0, 0.0]
+    run.beat("b", 4.0, steps=2)
+    assert [one.step_seconds for one in run.listing.learners][:2] == [4.0, 4.0]
+
+
 def test_a_large_fleet_shares_its_plans_but_counts_work_exactly_and_answers_a_newcomer_at_once(make_run):
     run = make_run()
     run.workers = {name: run.join("worker", name) for name in map("w{}".format, range(37))}
