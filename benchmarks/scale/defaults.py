@@ -112,6 +112,7 @@ class Experiment:
         stack.callback(self._network.close)
         self._outer = self._start_outer("outer")
         self._sites: list[Site] = []
+        self._step_at = 0.0
 
     def join(self) -> tuple[float, float]:
         """Start the run, and add a learner after its first round. Return the planned and the measured seconds."""
@@ -175,12 +176,12 @@ class Experiment:
     def _train_until(self, is_done: Callable[[], bool]) -> None:
         deadline = time.monotonic() + WAIT_SECONDS
         while not is_done():
-            step_end = time.monotonic() + self._plan.step_seconds
-            if step_end > deadline or self._outer.poll() is not None:
+            time.sleep(max(0.0, self._step_at - time.monotonic()))  # before the step, so that a first one is padded too
+            self._step_at = time.monotonic() + self._plan.step_seconds
+            if self._step_at > deadline or self._outer.poll() is not None:
                 raise SystemExit(f"the run stalled (the outer's exit code: {self._outer.poll()}). Try --shrink 2.")
             for site in self._sites:
                 site.step()
-            time.sleep(max(0.0, step_end - time.monotonic()))
 
     def _start_outer(self, name: str) -> ChildProcess:
         os.sched_setaffinity(0, self._outer_cores)  # the child inherits this thread's cores
