@@ -11,7 +11,7 @@ from isles.proto.messages import TimelineEntry
 
 TEMPLATES: Final = {
     "broker.started": "The broker started.",
-    "run.initialised": "{learner} created the run {run}.",
+    "run.initialised": "{learner} created the run.",
     "client.joined": "{role} {id} joined.",
     "client.left": "{role} {id} left.",
     "client.refused": "{role} {id} was refused: {text}",

@@ -19,3 +19,9 @@ from isles.proto.messages import TimelineEntry
 )
 def test_a_name_does_not_repeat_its_role(event, fields, text):
     assert describe_entry(TimelineEntry(seq=1, unix=1.0, level="info", event=event, fields=fields)).text == text
+
+
+def test_the_start_does_not_show_the_runs_id_which_may_differ_from_its_name():
+    fields = {"learner": "us-0", "run": "main"}
+    entry = TimelineEntry(seq=1, unix=1.0, level="info", event="run.initialised", fields=fields)
+    assert describe_entry(entry).text == "us-0 created the run."
