@@ -47,7 +47,7 @@ class Watch(transformers.TrainerCallback):
         if self.first_step:
             Path(f"{NAME}.resumed").touch()
         elif self.kill_at:
-            # Wait only for the peer's join. It cannot get here until a step of this worker frees some of the stream.
+            # Wait only for the join. The peer may not get here until a step of this worker frees some shards.
             until(self.has_peer, "the other worker")
 
     def has_peer(self):

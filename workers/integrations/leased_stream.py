@@ -167,7 +167,7 @@ class LeasedStream:
     def _warn_of_repeats(self, source: SourceShards) -> None:
         if not self._has_warned:
             if self._may_get_shards(source):
-                advice = "They free some after their next step, so check that they are training."
+                advice = "Those learners free shards after their next step, so check that they are training."
             else:
                 advice = "Split the data into more files than there are learners."
             self._has_warned = True
