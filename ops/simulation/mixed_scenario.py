@@ -8,6 +8,7 @@ from typing import Final
 
 from isles.ops.simulation.network import FaultWindow
 from isles.ops.simulation.waiting_scenario import SEED_PERIOD, is_waiting_seed
+from isles.proto.run_record import SyncSettings
 
 SLOW_TURNS: Final = 10
 """A slow learner's step takes as long as this many of the others'."""
@@ -24,6 +25,11 @@ def is_mixed_seed(seed: int) -> bool:
 def turns_per_step(seed: int, index: int) -> int:
     """Make one of four learners slow, if the seed is a mixed one."""
     return SLOW_TURNS if is_mixed_seed(seed) and index % 4 == 1 else 1
+
+
+def round_slowdown(seed: int, sync: SyncSettings) -> int:
+    """Return how much longer rounds may take. Without sync requests, a quorum can need a slow learner's whole H."""
+    return SLOW_TURNS if is_mixed_seed(seed) and sync.quorum > 1 and not sync.has_cues else 1
 
 
 def draw_block(rng: random.Random, learners: Sequence[str], now: float) -> FaultWindow | None:

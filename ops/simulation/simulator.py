@@ -37,7 +37,7 @@ from isles.ops.simulation.faults import (
     RelayFault,
 )
 from isles.ops.simulation.invariants import CreditChecker
-from isles.ops.simulation.mixed_scenario import draw_block, is_mixed_seed, turns_per_step
+from isles.ops.simulation.mixed_scenario import draw_block, is_mixed_seed, round_slowdown, turns_per_step
 from isles.ops.simulation.network import REGIONS, Direction, FaultWindow, Network
 from isles.ops.simulation.nodes.broker import Crash
 from isles.ops.simulation.nodes.broker_host import BrokerMachine
@@ -477,8 +477,9 @@ class Simulator:
     def run(self) -> Report:
         """Run all phases. Failures are returned in the report instead of raised."""
         fault = ""
+        seconds_max = SECONDS_MAX * round_slowdown(self.scenario.seed, self.scenario.record.sync)
         try:
-            self._run_until(self._is_fault_phase_done, SECONDS_MAX, f"fewer than {VERSIONS_MIN} versions")
+            self._run_until(self._is_fault_phase_done, seconds_max, f"fewer than {VERSIONS_MIN} versions")
             self._heal()
             self.invariants.merged_by.clear()
             self._run_until(
