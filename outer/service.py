@@ -114,6 +114,8 @@ class Outer:
         self._lease_at = 0.0
         self._lease_seconds = 0.0
         self._is_lost = False
+        self._served_at = 0.0
+        """The last time at which the broker was not deferring this outer's transfers."""
         self._dropped_at = 0.0
         self._joined = ("", "")
         """The run and the broker's incarnation that were logged last."""
@@ -297,6 +299,7 @@ class Outer:
             self._logger.warning("broker.lost", address=settings.broker, silent_seconds=round(silent, 1))
         elif self._is_lost and silent <= settings.lost_seconds:
             self._log_joined(*self._joined)
+        self._note_outage(now)
         if not self._is_lost and now - self._dropped_at >= DROPPED_SECONDS:
             self._dropped_at = now
             if dropped := self._connection.take_dropped():
@@ -304,6 +307,14 @@ class Outer:
         if not self._drivers and client.session and now - self._hello_at >= self._hello_seconds:
             self._hello_seconds = min(2 * self._hello_seconds, settings.record_seconds)
             self._send_hello()
+
+    def _note_outage(self, now: float) -> None:
+        """Tell the load meter of a lost broker or a full store. A queue defers uploads too, but bytes keep moving."""
+        if not self._connection.client.traffic.deferral:
+            self._served_at = now
+        is_out = self._is_lost or now - self._served_at > self._settings.lost_seconds
+        if is_out and self._resources is not None and self._resources.load is not None:
+            self._resources.load.outage_at = now
 
     def _log_joined(self, run: str, broker_incarnation: str) -> None:
         if self._is_lost or self._joined != (run, broker_incarnation):

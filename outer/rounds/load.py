@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Final
 
@@ -23,6 +24,13 @@ class OuterLoad:
         """`sizes` are the values in each fragment of the run, and `num_merges` merges compute at once."""
         self.merges = WorkMeter(sizes, num_merges)
         self.leased: set[int] = set()
+        self.outage_at = -math.inf
+        """When the broker was last seen to be lost, or to accept no upload."""
+
+    def record(self, fragment: int, start: float, end: float) -> None:
+        """Record a merge and its commit, unless they waited for an outage, which would lengthen H afterwards."""
+        if start > self.outage_at:
+            self.merges.add_span(fragment, start, end)
 
     @property
     def cycle_seconds(self) -> float | None:

@@ -570,7 +570,7 @@ class RoundStateMachine:
         if self.state is not State.COMMITTING or plan is None:
             return []
         self._sync_seconds, self._merged_at = now - self._merging_since, self._merging_since
-        self._load.merges.add_span(self.fragment, self._merging_since, now)
+        self._load.record(self.fragment, self._merging_since, now)
         out: list[Instruction] = [
             self._log(
                 "info",

@@ -88,6 +88,18 @@ def test_random_faults_lose_no_work(block: int) -> None:
     check(map(run_seed, range(block * SEEDS_PER_BLOCK, (block + 1) * SEEDS_PER_BLOCK)))
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(550, id="a new outer's first commit waits for a full disk"),
+        pytest.param(1975, id="the quorum needs a slow learner, without sync requests"),
+    ],
+)
+def test_a_rare_scenario_gets_its_rounds(seed):
+    check([run_seed(seed)])
+
+
 @pytest.mark.timeout(7200)  # the blocks take 40 minutes together, so they run late
 @pytest.mark.soak
 @pytest.mark.parametrize("block", range(SOAK_SEEDS // 100))

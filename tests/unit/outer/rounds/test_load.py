@@ -63,6 +63,16 @@ def test_outers_and_merges_share_the_work_of_all_fragments(choose_after_burst, s
     assert choose_after_burst(sizes, num_outers, num_merges) == expected
 
 
+def test_a_commit_that_waited_for_an_outage_is_no_work():
+    load = OuterLoad([1])
+    load.leased.add(0)
+    load.outage_at = 179
+    load.record(0, 0, 180)
+    assert load.cycle_seconds is None
+    load.record(0, 181, 183)
+    assert load.cycle_seconds == 2
+
+
 def test_a_cold_merge_and_the_queue_behind_it_barely_count(choose_after_burst):
     assert choose_after_burst([4] * 24, cold_seconds=600) == 169
 
