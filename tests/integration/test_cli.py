@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 import sys
+import sysconfig
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -50,7 +51,9 @@ def test_help_imports_only_click_and_no_command() -> None:
     )
     result = subprocess.run([sys.executable, "-P", "-c", program], check=True, capture_output=True, text=True)
     modules = set(result.stderr.split())
-    assert {name.partition(".")[0] for name in modules} - sys.stdlib_module_names == {"click", "isles"}
+    # `stdlib_module_names` omits the modules that Python's build generates.
+    standard = sys.stdlib_module_names | {path.stem for path in Path(sysconfig.get_path("stdlib")).glob("*.py")}
+    assert {name.partition(".")[0] for name in modules} - standard == {"click", "isles"}
     assert modules.isdisjoint(entry.module for entry in COMMANDS.values())
 
 
