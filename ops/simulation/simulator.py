@@ -485,6 +485,8 @@ class Simulator:
             self._run_until(
                 lambda: all_learners_merged(self), FAULT_FREE_SECONDS_MAX, "a learner had no contribution merged"
             )
+            if is_mixed_seed(self.scenario.seed):  # a slow learner may have to make the last versions alone
+                self._run_until(lambda: not _training(self), SECONDS_MAX, "the last drain did not begin")
             self._run_until(lambda: is_over(self), DRAIN_SECONDS_MAX, "the drain did not finish")
             self.invariants.check_store()
             self.invariants.check_end(self.departed, self.num_losses)
