@@ -237,7 +237,8 @@ class InvariantChecker:
         assert missed, f"{name} aborted although no blob it needs was corrupted: {reason}"
         for digest in missed:
             pending = self._pending_with(digest)
-            assert not pending, f"{name} aborted instead of rejecting {pending[0]}: {reason}"
+            is_merged_too = bool(self._needs.get(digest))  # a version has an equal delta, which nobody can reject
+            assert is_merged_too or not pending, f"{name} aborted instead of rejecting {pending[0]}: {reason}"
 
     # -------------------------------------------------------------------------------------------------------- retention
 

@@ -94,10 +94,11 @@ def test_random_faults_lose_no_work(block: int) -> None:
     [
         pytest.param(550, id="a new outer's first commit waits for a full disk"),
         pytest.param(1975, id="the quorum needs a slow learner, without sync requests"),
+        pytest.param(2241, id="a corrupt payload is both merged and pending"),
         pytest.param(2697, id="a slow learner makes the last versions alone"),
     ],
 )
-def test_a_rare_scenario_gets_its_rounds(seed):
+def test_a_rare_scenario_loses_no_work(seed):
     check([run_seed(seed)])
 
 
