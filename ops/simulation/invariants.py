@@ -237,8 +237,10 @@ class InvariantChecker:
         assert missed, f"{name} aborted although no blob it needs was corrupted: {reason}"
         for digest in missed:
             pending = self._pending_with(digest)
-            is_merged_too = bool(self._needs.get(digest))  # a version has an equal delta, which nobody can reject
-            assert is_merged_too or not pending, f"{name} aborted instead of rejecting {pending[0]}: {reason}"
+            # Equal deltas share a blob, so the outer may have needed this one to replay a version.
+            needs = self._needs.get(digest, ())
+            is_replayed = any(f"version {version} of fragment {fragment}:" in reason for _, fragment, version in needs)
+            assert is_replayed or not pending, f"{name} aborted instead of rejecting {pending[0]}: {reason}"
 
     # -------------------------------------------------------------------------------------------------------- retention
 

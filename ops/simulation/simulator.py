@@ -319,6 +319,12 @@ def _training(simulator: Simulator) -> list[Process[LearnerActor]]:
     return [one for one in simulator.learners() if not one.actor.session.is_draining]
 
 
+def _only_slow_learners_remain(simulator: Simulator) -> bool:
+    """Return whether slow learners must train on alone to reach `VERSIONS_MIN`, which can outlast a drain."""
+    actors = [one.actor for one in simulator.learners()]
+    return bool(actors) and all(one.turns_per_step > 1 and not one.session.is_draining for one in actors)
+
+
 def _drain(simulator: Simulator, learner: Process[LearnerActor]) -> None:
     simulator.timeline.trace(f"{learner.name} drains")
     learner.actor.drain(learner.clock.at(simulator.timeline.now))
@@ -485,8 +491,10 @@ class Simulator:
             self._run_until(
                 lambda: all_learners_merged(self), FAULT_FREE_SECONDS_MAX, "a learner had no contribution merged"
             )
-            if is_mixed_seed(self.scenario.seed):  # a slow learner may have to make the last versions alone
-                self._run_until(lambda: not _training(self), SECONDS_MAX, "the last drain did not begin")
+            self._run_until(
+                lambda: is_over(self) or _only_slow_learners_remain(self), DRAIN_SECONDS_MAX, "the drain did not finish"
+            )
+            self._run_until(lambda: not _training(self), SECONDS_MAX, "the last drain did not begin")
             self._run_until(lambda: is_over(self), DRAIN_SECONDS_MAX, "the drain did not finish")
             self.invariants.check_store()
             self.invariants.check_end(self.departed, self.num_losses)
