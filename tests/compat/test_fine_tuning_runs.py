@@ -10,7 +10,7 @@ import transformers
 from safetensors.torch import load_file
 
 from isles.proto.run_record import RunRecord
-from isles.workers.learner.comm.join import NewRun
+from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.tensors.inspection import describe
 from isles.workers.trainer.tasks.discovery import load_task
 from isles.workers.trainer.training.run_task import make_task, shared_task_settings

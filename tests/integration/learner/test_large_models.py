@@ -29,7 +29,7 @@ from isles.proto.runtime.clock import SystemClock
 from isles.proto.sizing import ModelSize
 from isles.workers.learner.comm import version_builder
 from isles.workers.learner.comm.global_parameters import ParameterFetcher
-from isles.workers.learner.comm.join import NewRun
+from isles.workers.learner.comm.new_run import NewRun
 from support.wait import WAIT_SECONDS
 
 WIDTH, NUM_LAYERS = 160, 10

@@ -7,7 +7,7 @@ import pytest
 from isles.brokers.core import ledger
 from isles.brokers.store.store import Store
 from isles.proto.run_record import RunRecord
-from isles.workers.learner.comm import join
+from isles.workers.learner.comm import new_run
 
 
 @pytest.mark.parametrize(
@@ -22,7 +22,7 @@ from isles.workers.learner.comm import join
 def test_a_new_run_has_format_11_and_a_released_one_the_lowest_for_its_features(
     cluster, monkeypatch, changes, expected
 ):
-    monkeypatch.setattr(join, "RunRecord", lambda **fields: RunRecord(**fields | changes))
+    monkeypatch.setattr(new_run, "RunRecord", lambda **fields: RunRecord(**fields | changes))
     with cluster.make():
         pass
     cluster.kill_broker()

@@ -12,7 +12,7 @@ from isles.proto.errors import BrokerLostError
 from isles.proto.messages import Finish, Lease
 from isles.proto.observability.logs import ListLogger
 from isles.proto.run_record import RunRecord, SyncSettings
-from isles.workers.learner.comm import join, thread
+from isles.workers.learner.comm import new_run, thread
 from isles.workers.learner.sync import outage_wait
 from support.wait import WAIT_SECONDS, until
 
@@ -83,7 +83,7 @@ class HungOuter:
 @pytest.mark.parametrize("ending", ["stop", "outer", "broker", "peer"])
 def test_a_wait_ends_with_a_stop_request_or_in_a_stored_run_when_no_round_can_come(cluster, monkeypatch, ending):
     if ending in {"outer", "broker"}:
-        monkeypatch.setattr(join, "RunRecord", lambda **fields: RunRecord(**fields | {"bounds_outages": False}))
+        monkeypatch.setattr(new_run, "RunRecord", lambda **fields: RunRecord(**fields | {"bounds_outages": False}))
     cluster.kill_broker()
     cluster.lease_seconds = 600.0
     cluster.start_broker(outer_lease_seconds=2.0 if ending == "outer" else 600.0, session_idle_seconds=6000.0)

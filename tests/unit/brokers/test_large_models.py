@@ -31,7 +31,7 @@ from isles.proto.messages import (
 from isles.proto.presets import PRESETS
 from isles.proto.run_record import FEATURES, Budget, SyncSettings
 from isles.proto.sizing import ModelSize, blob_bytes_bound, choose_num_fragments
-from isles.workers.learner.comm.join import NewRun
+from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.comm.preflight import check_limits
 from isles.workers.learner.tensors.inspection import describe
 from support.broker_harness import BrokerHarness, blob_of

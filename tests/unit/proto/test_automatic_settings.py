@@ -22,7 +22,7 @@ from isles.proto.config.loader import resolve
 from isles.proto.errors import ConfigError
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.run_record import SETTINGS_ALWAYS_IN_DIGEST, Budget, RunRecord, SyncSettings
-from isles.workers.learner.comm.join import NewRun
+from isles.workers.learner.comm.new_run import NewRun
 
 MANIFEST = Manifest.build([TensorSpec(name, (2,), "float32", "parameter") for name in "abcd"], {}, 4)
 TOKENS = Budget(tokens=1000)

@@ -22,7 +22,7 @@ from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import Init, pack, unpack
 from isles.proto.presets import PRESETS
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
-from isles.workers.learner.comm.join import NewRun
+from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.environment import default_sync
 
 MODELS = {"sync": SyncSettings}

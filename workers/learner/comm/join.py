@@ -7,23 +7,12 @@ never replace an existing run's parameters.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
 from isles.proto.automatic import (
-    ADAPTIVE_WHITENING,
-    AUTO,
-    AUTO_CODEC,
-    AUTO_GRACE,
-    AUTO_INTERVAL,
-    AUTO_OUTER_STEP,
-    SHARED_SCALING,
-    STEP_SCALING,
-    TIMELY_WHITENING,
-    WIDE_WHITENING,
     automatic_keys,
-    without_fixed,
 )
 from isles.proto.client.connection import ClientEvent, Connection, raise_if_refused
 from isles.proto.client.progress import StallTimer
@@ -43,11 +32,7 @@ from isles.proto.errors import (
 from isles.proto.local_tensors import recorded_patterns
 from isles.proto.manifest import Manifest
 from isles.proto.messages import (
-    CODEC_PROTOCOL,
     COUNT_MAX,
-    PACING_PROTOCOL,
-    SCALING_PROTOCOL,
-    SITES_PROTOCOL,
     AskStatus,
     BlobRef,
     Hello,
@@ -63,38 +48,22 @@ from isles.proto.messages import (
 from isles.proto.observability.logs import Logger
 from isles.proto.quantities import counted
 from isles.proto.run_record import (
-    ABSOLUTE_BUFFERS,
-    DATA_SOURCES,
-    DATA_VERSION_3,
-    DATA_VERSION_4,
-    DATA_VERSION_5,
-    DATA_VERSION_6,
-    DATA_VERSION_7,
-    FIXED_ORDER_SUMS,
-    LR_SCHEDULER,
-    MODEL_KIND,
-    PACED_SITES,
     PRIVATE_SITES,
-    SEQ2SEQ,
     SIMULTANEOUS_FRAGMENTS,
-    STREAM_SOURCES,
-    TEXT_CLASSIFICATION,
-    Budget,
     RunRecord,
-    Scalar,
     SyncSettings,
 )
 from isles.proto.runtime.clock import Clock
-from isles.proto.sizing import ModelSize, choose_num_fragments
+from isles.proto.sizing import ModelSize
 from isles.workers.learner.checkpoint import origin_of
 from isles.workers.learner.comm.fingerprints import check_fingerprints, model_fingerprints
 from isles.workers.learner.comm.global_parameters import parameters_digest
 from isles.workers.learner.comm.join_progress import JoinProgress
 from isles.workers.learner.comm.labels import check_labels, stated_labels
+from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.comm.preflight import check_limits, check_machine, check_store
 from isles.workers.learner.comm.run_record import LEAVE_SECONDS, SLICE_SECONDS
 from isles.workers.learner.comm.thread import LOST_SECONDS
-from isles.workers.learner.task_names import BUILT_IN_TASKS
 from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.inspection import ModelTensors, describe
 
@@ -104,109 +73,7 @@ RUN_POLL_SECONDS: Final = 2.0
 FIRST_VERSION_TRIES_MAX: Final = 3
 """INIT attempts before the broker's error is raised."""
 
-BOUNDED_PROTOCOL: Final = (3, 2)
-"""The first protocol whose brokers can store `sync.bounded_influence`. Older ones drop the INIT."""
-GROUPS_PROTOCOL: Final = (3, 2)
-"""The first protocol whose brokers lease shards in groups. Older ones ignore the groups."""
-
 Flatten = Callable[[ModelTensors, Manifest], FlatModel]
-
-
-@dataclass(frozen=True)
-class NewRun:
-    """The settings with which to start a run."""
-
-    run: str
-    sync: SyncSettings
-    budget: Budget
-    seed: int = 1
-    task: str = ""
-    task_settings: dict[str, Scalar] = field(default_factory=dict)
-    corpus_digest: str = ""
-    broker_protocol: tuple[int, int] = PACING_PROTOCOL
-    """The protocol version of the broker that will store the run."""
-    private_data: bool = False
-    epochs: float | None = None
-    tokens_per_epoch: int = 0
-    labels: str = ""
-    stretch_tokens: int = 0
-    fingerprints: dict[str, str] = field(default_factory=dict)
-
-    def manifest(self, tensors: ModelTensors) -> Manifest:
-        """Split a model into fragments. Raises ManifestError if an explicit count is impossible."""
-        sizes = [spec.num_values for spec in tensors.specs if spec.is_synchronised]
-        count = choose_num_fragments(sizes, self.sync)
-        if self.budget.rounds:  # a sum over the fragments, so more of them would shorten the training
-            count = min(count, self.sync.num_fragments)
-        return Manifest.build(tensors.specs, tensors.aliases, count)
-
-    def record(self, manifest: Manifest) -> RunRecord:
-        """Build the run record for a model with this manifest. Raises ConfigError for conflicting settings."""
-        if self.sync.bounded_influence and self.broker_protocol < BOUNDED_PROTOCOL:
-            major, minor = self.broker_protocol
-            raise ConfigError(
-                f"The broker speaks protocol {major}.{minor}, which lacks sync.bounded_influence. Upgrade isles there."
-            )
-        is_mixed = any(map(self.task_settings.get, ("streaming", "data_weights"))) or "\n" in str(
-            self.task_settings.get("data")
-        )
-        has_sources = (self.task in BUILT_IN_TASKS and bool(is_mixed)) or STREAM_SOURCES in self.task_settings
-        if has_sources and self.broker_protocol < GROUPS_PROTOCOL:
-            major, minor = self.broker_protocol
-            raise ConfigError(
-                f"The broker speaks protocol {major}.{minor}, which lacks --streaming and repeated --data, and "
-                "cannot divide interleaved streams. Upgrade isles there."
-            )
-        has_averages = any(spec.is_merged_buffer and spec.role == "buffer_average" for spec in manifest.tensors)
-        count = manifest.num_parameter_fragments
-        is_used = {
-            FIXED_ORDER_SUMS: True,
-            ABSOLUTE_BUFFERS: has_averages,
-            SIMULTANEOUS_FRAGMENTS: self.sync.num_fragments == 1 < count,
-            AUTO_INTERVAL: self.budget.rounds is None,  # otherwise H decides how long the training is
-            AUTO_OUTER_STEP: True,
-            AUTO_GRACE: True,
-            AUTO_CODEC: self.broker_protocol >= CODEC_PROTOCOL,
-            ADAPTIVE_WHITENING: True,
-            STEP_SCALING: True,
-            WIDE_WHITENING: True,
-            SHARED_SCALING: self.broker_protocol >= SCALING_PROTOCOL,
-            TIMELY_WHITENING: True,
-            DATA_SOURCES: has_sources,
-            LR_SCHEDULER: bool(self.task) and self.task_settings.get("lr_scheduler_type", "cosine") != "cosine",
-            DATA_VERSION_3: bool(self.task) and self.task_settings.get("data_version") == 3,
-            DATA_VERSION_4: bool(self.task) and self.task_settings.get("data_version") == 4,
-            DATA_VERSION_5: bool(self.task) and self.task_settings.get("data_version") == 5,
-            DATA_VERSION_6: bool(self.task) and self.task_settings.get("data_version") == 6,
-            DATA_VERSION_7: bool(self.task) and self.task_settings.get("data_version") == 7,
-            PRIVATE_SITES: self.private_data and self.broker_protocol >= SITES_PROTOCOL,
-            PACED_SITES: self.private_data and self.broker_protocol >= PACING_PROTOCOL,
-            TEXT_CLASSIFICATION: self.task_settings.get(MODEL_KIND) == TEXT_CLASSIFICATION,
-            SEQ2SEQ: self.task_settings.get(MODEL_KIND) == SEQ2SEQ,
-        }
-        used = (feature for feature in is_used if is_used[feature])
-        return RunRecord(
-            run=self.run,
-            seed=self.seed,
-            sync=self.sync,
-            budget=self.budget,
-            manifest_digest=manifest.digest,
-            manifest=manifest.to_text(),
-            task=self.task,
-            task_settings=self.task_settings,
-            corpus_digest=self.corpus_digest,
-            min_rounds=AUTO,
-            may_wait_first=True,
-            keeps_fast_steps=True,
-            bounds_outages=True,
-            epochs=self.epochs,
-            tokens_per_epoch=self.tokens_per_epoch,
-            stretch_tokens=self.stretch_tokens,
-            labels="" if self.task in BUILT_IN_TASKS else self.labels,
-            fingerprints=self.fingerprints,
-            has_random_validation=bool(self.task) and self.task not in BUILT_IN_TASKS,
-            features=without_fixed(used, self.sync.model_fields_set, is_deterministic=self.sync.is_deterministic),
-        ).with_sync(self.sync.model_copy(update={"num_fragments": count}))
 
 
 @dataclass(frozen=True)

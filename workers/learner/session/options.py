@@ -21,7 +21,7 @@ from isles.proto.observability.logs import Logger
 from isles.proto.run_record import Budget, RunRecord, Scalar, SyncSettings
 from isles.proto.runtime.clock import Clock
 from isles.proto.transport.interface import ClientTransport
-from isles.workers.learner.comm.join import NewRun
+from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.environment import (
     FromEnv,
     default_budget,

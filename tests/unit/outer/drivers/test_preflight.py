@@ -10,7 +10,7 @@ from isles.proto.observability.logs import ListLogger
 from isles.proto.run_record import Budget, SyncSettings
 from isles.proto.runtime.resources import Memory, free_memory, memory_share
 from isles.proto.sizing import ModelSize
-from isles.workers.learner.comm.join import NewRun
+from isles.workers.learner.comm.new_run import NewRun
 
 GIB = 1 << 30
 SIZES = (151_936 * 896, *[60_000_000] * 6)

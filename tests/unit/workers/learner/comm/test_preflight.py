@@ -16,7 +16,7 @@ from isles.proto.run_record import Budget, SyncSettings
 from isles.proto.runtime.resources import Memory, free_memory
 from isles.proto.sizing import ModelSize
 from isles.workers.learner.comm import preflight as learner
-from isles.workers.learner.comm.join import NewRun
+from isles.workers.learner.comm.new_run import NewRun
 
 GB = 10**9
 MANIFEST = Manifest.build([TensorSpec(f"t{n}", (GB // 10,), "float32", "parameter") for n in range(70)], {}, 70)

@@ -13,7 +13,7 @@ from isles.proto.manifest import Manifest
 from isles.proto.messages import MergeInput, MergeRecord
 from isles.proto.run_record import FEATURES, FIXED_ORDER_SUMS, Budget, SyncSettings
 from isles.workers.learner.comm.delta_encoding import Encode, encode_delta
-from isles.workers.learner.comm.join import NewRun
+from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.sync.delta_buffers import DeltaBuffers
 from isles.workers.learner.sync.events import SubmitDelta
 from isles.workers.learner.tensors.flat import FlatModel

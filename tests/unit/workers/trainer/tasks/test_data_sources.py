@@ -22,7 +22,7 @@ from isles.proto.run_record import (
     Budget,
     SyncSettings,
 )
-from isles.workers.learner.comm.join import NewRun
+from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.tensors.inspection import describe
 from isles.workers.trainer.tasks.discovery import load_task
 from isles.workers.trainer.tasks.sharing import adopt

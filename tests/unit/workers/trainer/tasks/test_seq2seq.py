@@ -11,7 +11,7 @@ from tokenizers import processors
 
 from isles.proto.errors import UsageError
 from isles.proto.run_record import SEQ2SEQ, Budget, SyncSettings
-from isles.workers.learner.comm.join import NewRun
+from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.settings import WorkerSettings
 from isles.workers.learner.tensors.inspection import describe
 from isles.workers.trainer.data.seq2seq import target_language

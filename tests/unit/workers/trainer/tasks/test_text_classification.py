@@ -13,7 +13,7 @@ from sklearn.metrics import f1_score
 
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.run_record import TEXT_CLASSIFICATION, Budget, SyncSettings
-from isles.workers.learner.comm.join import NewRun
+from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.settings import WorkerSettings
 from isles.workers.learner.tensors.inspection import describe
 from isles.workers.trainer.data.dataset import load_labelled_text

@@ -8,7 +8,7 @@ import torch
 
 from isles import Budget, SyncSettings
 from isles.proto.run_record import RunRecord
-from isles.workers.learner.comm.join import NewRun
+from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.tensors.inspection import describe
 from isles.workers.trainer.training.run_task import make_task
 

@@ -20,7 +20,7 @@ from isles.proto.errors import UnreachableError, UsageError
 from isles.proto.messages import ReportInfo
 from isles.proto.run_record import Budget, SyncSettings
 from isles.workers.learner.comm.global_parameters import FragmentValues, StreamedParameters
-from isles.workers.learner.comm.join import NewRun
+from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.inspection import describe
 from isles.workers.trainer.tasks.discovery import load_task
