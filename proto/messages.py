@@ -47,7 +47,7 @@ from isles.proto.run_record import (
 )
 
 PROTOCOL_MAJOR: Final = 3
-PROTOCOL_MINOR: Final = 8
+PROTOCOL_MINOR: Final = 9
 BUDGET_PROTOCOL: Final = (3, 2)
 """The first protocol version in which the budget can be raised while the broker runs."""
 CODEC_PROTOCOL: Final = (3, 2)

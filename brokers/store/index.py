@@ -20,6 +20,8 @@ fields of its record, or reopen it. The formats that features imply are in `sql/
 """
 FORMAT_WITH_FAST_STEPS: Final = 11
 """The format of a run that began under protocol 3.8. An older broker would drop fields of its record."""
+FORMAT_WITH_BUDGET_CUTS: Final = 12
+"""The format of a run whose budget was lowered. A broker before protocol 3.9 would drop its compressed schedule."""
 
 
 class DamagedEntryError(StoreError):

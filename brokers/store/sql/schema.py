@@ -7,7 +7,7 @@ from contextlib import closing
 from functools import cache
 from typing import Final, NamedTuple
 
-from isles.brokers.store.index import FORMAT_WITH_FAST_STEPS
+from isles.brokers.store.index import FORMAT_WITH_BUDGET_CUTS
 from isles.proto.automatic import AUTO_CODEC
 from isles.proto.errors import StoreError
 from isles.proto.run_record import BOUNDED_INFLUENCE, PRIVATE_SITES, RATE_CHANGES, ROLLBACK, Features
@@ -24,7 +24,7 @@ FORMAT_WITH_SITES: Final = 8
 """The same schema, for a run with private sites. A broker of protocol 3.2 would drop the scales in merge records."""
 FORMAT_WITH_ROLLBACKS: Final = 9
 """The same schema, for a run with a rollback or a changed learning rate. A broker of protocol 3.3 would ignore them."""
-FORMATS: Final = tuple(range(FORMAT, FORMAT_WITH_FAST_STEPS + 1))
+FORMATS: Final = tuple(range(FORMAT, FORMAT_WITH_BUDGET_CUTS + 1))
 
 
 def format_for(features: Features) -> int:
