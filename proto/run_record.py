@@ -141,6 +141,8 @@ DATA_VERSION_6: Final = "data-version-6"
 """Feature: the task reads its data by the rules of `data_version` 6."""
 DATA_VERSION_7: Final = "data-version-7"
 """Feature: the task reads its data by the rules of `data_version` 7."""
+DATA_VERSION_8: Final = "data-version-8"
+"""Feature: the task reads its data by the rules of `data_version` 8."""
 MODEL_KIND: Final = "meta_model_kind"
 """The task setting that names this kind of model."""
 STREAM_SOURCES: Final = "script_stream_sources"
@@ -166,6 +168,7 @@ FEATURES: Final = (
     DATA_VERSION_5,
     DATA_VERSION_6,
     DATA_VERSION_7,
+    DATA_VERSION_8,
 )
 """The features that this release implements. Add new ones at the end. Protocol 3.0 has none."""
 LISTED_FEATURES_MAX: Final = 32

@@ -58,6 +58,7 @@ from isles.proto.run_record import (
     DATA_VERSION_5,
     DATA_VERSION_6,
     DATA_VERSION_7,
+    DATA_VERSION_8,
     EARLY_STOPPING,
     FIXED_ORDER_SUMS,
     LR_SCHEDULER,
@@ -94,6 +95,7 @@ FEATURE_ROLES: Final = {
     DATA_VERSION_5: ("outer", "worker", "evaluator"),
     DATA_VERSION_6: ("outer", "worker", "evaluator"),
     DATA_VERSION_7: ("outer", "worker", "evaluator"),
+    DATA_VERSION_8: ("outer", "worker", "evaluator"),
     PRIVATE_SITES: ("outer", "worker", "relay"),  # an older relay would drop the sizes in HELLO
     RATE_CHANGES: ("worker", "relay"),  # an older relay would drop the rate in WELCOME and ALIVE
     PACED_SITES: ("outer", "worker", "relay"),  # an older relay would drop the pace in ALIVE

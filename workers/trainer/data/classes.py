@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from isles.proto.errors import shown
 from isles.workers.trainer.data.notes import Notes
+from isles.workers.trainer.data.row_keys import Keys
 from isles.workers.trainer.data.storage.cache import cached
 from isles.workers.trainer.data.storage.store import Examples, held_out_size, hold_out
 
@@ -36,16 +37,24 @@ def stored_classes(path: Path, digest: str, labels: Sequence[str], label_of: Cal
     return np.frombuffer((folder / "classes").read_bytes(), "<i4").astype(np.int32)
 
 
-def hold_out_by_class(classes: Classes, *, is_ranked: bool = False) -> list[int]:
+def by_rarity(classes: Classes, keys: Keys) -> Classes:
+    """Renumber the classes from the smallest to the largest. Their rows' keys break ties, so their names do not."""
+    counts = np.bincount(classes)
+    sums = np.zeros(len(counts), np.uint64)
+    np.add.at(sums, classes, keys)
+    return np.argsort(np.lexsort((sums, counts))).astype(np.int32)[classes]
+
+
+def hold_out_by_class(classes: Classes, total: int = 0, *, is_ranked: bool = False) -> list[int]:
     """Choose validation rows in proportion to the classes, and at least one of each class that has enough.
 
-    Small classes give one row each until the usual share of all rows is reached. If the rows are ranked, the first
-    are chosen; otherwise they are spread evenly.
+    Small classes give one row each until `total`, by default the usual share, is reached. If the rows are ranked, the
+    first are chosen; otherwise they are spread evenly.
     """
     counts = np.bincount(classes)
     if counts.max() < 2:  # there must be some row to validate on
         return [0 if is_ranked else int(classes.argmin())] if len(classes) > 1 else []
-    sizes, total = np.where(counts < CLASS_ROWS_MIN, 0, counts), held_out_size(len(classes))
+    sizes, total = np.where(counts < CLASS_ROWS_MIN, 0, counts), total or held_out_size(len(classes))
     quotas = _shares(sizes, max(1, round(total * sizes.sum() / len(classes)))) if sizes.any() else sizes
     small = np.flatnonzero((counts >= 2) & (counts < CLASS_ROWS_MIN))
     members = np.split(np.argsort(classes, kind="stable"), np.cumsum(counts)[:-1])

@@ -249,6 +249,12 @@ def _open(entry: _Entry, split: Split, decode: Callable[[bytes], Any], *, counts
             f"{split.repeated_share:.0%} of the validation data of {settings.eval_data or settings.data} is also "
             "trained on. The validation loss will not show overfitting. Remove the copies, or pass other --eval-data."
         )
+    elif split.related_share >= REPEATED_SHARE and not has_warned:
+        cause = "" if sources.validation else " The groups of such rows are too few or too large to hold out whole."
+        warnings.append(
+            f"{split.related_share:.0%} of the validation rows of {settings.eval_data or settings.data} share their "
+            f"question or conversation with a training row.{cause} Pass --eval-data with unseen ones."
+        )
     used = labels
     if classes:
         warnings += missing_classes(labels, classes["train"], classes["validation"], is_held_out=not sources.validation)

@@ -24,8 +24,10 @@ from isles.workers.trainer.data.records.fields import Report
 from isles.workers.trainer.data.records.labels import image_label, note_doubtful_labels
 from isles.workers.trainer.data.records.nested import NestedColumns, declared_names
 from isles.workers.trainer.data.records.values import column_key
+from isles.workers.trainer.data.row_keys import key_of_bytes
 from isles.workers.trainer.data.settings import DataSettings
 from isles.workers.trainer.data.storage.progress import ReadProgress
+from isles.workers.trainer.data.storage.store import Keyed
 from isles.workers.trainer.data.text import PREVIEW_RECORDS
 from isles.workers.trainer.data.versions import DataRules
 
@@ -117,7 +119,7 @@ class ImageBuilder:
                 for place, label, data in rows:
                     progress.update(file)
                     if self._accept(place, label, data):
-                        yield label.encode() + b"\0" + data
+                        yield Keyed(label.encode() + b"\0" + data, prefixes=[key_of_bytes(data)])
 
     def describe(self) -> dict[str, Any]:
         """Return the metadata of all splits, once they have been read."""

@@ -33,7 +33,7 @@ from isles.workers.trainer.data.records.layouts import QUESTIONS
 from isles.workers.trainer.data.records.nested import NestedColumns, declared_names
 from isles.workers.trainer.data.records.text_column import NUMBER
 from isles.workers.trainer.data.records.values import as_text, column_key, is_empty
-from isles.workers.trainer.data.row_keys import row_key
+from isles.workers.trainer.data.row_keys import prefix_keys, row_key
 from isles.workers.trainer.data.settings import DataSettings
 from isles.workers.trainer.data.storage.progress import ReadProgress
 from isles.workers.trainer.data.storage.store import Keyed
@@ -161,7 +161,7 @@ class LabelledTextBuilder:
                     self._longest = max(self._longest, len(inputs["input_ids"]))
                     # Many tokenizers of classifiers ignore case and spacing, so such variants count as copies.
                     key = row_key([part.lower().split() for part in parts], label)
-                    yield Keyed(msgpack.packb([inputs, label]), [(0, key)])
+                    yield Keyed(msgpack.packb([inputs, label]), [(0, key)], prefix_keys(map(str.lower, parts)))
 
     def describe(self) -> dict[str, Any]:
         """Return the metadata of all splits, once they have been read."""

@@ -6,7 +6,7 @@ A fast tokenizer releases the GIL, so threads suffice: no process is started, an
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Final, NamedTuple
@@ -47,6 +47,7 @@ class Step:
         notes: Warnings from reading the record, to be given before `run`.
         position: The position after this step.
         key: The `row_key` of the record, or of this piece of a document; 0 if it has none.
+        prefixes: The record's `prefix_keys`.
     """
 
     run: Callable[[Encoded | None], Iterable[bytes]]
@@ -57,6 +58,7 @@ class Step:
     notes: Deferred = ()
     position: Position = START
     key: int = 0
+    prefixes: Sequence[int] = ()
 
 
 _Ready = tuple[Step, Encoded | None]

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
+from itertools import accumulate
 from typing import Final
 
 import numpy as np
@@ -23,6 +25,19 @@ def key_of_bytes(content: bytes | memoryview) -> int:
 def row_key(*values: object) -> int:
     """Return the key of a row with these values, before any template, tokenizer or truncation."""
     return key_of_bytes(json.dumps(values, default=str).encode())
+
+
+def prefix_keys(parts: Iterable[str], context: str = "") -> list[int]:
+    """Return the keys of a row's first part, of its first two, and so on. Spacing does not count.
+
+    `context`, such as a system prompt, counts only in one further key, which follows that of the first part.
+    """
+    first, *others = (" ".join(part.split()) for part in parts)
+    start, *longer = accumulate(others, row_key, initial=row_key(first))
+    keys = [start] if first or not longer else []
+    if context:
+        keys.append(row_key(first, context.split()))
+    return keys + longer
 
 
 def ranked(keys: Keys, purpose: str) -> NDArray[np.intp]:

@@ -14,7 +14,8 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from isles.workers.trainer.data.classes import Classes, hold_out_by_class
+from isles.workers.trainer.data.classes import Classes, by_rarity, hold_out_by_class
+from isles.workers.trainer.data.groups import DISTINCT_MIN, Groups
 from isles.workers.trainer.data.row_keys import Keys, key_of_bytes, ranked
 from isles.workers.trainer.data.storage.cache import cached
 from isles.workers.trainer.data.storage.store import (
@@ -26,14 +27,13 @@ from isles.workers.trainer.data.storage.store import (
     record_starts,
     stored_bytes,
     stored_keys,
+    stored_prefixes,
 )
 from isles.workers.trainer.data.text import TOKEN_TYPE
 from isles.workers.trainer.data.versions import DataRules
 
 REPEATED_SHARE: Final = 0.1
 """A smaller overlap of training and validation examples is usual in data with duplicates."""
-DISTINCT_MIN: Final = 5
-"""With fewer different rows, the copies of one are too much of the data to hold out."""
 DOCUMENT_SHARE_MAX: Final = 0.25
 """A larger document would be missed too much in training, so its source is split by windows."""
 SHORTEST: Final = 2 * TOKEN_TYPE.itemsize
@@ -64,6 +64,8 @@ class Split(NamedTuple):
     """The share of its validation data that any source trains on."""
     keys: Keys | None
     """The key of each validation example, from data version 7 on."""
+    related_share: float
+    """The share of its validation rows whose question any source trains on, from data version 8 on."""
 
 
 def split_stored(sources: Sequence[StoredSource], data_version: int) -> list[Split]:
@@ -77,7 +79,8 @@ def split_stored(sources: Sequence[StoredSource], data_version: int) -> list[Spl
             train, validation = source.folder / "train", source.folder / "validation"
         supplied = validation if is_apart or source.has_validation else None
         keys = stored_keys(folder / f"sample-{number}") if DataRules(data_version).splits_by_content else None
-        splits.append(Split(train, supplied, metadata["rows"][number], metadata["shares"][number], keys))
+        related = metadata["related"][number] if "related" in metadata else 0.0
+        splits.append(Split(train, supplied, metadata["rows"][number], metadata["shares"][number], keys, related))
     return splits
 
 
@@ -91,12 +94,15 @@ class _Items:
     Attributes:
         bounds: The offset of each item in `data`, and the end of the last.
         keys: A digest of each item as it is stored.
-        row_keys: What decides its side: with `by_content` the key of its row, if it has one, and else that digest.
+        row_keys: With `by_content` the key of its row, if it has one, and else that digest.
         has_rows: Whether each item has such a key.
+        groups: What stays on one side: copies and, with `by_group`, the rows of one question or conversation.
         validated: The share of each item that is validation data.
     """
 
-    def __init__(self, path: Path, *, are_documents: bool = False, by_content: bool = False) -> None:
+    def __init__(
+        self, path: Path, *, are_documents: bool = False, by_content: bool = False, by_group: bool = False
+    ) -> None:
         self.data, offsets = stored_bytes(path)
         self.bounds = np.append(document_starts(path), offsets[-1]) if are_documents else offsets[record_starts(path)]
         view = self.data.data
@@ -107,6 +113,8 @@ class _Items:
             _, items, starts = np.intersect1d(self.bounds, document_starts(path), return_indices=True)
             own[items] = stored_keys(path)[starts]
         self.row_keys, self.has_rows = np.where(own, own, self.keys), bool(own.all())
+        rows, prefixes = stored_prefixes(path) if by_group else (np.empty(0, np.int64), own[:0])
+        self.groups = Groups(self.row_keys, np.searchsorted(self.bounds, offsets[rows]), prefixes)
         self.validated = np.full(len(self.keys), float(path.name == "validation"))
 
     def validate_like(self, other: _Items) -> None:
@@ -119,7 +127,11 @@ def _build(sources: Sequence[StoredSource], rules: DataRules, folder: Path) -> d
     def read(source: StoredSource, *, are_documents: bool) -> list[_Items]:
         names = ["train", "validation"] if source.has_validation else ["train"]
         by_content = rules.splits_by_content and (are_documents or not source.window)
-        return [_Items(source.folder / name, are_documents=are_documents, by_content=by_content) for name in names]
+        by_group = rules.keeps_groups_together
+        return [
+            _Items(source.folder / name, are_documents=are_documents, by_content=by_content, by_group=by_group)
+            for name in names
+        ]
 
     records = [read(source, are_documents=False) for source in sources]
     open_sources = [number for number, source in enumerate(sources) if not source.has_validation]
@@ -145,38 +157,47 @@ def _build(sources: Sequence[StoredSource], rules: DataRules, folder: Path) -> d
     ]
     for number, source in enumerate(sources if rules.splits_by_content else ()):
         path = source.folder / ("validation" if source.has_validation else "train")
-        keys = np.repeat(records[number][-1].row_keys, np.diff(record_starts(path)))[rows[number] or slice(None)]
+        keys = np.repeat(records[number][-1].groups.sample_keys, np.diff(record_starts(path)))[
+            rows[number] or slice(None)
+        ]
         keys = _Items(_packed_paths(folder, number)[1]).keys if number in apart else keys
         keys.astype("<u8").tofile(folder / f"sample-{number}.keys")
-    return {"rows": rows, "shares": [max(share, overlaps.get(number, 0)) for number, share in enumerate(shares)]}
+    shares = [max(share, overlaps.get(number, 0)) for number, share in enumerate(shares)]
+    return {"rows": rows, "shares": shares, "related": _related_shares(records)}
 
 
 def _hold_out(sources: Sequence[tuple[_Items, Classes | None]], rules: DataRules) -> None:
-    """Mark validation items. From version 6 on, their copies in every source go with them if others remain."""
+    """Mark validation items. From version 6 on, their groups in every source go with them if others remain."""
     chosen = []
-    for items, classes in sources:
-        candidates, can_spare = np.arange(len(items.keys)), False
+    for items, named_classes in sources:
+        keys, classes = items.groups.keys, named_classes
+        candidates, can_spare = np.arange(len(keys)), False
+        if classes is not None and rules.keeps_groups_together:
+            classes = by_rarity(classes, items.groups.sample_keys)
+            candidates = np.argsort(classes, kind="stable")  # a group counts for its rarest class
         if rules.keeps_copies_together:
-            _, firsts, counts = np.unique(items.row_keys, return_index=True, return_counts=True)
+            _, firsts, counts = np.unique(keys[candidates], return_index=True, return_counts=True)
             # A row that fills much of the data would be missed in training, and would be all that is validated.
-            distinct = np.sort(firsts[counts <= max(held_out_size(len(items.keys)), np.median(counts))])
+            distinct = np.sort(candidates[firsts][counts <= max(held_out_size(len(keys)), np.median(counts))])
             can_spare = (len(distinct) if classes is None else np.bincount(classes[distinct]).max()) >= DISTINCT_MIN
             candidates = distinct if can_spare else candidates
         if rules.splits_by_content:
-            candidates = candidates[ranked(items.row_keys[candidates], "split")]
+            candidates = candidates[ranked(keys[candidates], "split")]
+        totals = np.cumsum(items.groups.sizes[candidates] if can_spare else np.ones_like(candidates))
+        count = 1 + int(np.searchsorted(totals, held_out_size(int(totals[-1]))))
         if classes is not None and rules.stratifies_validation:
-            picked = candidates[hold_out_by_class(classes[candidates], is_ranked=rules.splits_by_content)]
+            picked = candidates[hold_out_by_class(classes[candidates], count, is_ranked=rules.splits_by_content)]
         elif rules.splits_by_content:
-            picked = candidates[: min(held_out_size(len(candidates)), len(candidates) - 1)]
+            picked = candidates[: min(count, len(candidates) - 1)]
         else:
             picked = candidates[hold_out(len(candidates)) if len(candidates) > 1 else []]
         items.validated = np.zeros(len(items.keys))
         items.validated[picked] = 1
         if can_spare:
-            chosen.append((items, items.row_keys[picked]))
+            chosen.append((items, keys[picked]))
     for items, own in chosen:
-        is_copy = np.isin(items.row_keys, np.concatenate([keys for _, keys in chosen]))
-        items.validated = (np.isin(items.row_keys, own) if is_copy.all() else is_copy).astype(float)
+        is_copy = np.isin(items.groups.keys, np.concatenate([keys for _, keys in chosen]))
+        items.validated = (np.isin(items.groups.keys, own) if is_copy.all() else is_copy).astype(float)
 
 
 def _repeated_shares(sources: Sequence[Sequence[_Items]], *, by_size: bool) -> list[float]:
@@ -192,6 +213,13 @@ def _repeated_shares(sources: Sequence[Sequence[_Items]], *, by_size: bool) -> l
         weights = validated * (np.diff(items.bounds)[used] if by_size else 1)
         shares.append(float(weights[copies > 0].sum() / weights.sum()) if len(used) else 0.0)
     return shares
+
+
+def _related_shares(sources: Sequence[Sequence[_Items]]) -> list[float]:
+    """Return the share of each source's validation items whose question is trained on."""
+    trained = np.concatenate([train.groups.prefixes_of(train.validated < 1) for train, *_ in sources])
+    asked = (items.groups.questions[items.validated > 0] for *_, items in sources)
+    return [float(np.isin(keys, trained).mean()) if len(keys) else 0.0 for keys in asked]
 
 
 def _packs_apart(documents: _Items, *, has_copies: bool) -> bool:

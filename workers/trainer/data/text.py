@@ -26,7 +26,7 @@ from isles.workers.trainer.data.formats.table import read_records
 from isles.workers.trainer.data.lookahead import Position, Step, encode_ahead
 from isles.workers.trainer.data.notes import TALLIED, DeferredNotes, Notes, RecordError
 from isles.workers.trainer.data.prepared import shared_prompt
-from isles.workers.trainer.data.records.content import Details, Tokens, content_key
+from isles.workers.trainer.data.records.content import Details, Tokens, content_key, content_prefixes
 from isles.workers.trainer.data.records.layouts import IGNORED_LABEL, Chat, Completion, Content, Document, Layouts
 from isles.workers.trainer.data.row_keys import row_key
 from isles.workers.trainer.data.settings import DataSettings
@@ -94,6 +94,7 @@ class TextBuilder:
         self._starts: list[tuple[int, int]] = []  # of the documents among the pending tokens, with their keys
         self._has_keys = settings.data_rules.splits_by_content and not settings.streaming
         self._key = 0  # of the running step
+        self._prefixes: Sequence[int] = ()
         self._is_all_packed = self._is_training_split = True
         self._system_prompts: set[str] = set()
         self._position = Position()
@@ -246,8 +247,10 @@ class TextBuilder:
             layout, content = self._layouts.convert(record, place)
             has_key = self._has_keys and not isinstance(record, Tokens)  # a token file has no rows
             key = content_key(content) if has_key and not isinstance(content, Document) else 0
+            prefixes = content_prefixes(content) if key and self._rules.keeps_groups_together else []
             for step in self._plan_content(layout, content, noun, place):
                 step.place, step.notes, step.key = place, self._early_notes.take(), step.key or key
+                step.prefixes = prefixes
                 yield step
         except RecordError as error:
             self._early_notes.skip(noun, str(error), place)
@@ -328,7 +331,7 @@ class TextBuilder:
     def _run(self, step: Step, known: Encoded | None) -> list[bytes]:
         for note, arguments in step.notes:
             note(*arguments)
-        self._key = step.key
+        self._key, self._prefixes = step.key, step.prefixes
         try:
             return list(step.run(known))
         except UnicodeEncodeError as error:
@@ -354,7 +357,7 @@ class TextBuilder:
             self._notes.add("Kept", "row", f"empty {name}", place, "Fill in or remove such rows, unless that is meant.")
         for name in details.empty_options:
             self._notes.add(TALLIED, "row", f"empty {name}", place)
-        return [Keyed(first, [(0, self._key)]) if self._key else first, *map(Continuation, others)]
+        return [Keyed(first, [(0, self._key)], self._prefixes) if self._key else first, *map(Continuation, others)]
 
     def _end_document(self, layout: str, noun: str, place: str, _: object) -> list[bytes]:
         if self._has_tokens:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-DATA_VERSION: Final = 7
+DATA_VERSION: Final = 8
 """The rules of new runs. A change to the examples, their order or the validation sample needs a new version."""
 MODEL_VERSION: Final = 3
 """The same for a change to the model's class, adapters or arithmetic."""
@@ -76,6 +76,10 @@ class DataRules:
     """The run records a system prompt that all examples share."""
     splits_by_content = _Since(7)
     """Unless it is streamed, a row is held out and sampled by its own content, and not by its position."""
+    keeps_groups_together = _Since(8)
+    """The rows of one question or conversation are on one side, whatever their class or the common system prompt."""
+    sites_inherit_flags = _Since(8)
+    """The run's layout and columns are the defaults of a site with private data."""
 
 
 @dataclass(frozen=True)

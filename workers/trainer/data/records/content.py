@@ -11,7 +11,7 @@ import numpy as np
 from isles.workers.trainer.data.notes import RecordError
 from isles.workers.trainer.data.records.messages import Message
 from isles.workers.trainer.data.records.values import as_list
-from isles.workers.trainer.data.row_keys import row_key
+from isles.workers.trainer.data.row_keys import prefix_keys, row_key
 
 IGNORED_LABEL: Final = -100
 
@@ -70,6 +70,25 @@ def content_key(content: Tokens | Completion | Chat) -> int:
     if isinstance(content, Completion):
         return row_key(content.prompt, content.completion)
     return row_key(*(ids.tolist() for ids in content.blocks))
+
+
+def content_prefixes(content: Content) -> list[int]:
+    """Return the `prefix_keys` of a row with questions and answers, and none for other content."""
+    if isinstance(content, Chat):
+        context, turns = [str(row_key(tool)) for tool in content.tools], list[str]()
+        for message in content.messages:
+            calls = (str(row_key(call["function"])) for call in message.get("tool_calls", ()))
+            text = " ".join([message["content"], *calls])
+            (turns if turns or message["role"] in ("user", "assistant") else context).append(text)
+        return prefix_keys(turns if len(turns) > 1 else ["", *turns], " ".join(context))
+    if isinstance(content, Completion):
+        system_prompt = content.details.system_prompt
+        return prefix_keys([content.prompt.removeprefix(system_prompt), content.completion], system_prompt)
+    if isinstance(content, Document) or content.mask is None:
+        return []
+    [ids] = content.blocks
+    cuts = np.flatnonzero(np.diff(np.trim_zeros(content.mask[1:], "b"))) + 2  # the first token is never a target
+    return prefix_keys(str(part.tolist()) for part in np.split(ids, cuts))
 
 
 def to_tokens(value: Any, row: dict[str, Any], mask_columns: Iterable[str]) -> Tokens:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import struct
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack
@@ -17,6 +18,8 @@ from isles.proto.runtime.atomic_files import sync_descriptor
 HELD_OUT_SHARE: Final = 0.05
 HELD_OUT_MAX: Final = 1000
 """More validation examples would take data from training without making the loss much more precise."""
+PREFIX: Final = struct.Struct("<QQ")
+"""The number of an example, counted from 1, and one of its `prefixes`."""
 
 
 class Continuation(bytes):
@@ -27,10 +30,12 @@ class Keyed(bytes):
     """An example with the offset and the `row_key` of each row or document that begins in it. A key of 0 is none."""
 
     starts: Sequence[tuple[int, int]]
+    prefixes: Sequence[int]
+    """The `prefix_keys` of its row."""
 
-    def __new__(cls, example: bytes, starts: Sequence[tuple[int, int]] = ()) -> Self:
+    def __new__(cls, example: bytes, starts: Sequence[tuple[int, int]] = (), prefixes: Sequence[int] = ()) -> Self:
         self = super().__new__(cls, example)
-        self.starts = starts
+        self.starts, self.prefixes = starts, prefixes
         return self
 
 
@@ -68,6 +73,9 @@ class ExampleWriter:
             is_kept = (starts < size) & (np.diff(starts, prepend=-1) > 0)
             for index in (self._starts, self._keys):
                 index.truncate(8 * int(np.logical_and.accumulate(is_kept).sum()))
+            self._prefixes = stack.enter_context(path.with_suffix(".prefixes").open("ab"))
+            rows, _ = stored_prefixes(path)
+            self._prefixes.truncate(PREFIX.size * int(np.logical_and.accumulate((rows >= 0) & (rows < count)).sum()))
             self._stack = stack.pop_all()
 
     def __enter__(self) -> Self:
@@ -89,6 +97,8 @@ class ExampleWriter:
                 self._starts.write((self._size + start).to_bytes(8, "little"))
                 self._keys.write(key.to_bytes(8, "little"))
             self.count += 1
+            for key in example.prefixes if isinstance(example, Keyed) else ():
+                self._prefixes.write(PREFIX.pack(self.count, key))
             self._size += self._data.write(example)
             end = self._size.to_bytes(8, "little")
             self._offsets.write(end)
@@ -96,7 +106,7 @@ class ExampleWriter:
 
     def sync(self) -> tuple[int, int]:
         """Make the examples so far survive a power failure, and return the `count` and `size` that keep them."""
-        for file in (*self._files, self._starts, self._keys):
+        for file in (*self._files, self._starts, self._keys, self._prefixes):
             file.flush()
             sync_descriptor(file.fileno())
         return self.count, self._size
@@ -142,6 +152,13 @@ def document_starts(path: Path) -> NDArray[np.int64]:
 def stored_keys(path: Path) -> NDArray[np.uint64]:
     """Return the keys at `path`. A file of examples has one for each of its `document_starts`."""
     return np.frombuffer(path.with_suffix(".keys").read_bytes(), "<u8")
+
+
+def stored_prefixes(path: Path) -> tuple[NDArray[np.int64], NDArray[np.uint64]]:
+    """Return the row and the key of each prefix at `path`."""
+    content = path.with_suffix(".prefixes").read_bytes()
+    numbers, keys = np.frombuffer(content, "<u8", len(content) // PREFIX.size * 2).reshape(-1, 2).T
+    return numbers.astype(np.int64) - 1, keys
 
 
 class Examples:

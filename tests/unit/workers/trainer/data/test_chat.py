@@ -150,7 +150,8 @@ def test_the_date_in_a_template_is_fixed(tokenizer, write, load):
 
 def test_changed_and_unusable_chats_are_reported(tokenizer, write, load):
     tokenizer.chat_template = STRICT
-    chats = [CHAT, CHAT[1:3], CHAT[2:], CHAT[:2], turns(("user", [{"type": "image"}]), ("assistant", "A cat"))]
+    other = turns(("user", "Why?"), ("assistant", "So."))
+    chats = [CHAT, other, CHAT[2:], CHAT[:2], turns(("user", [{"type": "image"}]), ("assistant", "A cat"))]
     assert load(write("a.jsonl", [{"messages": chat} for chat in chats]), tokenizer).warnings == (
         "Moved the system prompt to the user turn in 1 chat (no system role in template): a.jsonl, line 1.",
         "Skipped 1 row (rejected by the chat template: alternate): a.jsonl, line 3.",

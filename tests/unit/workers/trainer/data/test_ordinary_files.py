@@ -154,8 +154,8 @@ def test_the_cells_of_a_workbook_become_text(load):
         workbook(Data=[("question", "answer", "label"), *(("Q", cell, True) for cell in cells), ("Q", "x", False)])
     )
     assert answers(data) == ["4", "0.3", "2024-05-01", "FALSE", "a\nb"]
-    expected = ["no stored result", "formula error", "marks the answer as bad"]
-    assert [text in warning for text, warning in zip(expected, data.warnings, strict=True)] == [True] * 3
+    expected = ["no stored result", "formula error", "marks the answer as bad", "share their question"]
+    assert [text in warning for text, warning in zip(expected, data.warnings, strict=True)] == [True] * 4
 
 
 def test_the_unpacked_size_of_a_workbook_is_bounded(load, monkeypatch):

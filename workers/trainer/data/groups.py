@@ -1,0 +1,64 @@
+"""Find the rows of one question or conversation. A change to these rules needs a new `data_version`.
+
+Each row has the keys of its prefixes, from its first question to the whole row. Its group is the first prefix that few
+rows share, so a common greeting or worked example does not make all chats one group.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from isles.workers.trainer.data.row_keys import Keys
+from isles.workers.trainer.data.storage.store import HELD_OUT_MAX, HELD_OUT_SHARE
+
+DISTINCT_MIN: Final = 5
+"""With fewer different rows or groups, one is too much of the data to hold out."""
+GROUP_SHARE_MAX: Final = 2 * HELD_OUT_SHARE
+SMALL_GROUP_ROWS: Final = 20
+"""A group up to this size may exceed that share, so that a file of a few conversations is still split between them."""
+
+
+class Groups:
+    """The groups of one file of examples.
+
+    Args:
+        row_keys: The key of each row, which only its copies share.
+        rows: The row of each prefix, in ascending order. A row without prefixes is grouped with its copies.
+        prefixes: The keys of the prefixes.
+
+    Attributes:
+        keys: The key of each row's group.
+        sizes: The number of different rows in that group.
+        sample_keys: Tell the rows of a group apart, whatever their class or the common system prompt.
+        questions: The key of all that precedes each row's last answer, or 0.
+    """
+
+    def __init__(self, row_keys: Keys, rows: NDArray[np.intp], prefixes: Keys) -> None:
+        self._rows, self._prefixes = rows, prefixes
+        is_original = np.zeros(len(row_keys), bool)
+        is_original[np.unique(row_keys, return_index=True)[1]] = True
+        total = int(is_original.sum())
+        limit = min(HELD_OUT_MAX, max(1, total * GROUP_SHARE_MAX, min(SMALL_GROUP_ROWS, total / DISTINCT_MIN)))
+        is_last = np.diff(rows, append=-1) != 0
+        usable = np.flatnonzero(is_last | (_counts(prefixes, is_original[rows]) <= limit))
+        grouped, firsts = np.unique(rows[usable], return_index=True)
+        self.keys = row_keys.copy()
+        self.keys[grouped] = prefixes[usable[firsts]]
+        self.sizes = _counts(self.keys, is_original)
+        self.sample_keys = self.keys.copy()
+        self.sample_keys[grouped] += prefixes[is_last]
+        is_question = np.roll(is_last, -1) & ~is_last
+        self.questions = np.zeros_like(row_keys)
+        self.questions[rows[is_question]] = prefixes[is_question]
+
+    def prefixes_of(self, is_chosen: NDArray[np.bool_]) -> Keys:
+        return self._prefixes[is_chosen[self._rows]]
+
+
+def _counts(keys: Keys, is_counted: NDArray[np.bool_]) -> NDArray[np.intp]:
+    """Return for each key how many of the counted ones equal it."""
+    inverse = np.unique(keys, return_inverse=True)[1]
+    return np.bincount(inverse[is_counted], minlength=len(keys))[inverse]
