@@ -173,21 +173,31 @@ class CausalLanguageTask(PretrainedTask, TextTask):
 
     @property
     def data_warnings(self) -> Sequence[str]:
+        return (*super().data_warnings, *self._chat_warnings(), *self._stop_warnings())
+
+    def _chat_warnings(self) -> list[str]:
+        if not self.private_data or self._is_chat == (self.data.layout in CHAT_LAYOUTS):
+            return []
+        here, there = ("without", "with") if self._is_chat else ("with", "without")
+        warning = (
+            f"This site trains {here} the chat template, but the run's first site trains {there} it. Unless that is "
+            f"meant, pass --layout {'instruction' if self._is_chat else 'prompt_completion'} or convert the data."
+        )
+        return [warning]
+
+    def _stop_warnings(self) -> list[str]:
         own = _end_tokens(self._source.generation_config())
         if self._settings.lora_rank and self.data.stop_token_ids and not own:
             remedy = "Merge it with `isles export --merge`, or pass eos_token_id to generate()."
-            return [
-                *super().data_warnings,
-                f"The base model has no eos_token_id, so its adapter will not stop. {remedy}",
-            ]
+            return [f"The base model has no eos_token_id, so its adapter will not stop. {remedy}"]
         known = {*own, *self._stop_tokens, *self._replaced_stops, self._tokenizer.eos_token_id}
         if not (unknown := set(self.data.stop_token_ids) - known):
-            return super().data_warnings
+            return []
         warning = (
             f"Replies at this site end with {self._shown(sorted(unknown))}, which the data that started the run did "
             "not have. Add that to eos_token_id in the result's generation_config.json."
         )
-        return [*super().data_warnings, warning]
+        return [warning]
 
     def inspect(self, model: Any) -> list[str]:
         sentences = super().inspect(model)

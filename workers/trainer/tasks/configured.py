@@ -188,6 +188,8 @@ class MicroBatchTask(ConfiguredTask, ABC):
 class DataTask(MicroBatchTask):
     """A task that trains on `--data`. The data is loaded on first use, so sampling and export need none."""
 
+    flag_warnings: Sequence[str] = ()
+    """At a private site: about the run's data flags that it does not use."""
     _validates_all = False
 
     @abstractmethod
@@ -245,7 +247,7 @@ class DataTask(MicroBatchTask):
 
     @property
     def data_warnings(self) -> Sequence[str]:
-        return self.data.warnings
+        return (*self.flag_warnings, *self.data.warnings)
 
     @property
     def tokens_per_epoch(self) -> int:

@@ -19,7 +19,7 @@ from isles.workers.trainer.data.settings import split_sources
 from isles.workers.trainer.tasks.base import BUILT_IN, PRETRAINED, BaseTask
 from isles.workers.trainer.tasks.discovery import load_task
 from isles.workers.trainer.tasks.kinds import TaskKind, kind_of
-from isles.workers.trainer.tasks.settings import TaskSettings
+from isles.workers.trainer.tasks.settings import TaskSettings, parse_settings
 from isles.workers.trainer.tasks.sharing import ALWAYS_RECORDED, CUSTOM_OWN, PER_WORKER, adopt, adopt_custom
 
 LOCAL_TASK_SETTINGS: Final = frozenset({"corpus"})
@@ -105,8 +105,10 @@ def make_task(
 
 def joining_task(founder: BaseTask, name: str, own: Mapping[str, Scalar]) -> BaseTask:
     """Build the task that a worker with these settings will have in the run that `founder` starts."""
-    combine = adopt if kind_of(name).is_built_in else adopt_custom
-    return load_task(name, combine(shared_task_settings(founder), own))
+    shared = shared_task_settings(founder)
+    if kind_of(name).is_built_in:
+        return _load_built_in(name, shared, adopt(shared, own))
+    return load_task(name, adopt_custom(shared, own))
 
 
 def _load(record: RunRecord | None, name: str, own: Mapping[str, Scalar]) -> BaseTask:
@@ -150,7 +152,22 @@ def _adopt_built_in(record: RunRecord, own: Mapping[str, Scalar]) -> BaseTask:
                 "its sources that is not on the Hub, in the run's order."
             )
         raise ConfigError(f"Run {record.run} trains on local data. Pass --data with the path of {which}.")
-    return load_task(record.task, settings)
+    return _load_built_in(record.task, record.task_settings, settings)
+
+
+def _load_built_in(name: str, shared: Mapping[str, Scalar], settings: dict[str, Scalar]) -> BaseTask:
+    """Load a task with adopted settings. A private site also takes those of the run's data flags that fit its files."""
+    if not (shared.get("private_data") and settings.get("data")):
+        return load_task(name, settings)
+    from isles.workers.trainer.data.site_flags import inherited_flags
+    from isles.workers.trainer.tasks.configured import DataTask
+
+    site = parse_settings({key: settings[key] for key in TaskSettings.data_fields() & settings.keys()})
+    flags, warnings = inherited_flags(shared, site)
+    task = load_task(name, settings | flags)
+    assert isinstance(task, DataTask)
+    task.flag_warnings = warnings
+    return task
 
 
 def _check_data(record: RunRecord, task: BaseTask) -> BaseTask:

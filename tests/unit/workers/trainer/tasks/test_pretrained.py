@@ -110,6 +110,17 @@ def test_private_sites_number_their_classes_as_the_run_does(tiny_model, image_fo
         stream_of(make_task(record, "gpt", own | {"data": str(image_folder("other", ("pink", "red")))}))
 
 
+@pytest.mark.parametrize(("version", "layout"), [(8, "instruction"), (7, "prompt_completion")])
+def test_a_private_site_has_the_runs_layout_or_is_warned(tiny_model, tmp_path, version, layout):
+    (path := tmp_path / "a.csv").write_text("prompt,response\n" + "".join(f"q{n},a{n}\n" for n in range(9)))
+    own = {"model": str(tiny_model()), "data": str(path)}
+    record = record_of(task_of(**own, private_data=True, layout="instruction", data_version=version))
+    site = make_task(record, "gpt", own)
+    assert site.data.layout == layout
+    for text in ("without the run's --layout 'instruction'", "trains without the chat template"):
+        assert any(text in warning for warning in site.data_warnings) == (version == 7)
+
+
 def test_accumulation_and_checkpointing_give_the_step_of_one_large_batch(tiny_model, chat_file):
     folder, data = tiny_model(), chat_file()
     large, (whole,) = trained(task_of(folder, data, batch_size=8), 1, sgd)
