@@ -30,15 +30,14 @@ from isles.outer.merge.nesterov import FragmentState, make_version
 from isles.outer.rounds import automatic
 from isles.outer.rounds.grace_window import grace_seconds, typical_step_seconds
 from isles.outer.rounds.load import OuterLoad
-from isles.outer.rounds.merge_record import ACCEPT_ALL, make_merge_record
+from isles.outer.rounds.merge_record import ACCEPT_ALL
 from isles.outer.rounds.quorum import awaits_members, has_everyone, has_quorum, live_learners, members_of
-from isles.outer.rounds.schedule import outer_rate
+from isles.outer.rounds.recorder import ClosedRound, RoundRecorder
 from isles.outer.screening.outliers import Candidate, Limits, OutlierDecision, detect_round_outliers
 from isles.outer.weights import token_weight
 from isles.proto.automatic import (
     AUTO_GRACE,
     AUTO_INTERVAL,
-    RECENT_CHOICES,
     STEP_SCALING,
     TRANSFER_ROUND_TRIPS,
     WHITENED,
@@ -61,6 +60,7 @@ from isles.proto.round_plan import Review, RoundPlan, RunShape, Speed, plan_roun
 from isles.proto.run_record import Budget, Features, SyncSettings
 from isles.proto.stragglers import Delay
 from isles.workers.learner.sync.delta import PendingDelta
+from isles.workers.learner.sync.due import due_fragments
 from isles.workers.learner.sync.dynamic_interval import SyncInterval, scaled_interval
 from isles.workers.learner.sync.fragment_state import first_clock
 from isles.workers.learner.sync.joint_submission import JointSubmission
@@ -458,15 +458,14 @@ class Simulator:
         if waits_first:
             is_waiting = bool(learner.opened)
             return learner.joint.due(clocks, int(lead), able=set(able), requested=requested, is_waiting=is_waiting)
-        interval = min(learner.interval_steps, lead)
-        due = [one for one in able if clocks[one] >= interval]
-        if learner.link:  # only a queue makes it matter that a learner spreads its fragments over the interval
-            due = sorted(due, key=lambda one: -clocks[one])[: math.ceil(len(clocks) / interval)]
-            if due and clocks[due[0]] < 2 * interval and min(clocks) < interval // (len(clocks) + 1):
-                due = []
-            if not due and not requested and len(clocks) > RECENT_CHOICES and min(clocks) >= interval / len(clocks):
-                due = [clocks.index(max(clocks))]
-        return [one for one in able if one in due or one in requested]
+        return due_fragments(
+            clocks,
+            int(min(learner.interval_steps, lead)),
+            able=able,
+            urgent=requested,
+            num_trained=len(clocks),
+            is_automatic=self.interval.is_automatic,
+        )
 
     def upload(self, now: float, learner: Learner, opened: Open) -> None:
         arrival, sent = now + learner.latency, opened.contribution
@@ -656,38 +655,26 @@ class Simulator:
         if self.screening is not None:
             decision = self.screen(head, self.screening)
         merged = sorted(one.pending.values(), key=lambda opened: opened.contribution.id)
-        contributions, infos = [opened.contribution for opened in merged], list(map(self.info_of, self.learners))
-        record = make_merge_record(
-            contributions,
-            infos,
-            self.sync,
-            head_version=one.version,
-            learning_rate=outer_rate(self.sync, self.progress),
-            features=self.features,
-            averages=Averages(),
-            grace_seconds=0.0,
-            waited_seconds=0.0,
+        closed = ClosedRound(
+            head=head,
+            contributions=[opened.contribution for opened in merged],
+            norms={opened.contribution.id: float(np.linalg.norm(opened.decoded)) for opened in merged},
             decision=decision,
-            keeps_fast_steps=True,
-        )
-        typical = [opened for opened in merged if self.plan.awaits(opened.contribution.id.learner)] or merged
-        rms = automatic.delta_rms((float(np.linalg.norm(opened.decoded)) for opened in typical), merged[0].decoded.size)
-        inputs = automatic.RoundInputs(
-            self.sync,
-            self.budget,
-            head,
-            [opened.contribution for opened in typical],
-            members_of(infos),
-            delta_rms=rms,
-            num_model_values=self.manifest.num_values,
-            outer_seconds=self.load.cycle_seconds,
-            largest_share=self.load.largest_share,
+            learners=list(map(self.info_of, self.learners)),
+            budget=self.budget,
             rounds_wanted=self.plan.rounds,
-            stragglers={info.learner for info in infos if info.is_straggler},
             waits_first=self.waits_first,
-            keeps_fast_steps=True,
+            averages=Averages(),
         )
-        record = one.recipe = inputs.complete(record)
+        recorder = RoundRecorder(
+            sync=self.sync,
+            features=self.features,
+            keeps_fast_steps=True,
+            load=self.load,
+            num_values=self.states[fragment].parameters.size,
+            num_model_values=self.manifest.num_values,
+        )
+        record = one.recipe = recorder.record(closed)
         self.interval.follow(fragment, record.interval_steps)
         one.tokens += sum(merge_input.tokens for merge_input in record.ingredients)
         deltas = (opened.decoded for opened in merged)

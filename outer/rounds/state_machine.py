@@ -46,7 +46,7 @@ from isles.outer.rounds.events import (
 )
 from isles.outer.rounds.grace_window import grace_seconds, typical_step_seconds, updated
 from isles.outer.rounds.load import OuterLoad
-from isles.outer.rounds.merge_record import clipped, make_merge_record
+from isles.outer.rounds.merge_record import clipped
 from isles.outer.rounds.quorum import (
     able_learners,
     awaits_members,
@@ -56,7 +56,7 @@ from isles.outer.rounds.quorum import (
     members_of,
     num_present,
 )
-from isles.outer.rounds.schedule import BUFFER_RATE, fragment_progress, net_head, outer_rate
+from isles.outer.rounds.recorder import ClosedRound, RoundRecorder
 from isles.outer.screening.influence import LEARNERS_MIN, bound_influence, majority, required_learners
 from isles.outer.screening.outliers import DEFAULT_LIMITS, Candidate, Limits, OutlierDecision, detect_round_outliers
 from isles.outer.weights import by_name, token_weight
@@ -193,9 +193,7 @@ class RoundStateMachine:
         self.budget = budget
         self.is_buffers = is_buffers
         self._features = features
-        self._rollback = rollback
         self._bandwidth_mbit = bandwidth_mbit
-        self._num_values, self._num_model_values = num_values, num_model_values
         self._load = load or OuterLoad([num_values] * max(sync.num_fragments, fragment + 1))
         self._merged_at = -math.inf
         """When this outer began the merge that it last committed."""
@@ -203,7 +201,17 @@ class RoundStateMachine:
         self.epoch = 0
         self._list_seconds = list_seconds
         self._limits = limits
-        self._keeps_fast_steps = keeps_fast_steps
+        self._recorder = RoundRecorder(
+            sync=sync,
+            features=features,
+            keeps_fast_steps=keeps_fast_steps,
+            load=self._load,
+            num_values=num_values,
+            num_model_values=num_model_values,
+            is_buffers=is_buffers,
+            bandwidth_mbit=bandwidth_mbit,
+            rollback=rollback,
+        )
         self._sync_seconds: float | None = None
         """Duration of the last merge and commit, if this outer performed them."""
         self._num_required = required_learners(sync, num_required)
@@ -497,56 +505,30 @@ class RoundStateMachine:
         if not decision.faults:
             if self.sync.bounded_influence:
                 decision = bound_influence(decision, candidates, self._head)
-            return self._merge(contributions, decision, now)
+            return self._merge(candidates, decision, now)
         self._results.reject(decision.rejections)
         if not self._has_quorum({one.id.learner for one in self._results.passed(self._pending)}):
             self.state = State.COLLECTING
         return self._advance(now)
 
-    def _merge(
-        self, contributions: tuple[Contribution, ...], decision: OutlierDecision, now: float
-    ) -> list[Instruction]:
+    def _merge(self, candidates: Sequence[Candidate], decision: OutlierDecision, now: float) -> list[Instruction]:
         assert self._head is not None
-        scheduled_head = net_head(self._head, self._rollback, self.sync.num_fragments)
-        progress = fragment_progress(scheduled_head, self.budget, self.sync.num_fragments)
-        contributors = {contribution.id.learner for contribution in contributions}
-        stragglers = {info.learner for info in self._learners if info.is_straggler}
-        recipe = make_merge_record(
-            contributions,
-            self._expected(contributors),
-            self.sync,
-            head_version=self._head.version,
-            learning_rate=BUFFER_RATE if self.is_buffers else outer_rate(self.sync, progress),
-            is_buffers=self.is_buffers,
-            features=self._features,
+        contributions = tuple(one.contribution for one in candidates)
+        closed = ClosedRound(
+            head=self._head,
+            contributions=contributions,
+            norms={one.contribution.id: one.norm for one in candidates},
+            decision=decision,
+            learners=self._learners,
+            budget=self.budget,
+            rounds_wanted=self._rounds_wanted,
+            waits_first=self._waits_first,
             averages=self._averages,
+            dismissed=self._dismissed - {one.id.learner for one in contributions},
             grace_seconds=self._longest_grace,
             waited_seconds=now - self._opened_at,
-            decision=decision,
-            keeps_fast_steps=self._keeps_fast_steps,
         )
-        if not self.is_buffers:
-            typical = [one for one in contributions if one.id.learner not in stragglers] or list(contributions)
-            norms = (one.norm for one in self._results.candidates(typical, self._learners))
-            delta_rms = automatic.delta_rms(norms, self._num_values)
-            recipe = automatic.RoundInputs(
-                self.sync,
-                self.budget,
-                scheduled_head,
-                typical,
-                self._members,
-                self._bandwidth_mbit,
-                delta_rms,
-                self._num_model_values,
-                self._load.cycle_seconds,
-                self._load.largest_share,
-                rounds_wanted=self._rounds_wanted,
-                waits_first=self._waits_first,
-                stragglers=stragglers,
-                keeps_fast_steps=self._keeps_fast_steps,
-                versions_undone=self._head.version - scheduled_head.version,
-            ).complete(recipe)
-        self._plan = Plan(self.fragment, self.epoch, self._head, contributions, recipe)
+        self._plan = Plan(self.fragment, self.epoch, self._head, contributions, self._recorder.record(closed))
         self.state, self._merging_since = State.MERGING, now
         self._num_live = len(live_learners(self._learners))
         return [Merge(self._plan)]

@@ -15,14 +15,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from math import ceil, inf
+from math import inf
 from types import MappingProxyType
 from typing import Final
 
-from isles.proto.automatic import RECENT_CHOICES
 from isles.proto.ids import ContributionId
 from isles.proto.messages import UNUSED_REASON, Expired, Fenced, Merged, Rejected, Row
 from isles.proto.run_record import SyncSettings
+from isles.workers.learner.sync.due import due_fragments, steps_until_turn
 from isles.workers.learner.sync.dynamic_interval import SyncInterval
 from isles.workers.learner.sync.events import (
     Answer,
@@ -476,7 +476,9 @@ class SyncStateMachine:
             if state.can_contribute:
                 longest = max(longest, state.clock)
         until_wait = min(wait.steps_left(self._trained, self._num_steps) for wait in (self._wait, self._outage))
-        remaining = min(self._interval.steps - longest, self._steps_until_turn(), until_wait)
+        clocks = [state.clock for state in self._trained]
+        until_turn = steps_until_turn(clocks, self._interval.steps, is_automatic=self._interval.is_automatic)
+        remaining = min(self._interval.steps - longest, until_turn, until_wait)
         return 0 if self._is_draining or self._waits_first else max(0, int(remaining) - 1)
 
     def _process_pending(self, state: FragmentSyncState) -> list[Instruction]:
@@ -589,22 +591,17 @@ class SyncStateMachine:
             return []
         if self._waits_first:
             return self._contribute_jointly()
-        urgent: list[FragmentSyncState] = []
-        due: list[FragmentSyncState] = []
-        for state in self._states:
-            if self._is_urgent(state) and self._is_able(state):
-                urgent.append(state)
-            elif state.clock >= self._interval.steps and self._is_able(state):
-                due.append(state)
-        due.sort(key=lambda state: (-state.clock, state.fragment))
-        if self._is_staggered:
-            due = due[: ceil(len(self._states) / self._interval.steps)]
-        if due and self._interval.is_automatic and self._is_too_soon(due[0]):
-            due = []
-        if not urgent and not due and self._steps_until_turn() <= 0:
-            oldest = max(self._trained, key=lambda state: state.clock)
-            due = [oldest] if self._is_able(oldest) else []
-        return [self._submit_delta(state) for state in (*urgent, *due)]
+        able = [state for state in self._states if self._is_able(state)]
+        due = due_fragments(
+            [state.clock for state in self._states],
+            self._interval.steps,
+            able=[state.fragment for state in able],
+            urgent={state.fragment for state in able if self._is_urgent(state)},
+            num_trained=len(self._trained),
+            is_automatic=self._interval.is_automatic,
+            is_staggered=self._is_staggered,
+        )
+        return [self._submit_delta(self._states[fragment]) for fragment in due]
 
     def _contribute_jointly(self) -> list[Instruction]:
         """Submit the next due fragment once the last is encoded. All at once would take another copy of the model."""
@@ -621,22 +618,6 @@ class SyncStateMachine:
         delta = self._submit_delta(self._states[due[0]])
         self.encoding = delta.id
         return [delta]
-
-    def _steps_until_turn(self) -> int:
-        """Return the steps until the oldest fragment is submitted even if it is not due; H if that never happens.
-
-        After H has jumped, nothing is due for a whole interval, and so no version could correct it. One fragment every
-        H / P steps is the traffic that H allows anyway.
-        """
-        trained, interval = self._trained, self._interval
-        if not interval.is_automatic or len(trained) <= RECENT_CHOICES:
-            return interval.steps
-        return ceil(interval.steps / len(trained)) - min(state.clock for state in trained)
-
-    def _is_too_soon(self, due: FragmentSyncState) -> bool:
-        """Return whether another fragment was just submitted. Waiting spreads them out again after H has grown."""
-        spacing = self._interval.steps // (len(self._states) + 1)
-        return due.clock < 2 * self._interval.steps and min(state.clock for state in self._states) < spacing
 
     def _is_able(self, state: FragmentSyncState) -> bool:
         return state.can_contribute and self._has_work(state)

@@ -1,0 +1,93 @@
+"""Build a round's whole merge record: its weights, its rate and its automatic choices. No I/O.
+
+The round state machine and the benchmarks' virtual clock both call `RoundRecorder.record`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+
+from isles.outer.rounds import automatic
+from isles.outer.rounds.load import OuterLoad
+from isles.outer.rounds.merge_record import make_merge_record
+from isles.outer.rounds.quorum import members_of
+from isles.outer.rounds.schedule import BUFFER_RATE, fragment_progress, net_head, outer_rate
+from isles.outer.screening.outliers import OutlierDecision
+from isles.proto.ids import ContributionId
+from isles.proto.messages import Averages, Contribution, LearnerInfo, MergeRecord, VersionInfo
+from isles.proto.run_record import Budget, Features, Rollback, SyncSettings
+
+
+@dataclass(frozen=True, kw_only=True)
+class ClosedRound:
+    """A round after screening, and the state of the run at that time."""
+
+    head: VersionInfo
+    contributions: Sequence[Contribution]
+    norms: Mapping[ContributionId, float | None]
+    decision: OutlierDecision
+    learners: Sequence[LearnerInfo]
+    budget: Budget
+    rounds_wanted: int
+    waits_first: bool
+    averages: Averages
+    dismissed: Collection[str] = ()
+    """Learners whose work was rejected. Their absence does not shorten the step."""
+    grace_seconds: float = 0.0
+    waited_seconds: float = 0.0
+
+
+@dataclass(frozen=True, kw_only=True)
+class RoundRecorder:
+    """Holds what all rounds of one fragment share. `automatic.RoundInputs` describes the fields."""
+
+    sync: SyncSettings
+    features: Features
+    keeps_fast_steps: bool
+    load: OuterLoad
+    num_values: int
+    num_model_values: int
+    is_buffers: bool = False
+    bandwidth_mbit: float | None = None
+    rollback: Rollback | None = None
+
+    def record(self, closed: ClosedRound) -> MergeRecord:
+        """Return the merge record of the version that follows `closed.head`."""
+        scheduled_head = net_head(closed.head, self.rollback, self.sync.num_fragments)
+        progress = fragment_progress(scheduled_head, closed.budget, self.sync.num_fragments)
+        recipe = make_merge_record(
+            closed.contributions,
+            [info for info in closed.learners if info.learner not in closed.dismissed],
+            self.sync,
+            head_version=closed.head.version,
+            learning_rate=BUFFER_RATE if self.is_buffers else outer_rate(self.sync, progress),
+            is_buffers=self.is_buffers,
+            features=self.features,
+            averages=closed.averages,
+            grace_seconds=closed.grace_seconds,
+            waited_seconds=closed.waited_seconds,
+            decision=closed.decision,
+            keeps_fast_steps=self.keeps_fast_steps,
+        )
+        if self.is_buffers:
+            return recipe
+        stragglers = {info.learner for info in closed.learners if info.is_straggler}
+        typical = [one for one in closed.contributions if one.id.learner not in stragglers] or closed.contributions
+        return automatic.RoundInputs(
+            self.sync,
+            closed.budget,
+            scheduled_head,
+            typical,
+            members_of(closed.learners),
+            self.bandwidth_mbit,
+            automatic.delta_rms((closed.norms[one.id] for one in typical), self.num_values),
+            self.num_model_values,
+            self.load.cycle_seconds,
+            self.load.largest_share,
+            rounds_wanted=closed.rounds_wanted,
+            waits_first=closed.waits_first,
+            stragglers=stragglers,
+            keeps_fast_steps=self.keeps_fast_steps,
+            versions_undone=closed.head.version - scheduled_head.version,
+        ).complete(recipe)
