@@ -223,7 +223,7 @@ class HostileSimulator(Simulator):
                 failed.append(metadata.id)
             else:
                 direction = sketch(opened.decoded) if self.limits.opposition_max < 1 else b""
-                weight = token_weight(metadata, known.get(metadata.id.learner))
+                weight = token_weight(metadata, known.get(metadata.id.learner), self.by_tokens)
                 candidates.append(Candidate(metadata, weight, l2_norm(opened.decoded), direction))
         self.reject(fragment, failed)
         return candidates

@@ -36,10 +36,23 @@ def credited_tokens(contribution: Contribution, learner: LearnerInfo | None) -> 
     return min(float(contribution.tokens), RATE_MARGIN * rate * contribution.seconds)
 
 
-def token_weight(contribution: Contribution, learner: LearnerInfo | None) -> float:
-    """Return the Decoupled DiLoCo weight tokens * (tokens / steps) (arXiv 2604.21428), or 0 for zero steps."""
-    tokens = credited_tokens(contribution, learner)
-    return tokens * (tokens / contribution.steps) if contribution.steps else 0.0
+def token_weight(contribution: Contribution, learner: LearnerInfo | None, by_tokens: bool = False) -> float:
+    """Return the paper's weight or, with `by_tokens`, the tokens. Both are 0 for zero steps."""
+    tokens = credited_tokens(contribution, learner) if contribution.steps else 0.0
+    return tokens if by_tokens else paper_weight(tokens, contribution.steps)
+
+
+def paper_weight(tokens: float, steps: int) -> float:
+    """Return the Decoupled DiLoCo weight tokens * (tokens / steps) (arXiv 2604.21428).
+
+    At equal throughput, it gives most weight to the largest batch, whose few steps make the shortest delta.
+    """
+    return tokens * (tokens / steps) if steps else 0.0
+
+
+def tokens_of_paper_weight(weight: float, steps: int) -> float:
+    """Invert `paper_weight`."""
+    return math.sqrt(weight * steps)
 
 
 def staleness_discount(versions_behind: int, exponent: float) -> float:

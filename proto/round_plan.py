@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final, Literal, NamedTuple
 
-from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL, TRANSFER_ROUND_TRIPS
+from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP, TRANSFER_ROUND_TRIPS
 from isles.proto.lead import WaitOrder, allowed_lead, rounds_wanted
 from isles.proto.messages import COUNT_MAX, Straggler, SyncCosts, Timing
 from isles.proto.run_record import PRIVATE_SITES, SyncSettings
@@ -109,6 +109,23 @@ class RoundPlan:
 
     def lead(self, learner: str) -> Lead:
         return self.leads.get(learner) or Lead(0, self.waits_first)
+
+
+def counts_tokens_equally(sync: SyncSettings, features: Collection[str]) -> bool:
+    """Return whether every learner's tokens are worth the same, so that the fastest learners matter most.
+
+    A fixed outer step keeps the paper's rules. Private sites and bounded influence limit a fast learner on purpose.
+    """
+    return AUTO_OUTER_STEP in features and PRIVATE_SITES not in features and not sync.bounded_influence
+
+
+def follows_fastest(sync: SyncSettings, features: Collection[str], *, keeps_fast_steps: bool) -> bool:
+    """Return whether overlapping rounds keep the pace of the fastest learners, so that much slower ones miss some.
+
+    Without `keeps_fast_steps`, such rounds would take too short a step. A dynamic interval keeps the median's pace.
+    """
+    is_automatic = AUTO_GRACE in features and sync.has_cues and not sync.has_dynamic_interval
+    return keeps_fast_steps and is_automatic and counts_tokens_equally(sync, features)
 
 
 def plan_rounds(run: RunShape, speeds: Mapping[str, Speed], last: RoundPlan, review: Review | None = None) -> RoundPlan:

@@ -56,7 +56,15 @@ from isles.proto.messages import (
     Timing,
     VersionInfo,
 )
-from isles.proto.round_plan import Review, RoundPlan, RunShape, Speed, plan_rounds
+from isles.proto.round_plan import (
+    Review,
+    RoundPlan,
+    RunShape,
+    Speed,
+    counts_tokens_equally,
+    follows_fastest,
+    plan_rounds,
+)
 from isles.proto.run_record import Budget, Features, SyncSettings
 from isles.proto.stragglers import Delay
 from isles.workers.learner.sync.delta import PendingDelta
@@ -122,6 +130,8 @@ class Machine:
     link_steps: float
     """An upload and a download."""
     joins_at: float = 0.0
+    num_batches: int = 1
+    """The task's batches in one step. Each counts as a step of the budget."""
 
 
 @dataclass(frozen=True)
@@ -164,6 +174,7 @@ class Learner:
     wait: RoundWait
     joint: JointSubmission
     link: Link | None
+    num_batches: int = 1
     overhead: float = 0.0
     """Time of synchronising that its next step has to pay."""
     opened: dict[int, Open] = field(default_factory=dict)
@@ -171,6 +182,8 @@ class Learner:
     """Fragment -> newest version, its values, whether the open contribution is in it."""
     codecs: dict[int, str] = field(default_factory=dict)
     """Fragment -> the codec that its newest version announced."""
+    since: dict[int, int] = field(default_factory=dict)
+    """Fragment -> the version on which its oldest unmerged work was done, if that is not the base."""
     requested: set[int] = field(default_factory=set)
     num_drawn: int = 0
     is_waiting: bool = False
@@ -265,6 +278,7 @@ class Simulator:
         self.batch_watches = [BatchWatch(member) for member in self.fleet.models]
         self.states = [FragmentState(values.copy()) for values in self.fleet.fragments_of(0)]
         self.rounds = [Round() for _ in self.fragments]
+        self.last_record: MergeRecord | None = None
         self.participants: list[int] = []
         self.waits: list[float] = []
         self.up, self.down = Traffic(), Traffic()
@@ -283,9 +297,12 @@ class Simulator:
                 self.at(joins_at, self.on_return, learner)
             else:
                 self.begin_step(0.0, learner)
-        if any(outer_away):
-            self.at(outer_away[0], self.on_fleet_change)
-            self.at(outer_away[1], self.on_fleet_change)
+        self.schedule_faults(outage, num_steps)
+
+    def schedule_faults(self, outage: Outage | None, num_steps: int) -> None:
+        if any(self.outer_away):
+            self.at(self.outer_away[0], self.on_fleet_change)
+            self.at(self.outer_away[1], self.on_fleet_change)
         if outage is not None:
             learner = self.learners[outage.learner]
             self.at(outage.dies_at * num_steps, self.on_death, learner)
@@ -309,6 +326,7 @@ class Simulator:
             link = Link(self.load.merges.sizes, latency=latency, model_steps=model_steps, step_seconds=unit)
         return Learner(
             link=link,
+            num_batches=self.machines[number].num_batches if self.machines else 1,
             member=number,
             theta=self.fleet.fragments_of(number),
             optimizer=optimizer,
@@ -349,6 +367,10 @@ class Simulator:
         return self.plan.waits_first
 
     @property
+    def by_tokens(self) -> bool:
+        return counts_tokens_equally(self.sync, self.features)
+
+    @property
     def has_outer(self) -> bool:
         return not self.outer_away[0] <= self.now < self.outer_away[1]
 
@@ -363,8 +385,9 @@ class Simulator:
                 overlapped_seconds=one.wait.overlapped_seconds,
                 waits_to_whiten=one.wait.waits_to_whiten,
             )
-            rate = tokens / one.step_time / unit
-            speeds[one.name] = Speed(rate, tokens, timing, one.costs if self.machines or one.link else SyncCosts())
+            rate = one.num_batches * tokens / one.step_time / unit
+            costs = one.costs if self.machines or one.link else SyncCosts()
+            speeds[one.name] = Speed(rate, one.num_batches * tokens, timing, costs)
             link_seconds = max(2 * one.latency * unit, one.costs.link_seconds or 0.0)
             delays[one.name] = Delay(rate, one.step_time * unit, link_seconds, bool(timing.round_seconds))
         run = RunShape(
@@ -409,7 +432,8 @@ class Simulator:
     # ------------------------------------------------------------------------------------------------------- a learner
 
     def begin_step(self, now: float, learner: Learner) -> None:
-        self.fleet.begin(learner.member, learner.batches.next_batch())
+        batch, *more = (learner.batches.next_batch() for _ in range(learner.num_batches))
+        self.fleet.begin(learner.member, tuple(map(torch.cat, zip(batch, *more, strict=True))) if more else batch)
         seconds = learner.step_time * learner.jitter.uniform(1 - JITTER, 1 + JITTER)
         self.at(now + learner.overhead + seconds, self.on_step, learner, learner.incarnation)
         learner.overhead = 0.0
@@ -422,11 +446,12 @@ class Simulator:
             group["lr"] = self.task.schedule.at(self.progress)
         if not self.plan.leads or (self.machines and now >= self.review_at):
             self.review_rounds()
-        throughputs = [1 / peer.step_time for peer in self.learners if peer.is_live and self.plan.awaits(peer.name)]
+        members = [peer for peer in self.learners if peer.is_live and self.plan.awaits(peer.name)]
+        throughputs = [peer.num_batches / peer.step_time for peer in members]
         learner.scaler.follow(effective_learners(throughputs), self.task.schedule.peak)
         learner.optimizer.step()
         self.batch_watches[learner.member].end_step()
-        self.num_done += 1
+        self.num_done += learner.num_batches
         self.duration = now
         for fragment in self.fragments:
             learner.clocks[fragment] += 1
@@ -488,11 +513,13 @@ class Simulator:
         decoded = opened.decoded if opened is not None else None
         change = learner.deltas[fragment].apply(version, values, decoded, lambda: theta)
         learner.theta[fragment][:] = change.of(theta)
+        since = opened.contribution.base_version if opened else learner.since.get(fragment, learner.bases[fragment])
         learner.bases[fragment] = version
         if opened is not None:
             learner.steps[fragment] -= opened.contribution.steps
             is_whitened = (record := self.rounds[fragment].recipe) is not None and record.merge_rule == WHITENED
             learner.wait.end_round(fragment, self.now * self.round_time.step_seconds, is_whitened=is_whitened)
+        learner.since[fragment] = since if learner.steps[fragment] else version
 
     def contribute(self, learner: Learner, fragment: int) -> Open:
         unmerged = learner.deltas[fragment].contribution(learner.theta[fragment])
@@ -505,7 +532,8 @@ class Simulator:
             base_version=learner.bases[fragment],
             blob=BlobRef(digest="0" * 64, size_bytes=len(payload)),
             codec=codec,
-            tokens=learner.steps[fragment] * self.task.tokens_per_batch,
+            since_version=learner.since.get(fragment),
+            tokens=learner.steps[fragment] * learner.num_batches * self.task.tokens_per_batch,
             steps=learner.steps[fragment],
             seconds=learner.steps[fragment] * learner.step_time * self.round_time.step_seconds,
         )
@@ -525,6 +553,7 @@ class Simulator:
         learner.theta[fragment][:] = pending.reset().values
         self.fleet.begin_again(learner.member)
         learner.bases[fragment], learner.steps[fragment] = version, 0
+        learner.since.pop(fragment, None)
 
     def on_sync_request(self, now: float, learners: list[Learner], fragment: int, version: int) -> None:
         for learner in learners:
@@ -560,7 +589,7 @@ class Simulator:
         """Kill a learner. Its unsent work is lost and redone by the others."""
         self.fleet.forget(learner.member)
         sent = [learner.opened[one].contribution.steps if one in learner.opened else 0 for one in self.fragments]
-        self.num_done -= sum(had - out for had, out in zip(learner.steps, sent, strict=True)) / len(self.fragments)
+        self.num_done -= learner.num_batches * (sum(learner.steps) - sum(sent)) / len(self.fragments)
         learner.incarnation += 1
         learner.is_up = learner.is_waiting = False
         self.at(now + LEASE, self.on_lease_end, learner, learner.incarnation)
@@ -586,7 +615,7 @@ class Simulator:
         learner.optimizer, learner.scaler = fresh.optimizer, fresh.scaler
         learner.deltas, learner.clocks = fresh.deltas, fresh.clocks
         learner.bases, learner.steps = [one.version for one in self.rounds], fresh.steps
-        learner.opened, learner.arrived, learner.requested = {}, {}, set()
+        learner.opened, learner.arrived, learner.since, learner.requested = {}, {}, {}, set()
         for theta, state in zip(learner.theta, self.states, strict=True):
             theta[:] = state.parameters
         learner.incarnation += 1
@@ -626,7 +655,8 @@ class Simulator:
         unit = self.round_time.step_seconds
         averages = Averages(step_seconds=typical_step_seconds(members) if self.machines else unit)
         if AUTO_GRACE in self.features:
-            return automatic.grace_seconds(members, averages, self.sync)
+            follows = follows_fastest(self.sync, self.features, keeps_fast_steps=True) and not self.waits_first
+            return automatic.grace_seconds(members, averages, self.sync, self.last_record, follows_fastest=follows)
         return grace_seconds(averages.changed(sync_seconds=self.round_time.link_steps * unit), self.sync)
 
     def on_grace_end(self, now: float, fragment: int, version: int) -> None:
@@ -639,10 +669,14 @@ class Simulator:
         """Reject the outliers of a round, and return the decision on the rest."""
         pending, infos = self.rounds[head.fragment].pending, list(map(self.info_of, self.learners))
         candidates = [
-            Candidate(one.contribution, token_weight(one.contribution, None), float(np.linalg.norm(one.decoded)))
+            Candidate(
+                one.contribution,
+                token_weight(one.contribution, None, self.by_tokens),
+                float(np.linalg.norm(one.decoded)),
+            )
             for one in pending.values()
         ]
-        decision = detect_round_outliers(candidates, head, infos, limits)
+        decision = detect_round_outliers(candidates, head, infos, limits, by_tokens=self.by_tokens)
         for name in decision.faults:
             del pending[name.learner]
             self.discard(next(one for one in self.learners if one.name == name.learner), head.fragment)
@@ -674,7 +708,7 @@ class Simulator:
             num_values=self.states[fragment].parameters.size,
             num_model_values=self.manifest.num_values,
         )
-        record = one.recipe = recorder.record(closed)
+        record = one.recipe = self.last_record = recorder.record(closed)
         self.interval.follow(fragment, record.interval_steps)
         one.tokens += sum(merge_input.tokens for merge_input in record.ingredients)
         deltas = (opened.decoded for opened in merged)
@@ -718,7 +752,7 @@ class Simulator:
             is_straggler=not self.plan.awaits(learner.name),
             uses_muon=uses_muon([learner.optimizer]),
             scale_max=learner.scaler.factor_max,
-            tokens_per_second=self.task.tokens_per_batch / step_seconds,
+            tokens_per_second=learner.num_batches * self.task.tokens_per_batch / step_seconds,
             step_seconds=step_seconds,
         )
 

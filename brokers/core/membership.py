@@ -309,6 +309,10 @@ class Membership(LearnerRegistry):
         quickest = min(stepping, key=lambda one: one.timing.step_seconds, default=own)
         return learner in self.stragglers or slower_by(own.delay, quickest.delay) == "steps"
 
+    def with_steps_over(self, seconds: float) -> frozenset[str]:
+        """Return the live learners whose steps take longer."""
+        return frozenset(name for name, one in self._learners.items() if one.is_live and one.step_seconds > seconds)
+
     def is_draining(self, learner: str) -> bool:
         return self._wake(learner).is_draining
 

@@ -26,6 +26,7 @@ from isles.proto.messages import (
     Settled,
     Stale,
 )
+from isles.proto.round_plan import follows_fastest
 
 
 def handle_lease(state: State, session: Session, arrival: MessageArrived, message: Lease) -> list[Instruction]:
@@ -127,8 +128,12 @@ def handle_commit(state: State, session: Session, arrival: MessageArrived, messa
     where = {"fragment": answer.fragment, "version": answer.version}
     if state.has_sites and message.fragment < state.record.sync.num_fragments:
         state.sites.record_commit(message.recipe)
+    excused = state.membership.unawaited | state.membership.blocked  # their absence is reported already
+    if follows_fastest(state.record.sync, state.record.features, keeps_fast_steps=state.record.keeps_fast_steps):
+        # These are meant to miss rounds. Their upload can take the other half of the window.
+        excused |= state.membership.with_steps_over(message.recipe.grace_seconds / 2)
     warned = state.alerts.record_commit(
-        learners | state.membership.unawaited | state.membership.blocked,  # their absence is reported already
+        learners | excused,
         state.membership.training,
         where,
         state.record.sync,

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Final
 
+from isles.outer.rounds.grace_window import fastest_step_seconds
 from isles.outer.rounds.outer_step import OuterStep, RunFacts, outer_step
 from isles.outer.rounds.schedule import fragment_progress
 from isles.outer.weights import median_of_known
@@ -51,6 +52,8 @@ SLOW_LINK_SECONDS: Final = 10.0
 """A slow link counts with at most this multiple of the median, or this time if that is more."""
 JITTER_SECONDS: Final = 0.1
 """Part of the grace window for thread scheduling and disk writes, which can outlast many very short steps."""
+GRACE_INTERVAL_SHARE: Final = 0.25
+"""Part of the fastest learners' interval for which a round may wait for slower ones."""
 BITS_PER_STEP: Final = 0.29
 """Mean traffic per value, step and direction: 1/100 of fp32's, less a tenth for rounds that start early."""
 MOMENTUM_MIN: Final = 0.05
@@ -67,11 +70,26 @@ WHITENING_ROUNDS_MIN: Final = 8
 """Rounds that a run needs to correct whitening. With four, it lost 20 to 30 % of the gain from scratch."""
 
 
-def grace_seconds(learners: Sequence[LearnerInfo], averages: Averages, sync: SyncSettings) -> float:
-    """Return a window in which learners can finish a step and upload. A round ends earlier once all have."""
+def grace_seconds(
+    learners: Sequence[LearnerInfo],
+    averages: Averages,
+    sync: SyncSettings,
+    last: MergeRecord | None = None,
+    *,
+    follows_fastest: bool = False,
+) -> float:
+    """Return a window in which learners can finish a step and upload. A round ends earlier once all have.
+
+    It counts the median learner's steps. Those of a slow majority can outlast H, and hold back the versions of the
+    learners that do most of the work. With `follows_fastest`, it counts their steps instead, and waits for the median
+    only within GRACE_INTERVAL_SHARE. `last` is the record of the previous round.
+    """
+    stepping = sync.overlap_steps * averages.step_seconds
+    if follows_fastest and (step := fastest_step_seconds(learners, last.conduct.habits if last else ())):
+        interval = (last.interval_steps or sync.interval_steps) if last else INTERVAL_MIN
+        stepping = max(sync.overlap_steps * step, min(stepping, GRACE_INTERVAL_SHARE * interval * step))
     upload = _slowest(learners, lambda costs: costs.round_trip_seconds + costs.upload_seconds)
-    seconds = sync.overlap_steps * averages.step_seconds + WIDE_HEADROOM * upload + JITTER_SECONDS
-    return max(sync.grace_min_seconds, seconds)
+    return max(sync.grace_min_seconds, stepping + WIDE_HEADROOM * upload + JITTER_SECONDS)
 
 
 def interval_seconds(

@@ -6,11 +6,12 @@ and sync times are moving averages stored in each merge record, so they survive 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Final
 
 from isles.outer.weights import median_of_known
-from isles.proto.messages import Averages, LearnerInfo
+from isles.proto.messages import Averages, LearnerInfo, LearnerStats
 from isles.proto.run_record import SyncSettings
 
 AVERAGE_WEIGHT: Final = 0.2
@@ -18,6 +19,9 @@ AVERAGE_WEIGHT: Final = 0.2
 
 OUTLIER_FACTOR: Final = 4.0
 """Cap on a sample, as a multiple of the average. A one-minute broker outage does not predict the next sync time."""
+
+SIMILAR_THROUGHPUT: Final = 0.8
+"""Fraction of the highest throughput that counts as equal, so that noise does not decide between equal machines."""
 
 
 def updated(
@@ -44,6 +48,24 @@ def grace_seconds(averages: Averages, sync: SyncSettings) -> float:
 def typical_step_seconds(learners: Sequence[LearnerInfo]) -> float:
     """Return the live learners' median step time in seconds, or 0 if unknown. The median ignores a straggler."""
     return median_of_known(info.step_seconds for info in learners if info.is_live)
+
+
+def fastest_step_seconds(learners: Sequence[LearnerInfo], merged: Sequence[LearnerStats]) -> float:
+    """Return the median step time of the learners with about the highest throughput, or 0 if unknown.
+
+    Step times are self-reported. One below the median therefore counts only as far as the learner's measured throughput
+    and its last merged contribution both confirm it.
+    """
+    training = [one for one in learners if one.is_live and not one.is_draining and one.steps and one.step_seconds]
+    confirmed = {stats.learner: stats.rate for stats in merged}
+    rates = [min(one.tokens_per_second, confirmed.get(one.learner) or math.inf) for one in training]
+    typical, rate_min = typical_step_seconds(training), SIMILAR_THROUGHPUT * max(rates, default=0.0)
+    seconds = median_of_known(
+        max(one.step_seconds, min(typical, one.tokens / one.steps / rate))
+        for one, rate in zip(training, rates, strict=True)
+        if rate > rate_min
+    )
+    return min(seconds, OUTLIER_FACTOR * typical)
 
 
 def _update_average(average: float, value: float | None) -> float:

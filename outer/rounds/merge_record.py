@@ -23,6 +23,7 @@ from isles.outer.weights import (
 from isles.proto.automatic import AUTO_CODEC, AUTO_OUTER_STEP, CODECS, WHITENED, effective_learners
 from isles.proto.ids import Name, Version
 from isles.proto.messages import Averages, Contribution, LearnerInfo, MergeInput, MergeRecord
+from isles.proto.round_plan import counts_tokens_equally
 from isles.proto.run_record import FEATURES, PRIVATE_SITES, Features, SyncSettings
 
 ACCEPT_ALL: Final = OutlierDecision()
@@ -65,10 +66,8 @@ def make_merge_record(
     merged = sorted(contributions, key=lambda contribution: contribution.id)
     sites = weigh_sites(merged, learners, is_bounded=sync.bounded_influence) if PRIVATE_SITES in features else None
     if sites is None:
-        weights = [
-            decision.capped(contribution.id, token_weight(contribution, known.get(contribution.id.learner)))
-            for contribution in merged
-        ]
+        by_tokens = counts_tokens_equally(sync, features)
+        weights = [decision.capped(one.id, token_weight(one, known.get(one.id.learner), by_tokens)) for one in merged]
     else:
         weights = [sites.weights[contribution.id.learner] for contribution in merged]
     behind = [head_version - contribution.base_version for contribution in merged]

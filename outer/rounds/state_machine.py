@@ -74,6 +74,7 @@ from isles.proto.messages import (
     Stale,
     VersionInfo,
 )
+from isles.proto.round_plan import counts_tokens_equally, follows_fastest
 from isles.proto.run_record import Budget, Features, Rollback, SyncSettings
 
 
@@ -133,14 +134,14 @@ class ScreeningResults:
         return tuple(Rejection(id=one.id, reason=one.reason, kind=one.kind) for one in failed)
 
     def candidates(
-        self, contributions: Sequence[Contribution], learners: Sequence[LearnerInfo]
+        self, contributions: Sequence[Contribution], learners: Sequence[LearnerInfo], *, by_tokens: bool = False
     ) -> tuple[Candidate, ...]:
         """Build the outlier detection inputs for contributions that passed."""
         known = by_name(learners)
         return tuple(
             Candidate(
                 one,
-                token_weight(one, known.get(one.id.learner)),
+                token_weight(one, known.get(one.id.learner), by_tokens),
                 self._known[one.id].norm,
                 self._known[one.id].sketch,
             )
@@ -201,6 +202,8 @@ class RoundStateMachine:
         self.epoch = 0
         self._list_seconds = list_seconds
         self._limits = limits
+        self._by_tokens = counts_tokens_equally(sync, features)
+        self._follows_fastest = follows_fastest(sync, features, keeps_fast_steps=keeps_fast_steps)
         self._recorder = RoundRecorder(
             sync=sync,
             features=features,
@@ -488,7 +491,10 @@ class RoundStateMachine:
             sync_seconds=self._sync_seconds,
         )
         if AUTO_GRACE in self._features:
-            self._grace_seconds = automatic.grace_seconds(self._members, self._averages, self.sync)
+            follows = self._follows_fastest and not self._waits_first
+            self._grace_seconds = automatic.grace_seconds(
+                self._members, self._averages, self.sync, recipe, follows_fastest=follows
+            )
         else:
             self._grace_seconds = grace_seconds(self._averages, self.sync)
 
@@ -498,9 +504,9 @@ class RoundStateMachine:
         """Run outlier detection and merge. If it rejects any contribution, re-evaluate the round without it."""
         assert self._head is not None
         contributions = tuple(self._results.passed(self._pending))
-        candidates = self._results.candidates(contributions, self._learners)
+        candidates = self._results.candidates(contributions, self._learners, by_tokens=self._by_tokens)
         decision = detect_round_outliers(
-            candidates, self._head, self._learners, self._limits, is_buffers=self.is_buffers
+            candidates, self._head, self._learners, self._limits, is_buffers=self.is_buffers, by_tokens=self._by_tokens
         )
         if not decision.faults:
             if self.sync.bounded_influence:

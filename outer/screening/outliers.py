@@ -32,13 +32,13 @@ outer reaches the same decisions after a failover.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 from typing import Final, NamedTuple
 
 from isles.outer.screening.directions import find_opposed
-from isles.outer.weights import median_of_known
+from isles.outer.weights import median_of_known, paper_weight, tokens_of_paper_weight
 from isles.proto.ids import ContributionId, Version
 from isles.proto.messages import (
     COUNT_MAX,
@@ -304,9 +304,16 @@ def detect_round_outliers(
     limits: Limits,
     *,
     is_buffers: bool = False,
+    by_tokens: bool = False,
 ) -> OutlierDecision:
-    """Run outlier detection for the round on `head`, using only data from a listing."""
+    """Run outlier detection for the round on `head`, using only data from a listing.
+
+    With `by_tokens`, the candidates' weights are tokens. The stored statistics always hold the paper's weights, so
+    that outers of different releases can follow each other.
+    """
     past = head.recipe.conduct if head.recipe is not None else EMPTY_STATS
+    if by_tokens:
+        past = _convert_weights(past, tokens_of_paper_weight)
     if not past.seen_unix:
         past = past.changed(seen_unix=head.committed_unix)
     # Timestamps of departed learners may come from a clock that was ahead.
@@ -318,9 +325,12 @@ def detect_round_outliers(
     )
     if decision.faults:
         return decision
-    return replace(
-        decision, conduct=next_screening_stats(past, candidates, decision, version=head.version + 1, unix=unix)
-    )
+    stats = next_screening_stats(past, candidates, decision, version=head.version + 1, unix=unix)
+    return replace(decision, conduct=_convert_weights(stats, paper_weight) if by_tokens else stats)
+
+
+def _convert_weights(stats: ScreeningStats, convert: Callable[[float, int], float]) -> ScreeningStats:
+    return stats.changed(habits=tuple(one.changed(weight=convert(one.weight, one.steps)) for one in stats.habits))
 
 
 def next_screening_stats(

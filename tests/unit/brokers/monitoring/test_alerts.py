@@ -19,9 +19,9 @@ from isles.brokers.monitoring.alerts import (
     WARNINGS_MAX,
     Alerts,
 )
-from isles.proto.automatic import FIXED_BY, automatic_keys
+from isles.proto.automatic import AUTO_GRACE, AUTO_OUTER_STEP, FIXED_BY, automatic_keys
 from isles.proto.ids import ContributionId
-from isles.proto.messages import AskStatus, Contribution, Error, Lease, Offer, Progress, Status, Welcome
+from isles.proto.messages import AskStatus, Contribution, Error, Lease, Offer, Progress, Status, Upload, Welcome
 from isles.proto.observability.events import EVENTS
 from isles.proto.run_record import SyncSettings
 from support.broker_harness import BrokerHarness, FakeClient
@@ -252,6 +252,30 @@ def test_an_alert_is_shown_in_the_status_and_logged_once(
     assert (warning.name, warning.since_unix) == ("round.alone", broker.unix)
     assert "eu-1 also trained" in warning.text
     assert broker.events().count("round.alone") == 1
+
+
+@pytest.mark.parametrize(("step_seconds", "expected"), [(0.2, ["round.alone"]), (2.0, [])], ids=["similar", "slow"])
+class TestRoundsThatFollowTheFastest:
+    @pytest.fixture
+    def record(self, record):
+        return record.model_copy(update={"features": (AUTO_OUTER_STEP, AUTO_GRACE), "keeps_fast_steps": True})
+
+    def test_only_a_learner_whose_step_fits_the_window_is_missed(
+        self, broker, worker, offered, commit_of, record, monkeypatch, step_seconds, expected
+    ):
+        monkeypatch.setattr("isles.brokers.monitoring.alerts.SINGLE_CYCLES", 0)
+        other = broker.client("worker", "eu-1", "e1" * 8)
+        other.join()
+        outer = broker.client("outer", "outer-1", "b1" * 8)
+        outer.join(features=record.features)
+        outer.ask(Lease(fragments=(0, 1)))
+        worker.ask(Progress(steps=1, tokens=1, step_seconds=0.2))
+        other.ask(Progress(steps=1, tokens=1, step_seconds=step_seconds))
+        commit = commit_of([offered(0)])
+        outer.send(Upload(blob=commit.update), b"update")
+        outer.ask(commit.changed(recipe=commit.recipe.changed(grace_seconds=1.0, features=record.features)))
+        assert "round.committed" in broker.events()
+        assert [one.name for one in status_of(worker).warnings] == expected
 
 
 def test_stale_offers_raise_the_outdated_alert(

@@ -1,0 +1,112 @@
+"""The grace window and the weights of unequal learners. A batch has 100 tokens, and takes the fastest learner 0.1 s."""
+
+import pytest
+
+from isles.outer.rounds.automatic import JITTER_SECONDS
+from isles.outer.rounds.events import LeaseGranted, Listed, Merge
+from isles.outer.rounds.state_machine import RoundStateMachine
+from isles.proto.automatic import AUTOMATIC, without_fixed
+from isles.proto.run_record import PRIVATE_SITES, Budget, SyncSettings
+
+FAST, SLOW, ACCUMULATING = (0.1, 1), (1.0, 1), (0.8, 8)
+"""The seconds and the batches of a step."""
+SLOW_MAJORITY = FAST, SLOW, SLOW
+
+
+@pytest.fixture
+def merge(make_harness, make_learner, make_contribution):
+    def close_round(fleet, last=None, *, report=(), more_features=(), is_new=True, waits_first=False, **settings):
+        """Return the record of 8 s of everyone's work. `report` changes the last learner's heartbeat."""
+        rows, learners = [], []
+        for number, (seconds, batches) in enumerate(fleet):
+            steps = max(1, round(8 / seconds))
+            work, rate = {"steps": steps, "tokens": 100 * batches * steps}, 100 * batches / seconds
+            rows.append(make_contribution(f"l{number}", base_version=1, seconds=steps * seconds, **work))
+            learners.append(make_learner(f"l{number}", step_seconds=seconds, tokens_per_second=rate, **work))
+        learners[-1] = learners[-1].changed(**dict(report))
+        harness, features = make_harness(has_lease=False), (*without_fixed(AUTOMATIC, settings), *more_features)
+        harness.rounds = RoundStateMachine(
+            0, SyncSettings(**settings), Budget(tokens=10**9), features=features, keeps_fast_steps=is_new
+        )
+        harness.handle(LeaseGranted(1))
+        harness.handle(Listed(harness.make_listing(rows, learners, 1, recipe=last).changed(waits_first=waits_first)))
+        harness.pass_screen(*rows)
+        return harness.one(Merge).plan.recipe
+
+    return close_round
+
+
+def window(record):
+    return pytest.approx(record.grace_seconds - JITTER_SECONDS)
+
+
+def weights(record):
+    return pytest.approx([one.weight for one in record.ingredients])
+
+
+@pytest.mark.parametrize(
+    ("fleet", "seconds"),
+    [
+        (SLOW_MAJORITY, 0.4),
+        ((FAST, (0.11, 1), (0.12, 1)), 0.44),
+        ((FAST, FAST, (0.3, 8)), 1.2),
+        ((FAST, FAST, (1000, 10**5)), 1.6),
+    ],
+    ids=["slow majority", "similar", "long steps", "endless steps"],
+)
+def test_the_window_counts_the_steps_of_the_highest_throughput(merge, fleet, seconds):
+    assert window(merge(fleet)) == seconds
+
+
+@pytest.mark.parametrize("rate", [950, 1000, 1050])
+def test_noise_does_not_decide_between_equal_throughputs(merge, rate):
+    assert window(merge((FAST, ACCUMULATING), report={"tokens_per_second": rate})) == 4 * 0.45
+
+
+@pytest.mark.parametrize(("interval", "seconds"), [(8, 0.4), (48, 1.2), (500, 4.0)])
+def test_slower_learners_get_up_to_a_quarter_of_the_interval(merge, interval, seconds):
+    assert window(merge(SLOW_MAJORITY, merge(SLOW_MAJORITY).changed(interval_steps=interval))) == seconds
+
+
+@pytest.mark.parametrize("rate", [200, 10**8], ids=["measured rate", "derived rate"])
+def test_a_false_report_of_a_quick_step_does_not_shorten_the_window(merge, rate):
+    fleet = SLOW, SLOW, (0.5, 1)
+    assert window(merge(fleet, merge(fleet), report={"step_seconds": 1e-6, "tokens_per_second": rate})) == 2.0
+
+
+@pytest.mark.parametrize("report", [{"is_live": False}, {"is_draining": True}, {"is_straggler": True}], ids=str)
+def test_a_fast_learner_that_rounds_do_not_await_sets_no_pace(merge, report):
+    assert window(merge((SLOW, SLOW, FAST), report=report)) == 4.0
+
+
+@pytest.mark.parametrize(
+    "run",
+    [
+        {"waits_first": True},
+        {"is_new": False},
+        {"bounded_influence": True},
+        {"more_features": (PRIVATE_SITES,)},
+        {"has_dynamic_interval": True},
+        {"has_cues": False},
+        {"outer_learning_rate": 0.7},
+    ],
+    ids=str,
+)
+def test_other_runs_count_the_steps_of_the_median(merge, run):
+    assert window(merge(SLOW_MAJORITY, **run)) == 4.0
+
+
+def test_equal_tokens_have_equal_weights_whatever_the_batch(merge):
+    assert weights(merge((FAST, ACCUMULATING))) == [8000, 8000]
+
+
+@pytest.mark.parametrize("run", [{"preset": "decoupled"}, {"merge_rule": "mean"}, {"bounded_influence": True}], ids=str)
+def test_other_runs_keep_the_weights_of_the_paper(merge, run):
+    assert weights(merge((FAST, ACCUMULATING, ACCUMULATING), **run)) == [8000 * 100, 8000 * 800, 8000 * 800]
+
+
+@pytest.mark.parametrize("earlier", [{}, {"merge_rule": "mean"}], ids=["after tokens", "after the paper's weights"])
+def test_the_cap_compares_weights_of_one_kind(merge, earlier):
+    last, fleet = merge([FAST] * 5, **earlier), (FAST, (0.1, 100))
+    assert weights(merge(fleet, last)) == [8000, 4 * 8000]
+    assert weights(merge(fleet, last, merge_rule="mean")) == [8000 * 100, 4 * 8000 * 100]
