@@ -22,6 +22,8 @@ LINES_PER_SECOND: Final = 1.0
 """The limits of one key, which are enough for a machine whose workers all crash at once."""
 RESERVED_LINES: Final = 40
 """The part of a burst that warnings leave to errors."""
+CRASH_LINES: Final = 16
+"""The part of that which errors leave to crashes."""
 CRASHES_MIN: Final = 3
 CRASH_SECONDS: Final = 3600.0
 """CRASHES_MIN crashes of one process within this time raise an alert. A preemption or two do not."""
@@ -59,7 +61,8 @@ class RemoteLogs:
                 times = _put(self._crashes, child, [*self._crashes.get(child, ()), now][-CRASHES_MIN:])
                 if len(times) == CRASHES_MIN and now - times[0] <= CRASH_SECONDS:
                     alerts += self._alerts.record_crashes(child, region, text, unix)
-            if allowance.lines < 1 + (0 if line.level == "error" else RESERVED_LINES):
+            reserved = CRASH_LINES if line.level == "error" else RESERVED_LINES
+            if allowance.lines < 1 + (0 if line.is_crash else reserved):
                 allowance.num_dropped += 1
                 continue
             allowance.lines -= 1

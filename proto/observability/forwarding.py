@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from isles.proto.messages import LOG_LINES_MAX, LOG_TEXT_MAX, LogBatch, LogLine
 from isles.proto.observability.disclosure import DataUse, disclosed
 from isles.proto.observability.events import EVENTS
+from isles.proto.quantities import counted
 
 HOME_VARIABLE: Final = "LOGS_AT_HOME"
 """Set for a process whose own log is read together with the broker's: by `isles up`, Compose and the chart."""
@@ -21,6 +23,10 @@ CHARACTERS_KEPT: Final = 4096
 BATCH_SECONDS: Final = 1.0
 BATCH_BYTES: Final = 1000
 """A batch takes no further line at this size, so that it stays about as small as a heartbeat."""
+REPEAT_SECONDS: Final = 60.0
+REPEAT_SECONDS_MAX: Final = 3600.0
+"""The repeats of a line are counted for REPEAT_SECONDS. While they go on, that time doubles up to this limit."""
+NUMBER: Final = re.compile(r"-?\d+(?:(?:[.,]|e[-+]?)\d+)*")
 WRITER_FIELDS: Final = frozenset({"timestamp", "level", "process", "event", "id", "source", "learner"})
 
 
@@ -43,12 +49,33 @@ class LocalText:
     """Always sent, so it may consist only of names, numbers and fixed words."""
 
 
+@dataclass
+class _Repeats:
+    """The last of several like lines, and how many of them have not been queued."""
+
+    line: LogLine
+    local: LocalText
+    count: int = 0
+    seconds: float = REPEAT_SECONDS
+    due_at: float | None = None
+
+
+def without_numbers(text: str) -> str:
+    """Return what the repeats of a warning have in common."""
+    return NUMBER.sub("0", text)
+
+
+def repeats_text(count: int) -> str:
+    return f"{counted(count, 'repeat')}, the last"
+
+
 class LogOutbox:
     """A bounded queue of lines. They wait until the data is known to be shared or private, or the process has ended."""
 
     def __init__(self, environment: Mapping[str, str] | None = None) -> None:
         self._environment = environment or {}
         self._lines: list[tuple[LogLine, LocalText]] = []
+        self._repeats: dict[tuple[object, ...], _Repeats] = {}
         self._batch: LogBatch | None = None
         self._batch_at = -math.inf
         self._num_batches = self._num_dropped = 0
@@ -56,7 +83,7 @@ class LogOutbox:
 
     @property
     def is_empty(self) -> bool:
-        return self._batch is None and not self._lines
+        return self._batch is None and not self._lines and not any(one.count for one in self._repeats.values())
 
     def successor(self) -> LogOutbox:
         """Return an empty queue for the same command in another run. Its data is the same, so it stays private."""
@@ -87,7 +114,31 @@ class LogOutbox:
         text = str(line.get("text") or " ".join(pairs))[:CHARACTERS_KEPT]
         error = str(line.get("error", ""))[:CHARACTERS_KEPT] if event == "process.failed" else ""
         traceback = str(line.get("exception") or line.get("traceback") or line.get("stack") or "")[-CHARACTERS_KEPT:]
-        self.add(LogLine(level=line["level"], event=event).changed(traceback=traceback), LocalText(start, text, error))
+        queued = LogLine(level=line["level"], event=event).changed(traceback=traceback)
+        self._add_or_count(queued, LocalText(start, text, error))
+
+    def _add_or_count(self, line: LogLine, local: LocalText) -> None:
+        """Queue a line unless it is a repeat. A private site compares only what it sends, so counts reveal no more."""
+        text = self.text_of(local) if self._is_private else without_numbers(local.text)
+        key = (id(local.start), line.level, line.event, local.error, text)
+        if (known := self._repeats.get(key)) is not None:
+            known.line, known.local, known.count = line, local, known.count + 1
+            return
+        if len(self._repeats) >= LINES_KEPT:
+            rarest = min(self._repeats, key=lambda one: self._repeats[one].count)
+            self._num_dropped += self._repeats.pop(rarest).count
+        self._repeats[key] = _Repeats(line, local)
+        self.add(line, local)
+
+    def _add_due_counts(self, now: float) -> None:
+        for key, one in list(self._repeats.items()):
+            one.due_at = one.due_at or now + one.seconds
+            if now < one.due_at and not one.local.start.has_ended:
+                continue
+            del self._repeats[key]
+            if one.count:
+                self.add(one.line, replace(one.local, heading=repeats_text(one.count)))
+                self._repeats[key] = _Repeats(one.line, one.local, seconds=min(2 * one.seconds, REPEAT_SECONDS_MAX))
 
     def add(self, line: LogLine, text: LocalText) -> None:
         """Queue a line. A full queue drops its oldest warning first, and a crash last."""
@@ -100,6 +151,7 @@ class LogOutbox:
         """Return the lines to send with the next request. They stay the same until `acknowledge`."""
         if self._batch is not None or now < self._batch_at + BATCH_SECONDS:
             return self._batch
+        self._add_due_counts(now)
         lines: list[LogLine] = []
         for line, local in self._lines[:LOG_LINES_MAX]:
             is_shared, size = self._is_shared(local.start), sum(len((x.text + x.traceback).encode()) for x in lines)

@@ -76,3 +76,10 @@ def test_a_held_text_replaces_that_of_a_final_report(empty_broker):
         assert send(empty_broker, 1, report=REPORT.changed(state="abandoned", text=text)).has_private_data is None
     assert [one.report.text for one in status_of(empty_broker).processes] == ["no such file"]
     assert empty_broker.events().count("child.abandoned") == 1
+
+
+def test_a_flood_of_errors_leaves_room_for_a_crash(broker):
+    for number in range(1, 30):
+        send(broker, number, *[WARNING.changed(level="error")] * 5)
+    send(broker, 30, CRASH)
+    assert broker.events()[-1] == "remote.crashed"

@@ -116,8 +116,8 @@ def test_secrets_and_control_codes_are_removed():
 def test_a_flood_is_bounded_and_counted_and_displaces_no_crash():
     outbox, start = LogOutbox(), Start(DataUse.SHARED)
     outbox.add(LogLine(level="error", event="child.died", is_crash=True), LocalText(start, "first"))
-    for _ in range(LINES_KEPT + 6):
-        outbox.add_event(start, WARNING | {"text": "x" * 900})
+    for number in range(LINES_KEPT + 6):
+        outbox.add_event(start, WARNING | {"text": "x" * (900 + number)})
     found = list(batches(outbox))
     assert found[0].lines[0].text == "first"
     assert (sum(len(one.lines) for one in found), sum(one.num_dropped for one in found)) == (LINES_KEPT, 7)
@@ -128,8 +128,34 @@ def test_a_batch_is_repeated_until_it_is_acknowledged_and_the_next_waits():
     outbox, start = LogOutbox(), Start(DataUse.SHARED)
     outbox.add_event(start, WARNING)
     first = outbox.batch(0)
-    outbox.add_event(start, WARNING)
+    outbox.add_event(start, FAILURE)
     outbox.acknowledge(None)
     assert outbox.batch(0.1) is first
     outbox.acknowledge(first)
     assert (outbox.batch(0.5), outbox.batch(1).number) == (None, 2)
+
+
+def test_a_warning_at_every_step_is_counted_and_hides_no_other():
+    outbox, start, texts = LogOutbox(), Start(DataUse.SHARED), []
+    for now in range(200):
+        for step in range(60 * now, 60 * now + 60):
+            outbox.add_event(start, WARNING | {"text": "disk full" if step == 61 else f"cut {step / 2:g}"})
+        start.has_ended = now == 199
+        assert not outbox.is_empty
+        outbox.acknowledge(batch := outbox.batch(now))
+        texts += [line.text for line in batch.lines] if batch else []
+    assert texts == [
+        "cut 0",
+        "disk full",
+        "3,658 repeats, the last: cut 1829.5",
+        "7,260 repeats, the last: cut 5459.5",
+        "1,080 repeats, the last: cut 5999.5",
+    ]
+    assert outbox.is_empty
+
+
+@pytest.mark.parametrize("texts", ["aaa", "abc"])
+def test_the_counts_of_a_private_site_do_not_depend_on_its_texts(texts):
+    outbox = LogOutbox()
+    relayed(outbox, "mark PRIVATE", *(WARNING | {"text": text} for text in texts))
+    assert [line.text for line in sent(outbox)] == [WITHHELD, f"2 repeats, the last: {WITHHELD}"]
