@@ -43,6 +43,9 @@ services:
       ISLES_WORKER__AWAIT_RUN: "true" # home defines the run
     volumes: ["keys-worker:/keys:ro", "/dev/null:/masks/invite:ro"] # which hides the invite, like .env
 
+  tail:
+    extends: {file: docker-compose.yml, service: tail}
+
   # Home's services do not run here, but docker-compose.gpu.yml names them.
   worker-us: &absent {image: isles-train, profiles: [home]}
   worker-eu: *absent

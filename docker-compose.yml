@@ -401,6 +401,20 @@ services:
     mem_limit: 512m
     restart: "no"
 
+  tail: # has its own container, so that it outlives every other
+    <<: *process
+    image: isles-broker
+    profiles: [tail] # only for `docker compose logs --follow | docker compose run --rm -T tail`
+    entrypoint: [isles, tail]
+    command: []
+    networks: []
+    network_mode: none
+    logging: {driver: none} # its output must not become its input
+    depends_on: []
+    healthcheck: {disable: true}
+    mem_limit: 512m
+    restart: "no"
+
   rollback:
     <<: *process
     profiles: [rollback] # only for `docker compose run --rm rollback [--to ROUND|best]`

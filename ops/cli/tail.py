@@ -44,7 +44,7 @@ def build(name: str) -> click.Command:
         *filters,
         click.Option(["--level"], type=click.Choice(LEVELS), default="info", help="Lowest level. [default: info]"),
         click.Option(["--since"], metavar="AGE", help="Skip older events, for example 90s, 10m, 2h or 1d."),
-        click.Option(["--all", "shows_all"], is_flag=True, help="Print routine events instead of folding them."),
+        click.Option(["--all", "shows_all"], is_flag=True, help="Fold neither routine events nor repeats."),
         click.Option(["-f", "--follow/--no-follow"], default=True, help="Wait for new events. [default: follow]"),
     ]
     text = (

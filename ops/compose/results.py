@@ -74,7 +74,7 @@ class ComposeHints(BrokerHints):
         return f"--broker {quote(self.endpoint.address)}"
 
     def _unfinished(self, folder: RunFolder, task: str) -> list[Step]:
-        logs = f"{self._compose} logs | {self._compose} exec -T broker isles tail --level warning"
+        logs = f"{self._compose} logs | {self._compose} run --rm -T tail --level warning"
         return [
             ("logs", logs),
             ("resume", f"{self._compose} up --detach  # with your -f files, variables and --scale, after the fix"),

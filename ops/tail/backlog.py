@@ -18,7 +18,7 @@ SETTLE_SECONDS: Final = 2.0
 def in_time_order(items: Iterator[Item], now: Callable[[], float] = time.monotonic) -> Iterator[Item]:
     """Yield the backlog in time order, and then the later items as they come."""
     try:
-        # A temporary database sorts on disk. This often runs in the broker's container, and shares its memory limit.
+        # A temporary database sorts on disk. This often runs in a container with little memory.
         with closing(sqlite3.connect("")) as database:
             database.execute("CREATE TABLE lines (unix REAL, text TEXT)")
             database.executemany("INSERT INTO lines VALUES (?, ?)", _read_backlog(items, now))

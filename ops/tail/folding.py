@@ -1,16 +1,21 @@
-"""Fold routine events into a periodic summary."""
+"""Fold routine events and repeated warnings into periodic summaries."""
 
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterator
+from dataclasses import replace
 from statistics import fmean
 from typing import Final
 
 from isles.ops.format import counted, percent
 from isles.ops.tail.records import Record
+from isles.proto.observability.forwarding import REPEAT_SECONDS, repeats_text, without_numbers
 
 WINDOW_SECONDS: Final = 10.0
 """Log time that one summary covers."""
+REPEATS_SHOWN: Final = 3
+"""Like warnings of one writer that are printed in REPEAT_SECONDS. A few may well be about different machines."""
 VALUE_MAX: Final = 1e30
 """Larger values are left out of a summary, so that sums stay finite."""
 
@@ -47,7 +52,30 @@ COUNTED: Final = {
 def is_routine(record: Record) -> bool:
     is_repeated = record.process == "relay" and record.event in ("client.joined", "client.left")  # by the broker
     is_repeated |= record.event == "process.started" and record.is_unnamed  # its join follows, under its ID
-    return (record.event in ROUTINE or is_repeated) and record.level in ("debug", "info")
+    is_stale = record.event == "message.refused" and record.fields.get("code") == "unknown-session"  # after a restart
+    return (record.event in ROUTINE or is_repeated or is_stale) and record.level in ("debug", "info")
+
+
+class RepeatedWarnings:
+    """The warnings of one period, by writer, subject and text."""
+
+    def __init__(self, unix: float) -> None:
+        self.end_unix = unix + REPEAT_SECONDS
+        self._counts: Counter[tuple[str, ...]] = Counter()
+        self._last_folded: dict[tuple[str, ...], Record] = {}
+
+    def fold(self, record: Record) -> bool:
+        """Count a warning, and return whether it is left to `summaries`."""
+        key = (record.name, record.host, record.subject, record.event, without_numbers(str(record.fields["text"])))
+        self._counts[key] += 1
+        if self._counts[key] > REPEATS_SHOWN:
+            self._last_folded[key] = record
+        return key in self._last_folded
+
+    def summaries(self) -> Iterator[Record]:
+        for key, record in self._last_folded.items():
+            text = f"{repeats_text(self._counts[key] - REPEATS_SHOWN)}: {record.fields['text']}"
+            yield replace(record, fields={**record.fields, "text": text})
 
 
 class Fold:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 import time
 from typing import Final
@@ -10,7 +11,7 @@ from typing import Final
 import click
 
 from isles.ops.format import brief, bytes_text
-from isles.ops.tail.folding import VALUE_MAX, WINDOW_SECONDS, Fold, is_routine
+from isles.ops.tail.folding import VALUE_MAX, WINDOW_SECONDS, Fold, RepeatedWarnings, is_routine
 from isles.ops.tail.records import Record
 from isles.proto.observability.events import EVENTS
 
@@ -39,6 +40,7 @@ class Printer:
     def __init__(self, *, should_fold: bool) -> None:
         self._should_fold = should_fold
         self._fold: Fold | None = None
+        self._warnings: RepeatedWarnings | None = None
         self._day = time.strftime("%Y-%m-%d")
         self._hosts: dict[str, str] = {}
         """The first host seen for each name. Namesakes on other hosts are printed as NAME@HOST."""
@@ -47,20 +49,27 @@ class Printer:
         self.pass_time(record.unix)
         if self._should_fold and is_routine(record):
             self._fold = self._fold or Fold(record.unix)
+        elif self._should_fold and record.level == "warning" and record.fields.get("text"):
+            self._warnings = self._warnings or RepeatedWarnings(record.unix)
+            if not self._warnings.fold(record):
+                self._print(record)
         else:
             self._print(record)
         if self._fold is not None:
             self._fold.add(record)
 
     def pass_time(self, unix: float) -> None:
-        """Print the pending summary if its window is over."""
+        """Print the pending summaries whose time is over."""
         if self._fold is not None and unix - self._fold.first_unix >= WINDOW_SECONDS:
-            self.flush()
+            self._print(self._fold.summary())
+            self._fold = None
+        if self._warnings is not None and unix >= self._warnings.end_unix:
+            for record in self._warnings.summaries():
+                self._print(record)
+            self._warnings = None
 
     def flush(self) -> None:
-        fold, self._fold = self._fold, None
-        if fold is not None:
-            self._print(fold.summary())
+        self.pass_time(math.inf)
 
     def conclude(self, lines: list[str]) -> None:
         """Print how the run has ended."""

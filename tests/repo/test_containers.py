@@ -77,7 +77,7 @@ def test_stop_grace_period_exceeds_shutdown_timeouts(compose: str) -> None:
 
 
 def test_every_service_states_its_memory_limit_and_restart_policy(compose: str) -> None:
-    assert compose.count("mem_limit:") == compose.count("restart:") == 11  # the regions share theirs
+    assert compose.count("mem_limit:") == compose.count("restart:") == 12  # the regions share theirs
 
 
 def test_each_service_mounts_only_its_own_key_read_only(compose: str) -> None:
@@ -130,7 +130,7 @@ def test_without_variables_the_shared_settings_are_unset(compose):
 
 def test_every_lasting_service_comes_back_after_a_reboot_unless_it_was_stopped(compose):
     policies = {name: service["restart"] for name, service in yaml.safe_load(compose)["services"].items()}
-    one_off = {"keys", "region-keys", "prepare", "wait", "rollback"}
+    one_off = {"keys", "region-keys", "prepare", "wait", "tail", "rollback"}
     assert policies == {name: "no" if name in one_off else "unless-stopped" for name in policies}
 
 
@@ -138,3 +138,11 @@ def test_isles_is_never_the_first_process_which_would_ignore_an_early_stop(root,
     assert [name for name, service in yaml.safe_load(compose)["services"].items() if not service.get("init")] == []
     assert "shareProcessNamespace: true" in (root / "deploy/helm/templates/_workload.tpl").read_text()
     assert "/proc/1/" not in compose + dockerfile
+
+
+def test_the_documented_tail_needs_no_other_container(root, compose):
+    tail = yaml.safe_load(compose)["services"]["tail"]
+    assert (tail["entrypoint"], tail["depends_on"], tail["network_mode"]) == (["isles", "tail"], [], "none")
+    assert "tail" in yaml.safe_load((root / "docker-compose.region.yml").read_text())["services"]
+    pages = "".join(path.read_text() for path in (root / "README.md", *root.glob("docs/guides/*.md")))
+    assert set(re.findall(r"\| docker compose (.*tail)", pages)) == {"run --rm -T tail"}

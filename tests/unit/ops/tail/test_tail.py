@@ -286,3 +286,16 @@ def test_every_line_names_its_writer_and_existing_fields_keep_their_values(tmp_p
         ("other", "eu-3", "eu", "demo"),
     ]
     assert identify(ListLogger(), name="mine").records == []
+
+
+def test_stale_sessions_are_folded_and_other_refusals_are_not(tail):
+    data = line(0, "message.refused", code="unknown-session") * 44 + line(1, "message.refused", code="busy")
+    assert tail(data) == ["broker message.refused code=busy", "44 routine events message.refused"]
+
+
+def test_a_repeated_warning_is_counted_each_minute(tail):
+    texts = ["disk full" if step == 30 else f"cut {step}" for step in range(61)]
+    data = "".join(line(1.01 * at, "data.warning", level="warning", text=text) for at, text in enumerate(texts))
+    shown = ["cut 0", "cut 1", "cut 2", "disk full", "56 repeats, the last: cut 59", "cut 60"]
+    assert tail(data) == [f"WARN broker data.warning {text}" for text in shown]
+    assert len(tail(data, "--all")) == 61
