@@ -66,6 +66,8 @@ def handle_list(state: State, _: Session, arrival: MessageArrived, message: List
     if state.has_sites:
         learners = state.sites.with_weights(learners, state.record)
     wanted = state.points.wanted.get(message.fragment, 0)
+    if (run_state := state.run_state) is not None and run_state.final_versions:
+        wanted = listing.head.version  # now, since the broker may be stopped before the outer
     logs = renew_plan(state)
     plan = state.membership.plan
     listing = listing.changed(learners=learners, budget=state.record.budget, rounds_wanted=plan.rounds)

@@ -155,11 +155,20 @@ class Connection:
         return self._wait(Welcomed, None, timeout_seconds, address)
 
     def ask_and_wait(
-        self, message: Message, timeout_seconds: float, *, address: str, payload: bytes | memoryview | None = None
+        self,
+        message: Message,
+        timeout_seconds: float,
+        *,
+        address: str,
+        payload: bytes | memoryview | None = None,
+        should_stop: Callable[[], bool] = lambda: False,
     ) -> Message:
-        """Send a request and block for the reply. Discards events and raises like `wait_for_welcome`."""
+        """Send a request and block for the reply. Discards events and raises like `wait_for_welcome`.
+
+        `should_stop` ends the wait like a timeout.
+        """
         self.ask(message, payload)
-        return self._wait(Answered, message, timeout_seconds, address).reply
+        return self._wait(Answered, message, timeout_seconds, address, should_stop).reply
 
     def fetch_and_wait(self, blob: BlobRef, timeout_seconds: float, *, bytes_max: int, address: str) -> bytearray:
         """Download a blob of at most `bytes_max` bytes, blocking until it is complete or stalls for the timeout.
@@ -180,13 +189,22 @@ class Connection:
             f"{timeout_seconds:g} s without progress. {self.client.traffic.advice}"
         )
 
-    def _wait(self, kind: type[_Event], ask: Message | None, timeout: float, address: str) -> _Event:
+    def _wait(
+        self,
+        kind: type[_Event],
+        ask: Message | None,
+        timeout: float,
+        address: str,
+        should_stop: Callable[[], bool] = lambda: False,
+    ) -> _Event:
         timer = StallTimer(timeout, self._clock.now, self.client.traffic.moved)
         while (left := timer.left()) > 0:
             for event in self.poll(left):
                 raise_if_refused(event, address)
                 if isinstance(event, kind) and (ask is None or getattr(event, "ask", None) is ask):
                     return event
+            if should_stop():
+                break
         raise unanswered(address, timeout)
 
     def leave_and_wait(self, session: str, timeout_seconds: float) -> None:

@@ -341,17 +341,23 @@ class ParameterFetcher:
 
 
 def ask(
-    connection: Connection, message: Message, kind: type[_Reply], timeout_seconds: float, *, address: str
+    connection: Connection,
+    message: Message,
+    kind: type[_Reply],
+    timeout_seconds: float,
+    *,
+    address: str,
+    should_stop: Callable[[], bool] = lambda: False,
 ) -> _Reply:
     """Send a request and wait for a reply of type `kind`. A request that times out is not retried later.
 
     Raises:
-        UnreachableError: On timeout.
+        UnreachableError: On timeout, or once `should_stop` is true.
         PayloadError: If the reply has another type.
         RefusedError: If the broker refuses this process.
     """
     try:
-        reply = connection.ask_and_wait(message, timeout_seconds, address=address)
+        reply = connection.ask_and_wait(message, timeout_seconds, address=address, should_stop=should_stop)
     finally:
         connection.client.forget(lambda asked: asked is message)
     if isinstance(reply, kind):

@@ -85,7 +85,7 @@ RECORD_SECONDS: Final = 5.0
 """Poll interval while waiting for a run to start, in case the notification is lost."""
 
 LEAVE_SECONDS: Final = 2.0
-"""Longest wait for the answer to LEAVE, on which nothing depends."""
+"""Longest wait for an answer on which nothing depends: to LEAVE, or after the final model was validated."""
 
 
 class EvalSchedule:
@@ -269,7 +269,7 @@ class Evaluator:
         self._report()
         if not self._has_first:
             self._begin(self._settings.fetch_timeout_seconds, self._should_stop)
-        progress = self._see_heads(ASK_SECONDS)
+        progress = self._see_heads(ASK_SECONDS, self._should_stop)
         if self._jury is not None and self._follow_sites(self._jury, progress):
             return
         if self._is_due(self._clock.now(), progress):
@@ -350,11 +350,13 @@ class Evaluator:
             self._schedule.note_evaluated(earlier[-1].versions, -math.inf)
         self._has_first = True
 
-    def _see_heads(self, timeout_seconds: float) -> float:
+    def _see_heads(self, timeout_seconds: float, should_stop: Callable[[], bool] = lambda: False) -> float:
         """Record the newest versions and return the run's merged progress."""
         saved = tuple(self._kept.unannounced[:SAVED_MODELS_MAX])
         request = AskHeads(saved=saved, finished_round=self._finished_round, keeps_best=self._keeps_best)
-        reply = ask(self._connection, request, Heads, timeout_seconds, address=self._settings.address)
+        reply = ask(
+            self._connection, request, Heads, timeout_seconds, address=self._settings.address, should_stop=should_stop
+        )
         del self._kept.unannounced[: len(request.saved)]
         self._follow_rollbacks(timeout_seconds)
         self._follow_patience(reply.run_state)
@@ -385,7 +387,8 @@ class Evaluator:
         if not self._has_first:  # a short run can end while this process is still loading its model
             self._begin(self._settings.final_timeout_seconds, lambda: False)
         self._report()
-        progress = self._see_heads(self._settings.final_timeout_seconds)
+        is_done = self._finished_round == self._record.round_of(self._heads) and not self._kept.unannounced
+        progress = self._see_heads(LEAVE_SECONDS if is_done else self._settings.final_timeout_seconds)
         if self._jury is not None:
             self._hear_sites(self._jury, is_last_chance=True)
         if self._schedule.is_behind:

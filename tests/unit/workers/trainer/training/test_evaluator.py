@@ -392,3 +392,17 @@ def test_the_evaluators_loss_chooses_the_best_model_only_until_sites_do(broker, 
     file.write_text(json.dumps(best | {"site_losses": {"us": 3.0}}))
     start(broker, ScriptedTask(1.0), save_best=True, save_dir=tmp_path).finish()
     assert (broker.reports[-1].value, json.loads(file.read_text())["validation_loss"]) == (1, 3)
+
+
+@pytest.mark.parametrize("is_finished", [False, True])
+def test_a_stop_waits_for_a_lost_broker_only_if_work_may_be_left(broker, is_finished):
+    broker.record = broker.record.model_copy(update={"budget": Budget(tokens=20 if is_finished else 2000)})
+    evaluator = start(broker, final_timeout_seconds=30)
+    publish_cycle(broker)
+    for _ in range(3):
+        evaluator.poll()
+        broker.clock.advance(60)
+    broker.is_silent, stop_at = True, broker.clock.now() + 0.5
+    evaluator._should_stop = lambda: broker.clock.now() >= stop_at
+    evaluator.run()
+    assert broker.clock.now() - stop_at == pytest.approx(2 if is_finished else 30, abs=2.5)
