@@ -655,9 +655,9 @@ class RelayFacts(Part):
     round_trip_seconds: NotNegative = 0.0
     """Round-trip time of the previous heartbeat. 0 if there was none."""
     bytes_up: Count = 0
-    """Payload bytes sent to the home broker since this relay started."""
+    """Payload bytes sent to the home broker since this relay started. STATUS adds its earlier starts."""
     bytes_down: Count = 0
-    """Payload bytes fetched from the home broker since this relay started."""
+    """Payload bytes fetched from the home broker, counted in the same way."""
 
 
 class RelayInfo(Part):
@@ -763,7 +763,7 @@ class LearnerActivity(Part):
     learner: Name
     region: Name = "local"
     presence: Annotated[str, Field(max_length=16)] = "joined"
-    """`joined` (no step yet), `active`, `silent` (heartbeats are missing) or `left`."""
+    """`joined` (no step yet), `active`, `silent` (heartbeats are missing), `left` or `archived`."""
     contributed_unix: NotNegative | None = None
     """Time of its last accepted contribution."""
     report: LearnerReport | None = None
@@ -1329,7 +1329,7 @@ class Listing(Message):
     budget: Budget | None = None
     """The run's current budget. None from a broker older than protocol 3.2."""
     checkpoint_wanted: Version = 0
-    """A rollback point is waiting for a checkpoint of this version or a later one."""
+    """A rollback point or the final model needs a checkpoint of this version or a later one."""
     rounds_wanted: Count = 0
     """Rounds per fragment that the learners wait for. 0 if they do not wait."""
     waits_first: bool = False

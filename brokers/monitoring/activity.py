@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from isles.brokers.base.events import Log
 from isles.brokers.base.replies import log
+from isles.proto.ids import NAME_LENGTH_MAX
 from isles.proto.messages import (
     COUNT_MAX,
     LEARNERS_MAX,
@@ -31,10 +32,12 @@ PAUSE_SECONDS: Final = 0.75
 """A longer time between ticks means that the broker was held up, and that heartbeats may be waiting in its queue."""
 DETAILED_MAX: Final = 512
 """Learners that are listed with all their metrics. The rest have only their loss, so that STATUS fits in a header."""
+ARCHIVED_MAX: Final = 256
+"""Archived learners that keep their own share of the work. The smaller shares are summed as REGION.others."""
 
 
 class Activity:
-    """The monitoring state of the active learners."""
+    """The monitoring state of the active learners, and the work of the archived ones."""
 
     def __init__(self, stored: Iterable[LearnerActivity], heartbeat_seconds: float, now: float) -> None:
         self.learners = {one.learner: one for one in stored}
@@ -101,8 +104,15 @@ class Activity:
         return events
 
     def retain(self, is_active: Callable[[str], bool]) -> None:
-        """Forget archived learners."""
-        self.learners = {name: one for name, one in self.learners.items() if is_active(name)}
+        """Keep only the work of archived learners."""
+        archived = [self.learners.pop(name) for name in list(self.learners) if not is_active(name)]
+        worked = sorted((one for one in archived if one.tokens_merged), key=lambda one: -one.tokens_merged)
+        for one in worked[:ARCHIVED_MAX]:
+            self.learners[one.learner] = one.changed(presence="archived", report=None, straggler=None)
+        for one in worked[ARCHIVED_MAX:]:
+            others = f"{one.region[: NAME_LENGTH_MAX - len('.others')]}.others"
+            self._update(others, presence="archived", region=one.region)
+            self.count_merged(others, one.tokens_merged)
 
     def listing(self) -> tuple[LearnerActivity, ...]:
         """Return the learners for STATUS and for the store, active ones first."""

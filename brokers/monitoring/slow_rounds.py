@@ -84,6 +84,13 @@ def _transfer_seconds(costs: Sequence[SyncCosts]) -> float:
     return max((one.upload_seconds + one.download_seconds for one in costs), default=0.0)
 
 
+def slowest_part(times: RoundTimes, costs: Sequence[SyncCosts], write_seconds: float) -> str:
+    """Return what takes most of a round: `store`, `link` or `outer`."""
+    if is_store_slow(write_seconds, costs, times.round_seconds):
+        return "store"
+    return "link" if 2 * _transfer_seconds(costs) > times.round_seconds else "outer"
+
+
 def advice(
     times: RoundTimes, costs: Sequence[SyncCosts], stragglers: Mapping[str, Straggler], write_seconds: float
 ) -> Alert:
@@ -92,9 +99,9 @@ def advice(
         slowest = max(needed, key=lambda name: stragglers[name].seconds)
         waiting = f"Workers wait for rounds {100 * times.waiting_fraction:.0f} % of the time."
         return Alert(waiting, straggler_text(slowest, stragglers[slowest]))
-    if is_store_slow(write_seconds, costs, times.round_seconds):
+    if (part := slowest_part(times, costs, write_seconds)) == "store":
         remedy = f"The broker's store takes {write_seconds:.2f} s to save a payload: use a faster disk or bucket."
-    elif 2 * _transfer_seconds(costs) > times.round_seconds:
+    elif part == "link":
         remedy = "Transfers take most of a round: use a faster link, or train fewer values, as with --lora-rank."
     else:
         remedy = "To shorten the rounds, give the outer more cores, or train fewer values, as with --lora-rank."

@@ -344,6 +344,7 @@ class Router:
         self.state.membership.flush()
         self.state.privacy.flush()
         self.state.sites.flush()
+        self.state.relays.flush()
         with suppress(DamagedEntryError):  # clients are told when they need the run record
             if self.state.record is not None and self.state.has_sites:
                 self.state.site_reports.save_table(self.state.sites.infos(self.state.record))

@@ -114,7 +114,7 @@ class State:
         self.uploads = Uploads(settings, MemoryQuota.per_direction(settings), first_transfer=first_transfer)
         self.downloads = Downloads(settings, MemoryQuota.per_direction(settings))
         self.offers = OfferRates(settings.offers_per_minute_max)
-        self.relays = RelayRegistry(settings.learner_lease_seconds)
+        self.relays = RelayRegistry(self.index, settings.learner_lease_seconds)
         self.alerts = Alerts(settings)
         self.site_reports = SiteReports(self.index)
         with self.index.transaction():

@@ -60,6 +60,7 @@ def write_results(
             has_lost_evaluator=True,
             record=record,
             train_loss=view.train_loss,
+            num_learners_peak=view.num_learners_peak,
             settings=settings_of(record, given),
         )
         atomic_write(folder.summary, summary.model_dump_json(indent=2) + "\n")

@@ -6,18 +6,20 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any
 
+from isles.ops.monitor.shares import describe_shares
 from isles.ops.monitor.sync_text import describe_rounds, describe_sync
 from isles.ops.monitor.view import History, RegionView, RunView, Series, TimelineEvent
 
 
 def state_document(view: RunView) -> dict[str, Any]:
     """Return the current metrics. The history and the timeline change less often and have their own documents."""
+    shares = describe_shares(view.workers, shown={one.learner for one in view.learners})
     return {
         **_scalars(view),
         "health": {**_scalars(view.health), "findings": [_scalars(one) for one in view.health.findings]},
         "totals": view.totals.model_dump(mode="json"),
-        "sync": [part._asdict() for part in (*describe_rounds(view.rounds), *describe_sync(view.sync))],
-        "regions": [_region(one) for one in view.regions],
+        "sync": [part._asdict() for part in (*describe_rounds(view.rounds), *describe_sync(view.sync), *shares)],
+        "regions": [_region(one, view) for one in view.regions],
         "sites": [asdict(site) for site in view.sites],
         "site_mean": None if view.site_mean is None else asdict(view.site_mean),
         "last_event": view.events[-1].seq if view.events else 0,
@@ -37,12 +39,14 @@ def events_document(events: tuple[TimelineEvent, ...]) -> list[dict[str, Any]]:
     return [_scalars(one) for one in reversed(events)]
 
 
-def _region(region: RegionView) -> dict[str, Any]:
+def _region(region: RegionView, view: RunView) -> dict[str, Any]:
     return {
         "region": region.region,
         "num_working": region.num_working,
         "tokens_per_second": region.tokens_per_second,
-        "learners": [{**_scalars(one), "not_finite": one.not_finite} for one in region.learners],
+        "learners": [
+            {**_scalars(one), "not_finite": one.not_finite, "is_expected": view.expects(one)} for one in region.learners
+        ],
         "relays": [{**_scalars(one), **_scalars(one.facts)} for one in region.relays],
     }
 

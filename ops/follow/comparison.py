@@ -18,7 +18,17 @@ from isles.proto.run_record import Scalar
 from isles.workers.trainer.tasks.sharing import INPUT_PATHS
 from isles.workers.trainer.training.saved_models import is_result
 
-COLUMNS: Final = ("run", "ended", "tokens", "time", "best loss", "last loss", "validation", "settings that differ")
+COLUMNS: Final = (
+    "run",
+    "ended",
+    "workers",
+    "tokens",
+    "time",
+    "best loss",
+    "last loss",
+    "validation",
+    "settings that differ",
+)
 
 
 class Result(NamedTuple):
@@ -70,7 +80,8 @@ def render(results: Mapping[str, Result]) -> Iterator[str]:
         best = summary.best.loss if summary.best else min((one.value for one in summary.losses), default=None)
         last = summary.val_loss_last if summary.is_validated else None
         last = last if summary.site_loss is None else summary.site_loss
-        cells = [name, ended, amount(summary.tokens_merged - summary.tokens_undone), seconds_text(summary.wall_seconds)]
+        cells = [name, ended, _workers(summary)]
+        cells += [amount(summary.tokens_merged - summary.tokens_undone), seconds_text(summary.wall_seconds)]
         cells += ["-" if loss is None else f"{loss:.4f}" for loss in (best, last)]
         cells.append(f"set {sets.index(run.validation_digest) + 1}" if run.validation_digest else "unknown")
         first, *more = list(_differences(run, runs)) or ["" if run.settings else "unknown"]
@@ -84,6 +95,14 @@ def render(results: Mapping[str, Result]) -> Iterator[str]:
     if any(one.is_undecayed for one in runs):
         yield "* Ended before its learning rate had decayed, which usually leaves a higher loss."
         yield "  `isles finish` skips the decay, and a budget cannot be lowered. Give a short trial a small budget."
+
+
+def _workers(summary: Summary) -> str:
+    """Give the most that trained at once, and the total if some were replaced."""
+    peak, total = summary.num_learners_peak, len(summary.workers) or summary.num_learners
+    if not peak:
+        return f"{total} in all" if total else "-"
+    return f"{peak} ({total} in all)" if total > peak else str(peak)
 
 
 def _differences(run: Result, runs: Sequence[Result]) -> Iterator[str]:

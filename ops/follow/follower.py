@@ -152,6 +152,7 @@ class Follower:
             has_lost_evaluator=end.has_lost_evaluator,
             record=record,
             train_loss=poller.view.train_loss if poller.view else None,
+            num_learners_peak=poller.view.num_learners_peak if poller.view else 0,
             settings=settings_of(record, given_paths(self._folder), run_state) if record else {},
         )
         summary = summary.model_copy(update={"name": self._folder.name_of(summary.name)})

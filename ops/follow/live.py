@@ -337,8 +337,11 @@ def progress_line(view: ProgressView, now: float) -> str:
         parts.append(f"validation loss {points[0].value:.3f} -> {view.curve.last:.3f}")
     if (left := view.seconds_left) is not None and not view.is_stale(now):
         parts.append(f"{seconds_text(left)} left")
-    parts.append(counted(sum(learner.is_live for learner in status.learners), "worker"))
-    if status.relays:
+    if view.is_stale(now):
+        parts.append("the broker does not answer")
+    else:
+        parts.append(counted(sum(learner.is_live for learner in status.learners), "worker"))
+    if status.relays and not view.is_stale(now):
         parts.append(f"{counted(sum(relay.is_live for relay in status.relays), 'relay')} linked")
     if view.num_restarts:
         parts.append(counted(view.num_restarts, "restart"))

@@ -9,8 +9,9 @@ from pydantic import BaseModel, ConfigDict
 
 from isles.ops.monitor.loss_curve import LossCurve
 from isles.ops.monitor.rounds import rounds_view
+from isles.ops.monitor.shares import worker_shares
 from isles.ops.monitor.sites import site_mean, site_views
-from isles.ops.monitor.view import RoundsView, SiteMean, SiteView
+from isles.ops.monitor.view import RoundsView, SiteMean, SiteView, WorkerShare
 from isles.ops.monitor.wire_bits import bits_down, bits_up
 from isles.proto.manifest import Manifest
 from isles.proto.messages import LOSS_METRIC, BestValidation, EarlyStop, RelayInfo, Status
@@ -40,7 +41,7 @@ class Loss(BaseModel):
 
 
 class RelayLink(BaseModel):
-    """Traffic between a relay and the broker since the relay last started."""
+    """Traffic between a relay and the broker, over all starts of both."""
 
     model_config = ConfigDict(frozen=True)
 
@@ -121,6 +122,9 @@ class Summary(BaseModel):
     has_buffers: bool = False
     """Whether an additional fragment holds merged buffers."""
     num_learners: int = 0
+    num_learners_peak: int = 0
+    """The most that trained at once, so that a replacement does not count. 0 if unknown."""
+    workers: tuple[WorkerShare, ...] = ()
     corpus_digest: str = ""
     relays: tuple[RelayLink, ...] = ()
     losses: tuple[Loss, ...] = ()
@@ -169,6 +173,7 @@ def summarise(
     has_lost_evaluator: bool = False,
     record: RunRecord | None = None,
     train_loss: float | None = None,
+    num_learners_peak: int = 0,
     settings: Mapping[str, Scalar] | None = None,
 ) -> Summary:
     """Build the summary from the launcher's own data and the broker's last status, if there is one.
@@ -187,6 +192,7 @@ def summarise(
         "task": task,
         "corpus_digest": corpus_digest,
         "train_loss_last": train_loss,
+        "num_learners_peak": num_learners_peak,
         **({} if record is None else _model_fields(record)),
     }
     chosen = chosen_evenly(curve.points, LOSSES_MAX)
@@ -235,6 +241,7 @@ def _broker_fields(status: Status, num_fragments: int) -> dict[str, Any]:
         "num_fragments": min(num_fragments, len(status.fragments)),
         "has_buffers": len(status.fragments) > num_fragments,
         "num_learners": len(status.learners),
+        "workers": worker_shares(status),
         "relays": tuple(_link(relay) for relay in status.relays),
         "sites": site_views(status),
         "site_mean": site_mean(status),

@@ -11,8 +11,8 @@ from rich.text import Text
 
 from isles.ops.follow.summary import RelayLink, Summary
 from isles.ops.format import amount, bytes_text, counted, percent, seconds_text, sparkline
+from isles.ops.monitor.shares import describe_shares
 from isles.ops.monitor.sync_text import describe_rounds
-from isles.ops.monitor.view import RoundsView
 from isles.ops.terminal.sites import render_sites
 from isles.proto.observability.validation import coverage_text
 from isles.workers.trainer.tasks.kinds import kind_of
@@ -89,8 +89,7 @@ def _summary_grid(summary: Summary, counts_examples: bool, kept: BestModel | Non
         grid.add_row(
             "  contributions", f"{outcomes.merged} merged, {outcomes.rejected} rejected, {outcomes.expired} expired"
         )
-    if summary.rounds is not None:
-        _add_rounds(grid, summary.rounds)
+    _add_work(grid, summary)
     grid.add_row("  traffic", f"{bytes_text(summary.bytes_up)} up, {bytes_text(summary.bytes_down)} down")
     if summary.relays:
         grid.add_row("  relays", "\n".join(_link(relay) for relay in summary.relays))
@@ -99,11 +98,11 @@ def _summary_grid(summary: Summary, counts_examples: bool, kept: BestModel | Non
     return grid
 
 
-def _add_rounds(grid: Table, rounds: RoundsView) -> None:
-    for part in describe_rounds(rounds):
+def _add_work(grid: Table, summary: Summary) -> None:
+    for part in (*describe_shares(summary.workers), *describe_rounds(summary.rounds)):
         grid.add_row(f"  {part.name}", Text(f"{part.value} ({part.mode})"))
-    if rounds.advice:
-        grid.add_row("", Text(rounds.advice, style="yellow"))
+    if summary.rounds is not None and summary.rounds.advice:
+        grid.add_row("", Text(summary.rounds.advice, style="yellow"))
 
 
 def _trained(summary: Summary) -> str:

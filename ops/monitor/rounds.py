@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from statistics import median_high
 
-from isles.brokers.monitoring.slow_rounds import advice, round_times
+from isles.brokers.monitoring.slow_rounds import LARGE_FRACTION, RoundTimes, advice, round_times, slowest_part
+from isles.ops.monitor.shares import worker_shares
 from isles.ops.monitor.view import RoundsView, StragglerView
-from isles.proto.messages import Status
+from isles.proto.messages import Status, SyncCosts
 
 
 def rounds_view(status: Status) -> RoundsView | None:
@@ -17,25 +19,47 @@ def rounds_view(status: Status) -> RoundsView | None:
     learners = status.telemetry.learners if status.telemetry else ()
     slow = {one.learner: one.straggler for one in learners if one.straggler}
     unawaited = {name for name, one in slow.items() if not one.needed_by}
-    merged = {one.learner: one.tokens_merged for one in learners}
-    total = max(1, sum(merged.values()))
+    shares = {one.learner: one.merged_share for one in worker_shares(status)}
+    costs = {one.learner: one.costs for one in status.learners if one.costs and one.learner not in unawaited}
     live = {one.learner for one in status.learners if one.is_live}
     if live and not status.has_ended:  # a run that has ended also lists those that have left
         slow = {name: one for name, one in slow.items() if name in live}
+        costs = {name: one for name, one in costs.items() if name in live}
     stragglers = tuple(
-        StragglerView(name, one.cause, one.seconds, one.needed_by, merged[name] / total)
+        StragglerView(name, one.cause, one.seconds, one.needed_by, shares.get(name, 0.0))
         for name, one in sorted(slow.items(), key=lambda item: -item[1].seconds)
     )
-    times = round_times(one.timing for one in learners if one.learner not in unawaited)
+    times = round_times(one.timing for one in learners if one.learner not in unawaited and one.presence != "archived")
     if times is None:
         return RoundsView(median_high(versions), stragglers=stragglers)
-    costs = [one.costs for one in status.learners if one.costs and one.learner not in unawaited]
     write_seconds = status.store.write_seconds if status.store else 0.0
     return RoundsView(
         per_fragment=median_high(versions),
         steps=times.round_steps,
         seconds=times.round_seconds,
         waiting_fraction=times.waiting_fraction,
-        advice=advice(times, costs, slow, write_seconds).text if times.is_waiting_long else "",
+        advice=advice(times, list(costs.values()), slow, write_seconds).text if times.is_waiting_long else "",
         stragglers=stragglers,
+        limited_by=_limit(times, max(versions), costs, stragglers, write_seconds),
     )
+
+
+def _limit(
+    times: RoundTimes,
+    num_rounds: int,
+    costs: Mapping[str, SyncCosts],
+    slow: Sequence[StragglerView],
+    write_seconds: float,
+) -> str:
+    """Name what limits the run's speed. Unless the learners wait, slow rounds only lengthen the interval."""
+    if times.waiting_fraction < LARGE_FRACTION:
+        return "the workers' steps"
+    if needed := next((one for one in slow if one.needed_by), None):
+        return f"the {needed.cause} of {needed.learner}"
+    if times.waited_seconds > 2 * num_rounds * times.round_seconds:  # such rounds explain less than half of it
+        return "outages, or slower rounds earlier"
+    if not costs:  # which are not stored
+        return "the links or the outer"
+    farthest = max(costs, key=lambda name: costs[name].upload_seconds + costs[name].download_seconds)
+    names = {"link": f"the link of {farthest}", "store": "the broker's store", "outer": "the outer"}
+    return names[slowest_part(times, list(costs.values()), write_seconds)]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import pairwise
 from typing import Final
 
 from isles.ops.monitor.view import History, Point, Series
@@ -18,6 +19,8 @@ RATE_CYCLES: Final = 2
 """Rates are taken over this many cycles, because totals jump at each round."""
 TREND_FACTOR: Final = 6
 """Goodput and the time left use a window this many times longer."""
+OUTAGE_SECONDS_MIN: Final = 3.0
+"""Time that the samples must have missed to count as an outage. Less may be a correction of the clock."""
 GAUGES: Final = ("learners", "tokens_per_second", "blocked_fraction")
 
 
@@ -50,6 +53,10 @@ class Trends:
     def __init__(self, samples: Sequence[Sample], num_fragments: int) -> None:
         self._samples = samples
         self._times = [sample.seconds for sample in samples]
+        self._num_fragments = num_fragments
+        missed = ((new.unix - old.unix) - (new.seconds - old.seconds) for old, new in pairwise(samples))
+        self._outages = {at: seconds for at, seconds in enumerate(missed, 1) if seconds >= OUTAGE_SECONDS_MIN}
+        """The position of the first sample after each outage -> its length."""
         self.cycle_seconds: float | None = None
         """Mean time in which every fragment is merged once."""
         self.roundless_seconds = 0.0
@@ -69,12 +76,22 @@ class Trends:
         A sample's own progress refers to the budget of its time. With the current `budget`, it is recomputed, so that
         the estimate stays right after the budget was raised.
         """
-        if not self._samples or not self._samples[-1].rounds:
+        if (span := self._steady_span()) is None:
             return None
-        last = self._reaching(self._samples[-1].rounds)
-        first = self._reaching(max(1, self._before(last, TREND_FACTOR * self._window).rounds))
+        first, last = span
         gained = _progress(last, budget) - _progress(first, budget)
         return (1 - progress) * (last.seconds - first.seconds) / gained if gained > 0 else None
+
+    def _steady_span(self) -> tuple[Sample, Sample] | None:
+        """Return the ends of the latest rounds without an outage, whose work is merged in a burst after it."""
+        for begin, end in reversed(list(pairwise([0, *self._outages, len(self._samples)]))):
+            settled = self._samples[begin].rounds + RATE_CYCLES * self._num_fragments if begin else 1
+            if end and self._samples[end - 1].rounds >= settled:
+                last = self._reaching(self._samples[end - 1].rounds)
+                first = self._reaching(max(settled, self._before(last, TREND_FACTOR * self._window).rounds))
+                if not begin or last.seconds - first.seconds >= self._window:
+                    return first, last
+        return None
 
     def history(self, evaluations: Mapping[str, ThinnedSeries]) -> History:
         curves: dict[str, list[Point]] = defaultdict(list)
@@ -84,6 +101,8 @@ class Trends:
                 curves[name].append(Point(sample.unix, sample.tokens_merged, value))
             for name, value in sample.metrics.items():
                 metrics[name].append(Point(sample.unix, sample.tokens_merged, value))
+        for at, seconds in self._outages.items():
+            curves["outages"].append(Point(self._samples[at].unix, self._samples[at].tokens_merged, seconds))
         curves["train_loss"] = metrics.pop(LOSS_METRIC, [])
         curves["learning_rate"] = metrics.pop(LEARNING_RATE_METRIC, [])
         newest = sorted(metrics, key=lambda name: -metrics[name][-1].unix)[:METRICS_MAX]

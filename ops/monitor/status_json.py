@@ -30,6 +30,7 @@ def view_as_json(view: RunView) -> dict[str, Any]:
         "participation": view.participation,
         "goodput": view.goodput,
         "rounds": None if view.rounds is None else asdict(view.rounds),
+        "workers": [asdict(worker) for worker in view.workers],
         "sources": [asdict(source) for source in view.sources],
         "sites": [asdict(site) for site in view.sites],
         "site_mean": None if view.site_mean is None else asdict(view.site_mean),

@@ -34,7 +34,7 @@ class SyncPart(NamedTuple):
 
 
 def describe_rounds(rounds: RoundsView | None) -> tuple[SyncPart, ...]:
-    """Return the number and length of the rounds, the share of time spent waiting, and the stragglers."""
+    """Return the number and length of the rounds, the share of time spent waiting, the stragglers and the limit."""
     if rounds is None:
         return ()
     count = f"{rounds.per_fragment:,} per fragment"
@@ -42,7 +42,9 @@ def describe_rounds(rounds: RoundsView | None) -> tuple[SyncPart, ...]:
         return (SyncPart("rounds", count, "length not measured"), *_stragglers(rounds))
     length = f"{counted(max(1, round(rounds.steps)), 'step')} or {brief(rounds.seconds)} each"
     waiting = f"{100 * rounds.waiting_fraction:.0f} % of time waiting" if rounds.waiting_fraction else "no waiting"
-    return (SyncPart("rounds", f"{count}, {length}", waiting), *_stragglers(rounds))
+    training = f"{100 * (1 - (rounds.waiting_fraction or 0)):.0f} % of time training"
+    limit = [SyncPart("limited by", rounds.limited_by, training)] if rounds.limited_by else []
+    return (SyncPart("rounds", f"{count}, {length}", waiting), *_stragglers(rounds), *limit)
 
 
 def _stragglers(rounds: RoundsView) -> list[SyncPart]:

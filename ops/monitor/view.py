@@ -70,6 +70,21 @@ class LearnerView:
     """Latest custom metrics."""
     not_finite: tuple[str, ...] = ()
     """Metrics, including `loss`, whose latest values were NaN or infinite."""
+    merged_share: float | None = None
+    waiting_fraction: float | None = None
+    """Both as in `WorkerShare`."""
+
+
+@dataclass(frozen=True)
+class WorkerShare:
+    """What one learner has given to the run, also if it left long ago."""
+
+    learner: str
+    region: str
+    merged_share: float
+    """Its share of the merged tokens."""
+    waiting_fraction: float | None = None
+    """Share of its time, since its last start, in which it has waited for rounds or in outages."""
 
 
 @dataclass(frozen=True)
@@ -180,6 +195,8 @@ class History:
     site_means: Mapping[str, Series] = field(default_factory=dict)
     """Their weighted means, by metric."""
     worst_site_loss: Series = ()
+    outages: Series = ()
+    """The first sample after each time without a broker or learners. The value is that time in seconds."""
 
 
 @dataclass(frozen=True)
@@ -226,6 +243,8 @@ class RoundsView:
     """Advice on how to wait less, if the waiting share is large."""
     stragglers: tuple[StragglerView, ...] = ()
     """The slowest first."""
+    limited_by: str = ""
+    """What limits the run's speed, in words."""
 
 
 @dataclass(frozen=True)
@@ -278,6 +297,19 @@ class RunView:
     site_mean: SiteMean | None = None
     sites_awaited: int = 0
     """Further sites that must join before the first step."""
+    workers: tuple[WorkerShare, ...] = ()
+    """The largest share first."""
+
+    def expects(self, learner: LearnerView) -> bool:
+        """Return whether a learner counts in "3 of 4 working". A silent one does not during ordinary churn."""
+        if learner.state == "silent":
+            return not any((one.name, one.level) == ("learner.silent", "info") for one in self.health.findings)
+        return learner.state not in ("left", "gone")
+
+    @property
+    def num_learners_peak(self) -> int:
+        """The most learners that have trained at once."""
+        return round(max((point.value for point in self.history.learners), default=0))
 
     @property
     def learners(self) -> tuple[LearnerView, ...]:

@@ -15,6 +15,7 @@ from isles.ops.monitor.health import assess
 from isles.ops.monitor.loss_curve import LossCurve
 from isles.ops.monitor.rounds import rounds_view
 from isles.ops.monitor.series import ThinnedSeries, Trends
+from isles.ops.monitor.shares import worker_shares
 from isles.ops.monitor.sites import SiteCurves, site_mean, site_views
 from isles.ops.monitor.view import (
     Health,
@@ -26,6 +27,7 @@ from isles.ops.monitor.view import (
     RunView,
     Series,
     TimelineEvent,
+    WorkerShare,
 )
 from isles.proto.messages import (
     LEARNING_RATE_METRIC,
@@ -149,6 +151,7 @@ class ViewBuilder:
             sites=site_views(status),
             site_mean=site_mean(status),
             sites_awaited=status.sites_awaited,
+            workers=worker_shares(status),
         )
         self._trend.best_point = status.best.point_round if status.best else None
         health = assess(view, status, trends, self._trend)
@@ -174,6 +177,7 @@ class ViewBuilder:
 def _regions(status: Status, events: Sequence[TimelineEvent], *, is_live: bool) -> tuple[RegionView, ...]:
     activity = {one.learner: one for one in status.telemetry.learners} if status.telemetry else {}
     alerts = {(one.name, one.subject) for one in status.warnings}
+    shares = {one.learner: one for one in worker_shares(status)}
     resuming = _resuming(status, events)
     members: dict[str, list[LearnerView]] = {relay.facts.region: [] for relay in status.relays}
     for info in sorted(status.learners, key=lambda one: (len(one.learner), one.learner)):
@@ -182,7 +186,7 @@ def _regions(status: Status, events: Sequence[TimelineEvent], *, is_live: bool) 
         state: LearnerState = "left" if presence == "left" else "gone"
         if is_live:
             state = _state(info, presence, alerts, resuming, status)
-        members.setdefault(info.region, []).append(_learner(info, known, state, status))
+        members.setdefault(info.region, []).append(_learner(info, known, shares.get(info.learner), state, status))
     return tuple(
         RegionView(name, tuple(learners), tuple(relay for relay in status.relays if relay.facts.region == name))
         for name, learners in sorted(members.items())
@@ -227,7 +231,9 @@ def _state(
     return "training" if info.steps and presence != "joined" else "starting"
 
 
-def _learner(info: LearnerInfo, known: LearnerActivity | None, state: LearnerState, status: Status) -> LearnerView:
+def _learner(
+    info: LearnerInfo, known: LearnerActivity | None, share: WorkerShare | None, state: LearnerState, status: Status
+) -> LearnerView:
     report = known.report if known else None
     reported = report.metrics if report else {}
     finite = {name: value for name, value in reported.items() if value is not None}
@@ -249,6 +255,8 @@ def _learner(info: LearnerInfo, known: LearnerActivity | None, state: LearnerSta
         blocked_fraction=report.blocked_fraction if report else None,
         metrics=finite,
         not_finite=tuple(name for name, value in reported.items() if value is None),
+        merged_share=share.merged_share if share else None,
+        waiting_fraction=share.waiting_fraction if share else None,
     )
 
 

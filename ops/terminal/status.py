@@ -23,7 +23,8 @@ from isles.ops.format import (
     seconds_text,
     sparkline,
 )
-from isles.ops.monitor.sync_text import describe_rounds, describe_sync
+from isles.ops.monitor.shares import describe_shares
+from isles.ops.monitor.sync_text import SyncPart, describe_rounds, describe_sync
 from isles.ops.monitor.view import Finding, LearnerView, RunView, TimelineEvent
 from isles.ops.monitor.wire_bits import bits_down, bits_up
 from isles.ops.terminal.alerts import finding_label
@@ -63,10 +64,23 @@ COLUMNS: Final[dict[str, Callable[[LearnerView], str]]] = {
     "loss": lambda one: "not finite" if LOSS_METRIC in one.not_finite else _known(one.loss, _number),
     "lr": lambda one: _known(one.learning_rate, "{:.3g}".format),
     "blocked": lambda one: _known(one.blocked_fraction, percent),
+    "merged": lambda one: _known(one.merged_share, percent),
+    "waiting": lambda one: _known(one.waiting_fraction, percent),
     "contributed": lambda one: _known(one.last_contribution_seconds, seconds_text),
 }
 NAME_COLUMNS: Final = ("region", "learner", "state")
-SCREEN_COLUMNS: Final = ("tokens/s", "loss", "contributed", "steps", "blocked", "device", "lr", "s/step")
+SCREEN_COLUMNS: Final = (
+    "tokens/s",
+    "loss",
+    "contributed",
+    "merged",
+    "waiting",
+    "steps",
+    "blocked",
+    "device",
+    "lr",
+    "s/step",
+)
 """A narrow terminal drops these from the end."""
 
 
@@ -75,7 +89,7 @@ def render(view: RunView) -> list[RenderableType]:
     status = view.status
     if status is None or not view.run:
         return [_plain(view.health.summary)]
-    parts: list[RenderableType] = [*_headline(view), _totals(status, is_live=view.is_live), *_metric_lines(view)]
+    parts: list[RenderableType] = [*_headline(view), _totals(view, status), *_metric_lines(view)]
     parts += [_finding(one, view) for one in view.health.findings]
     parts += render_sites(view.sites, view.site_mean, is_live=view.is_live and not status.has_ended)
     counters = ("steps", "tokens", "tokens/s", "s/step", "shards", "last seen")
@@ -85,6 +99,7 @@ def render(view: RunView) -> list[RenderableType]:
         parts.append(_not_shown(folded).append("; --json lists them"))
     if reporting := [learner for learner in learners if learner.device]:
         parts.append(_learner_table(reporting, ("learner", "device"), ("loss", "lr", "blocked", "contributed")))
+    parts += [_plain(_part_text(part)) for part in describe_shares(view.workers)]
     if status.relays:
         parts.append(_relay_table(status, view.unix))
     parts.append(_fragment_table(status, view.unix))
@@ -177,11 +192,12 @@ def _progress(view: RunView) -> str:
     return f"{percent(view.progress)} done" + _known(view.eta_seconds, lambda left: f", {seconds_text(left)} left")
 
 
-def _totals(status: Status, *, is_live: bool) -> Text:
+def _totals(view: RunView, status: Status) -> Text:
     totals, learners = status.totals, counted(len(status.learners), "learner")
-    if is_live:
-        learners = f"{sum(learner.is_live for learner in status.learners)} of {learners} live"
-    uptime = f", broker up for {seconds_text(status.uptime_seconds)}" if is_live else ""
+    if view.is_live and not status.has_ended:
+        expected = counted(sum(map(view.expects, view.learners)), "learner")
+        learners = f"{sum(region.num_working for region in view.regions)} of {expected} working"
+    uptime = f", broker up for {seconds_text(status.uptime_seconds)}" if view.is_live else ""
     if status.store is not None and status.store.num_standbys is not None:
         uptime += f", {counted(status.store.num_standbys, 'standby broker')}"
     wire = f"; {bits_up(status):.2f} bits per parameter up, {bits_down(status):.2f} down"
@@ -212,7 +228,7 @@ def _metric_lines(view: RunView) -> list[Text]:
         merging = f"fraction {view.totals.fraction_mean:.2f}, staleness {view.totals.staleness_mean:.2f}"
         lines.append(f"goodput {percent(view.goodput)}, {view.participation:.1f} contributions per round, {merging}")
     parts = (*describe_rounds(view.rounds), *describe_sync(view.sync))
-    lines += [f"{part.name:<16}{part.value} ({part.mode})" for part in parts]
+    lines += map(_part_text, parts)
     if scales := history.metrics.get(SCALE_METRIC):
         lines.append(
             f"{'step scaling':<16}{scales[-1].value:.1f} times the learning rate (automatic, for several learners)"
@@ -231,6 +247,10 @@ def _metric_lines(view: RunView) -> list[Text]:
     if others:
         lines.append(", ".join(f"{name} {_number(series[-1].value)}" for name, series in others.items()))
     return [_plain(line) for line in lines]
+
+
+def _part_text(part: SyncPart) -> str:
+    return f"{part.name:<16}{part.value} ({part.mode})"
 
 
 def _finding(finding: Finding, view: RunView) -> Text:

@@ -156,6 +156,9 @@ def test_the_page_follows_a_run_through_a_dead_worker_and_restarts(deployment, m
     wait_for(browser, '[data-learner="us-0"]', "training")
     wait_for(browser, "#events", "eu-0 stopped sending heartbeats")
     deployment.until(broker, lambda: len(loss_curve()) > points)
+    over_time = "return document.querySelectorAll('#loss-charts .plot')[1].data[0].y"
+    deployment.until(broker, lambda: None in browser.execute_script(over_time))  # the outage breaks the line
+    wait_for(browser, "#learners", "Merged share")
     assert [one for one in browser.get_log("browser") if one["level"] == "SEVERE"] == []
 
     survivor.stdin.close()

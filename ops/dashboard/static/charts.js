@@ -13,6 +13,7 @@ const charts = new Map();
 const range = byId("range");
 let library;
 let newestUnix = 0;
+let outageEnds = [];
 
 range.addEventListener("change", redrawCharts);
 
@@ -47,7 +48,7 @@ function describe(history) {
         y: { ...RATE, ticksuffix: "B/s" },
       },
       { title: "Throughput", note: "tokens per second", lines: { "Tokens/s": history.tokens_per_second }, y: RATE },
-      { title: "Time blocked", note: "share spent in isles", lines: { Blocked: history.blocked_fraction }, y: SHARE },
+      { title: "Time blocked", note: "in isles, without waits for rounds", lines: { Blocked: history.blocked_fraction }, y: SHARE },
       { title: "Learning rate", lines: { Mean: history.learning_rate }, y: { ...FROM_ZERO, tickformat: ".2~e" } },
     ],
     "metric-charts": [...named(history.evaluations, "Evaluator"), ...named(history.metrics, "Mean")],
@@ -56,6 +57,7 @@ function describe(history) {
 
 export function showCharts(history) {
   newestUnix = Math.max(...Object.values(history).map((curve) => (Array.isArray(curve.unix) && curve.unix.at(-1)) || 0));
+  outageEnds = history.outages.unix;
   const unused = new Set(charts.keys());
   for (const [section, specs] of Object.entries(describe(history))) {
     for (const spec of specs) {
@@ -98,6 +100,15 @@ function inRange({ unix, tokens, value }) {
   const since = newestUnix - Number(range.value);
   const first = unix.findLastIndex((time) => time < since) + 1;
   return { unix: unix.slice(first), tokens: tokens.slice(first), value: value.slice(first) };
+}
+
+/** Return a curve's points over time, with a null in each outage, at which Plotly breaks the line. */
+function overTime({ unix, value }) {
+  const points = unix.flatMap((time, index) => {
+    const point = [new Date(time * 1000), value[index]];
+    return outageEnds.some((end) => unix[index - 1] < end && end <= time) ? [[point[0], null], point] : [point];
+  });
+  return { x: points.map(([x]) => x), y: points.map(([, y]) => y) };
 }
 
 class Chart {
@@ -149,8 +160,7 @@ class Chart {
     const lines = Object.entries(this.spec.lines).map(([name, curve]) => [name, inRange(curve)]);
     const traces = lines.map(([name, curve], index) => ({
       name,
-      x: this.spec.byTokens ? curve.tokens : curve.unix.map((unix) => new Date(unix * 1000)),
-      y: curve.value,
+      ...(this.spec.byTokens ? { x: curve.tokens, y: curve.value } : overTime(curve)),
       mode: curve.value.length <= (this.spec.isLoss && index ? MARKERS_MAX : 1) ? "lines+markers" : "lines",
       line: { color: index ? colours.second : colours.first, width: 1.75, dash: index ? this.spec.secondDash : "solid" },
       marker: { size: 5 },

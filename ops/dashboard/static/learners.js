@@ -12,14 +12,8 @@ const isDeserted = (region) => region.learners.every(hasVanished);
 const byName = new Intl.Collator("en", { numeric: true }).compare;
 const hasDiverged = (learner) => learner.not_finite.includes("loss");
 
-// Whether a learner is counted in "3 of 4 working". A silent one is not while the losses are ordinary churn.
-export function isExpected(learner, state) {
-  if (learner.state !== "silent") return !hasVanished(learner);
-  return !state.health.findings.some(({ name, level }) => name === "learner.silent" && level === "info");
-}
-
 function tone(learner) {
-  if (!isExpected(learner, shown)) return "idle";
+  if (!learner.is_expected) return "idle";
   return learner.state === "training" && hasDiverged(learner) ? "warn" : (TONES[learner.state] ?? "idle");
 }
 
@@ -29,10 +23,12 @@ const COLUMNS = [
   ["State", "state", (one) => (one.state === "silent" ? `silent ${duration(one.last_seen_seconds)}` : one.state)],
   ["Device", "name wide", (one) => one.device || "–"],
   ["Tokens/s", "number", (one) => rate(one.tokens_per_second || null)],
-  ["Tokens", "number medium", (one) => amount(one.tokens)],
+  ["Tokens", "number wide", (one) => amount(one.tokens)],
+  ["Merged share", "number medium", (one) => percent(one.merged_share)],
+  ["Waiting", "number medium", (one) => percent(one.waiting_fraction)],
   ["Loss", "number medium", (one) => (hasDiverged(one) ? "not finite" : number(one.loss))],
   ["Learning rate", "number wide", (one) => number(one.learning_rate)],
-  ["Blocked", "number medium", (one) => percent(one.blocked_fraction)],
+  ["Blocked", "number wide", (one) => percent(one.blocked_fraction)],
   ["Last contribution", "number", (one, state) => contributed(one.last_contribution_seconds, state)],
 ];
 

@@ -2,7 +2,6 @@
 
 import { byId, h, prose, update } from "./dom.js";
 import { ago, amount, bytes, counted, date, duration, number, percent, rate, timestamp } from "./format.js";
-import { isExpected } from "./learners.js";
 
 const VERDICTS = {
   healthy: ["Healthy", "good"],
@@ -66,7 +65,7 @@ function tiles(state) {
   const { totals, regions, is_live } = state;
   const working = regions.reduce((sum, region) => sum + region.num_working, 0);
   const learners = regions.flatMap((region) => region.learners);
-  const present = learners.filter((learner) => isExpected(learner, state)).length;
+  const present = learners.filter((learner) => learner.is_expected).length;
   const isActive = is_live && state.health.verdict !== "finished";
   const siteLoss = state.site_mean?.metrics.loss;
   const validation = siteLoss == null ? `validation ${number(state.validation_loss)}` : `validation ${number(siteLoss)} at the sites`;

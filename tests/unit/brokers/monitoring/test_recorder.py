@@ -4,8 +4,9 @@ import pytest
 from rich.console import Console, Group
 
 from isles.brokers.base.replies import log
+from isles.brokers.core.learner_registry import ARCHIVE_SECONDS
 from isles.brokers.core.ledger import RUN_RECORD
-from isles.brokers.monitoring import history, timeline
+from isles.brokers.monitoring import activity, history, timeline
 from isles.brokers.monitoring.recorder import read_telemetry
 from isles.ops.monitor.stored_run import view_of_index
 from isles.ops.monitor.view_builder import ViewBuilder
@@ -14,12 +15,15 @@ from isles.proto.messages import (
     AskStatus,
     Committed,
     Finish,
+    LearnerActivity,
     LearnerReport,
     Lease,
     Leave,
+    List,
     Progress,
     Rejection,
     RelayBeat,
+    RelayFacts,
     Sample,
     Settle,
     Upload,
@@ -133,6 +137,8 @@ def test_spot_churn_is_healthy_and_folded_until_half_of_the_learners_are_lost(ru
     console = Console(width=120, record=True)
     console.print(Group(*render(run.view())))
     table, _ = console.export_text().split("not shown: 8 silent")
+    assert "3 of 3 learners working" in table
+    assert run.view().num_learners_peak <= 4, "a replacement may overlap for two heartbeats"
     states = [word for word in table.split() if word in ("training", "silent")]
     assert states[-6:] == ["training"] * 3 + ["silent"] * 3
     del run.workers[1:]
@@ -326,3 +332,49 @@ def test_samples_follow_a_raised_budget(run, broker, merge, record):
     broker.router.state.recorder.observe([log("info", "run.changed")], broker.unix)
     run.go(2)
     assert (before, read_telemetry(broker.index).samples[-1].progress) == (0.1, 0.05)
+
+
+def test_a_worker_keeps_its_share_long_after_it_has_left(run, broker, merge):
+    merge(0)
+    run.go(2)
+    run.workers.pop().ask(Leave())
+    broker.now += ARCHIVE_SECONDS + 1
+    for view in (run.go(70), view_of_index(broker.index, "folder")):
+        assert [one.learner for one in view.learners] == ["founder"]
+        assert [(one.learner, one.merged_share) for one in view.workers] == [("us-1", 1), ("founder", 0)]
+
+
+def test_the_smallest_shares_of_archived_workers_are_summed(monkeypatch):
+    monkeypatch.setattr(activity, "ARCHIVED_MAX", 1)
+    stored = [LearnerActivity(learner=f"eu-{n}", region="eu", tokens_merged=n) for n in (0, 1, 2, 3, 9)]
+    known = activity.Activity(stored, 1.0, 0.0)
+    for _ in range(2):
+        known.retain(lambda name: name == "eu-1")
+        assert {one.learner: one.tokens_merged for one in known.listing()} == {"eu-1": 1, "eu-9": 9, "eu.others": 5}
+
+
+def test_the_traffic_of_a_relay_is_summed_over_its_restarts_and_the_brokers(run, broker):
+    def total(incarnation, num_bytes):
+        relay = broker.client("relay", "relay-1", incarnation * 8)
+        relay.join()
+        relay.ask(RelayBeat(facts=RelayFacts(bytes_up=num_bytes, bytes_down=2 * num_bytes)))
+        [found] = run.view().status.relays
+        assert found.facts.bytes_down == 2 * found.facts.bytes_up
+        return found.facts.bytes_up
+
+    assert [total("a1", 60), total("a1", 100), total("b2", 5)] == [60, 100, 105]
+    broker.advance(2)
+    broker.restart()
+    assert [total("b2", 7), total("c3", 1)] == [107, 108]
+
+
+def test_the_final_model_is_checkpointed_without_waiting_for_a_stop(run, broker, merge):
+    merge(0)
+    assert run.outer.ask(List(fragment=0)).checkpoint_wanted == 0
+    while run.workers:
+        run.workers.pop().ask(Leave())
+    operator = broker.client("operator", "finish")
+    operator.join()
+    operator.ask(Finish())
+    assert run.go(2).status.run_state.final_versions == (1, 1)
+    assert run.outer.ask(List(fragment=0)).checkpoint_wanted == 1

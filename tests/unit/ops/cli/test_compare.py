@@ -36,9 +36,9 @@ def test_the_results_of_compose_are_listed_with_the_settings_that_differ(compare
     write("results", {"task.learning_rate": 0.001, "task.note": "[red]\x1b"}, name="lower")
     Path("results/.follower.lock").touch()
     assert compare("results", "results/runs")[1:] == [
-        "run-1 finished 900 1 min 05 s 2.0000 2.5000 set 1 learning_rate=0.01",
+        "run-1 finished - 900 1 min 05 s 2.0000 2.5000 set 1 learning_rate=0.01",
         "note=default",
-        "lower finished 900 1 min 05 s 2.0000 2.5000 set 1 learning_rate=0.001",
+        "lower finished - 900 1 min 05 s 2.0000 2.5000 set 1 learning_rate=0.001",
         r"note=[red]\x1b",
     ]
 
@@ -49,9 +49,9 @@ def test_other_examples_an_early_end_and_an_outdated_loss_are_marked(compare):
     write("c", status="interrupted", tokens_merged=950, validation_digest=None)
     lines = compare(".")
     assert lines[1:4] == [
-        "a finished at 50.0 % * 900 1 min 05 s 2.0000 2.5000 set 1 task=gpt",
-        "b finished at 50.0 % 900 1 min 05 s 2.0000 2.5000 set 2 task=hf",
-        "c interrupted 950 1 min 05 s 2.0000 - unknown task=gpt",
+        "a finished at 50.0 % * - 900 1 min 05 s 2.0000 2.5000 set 1 task=gpt",
+        "b finished at 50.0 % - 900 1 min 05 s 2.0000 2.5000 set 2 task=hf",
+        "c interrupted - 950 1 min 05 s 2.0000 - unknown task=gpt",
     ]
     assert all(text in "".join(lines[4:]) for text in ("do not compare", "may not compare", "cannot be lowered"))
 
@@ -75,3 +75,9 @@ def test_a_released_result_has_the_settings_of_its_model(compare, tmp_path, rele
     assert f"learning_rate={read_description(model)['task_settings']['learning_rate']}" in text
     assert "codec_up" not in text
     assert "left out" not in text
+
+
+@pytest.mark.parametrize(("peak", "total", "cell"), [(2, 2, "2"), (2, 5, "2 (5 in all)"), (0, 5, "5 in all")])
+def test_replaced_workers_are_counted_apart(compare, peak, total, cell):
+    write("a", num_learners_peak=peak, num_learners=total)
+    assert compare("a")[1].startswith(f"a finished {cell} 900")

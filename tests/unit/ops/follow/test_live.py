@@ -465,3 +465,9 @@ def test_both_displays_show_the_device(view):
     display.update(view, 50.0)
     display.update(view, 51.0)
     assert console.file.getvalue().count("us-0 uses cpu (2 threads)") == 1
+
+
+def test_the_line_counts_no_processes_while_the_broker_is_silent(view):
+    assert " worker" in progress_line(view, 50.0)
+    assert " worker" not in progress_line(view, 59.0)
+    assert "the broker does not answer" in progress_line(view, 59.0)

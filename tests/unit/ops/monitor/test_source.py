@@ -123,3 +123,15 @@ def test_time_left_follows_a_raised_budget():
     assert Trends(samples[:1], 1).seconds_left(0.01, Budget(rounds=100)) is None
     assert Trends(samples[:50], 1).seconds_left(0.5, Budget(rounds=100)) == pytest.approx(50)
     assert Trends(samples, 1).seconds_left(0.3, Budget(rounds=200)) == pytest.approx(140)
+
+
+def test_the_burst_of_merges_after_an_outage_does_not_shorten_the_time_left():
+    def sample(at):
+        """Train 1 token a second until an outage of 90 s, and then 2."""
+        tokens = at + 90 * (at > 102) + max(0, at - 100)
+        return Sample(seq=at, unix=at + 90 * (at > 100), seconds=at, rounds=at, tokens_merged=tokens)
+
+    samples = [sample(at) for at in range(1, 200)]
+    left = [round(Trends(samples[:end], 1).seconds_left(0.5, Budget(tokens=1000))) for end in range(100, 200)]
+    assert left == [500] * 13 + [250] * 87
+    assert Trends(samples, 1).history({}).outages == (Point(191, 102, 90),)
