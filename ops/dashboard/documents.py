@@ -6,8 +6,7 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any
 
-from isles.ops.monitor.shares import describe_shares
-from isles.ops.monitor.sync_text import describe_rounds, describe_sync
+from isles.ops.monitor.sync_text import describe_rounds, describe_shares, describe_sync
 from isles.ops.monitor.view import History, RegionView, RunView, Series, TimelineEvent
 
 

@@ -8,8 +8,7 @@ from typing import Any, Final, Literal, TypeVar
 from pydantic import BaseModel, ConfigDict
 
 from isles.ops.monitor.loss_curve import LossCurve
-from isles.ops.monitor.rounds import rounds_view
-from isles.ops.monitor.shares import worker_shares
+from isles.ops.monitor.rounds import rounds_view, worker_shares
 from isles.ops.monitor.sites import site_mean, site_views
 from isles.ops.monitor.view import RoundsView, SiteMean, SiteView, WorkerShare
 from isles.ops.monitor.wire_bits import bits_down, bits_up

@@ -11,8 +11,7 @@ from rich.text import Text
 
 from isles.ops.follow.summary import RelayLink, Summary
 from isles.ops.format import amount, bytes_text, counted, percent, seconds_text, sparkline
-from isles.ops.monitor.shares import describe_shares
-from isles.ops.monitor.sync_text import describe_rounds
+from isles.ops.monitor.sync_text import describe_rounds, describe_shares
 from isles.ops.terminal.sites import render_sites
 from isles.proto.observability.validation import coverage_text
 from isles.workers.trainer.tasks.kinds import kind_of

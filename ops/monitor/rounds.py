@@ -1,4 +1,4 @@
-"""How many rounds a run has had, how long they take, and what waiting for them costs."""
+"""How many rounds a run has had, how long they take, whose work they merged, and what waiting costs."""
 
 from __future__ import annotations
 
@@ -6,9 +6,25 @@ from collections.abc import Mapping, Sequence
 from statistics import median_high
 
 from isles.brokers.monitoring.slow_rounds import LARGE_FRACTION, RoundTimes, advice, round_times, slowest_part
-from isles.ops.monitor.shares import worker_shares
-from isles.ops.monitor.view import RoundsView, StragglerView
-from isles.proto.messages import Status, SyncCosts
+from isles.ops.monitor.view import RoundsView, StragglerView, WorkerShare
+from isles.proto.messages import Status, SyncCosts, Timing
+
+
+def worker_shares(status: Status) -> tuple[WorkerShare, ...]:
+    """Return the shares, largest first. There are none before the first round."""
+    learners = status.telemetry.learners if status.telemetry else ()
+    if not (total := sum(one.tokens_merged for one in learners)):
+        return ()
+    return tuple(
+        WorkerShare(one.learner, one.region, one.tokens_merged / total, _waiting_fraction(one.timing))
+        for one in sorted(learners, key=lambda one: (-one.tokens_merged, one.learner))
+    )
+
+
+def _waiting_fraction(timing: Timing | None) -> float | None:
+    if timing is None or not timing.trained_seconds:
+        return None
+    return timing.waited_seconds / (timing.waited_seconds + timing.trained_seconds)
 
 
 def rounds_view(status: Status) -> RoundsView | None:

@@ -1,12 +1,14 @@
-"""Describe the sync values in effect, for the terminal and the dashboard."""
+"""Describe the rounds, the workers' shares and the sync values in effect, for the terminal and the dashboard."""
 
 from __future__ import annotations
 
+from collections.abc import Collection, Sequence
+from statistics import fmean
 from typing import Final, NamedTuple
 
 from isles.brokers.monitoring.slow_rounds import cause_text
 from isles.ops.format import brief, counted, percent
-from isles.ops.monitor.view import RoundsView
+from isles.ops.monitor.view import RoundsView, WorkerShare
 from isles.proto.automatic import AUTO_CODEC, AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP
 from isles.proto.messages import SyncInfo
 from isles.proto.round_plan import MODE_TEXTS
@@ -21,6 +23,8 @@ LIMITS: Final = {
     "cap": "the bandwidth cap",
 }
 """`interval_limit` -> what it stands for. The names of a later release are shown as they are."""
+WORKERS_SHOWN: Final = 8
+"""A larger fleet is grouped by region."""
 STRAGGLERS_SHOWN: Final = 4
 """A whole region may be slow, and must not fill the screen."""
 
@@ -61,6 +65,22 @@ def _stragglers(rounds: RoundsView) -> list[SyncPart]:
         share = percent(sum(one.merged_share for one in rest))
         parts.append(SyncPart("stragglers", f"{len(rest):,} more", f"{share} of merged tokens"))
     return parts
+
+
+def describe_shares(workers: Sequence[WorkerShare], shown: Collection[str] = ()) -> list[SyncPart]:
+    """Describe each region of a large fleet, or else each worker that is not already `shown` in a table."""
+    if len(workers) <= WORKERS_SHOWN:
+        return [_share("worker", one.learner, [one]) for one in workers if one.learner not in shown]
+    regions: dict[str, list[WorkerShare]] = {}
+    for one in workers:
+        regions.setdefault(one.region, []).append(one)
+    return [_share("region", f"{name}, {counted(len(its), 'worker')}", its) for name, its in sorted(regions.items())]
+
+
+def _share(kind: str, name: str, workers: Sequence[WorkerShare]) -> SyncPart:
+    waits = [one.waiting_fraction for one in workers if one.waiting_fraction is not None]
+    waiting = f"{percent(fmean(waits))} of time waiting" if waits else "waiting not measured"
+    return SyncPart(kind, f"{name}: {percent(sum(one.merged_share for one in workers))} of merged tokens", waiting)
 
 
 def describe_sync(sync: SyncInfo | None) -> tuple[SyncPart, ...]:

@@ -13,9 +13,8 @@ from isles.ops.monitor.data_sources import data_sources
 from isles.ops.monitor.event_text import describe_entry
 from isles.ops.monitor.health import assess
 from isles.ops.monitor.loss_curve import LossCurve
-from isles.ops.monitor.rounds import rounds_view
+from isles.ops.monitor.rounds import rounds_view, worker_shares
 from isles.ops.monitor.series import ThinnedSeries, Trends
-from isles.ops.monitor.shares import worker_shares
 from isles.ops.monitor.sites import SiteCurves, site_mean, site_views
 from isles.ops.monitor.view import (
     Health,

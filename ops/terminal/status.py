@@ -23,8 +23,7 @@ from isles.ops.format import (
     seconds_text,
     sparkline,
 )
-from isles.ops.monitor.shares import describe_shares
-from isles.ops.monitor.sync_text import SyncPart, describe_rounds, describe_sync
+from isles.ops.monitor.sync_text import SyncPart, describe_rounds, describe_shares, describe_sync
 from isles.ops.monitor.view import Finding, LearnerView, RunView, TimelineEvent
 from isles.ops.monitor.wire_bits import bits_down, bits_up
 from isles.ops.terminal.alerts import finding_label
