@@ -228,7 +228,7 @@ class Outer:
                 f"merging {self._record.run}. Restart the outer if the change is intended"
             )
         known = self._record and self._record.model_copy(update={"rate_changes": record.rate_changes})  # for workers
-        if known is None or record != known.with_budget(record.budget):  # rounds follow the budget
+        if known is None or record != known.with_budget(record.budget, record.budget_cuts):  # rounds follow the budget
             settings = times_of("outer", self._settings) | times_of("sync", record.sync)
             check_times(settings | broker_timeouts(welcome.limits), self._logger)
             if warning := grace_window_warning(record.sync):

@@ -26,6 +26,7 @@ import msgpack
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from isles.proto.auth.keys import ALLOWED_MAX, BROKER_KEYS_MAX, KEY_LENGTH, KeyRole
+from isles.proto.budget_cuts import BudgetCuts
 from isles.proto.digests import digest_of
 from isles.proto.errors import MessageError, place_of
 from isles.proto.ids import ContributionId, Digest, FragmentId, Name, NameOrNone, Token, Version
@@ -64,6 +65,8 @@ EARLY_END_PROTOCOL: Final = (3, 5)
 """The first protocol version in which workers obey `RunState.is_stopped_early`, and relays pass it on."""
 FINISH_PROTOCOL: Final = (3, 7)
 """The first protocol version in which an operator can end a run."""
+CUT_PROTOCOL: Final = (3, 9)
+"""The first protocol version in which the budget can be lowered."""
 REPLACED_STORES_MAX: Final = 1024
 """Earlier runs that a store names. A machine that has missed more must empty its checkpoint folder."""
 PACE_SECONDS_MAX: Final = 86_400.0
@@ -727,6 +730,8 @@ class RunState(Part):
     """An evaluator keeps the best model."""
     is_ended_by_operator: bool = False
     """FINISH has ended the run. RAISE_BUDGET or a rollback reopens it."""
+    budget_cuts: BudgetCuts = ()
+    """As in the run record."""
 
     @property
     def is_cut_short(self) -> bool:
@@ -1328,6 +1333,8 @@ class Listing(Message):
     """No intact update chain reaches the head, so clients that are behind need a checkpoint of it."""
     budget: Budget | None = None
     """The run's current budget. None from a broker older than protocol 3.2."""
+    budget_cuts: BudgetCuts = ()
+    """As in the run record."""
     checkpoint_wanted: Version = 0
     """A rollback point or the final model needs a checkpoint of this version or a later one."""
     rounds_wanted: Count = 0
@@ -1601,6 +1608,19 @@ class BudgetRaised(Message):
     """Role and ID of the connected processes that are too old to follow the budget before they restart."""
 
 
+class LowerBudget(Message):
+    """Operator -> broker, since protocol 3.9: compress the rest of the schedule. Answered by DONE. Idempotent.
+
+    It is refused while a process is connected that would not follow it. It reopens a run that FINISH has ended.
+    """
+
+    tag = 64
+    amount: Count = 0
+    """The new budget, in the run's unit."""
+    cooldown: Share = 0.0
+    """Instead of `amount`: train on for this fraction of the work done, within the budget, while the rate falls."""
+
+
 class ChangeRate(Message):
     """Operator -> broker, since protocol 3.4: set the built-in trainer's peak learning rate. Answered by DONE.
 
@@ -1728,7 +1748,7 @@ MESSAGES: Final[dict[int, type[Message]]] = {
         AskVersion, VersionReply, AskHeads, Heads, AskHistory, History,
         Lease, Leased, List, Listing, Settle, Settled, Commit, Committed, Stale, Checkpoint,
         Shards, ShardsLeased, Report, Done, AskStatus, Status, Pardon, RaiseBudget, BudgetRaised, ChangeRate,
-        Hint, Error, Finish, Finished,
+        Hint, Error, Finish, Finished, LowerBudget,
         Receipt, RelayBeat, RelayAlive,
     )
 }  # fmt: skip

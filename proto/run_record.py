@@ -37,6 +37,7 @@ from isles.proto.automatic import (
     is_auto,
     without_fixed,
 )
+from isles.proto.budget_cuts import BUDGET_CUTS_MAX, BudgetCut, BudgetCuts, active_cuts, budget_order, schedule_position
 from isles.proto.codec_names import CodecName
 from isles.proto.config.renamed import with_field_names
 from isles.proto.config.traits import Flag
@@ -143,6 +144,8 @@ DATA_VERSION_7: Final = "data-version-7"
 """Feature: the task reads its data by the rules of `data_version` 7."""
 DATA_VERSION_8: Final = "data-version-8"
 """Feature: the task reads its data by the rules of `data_version` 8."""
+BUDGET_CUTS: Final = "budget-cuts"
+"""Feature: the budget was lowered. An older process would keep the larger one, or jump in its schedule."""
 MODEL_KIND: Final = "meta_model_kind"
 """The task setting that names this kind of model."""
 STREAM_SOURCES: Final = "script_stream_sources"
@@ -169,6 +172,7 @@ FEATURES: Final = (
     DATA_VERSION_6,
     DATA_VERSION_7,
     DATA_VERSION_8,
+    BUDGET_CUTS,
 )
 """The features that this release implements. Add new ones at the end. Protocol 3.0 has none."""
 LISTED_FEATURES_MAX: Final = 32
@@ -638,6 +642,8 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
     """
     fingerprints: Fingerprints = {}
     """The first learner's LoRA scale and token IDs, as far as it could see them."""
+    budget_cuts: BudgetCuts = ()
+    """The lowerings of the budget, oldest first. A new one drops those that no longer shape the schedule."""
 
     @model_validator(mode="after")
     def _mark_automatic(self) -> Self:
@@ -690,20 +696,65 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
         versions = self.rollbacks[-1].versions if self.rollbacks else ()
         return versions[fragment] if fragment < len(versions) else 0
 
-    def with_budget(self, budget: Budget) -> Self:
-        """Return a copy with this budget if it is larger, or else this record. Budgets may arrive out of order."""
-        if not budget.exceeds(self.budget):
+    def with_budget(self, budget: Budget, cuts: BudgetCuts | None = None) -> Self:
+        """Return a copy with this budget if it is newer, or else this record. `cuts` are by default the record's."""
+        cuts = self.budget_cuts if cuts is None else cuts
+        is_newer = budget_order(budget.amount, cuts) > budget_order(self.budget.amount, self.budget_cuts)
+        if budget.unit != self.budget.unit or not is_newer:
             return self
         first, *later = (*self.past_budgets, self.budget)
-        return self.model_copy(update={"budget": budget, "past_budgets": (first, *later[1 - PAST_BUDGETS_MAX :])})
+        past = (first, *later[1 - PAST_BUDGETS_MAX :])
+        return self.model_copy(update={"budget": budget, "past_budgets": past, "budget_cuts": cuts})
+
+    def with_lower_budget(self, amount: int, start: int, *, is_cooldown: bool = False) -> Self:
+        """Return a copy whose schedule is compressed from the work `start` on. Raises ConfigError if none remains."""
+        present, unit = self.budget.amount, self.budget.unit
+        if not start < amount <= present:
+            raise ConfigError(
+                f"The run {self.run} has done {start} of {present} {unit}, so its budget cannot be lowered to "
+                f"{amount}. Give a number between the two, or end the run with `isles finish`."
+            )
+        active = active_cuts(present, self.budget_cuts)
+        kept = [cut for cut in active if cut.start < start]  # the others are still ahead, as after a rollback
+        if len(kept) >= BUDGET_CUTS_MAX:
+            raise ConfigError(f"A budget can be lowered only {BUDGET_CUTS_MAX} times. End the run with `isles finish`.")
+        position, cooldown_from = self.schedule_position(start / present), self.cooldown_from
+        if is_cooldown and (cooldown_from is None or position < cooldown_from):
+            cooldown_from = position
+        cut = BudgetCut(
+            number=self.budget_cuts[-1].number + 1 if self.budget_cuts else 1,
+            before=max((cut.before for cut in active[len(kept) :]), default=present),
+            after=amount,
+            start=start,
+            position=position,
+            cooldown_from=cooldown_from,
+        )
+        return self.with_budget(Budget(**{unit: amount}), (*kept, cut))
+
+    def schedule_position(self, fraction: float) -> float:
+        """Return the position in the learning-rate schedule at a completed fraction of the budget."""
+        return schedule_position(fraction, self.budget.amount, self.budget_cuts)
+
+    @property
+    def cooldown_from(self) -> float | None:
+        """The position in the schedule from which the rate only falls, if the run ends with a cooldown."""
+        cuts = self.budget_cuts
+        return cuts[-1].cooldown_from if cuts and cuts[-1].after == self.budget.amount else None
+
+    @property
+    def budget_growth(self) -> float:
+        """The budget for which the schedule was laid out before any compression, divided by the first one."""
+        amount = self.budget.amount
+        planned = max((cut.before for cut in active_cuts(amount, self.budget_cuts)), default=amount)
+        return planned / (*self.past_budgets, self.budget)[0].amount
 
     def budget_fault(self, budget: Budget) -> str | None:
         """Return why the run cannot have this budget, or None if it is the present one or a larger one."""
         mine = f"the run {self.run} has a budget of {self.budget.amount} {self.budget.unit}"
         if budget.unit != self.budget.unit:
-            return f"{mine}, and its unit cannot change. Raise it with --{self.budget.unit}."
+            return f"{mine}, and its unit cannot change. Give it with --{self.budget.unit}."
         if self.budget.exceeds(budget):
-            return f"{mine}, which can be raised but not lowered to {budget.amount}. Start another run."
+            return f"{mine}, which only `isles change --{budget.unit} {budget.amount}` can lower."
         return None
 
     @property
@@ -783,6 +834,7 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
             LOCAL_TENSORS: recorded_patterns(self.task_settings),
             ROLLBACK: self.rollbacks,
             RATE_CHANGES: self.rate_changes,
+            BUDGET_CUTS: self.budget_cuts,
         }
         return (*self.features, *(feature for feature, is_used in derived.items() if is_used))
 

@@ -97,6 +97,11 @@ def _read_end(index: Index, record: RunRecord) -> StoredEnd | None:
     return end if end.budget == record.budget else None
 
 
+def work_merged(record: RunRecord, heads: Iterable[VersionInfo]) -> int:
+    """Return the tokens or rounds of the budget that these versions have spent."""
+    return round(_progress(record, heads) * record.budget.amount)
+
+
 def _progress(record: RunRecord, heads: Iterable[VersionInfo]) -> float:
     trained = [head for head in heads if head.fragment < record.sync.num_fragments]
     tokens = sum(head.tokens_total for head in trained) / record.sync.num_fragments

@@ -52,6 +52,7 @@ from isles.proto.observability.alert import Alert
 from isles.proto.round_plan import FIRST_LEAD_PROTOCOL, Lead
 from isles.proto.run_record import (
     ABSOLUTE_BUFFERS,
+    BUDGET_CUTS,
     DATA_SOURCES,
     DATA_VERSION_3,
     DATA_VERSION_4,
@@ -100,6 +101,7 @@ FEATURE_ROLES: Final = {
     RATE_CHANGES: ("worker", "relay"),  # an older relay would drop the rate in WELCOME and ALIVE
     PACED_SITES: ("outer", "worker", "relay"),  # an older relay would drop the pace in ALIVE
     EARLY_STOPPING: ("worker", "relay"),  # an older relay would drop the end in ALIVE
+    BUDGET_CUTS: ("outer", "worker", "evaluator", "relay"),
 }
 """Run feature -> the roles that must implement it. All roles need a feature that is not listed."""
 STARTS_COUNTER: Final = "starts"

@@ -70,7 +70,8 @@ def handle_list(state: State, _: Session, arrival: MessageArrived, message: List
         wanted = listing.head.version  # now, since the broker may be stopped before the outer
     logs = renew_plan(state)
     plan = state.membership.plan
-    listing = listing.changed(learners=learners, budget=state.record.budget, rounds_wanted=plan.rounds)
+    listing = listing.changed(budget=state.record.budget, budget_cuts=state.record.budget_cuts)
+    listing = listing.changed(learners=learners, rounds_wanted=plan.rounds)
     return [*reply(arrival, listing.changed(checkpoint_wanted=wanted, waits_first=plan.waits_first)), *logs]
 
 

@@ -39,7 +39,7 @@ from isles.brokers.base.sessions import Session
 from isles.brokers.core import ledger
 from isles.brokers.core.retention import prune
 from isles.brokers.core.status import BYTES_DOWN_COUNTER
-from isles.brokers.routing.budget import handle_change_rate, handle_finish, handle_raise_budget
+from isles.brokers.routing.budget import handle_change_rate, handle_finish, handle_lower_budget, handle_raise_budget
 from isles.brokers.routing.download import chunk_read, handle_credit, handle_fetch, read_failed
 from isles.brokers.routing.fleet import REVIEW_SECONDS, review_fleet
 from isles.brokers.routing.join import handle_hello, handle_init, handle_leave, handle_progress, handle_shards
@@ -91,6 +91,7 @@ from isles.proto.messages import (
     Lease,
     Leave,
     List,
+    LowerBudget,
     Message,
     Offer,
     Pardon,
@@ -148,6 +149,7 @@ HANDLERS: Final[dict[type[Message], Handler]] = {
     Checkpoint: Handler(_OUTER, handle_checkpoint),
     Pardon: Handler(_OPERATOR, handle_unquarantine, needs_run=False),
     RaiseBudget: Handler(_OPERATOR, handle_raise_budget),
+    LowerBudget: Handler(_OPERATOR, handle_lower_budget),
     ChangeRate: Handler(_OPERATOR, handle_change_rate),
     Finish: Handler(_OPERATOR, handle_finish),
     RelayBeat: Handler(_RELAY, handle_relay_beat, needs_run=False),

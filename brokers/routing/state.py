@@ -181,7 +181,7 @@ class State:
         self._record = record
 
     def extend_run(self, record: RunRecord) -> None:
-        """Store a record whose budget is no smaller, and reopen the run."""
+        """Store a record with a new budget, and reopen the run."""
         ledger.put_run_record(self.index, record)
         self.ending.reopen()
         self._record = record
@@ -213,7 +213,8 @@ class State:
         """The budget and the phase of the run, or None before INIT."""
         if self.record is None:
             return None
-        state, change = self.ending.run_state(self.record.budget), self.record.last_rate_change
+        state = self.ending.run_state(self.record.budget).changed(budget_cuts=self.record.budget_cuts)
+        change = self.record.last_rate_change
         return state.changed(rate_change=change, patience=self.validations.patience, is_best_kept=self.is_best_kept)
 
     @property

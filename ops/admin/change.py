@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from pydantic import BaseModel
 
-from isles.brokers.core.ending import RUN_END, stored_end
+from isles.brokers.core.ending import RUN_END, stored_end, work_merged
 from isles.brokers.store.places import Place, lock_store
 from isles.ops.admin.reconfigure import (
     LEARNING_RATE,
@@ -28,6 +28,7 @@ from isles.ops.monitor.client import BrokerEndpoint
 from isles.proto.config.loader import Config, Override, from_assignment, resolve
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError, StoreLockedError, UsageError
+from isles.proto.messages import LowerBudget
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
 
 BUDGETS: Final = ("run.tokens", "run.rounds")
@@ -46,7 +47,7 @@ class ChangeResult(NamedTuple):
     """Clients of an older release, which keep the old budget until they are restarted."""
 
 
-def change_stopped(store: Place, requested: Config) -> ChangeResult:
+def change_stopped(store: Place, requested: Config, *, is_budget_flag: bool = True) -> ChangeResult:
     """Rewrite the run record in a store. Raises StoreLockedError if a broker is using it."""
     try:
         record = read_record(store)
@@ -55,7 +56,12 @@ def change_stopped(store: Place, requested: Config) -> ChangeResult:
         raise StoreLockedError(f"{str(error).rstrip('.')}. {remedy}") from error
     if record is None:
         raise UsageError(f"No run found in {store}. Pass the broker's store folder or index URL as --store.")
+    requested, lower = _split_budget(record, requested, is_flag=is_budget_flag)
     new = changed_record(record, requested)
+    if lower is not None:
+        with lock_store(store) as opened, opened.index.transaction():
+            new = new.with_lower_budget(lower.amount, work_merged(record, opened.index.heads()))
+            opened.index.delete_value(RUN_END)  # or it would apply again if the old budget returned
     if changes := differences(record, new):
         write_record(store, new)
     if requested.stated.keys() & BUDGETS:
@@ -66,10 +72,13 @@ def change_stopped(store: Place, requested: Config) -> ChangeResult:
     return ChangeResult(new, changes)
 
 
-def change_running(endpoint: BrokerEndpoint, requested: Config, timeout_seconds: float) -> ChangeResult:
+def change_running(
+    endpoint: BrokerEndpoint, requested: Config, timeout_seconds: float, *, is_budget_flag: bool = True
+) -> ChangeResult:
     """Change the budget and learning rate through a running broker. Raises UsageError for any other change."""
     with closing(endpoint.connect("change")) as connection:
         broker = RunningBroker(connection, endpoint.address, timeout_seconds)
+        requested, lower = _split_budget(broker.record, requested, is_flag=is_budget_flag)
         new = changed_record(broker.record, requested)
         changes = differences(broker.record, new)
         if others := {key: pair for key, pair in changes.items() if key not in (*BUDGETS, LEARNING_RATE)}:
@@ -77,12 +86,27 @@ def change_running(endpoint: BrokerEndpoint, requested: Config, timeout_seconds:
                 f"Only the budget and learning rate can change while the broker runs, not {format_changes(others)}. "
                 "Nothing was changed. Stop all processes and pass --store, or give the settings to `isles up`."
             )
-        if LEARNING_RATE in changes:  # first, so that a run that reopens takes no step at the old rate
+        if lower is not None:  # first, so that a refusal changes nothing
+            broker.lower_budget(LowerBudget(amount=lower.amount))
+            changes[f"run.{lower.unit}"] = [new.budget.amount, lower.amount]
+        if LEARNING_RATE in changes:  # before a raise, so that a run that reopens takes no step at the old rate
             broker.change_rate(new.rate_changes[-1].learning_rate)
+        if lower is not None:
+            return ChangeResult(new.with_budget(lower, broker.run_state().budget_cuts), changes)
         is_raised = new.budget != broker.record.budget
-        if not is_raised and requested.stated.keys() & BUDGETS and broker.is_ended_by_operator():
+        if not is_raised and requested.stated.keys() & BUDGETS and broker.run_state().is_ended_by_operator:
             is_raised, changes = True, changes | REOPENED
         return ChangeResult(new, changes, broker.raise_budget(new.budget).outdated if is_raised else ())
+
+
+def _split_budget(record: RunRecord, requested: Config, *, is_flag: bool) -> tuple[Config, Budget | None]:
+    """Take a lower budget out of a request. A file or variable neither lowers the budget nor restores a past one."""
+    budget = requested.section("run", RunSettings).budget
+    others = replace(requested, stated={key: one for key, one in requested.stated.items() if key not in BUDGETS})
+    if not is_flag:
+        return others if budget in record.past_budgets else requested, None
+    is_lower = bool(requested.stated.keys() & BUDGETS) and record.budget.exceeds(budget)
+    return (others, budget) if is_lower else (requested, None)
 
 
 def check_changeable(assignments: Sequence[str]) -> None:
@@ -90,7 +114,7 @@ def check_changeable(assignments: Sequence[str]) -> None:
     for one in map(from_assignment, assignments):
         if not _is_changeable(one.key) and not one.key.startswith("log."):
             raise ConfigError(
-                f"{one.source}: {one.key} cannot be changed. You can only raise the budget, pass --learning-rate "
+                f"{one.source}: {one.key} cannot be changed. You can only change the budget, pass --learning-rate "
                 "or change [sync] settings."
             )
 

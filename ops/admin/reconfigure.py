@@ -33,6 +33,7 @@ from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError, StoreError, UsageError
 from isles.proto.messages import (
     BUDGET_PROTOCOL,
+    CUT_PROTOCOL,
     FINISH_PROTOCOL,
     RATE_PROTOCOL,
     AskHeads,
@@ -42,7 +43,9 @@ from isles.proto.messages import (
     Finish,
     Finished,
     Heads,
+    LowerBudget,
     RaiseBudget,
+    RunState,
 )
 from isles.proto.run_record import SETTINGS_EPOCHS_MAX, Budget, RunRecord, SyncSettings
 
@@ -113,7 +116,7 @@ def changed(record: RunRecord, sync: SyncSettings, budget: Budget, explicit: Col
             "created. Start another run."
         )
     features = without_fixed(record.features, explicit, is_deterministic=sync.is_deterministic)
-    new = record.model_copy(update={"budget": budget, "features": features}).with_sync(sync)
+    new = record.with_budget(budget).model_copy(update={"features": features}).with_sync(sync)
     if new.sync.fixed_values() == record.sync.fixed_values():  # fixing an automatic value changes only the features
         return new
     if len(record.past_sync) >= SETTINGS_EPOCHS_MAX:
@@ -230,6 +233,15 @@ class RunningBroker:
             raise UsageError(f"The broker at {self._address} cannot raise the budget: {as_error(answer).text}")
         return answer
 
+    def lower_budget(self, request: LowerBudget) -> None:
+        """Return once the broker has stored the budget. Raises UsageError if it refuses."""
+        failure = f"The broker at {self._address} cannot lower the budget"
+        if self._protocol < CUT_PROTOCOL:
+            raise UsageError(f"{failure}: it is too old. Upgrade isles there, and on all other machines.")
+        answer = self._connection.ask_and_wait(request, self._timeout_seconds, address=self._address)
+        if not isinstance(answer, Done):
+            raise UsageError(f"{failure}: {as_error(answer).text}")
+
     def finish(self) -> Finished:
         """Return once the broker has stored the end of the run. Raises UsageError if it refuses."""
         failure = f"The broker at {self._address} cannot end the run"
@@ -240,6 +252,8 @@ class RunningBroker:
             raise UsageError(f"{failure}: {as_error(answer).text}")
         return answer
 
-    def is_ended_by_operator(self) -> bool:
+    def run_state(self) -> RunState:
         answer = self._connection.ask_and_wait(AskHeads(), self._timeout_seconds, address=self._address)
-        return isinstance(answer, Heads) and answer.run_state is not None and answer.run_state.is_ended_by_operator
+        if not isinstance(answer, Heads) or answer.run_state is None:
+            raise UsageError(f"The broker at {self._address} did not report the state of its run. Try again.")
+        return answer.run_state

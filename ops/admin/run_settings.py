@@ -22,7 +22,7 @@ from isles.workers.trainer.tasks.sharing import INPUT_PATHS
 def settings_of(record: RunRecord, given: Mapping[str, str], state: RunState | None = None) -> dict[str, Scalar]:
     """Return the recorded settings by their keys, without secrets. `given` has the local paths, which records lack."""
     if state is not None:  # which may be newer
-        record = record.with_budget(state.budget).with_rate_change(state.rate_change)
+        record = record.with_budget(state.budget, state.budget_cuts).with_rate_change(state.rate_change)
     sync = record.sync.model_dump(mode="json")
     sync |= {"bandwidth_mbit": record.bandwidth_mbit, "min_rounds": record.min_rounds}
     rates = [record.task_settings.get("learning_rate"), *(one.learning_rate for one in record.rate_changes)]

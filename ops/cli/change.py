@@ -10,7 +10,7 @@ from typing import Final
 import click
 
 from isles.brokers.store.places import Place
-from isles.ops.admin.change import change_running, change_stopped, check_changeable
+from isles.ops.admin.change import BUDGETS, change_running, change_stopped, check_changeable
 from isles.ops.admin.reconfigure import (
     LEARNING_RATE,
     Changes,
@@ -30,7 +30,7 @@ from isles.ops.cli.store_options import PLACE
 from isles.ops.monitor.client import find_endpoint, key_option
 from isles.ops.run_dir import RunFolder
 from isles.ops.settings import LogSettings
-from isles.proto.config.loader import Config, Override
+from isles.proto.config.loader import Config, Override, from_assignment
 from isles.proto.config.settings import RunSettings
 from isles.proto.run_record import RunRecord
 
@@ -40,9 +40,9 @@ TEXT: Final = """Change the budget or learning rate of a run, or the sync settin
 
 RUN is the folder of `isles up`, running or stopped. For other runs, pass --broker, or --store if the broker is stopped.
 
-The budget and the learning rate can change while the run goes on, and running processes follow them. A larger budget
-reopens a finished run. To undo `isles finish`, use the command that it printed, which repeats the budget in tokens or
-rounds. Then start again the processes that have exited.
+The budget and the learning rate can change while the run goes on, and running processes follow them. A smaller budget
+compresses the rest of the learning-rate schedule. A larger one reopens a finished run. To undo `isles finish`, use the
+command that it printed. Then start again the processes that have exited.
 
 For sync settings, stop all processes first and restart them afterwards. Every one can change except the number of
 fragments. Pending contributions are still merged, workers resume from their checkpoints, and earlier versions can still
@@ -113,14 +113,16 @@ def _change(
     if learning_rate is not None:
         rate = Override(LEARNING_RATE, learning_rate, "the flag --learning-rate")
         requested = replace(requested, stated={**requested.stated, LEARNING_RATE: rate})
+    is_flag = any(one.key in BUDGETS for one in (*stated, *map(from_assignment, assignments)))
     folder = RunFolder(run_dir) if run_dir is not None and broker is None else None
     if folder is not None and folder.store.is_dir() and not folder.is_locked():
         with folder:  # so that no `isles up` starts in between
-            record, changes, outdated = change_stopped(folder.store, requested)
+            record, changes, outdated = change_stopped(folder.store, requested, is_budget_flag=is_flag)
     elif store is not None:
-        record, changes, outdated = change_stopped(store, requested)
+        record, changes, outdated = change_stopped(store, requested, is_budget_flag=is_flag)
     else:
-        record, changes, outdated = change_running(find_endpoint(broker, key, run_dir), requested, timeout)
+        endpoint = find_endpoint(broker, key, run_dir)
+        record, changes, outdated = change_running(endpoint, requested, timeout, is_budget_flag=is_flag)
     _report(record, changes, requested)
     if outdated:
         more = f" and {len(outdated) - NAMES_SHOWN} more" if len(outdated) > NAMES_SHOWN else ""

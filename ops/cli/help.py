@@ -68,7 +68,7 @@ SHORT_HELP: Final = {
     "keys deliver": ShortHelp("isles keys deliver outer=outer:secrets/outer us-0=worker:secrets/us-0"),
     "status": ShortHelp("isles status runs/demo"),
     "stop": ShortHelp("isles stop runs/demo"),
-    "finish": ShortHelp("isles finish runs/demo"),
+    "finish": ShortHelp("isles finish runs/demo --cooldown 10%"),
     "tail": ShortHelp("isles tail runs/demo --region eu --level warning"),
     "dashboard": ShortHelp("isles dashboard runs/demo --port 7780"),
     "doctor": ShortHelp("isles doctor --broker broker.example.com:7700 --key keys/operator.key"),

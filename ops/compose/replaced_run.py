@@ -51,7 +51,8 @@ def write_results(
             view.status.changed(name=name),
             LossCurve.of(one for one in all_reports(index, record) if not one.is_undone),
             ended="finished" if is_over else "interrupted",
-            text=early_end_text(view.status) or ("the budget is reached" if is_over else "NEXT_RUN has replaced it"),
+            text=early_end_text(view.status, record)
+            or ("the budget is reached" if is_over else "NEXT_RUN has replaced it"),
             wall_seconds=wall_seconds(view, view.status),
             restarts={},
             task=record.task,

@@ -94,7 +94,7 @@ def render(results: Mapping[str, Result]) -> Iterator[str]:
         yield "Losses on an unknown validation set may not compare."
     if any(one.is_undecayed for one in runs):
         yield "* Ended before its learning rate had decayed, which usually leaves a higher loss."
-        yield "  `isles finish` skips the decay, and a budget cannot be lowered. Give a short trial a small budget."
+        yield "  `isles finish` skips the decay, unless you add `--cooldown 10%`."
 
 
 def _workers(summary: Summary) -> str:

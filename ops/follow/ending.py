@@ -13,6 +13,8 @@ from isles.ops.monitor.processes import abandoned, running
 from isles.ops.monitor.view import RunView, TimelineEvent
 from isles.proto.messages import ProcessInfo, Status
 from isles.proto.observability.validation import early_stop_text
+from isles.proto.run_record import RunRecord
+from isles.workers.trainer.optim.lr_schedule import warmup_end
 
 SETTLE_SECONDS: Final = 15.0
 """A failure must last this long. Workers that were started together report within it."""
@@ -20,6 +22,10 @@ LEAVE_SECONDS: Final = 60.0
 """Longest wait for the learners of a final model to leave."""
 VALIDATION_SECONDS: Final = 900.0
 """Longest wait for the last validation, as in `isles up`. The result does not depend on an evaluator that hangs."""
+IN_WARMUP: Final = (
+    ". It never left its warm-up, so the learning rate stayed below its peak. Give the next run a smaller budget or "
+    "--warmup-ratio"
+)
 
 
 @dataclass(frozen=True)
@@ -59,13 +65,23 @@ class EndingWatch:
         return Ending(f"{view.store} {key}", End(verdict.status, verdict.text, warnings, has_lost_evaluator), awaited)
 
 
-def early_end_text(status: Status) -> str:
-    """Say why a run has finished short of its budget; empty if it has not."""
+def early_end_text(status: Status, record: RunRecord | None = None) -> str:
+    """Say why a run has finished short of its budget or of its schedule; empty if it has not."""
+    state, totals, warmup, cooldown_from = status.run_state, status.totals, "", None
+    if record is not None and state is not None:
+        record = record.with_budget(state.budget, state.budget_cuts)
+        fraction = record.progress(tokens_merged=totals.tokens_merged, rounds_committed=totals.rounds_committed)
+        cooldown_from = record.cooldown_from
+        if min(record.schedule_position(fraction), cooldown_from or 1.0) < warmup_end(record.task_settings, record):
+            warmup = IN_WARMUP
     if (done := status.ended_progress) is not None:
-        return f"an operator ended the run at {percent(done)}, so any decay of the learning rate is incomplete"
+        effect = warmup or ", so any decay of the learning rate is incomplete"
+        return f"an operator ended the run at {percent(done)}{effect}"
     if status.early_stop is not None:
-        return early_stop_text(status.early_stop)
-    return "every site has spent its privacy budget" if status.run_state and status.run_state.is_privacy_spent else ""
+        return early_stop_text(status.early_stop) + warmup
+    if state is not None and state.is_privacy_spent:
+        return f"every site has spent its privacy budget{warmup}"
+    return f"an operator ended the run with a cooldown{warmup}" if cooldown_from and status.has_ended else ""
 
 
 def _failure(process: ProcessInfo, prefix: str = "") -> Failure:

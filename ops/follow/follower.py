@@ -132,7 +132,7 @@ class Follower:
         record = poller.record  # a script may have chosen its own settings
         run_state = poller.status.run_state if poller.status else None
         if end.status == "finished" and poller.status:
-            end = replace(end, text=early_end_text(poller.status) or end.text)
+            end = replace(end, text=early_end_text(poller.status, record) or end.text)
         try:
             corpus_digest = str(read_description(self._folder.model).get("corpus_digest", ""))
         except UsageError:
@@ -185,7 +185,7 @@ class Follower:
             self.poller.ask_record()
 
     def _follow_budget(self, status: Status) -> None:
-        """Show the run's own budget, which a script may have set and an operator may raise."""
+        """Show the run's own budget, which a script may have set and an operator may change."""
         if status.run_state is None:
             return
         before, budget = self.budget, status.run_state.budget
@@ -194,8 +194,9 @@ class Follower:
             return
         self.view.budget = budget
         self.budget = None if status.sites_awaited and self.view.tokens_per_epoch else budget
-        if before is not None and budget.exceeds(before):
-            self.view.note(self._clock.now(), f"budget raised from {before.amount} to {budget.amount} {budget.unit}")
+        if before is not None and budget != before:
+            verb = "raised" if budget.exceeds(before) else "lowered"
+            self.view.note(self._clock.now(), f"budget {verb} from {before.amount} to {budget.amount} {budget.unit}")
 
     def _follow_epoch(self, budget: Budget, *, is_waiting: bool) -> None:
         """Adopt the size of an epoch over all sites, which the record has from the end of the wait for them."""

@@ -81,6 +81,11 @@ class Hints:
         """Return the way to train on, which takes the place of a larger budget."""
         return self._more_patience(folder, task, f"--early-stopping-patience {_raised_patience(stop)}")
 
+    def after_finish(self, folder: RunFolder, task: str, budget: Budget) -> str:
+        """Return the way to train on after `isles finish`, which has left some of the budget."""
+        change = f"{self._isles} change {self._source(folder)} --{budget.unit} {budget.amount}"
+        return f"{change} && {self._longer(folder, task, '')}"
+
     @property
     def _isles(self) -> str:
         return typed_command()
@@ -116,6 +121,9 @@ class BrokerHints(Hints):
     """The hints of `isles follow`, which knows nothing about how the run was started."""
 
     endpoint: BrokerEndpoint
+
+    def after_finish(self, folder: RunFolder, task: str, budget: Budget) -> str:
+        return self._longer(folder, task, f"--{budget.unit} {budget.amount}")
 
     def _source(self, folder: RunFolder) -> str:
         return join(self.endpoint.flags)

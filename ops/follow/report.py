@@ -41,6 +41,8 @@ def print_summary(folder: RunFolder, summary: Summary, budget: Budget | None, hi
     steps = dict(hints.next_steps(folder, summary.status, summary.task, budget, best))
     if summary.early_stop is not None and "train longer" in steps:
         steps["train longer"] = hints.after_early_stop(folder, summary.task, summary.early_stop)
+    elif summary.progress < 1 and budget is not None and "train longer" in steps:
+        steps["train longer"] = hints.after_finish(folder, summary.task, budget)
     if summary.sites and all(site.is_privacy_spent for site in summary.sites):  # more tokens would not help
         steps.pop("train longer", None)
     if plan.get("can_sample") is False:

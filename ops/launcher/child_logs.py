@@ -45,6 +45,8 @@ class ChildLogs:
         """Worker -> the size of its optimizer steps."""
         self.batching: dict[str, Batching] = {}
         """Worker -> the flags that set that size."""
+        self.warmup_fraction = 0.0
+        """The part of the budget that the warm-up takes, as a worker last stated it."""
         self.counts_examples = False
         """Whether a worker has said that its task counts examples as tokens."""
         self.choices: dict[str, str] = {}
@@ -86,6 +88,8 @@ class ChildLogs:
 
     def _note_steps(self, child: str, line: Line) -> None:
         self.counts_examples |= line.get("unit") == "examples"
+        if isinstance(warmup := line.get("warmup_fraction"), float) and 0 <= warmup <= 1:
+            self.warmup_fraction = warmup
         if size := _size(line, "tokens_per_step"):
             self.tokens_per_step[child] = size
             self.batching[child] = Batching(_size(line, "batch_size") or 1, _size(line, "gradient_accumulation") or 1)

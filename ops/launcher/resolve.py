@@ -192,6 +192,10 @@ def _without_repeated(request: StartRequest, record: RunRecord, last: Mapping[st
     if rate not in (None, record.learning_rate) and LEARNING_RATE not in config.stated:
         text = f"the learning rate stays at {record.learning_rate}, since it was changed after a start with {rate}"
         click.echo(f"warning: {text}. To go back, use `isles change --learning-rate`.", err=True)
+    is_lowered = bool(record.budget_cuts) and record.budget_cuts[-1].after == record.budget.amount
+    if is_lowered and request.states_any(BUDGET_KEYS.difference(config.stated)):
+        text = f"the budget stays at {record.budget.amount} {record.budget.unit}, since it was lowered"
+        click.echo(f"warning: {text}. To raise it, use `isles change --{record.budget.unit}`.", err=True)
     return replace(request, config=config)
 
 

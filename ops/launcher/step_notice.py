@@ -17,12 +17,13 @@ from isles.workers.learner.sync.short_run import MEASURED_STEPS_MIN, Batching, S
 
 
 class StepNotice:
-    """Announces the count once, and again if a raised budget or other workers change it."""
+    """Announces the count once, and again if a new budget or other workers change it."""
 
     def __init__(self, tokens_per_epoch: float, unit: str = "tokens") -> None:
         """`tokens_per_epoch` is 0 unless the user counts in epochs. `unit` is the word for the task's tokens."""
         self.unit = unit
         self.tokens_per_epoch = tokens_per_epoch
+        self.warmup_fraction = 0.0
         self._num_announced: int | None = None
         self._num_workers_checked = 0
         self._unchecked: StepCount | None = None
@@ -73,9 +74,13 @@ class StepNotice:
         has_grown = len(workers) > self._num_workers_checked
         if count.num_steps == self._num_announced and not (has_grown and count.warning):
             return []
+        text = _describe(count.num_steps, progress, len(workers), sizes, self.unit)
+        num_warmup = round(self.warmup_fraction * count.num_steps)
+        if self._num_announced is None and num_warmup and progress < self.warmup_fraction:
+            text += f"; the warm-up takes {amount(num_warmup)} of the {amount(count.num_steps)}"
         self._num_announced, self._num_workers_checked = count.num_steps, len(workers)
         self._unchecked = count
-        return [_describe(count.num_steps, progress, len(workers), sizes, self.unit)]
+        return [text]
 
     def _warn(self, status: Status | None) -> list[str]:
         learners = status.learners if status else ()

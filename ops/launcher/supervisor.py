@@ -424,6 +424,7 @@ class Supervisor:
                 if child.role == "worker" and not child.failure and child.host != "removed"
             ]
             notice, logs = self._step_notice, self._logs
+            notice.warmup_fraction = logs.warmup_fraction
             if self._processes.script is None:
                 view.notices += notice.poll(view.budget, workers, logs.tokens_per_step, view.status, logs.batching)
             else:

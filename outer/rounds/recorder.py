@@ -14,6 +14,7 @@ from isles.outer.rounds.merge_record import make_merge_record
 from isles.outer.rounds.quorum import members_of
 from isles.outer.rounds.schedule import BUFFER_RATE, fragment_progress, net_head, outer_rate
 from isles.outer.screening.outliers import OutlierDecision
+from isles.proto.budget_cuts import BudgetCuts, schedule_position
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Averages, Contribution, LearnerInfo, MergeRecord, VersionInfo
 from isles.proto.run_record import Budget, Features, Rollback, SyncSettings
@@ -36,6 +37,7 @@ class ClosedRound:
     """Learners whose work was rejected. Their absence does not shorten the step."""
     grace_seconds: float = 0.0
     waited_seconds: float = 0.0
+    budget_cuts: BudgetCuts = ()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,6 +58,7 @@ class RoundRecorder:
         """Return the merge record of the version that follows `closed.head`."""
         scheduled_head = net_head(closed.head, self.rollback, self.sync.num_fragments)
         progress = fragment_progress(scheduled_head, closed.budget, self.sync.num_fragments)
+        progress = schedule_position(progress, closed.budget.amount, closed.budget_cuts)
         recipe = make_merge_record(
             closed.contributions,
             [info for info in closed.learners if info.learner not in closed.dismissed],

@@ -61,6 +61,7 @@ from isles.outer.screening.influence import LEARNERS_MIN, bound_influence, major
 from isles.outer.screening.outliers import DEFAULT_LIMITS, Candidate, Limits, OutlierDecision, detect_round_outliers
 from isles.outer.weights import by_name, token_weight
 from isles.proto.automatic import AUTO_GRACE
+from isles.proto.budget_cuts import BudgetCuts
 from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     Averages,
@@ -192,6 +193,7 @@ class RoundStateMachine:
         self.fragment = fragment
         self.sync = sync
         self.budget = budget
+        self._budget_cuts: BudgetCuts = ()
         self.is_buffers = is_buffers
         self._features = features
         self._bandwidth_mbit = bandwidth_mbit
@@ -351,6 +353,7 @@ class RoundStateMachine:
         if listing.head.version < self._version_min:
             return out or self._list(now)
         self._learners, self.budget = listing.learners, listing.budget or self.budget
+        self._budget_cuts = listing.budget_cuts
         self._rounds_wanted, self._waits_first = listing.rounds_wanted, listing.waits_first
         out += self._check_required_learners()
         self._pending = {contribution.id: contribution for contribution in listing.pending}
@@ -527,6 +530,7 @@ class RoundStateMachine:
             decision=decision,
             learners=self._learners,
             budget=self.budget,
+            budget_cuts=self._budget_cuts,
             rounds_wanted=self._rounds_wanted,
             waits_first=self._waits_first,
             averages=self._averages,

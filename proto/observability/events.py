@@ -205,6 +205,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
         "can_sample",
         "batch_size",
         "gradient_accumulation",
+        "warmup_fraction",
     ),
     "steps.few": ("num_steps", "text"),
     "model.prepared": ("text",),

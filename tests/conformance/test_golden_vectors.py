@@ -32,6 +32,7 @@ from isles.proto.messages import (
     Lease,
     LogBatch,
     LogLine,
+    LowerBudget,
     MergeInput,
     MergeRecord,
     Message,
@@ -183,6 +184,7 @@ MESSAGES_BY_NAME: dict[str, Message] = {
             ),
         ),
     ),
+    "lower_budget": LowerBudget(request=3, cooldown=0.1),
 }
 
 TAGS = {
@@ -193,7 +195,7 @@ TAGS = {
     40: "Lease", 41: "Leased", 42: "List", 43: "Listing", 44: "Settle", 45: "Settled",
     46: "Commit", 47: "Committed", 48: "Stale", 49: "Checkpoint",
     50: "Shards", 51: "ShardsLeased", 52: "Report", 53: "Done", 54: "AskStatus", 55: "Status", 56: "Pardon",
-    57: "RaiseBudget", 58: "BudgetRaised", 59: "ChangeRate", 62: "Finish", 63: "Finished",
+    57: "RaiseBudget", 58: "BudgetRaised", 59: "ChangeRate", 62: "Finish", 63: "Finished", 64: "LowerBudget",
     60: "Hint", 61: "Error", 70: "Receipt", 71: "RelayBeat", 72: "RelayAlive",
 }  # fmt: skip
 

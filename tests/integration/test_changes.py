@@ -59,6 +59,28 @@ def test_resume_with_new_settings_and_workers_rejects_nothing(small_run: Any) ->
     check_first_merged(history)
 
 
+def test_a_lowered_budget_outlasts_an_unchanged_start_and_a_cooldown_ends_the_run(small_run: Any) -> None:
+    process = small_run.begin("--workers=us=1", "--no-evaluator", "--tokens=1B", "--keep-history")
+    small_run.wait_for(process, lambda: small_run.count("broker", "round.committed") >= 8, "round 8")
+    assert "1000000000 -> 500000000" in small_run.isles("change", small_run.run_dir, "--tokens=500M").stdout
+    ended = small_run.isles("finish", small_run.run_dir).stdout
+    assert all(text in " ".join(ended.split()) for text in ("--cooldown 10%", "never left its warm-up"))
+    process.communicate()
+    assert (
+        "The warm-up takes" in next(one for one in small_run.events("us-0") if one["event"] == "steps.planned")["text"]
+    )
+    again = small_run.isles("up", small_run.run_dir, "--tokens=1B")
+    assert "the budget stays at 500000000 tokens" in again.stderr
+    assert "--tokens 500000000 && " in again.stdout
+
+    before = json.loads((small_run.run_dir / "summary.json").read_bytes())["tokens_merged"]
+    assert small_run.isles("finish", small_run.run_dir, "--cooldown=50%").returncode == 0
+    summary = json.loads((small_run.run_dir / "summary.json").read_bytes())
+    assert (summary["progress"], summary["tokens_merged"]) == (1, pytest.approx(1.5 * before, rel=0.05))
+    assert "with a cooldown" in summary["text"]
+    assert small_run.ask("replay", small_run.run_dir)["is_bit_equal"]
+
+
 def num_pending(run: Any) -> int:
     """Count accepted contributions that are not merged yet. This run rejects none."""
     events = run.events("broker")

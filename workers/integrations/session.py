@@ -13,6 +13,7 @@ import torch
 from torch import distributed
 from torch.utils.data import DataLoader
 
+from isles.proto.budget_cuts import budget_fraction
 from isles.proto.errors import UsageError
 from isles.proto.run_record import PRIVATE_SITES, STREAM_SOURCES, Budget, RunRecord, Scalar
 from isles.workers.integrations.epoch_sampler import EpochSampler
@@ -135,7 +136,7 @@ class FrameworkSession:
             self.tokens_per_example = 0 if script.data is None else int(recorded.get(EXAMPLE_TOKENS) or 0)
             """What every example counts for if the budget came from a script; 0 if the batches must be counted."""
             self._start_fraction = float(recorded.get(START_FRACTION) or 0)
-            self._tokens_of_others = learner.progress * (learner.record.budget.tokens or 0) - learner.tokens
+            self._tokens_of_others = _tokens_at(learner.progress, learner.record) - learner.tokens
             self._script_randomness: str = learner.broadcast(generator_digest(script.model))
             self.reseed()
             if script.data is not None:
@@ -285,15 +286,20 @@ class FrameworkSession:
         progress = learner.progress
         if (num_rollbacks := len(learner.record.rollbacks)) > self._num_rollbacks:
             self._num_rollbacks = num_rollbacks
-            self._tokens_of_others = progress * (learner.record.budget.tokens or 0) - learner.tokens
+            self._tokens_of_others = _tokens_at(progress, learner.record) - learner.tokens
             self._script.on_rollback()
             for scheduler in self._script.schedulers:
                 scheduler.rewind()
-        if budget := learner.record.budget.tokens:  # in a deterministic run, `progress` moves only once per round
-            progress = max(progress, (self._tokens_of_others + learner.tokens) / budget)
+        record = learner.record
+        if budget := record.budget.tokens:  # in a deterministic run, `progress` moves only once per round
+            progress = max(progress, record.schedule_position((self._tokens_of_others + learner.tokens) / budget))
         step = self._script.step_at(self._start_fraction + progress * (1 - self._start_fraction))
         for scheduler in self._script.schedulers:
             scheduler.advance_to(max(step, step_min))
+
+
+def _tokens_at(progress: float, record: RunRecord) -> float:
+    return budget_fraction(progress, record.budget.amount, record.budget_cuts) * (record.budget.tokens or 0)
 
 
 def _is_legacy(record: RunRecord) -> bool:

@@ -546,7 +546,8 @@ class Learner:
         """The fraction of the budget that all learners have trained on, merged or not, in [0, 1].
 
         It decreases only when the budget is raised or the run is rolled back. Equal to `merged_progress` in
-        deterministic runs and with a budget in rounds.
+        deterministic runs and with a budget in rounds. Once the budget is lowered, it is only the position in the
+        learning-rate schedule: it does not jump, and rises faster to reach 1 at the new budget.
         """
         return self._session.view.progress
 

@@ -94,7 +94,7 @@ class ShardLeases:
         self._ask_at = -math.inf
 
     def limit_epochs(self, epochs: float | None, budget: Budget) -> None:
-        """Set the passes over the data that `budget` amounts to, or None for no limit. They grow with the budget."""
+        """Set the passes over the data that `budget` amounts to, or None for no limit. They follow the budget."""
         self._follow_budget()
         self._budget = budget
         self._epochs_per_unit = None if epochs is None else epochs / budget.amount
@@ -183,8 +183,8 @@ class ShardLeases:
         if self._budget is None:
             return
         record = self._learner.record
-        if record.budget.exceeds(self._budget):
-            self._budget, self.is_repeating = record.budget, False  # there is unread data again
+        if record.budget != self._budget:
+            self._budget, self.is_repeating = record.budget, False  # there may be unread data again
         if record.budget.tokens and record.rollbacks and record.rollbacks[-1].tokens_undone != self._tokens_undone:
             self._tokens_undone, self.is_repeating = record.rollbacks[-1].tokens_undone, False
 

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from isles.brokers.store.index import FORMAT_WITH_BUDGET_CUTS
 from isles.proto.automatic import AUTO_CODEC
 from isles.proto.errors import StoreError
-from isles.proto.run_record import BOUNDED_INFLUENCE, PRIVATE_SITES, RATE_CHANGES, ROLLBACK, Features
+from isles.proto.run_record import BOUNDED_INFLUENCE, BUDGET_CUTS, PRIVATE_SITES, RATE_CHANGES, ROLLBACK, Features
 
 FORMAT: Final = 5
 """Schema version. Use a new number for every change that an older broker cannot read."""
@@ -29,6 +29,8 @@ FORMATS: Final = tuple(range(FORMAT, FORMAT_WITH_BUDGET_CUTS + 1))
 
 def format_for(features: Features) -> int:
     """Return the oldest format whose releases can store a run with these features."""
+    if BUDGET_CUTS in features:
+        return FORMAT_WITH_BUDGET_CUTS
     if ROLLBACK in features or RATE_CHANGES in features:
         return FORMAT_WITH_ROLLBACKS
     if PRIVATE_SITES in features:

@@ -20,7 +20,7 @@ from torch.distributed.tensor import DTensor, Partial
 
 from isles import Budget, Learner, SyncSettings
 from isles.proto.errors import BrokerLostError, ConfigError, FencedError, ManifestError, UnreachableError, UsageError
-from isles.proto.messages import ChangeRate, Fenced, RaiseBudget
+from isles.proto.messages import ChangeRate, Fenced, LowerBudget, RaiseBudget
 from isles.proto.runtime.clock import SystemClock
 from isles.workers.learner import checkpoint
 from isles.workers.learner.distributed.channel import Channel
@@ -509,11 +509,14 @@ def follow_the_operator(folder, form):
             while not learner.flush(0.05):
                 pass
             job.train(1)
+            lowered = learner.record.budget.amount - 1
             if dist.get_rank() == 0:
                 roll_back(cluster)
                 cluster.ask(ChangeRate(learning_rate=0.5))
-            while not (learner.record.rollbacks and learner.record.learning_rate == 0.5):
+                cluster.ask(LowerBudget(amount=lowered))
+            while not (learner.record.rollbacks and learner.record.budget_cuts):
                 learner.flush(0.05)
+            assert (learner.record.learning_rate, learner.record.budget.amount) == (0.5, lowered)
             assert (job.values(), job.optimizer.state, learner.progress) == (initial, {}, 0)
             job.train(5)
         if dist.get_rank() == 0:
@@ -524,7 +527,7 @@ def follow_the_operator(folder, form):
 
 
 @pytest.mark.parametrize("form", ["ddp", "fsdp"])
-def test_all_ranks_follow_a_rollback_and_a_new_rate(ranks, tmp_path, form):
+def test_all_ranks_follow_a_rollback_and_a_new_rate_and_budget(ranks, tmp_path, form):
     assert ranks().run(follow_the_operator, tmp_path, form) == [12, 12]
 
 

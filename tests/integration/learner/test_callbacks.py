@@ -23,7 +23,7 @@ from torch.utils.data import DataLoader, IterableDataset, RandomSampler, Weighte
 
 from isles import Budget, SyncSettings
 from isles.proto.errors import BrokerLostError, ManifestMismatchError, UsageError
-from isles.proto.messages import AskStatus, RaiseBudget
+from isles.proto.messages import AskStatus, LowerBudget, RaiseBudget
 from isles.proto.observability.logs import ListLogger
 from support.ports import free_address
 from support.speed import python_path
@@ -142,6 +142,18 @@ def test_the_schedule_goes_back_with_a_rollback_and_the_data_goes_on(script, mak
         with warns("start without its checkpoint"):
             assert second.train(resume=first.checkpoint).rates[:13] == alone.rates[:13]
     assert set(first.net.seen).isdisjoint(second.net.seen[:40])
+
+
+def test_the_schedule_is_compressed_into_a_lowered_budget(script, make_cluster):
+    cluster, alone = make_cluster(), script(None, size=80).train()
+    with leaves_early():
+        first = script(cluster, size=80, stop_at=8).train()
+    cluster.ask(LowerBudget(amount=14 * 12))
+    with leaves_early():
+        second = script(cluster, "eu-0", size=80, stop_at=2).train()
+    third = script(cluster, "ap-0", size=80).train()
+    assert first.rates + second.rates + third.rates == alone.rates[:8] + alone.rates[8::2]
+    assert third.learner.is_finished
 
 
 def test_the_schedule_stretches_over_a_raised_budget(scripts, make_cluster, tmp_path):

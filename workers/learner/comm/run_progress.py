@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
+from isles.proto.budget_cuts import BudgetCuts
 from isles.proto.messages import SyncCosts, Timing, Workload
 from isles.proto.observability.logs import Logger
 from isles.proto.observability.validation_marks import stretches_done
@@ -37,7 +38,7 @@ class RunProgress:
         self._comm_thread = comm_thread
         self._counters = counters
         self._log = log
-        self._seen_budget: Budget | None = None
+        self._seen_budget: tuple[Budget, BudgetCuts] | None = None
         self._progress_max = self._unmerged_max = 0.0
 
     @property
@@ -50,10 +51,10 @@ class RunProgress:
             if rollback.at_round <= self._session.rounds_committed:
                 self._record = self._record.model_copy(update={"rollbacks": (*self._record.rollbacks, rollback)})
                 self._progress_max, self.has_reached_budget = 0.0, False
-        if (budget := watch.budget) is not self._seen_budget and budget is not None:
-            self._seen_budget = budget
-            if budget.exceeds(self._record.budget):
-                self._record = self._record.with_budget(budget)
+        if (seen := watch.budget) is not self._seen_budget and seen is not None:
+            self._seen_budget = budget, cuts = seen
+            if (record := self._record.with_budget(budget, cuts)) is not self._record:
+                self._record = record
                 self._progress_max, self.has_reached_budget = 0.0, False
                 self._log.info("budget.adopted", learner=self._session.learner, budget=budget.amount, unit=budget.unit)
         return self._record
@@ -61,10 +62,11 @@ class RunProgress:
     @property
     def progress(self) -> float:
         if self._record.sync.is_deterministic:
-            return self.merged_progress
-        estimate = self._estimate()  # first, since a raised budget or a rollback resets the maximum
-        self._progress_max = max(self._progress_max, estimate)
-        return self._progress_max
+            fraction = self.merged_progress
+        else:
+            estimate = self._estimate()  # first, since a new budget or a rollback resets the maximum
+            fraction = self._progress_max = max(self._progress_max, estimate)
+        return self._record.schedule_position(fraction)
 
     @property
     def merged_progress(self) -> float:
@@ -168,7 +170,7 @@ def warn_if_ignored(own: Budget, record: RunRecord, broker: str | None, log: Log
         f"Run {record.run} has a budget of {budget.amount} {budget.unit}, so this learner's budget of {own.amount} "
         f"{own.unit} does not apply."
     )
-    if own.exceeds(budget):
+    if own.exceeds(budget) and own not in record.past_budgets:
         command = raise_budget_command(own, broker) if broker else raise_budget_command(own)
         text += f" To extend the run, use `{command}`, and add --key with an operator's key if the broker has keys."
     elif own.unit == budget.unit:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from isles.proto.budget_cuts import BudgetCuts, budget_order
 from isles.proto.messages import Heads, Pace, RunState, Scaling
 from isles.proto.run_record import Budget, RateChange, Rollback, RunRecord
 
@@ -22,8 +23,8 @@ class RunWatch:
     """The communication thread calls the methods. Any thread may read the attributes, which are replaced whole."""
 
     def __init__(self) -> None:
-        self.budget: Budget | None = None
-        """The largest budget reported since the join."""
+        self.budget: tuple[Budget, BudgetCuts] | None = None
+        """The newest budget reported since the join, with its cuts."""
         self.rate_change: RateChange | None = None
         self.rollbacks: tuple[Rollback, ...] = ()
         """Both are the newest reported since the join."""
@@ -39,13 +40,14 @@ class RunWatch:
         """How long heartbeats have gone unanswered, not counting time in which this process was suspended."""
         self._counted_at: float | None = None
 
-    def see_budget(self, budget: Budget) -> None:
-        if self.budget is None or budget.exceeds(self.budget):
-            self.budget = budget
+    def see_budget(self, budget: Budget, cuts: BudgetCuts) -> None:
+        known = self.budget
+        if known is None or budget_order(budget.amount, cuts) > budget_order(known[0].amount, known[1]):
+            self.budget = budget, cuts
 
     def see_record(self, record: RunRecord) -> None:
         """Take the changes that were made while the broker was down."""
-        self.see_budget(record.budget)
+        self.see_budget(record.budget, record.budget_cuts)
         self._see_rate_change(record.last_rate_change)
         if len(record.rollbacks) > len(self.rollbacks):
             self.state = None  # a finished run has reopened under the same budget
@@ -59,12 +61,12 @@ class RunWatch:
         """Record a state, unless a later one has overtaken it."""
         if state is None:
             return
-        self.see_budget(state.budget)
+        self.see_budget(state.budget, state.budget_cuts)
         self._see_rate_change(state.rate_change)
         known = self.state
-        is_final = known is not None and known.budget == state.budget and bool(known.final_versions)
+        is_final = known is not None and (known.budget, known.budget_cuts) == self.budget and bool(known.final_versions)
         may_reopen = known is not None and known.is_cut_short
-        if state.budget == self.budget and (may_reopen or not is_final):
+        if (state.budget, state.budget_cuts) == self.budget and (may_reopen or not is_final):
             self.state = state
 
     def see_heads(self, reply: Heads, now: float) -> None:

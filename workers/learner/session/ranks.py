@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, SupportsInt
 
+from isles.proto.budget_cuts import BudgetCut
 from isles.proto.messages import ShardGroup
 from isles.proto.run_record import Budget, RateChange, Rollback, RunRecord
 from isles.workers.learner.distributed.group import RankGroup
@@ -212,8 +213,8 @@ class RankSession(LearnerSession):
 
 def _follow_leader(record: RunRecord, view: View) -> RunRecord:
     """Return the record with the changes that the leader has adopted since the join."""
-    if view.budget[record.budget.unit] != record.budget.amount:
-        record = record.with_budget(Budget(**view.budget))
+    if view.budget_cuts or view.budget[record.budget.unit] != record.budget.amount:
+        record = record.with_budget(Budget(**view.budget), tuple(BudgetCut(**cut) for cut in view.budget_cuts))
     if view.rate_change is not None:
         record = record.with_rate_change(RateChange(**view.rate_change))
     if len(view.rollbacks) > len(record.rollbacks):

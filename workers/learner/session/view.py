@@ -43,6 +43,11 @@ class View:
         return self._parts.run_progress.record.budget.model_dump()
 
     @property
+    def budget_cuts(self) -> list[dict[str, Any]]:
+        """The fields of each of `Learner.record.budget_cuts`."""
+        return [cut.model_dump() for cut in self._parts.run_progress.record.budget_cuts]
+
+    @property
     def rate_change(self) -> dict[str, Any] | None:
         """The fields of `Learner.record.last_rate_change`."""
         change = self._parts.run_progress.record.last_rate_change
@@ -136,7 +141,7 @@ _PROPERTIES: Final = {name: member for name, member in vars(View).items() if isi
 
 
 def pack_view(view: View) -> list[Any]:
-    """Read all properties, in the order of their definition, and again if the budget is raised meanwhile."""
+    """Read all properties, in the order of their definition, and again if the budget changes meanwhile."""
     while True:
         budget = view.budget
         values = [member.__get__(view) for member in _PROPERTIES.values()]

@@ -7,10 +7,14 @@ others and repeats no warm-up.
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Literal, Self, get_args
+from typing import Final, Literal, Self, get_args
+
+from isles.proto.run_record import RunRecord, Scalar
 
 SchedulerType = Literal["cosine", "linear", "constant", "wsd"]
+FIXED_WARMUP_KINDS: Final = ("constant", "wsd")
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,19 +52,29 @@ class LearningRateSchedule:
     @property
     def has_fixed_warmup(self) -> bool:
         """Whether the warm-up keeps its length in tokens or rounds when the budget is raised."""
-        return self.kind in ("constant", "wsd")
+        return self.kind in FIXED_WARMUP_KINDS
 
     def extended(self, factor: float) -> Self:
         """Return the schedule of a run whose budget has been raised.
 
         Args:
-            factor: The present budget divided by the first one.
+            factor: The present budget divided by the first one. Below 1 it has no effect, since the run's progress
+                compresses the schedule of a lowered budget.
         """
-        return replace(self, warmup_fraction=self.warmup_fraction / factor) if self.has_fixed_warmup else self
+        is_changed = self.has_fixed_warmup and factor > 1
+        return replace(self, warmup_fraction=self.warmup_fraction / factor) if is_changed else self
 
-    def at(self, progress: float) -> float:
-        """Return the learning rate at `progress`, which is clamped to [0, 1]."""
+    def at(self, progress: float, record: RunRecord | None = None) -> float:
+        """Return the learning rate.
+
+        Args:
+            progress: `Learner.progress`. It is clamped to [0, 1].
+            record: `Learner.record`. With it, a raised budget applies `extended`, and the rate falls linearly during
+                `isles finish --cooldown`.
+        """
         progress = min(1.0, max(0.0, progress))
+        if record is not None:
+            return rate_in_run(self, progress, record)
         if progress < self.warmup_fraction:
             risen = progress / self.warmup_fraction
             return self.peak * (self.start_fraction + (1 - self.start_fraction) * risen)
@@ -72,3 +86,24 @@ class LearningRateSchedule:
             fallen = (progress - self.warmup_fraction) / (1 - self.warmup_fraction)
             left = 1 - fallen if self.kind == "linear" else 0.5 * (1 + math.cos(math.pi * fallen))
         return self.peak * (self.floor_fraction + (1 - self.floor_fraction) * left)
+
+
+def rate_in_run(schedule: LearningRateSchedule, progress: float, record: RunRecord) -> float:
+    """Return the rate after the changes to a run's budget. A custom task's schedule may have only `at(progress)`."""
+    if getattr(schedule, "has_fixed_warmup", False) and record.past_budgets:
+        schedule = schedule.extended(record.budget_growth)
+    if (start := record.cooldown_from) is None or progress <= start:
+        return schedule.at(progress)
+    first = schedule.at(start)
+    highest = schedule.at(min(start, getattr(schedule, "warmup_fraction", start)))
+    last = min(first, highest * getattr(schedule, "floor_fraction", 0.0))
+    return last + (first - last) * (1 - progress) / (1 - start)
+
+
+def warmup_end(task_settings: Mapping[str, Scalar], record: RunRecord | None) -> float:
+    """Return the position in the schedule at which the warm-up ends, or 0 if a task's settings do not state it."""
+    fraction = task_settings.get("warmup_fraction")
+    if not isinstance(fraction, float) or not 0 < fraction < 1:
+        return 0.0
+    is_fixed = task_settings.get("lr_scheduler_type") in FIXED_WARMUP_KINDS
+    return fraction / record.budget_growth if record is not None and is_fixed else fraction

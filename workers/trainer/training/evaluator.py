@@ -362,8 +362,10 @@ class Evaluator:
         self._follow_patience(reply.run_state)
         self._heads = {head.fragment: head.version for head in reply.heads}
         self._schedule.see(self._heads, self._clock.now())
-        if reply.run_state is not None:
-            record = self._record.with_budget(reply.run_state.budget).with_rate_change(reply.run_state.rate_change)
+        if (state := reply.run_state) is not None:
+            record = self._record.with_budget(state.budget, state.budget_cuts).with_rate_change(state.rate_change)
+            if self._record.budget.exceeds(record.budget):
+                self._stretch = None  # stretches have become shorter, and none was skipped
             self._record = self._parameters.record = record
         trained = [head for head in reply.heads if head.fragment < self._record.sync.num_fragments]
         self._tokens_merged = sum(head.tokens_total for head in trained) / max(1, len(trained))

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from isles.proto.budget_cuts import budget_fraction
 from isles.proto.config.loader import Config
 from isles.proto.config.settings import RunSettings
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import Budget, RunRecord
 from isles.workers.learner.settings import WorkerSettings
 from isles.workers.learner.sync.short_run import Batching, StepCount
+from isles.workers.trainer.optim.lr_schedule import warmup_end
 from isles.workers.trainer.tasks.base import BaseTask
 from isles.workers.trainer.training.run_plan import epoch_size
 from isles.workers.trainer.training.run_task import task_kind
@@ -50,11 +52,17 @@ def log_steps(
     size = f"{tokens_per_step:,} {token_unit(task)}"
     fields = {"tokens_per_step": tokens_per_step, "unit": token_unit(task), "can_sample": task.can_sample}
     fields |= {"batch_size": batching.batch_size, "gradient_accumulation": batching.accumulation}
+    warmup = warmup_end(task.shared_settings, record)
+    if record is not None:
+        warmup = budget_fraction(warmup, budget.amount, record.budget_cuts) if record.cooldown_from is None else 0.0
+    fields["warmup_fraction"] = warmup
     if budget.tokens is None:
         text = f"An optimizer step has about {size}."
         logger.info("steps.planned", num_steps=None, text=text, **fields)
         return
     text = f"Optimizer steps of all workers together: about {count.num_steps:,}, at {size} each."
+    if num_warmup := round(warmup * count.num_steps):
+        text += f" The warm-up takes {num_warmup:,} of them."
     logger.info("steps.planned", num_steps=count.num_steps, text=text, **fields)
     if count.warning:
         logger.warning("steps.few", num_steps=count.num_steps, text=count.warning)

@@ -30,6 +30,7 @@ from isles.workers.learner.leases import PeerStallWatch
 from isles.workers.learner.session.last_work import await_last_work
 from isles.workers.learner.settings import WorkerSettings
 from isles.workers.sampling.stream import as_stream
+from isles.workers.trainer.optim.lr_schedule import rate_in_run
 from isles.workers.trainer.tasks.base import Batches, Task
 from isles.workers.trainer.training.data_supply import SupplyOptions, make_supply
 from isles.workers.trainer.training.parallel.model import LocalModel
@@ -235,10 +236,7 @@ class Trainer:
         return getattr(schedule, "peak", 0.0) or max(schedule.at(permille / 1000) for permille in range(1001))
 
     def _set_learning_rate(self) -> float:
-        schedule = self._task.schedule
-        if getattr(schedule, "has_fixed_warmup", False) and (record := self._learner.record).past_budgets:
-            schedule = schedule.extended(record.budget.amount / record.past_budgets[0].amount)
-        rate = schedule.at(self._learner.progress)
+        rate = rate_in_run(self._task.schedule, self._learner.progress, self._learner.record)
         if (change := self._learner.record.last_rate_change) is not None:
             rate = change.learning_rate * (rate / self._first_peak)
         for group, share in zip(self._optimizer.param_groups, self._rate_fractions, strict=True):

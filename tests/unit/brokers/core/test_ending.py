@@ -323,7 +323,7 @@ def test_a_repeated_request_does_not_reopen_the_run(final):
     assert "run.changed" not in final.broker.events()
 
 
-@pytest.mark.parametrize(("budget", "text"), [({"tokens": 999}, "not lowered"), ({"rounds": 5000}, "unit")])
+@pytest.mark.parametrize(("budget", "text"), [({"tokens": 999}, "can lower"), ({"rounds": 5000}, "unit")])
 def test_a_smaller_budget_or_another_unit_is_refused(final, budget, text):
     assert text in final.raise_budget(**budget).text
     assert final.state.budget == Budget(tokens=1000)

@@ -99,7 +99,7 @@ def test_an_equal_or_larger_budget_is_permitted(rounds: int) -> None:
 @pytest.mark.parametrize(
     ("settings", "part"),
     [
-        ({"run__rounds": 15}, "raised but not lowered to 15"),
+        ({"run__rounds": 15}, "only `isles change --rounds 15` can lower"),
         ({"run__tokens": 500}, "its unit cannot change"),
     ],
 )
@@ -128,7 +128,7 @@ def test_restored_settings_resolve_to_their_newest_epoch() -> None:
 
 def test_a_larger_budget_alone_begins_no_settings_epoch() -> None:
     record = changed(RECORD, RECORD.sync, Budget(rounds=32))
-    assert record == RECORD.model_copy(update={"budget": Budget(rounds=32)})
+    assert record == RECORD.model_copy(update={"budget": Budget(rounds=32), "past_budgets": (RECORD.budget,)})
 
 
 def test_settings_can_be_changed_a_thousand_times_and_no_more() -> None:

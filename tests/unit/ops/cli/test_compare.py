@@ -53,7 +53,7 @@ def test_other_examples_an_early_end_and_an_outdated_loss_are_marked(compare):
         "b finished at 50.0 % - 900 1 min 05 s 2.0000 2.5000 set 2 task=hf",
         "c interrupted - 950 1 min 05 s 2.0000 - unknown task=gpt",
     ]
-    assert all(text in "".join(lines[4:]) for text in ("do not compare", "may not compare", "cannot be lowered"))
+    assert all(text in "".join(lines[4:]) for text in ("do not compare", "may not compare", "--cooldown 10%"))
 
 
 def test_no_run_is_left_out_silently(compare):

@@ -58,7 +58,7 @@ def test_a_budget_in_epochs_is_converted_with_the_data(store, prepare):
         prepare(store, f"{CORPUS} --epochs {epochs}")
         budgets.append(read_record(store).budget.tokens)
     assert 18_000 < 3 * budgets[0] == budgets[1]
-    with pytest.raises(ConfigError, match="not lowered"):
+    with pytest.raises(ConfigError, match="only `isles change --tokens 16384` can lower"):
         prepare(store, f"{CORPUS} --epochs 2")
 
 
@@ -71,12 +71,16 @@ def test_repeated_values_do_not_undo_isles_change(store, prepare, has_started_be
     write_record(store, changed)
     prepare(store, f"{flags} --seed 1")
     assert read_record(store) == changed
+    lowered = changed.with_lower_budget(5000, 4000)
+    write_record(store, lowered)
+    prepare(store, flags)
+    assert read_record(store) == lowered
 
 
 @pytest.mark.parametrize(
     ("text", "error"),
     [
-        (f"{CORPUS} --tokens 5000", "the flag --tokens: .* not lowered"),
+        (f"{CORPUS} --tokens 5000", "the flag --tokens: .* can lower"),
         (f"{CORPUS} --tokens 9000 --seed 2", "seed is 1 in this run and 2 here"),
         (f"{CORPUS} --tokens 9000 --lr-scheduler-type linear", "lr_scheduler_type is 'cosine' in this run"),
         ("--task.corpus other --tokens 9000", "corpus"),

@@ -152,3 +152,10 @@ def test_a_run_that_added_workers_make_short_is_warned_then():
     assert script.poll_script(BUDGET, "ab", status(steps=3)) == []
     assert script.poll_script(BUDGET, "abcd", status(progress=1.0, steps=3)) == []
     assert "30 optimizer steps for each of 4 workers" in script.poll_script(BUDGET, "abcd", status(steps=3))[0]
+
+
+def test_the_first_notice_states_the_length_of_the_warm_up():
+    notice = StepNotice(0)
+    notice.warmup_fraction = 0.05
+    assert notice.poll(BUDGET, "a", {"a": 200}, None)[0].endswith("; the warm-up takes 15 of the 300")
+    assert "warm-up" not in notice.poll(Budget(tokens=9000), "a", {"a": 200}, None)[0]

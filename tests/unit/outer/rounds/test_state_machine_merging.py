@@ -20,6 +20,7 @@ from isles.outer.rounds.events import (
     RequestFailed,
 )
 from isles.outer.rounds.state_machine import RETRY_SECONDS, State
+from isles.proto.budget_cuts import BudgetCut
 from isles.proto.messages import (
     Averages,
     Committed,
@@ -51,6 +52,14 @@ def test_the_record_has_the_scheduled_rate_and_staleness_discount(
     assert record.learning_rate == pytest.approx(harness.rounds.sync.outer_learning_rate * 0.4)
     assert [merge_input.weight for merge_input in record.ingredients] == pytest.approx([100_000 / 16 * 6 / 15] * 3)
     assert record.fraction == pytest.approx(1 / 16 * 6 / 15)
+
+
+def test_the_outer_schedule_is_compressed_into_a_lowered_budget(make_harness, rows, learners):
+    harness = make_harness(outer_schedule="linear", outer_final_share=0.0, num_fragments=4)
+    cuts, make = (BudgetCut(number=1, before=200, after=100, start=20, position=0.1),), harness.make_listing
+    harness.make_listing = lambda *parts, **fields: make(*parts, **fields).changed(budget_cuts=cuts)
+    record = harness.merge_all(rows, learners, version=15).recipe
+    assert record.learning_rate == pytest.approx(harness.rounds.sync.outer_learning_rate * 0.45)
 
 
 def test_a_round_without_everyone_merges_when_the_grace_window_ends(

@@ -1,5 +1,6 @@
 """The run's state from reordered replies, and the broker's silence."""
 
+from isles.proto.budget_cuts import BudgetCut
 from isles.proto.messages import AskHeads, Heads, RunState
 from isles.proto.run_record import Budget
 from isles.workers.learner.comm.run_watch import RunWatch
@@ -13,7 +14,7 @@ def test_an_overtaken_state_is_ignored():
     watch = RunWatch()
     for state, expected in [(TRAINING, TRAINING), (FINAL, FINAL), (TRAINING, FINAL), (RAISED, RAISED), (FINAL, RAISED)]:
         watch.see_state(state)
-        assert (watch.state, watch.budget) == (expected, expected.budget)
+        assert (watch.state, watch.budget) == (expected, (expected.budget, ()))
 
 
 def test_silence_counts_from_the_oldest_unanswered_heartbeat():
@@ -35,3 +36,15 @@ def test_heads_end_the_silence_when_heartbeats_are_replaced_before_their_answers
     assert harness.comm_thread._unanswered_since is not None
     harness.answer(AskHeads(), Heads(broker_incarnation="bbbbbbbb", seq=1, heads=()))
     assert harness.comm_thread._unanswered_since is None
+
+
+def test_a_late_reply_does_not_undo_a_lowered_budget():
+    cuts = (BudgetCut(number=1, before=100, after=50, start=10, position=0.1),)
+    watch, old, new = (
+        RunWatch(),
+        RunState(budget=Budget(tokens=100)),
+        RunState(budget=Budget(tokens=50), budget_cuts=cuts),
+    )
+    for state in (old, new, old):
+        watch.see_state(state)
+    assert (watch.state, watch.budget) == (new, (new.budget, cuts))

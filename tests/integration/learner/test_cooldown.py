@@ -1,0 +1,55 @@
+"""The budget is lowered in a live and in a stopped run."""
+
+import pytest
+from click.testing import CliRunner
+from integration.learner.test_after_rollback import roll_back
+from integration.learner.test_epochs import Worker, flush_until
+
+from isles import Budget
+from isles.ops.admin.reconfigure import read_record
+from isles.ops.cli import change, finish
+from isles.proto.messages import Done, LowerBudget
+
+
+def test_the_built_in_rate_only_falls_also_from_the_warm_up_and_after_a_rollback(make_cluster):
+    cluster, rates = make_cluster(), []
+    worker = Worker(cluster, "us-0", 2000)
+    learner, worker.stop_after = worker.learner, 40
+    worker.on_batch = lambda: rates.append(worker.trainer._optimizer.param_groups[0]["lr"])
+    worker.trainer.train()
+    flush_until(learner, lambda: learner.merged_progress == 0.02)
+    assert isinstance(cluster.ask(LowerBudget(cooldown=1.0)), Done)
+    flush_until(learner, lambda: learner.record.budget_cuts)
+    assert (learner.progress, learner.merged_progress) == (pytest.approx(0.02), 0.5)
+    worker.stop_after = float("inf")
+    assert worker.trainer.train()
+    first = rates.copy()
+    assert (len(first), first[13:]) == (20, sorted(set(first[13:]), reverse=True))
+    assert 4 * first[-1] < max(first) < 0.6 * Worker.schedule.peak
+    roll_back(cluster)
+    flush_until(learner, lambda: learner.record.rollbacks)
+    worker.finish()
+    assert rates[20:] == pytest.approx(first)
+
+
+def test_only_a_flag_lowers_the_budget_of_a_stopped_run_or_restores_it(make_cluster):
+    def run(*flags, **variables):
+        result = CliRunner().invoke(change.build("change"), ["--store", str(cluster.folder), *flags], env=variables)
+        return str(result.exception or result.output)
+
+    cluster = make_cluster()
+    with cluster.make(budget=Budget(tokens=1000)) as toy:
+        toy.train(10)
+    cluster.close()
+    assert "has done 100 of 1000 tokens" in run("--tokens=100")
+    assert "only `isles change --tokens 200` can lower" in run(ISLES_RUN__TOKENS="200")
+    assert "run.tokens 1000 -> 200" in run("--tokens=200")
+    assert "nothing to change" in run(ISLES_RUN__TOKENS="1000")
+    assert read_record(cluster.folder).schedule_position(0.75) == pytest.approx(0.55)
+    assert "run.tokens 200 -> 1000" in run("--tokens=1000")
+    assert read_record(cluster.folder).schedule_position(0.75) == 0.75
+
+
+@pytest.mark.parametrize("text", ["10", "1", "0%", "-5%", "101%", "nan", "%", "1M"])
+def test_an_unclear_cooldown_is_refused(text):
+    assert "Write it like 10%" in CliRunner().invoke(finish.build("finish"), [f"--cooldown={text}"]).output

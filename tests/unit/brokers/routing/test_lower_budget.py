@@ -1,0 +1,95 @@
+"""LOWER_BUDGET at the broker: where the cut starts, who may take part, and how the run ends."""
+
+import pytest
+from unit.brokers.core.test_ending import Run, drained, finish
+
+from isles.brokers.core import ledger
+from isles.ops.follow.ending import early_end_text
+from isles.proto.messages import CUT_PROTOCOL, AskHeads, Done, Error, Lease, List, LowerBudget, Progress, Welcome
+from isles.proto.run_record import BUDGET_CUTS, FEATURES
+
+NEW = {"protocol_max": CUT_PROTOCOL, "features": FEATURES}
+OLD = {"protocol_max": (3, 8), "features": tuple(one for one in FEATURES if one != BUDGET_CUTS)}
+
+
+@pytest.fixture
+def run(broker, outer, contribute, payload, commit_of):
+    """A run that has merged 200 of its 1000 tokens."""
+    run = Run(broker, outer, contribute, payload, commit_of)
+    run.anna = broker.client("worker", "anna")
+    restart(run)
+    run.train(run.anna, 200)
+    return run
+
+
+def restart(run):
+    run.broker.restart()
+    run.outer.join(**NEW)
+    run.outer.ask(Lease(fragments=(0, 1)))
+    run.anna.join(**NEW)
+
+
+def lower(run, **fields):
+    operator = run.broker.client("operator", "change")
+    operator.join()
+    return operator.ask(LowerBudget(**fields))
+
+
+def end_text(run, warmup):
+    record = ledger.run_record(run.broker.index)
+    return early_end_text(run.status, record.model_copy(update={"task_settings": {"warmup_fraction": warmup}}))
+
+
+@pytest.mark.parametrize(("fields", "cooldown_from"), [({"amount": 220}, None), ({"cooldown": 0.1}, 0.2)])
+def test_the_run_ends_at_the_new_budget_after_a_repeated_request_and_a_restart(run, fields, cooldown_from):
+    assert [type(lower(run, **fields)) for _ in range(2)] == [Done, Done]
+    restart(run)
+    (cut,) = run.state.budget_cuts
+    assert (cut.number, cut.start, cut.after, cut.cooldown_from) == (1, 200, 220, cooldown_from)
+    assert run.outer.ask(List(fragment=0)).budget_cuts == (cut,)
+    assert run.broker.index.value("format") == b"12"
+    assert isinstance(run.anna.join(stated={"budget.tokens": 1000}, **NEW), Welcome)
+    run.train(run.anna, 20)
+    assert drained(run.anna).final_versions
+    assert not run.state.is_cut_short
+    assert "has finished training" in lower(run, cooldown=0.1).text
+    assert ("never left its warm-up" in end_text(run, 0.5)) == bool(cooldown_from)
+
+
+def test_a_cut_starts_ahead_of_the_workers(run):
+    run.anna.ask(Progress(steps=20, tokens=200, step_seconds=1.0))
+    lower(run, amount=600)
+    assert run.state.budget_cuts[0].start == 220
+
+
+def test_a_cooldown_stays_within_the_budget(run):
+    run.train(run.anna, 750)
+    lower(run, cooldown=0.1)
+    assert (run.state.budget.tokens, run.state.budget_cuts[0].cooldown_from) == (1000, 0.95)
+
+
+def test_a_cooldown_reopens_a_run_that_was_ended_without_one(run):
+    finish(run)
+    assert "never left its warm-up" in end_text(run, 0.21)
+    assert "decay of the learning rate is incomplete" in end_text(run, 0.19)
+    lower(run, cooldown=0.5)
+    assert (run.state.budget.tokens, run.state.is_finished) == (300, False)
+
+
+@pytest.mark.parametrize("amount", [0, 200, 1001])
+def test_a_budget_that_is_spent_or_larger_is_refused(run, amount):
+    assert "has done 200 of 1000 tokens" in lower(run, amount=amount).text
+    assert run.state.budget.tokens == 1000
+
+
+@pytest.mark.parametrize("role", ["worker", "relay", "outer", "evaluator"])
+def test_a_released_process_never_runs_under_a_lowered_budget(run, role):
+    old = run.broker.client(role, "old")
+    old.join(**OLD)
+    before = run.state
+    assert f"{role} old would keep the old budget" in lower(run, cooldown=0.1).text
+    assert (run.state, run.broker.index.value("format")) == (before, b"10")
+    run.wait(11)
+    assert isinstance(lower(run, cooldown=0.1), Done)
+    assert isinstance(old.ask(AskHeads()), Error)
+    assert BUDGET_CUTS in old.join(**OLD).text
