@@ -52,7 +52,7 @@ def log_steps(
     size = f"{tokens_per_step:,} {token_unit(task)}"
     fields = {"tokens_per_step": tokens_per_step, "unit": token_unit(task), "can_sample": task.can_sample}
     fields |= {"batch_size": batching.batch_size, "gradient_accumulation": batching.accumulation}
-    warmup = warmup_end(task.shared_settings, record)
+    warmup = warmup_end(task.settings, record)  # `shared_settings` would download the weights
     if record is not None:
         warmup = budget_fraction(warmup, budget.amount, record.budget_cuts) if record.cooldown_from is None else 0.0
     fields["warmup_fraction"] = warmup

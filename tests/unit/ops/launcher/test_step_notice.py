@@ -159,3 +159,10 @@ def test_the_first_notice_states_the_length_of_the_warm_up():
     notice.warmup_fraction = 0.05
     assert notice.poll(BUDGET, "a", {"a": 200}, None)[0].endswith("; the warm-up takes 15 of the 300")
     assert "warm-up" not in notice.poll(Budget(tokens=9000), "a", {"a": 200}, None)[0]
+
+
+def test_the_warm_up_is_planned_without_the_digest_of_the_weights(monkeypatch):
+    task = as_task(SimpleNamespace(tokens_per_batch=100, tokens_per_epoch=2000, settings={"warmup_fraction": 0.1}))
+    monkeypatch.setattr(type(task), "shared_settings", property(lambda _: pytest.fail("it downloads the weights")))
+    log_steps(resolve(section_models()), task, BUDGET, 1, logger := ListLogger())
+    assert logger.records[0][2]["text"].endswith("The warm-up takes 60 of them.")
