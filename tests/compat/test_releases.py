@@ -21,6 +21,7 @@ from isles.ops.cli.main import isles as top_command
 from isles.ops.compose.region import Region
 from isles.ops.settings import section_models
 from isles.proto.auth.key_files import read_allow_list
+from isles.proto.messages import HEADER_BYTES_MAX
 from isles.proto.observability.events import EVENTS
 from support.ports import free_address
 from support.releases import (
@@ -29,6 +30,7 @@ from support.releases import (
     NUM_PRIVATE_STEPS,
     ROLLED_BACK,
     STOPPED_EARLY,
+    UNEQUAL,
     check_out,
     parameter_names,
     train_private_site,
@@ -39,7 +41,8 @@ from support.wait import until
 
 pytestmark = pytest.mark.timeout(400)
 FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = "2d94610", "a192928", "f0f8e32c", "94fe3828", "c59699b6", "2b818bff"
-SEVENTH, EIGHTH = "de1ead89", "77651d4e"
+SEVENTH, EIGHTH, NINTH = "de1ead89", "77651d4e", "1f5edb56"
+RELEASES = FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH
 
 
 def of_releases(*commits):
@@ -74,7 +77,7 @@ def isles(*arguments):
     return result.stdout
 
 
-@of_releases(FIRST, *map(long, (SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH)))  # these import frameworks
+@of_releases(FIRST, *map(long, RELEASES[1:]))  # these import frameworks
 def test_released_names_resolve_and_take_their_arguments(interface):
     assert len(interface["names"]) > 200
     lost = {
@@ -83,7 +86,7 @@ def test_released_names_resolve_and_take_their_arguments(interface):
     assert {name: arguments for name, arguments in lost.items() if arguments} == {}
 
 
-@of_releases(FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH)
+@of_releases(*RELEASES)
 def test_released_commands_take_their_flags(interface):
     for words, flags in interface["flags"].items():
         command = top_command
@@ -93,7 +96,7 @@ def test_released_commands_take_their_flags(interface):
         assert set(flags) - known == set(), words
 
 
-@of_releases(FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH)
+@of_releases(*RELEASES)
 def test_released_settings_and_events_keep_their_fields(interface):
     for section, names in interface["settings"].items():
         assert set(names) <= section_models()[section].model_fields.keys()
@@ -137,6 +140,19 @@ def test_a_stored_run_that_waits_for_rounds_keeps_its_rules(release, tmp_path):
     assert (before.min_rounds, before.may_wait_first) == (12, release == EIGHTH)
     resume(tmp_path / "run")
     assert record() == before
+
+
+@pytest.mark.long
+@of_releases(NINTH)
+def test_a_stored_run_with_a_straggler_keeps_its_rules_and_replays(release, tmp_path):
+    with read_store(tmp_path / UNEQUAL) as store:
+        before = ledger.run_record(store.index)
+        versions = [one for fragment in (0, 1) for one in store.index.versions(fragment, 1, 100, HEADER_BYTES_MAX)]
+    assert (before.keeps_fast_steps, before.bounds_outages) == (True, True)
+    assert any(merged.scale > 1 for one in versions for merged in one.recipe.ingredients)
+    resume(tmp_path / UNEQUAL)
+    with read_store(tmp_path / UNEQUAL) as store:
+        assert ledger.run_record(store.index) == before
 
 
 @pytest.mark.long
@@ -210,11 +226,13 @@ def flat_weights(folder):
         (THIRD, "streamed"),
         (SEVENTH, "classifier"),
         (EIGHTH, "lora"),
+        (NINTH, "classifier"),
         # Other tests in CI resume a run of each of these releases.
         soak(THIRD, "qlora"),
         soak(FOURTH, "classifier"),
         soak(FIFTH, "t5"),
         soak(SIXTH, "classifier"),
+        soak(NINTH, "lora"),
     ],
     indirect=["release"],
 )

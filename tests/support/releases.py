@@ -56,6 +56,7 @@ PUBLIC = {
     "2b818bff": f"{FIRST_MODULES} {SECOND_MODULES} {FOURTH_MODULES}",
     "de1ead89": f"{FIRST_MODULES} {SECOND_MODULES} {FOURTH_MODULES} {SEVENTH_MODULES}",
     "77651d4e": f"{FIRST_MODULES} {SECOND_MODULES} {FOURTH_MODULES} {SEVENTH_MODULES}",
+    "1f5edb56": f"{FIRST_MODULES} {SECOND_MODULES} {FOURTH_MODULES} {SEVENTH_MODULES}",
 }
 EVENT_MODULES = {
     "2d94610": "isles.proto.events",
@@ -66,6 +67,7 @@ EVENT_MODULES = {
     "2b818bff": "isles.proto.observability.events",
     "de1ead89": "isles.proto.observability.events",
     "77651d4e": "isles.proto.observability.events",
+    "1f5edb56": "isles.proto.observability.events",
 }
 
 GPT = "--tokens=6000 --task.corpus=corpus --task.layers=1 --task.width=8 --task.heads=1 --task.context=8"
@@ -77,6 +79,8 @@ STOPPED_EARLY = "stopped-early"
 """The run that ends by itself, because its learning rate is too high for the validation loss to keep falling."""
 ENDED = "ended"
 """The run that `isles finish` ends. A copy of it is in `volumes/`, as Compose keeps a run after NEXT_RUN=second."""
+UNEQUAL = "unequal"
+"""The run with a straggler. It gets five times the rounds, because few have work of both workers."""
 NEXT_RUN = """
 from functools import partial
 from pathlib import Path
@@ -127,6 +131,13 @@ RUNS = {
         "run": f"--after={ENDED} --workers=us=2 --no-evaluator {GPT} --tokens=12000 --sync.num-fragments=2 "
         "--sync.min-rounds=12",
         "lora": f"{REPEATABLE} --lora-rank=2 --epochs=1 --learning-rate=0.003",
+    },
+    "1f5edb56": {
+        UNEQUAL: f"--workers=us=2 --no-evaluator {GPT} --tokens=16000 --sync.num-fragments=2 "
+        "--set=worker.us-1.step_seconds=2",
+        "lora": f"{REPEATABLE} --lora-rank=2 --epochs=1 --learning-rate=0.003",
+        "classifier": f"--workers=us=1 --no-evaluator --model=encoder --data=repeated.csv --epochs=1 --batch-size=4 "
+        f"--learning-rate=0.003 {FIXED} {DETERMINISTIC}",
     },
 }
 """Release -> run folder -> flags of `isles up`."""
@@ -250,7 +261,7 @@ def count_rounds(log):
 def run_half_way(folder, name, flags, environment):
     command = [*ISLES, "up", f"--run-dir={name}", "--keep-tape", "--step-seconds=0.05", *flags.split()]
     log = folder / name / "logs" / "broker.jsonl"
-    num_rounds = count_rounds(log) + NUM_ROUNDS
+    num_rounds = count_rounds(log) + NUM_ROUNDS * (5 if name == UNEQUAL else 1)
     with subprocess.Popen(command, cwd=folder, env=environment) as process:
         try:
             if name == STOPPED_EARLY:
