@@ -30,6 +30,7 @@ def settings_of(record: RunRecord, given: Mapping[str, str], state: RunState | N
     own |= {"learning_rate": rates.pop(), "earlier_learning_rates": ",".join(str(one or "unset") for one in rates)}
     return {
         f"run.{record.budget.unit}": record.budget.amount,
+        **({} if record.cooldown_from is None else {"run.cooldown": True}),
         **described_settings(dict(record) | {"task_settings": record.task_settings | own}),
         **{f"sync.{name}": value for name, value in sync.items() if value is not None},
     }

@@ -84,8 +84,9 @@ def _request_end(endpoint: BrokerEndpoint, source: str, cooldown: float | None) 
     click.echo(f"Run {broker.record.run} has ended. Its workers submit their remaining work and stop.")
     budget = broker.record.budget
     click.echo(
-        f"Any remaining decay of the learning rate is skipped. To add one, use `isles finish {source} --cooldown 10%`. "
+        "Any remaining decay of the learning rate is skipped. "
         f"To train on, use `isles change {source} --{budget.unit} {budget.amount}`. "
+        f"To add only a decay, use `isles finish {source} --cooldown 10%`. "
         "After either, start again the processes that have exited."
     )
     if outdated:

@@ -77,7 +77,7 @@ class StepNotice:
         text = _describe(count.num_steps, progress, len(workers), sizes, self.unit)
         num_warmup = round(self.warmup_fraction * count.num_steps)
         if self._num_announced is None and num_warmup and progress < self.warmup_fraction:
-            text += f"; the warm-up takes {amount(num_warmup)} of the {amount(count.num_steps)}"
+            text += f"; the warm-up takes {num_warmup:,} of the {count.num_steps:,}"
         self._num_announced, self._num_workers_checked = count.num_steps, len(workers)
         self._unchecked = count
         return [text]

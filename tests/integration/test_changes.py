@@ -78,6 +78,7 @@ def test_a_lowered_budget_outlasts_an_unchanged_start_and_a_cooldown_ends_the_ru
     summary = json.loads((small_run.run_dir / "summary.json").read_bytes())
     assert (summary["progress"], summary["tokens_merged"]) == (1, pytest.approx(1.5 * before, rel=0.05))
     assert "with a cooldown" in summary["text"]
+    assert summary["settings"]["run.cooldown"]
     assert small_run.ask("replay", small_run.run_dir)["is_bit_equal"]
 
 
