@@ -7,6 +7,7 @@ one delays nothing else.
 from __future__ import annotations
 
 import json
+import os
 import tempfile
 import threading
 from collections.abc import Callable, Mapping, Sequence
@@ -116,7 +117,9 @@ class WandbSink:
         import wandb
 
         name = wandb.setup().settings.run_name or view.name
-        self._run = wandb.init(id=_unique(view.run, view), name=name, resume="allow", settings=self._settings)
+        # The variable is only a prefix, or the next run would continue the curves of this one.
+        run_id = "-".join(filter(None, (os.environ.get("WANDB_RUN_ID"), _unique(view.run, view))))
+        self._run = wandb.init(id=run_id, name=name, resume="allow", settings=self._settings)
         self._run.define_metric("*", step_metric="tokens")
         return dict(json.loads(self._run.summary.get(CURSOR_KEY, "{}")))
 

@@ -65,3 +65,12 @@ def test_wandb_keeps_the_id_and_gets_the_name_and_the_settings(monkeypatch, vari
     SinkWriter(WandbSink("project", lambda: {"run.seed": 3}), lambda: replace(view_of(1), name="first"), print).close()
     assert [wandb.init.call_args.kwargs[key] for key in ("id", "name")] == ["demo-aa", variable or "first"]
     wandb.init().config.update.assert_called_once_with({"run.seed": 3}, allow_val_change=True)
+
+
+def test_a_chosen_wandb_id_survives_a_restart_and_differs_for_the_next_run(monkeypatch):
+    monkeypatch.setitem(sys.modules, "wandb", wandb := Mock())
+    monkeypatch.setenv("WANDB_RUN_ID", "new")
+    wandb.init.return_value.summary = {}
+    for store in ("aa", "aa", "bb"):
+        WandbSink("project", dict).open(view_of(1, store))
+    assert [call.kwargs["id"] for call in wandb.init.call_args_list] == ["new-demo-aa", "new-demo-aa", "new-demo-bb"]
