@@ -83,8 +83,8 @@ def build(name: str) -> click.Command:
         failed one are skipped. For a ws:// or wss:// address, it checks the proxy, the server, TLS and the upgrade.
 
         With --device it needs no broker: it runs a learner's copies between GPU and host, and verifies every value.
-        It then trains a tiny model with a forked DataLoader, in each precision, in 4 bits, through a kill, and on two
-        ranks if there are two GPUs. That takes a few minutes.
+        It then tries Triton, and trains a tiny model with a forked DataLoader, in each precision, in 4 bits, through a
+        kill, and on two ranks if there are two GPUs. That takes a few minutes.
 
         Exits with 1 if a check fails.
         """

@@ -13,6 +13,7 @@ import torch
 from isles.ops.doctor.findings import Finding
 from isles.ops.doctor.runs import REPORT, check_forked_loader, check_ranks, check_restart
 from isles.workers.learner.settings import Precision
+from isles.workers.trainer.training.compilation import compiler_fault
 
 
 def examine_training(device: torch.device, announce: Callable[[str], None] = lambda _: None) -> list[Finding]:
@@ -29,6 +30,8 @@ def examine_training(device: torch.device, announce: Callable[[str], None] = lam
 
 
 def _checks(folder: Path, device: torch.device) -> Iterator[tuple[str, Callable[[], Finding]]]:
+    if device.type == "cuda" and find_spec("triton"):
+        yield "Triton", partial(_check_triton, device)
     yield "forked loader", partial(check_forked_loader, folder, device)
     if not all(map(find_spec, ("transformers", "peft"))):
         yield "fine-tuning", partial(_missing, "fine-tuning", "hf")
@@ -49,6 +52,13 @@ def _checks(folder: Path, device: torch.device) -> Iterator[tuple[str, Callable[
     yield "restart", partial(check_restart, folder, settings, device)
     if device.type == "cpu" or (device.type == "cuda" and torch.cuda.device_count() > 1):
         yield from ((one, partial(check_ranks, folder, settings, device, one)) for one in ("ddp", "fsdp"))
+
+
+def _check_triton(device: torch.device) -> Finding:
+    if cause := compiler_fault(device):
+        advice = "install gcc and Python's headers (Python.h) for --torch-compile, TRL and some operations of torch"
+        return Finding("Triton", "warning", cause, advice)
+    return Finding("Triton", "ok", "compiled and ran a kernel")
 
 
 def _missing(name: str, extra: str) -> Finding:

@@ -27,16 +27,24 @@ one and many rows, with and without a mask, in several kinds of layer."""
 
 
 def check_compiler(device: torch.device) -> None:
-    """Compile a small function. Raises ConfigError if that fails, as it does without a C++ compiler or Triton."""
+    """Raise ConfigError if nothing can be compiled for the device."""
+    if cause := compiler_fault(device):
+        tools = "Triton, a C compiler" if device.type == "cuda" else "a C++ compiler such as g++"
+        raise ConfigError(
+            f"--torch-compile does not work on {device}: {cause}. Install {tools} and Python's headers, or leave out "
+            "the flag."
+        )
+
+
+def compiler_fault(device: torch.device) -> str:
+    """Compile and run a small function. Return why that fails, or an empty string."""
     try:
         torch.compile(_probe, backend=BACKEND)(torch.ones(8, device=device))
     except Exception as error:
         if is_out_of_memory(error):
             raise
-        needed = "Triton and a C compiler" if device.type == "cuda" else "a C++ compiler such as g++"
-        raise ConfigError(
-            f"--torch-compile does not work on {device}: {_cause(error)}. Install {needed}, or leave out the flag."
-        ) from error
+        return _cause(error) or repr(error)
+    return ""
 
 
 def compile_blocks(model: nn.Module, *, can_checkpoint: bool) -> str:
