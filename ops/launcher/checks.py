@@ -8,6 +8,7 @@ import click
 
 from isles.brokers.settings import BrokerSettings
 from isles.ops.hosts.logins import Logins
+from isles.ops.launcher.demo import is_make_demo
 from isles.ops.launcher.gpus import count_gpus, idle_notice, sharing_warning
 from isles.ops.launcher.host_settings import check_hosts
 from isles.ops.launcher.run_config import all_times
@@ -30,7 +31,7 @@ def check_machine(config: Config, worker_settings: Mapping[str, str]) -> None:
             click.echo("validation: on this machine, without a GPU; for a large model add --no-evaluator", err=True)
     if notice := idle_notice(config):
         click.echo(notice, err=True)
-    if warning := sharing_warning(config, worker_settings):
+    if not is_make_demo(config) and (warning := sharing_warning(config, worker_settings)):
         click.echo(f"warning: {warning}", err=True)
 
 

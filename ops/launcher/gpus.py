@@ -21,7 +21,16 @@ GPU_DRIVER_FILES: Final = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")
 
 
 def count_gpus() -> int:
-    """Count the GPUs that torch sees under CUDA_VISIBLE_DEVICES. This creates no CUDA context."""
+    """Count the GPUs that torch can use under CUDA_VISIBLE_DEVICES. This creates no CUDA context."""
+    if not (count := _count_listed()):
+        return 0
+    import torch
+
+    return count if torch.cuda.is_available() else 0
+
+
+def _count_listed() -> int:
+    """Count the visible GPUs, even if their driver is too old or not ready yet."""
     if os.environ.get(GPU_VARIABLE) in ("", "-1") or not any(Path(name).exists() for name in GPU_DRIVER_FILES):
         return 0
     import torch
@@ -29,11 +38,18 @@ def count_gpus() -> int:
     return torch.cuda.device_count()
 
 
+def _count_for(kind: str) -> int:
+    """Count the GPUs for workers with this kind of device. `cuda` waits for a late driver, and `auto` does not."""
+    if kind == "cuda":
+        return count_gpus() or _count_listed()
+    return count_gpus() if kind == "auto" else 0
+
+
 def visible_gpus() -> list[str]:
     """List this process's GPUs as entries of CUDA_VISIBLE_DEVICES."""
     if GPU_VARIABLE in os.environ:
         return [entry.strip() for entry in os.environ[GPU_VARIABLE].split(",") if entry.strip()]
-    return [str(index) for index in range(count_gpus())]
+    return [str(index) for index in range(_count_for("cuda"))]
 
 
 def num_required(config: Config) -> int:
@@ -45,7 +61,7 @@ def num_required(config: Config) -> int:
 def default_workers(config: Config) -> str:
     """Return `up.workers` for a run that does not set it: as many as have their own GPUs, if it trains on GPUs."""
     kind, _, index = parse_device(config.section("worker", WorkerSettings).device).partition(":")
-    if kind not in ("auto", "cuda") or not (num_gpus := count_gpus()):
+    if not (num_gpus := _count_for(kind)):
         return UpSettings().workers
     count = 1 if index else num_gpus // config.section("up", UpSettings).ranks
     required = min(num_required(config), len(UpSettings().worker_ids))
@@ -56,7 +72,7 @@ def idle_notice(config: Config) -> str:
     """Return a notice if the run trains only on SSH hosts although this machine has GPUs, otherwise an empty string."""
     up = config.section("up", UpSettings)
     kind = parse_device(config.section("worker", WorkerSettings).device).partition(":")[0]
-    if not up.hosts or up.worker_ids or kind not in ("auto", "cuda") or not (num_gpus := count_gpus()):
+    if not up.hosts or up.worker_ids or not (num_gpus := _count_for(kind)):
         return ""
     idle = f"this machine's {num_gpus} GPUs stay idle" if num_gpus > 1 else "this machine's GPU stays idle"
     validation = ", apart from validation" if up.has_evaluator else ""

@@ -56,7 +56,7 @@ def _workers(config: Config, worker_settings: Mapping[str, str]) -> Iterator[tup
         ]
         settings = resolve({"worker": WorkerSettings}, earlier=shared, flags=own).section("worker", WorkerSettings)
         kind, _, index = settings.device.partition(":")
-        if kind in ("auto", "cuda") and int(index or 0) < num_gpus and torch.cuda.is_available():
+        if kind in ("auto", "cuda") and int(index or 0) < num_gpus:
             yield settings, torch.device("cuda", int(index) if index else number * up.ranks % num_gpus)
         elif kind == "mps" and torch.backends.mps.is_available():
             yield settings, torch.device("mps")

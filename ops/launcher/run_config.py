@@ -15,6 +15,7 @@ from isles.ops.admin.reconfigure import (
     record_overrides,
 )
 from isles.ops.hosts.host_list import read_hosts
+from isles.ops.launcher.demo import demo_device, is_make_demo
 from isles.ops.launcher.gpus import default_workers
 from isles.ops.launcher.listen import broker_address
 from isles.ops.launcher.prepare import WORKER_SOURCES, absolute, with_absolute_paths
@@ -129,8 +130,10 @@ def with_default_workers(config: Config) -> Config:
     """Derive the workers from the GPUs, unless the command or the stored run sets them."""
     if "up.workers" in config.stated or (workers := default_workers(config)) == UpSettings().workers:
         return config
-    derived = [Override(key, workers, "the number of GPUs") for key in ("up.workers", "run.learners")]
     models = {name: type(section) for name, section in config.sections.items()}
+    if is_make_demo(config):
+        return resolve(models, flags=[*config.stated.values(), Override("worker.device", demo_device(), "make demo")])
+    derived = [Override(key, workers, "the number of GPUs") for key in ("up.workers", "run.learners")]
     return resolve(models, earlier=derived, flags=config.stated.values())
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import platform
 import subprocess
+from ctypes.util import find_library
 from pathlib import Path
 from typing import Final
 
@@ -17,15 +18,16 @@ from isles.workers.learner.tensors.allocator import drop_expandable_segments
 from isles.workers.learner.tensors.memory import is_out_of_memory
 
 DEVICE_FILES: Final = Path("/dev")
-GPU_FILE_PATTERNS: Final = (("cuda", "nvidia[0-9]*"), ("rocm", "kfd"), ("cuda", "dxg"), ("rocm", "dxg"))
-"""Device files of the NVIDIA, AMD and WSL drivers. They exist whichever build of torch is installed."""
+GPU_FILE_PATTERNS: Final = (("cuda", "nvidia[0-9]*"), ("rocm", "kfd"))
+"""Device files of the NVIDIA and AMD drivers. They exist whichever build of torch is installed."""
+WSL_LIBRARIES: Final = (("cuda", "cuda"), ("rocm", "hsa-runtime64"))
+"""WSL has one device file, `dxg`, for graphics of any vendor, so only these libraries tell which it is."""
 NO_KERNEL_MARKERS: Final = ("no kernel image", "invalid device function")
 """How CUDA and ROCm say that a program was built for other cards."""
 BUSY_MARKER: Final = "busy or unavailable"
 """How CUDA refuses a second process on a GPU that admits one."""
 OLD_DRIVER_MARKER: Final = "too old"
 """How torch says that it needs a newer driver."""
-MODE_QUERY: Final = ("nvidia-smi", "--query-gpu=uuid,compute_mode", "--format=csv,noheader")
 QUERY_SECONDS: Final = 30.0
 """nvidia-smi takes seconds on a machine with many idle GPUs."""
 
@@ -81,14 +83,23 @@ def find_device(name: str) -> torch.device:
 
 def admits_one_process(device: torch.device) -> bool:
     """Ask nvidia-smi whether a GPU is in the compute mode EXCLUSIVE_PROCESS. This creates no CUDA context."""
-    if device.type != "cuda":
-        return False
+    return device.type == "cuda" and _query_gpu(device, "compute_mode") == "Exclusive_Process"
+
+
+def free_gpu_bytes(device: torch.device) -> int:
+    """Return a GPU's free memory, or its size if nvidia-smi cannot tell. This creates no CUDA context."""
+    free = _query_gpu(device, "memory.free").removesuffix(" MiB")
+    return int(free) << 20 if free.isdecimal() else int(torch.cuda.get_device_properties(device).total_memory)
+
+
+def _query_gpu(device: torch.device, field: str) -> str:
+    command = ("nvidia-smi", f"--query-gpu=uuid,{field}", "--format=csv,noheader")
     try:
-        modes = subprocess.check_output(MODE_QUERY, text=True, stderr=subprocess.DEVNULL, timeout=QUERY_SECONDS)
+        rows = subprocess.check_output(command, text=True, stderr=subprocess.DEVNULL, timeout=QUERY_SECONDS)
     except (OSError, subprocess.SubprocessError):
-        return False
+        return ""
     # Its numbers for the GPUs may differ from CUDA's.
-    return f"{torch.cuda.get_device_properties(device).uuid}, Exclusive_Process" in modes
+    return rows.partition(f"{torch.cuda.get_device_properties(device).uuid}, ")[2].partition("\n")[0].strip()
 
 
 def check_kernels(device: torch.device) -> None:
@@ -148,6 +159,8 @@ def _gpu_fault() -> ConfigError | None:
     """Return why torch cannot use a GPU that the machine has, unless the user has hidden it on purpose."""
     is_hidden = os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1")
     drivers = [name for name, pattern in GPU_FILE_PATTERNS if any(DEVICE_FILES.glob(pattern))]
+    if (DEVICE_FILES / "dxg").exists():
+        drivers += [name for name, library in WSL_LIBRARIES if find_library(library)]
     if is_hidden or not drivers or torch.cuda.is_available():
         return None
     failure = f"A GPU is present, but torch {torch.__version__} cannot use it"

@@ -1,11 +1,14 @@
 """The default workers of `isles up` follow the GPUs, whose number is mocked."""
 
+import os
 import sys
+from types import SimpleNamespace
 
 import pytest
 
 from isles.ops.cli import main
 from isles.ops.launcher import gpus
+from isles.ops.launcher.demo import DEMO_VARIABLE
 from isles.ops.launcher.launch import Launch, commands
 from isles.ops.launcher.run_config import merge_with_stored, with_default_workers, with_derived
 from isles.ops.run_dir import RunFolder, State
@@ -123,7 +126,50 @@ def test_torch_counts_the_visible_gpus(tmp_path, monkeypatch):
     monkeypatch.setattr(gpus, "GPU_DRIVER_FILES", [tmp_path])
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1,99")
     monkeypatch.setattr("torch.cuda.device_count", lambda: 2)
+    monkeypatch.setattr("torch.cuda.is_available", lambda: True)
     assert gpus.count_gpus() == 2
+
+
+@pytest.mark.parametrize(("device", "workers"), [("auto", "us=2,eu=2"), ("cuda", "2")])
+def test_unusable_gpus_count_only_for_workers_that_wait_for_them(tmp_path, monkeypatch, device, workers):
+    monkeypatch.setattr(gpus, "GPU_DRIVER_FILES", [tmp_path])
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    monkeypatch.setattr("torch.cuda.device_count", lambda: 2)
+    monkeypatch.setattr("torch.cuda.is_available", lambda: False)
+    config = with_default_workers(resolve(section_models(), flags=[from_assignment(f"worker.device={device}")]))
+    assert config.sections["up"].workers == workers
+    assert not gpus.sharing_warning(config, {})
+    assert gpus.visible_gpus() == ["0", "1"]
+
+
+@pytest.mark.parametrize(
+    ("num_gpus", "mode", "free", "reason"),
+    [
+        (0, "", "", ""),
+        (1, "Default", "3700 MiB", ""),
+        (1, "Default", "[N/A]", ""),
+        (1, "Default", "2500 MiB", "has less than 3.5 GB free"),
+        (2, "Default", "2500 MiB", ""),
+        (1, "Exclusive_Process", "3700 MiB", "admits only one process"),
+        (8, "Exclusive_Process", "3700 MiB", ""),
+    ],
+)
+def test_make_demo_has_four_workers_on_any_machine(up, tmp_path, monkeypatch, num_gpus, mode, free, reason):
+    program = tmp_path / "nvidia-smi"
+    program.write_text(f'#!/bin/sh\ncase "$1" in *mode) echo "GPU-a, {mode}";; *free) echo "GPU-a, {free}";; esac\n')
+    program.chmod(0o700)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.setenv(DEMO_VARIABLE, "1")
+    monkeypatch.setattr("torch.cuda.get_device_properties", lambda _: SimpleNamespace(uuid="a", total_memory=4e9))
+    assert up(num_gpus) == ("us=2,eu=2", 4, reason and f"the demo uses the CPU, because GPU 0 {reason}\n")
+    stored = resolve(section_models(), file=RunFolder(tmp_path / "run").config).sections
+    assert stored["worker"].device == stored["evaluator"].device == ("cpu" if reason else "auto")
+
+
+@pytest.mark.parametrize("line", ["--workers=1", "--ranks=2", "--device=cuda:1"])
+def test_make_demo_yields_to_its_flags_and_to_a_stored_run(up, monkeypatch, line):
+    monkeypatch.setenv(DEMO_VARIABLE, "1")
+    assert up(2, line) == up(2) == ("1", 1, "")
 
 
 @pytest.mark.parametrize(("parallel", "is_offloaded"), [("ddp", False), ("fsdp", True)])

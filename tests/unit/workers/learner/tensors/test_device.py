@@ -34,10 +34,18 @@ def test_a_wrong_index_is_rejected(name, words, current):
 
 
 @pytest.mark.parametrize(
-    ("file", "visible", "warnings"),
-    [("nvidia0", "0", ["gpu.unusable"]), ("dxg", "0", ["gpu.unusable"]), ("nvidia0", "", []), ("null", "0", [])],
+    ("file", "library", "visible", "warnings"),
+    [
+        ("nvidia0", "", "0", ["gpu.unusable"]),
+        ("dxg", "cuda", "0", ["gpu.unusable"]),
+        ("dxg", "hsa-runtime64", "0", ["gpu.unusable"]),
+        ("dxg", "d3d12", "0", []),
+        ("nvidia0", "cuda", "", []),
+        ("null", "cuda", "0", []),
+    ],
 )
-def test_an_unusable_gpu_is_reported_unless_hidden(file, visible, warnings, tmp_path, monkeypatch):
+def test_an_unusable_gpu_is_reported_unless_hidden(file, library, visible, warnings, tmp_path, monkeypatch):
+    monkeypatch.setattr("isles.workers.learner.tensors.device.find_library", lambda name: name == library)
     (tmp_path / file).touch()
     monkeypatch.setattr("isles.workers.learner.tensors.device.DEVICE_FILES", tmp_path)
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
