@@ -1,9 +1,10 @@
-# One command per chore; `make` alone lists them. Needs nothing but Python 3.11 to 3.15 and its venv module.
+# One command per chore; `make` alone lists them. Needs nothing but Python 3.11 to 3.15 with pip or ensurepip.
 #
 #   TORCH_SOURCE   where pip finds a build of torch for the CPU or an older
 #                  driver: the address of a package index, or a folder of
 #                  wheels. Without it pip's own settings decide, and on Linux
 #                  a plain package index brings a download of 3 GB with CUDA 13.
+#                  .venv remembers it, and another value replaces torch.
 #   PYTHON         the interpreter that makes .venv; without it the first
 #                  python3* that is supported
 #   RUN_DIR        run folder of `make demo`
@@ -27,9 +28,13 @@ CANDIDATES := python3 python3.11 python3.12 python3.13 python3.14 python3.15
 PACKAGES := brokers ops outer proto workers
 BENCHMARKS = $(sort $(filter-out %/__init__.py,$(wildcard benchmarks/*.py benchmarks/*/run.py)))
 
+SOURCE_RECORD := $(VENV)/.torch-source
+LAST_SOURCE := $(shell cat $(SOURCE_RECORD) 2>/dev/null)
+SOURCE := $(or $(TORCH_SOURCE),$(LAST_SOURCE))
 # A URL is an index beside the configured one, anything else a folder of wheels. Its build wins either way: pip ranks
 # 2.13.0+cpu and 2.13.0+cu126 above 2.13.0.
-TORCH_FLAGS = $(if $(TORCH_SOURCE),$(if $(findstring ://,$(TORCH_SOURCE)),--extra-index-url,--find-links) "$(TORCH_SOURCE)")
+TORCH_FLAGS = $(if $(SOURCE),$(if $(findstring ://,$(SOURCE)),--extra-index-url,--find-links) "$(SOURCE)")
+ONLY_SOURCE = $(if $(findstring ://,$(SOURCE)),--index-url "$(SOURCE)",--no-index)
 # Only wheels: compiling numpy or pyarrow would take an hour, and then probably fail.
 PIP_INSTALL = $(BIN)/python -m pip install --only-binary :all: --disable-pip-version-check -c constraints.txt $(TORCH_FLAGS)
 
@@ -39,7 +44,7 @@ PARALLEL := -n 4 --dist loadfile --no-loadscope-reorder --durations=30
 # tests/gpu needs a pytest of its own. TEST_FLAGS may select nothing in one of the two, which then exits with 5.
 NONE_SELECTED = $(if $(TEST_FLAGS),[ $$? = 5 ],false)
 
-.PHONY: help install setup demo test long long-cpu long-gpu gpu lint check types docs site soak bench clean
+.PHONY: help install setup demo test long long-cpu long-gpu gpu lint check types docs site soak bench clean switch-torch
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-8s %s\n", $$1, $$2}' Makefile
@@ -52,7 +57,7 @@ setup: $(VENV)/.installed-dev ## make .venv and install everything (TORCH_SOURCE
 	@:
 
 demo: $(VENV)/.installed-train ## train the demo model on this machine in a few minutes
-	@$(BIN)/isles up --run-dir $(RUN_DIR) --dashboard $(UP_FLAGS)
+	@_ISLES_MAKE_DEMO=1 $(BIN)/isles up --run-dir $(RUN_DIR) --dashboard $(UP_FLAGS)
 
 test: setup ## the quick tests, in about five minutes
 	@$(PYTEST) $(PARALLEL) $(TEST_FLAGS)
@@ -120,13 +125,30 @@ $(VENV)/.installed-dev: pyproject.toml constraints.txt | $(VENV)/bin/python
 	@$(PIP_INSTALL) -e '.[bitsandbytes,cluster,dashboard,hf,lightning,opacus,plot,relay,tensorboard,train,trl,wandb,websocket,dev]'
 	@touch $(VENV)/.installed-train $@
 
+ifneq ($(SOURCE),$(LAST_SOURCE))
+$(VENV)/.installed-train $(VENV)/.installed-dev: | switch-torch
+endif
+
+# pip ignores a wrong source, so a dry run tries it before a working torch is replaced. torch's dependencies are
+# reinstalled too, because NVIDIA's packages for CUDA 12 and 13 overwrite each other. The URL may hold a password.
+switch-torch: | $(VENV)/bin/python
+	@set -e; if ! $(BIN)/python scripts/check_platform.py has-build; then \
+	  $(BIN)/python scripts/check_platform.py announce; \
+	  echo "installing torch from TORCH_SOURCE into $(VENV)"; \
+	  [ ! -e $(VENV)/.installed-train ] || $(PIP_INSTALL) $(ONLY_SOURCE) --dry-run --ignore-installed --no-deps torch; \
+	  $(PIP_INSTALL) --force-reinstall torch; \
+	fi
+	@umask 077; printf '%s\n' "$(SOURCE)" >$(SOURCE_RECORD)
+
 $(VENV)/bin/python:
 	@for python in $(if $(PYTHON),"$(PYTHON)",$(CANDIDATES)); do \
 	  command -v "$$python" >/dev/null || continue; \
 	  if reason=$$("$$python" scripts/check_platform.py 2>&1); then \
-	    "$$python" -m venv $(VENV) && exit 0; \
+	    "$$python" -m venv $(VENV) >/dev/null 2>&1 && exit 0; \
+	    "$$python" -m venv --without-pip $(VENV) && "$$python" -m pip --python $(BIN)/python install pip && exit 0; \
 	    rm -rf $(VENV); \
-	    echo "$$python cannot make $(VENV): on Debian and Ubuntu install the package python3-venv and try again" >&2; \
+	    package=$$("$$python" -c 'import sys; print("python3.%d-venv" % sys.version_info[1])'); \
+	    echo "$$python cannot make $(VENV). It needs pip 22.3 or newer, or ensurepip (on Debian and Ubuntu: $$package)." >&2; \
 	    exit 2; \
 	  fi; \
 	  first_reason=$${first_reason:-$$reason}; \

@@ -1,6 +1,7 @@
 """`make` installs only wheels, says what it will download, and stops at once where there are none."""
 
 import importlib.util
+import os
 import platform
 import re
 import shutil
@@ -10,12 +11,29 @@ import sysconfig
 
 import pytest
 
+from isles.ops.hosts import bootstrap
+from isles.ops.launcher.demo import DEMO_VARIABLE
+
 LINUX = {"system": "Linux", "machine": "x86_64", "libc_ver": ("glibc", "2.28"), "python_implementation": "CPython"}
 MAC = {"system": "Darwin", "machine": "arm64", "mac_ver": ("14.0",), "libc_ver": ("", "")}
 
 
 @pytest.fixture
-def check(root, monkeypatch, capsys):
+def nvidia_smi(tmp_path, monkeypatch):
+    """Return a function that describes the GPUs. Until it is called, there are none."""
+
+    def describe(driver, capabilities):
+        cards = f"printf '%s\\n' {capabilities}" if capabilities else "exit 2"
+        program.write_text(f'#!/bin/sh\ncase "$1" in *=driver_version) echo {driver};; *) {cards};; esac\n')
+
+    (program := tmp_path / "nvidia-smi").touch(0o700)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    describe("", "")
+    return describe
+
+
+@pytest.fixture
+def check(root, monkeypatch, capsys, nvidia_smi):
     """Run the check on a described machine without torch. Return its error or its notice."""
     monkeypatch.syspath_prepend(root / "scripts")
     from check_platform import main
@@ -69,10 +87,39 @@ def test_the_first_installation_gives_its_size_and_on_linux_the_cpu_build(check,
     assert ("export TORCH_SOURCE=" in notice) == ("mac_ver" not in machine)
 
 
-def test_a_chosen_build_of_torch_gets_no_advice(check, monkeypatch):
+def test_a_chosen_build_of_torch_gets_no_advice(check, monkeypatch, nvidia_smi):
+    nvidia_smi("535.183.01", "8.0")
     monkeypatch.setenv("TORCH_SOURCE", "wheels")
     assert "torch from wheels" in check()
     assert "CUDA" not in check()
+
+
+@pytest.mark.parametrize(
+    ("driver", "capabilities", "start", "build"),
+    [
+        ("535.183.01", "8.0 9.0", "NVIDIA driver 535 is too old", "cu126"),
+        ("580.65.06", "7.0", "A GPU of compute capability 7.0", "cu126"),
+        ("470.256.02", "", "NVIDIA driver 470 is too old", "cpu"),
+        ("576.88", "12.0", "NVIDIA driver 576 is too old", "cpu"),
+        ("580.65.06", "7.5", "The first installation", "cpu"),
+        ("580.65.06", "6.1 12.0", "The first installation", "cpu"),
+    ],
+)
+def test_an_old_driver_or_card_gets_a_build_that_works(check, nvidia_smi, driver, capabilities, start, build):
+    nvidia_smi(driver, capabilities)
+    text = check().strip()
+    assert text.startswith(start)
+    assert text.endswith(f"export TORCH_SOURCE=https://download.pytorch.org/whl/{build}")
+    assert "PYTHON=" not in text
+    assert ("PYTHON=" in check(python=(3, 15, 0))) == (build == "cu126")
+
+
+def test_make_and_ssh_hosts_agree_on_the_legacy_build(check):
+    import check_platform
+
+    assert check_platform.LEGACY_BUILD.endswith(bootstrap.LEGACY_BACKEND)
+    for name in ("CAPABILITY_MIN", "LEGACY_DRIVER_MIN", "LEGACY_CAPABILITY_MAX"):
+        assert getattr(check_platform, name) == getattr(bootstrap, name)
 
 
 @pytest.fixture
@@ -81,6 +128,7 @@ def make(root, tmp_path, monkeypatch):
         shutil.copy(root / name, tmp_path)
     shutil.copytree(root / "scripts", tmp_path / "scripts")
     monkeypatch.delenv("MAKEFLAGS", raising=False)
+    monkeypatch.delenv("TORCH_SOURCE", raising=False)
     return lambda *words: subprocess.run(["make", *words], cwd=tmp_path, capture_output=True, text=True, check=False)
 
 
@@ -108,3 +156,70 @@ def test_a_workflow_installs_the_extras_of_make_setup(make, root):
     [expected] = extras.findall(make("--dry-run", "setup").stdout)
     workflows = "".join(path.read_text() for path in root.glob(".github/workflows/*.yml"))
     assert set(extras.findall(workflows)) == {expected}
+
+
+def test_the_demo_tells_the_launcher_that_it_is_one(make):
+    assert f"{DEMO_VARIABLE}=1 .venv/bin/isles up" in make("--dry-run", "demo").stdout
+
+
+@pytest.fixture
+def install(make, tmp_path, nvidia_smi):
+    """Run `make install` with a Python without ensurepip, whose pip only prints. Return pip's calls and the errors."""
+    (python := tmp_path / "my python").write_text(f"""#!/bin/sh
+case "$*" in
+  "-m pip"*mistyped*--dry-run*) exit 1 ;;
+  "-m pip"*) [ -z "$NO_PIP" ] && echo "$*" ;;
+  "-m venv --without-pip"*) mkdir -p .venv/bin && cp "$0" .venv/bin/python ;;
+  "-m venv"*) exit 1 ;;
+  *) PYTHONPATH=.venv exec "{sys.executable}" -S "$@" ;;
+esac
+""")
+    python.chmod(0o700)
+
+    def run(*variables):
+        done = make("install", f"PYTHON={python}", *variables)
+        assert bool(done.returncode) == bool(done.stderr)
+        return re.findall(r"(?m)^-m pip (.*)", done.stdout), done.stderr
+
+    return run
+
+
+def test_a_python_without_ensurepip_needs_only_pip(install, tmp_path):
+    assert f"python3.{sys.version_info.minor}-venv" in install("NO_PIP=1")[1]
+    assert not (tmp_path / ".venv").exists()
+    (pip, isles), errors = install()
+    assert (pip, errors) == ("--python .venv/bin/python install pip", "")
+    assert " -e " in isles
+
+
+def test_an_old_driver_stops_make_before_the_download_and_its_advice_works(install, nvidia_smi):
+    nvidia_smi("550.54.15", "8.0")
+    calls, errors = install()
+    assert calls == ["--python .venv/bin/python install pip"]
+    calls, errors = install(re.search(r"export (.*)", errors)[1])
+    assert not errors
+    assert "/cu126 -e " in calls[-1]
+
+
+def test_only_a_changed_source_that_has_torch_replaces_it(install, tmp_path):
+    install()
+    assert install("TORCH_SOURCE=my wheels")[0][-1].endswith("--find-links my wheels --force-reinstall torch")
+    calls, errors = install("TORCH_SOURCE=mistyped")
+    assert errors
+    assert not calls
+    assert install() == install("TORCH_SOURCE=my wheels") == ([], "")
+    os.utime(tmp_path / ".venv/.installed-train", (1, 1))
+    [upgrade], _ = install()
+    assert "--find-links my wheels -e " in upgrade
+
+
+@pytest.mark.parametrize(
+    ("source", "is_kept"),
+    [("https://example.com/cpu/", True), (".", True), ("https://example.com/cu126", False), ("scripts", False)],
+)
+def test_an_environment_without_a_recorded_source_keeps_the_right_build(install, tmp_path, source, is_kept):
+    install()
+    (tmp_path / ".venv/torch.egg-info").write_text("Name: torch\nVersion: 2.13.0+cpu\n")
+    (tmp_path / "torch-2.13.0+cpu-py3-none-any.whl").touch()
+    calls, errors = install(f"TORCH_SOURCE={source}")
+    assert (not calls, errors) == (is_kept, "")
