@@ -135,7 +135,8 @@ switch-torch: | $(VENV)/bin/python
 	@set -e; if ! $(BIN)/python scripts/check_platform.py has-build; then \
 	  $(BIN)/python scripts/check_platform.py announce; \
 	  echo "installing torch from TORCH_SOURCE into $(VENV)"; \
-	  [ ! -e $(VENV)/.installed-train ] || $(PIP_INSTALL) $(ONLY_SOURCE) --dry-run --ignore-installed --no-deps torch; \
+	  [ ! -e $(VENV)/.installed-train ] || $(PIP_INSTALL) $(ONLY_SOURCE) --dry-run --ignore-installed --no-deps torch || \
+	    { echo "pip cannot get the torch of constraints.txt from TORCH_SOURCE. Correct or unset it." >&2; exit 2; }; \
 	  $(PIP_INSTALL) --force-reinstall torch; \
 	fi
 	@umask 077; printf '%s\n' "$(SOURCE)" >$(SOURCE_RECORD)
