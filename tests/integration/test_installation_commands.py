@@ -145,8 +145,8 @@ JOBS = {
     "pip install torch==2.13.0 --index-url https://download.pytorch.org/whl/cu126": older_driver,
     f"{PINNED} -e '.[hf]'": fine_tune,
     f"{PINNED} '.[bitsandbytes]'": four_bits,
-    f"{PINNED} '.[trl]'": trl,
-    f"{PINNED} '.[opacus]'": opacus,
+    "pip install '.[trl]'": trl,
+    "pip install '.[opacus]'": opacus,
     f"{PINNED} '.[dashboard]'": dashboard,
     f"{PINNED} '.[tensorboard,wandb]'": exporters,
     f"{PINNED} '.[cluster]'": cluster,
@@ -172,6 +172,21 @@ def test_a_command_installs_what_the_job_of_its_page_needs(tmp_path, request, co
         JOBS[command](clone)
     finally:
         shutil.rmtree(clone.folder / ".venv", ignore_errors=True)  # up to 6 GB each
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(1800)
+def test_a_callbacks_command_keeps_an_older_torch_and_its_torchvision(tmp_path, request):
+    clone = Clone(tmp_path / "isles", request)
+    [command] = [command for command, job in JOBS.items() if job is trl]
+    try:
+        venv.create(clone.folder / ".venv", symlinks=True, with_pip=True)
+        clone.run("pip install torch==2.11.0 torchvision==0.26.0")
+        clone.run(command)
+        assert clone.run("python -c 'import torch, torchvision; print(torch.__version__)'").startswith("2.11.0")
+        trl(clone)
+    finally:
+        shutil.rmtree(clone.folder / ".venv", ignore_errors=True)
 
 
 @pytest.mark.soak
