@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import platform
 import subprocess
-from ctypes.util import find_library
 from pathlib import Path
 from typing import Final
 
@@ -20,7 +19,11 @@ from isles.workers.learner.tensors.memory import is_out_of_memory
 DEVICE_FILES: Final = Path("/dev")
 GPU_FILE_PATTERNS: Final = (("cuda", "nvidia[0-9]*"), ("rocm", "kfd"))
 """Device files of the NVIDIA and AMD drivers. They exist whichever build of torch is installed."""
-WSL_LIBRARIES: Final = (("cuda", "cuda"), ("rocm", "hsa-runtime64"))
+WSL_LIBRARIES: Final = (
+    ("cuda", "usr/lib/wsl/lib/libcuda.so*"),
+    ("cuda", "usr/lib/*/libcuda.so*"),  # in a container
+    ("rocm", "opt/rocm*/lib/libhsa-runtime64.so*"),
+)
 """WSL has one device file, `dxg`, for graphics of any vendor, so only these libraries tell which it is."""
 NO_KERNEL_MARKERS: Final = ("no kernel image", "invalid device function")
 """How CUDA and ROCm say that a program was built for other cards."""
@@ -160,7 +163,7 @@ def _gpu_fault() -> ConfigError | None:
     is_hidden = os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1")
     drivers = [name for name, pattern in GPU_FILE_PATTERNS if any(DEVICE_FILES.glob(pattern))]
     if (DEVICE_FILES / "dxg").exists():
-        drivers += [name for name, library in WSL_LIBRARIES if find_library(library)]
+        drivers += [name for name, pattern in WSL_LIBRARIES if any(DEVICE_FILES.parent.glob(pattern))]
     if is_hidden or not drivers or torch.cuda.is_available():
         return None
     failure = f"A GPU is present, but torch {torch.__version__} cannot use it"

@@ -37,17 +37,18 @@ def test_a_wrong_index_is_rejected(name, words, current):
     ("file", "library", "visible", "warnings"),
     [
         ("nvidia0", "", "0", ["gpu.unusable"]),
-        ("dxg", "cuda", "0", ["gpu.unusable"]),
-        ("dxg", "hsa-runtime64", "0", ["gpu.unusable"]),
-        ("dxg", "d3d12", "0", []),
-        ("nvidia0", "cuda", "", []),
-        ("null", "cuda", "0", []),
+        ("dxg", "usr/lib/wsl/lib/libcuda.so.1", "0", ["gpu.unusable"]),
+        ("dxg", "opt/rocm/lib/libhsa-runtime64.so.1", "0", ["gpu.unusable"]),
+        ("dxg", "usr/lib/wsl/lib/libd3d12.so", "0", []),
+        ("nvidia0", "", "", []),
+        ("null", "usr/lib/wsl/lib/libcuda.so.1", "0", []),
     ],
 )
 def test_an_unusable_gpu_is_reported_unless_hidden(file, library, visible, warnings, tmp_path, monkeypatch):
-    monkeypatch.setattr("isles.workers.learner.tensors.device.find_library", lambda name: name == library)
-    (tmp_path / file).touch()
-    monkeypatch.setattr("isles.workers.learner.tensors.device.DEVICE_FILES", tmp_path)
+    for path in (tmp_path / "dev" / file, tmp_path / library):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.touch()
+    monkeypatch.setattr("isles.workers.learner.tensors.device.DEVICE_FILES", tmp_path / "dev")
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
     logger = ListLogger()
