@@ -100,9 +100,16 @@ def test_local_embeddings_and_adapters_may_differ(join):
 def test_other_rows_are_warned_of_once(join):
     assert join(net(), ROWS) == []
     [text] = join(net(), ROWS[::-1])
-    assert "in: field ids. The likely cause is a split or shuffle without a seed" in text
-    assert "length" in join(net(), ROWS[:-1])[0]
+    assert all(part in text for part in ("in: field ids. ", "max_length", "seed any split"))
+    [text] = join(net(), ROWS[:-1])
+    assert "in: length" in text
+    assert "split" not in text
     assert join(net(), [{"ids": torch.tensor(row["ids"]), "of_a_later_release": 1} for row in ROWS]) == []
+
+
+def test_the_fields_that_agree_are_named(join):
+    join(net(), [row | {"mask": 0} for row in ROWS])
+    assert "in: field mask. It agrees in: field ids." in join(net(), [row | {"mask": 1} for row in ROWS])[0]
 
 
 def test_another_corpus_digest_is_warned_of(join):

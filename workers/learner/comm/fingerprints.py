@@ -53,11 +53,16 @@ def check_fingerprints(record: RunRecord, own: Mapping[str, str]) -> None:
 def warn_of_other_data(first: Mapping[str, str], own: Mapping[str, str], log: Logger) -> None:
     """Warn if two descriptions of the training data differ in a part that both have."""
     if parts := [part for part, value in own.items() if first.get(part, value) != value]:
-        text = (
-            f"This learner's training data differs from that of the run's first learner in: {', '.join(parts)}. The "
-            "likely cause is a split or shuffle without a seed, with which learners train on each other's validation "
-            "rows. Seed it, or pass private_data=True if each learner has its own data."
-        )
+        text = f"This learner's training data differs from that of the run's first learner in: {', '.join(parts)}. "
+        if "length" in parts or "corpus_digest" in parts:
+            text += "Give every learner the same files, filters, max_length and packing."
+        else:
+            if equal := sorted((own.keys() & first.keys()) - {"length", *parts}):
+                text += f"It agrees in: {', '.join(equal)}. "
+            text += (
+                "If the rows are the same, compare max_length, the loss mask, and the chat template with its date. "
+                "Otherwise seed any split or shuffle, or learners train on each other's validation rows."
+            )
         log.warning("data.differs", text=text)
 
 
