@@ -67,6 +67,8 @@ FINISH_PROTOCOL: Final = (3, 7)
 """The first protocol version in which an operator can end a run."""
 CUT_PROTOCOL: Final = (3, 9)
 """The first protocol version in which the budget can be lowered."""
+SKETCH_PROTOCOL: Final = (3, 9)
+"""The first protocol whose brokers keep `RunRecord.frozen_sketches`."""
 REPLACED_STORES_MAX: Final = 1024
 """Earlier runs that a store names. A machine that has missed more must empty its checkpoint folder."""
 PACE_SECONDS_MAX: Final = 86_400.0

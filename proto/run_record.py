@@ -641,9 +641,11 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
     None in a run from before 0.7.0, whose patience counts validations.
     """
     fingerprints: Fingerprints = {}
-    """The first learner's LoRA scale and token IDs, as far as it could see them."""
+    """The first learner's LoRA scale and token IDs, where it could see them, and a script's `Hello.fingerprints`."""
     budget_cuts: BudgetCuts = ()
     """The lowerings of the budget, oldest first. A new one drops those that no longer shape the schedule."""
+    frozen_sketches: Annotated[str, StringConstraints(max_length=MANIFEST_CHARACTERS_MAX)] = ""
+    """Identifies the frozen tensors in any floating-point type. Without it, they must be bit-equal."""
 
     @model_validator(mode="after")
     def _mark_automatic(self) -> Self:

@@ -17,7 +17,7 @@ CLASSES = {
     "names of metrics, which the site's code chooses": "LearnerReport.metrics Report.metrics",
     "the definition of the run, from the site that starts it": """
         RunRecord.corpus_digest RunRecord.fingerprints RunRecord.labels RunRecord.manifest RunRecord.run RunRecord.task
-        RunRecord.task_settings""",
+        RunRecord.task_settings RunRecord.frozen_sketches""",
     "keys, tokens and digests": """
         AskStatus.store_id Hello.manifest_digest Hello.rejoin Hello.store Proof.public RelayBeat.keys_digest""",
     "maps of numbers": "Contribution.cursor Leave.untrained Report.versions Shards.returned",

@@ -30,7 +30,7 @@ from isles.proto.errors import (
     UnreachableError,
 )
 from isles.proto.local_tensors import recorded_patterns
-from isles.proto.manifest import Manifest
+from isles.proto.manifest import FLOAT_DTYPES, Manifest, TensorSpec
 from isles.proto.messages import (
     COUNT_MAX,
     AskStatus,
@@ -66,6 +66,7 @@ from isles.workers.learner.comm.run_record import LEAVE_SECONDS, SLICE_SECONDS
 from isles.workers.learner.comm.thread import LOST_SECONDS
 from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.inspection import ModelTensors, describe
+from isles.workers.learner.tensors.sketches import matched_specs
 
 RUN_POLL_SECONDS: Final = 2.0
 """Poll interval while waiting for a run to start, in case the notification is lost."""
@@ -201,7 +202,7 @@ class Joiner:
         self._check_machine(manifest, new_run.sync)
         if not check_new_run(new_run, manifest, self._ask, self._log):
             return ""
-        count = len(manifest.fragments)
+        new_run, count = new_run.with_sketches(self._tensors, manifest), len(manifest.fragments)
         self._progress = JoinProgress("uploading the parameters", count, traffic, self._clock, self._progress_log)
         try:
             return offer_first_version(self._flatten(self._tensors, manifest), new_run.record(manifest), self._ask)
@@ -223,12 +224,9 @@ class Joiner:
         tensors, manifest = self._tensors, Manifest.from_text(record.manifest)
         if manifest.mismatch(tensors.specs, tensors.aliases):  # the run may be stored with wrapper prefixes
             tensors = self._describe(tensors.model, manifest.names)
-        if difference := manifest.mismatch(tensors.specs, tensors.aliases):
-            advice = (
-                "Build it from the run's task and task settings."
-                if record.task
-                else "Give every learner the same model."
-            )
+        specs = matched_specs(tensors.specs, tensors.read_frozen, manifest, record.frozen_sketches)
+        if difference := manifest.mismatch(specs, tensors.aliases):
+            advice = _mismatch_advice(record, manifest, specs)
             raise ManifestMismatchError(f"This worker's model does not match run {record.run}: {difference}. {advice}")
         check_fingerprints(record, self._fingerprints)
         self._check_machine(manifest, record.sync)
@@ -311,6 +309,20 @@ class Joiner:
                 if is_wanted(event):
                     return event
         return None
+
+
+def _mismatch_advice(record: RunRecord, manifest: Manifest, specs: list[TensorSpec]) -> str:
+    """Return the remedy for the first tensor that differs."""
+    if record.task:
+        return "Build it from the run's task and task settings."
+    own = {spec.name: spec for spec in specs}
+    theirs = next((spec for spec in manifest.tensors if own.get(spec.name, spec) != spec), None)
+    types = {theirs.dtype, own[theirs.name].dtype} if theirs else set()
+    if theirs and theirs.role == "frozen" and not types <= FLOAT_DTYPES:
+        return "Give every learner the same model. Quantise it alike everywhere, or load one quantised checkpoint."
+    if theirs and len(types) > 1:
+        return f"Use {theirs.dtype} for it here too. Only frozen weights may differ in type, in runs since 0.10.0."
+    return "Give every learner the same model."
 
 
 def _is_start(event: ClientEvent) -> bool:

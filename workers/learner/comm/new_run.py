@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
 from isles.proto.automatic import (
@@ -27,6 +27,7 @@ from isles.proto.messages import (
     PACING_PROTOCOL,
     SCALING_PROTOCOL,
     SITES_PROTOCOL,
+    SKETCH_PROTOCOL,
 )
 from isles.proto.run_record import (
     ABSOLUTE_BUFFERS,
@@ -56,6 +57,7 @@ from isles.workers.learner.task_names import BUILT_IN_TASKS
 
 if TYPE_CHECKING:
     from isles.workers.learner.tensors.inspection import ModelTensors
+from isles.workers.learner.tensors.sketches import frozen_sketches
 
 BOUNDED_PROTOCOL: Final = (3, 2)
 """The first protocol whose brokers can store `sync.bounded_influence`. Older ones drop the INIT."""
@@ -82,6 +84,13 @@ class NewRun:
     labels: str = ""
     stretch_tokens: int = 0
     fingerprints: dict[str, str] = field(default_factory=dict)
+    frozen_sketches: str = ""
+
+    def with_sketches(self, tensors: ModelTensors, manifest: Manifest) -> NewRun:
+        """Admit the frozen weights in other types too. The built-in tasks load them in one type everywhere."""
+        if self.task in BUILT_IN_TASKS or self.broker_protocol < SKETCH_PROTOCOL:
+            return self
+        return replace(self, frozen_sketches=frozen_sketches(manifest, tensors.read_frozen))
 
     def manifest(self, tensors: ModelTensors) -> Manifest:
         """Split a model into fragments. Raises ManifestError if an explicit count is impossible."""
@@ -156,6 +165,7 @@ class NewRun:
             stretch_tokens=self.stretch_tokens,
             labels="" if self.task in BUILT_IN_TASKS else self.labels,
             fingerprints=self.fingerprints,
+            frozen_sketches=self.frozen_sketches,
             has_random_validation=bool(self.task) and self.task not in BUILT_IN_TASKS,
             features=without_fixed(used, self.sync.model_fields_set, is_deterministic=self.sync.is_deterministic),
         ).with_sync(self.sync.model_copy(update={"num_fragments": count}))

@@ -58,6 +58,7 @@ class RankGroup:
             parameters={},
             buffers={},
             model=model,
+            read_frozen=self._read_frozen,
             local_specs=tuple(spec for name, spec in layout.specs.items() if name in layout.local),
             local_aliases={alias: owner for alias, owner in layout.aliases.items() if owner in layout.local},
         )
@@ -104,6 +105,10 @@ class RankGroup:
     def _with_whole_digest(self, spec: TensorSpec) -> TensorSpec:
         if spec.role != "frozen" or spec.name in self.layout.replicated:
             return spec
+        return replace(spec, values_digest=values_digest(self._read_frozen(spec.name)))
+
+    def _read_frozen(self, name: str) -> torch.Tensor:
+        spec = self.layout.specs[name]
         whole = torch.empty(spec.shape, dtype=dtype_named(spec.dtype), device=HOST)
         self.calls.run(self.rank.read, "frozen", [spec.name], spec.dtype, wholes={spec.name: whole})
-        return replace(spec, values_digest=values_digest(whole))
+        return whole

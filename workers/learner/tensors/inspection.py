@@ -38,6 +38,7 @@ from isles.proto.manifest import (
 from isles.workers.learner.tensors.dtensors import is_dtensor, local
 from isles.workers.learner.tensors.local_tensors import check_ties, is_local
 from isles.workers.learner.tensors.names import CHECKPOINT_WRAPPER, named_tensors, renamer
+from isles.workers.learner.tensors.sketches import Read, matched_specs
 
 HASH_THREADS: Final = 8
 """Threads that hash frozen tensors. Each handles 0.5 to 2 GB/s, and a frozen model may have tens of GB."""
@@ -96,6 +97,7 @@ class ModelTensors:
     buffers: Mapping[str, BufferSlot]
     """Owner's name -> persistent buffer, merged or not."""
     model: nn.Module
+    read_frozen: Read
     local_specs: tuple[TensorSpec, ...] = ()
     """The tensors that `local_tensors` matches. `specs` and `aliases` omit them, so that no manifest has them."""
     local_aliases: Mapping[str, str] = field(default_factory=dict)
@@ -148,20 +150,22 @@ def describe(
         parameters={name: parameter for name, parameter in parameters.items() if name not in kept},
         buffers=buffers,
         model=model,
+        read_frozen=named.__getitem__,
         local_specs=tuple(spec for spec in specs if spec.name in kept),
         local_aliases={alias: owner for alias, owner in aliases.items() if alias in kept},
         local_parameters={name: named[name] for name in sorted(kept & named.keys() - aliases.keys())},
     )
 
 
-def check_frozen(model: nn.Module, manifest: Manifest) -> None:
+def check_frozen(model: nn.Module, manifest: Manifest, sketches: str = "") -> None:
     """Compare the frozen tensors' digests with the run's. Versions omit them, so nothing else detects a mismatch.
 
     Raises ManifestMismatchError, naming the tensor.
     """
     frozen = {spec.name: spec.values_digest for spec in manifest.tensors if spec.role == "frozen"}
     own = {name: one for name, one in named_tensors(model, manifest.names).items() if name in frozen}
-    digests = _digests(own)
+    specs = [replace(_spec(name, own[name], "frozen"), values_digest=digest) for name, digest in _digests(own).items()]
+    digests = {spec.name: spec.values_digest for spec in matched_specs(specs, own.__getitem__, manifest, sketches)}
     for name, digest in frozen.items():
         if digests.get(name) != digest:
             raise ManifestMismatchError(

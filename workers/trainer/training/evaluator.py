@@ -178,7 +178,7 @@ class Evaluator:
         should_stop: Callable[[], bool],
     ) -> None:
         """Set up the loop. Raises ManifestMismatchError if the model's frozen values differ from the run's."""
-        check_frozen(model, Manifest.from_text(record.manifest))
+        check_frozen(model, Manifest.from_text(record.manifest), record.frozen_sketches)
         self._connection = connection
         self._record = record
         self._task = task = as_task(task)

@@ -88,6 +88,7 @@ def start_run(
 
     if not check_new_run(new_run, manifest, ask, log):
         raise RefusedError(f"Another process has just started a run at {address}. These weights were not used.")
+    new_run = new_run.with_sketches(tensors, manifest)
     if fault := offer_first_version(FlatModel(tensors, manifest), new_run.record(manifest), ask):
         raise RefusedError(f"The broker at {address} rejected INIT: {fault}")
     connection.start()

@@ -1,0 +1,96 @@
+"""Recognise one checkpoint's frozen weights in fp32, bf16 and fp16. Runs store the sketches, so their form is fixed.
+
+Rounding to bf16 and then to fp16 makes most copies bit-equal, so a digest decides. The exception is an fp32 checkpoint
+that was loaded in fp16, and is thus rounded twice. There, sums with random signs estimate the distance of the copies.
+"""
+
+from __future__ import annotations
+
+import base64
+import math
+import struct
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from itertools import count
+from typing import Any, Final
+
+import numpy as np
+import torch
+
+from isles.proto.digests import digest_of
+from isles.proto.manifest import Manifest, TensorSpec
+from isles.proto.run_record import MANIFEST_CHARACTERS_MAX
+from isles.proto.runtime.cores import available_cores
+
+DTYPES: Final = frozenset({"float32", "bfloat16", "float16"})
+NUM_SUMS: Final = 16
+SKETCH: Final = struct.Struct(f"<8s??{1 + NUM_SUMS}f")
+"""The digest, whether bf16 and fp16 hold the values exactly, their norm, and the sums."""
+DISTANCE_MAX: Final = 2**-7
+"""As a share of the norm: twice bf16's largest rounding error, since the sums give only an estimate."""
+FP16_NORMAL_MIN: Final = 2**-14
+"""Below this, the rounding error of fp16 no longer shrinks with the value."""
+CHUNK_VALUES: Final = 1 << 18
+
+Read = Callable[[str], torch.Tensor]
+"""Returns the whole frozen tensor of a name."""
+
+
+def frozen_sketches(manifest: Manifest, read: Read) -> str:
+    """Return the value of `RunRecord.frozen_sketches`. It is empty if the manifest leaves no room in a message."""
+    specs = list(filter(_has_sketch, manifest.tensors))
+    if len(manifest.to_text()) + 2 * SKETCH.size * len(specs) > MANIFEST_CHARACTERS_MAX:
+        return ""
+    return base64.b64encode(b"".join(_sketch(read(spec.name)) for spec in specs)).decode()
+
+
+def matched_specs(specs: Sequence[TensorSpec], read: Read, manifest: Manifest, sketches: str) -> list[TensorSpec]:
+    """Return `specs`, with the manifest's in place of those whose frozen values differ only by their rounding."""
+    found = {spec.name: spec for spec in specs}
+    recorded = SKETCH.iter_unpack(base64.b64decode(sketches))
+    for theirs, sketch in zip(filter(_has_sketch, manifest.tensors), recorded, strict=False):
+        own = found.get(theirs.name, theirs)
+        if own != theirs and _has_sketch(own) and own.shape == theirs.shape:
+            if not _is_copy(SKETCH.unpack(_sketch(read(own.name))), sketch, own.num_values):
+                found[own.name] = replace(theirs, values_digest="")  # so that the error blames the values
+                break
+            found[own.name] = theirs
+    return list(found.values())
+
+
+def _has_sketch(spec: TensorSpec) -> bool:
+    return spec.role == "frozen" and spec.dtype in DTYPES
+
+
+def _is_copy(one: tuple[Any, ...], other: tuple[Any, ...], num_values: int) -> bool:
+    digests, in_bf16, in_fp16, norms, *sums = zip(one, other, strict=True)
+    floor = FP16_NORMAL_MIN * math.sqrt(num_values)
+    is_near = math.hypot(*(a - b for a, b in sums)) <= DISTANCE_MAX * max(floor, *norms)
+    num_rounded_twice = sum(fp16 and not bf16 for bf16, fp16 in zip(in_bf16, in_fp16, strict=True))
+    is_digest_useless = num_rounded_twice == 1 or max(norms) < floor
+    return bool(is_near and any(in_bf16 + in_fp16) and (digests[0] == digests[1] or is_digest_useless))
+
+
+def _sketch(tensor: torch.Tensor) -> bytes:
+    chunks = torch.split(tensor.detach().cpu().reshape(-1), CHUNK_VALUES)
+    with ThreadPoolExecutor(max(1, available_cores() // torch.get_num_threads()), "sketch") as threads:
+        digests, in_bf16, in_fp16, norms, sums = zip(*threads.map(_sketch_chunk, chunks, count()), strict=True)
+    digest = bytes.fromhex(digest_of("".join(digests).encode()))
+    return SKETCH.pack(digest, all(in_bf16), all(in_fp16), math.hypot(*norms), *sum(sums))
+
+
+def _sketch_chunk(chunk: torch.Tensor, number: int) -> tuple[str, bool, bool, float, Any]:
+    values = torch.nn.functional.pad(chunk.float(), (0, -len(chunk) % 64))
+    coarse = values.bfloat16().float()
+    words = np.random.PCG64(number).random_raw(len(values) // 64)  # numpy never changes this stream
+    signs = torch.from_numpy(np.unpackbits(words.astype("<u8").view(np.uint8))).float().mul_(2).sub_(1)
+    limit = torch.finfo(torch.float16).max
+    signed = values.nan_to_num(0, 0, 0).clamp_(-limit, limit).mul_(signs)  # an overflow in fp16 is thus far off
+    return (
+        digest_of(coarse.half().view(torch.uint8).numpy().data),
+        torch.equal(values, coarse),
+        torch.equal(values, values.half().float()),
+        float(signed.norm()),
+        signed.view(NUM_SUMS, -1).sum(1).numpy(),
+    )
