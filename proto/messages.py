@@ -956,6 +956,8 @@ class Hello(Message):
     """Features for which `features` has no room. Before protocol 3.5, brokers ignore and relays drop them."""
     is_id_request: bool = False
     """The worker only wants an ID. It leaves at once and joins later, so this visit is logged at the debug level."""
+    fingerprints: Fingerprints = {}
+    """The worker's learning rate, schedule, RoPE and chat template, as numbers and digests."""
 
     def with_capabilities(self) -> Self:
         """Fill in this release's protocol version and features, unless set. The defaults describe a 3.0 client."""

@@ -25,6 +25,7 @@ from isles.proto.ids import NAME_LENGTH_MAX, ContributionId
 from isles.proto.messages import Straggler, SyncCosts, Timing, VersionInfo, WarningInfo
 from isles.proto.observability.alert import Alert
 from isles.proto.run_record import RunRecord, SyncSettings
+from isles.proto.script_differences import differing, script_alert
 from isles.proto.transport.link_state import closed_ports_alert
 
 ALONE_CYCLES: Final = 10
@@ -84,6 +85,9 @@ class Alerts:
     """Learner -> its last expired contribution and the number of consecutive expiries."""
     _batches: dict[str, int | None] = field(default_factory=dict)
     """Live learner -> the checksum of its first batches."""
+    _scripts: dict[str, Mapping[str, str]] = field(default_factory=dict)
+    """Learner -> the fingerprints in its last HELLO."""
+    _script_alerts: dict[str, Alert | None] = field(default_factory=dict)
 
     _unsaved: set[int] = field(default_factory=set)
     """Fragments whose last checkpoint could not be stored."""
@@ -319,6 +323,27 @@ class Alerts:
         self._batches[learner] = checksum
         return self._check_batches(unix)
 
+    def record_script(self, learner: str, own: Mapping[str, str], record: RunRecord | None) -> list[Log]:
+        """Record the fingerprints in a learner's HELLO, and log how they differ from the run's."""
+        if record is None or self._scripts.get(learner) == own:
+            return []
+        self._scripts[learner] = own
+        self._active.pop(("script.differs", learner), None)
+        self._script_alerts[learner] = alert = script_alert(record, learner, own)
+        return [log("warning", "script.differs", learner=learner, text=alert.text)] if alert else []
+
+    def _check_scripts(self, live: Collection[str], unix: float) -> None:
+        """Show those alerts only while live learners disagree. If all have changed alike, that was meant."""
+        alerts = {learner: alert for learner, alert in self._script_alerts.items() if alert}
+        scripts = [own for learner, own in self._scripts.items() if learner in live] if alerts else []
+        merged = {key: value for own in scripts for key, value in own.items()}
+        is_mixed = any(differing(merged, own) for own in scripts if own != merged)
+        for learner, alert in alerts.items():
+            if is_mixed and learner in live:
+                self._begin("script.differs", learner, alert, unix)
+            else:
+                self._active.pop(("script.differs", learner), None)
+
     def _check_batches(self, unix: float) -> list[Log]:
         counts = Counter(checksum for checksum in self._batches.values() if checksum is not None)
         copies = sorted(name for name, checksum in self._batches.items() if checksum and counts[checksum] > 1)
@@ -353,6 +378,7 @@ class Alerts:
             # The learner's departure has already been logged.
             del self._expired[learner]
             self._active.pop(("learner.outdated", learner), None)
+        self._check_scripts(live, unix)
         departed = self._batches.keys() - set(live)
         for learner in departed:
             del self._batches[learner]

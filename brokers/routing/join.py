@@ -163,6 +163,8 @@ def handle_hello(state: State, arrival: MessageArrived, hello: Hello) -> list[In
         )
     # Clients waiting for the run to start repeat HELLO every few seconds.
     joined = [joined_log(session)] if is_new else []
+    if session.role == "worker":
+        joined += state.alerts.record_script(session.id, hello.fingerprints, state.record)
     started = _join_site(state, hello)
     if is_start:
         state.privacy.join(hello)

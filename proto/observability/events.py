@@ -93,6 +93,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "site.paced": ("site", "text"),
     "site.retired": ("site", "reason"),
     "sites.unweighted": ("text",),
+    "script.differs": ("learner", "text"),
     "data.differs": ("text",),
     "labels.unchecked": ("text",),
     "sites.settings_unused": ("site", "text"),

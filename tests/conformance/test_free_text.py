@@ -20,6 +20,7 @@ CLASSES = {
         RunRecord.task_settings RunRecord.frozen_sketches""",
     "keys, tokens and digests": """
         AskStatus.store_id Hello.manifest_digest Hello.rejoin Hello.store Proof.public RelayBeat.keys_digest""",
+    "numbers and digests, with fixed words": "Hello.fingerprints",
     "maps of numbers": "Contribution.cursor Leave.untrained Report.versions Shards.returned",
     "never sent by a private site's worker": "SavedModel.path Shards.data_sample",
 }

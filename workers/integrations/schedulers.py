@@ -4,15 +4,22 @@ from __future__ import annotations
 
 import copy
 import warnings
+from statistics import fmean
 from typing import Any, Final
 
 from torch import Tensor
+from torch.optim import SGD
 from torch.optim.lr_scheduler import ChainedScheduler, CosineAnnealingWarmRestarts, LRScheduler, ReduceLROnPlateau
 
 from isles.proto.errors import UsageError
+from isles.proto.script_differences import DECAY, WARMUP
 
 SCHEDULED_KEYS: Final = ("lr", "momentum", "betas")
 """The entries of a parameter group that torch's schedulers write."""
+TRACED_RATES_MAX: Final = 200_000
+"""Steps times parameter groups for which a schedule is computed ahead, which takes about a second."""
+DECAY_STEPS_MIN: Final = 40
+"""A shorter decay is too coarse to compare."""
 
 
 class DrivenScheduler:
@@ -45,6 +52,24 @@ class DrivenScheduler:
             for group in scheduler.optimizer.param_groups
         ]
 
+    def fingerprints(self, num_steps: int) -> dict[str, str]:
+        """Describe the schedule of a script of this length, as far as it can be foreseen. Call it before `attach`."""
+        total = num_steps // self._period
+        try:
+            rates = _trace(self._scheduler, min(total, TRACED_RATES_MAX // len(self._groups)))
+        except Exception:  # noqa: BLE001 - a script's own function may raise anything
+            return {}
+        peak = max(rates, default=0.0)
+        if not peak > 0 or rates.index(peak) + 1 == len(rates) < total:
+            return {}
+        warmup = next(step for step, rate in enumerate(rates) if rate >= 0.999 * peak)  # later cycles may round higher
+        found = {WARMUP: f"{warmup} of {total} {'steps' if self._period == 1 else 'intervals'}"}
+        if len(rates) == total >= warmup + DECAY_STEPS_MIN:
+            middle = (warmup + total) // 2
+            first, second = fmean(rates[warmup:middle]) / peak, fmean(rates[middle:]) / peak
+            found[DECAY] = f"{first:.2f} and {second:.2f} of the peak"
+        return found
+
     def attach(self) -> None:
         """Disable the framework's calls of `step`. Call it after the learner has started."""
         # The learner's checkpoint restores a later rate, and many schedulers compute each rate from the last.
@@ -74,6 +99,29 @@ class DrivenScheduler:
     def detach(self) -> None:
         """Give the scheduler back to the framework."""
         self._scheduler.__class__ = self._class
+
+
+def _trace(scheduler: LRScheduler, num_steps: int) -> list[float]:
+    """Return the highest rate at each of the first steps, from a copy of the scheduler."""
+    optimizer = SGD([copy.deepcopy(group | {"params": []}) for group in scheduler.optimizer.param_groups])
+    twin, rates = _copy_for(optimizer, scheduler), []
+    with warnings.catch_warnings(action="ignore"):  # that the optimizer takes no step
+        _restart(twin)
+        for _ in range(num_steps):
+            rates.append(max(float(group["lr"]) for group in optimizer.param_groups))
+            twin.step()
+    return rates
+
+
+def _copy_for(optimizer: SGD, scheduler: LRScheduler) -> LRScheduler:
+    """Copy a scheduler, but not its functions, which may hold the model."""
+    if type(scheduler).__module__ != LRScheduler.__module__:
+        raise TypeError("A script's own scheduler may share any state with its copy.")
+    twin = copy.copy(scheduler)
+    twin.optimizer = optimizer
+    twin.base_lrs = list(map(float, getattr(scheduler, "base_lrs", ())))  # a tensor would be written to
+    vars(twin)["_schedulers"] = [_copy_for(optimizer, part) for part in vars(scheduler).get("_schedulers", ())]
+    return twin
 
 
 def _set_groups(scheduler: LRScheduler, groups: list[dict[str, Any]]) -> None:

@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader
 from isles.proto.budget_cuts import budget_fraction
 from isles.proto.errors import UsageError
 from isles.proto.run_record import PRIVATE_SITES, STREAM_SOURCES, Budget, RunRecord, Scalar
+from isles.proto.script_differences import LENGTH
 from isles.workers.integrations.epoch_sampler import EpochSampler
 from isles.workers.integrations.leased_batches import LeasedBatches
 from isles.workers.integrations.leased_stream import LeasedStream
@@ -61,9 +62,12 @@ class _ScriptLearner(Learner):
     script_examples = 0
     """The examples of the whole script, or 0 if the budget was given."""
 
-    def declare_tokenizer(self, tokenizer: object) -> None:
-        """State the tokenizer before the join, so that its token IDs are compared with the run's."""
-        self._options.tokenizer = tokenizer
+    def declare(self, script: Script) -> None:
+        """State the tokenizer and the schedule before the join, so that they are compared with the run's."""
+        schedule = script.schedulers[0].fingerprints(script.num_steps) if script.schedulers else {}
+        if self.script_examples:
+            schedule[LENGTH] = f"{self.script_examples} examples"
+        self._options.tokenizer, self._options.schedule = script.tokenizer, schedule
 
     def _await_peers(self) -> None:
         """Do nothing: the session calls `await_last_work` between its steps."""
@@ -113,7 +117,7 @@ class FrameworkSession:
         self._process_group = options.get("process_group")
         learner = _ScriptLearner(script.model, script.optimizer, **options)
         learner.script_examples = script.work_in(script.num_steps) if is_derived else 0
-        learner.declare_tokenizer(script.tokenizer)
+        learner.declare(script)
         self.learner: Learner = learner
         learner.start()
         self.is_over = False

@@ -95,6 +95,16 @@ class Collator:
         return torch.utils.data.default_collate(rows)
 
 
+@pytest.mark.filterwarnings("ignore:.*already finished")
+def test_a_script_of_another_length_is_warned(script, make_cluster):
+    cluster, log = make_cluster(), ListLogger()
+    first = script(cluster, log=log).train(steps=4)
+    assert first.learner.record.fingerprints["warm-up"].endswith(" of 4 steps")
+    script(cluster, "eu-0", log=log).train(steps=2)
+    [text] = [fields["text"] for _, event, fields in log.records if event == "script.differs"]
+    assert "its length is 8 examples, not 16 examples" in text
+
+
 def test_other_token_ids_are_refused_and_other_rows_are_warned_of(script, scripts, make_cluster):
     cluster, log, rows = make_cluster(), ListLogger(), scripts.make_rows(50)
     script(cluster, log=log).train(steps=2, collate=Collator("ab"))

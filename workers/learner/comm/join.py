@@ -54,6 +54,7 @@ from isles.proto.run_record import (
     SyncSettings,
 )
 from isles.proto.runtime.clock import Clock
+from isles.proto.script_differences import script_alert
 from isles.proto.sizing import ModelSize
 from isles.workers.learner.checkpoint import origin_of
 from isles.workers.learner.comm.fingerprints import check_fingerprints, model_fingerprints
@@ -170,7 +171,8 @@ class Joiner:
             )
         for _ in range(FIRST_VERSION_TRIES_MAX):
             if welcome.run_record is None and self._new_run is not None:
-                new_run = replace(self._new_run, labels=self._labels, fingerprints=self._fingerprints)
+                of_script = {} if self._new_run.task else self._connection.client.hello.fingerprints
+                new_run = replace(self._new_run, labels=self._labels, fingerprints=self._fingerprints | of_script)
                 fault = self._start_run(replace(new_run, broker_protocol=welcome.protocol))
                 welcome = self._say_hello()
                 if welcome.run_record is None and fault:
@@ -235,6 +237,8 @@ class Joiner:
         update = {"run": record.run, "manifest_digest": manifest.digest}
         self._connection.client.hello = hello.model_copy(update=update)
         self._log.info("broker.joined", address=self._address, run=record.run)
+        if alert := script_alert(record, hello.id, hello.fingerprints):
+            self._log.warning("script.differs", learner=hello.id, text=alert.text)
         if ignored := sorted(hello.stated.keys() & automatic_keys(record.features)):
             text = (
                 f"Run {record.run} synchronises automatically, although this worker sets {', '.join(ignored)}. To fix "

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, SupportsIndex
 
@@ -72,6 +72,8 @@ class Options:
     corpus_digest: str = ""
     tokenizer: object = None
     """Set by a callback whose framework has one."""
+    schedule: Mapping[str, str] = field(default_factory=dict)
+    """Set by a callback: the fingerprints of its script's schedule."""
     planned_steps: StepCount | None = None
     """Set by the built-in trainer, which knows the size of its steps and the flags that change it."""
 

@@ -21,6 +21,7 @@ from isles.workers.learner.comm.join import Joined, Joiner, check_learner_times,
 from isles.workers.learner.comm.join_progress import await_heads
 from isles.workers.learner.comm.learner_id import acquire_identity
 from isles.workers.learner.comm.run_progress import RunProgress, warn_if_ignored
+from isles.workers.learner.comm.script_fingerprints import script_fingerprints
 from isles.workers.learner.comm.thread import CommThread
 from isles.workers.learner.identity import IdentityLock
 from isles.workers.learner.privacy.guard import PrivacyGuard
@@ -114,6 +115,8 @@ class Startup:
         check_patterns(options.local_tensors, tensors.names, has_shared_parameters=is_shared)
         resumes = "" if folder is None else origin_of(folder)[0]
         check_optimizer(options.model, *options.optimizers)
+        found = script_fingerprints(options.model, options.optimizers, options.local_tensors, options.tokenizer)
+        self._hello = self._hello.changed(fingerprints={**found, **options.schedule})
         self._connection = self._connect()
         self._connection.warnings = LinkWarnings("worker", self.log, options.clock.now())
         if folder is not None:
