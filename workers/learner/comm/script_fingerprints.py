@@ -42,7 +42,7 @@ def _rates(optimizers: Sequence[Optimizer], local: set[int]) -> Iterator[float]:
     for optimizer in optimizers:
         for group in optimizer.param_groups:
             unused = None if getattr(optimizer, "state", None) else group.get("lr")
-            rate = group.get("max_lr", group.get("initial_lr", unused))
+            rate: Any = group.get("max_lr", group.get("initial_lr", unused))
             is_number = isinstance(rate, int | float) or (isinstance(rate, Tensor) and rate.numel() == 1)
             if is_number and not local.issuperset(map(id, group["params"])):
                 yield float(rate)
