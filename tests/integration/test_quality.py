@@ -175,7 +175,11 @@ def test_wide_whitening_does_no_harm_to_a_regression_of_low_rank(optimizer):
     from benchmarks.quality.training import train
 
     workload = next(found for found in WORKLOADS if found.name == f"wide-low-rank-{optimizer}-4")
-    wide, narrow = (train(Trial(workload, method, workload.rate, 2), None).loss for method in (ISLES, NARROW))
+    # With SGD, one seed's ratio lies between 1.01 and 1.11, and depends on the processor.
+    wide, narrow = (
+        sum(train(Trial(workload, method, workload.rate, seed), None).loss for seed in (2, 3, 4))
+        for method in (ISLES, NARROW)
+    )
     assert wide < 1.1 * narrow < math.inf
 
 
