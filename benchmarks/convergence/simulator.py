@@ -746,7 +746,7 @@ class Simulator:
             incarnation="ab" * 8,
             is_live=learner.is_live,
             last_seen_unix=0.0,
-            tokens=1,
+            tokens=learner.num_batches * self.task.tokens_per_batch,
             steps=1,
             costs=learner.costs,
             is_straggler=not self.plan.awaits(learner.name),

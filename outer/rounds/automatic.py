@@ -175,8 +175,15 @@ class RoundInputs:
         """The fastest learner's steps in the whole run, or so far if a loop has trained past it."""
         if self.budget.rounds:
             return self.budget.rounds / self.sync.num_fragments * self.sync.interval_steps
-        batch = median_of_known(one.tokens / one.steps for one in self.contributions if one.steps)
-        return max(self.budget.tokens or 0, self.head.tokens_total) / (max(1.0, batch) * self._num_like_fastest)
+        return max(self.budget.tokens or 0, self.head.tokens_total) / (self._batch * self._num_like_fastest)
+
+    @cached_property
+    def _batch(self) -> float:
+        """Median tokens of a step. Learners that missed the round count too, so that the choices do not alternate."""
+        counted = self._active if self._counts_by_speed else ()
+        batches = {one.learner: one.tokens / one.steps for one in self.learners if one.learner in counted and one.steps}
+        batches.update((one.id.learner, one.tokens / one.steps) for one in self.contributions if one.steps)
+        return max(1.0, median_of_known(batches.values()))
 
     @property
     def _counts_by_speed(self) -> bool:
@@ -186,10 +193,16 @@ class RoundInputs:
     @cached_property
     def _num_like_fastest(self) -> float:
         """The learners' summed step rate, as a multiple of the fastest one's."""
-        times = [one.step_seconds for one in self.learners if one.learner in self._active and one.step_seconds]
-        if not self._counts_by_speed or not times or self.sync.has_dynamic_interval:
-            return len(self._active)
-        return len(self._active) - len(times) + sum(min(times) / one for one in times)
+        return math.fsum(self._step_rates.get(name, 1.0) for name in self._active)
+
+    @cached_property
+    def _step_rates(self) -> dict[str, float]:
+        """Each learner's step rate over the fastest one's. A learner without an entry counts as 1."""
+        timed = [one for one in self.learners if one.learner in self._active and one.step_seconds]
+        if not self._counts_by_speed or not timed or self.sync.has_dynamic_interval:
+            return {}
+        quickest = min(one.step_seconds for one in timed)
+        return {one.learner: quickest / one.step_seconds for one in timed}
 
     @property
     def _step_seconds(self) -> float:
@@ -341,7 +354,8 @@ class RoundInputs:
         """Whether this round holds so much of the run that too few others could correct it."""
         if self.waits_first and self.budget.tokens:  # a tenth of the run is near the limit, so count it exactly
             return WHITENING_ROUNDS_MIN * sum(one.tokens for one in self.contributions) > self.budget.tokens
-        mean_steps = self._run_steps * (self._num_like_fastest / len(self._active))
+        rates = [self._step_rates.get(one.id.learner, 1.0) for one in self.contributions]
+        mean_steps = self._run_steps * statistics.fmean(rates or [1.0])
         return WHITENING_ROUNDS_MIN * median_of_known(one.steps for one in self.contributions) > mean_steps
 
     def _would_cost_rounds(self) -> bool:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from isles.outer.rounds.automatic import JITTER_SECONDS
+from isles.outer.rounds.automatic import JITTER_SECONDS, RoundInputs
 from isles.outer.rounds.events import LeaseGranted, Listed, Merge
 from isles.outer.rounds.state_machine import RoundStateMachine
 from isles.proto.automatic import AUTOMATIC, without_fixed
@@ -110,3 +110,20 @@ def test_the_cap_compares_weights_of_one_kind(merge, earlier):
     last, fleet = merge([FAST] * 5, **earlier), (FAST, (0.1, 100))
     assert weights(merge(fleet, last)) == [8000, 4 * 8000]
     assert weights(merge(fleet, last, merge_rule="mean")) == [8000 * 100, 4 * 8000 * 100]
+
+
+@pytest.mark.parametrize(("batches", "tokens"), [(1, 100_000), (8, 800_000)])
+def test_the_choices_are_the_same_in_a_round_that_the_slow_learners_miss(
+    make_learner, make_contribution, make_head, batches, tokens
+):
+    rows = [make_contribution("fast", steps=40, tokens=4000)]
+    learners = [make_learner("fast", steps=40, tokens=4000)]
+    for name in "abcdefg":
+        work = {"steps": 2, "tokens": 200 * batches}
+        rows.append(make_contribution(name, **work))
+        learners.append(make_learner(name, step_seconds=2.0, tokens_per_second=50 * batches, **work))
+    run = SyncSettings(), Budget(tokens=tokens), make_head(9, tokens_total=tokens // 2)
+    full, partial = (RoundInputs(*run, merged, learners, keeps_fast_steps=True) for merged in (rows, rows[:1]))
+    assert full.interval() == partial.interval() == (10, "schedule")
+    assert full.outer_step(40, AUTOMATIC) == partial.outer_step(40, AUTOMATIC)
+    assert partial.outer_step(40, AUTOMATIC).merge_rule == "whitened"
