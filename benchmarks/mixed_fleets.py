@@ -53,6 +53,7 @@ FLEETS: Final = {
     "two generations": Fleet(2, (1.5, 1.5)),
     "one far site": Fleet(2, (1,), round_trip_seconds=1.5),
     "three at a quarter": Fleet(1, (4, 4, 4)),
+    "five at an eighth": Fleet(1, (8,) * 5),
     "five far sites": Fleet(1, (1,) * 5, round_trip_seconds=0.6),
     "one at a fortieth": Fleet(1, (40,)),
 }

@@ -13,7 +13,7 @@ import argparse
 import random
 import statistics
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
@@ -52,6 +52,17 @@ def task_at(rate: float) -> Task:
     return cast("Task", ProblemTask(Problem(network, vectors, piecewise), LearningRateSchedule(rate), "adamw"))
 
 
+def describe(machines: Sequence[Machine]) -> str:
+    """List each worker's step time, with b and its batches, / and its link if it is far, and + if it joins late."""
+    return " ".join(
+        f"{one.step_time:g}"
+        + f"b{one.num_batches}" * (one.num_batches > 1)
+        + f"/{one.link_steps:g}" * (one.link_steps >= FAR_STEPS[0])
+        + "+" * bool(one.joins_at)
+        for one in machines
+    )
+
+
 @dataclass(frozen=True)
 class Case:
     """A fleet and its run. Times are in steps of the first worker, which is the fastest."""
@@ -63,11 +74,7 @@ class Case:
     seed: int = 0
 
     def __str__(self) -> str:
-        workers = [
-            f"{one.step_time:g}" + f"/{one.link_steps:g}" * (one.link_steps >= FAR_STEPS[0]) + "+" * bool(one.joins_at)
-            for one in self.machines
-        ]
-        return f"{self.length}, {self.rate} rate{', outage' * any(self.outer_away)}: {' '.join(workers)}"
+        return f"{self.length}, {self.rate} rate{', outage' * any(self.outer_away)}: {describe(self.machines)}"
 
     def simulator(self, share: float = 1.0) -> Simulator:
         """Prepare a run with this share of the budget."""

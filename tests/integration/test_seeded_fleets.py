@@ -51,3 +51,26 @@ def test_an_outage_takes_about_a_fifth_of_the_budget(fleets):
     simulator.at(999, lambda _: progress.append(simulator.progress))
     simulator.run()
     assert progress == [pytest.approx(0.4, abs=0.03)]
+
+
+@pytest.fixture
+def speed_up(fleets):
+    from benchmarks.quality import fleet_speed_up
+
+    return fleet_speed_up
+
+
+def test_a_slow_majority_speeds_up_a_long_run(fleets, speed_up):
+    study = speed_up.FleetStudy(None, speed_up.Results.load(None, {}), rate_factors=(1.0,))
+    figures = study.measure("gpt", fleets.draw(3015).machines)
+    assert figures.speed_up > 0.8 * figures.summed_speed > 2
+
+
+def test_a_site_that_accumulates_adds_to_a_run_at_a_low_rate(fleets):
+    case = fleets.Case((fleets.Machine(1, 0.5), fleets.Machine(8, 0.5, num_batches=8)), "short", "low")
+    assert fleets.measure(case).over_fastest < 1
+
+
+def test_the_speed_up_stands_beside_the_summed_speed(speed_up):
+    rows = [speed_up.Figures(0.9, 1.2), speed_up.Figures(1.8, 2.0), speed_up.Figures(2.0, 4.0)]
+    assert list(speed_up.table({"gpt": rows}))[-1] == "| gpt | 2.00 | 1.80 | 0.90 of 1.20 | 1 of 3 | 75 % | 50 % |"
