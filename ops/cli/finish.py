@@ -30,8 +30,8 @@ The command prints how to train on.
 """
 COOLDOWN_HELP: Final = "First train on for this part of the work done so far, such as 10%, while the rate falls."
 SCRIPT_NOTE: Final = (
-    "A script that follows the run's progress goes through the rest of its own schedule, including any warm-up. "
-    "A constant rate does not fall."
+    "A script goes through the rest of its own schedule, so a constant rate does not fall. "
+    "The callbacks skip any warm-up, but a loop's own formula does not."
 )
 
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import copy
+import math
 import warnings
+from contextlib import nullcontext
 from statistics import fmean
 from typing import Any, Final
 
@@ -42,6 +44,8 @@ class DrivenScheduler:
         self._scheduler = scheduler
         self._class = type(scheduler)
         self._period = period
+        self._own_rates: list[float] = []
+        """During a cooldown, the rates that the script alone would have."""
         self._position: int = (
             scheduler.state_dict()["_schedulers"][0]["last_epoch"]
             if isinstance(scheduler, ChainedScheduler)
@@ -77,24 +81,36 @@ class DrivenScheduler:
         # An instance attribute would end up in the scheduler's state_dict, and so in the framework's checkpoints.
         self._scheduler.__class__ = type(self._class.__name__, (self._class,), {"step": lambda *_, **__: None})
 
-    def advance_to(self, step: int) -> None:
-        """Set the rate that the script alone would use after `step` optimizer steps. It never goes back."""
+    def advance_to(self, step: int, cooldown_step: float = math.inf) -> None:
+        """Go on to the script's rate after `step` optimizer steps, leaving out any rise after `cooldown_step`."""
         while self._position < step // self._period:
-            if self._position == 0:
-                with warnings.catch_warnings():  # a late learner catches up before its first optimizer step
-                    warnings.filterwarnings("ignore", message=r".*`optimizer\.step\(\)`")
+            # A late learner catches up before its first optimizer step, which torch warns of.
+            with nullcontext() if self._position else warnings.catch_warnings(action="ignore", category=UserWarning):
+                if (self._position + 1) * self._period > cooldown_step:
+                    self._step_without_rise()
+                else:
                     self._class.step(self._scheduler)
-            else:
-                self._class.step(self._scheduler)
             self._position += 1
 
+    def _step_without_rise(self) -> None:
+        """Lower each rate by the same factor as the script's own, or keep it if that rises."""
+        scheduler, groups = self._scheduler, self._scheduler.optimizer.param_groups
+        rates = [float(group["lr"]) for group in groups]
+        before = self._own_rates + rates[len(self._own_rates) :]
+        _set_groups(scheduler, [{"lr": rate} for rate in before])
+        self._class.step(scheduler)
+        self._own_rates = after = [float(group["lr"]) for group in groups]
+        rates = [rate * new / old if new < old else rate for rate, old, new in zip(rates, before, after, strict=True)]
+        _set_groups(scheduler, [{"lr": rate} for rate in rates])
+        vars(scheduler)["_last_lr"] = rates  # which the frameworks log
+
     def rewind(self) -> None:
-        """Go back to the start of the schedule, from where `advance_to` reaches the point of a rollback."""
+        """Go back to the start of the schedule, from where `advance_to` reaches an earlier point."""
         if self._position:
             attached = type(self._scheduler)
             self.detach()
             _restart(self._scheduler)
-            self._scheduler.__class__, self._position = attached, 0
+            self._scheduler.__class__, self._position, self._own_rates = attached, 0, []
 
     def detach(self) -> None:
         """Give the scheduler back to the framework."""

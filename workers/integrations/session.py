@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import math
 import time
 import warnings
 from collections.abc import Callable, Mapping
@@ -132,6 +133,8 @@ class FrameworkSession:
         self._stream: LeasedStream | None = None
         self._examples = 0
         self._num_rollbacks = 0
+        self._step = self._cooldown_step = math.inf
+        """What the schedulers were last given. The framework's checkpoint may have restored any later state."""
         self._steps_left = script.num_steps - script.first_step
         self.validation = CallbackValidation(learner)
         self._can_validate = PRIVATE_SITES in learner.record.features
@@ -297,9 +300,16 @@ class FrameworkSession:
         record = learner.record
         if budget := record.budget.tokens:  # in a deterministic run, `progress` moves only once per round
             progress = max(progress, record.schedule_position((self._tokens_of_others + learner.tokens) / budget))
-        step = self._script.step_at(self._start_fraction + progress * (1 - self._start_fraction))
+        step = max(step_min, self._step_at(progress))
+        cooldown_step = math.inf if record.cooldown_from is None else max(1, self._step_at(record.cooldown_from))
         for scheduler in self._script.schedulers:
-            scheduler.advance_to(max(step, step_min))
+            if record.budget_cuts and (step < self._step or cooldown_step > self._cooldown_step):
+                scheduler.rewind()  # a lowered budget was raised again
+            scheduler.advance_to(step, cooldown_step)
+        self._step, self._cooldown_step = step, cooldown_step
+
+    def _step_at(self, progress: float) -> int:
+        return self._script.step_at(self._start_fraction + progress * (1 - self._start_fraction))
 
 
 def _tokens_at(progress: float, record: RunRecord) -> float:

@@ -166,6 +166,31 @@ def test_the_schedule_is_compressed_into_a_lowered_budget(script, make_cluster):
     assert third.learner.is_finished
 
 
+@pytest.mark.parametrize("is_live", [True, False], ids=["live", "resumed"])
+def test_a_cooldown_skips_the_warm_up_and_the_old_budget_restores_the_schedule(script, make_cluster, is_live):
+    scheduler = partial(lr_scheduler.LambdaLR, lr_lambda=lambda step: min(step, 20 - step) / 10)
+    script = partial(script, size=80, scheduler=scheduler)
+    cluster, alone = make_cluster(), script(None).train()
+    with leaves_early():
+        script(cluster, stop_at=4).train()
+    cluster.ask(LowerBudget(cooldown=1.0))
+    second, undo = script(cluster, "eu-0", stop_at=6 if is_live else 3), RaiseBudget(budget=Budget(tokens=240))
+
+    def undo_in_third_step(*_):
+        if is_live and second.learner.num_steps == 2:
+            cluster.ask(undo)
+            flush_until(second.learner, lambda: second.learner.record.budget == undo.budget)
+
+    second.net.register_forward_pre_hook(undo_in_third_step)
+    with leaves_early():
+        rates = second.train().rates
+    if not is_live:
+        cluster.ask(undo)
+        rates += script(cluster, "eu-0").train(resume=second.checkpoint).rates
+    assert rates[:3] == pytest.approx([alone.rates[4] * factor for factor in (1, 1, 0.8)])
+    assert rates[3:6] == alone.rates[7:10]
+
+
 def test_the_schedule_stretches_over_a_raised_budget(scripts, make_cluster, tmp_path):
     cluster, script = make_cluster(), partial(scripts.TransformersScript, tmp_path, size=80)
     with leaves_early():

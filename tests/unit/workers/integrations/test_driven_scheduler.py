@@ -1,4 +1,4 @@
-"""A script's scheduler goes back after a rollback."""
+"""A script's scheduler goes back after a rollback, and does not rise in a cooldown."""
 
 import pytest
 import torch
@@ -35,3 +35,17 @@ def test_a_scheduler_that_was_restored_late_repeats_its_rates(name, make_rate):
             scheduler.step()  # the framework's call, which has no effect
             driven.advance_to(step)
             assert (float(group["lr"]), group["betas"]) == expected[step]
+
+
+@pytest.mark.parametrize("make_rate", [float, torch.tensor])
+@pytest.mark.parametrize(("name", "fallen"), [("lambda", 1), ("exponential", 0.9**13), ("sequential", 0.25)])
+def test_a_cooldown_follows_only_the_falls(name, fallen, make_rate):
+    optimizer = torch.optim.AdamW([torch.nn.Parameter(torch.zeros(1))], lr=make_rate(0.01))
+    scheduler, rates = SCHEDULERS[name](optimizer), []
+    driven = DrivenScheduler(scheduler)
+    optimizer.step()
+    for step in range(2, 16):
+        driven.advance_to(step, cooldown_step=2)
+        rates.append(float(optimizer.param_groups[0]["lr"]))
+    assert rates == sorted(rates, reverse=True)
+    assert [rates[-1], *scheduler.get_last_lr()] == pytest.approx(2 * [rates[0] * fallen], rel=1e-4)
