@@ -11,7 +11,7 @@ from isles.brokers.core import ledger
 from isles.brokers.store.index import Index
 from isles.proto.client.protocol import Answered, Client, Instruction, Send
 from isles.proto.messages import Alive, AskHeads, BudgetRaised, Heads, Hello, Message, RaiseBudget, RunState
-from isles.proto.run_record import Budget, RunRecord
+from isles.proto.run_record import Budget
 
 SEED_PERIOD: Final = 23
 """With SEED_OFFSET, selects the seeds. Some of them also have relays."""
@@ -24,11 +24,6 @@ FINAL_POLLS: Final = 5
 
 def is_ending_seed(seed: int) -> bool:
     return seed % SEED_PERIOD == SEED_OFFSET
-
-
-def with_first_budget(record: RunRecord) -> RunRecord:
-    """Give the run a budget that it reaches early, if the seed is an ending one."""
-    return record.model_copy(update={"budget": BUDGETS[0]}) if is_ending_seed(record.seed) else record
 
 
 @dataclass

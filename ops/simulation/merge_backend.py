@@ -93,7 +93,7 @@ class ExactMergeBackend:
             is_poisoned = self._is_poisoned(Pair.decode(payload))
         except PayloadError as error:
             return Screening(f"{contribution.id}: {error}", "payload")
-        return Screening(POISON, "payload") if is_poisoned else Screening()
+        return Screening(POISON, "payload") if is_poisoned else Screening(norm=contribution.steps)
 
     def start_merge(self, record: MergeRecord, sync: SyncSettings) -> Sum:
         return Sum()

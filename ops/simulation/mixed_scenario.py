@@ -1,4 +1,4 @@
-"""Waiting seeds with slow learners, and with half-connected ones, whose heartbeats arrive without their payloads."""
+"""Seeds with slow learners, and with half-connected ones, whose heartbeats arrive without their payloads."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from isles.ops.simulation.network import FaultWindow
 from isles.ops.simulation.waiting_scenario import SEED_PERIOD, is_waiting_seed
 from isles.proto.run_record import SyncSettings
 
+LONG_RUN_PERIOD: Final = 13
+"""Every second waiting seed is mixed, and one in so many others, whose runs are too long to have stragglers."""
 SLOW_TURNS: Final = 10
 """A slow learner's step takes as long as this many of the others'."""
 BLOCKED_SECONDS: Final = (10.0, 60.0)
@@ -19,7 +21,9 @@ BLOCK_CHANCE: Final = 0.15
 
 
 def is_mixed_seed(seed: int) -> bool:
-    return is_waiting_seed(seed) and seed // SEED_PERIOD % 2 == 1
+    if is_waiting_seed(seed):
+        return seed // SEED_PERIOD % 2 == 1
+    return (seed + 1) % LONG_RUN_PERIOD == 0
 
 
 def turns_per_step(seed: int, index: int) -> int:

@@ -7,20 +7,21 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from isles.brokers.base.limits import RoutingSettings
-from isles.ops.simulation.automatic_scenario import NUM_FRAGMENTS, is_automatic_seed, with_automatic_sync
-from isles.ops.simulation.ending_scenario import is_ending_seed, with_first_budget
+from isles.ops.simulation.automatic_scenario import is_automatic_seed, with_automatic_sync
+from isles.ops.simulation.ending_scenario import BUDGETS, is_ending_seed
 from isles.ops.simulation.faults import ROLLBACK, Faults
 from isles.ops.simulation.mixed_scenario import is_mixed_seed
 from isles.ops.simulation.relay_scenario import RelayScenario
 from isles.ops.simulation.rollback_scenario import is_rollback_seed
-from isles.ops.simulation.sites_scenario import is_sites_seed, with_sites, with_wait
+from isles.ops.simulation.sites_scenario import is_sites_seed, with_wait
 from isles.ops.simulation.values import LEARNERS_MAX
-from isles.ops.simulation.waiting_scenario import is_waiting_seed, with_quorum, with_waiting
+from isles.ops.simulation.waiting_scenario import WAITING_BUDGET, is_waiting_seed, with_waiting
 from isles.outer.settings import OuterSettings
-from isles.proto.automatic import AUTO_INTERVAL
+from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL
 from isles.proto.manifest import Manifest, TensorSpec
-from isles.proto.messages import CHUNK_BYTES, Limits
+from isles.proto.messages import CHUNK_BYTES, PROTOCOL_MAJOR, PROTOCOL_MINOR, Limits
 from isles.proto.run_record import ApplyRule, Budget, RunRecord, SyncSettings
+from isles.workers.learner.comm.new_run import NewRun
 
 RULES: Final[tuple[ApplyRule, ...]] = ("rebase", "overwrite", "blend", "hybrid")
 """Apply rules, assigned to seeds round-robin."""
@@ -45,6 +46,9 @@ LIST_SECONDS: Final = 4.0
 """Maximum interval between an outer's polls of the store. Polls without a notification rarely find work."""
 QUORUM_LARGE: Final = 3
 """Quorum from which rounds are slow enough that more of them must run concurrently."""
+STORED_PERIOD: Final = 11
+STORED_OFFSETS: Final = (4, 7)
+"""With STORED_PERIOD, selects the seeds that follow the rules of a run from before 0.9.0."""
 
 
 class _Routing(RoutingSettings):
@@ -77,34 +81,22 @@ class Scenario:
     def draw(cls, seed: int, rng: random.Random) -> Scenario:
         """Sample a scenario. `rng` must be the seed's generator in its initial state."""
         faults = Faults.draw(rng)
-        sync = with_quorum(seed, _draw_sync(seed, rng))
-        if is_automatic_seed(seed):
-            sync = sync.model_copy(update={"num_fragments": NUM_FRAGMENTS})
-        specs = [TensorSpec(f"t{number}", (1,), "float32", "parameter") for number in range(sync.num_fragments)]
-        manifest = Manifest.build(specs, {}, sync.num_fragments)
-        record = RunRecord(
-            run="trial",
-            seed=seed,
-            sync=sync,
-            budget=Budget(tokens=1 << 40),
-            manifest_digest=manifest.digest,
-            manifest=manifest.to_text(),
-        )
+        record = _build_record(seed, _draw_sync(seed, rng))
         routing = _draw_routing(rng)
         if is_rollback_seed(seed):
             faults = replace(faults, kinds=faults.kinds | {ROLLBACK})
         else:  # points would hide a checkpoint that is pruned too early
             routing = routing.model_copy(update={"rollback_points": 0})
         relays = RelayScenario.draw(seed, routing)
-        polls_often = sync.quorum >= QUORUM_LARGE or is_waiting_seed(seed)
+        polls_often = record.sync.quorum >= QUORUM_LARGE or is_waiting_seed(seed)
         return cls(
             seed,
             replace(faults, kinds=faults.kinds | relays.kinds),
             with_wait(seed, routing),
-            with_sites(with_first_budget(with_waiting(with_automatic_sync(record)))),
+            record,
             _draw_outer(rng),
             disk_seconds=rng.choice((0.001, 0.005, 0.02)),
-            poll_steps=1 if polls_often else sync.num_fragments * rng.choice(POLL_STEPS),
+            poll_steps=1 if polls_often else record.sync.num_fragments * rng.choice(POLL_STEPS),
             num_learners_max=rng.choice(CONCURRENT_LEARNERS),
             relays=relays,
         )
@@ -122,11 +114,12 @@ class Scenario:
             *([f"cap {self.record.bandwidth_mbit:g} Mbit/s"] if self.record.bandwidth_mbit else []),
             f"K {sync.quorum}",
             f"sync requests {'on' if sync.has_cues else 'off'}",
-            "grace automatic" if self.is_automatic else f"grace up to {sync.grace_max_seconds:g} s",
+            "grace automatic" if AUTO_GRACE in self.record.features else f"grace up to {sync.grace_max_seconds:g} s",
             f"max staleness {sync.horizon_versions}",
             f"{routing.versions_kept} versions kept",
             f"chunks of {routing.chunk_bytes} bytes",
             f"credit {routing.credit_chunks}",
+            *(["rules of a stored run"] if is_stored_seed(self.seed) else []),
             *(["budget reached and raised"] if is_ending_seed(self.seed) else []),
             *(["learners wait for rounds"] if is_waiting_seed(self.seed) else []),
             *(["slow and half-connected learners"] if is_mixed_seed(self.seed) else []),
@@ -135,6 +128,30 @@ class Scenario:
         )
         kinds = ", ".join(sorted(self.faults.kinds))
         return f"seed {self.seed}: {', '.join(parts)}\n{self.faults.num_faults} faults: {kinds}"
+
+
+def is_stored_seed(seed: int) -> bool:
+    return seed % STORED_PERIOD in STORED_OFFSETS
+
+
+def _build_record(seed: int, drawn: SyncSettings) -> RunRecord:
+    """Build the run record as a run's first worker does, so that every new rule applies."""
+    sync = with_automatic_sync(seed, drawn) if is_automatic_seed(seed) or is_waiting_seed(seed) else drawn
+    budget = Budget(tokens=1 << 40)
+    if is_waiting_seed(seed):
+        sync, budget = with_waiting(seed, sync), WAITING_BUDGET
+    elif is_ending_seed(seed):  # a budget in rounds fixes the interval
+        sync = sync.model_copy(update={"interval_steps": drawn.interval_steps, "bandwidth_mbit": None})
+        budget = BUDGETS[0]
+    specs = [TensorSpec(f"t{number}", (1,), "float32", "parameter") for number in range(sync.num_fragments)]
+    protocol = PROTOCOL_MAJOR, PROTOCOL_MINOR
+    new_run = NewRun("trial", sync, budget, seed, broker_protocol=protocol, private_data=is_sites_seed(seed))
+    record = new_run.record(Manifest.build(specs, {}, sync.num_fragments))
+    if not is_stored_seed(seed):
+        return record
+    # Each switch for a newer rule is false in the runs that predate it.
+    switches = {name: False for name, value in record if value is True}
+    return record.model_copy(update=switches | {"may_wait_first": seed % 2 == 0})  # as in 0.8.0 or 0.7.0
 
 
 def _draw_sync(seed: int, rng: random.Random) -> SyncSettings:

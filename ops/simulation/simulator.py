@@ -23,6 +23,7 @@ from typing import Any, Final, cast
 from isles.brokers.base.events import Instruction
 from isles.brokers.core.rollback_points import all_points
 from isles.brokers.routing.fleet import is_outer_starting
+from isles.ops.simulation.automatic_scenario import STEP_FACTOR
 from isles.ops.simulation.delivery import Delivery
 from isles.ops.simulation.ending_scenario import BUDGETS, EndingChecker, OperatorActor, is_ending_seed
 from isles.ops.simulation.event_queue import Timeline
@@ -48,7 +49,13 @@ from isles.ops.simulation.nodes.relay_routes import Relays
 from isles.ops.simulation.scenario import Scenario
 from isles.ops.simulation.sites_scenario import LEAVING_SITE, SitesChecker, declaring, is_sites_seed
 from isles.ops.simulation.values import LEARNERS_MAX, UP_QUANTUM, ItemId, item_id_of
-from isles.ops.simulation.waiting_scenario import DISK_FULL_SECONDS, OUTERS_AWAY_SECONDS, WaitChecker, is_waiting_seed
+from isles.ops.simulation.waiting_scenario import (
+    DISK_FULL_SECONDS,
+    OUTERS_AWAY_SECONDS,
+    WaitChecker,
+    is_waiting_seed,
+    round_time_factor,
+)
 from isles.proto.messages import Leave
 
 FAULT_WINDOW_SECONDS: Final = (1.0, 8.0)
@@ -356,6 +363,8 @@ It allows for a few leases, a few retries and the longest transfer stall.
 """
 DRAIN_SECONDS_MAX: Final = 240.0
 """Time limit for the drain phase. A contribution may expire and be resubmitted several times."""
+OUTER_IDLE_SECONDS: Final = 3.0
+"""Wait before the check for leaks. An outer holds one more state until its last commit is answered."""
 
 PHASE_CHECK_SECONDS: Final = 0.1
 """Interval between checks for the end of a phase."""
@@ -447,7 +456,7 @@ class Simulator:
         self._schedule_fault()
         timeline.plan(FAULT_TICK_SECONDS, self._maybe_inject_fault)
         timeline.plan(LEAVE_TICK_SECONDS, self._consider_leave)
-        self.waits = WaitChecker(seed)
+        self.waits = WaitChecker(self.scenario.record)
         self.ending = EndingChecker(self.machine.broker.index)
         self._operator = self._start_operator() if is_ending_seed(seed) else None
 
@@ -455,6 +464,8 @@ class Simulator:
 
     def _draw_slot(self, index: int) -> LearnerSlot:
         step_seconds = self.rng.uniform(*STEP_SECONDS)
+        if self.scenario.is_automatic and not is_waiting_seed(self.scenario.seed):
+            step_seconds *= STEP_FACTOR
         poll_seconds = step_seconds * (self.scenario.poll_steps - 0.5)
         return LearnerSlot(f"l{index}", index, REGIONS[index % len(REGIONS)], step_seconds, poll_seconds)
 
@@ -498,6 +509,7 @@ class Simulator:
             self._run_until(lambda: is_over(self), DRAIN_SECONDS_MAX, "the drain did not finish")
             self.invariants.check_store()
             self.invariants.check_end(self.departed, self.num_losses)
+            self.timeline.advance_to(self.timeline.now + OUTER_IDLE_SECONDS)
             self.invariants.check_outers(one.actor for one in self.outers())
             if self.invariants.sites is not None:
                 self.invariants.sites.check_end()
@@ -580,8 +592,9 @@ class Simulator:
             checkpoint,
             offered=self.invariants.offered,
             is_automatic=self.scenario.is_automatic,
-            is_in_mixed_fleet=is_mixed_seed(self.scenario.seed),
+            turn_seconds=slot.step_seconds,
             turns_per_step=turns_per_step(self.scenario.seed, slot.index),
+            round_time_factor=round_time_factor(self.scenario.seed),
         )
         if self.invariants.sites is not None:
             site = self.invariants.sites.site_of[slot.name] = LEAVING_SITE if slot.index == 1 else slot.region

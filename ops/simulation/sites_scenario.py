@@ -14,7 +14,7 @@ from isles.brokers.base.limits import RoutingSettings
 from isles.ops.simulation.network import REGIONS
 from isles.outer.rounds.site_weights import SCALE_MAX
 from isles.proto.messages import Hello, MergeRecord, SiteInfo
-from isles.proto.run_record import PACED_SITES, PRIVATE_SITES, RunRecord
+from isles.proto.run_record import RunRecord
 
 SEED_PERIOD: Final = 31
 """With SEED_OFFSET, selects the seeds. Some of them also have relays, or are automatic."""
@@ -29,13 +29,6 @@ SIZES: Final = dict(zip(REGIONS, (800, 100, 30), strict=True)) | {LEAVING_SITE: 
 
 def is_sites_seed(seed: int) -> bool:
     return seed % SEED_PERIOD == SEED_OFFSET
-
-
-def with_sites(record: RunRecord) -> RunRecord:
-    """Add the feature if the seed has sites."""
-    if not is_sites_seed(record.seed):
-        return record
-    return record.model_copy(update={"features": (*record.features, PRIVATE_SITES, PACED_SITES)})
 
 
 def with_wait(seed: int, routing: RoutingSettings) -> RoutingSettings:

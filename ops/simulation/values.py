@@ -22,7 +22,7 @@ LEARNERS_MAX: Final = 8
 """Maximum number of learners in a simulation. With more, item IDs would collide."""
 DIGIT_BITS: Final = 4
 """Bits per counter. Valid counts are -1 to 1; the spare range delays overflow into the next counter."""
-_ONES: Final = int("1" * 16_384, 16)
+_ONES: Final = int("1" * 131_072, 16)
 """Packed counters that are all 1, for as many items as any simulation uses."""
 
 UP_QUANTUM: Final = 4

@@ -9,7 +9,6 @@ from typing import Final
 from isles.ops.simulation.automatic_scenario import NUM_FRAGMENTS
 from isles.ops.simulation.ending_scenario import is_ending_seed
 from isles.ops.simulation.nodes.process import LearnerSlot
-from isles.proto.automatic import AUTOMATIC
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.workers.learner.sync.state_machine import SyncStateMachine
 
@@ -19,6 +18,8 @@ SEED_OFFSET: Final = 18
 MIN_ROUNDS: Final = 100_000
 STEPS_PER_ROUND: Final = 8
 """The learners' leads add up to this many steps. The budget is never reached."""
+WAITING_BUDGET: Final = Budget(tokens=STEPS_PER_ROUND * MIN_ROUNDS)
+ROUND_TIME_FACTOR: Final = 20.0
 OUTERS_AWAY_SECONDS: Final = 45.0
 """Length of an outage of both outers, which the broker knows of."""
 DISK_FULL_SECONDS: Final = 180.0
@@ -35,34 +36,23 @@ def is_waiting_seed(seed: int) -> bool:
     return seed % SEED_PERIOD == SEED_OFFSET and not is_ending_seed(seed)
 
 
-def bounds_outages(seed: int) -> bool:
-    """Return whether a seed limits the steps in an outage. The other waiting seeds are like runs from before 0.9.0."""
-    return is_waiting_seed(seed) and bool(seed // (2 * SEED_PERIOD) % 2)
+def round_time_factor(seed: int) -> float:
+    """Return the factor on the round times that learners report, so that those of every third seed wait first."""
+    return ROUND_TIME_FACTOR if seed % 3 == 0 else 1 / ROUND_TIME_FACTOR
 
 
-def with_quorum(seed: int, sync: SyncSettings) -> SyncSettings:
-    """Often raise the quorum of a waiting seed, so that learners which wait for different fragments need each other."""
-    if not is_waiting_seed(seed):
-        return sync
+def with_waiting(seed: int, sync: SyncSettings) -> SyncSettings:
+    """Make the learners wait. Often raise the quorum, so that those waiting for different fragments need each other."""
     quorum = random.Random(f"quorum of seed {seed}").choice((1, 2, 3))
-    return sync.model_copy(update={"num_fragments": NUM_FRAGMENTS, "quorum": quorum})
-
-
-def with_waiting(record: RunRecord) -> RunRecord:
-    """Make the learners wait for their rounds, if the seed is a waiting one. In every third they wait first."""
-    if not is_waiting_seed(record.seed):
-        return record
-    budget = Budget(tokens=STEPS_PER_ROUND * MIN_ROUNDS)
-    update = {"features": AUTOMATIC, "bandwidth_mbit": None, "budget": budget, "min_rounds": MIN_ROUNDS}
-    rules = {"may_wait_first": record.seed % 3 == 0, "bounds_outages": bounds_outages(record.seed)}
-    return record.model_copy(update=update | rules)
+    return sync.model_copy(update={"quorum": quorum, "bandwidth_mbit": None, "min_rounds": MIN_ROUNDS})
 
 
 class WaitChecker:
     """Checks that no schedule of faults leaves everyone waiting, and that learners follow the rule for outages."""
 
-    def __init__(self, seed: int) -> None:
-        self._bounds_outages = bounds_outages(seed)
+    def __init__(self, record: RunRecord) -> None:
+        self._bounds_outages = record.bounds_outages
+        self._can_reach_bound = record.bounds_outages and is_waiting_seed(record.seed)
         self._steps_in_vain: dict[str, int] = {}
         """Incarnation -> its step count when it had to wait for the outers. It may owe each fragment a step."""
         self._outer_seen_at = 0.0
@@ -82,7 +72,7 @@ class WaitChecker:
             self._outer_seen_at = now
             self._seconds_in_vain.clear()
             self._steps_in_vain.clear()
-        elif self._bounds_outages and is_ahead and now - self._outer_seen_at > NOTICE_SECONDS:
+        elif self._can_reach_bound and is_ahead and now - self._outer_seen_at > NOTICE_SECONDS:
             steps = machine.num_steps - self._steps_in_vain.setdefault(machine.incarnation, machine.num_steps)
             assert steps <= NUM_FRAGMENTS, f"{slot.name} trains on although no outer runs"
         if machine.wait_until is None or (self._bounds_outages and not (has_outer and has_disk)):

@@ -5,9 +5,9 @@ import pytest
 from isles.ops.simulation.nodes.learner import LearnerActor
 from isles.ops.simulation.simulator import Simulator
 from isles.outer.rounds.automatic import RoundInputs
-from isles.proto.automatic import AUTOMATIC
+from isles.proto.automatic import AUTOMATIC, INTERVAL_MIN
 
-WITH_CAP = 74
+WITH_CAP = 24
 
 
 @pytest.mark.long
@@ -29,7 +29,7 @@ def test_learners_follow_a_changing_interval_and_lose_nothing(monkeypatch):
     assert "H automatic, cap" in str(simulator.scenario)
     assert not simulator.run().fault
     assert any(costs)
-    assert all(one.features == AUTOMATIC and one.momentum is not None for one in records)
-    followed = used - {simulator.scenario.record.sync.interval_steps}
+    assert all(set(one.features) >= set(AUTOMATIC) and one.momentum is not None for one in records)
+    followed = used - {INTERVAL_MIN}
     assert len(followed) > 1
     assert followed <= {one.interval_steps for one in records}

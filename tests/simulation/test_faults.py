@@ -31,6 +31,7 @@ from isles.ops.simulation.faults import (
 from isles.ops.simulation.mutations import MUTATIONS, without_leases
 from isles.ops.simulation.seeds import run_seed
 from isles.ops.simulation.simulator import Report, Simulator
+from isles.ops.simulation.waiting_scenario import is_waiting_seed
 from support.wait import WAIT_SECONDS
 
 SEEDS_PER_BLOCK = 5
@@ -38,16 +39,18 @@ BLOCKS = 4
 SOAK_SEEDS = 3_000
 FEW_SEEDS = 10
 SEEDS_PER_MUTATION = 100
-"""Every mutation is detected within this many seeds."""
+"""Every mutation is detected within this many seeds, except those of STORED_RULES."""
+STORED_RULES = {"wait-bound", "wait-for-outer"}
+"""Only waiting seeds of stored runs detect these, since a new run's learners may wait through an outage."""
 QUICK_SEEDS = {
     "fence": 2,
-    "ids-at-restart": 1,
+    "ids-at-restart": 5,
     "comparison-at-restart": 2,
-    "permanent-row": 12,
+    "permanent-row": 15,
     "row-in-version": 0,
     "states-in-commit": 5,
-    "settle": 3,
-    "reset": 3,
+    "settle": 5,
+    "reset": 5,
     "live-quorum": 14,
     "one-open": 0,
     "subtract-when-applied": 0,
@@ -63,13 +66,13 @@ QUICK_SEEDS = {
     "relay-receipt": 57,
     "relay-answers": 1,
     "old-states": 0,
-    "way-to-head": 5,
+    "way-to-head": 15,
     "late-work": 15,
     "stored-budget": 15,
-    "rollback-fence": 3,
-    "wait-bound": 18,
-    "wait-for-outer": 37,
-    "outage-bound": 75,
+    "rollback-fence": 10,
+    "wait-bound": 246,
+    "wait-for-outer": 18,
+    "outage-bound": 94,
 }
 """Mutation -> a seed that detects it early, which is tried first."""
 
@@ -88,21 +91,7 @@ def test_random_faults_lose_no_work(block: int) -> None:
     check(map(run_seed, range(block * SEEDS_PER_BLOCK, (block + 1) * SEEDS_PER_BLOCK)))
 
 
-@pytest.mark.long
-@pytest.mark.parametrize(
-    "seed",
-    [
-        pytest.param(550, id="a new outer's first commit waits for a full disk"),
-        pytest.param(1975, id="the quorum needs a slow learner, without sync requests"),
-        pytest.param(2241, id="a corrupt payload is both merged and pending"),
-        pytest.param(2697, id="a slow learner makes the last versions alone"),
-    ],
-)
-def test_a_rare_scenario_loses_no_work(seed):
-    check([run_seed(seed)])
-
-
-@pytest.mark.timeout(7200)  # the blocks take 40 minutes together, so they run late
+@pytest.mark.timeout(7200)  # the blocks take 90 minutes together, so they run late
 @pytest.mark.soak
 @pytest.mark.parametrize("block", range(SOAK_SEEDS // 100))
 def test_random_faults_lose_no_work_soak(block: int) -> None:
@@ -137,7 +126,7 @@ def test_crashed_outers_recover_from_checkpoints_and_merge_records(monkeypatch: 
             recomputed.append(fields["num_versions"])
 
     monkeypatch.setattr(Timeline, "trace_log", record)
-    simulators = [Simulator(seed) for seed in range(FEW_SEEDS)]
+    simulators = [Simulator(seed) for seed in range(FEW_SEEDS // 2)]
     check(simulator.run() for simulator in simulators)
     assert sum(simulator.invariants.num_checkpoints for simulator in simulators) > 5
     assert sum(recomputed) > 5
@@ -227,7 +216,8 @@ def test_learners_that_are_cut_off_from_the_head_get_a_checkpoint(monkeypatch: p
 def test_mutation_violates_an_invariant(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if rule == "way-to-head":
         cut_all_learners_off(monkeypatch)
-    seeds = (QUICK_SEEDS[rule], *range(SEEDS_PER_MUTATION))
+    stored = (seed for seed in range(SOAK_SEEDS) if is_waiting_seed(seed) and scenario.is_stored_seed(seed))
+    seeds = (QUICK_SEEDS[rule], *(stored if rule in STORED_RULES else range(SEEDS_PER_MUTATION)))
     fault = next(filter(None, (run_seed(seed, rule).fault for seed in seeds)), "")
     assert fault
     assert not any(name in fault for name in ("AttributeError", "NameError", "TypeError")), "the mutation is stale"

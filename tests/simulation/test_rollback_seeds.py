@@ -5,7 +5,7 @@ import pytest
 from isles.ops.simulation.simulator import Simulator
 from isles.workers.learner.sync.state_machine import SyncStateMachine
 
-SEED = 38
+SEED = 255
 
 
 @pytest.mark.long

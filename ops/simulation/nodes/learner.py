@@ -50,8 +50,6 @@ OUTAGE_STEPS_DIVISOR: Final = 5000
 """Shortens the limit in an outage to four leads, as in a run of twenty rounds. A waiting seed's budget is endless."""
 OUTAGE_STEPS_GUESS: Final = 4
 """That limit until the broker has given one: the share of one of eight equal learners."""
-ROUND_TIME_FACTOR: Final = 20.0
-"""Learners report their rounds as this much slower, so that a run which may wait first mostly does."""
 
 BYTES_MAX = 1 << 20
 """Download size limit, far above the size of any simulated value."""
@@ -96,8 +94,9 @@ class LearnerActor:
     """Item counters of each offered contribution. If it is accepted, these items must reach the model."""
     is_automatic: bool = False
     """Whether it reports costs and takes its interval from the versions."""
-    is_in_mixed_fleet: bool = False
-    """Whether it reports the times and versions from which the broker finds slow and blocked learners."""
+    round_time_factor: float = 1.0
+    """Factor on the reported time that decides whether the learners wait first."""
+    turn_seconds: float = 1.0
     turns_per_step: int = 1
     awaits_sites: bool = False
     """Whether the broker's last WELCOME held the start."""
@@ -130,6 +129,7 @@ class LearnerActor:
         self._notified: set[int] = set()
         """Fragments to request at the next poll. Several notifications result in one request."""
         self._budget_amount = self._num_steps = self._num_turns = 0
+        self._step_seconds = self.turns_per_step * self.turn_seconds
         self._is_admitted = False
         self._beat_at = self._num_waits = 0.0
         self.client = Client(Hello(role="worker", id=self.learner, incarnation=self.incarnation))
@@ -164,18 +164,28 @@ class LearnerActor:
 
     def heartbeat(self, now: float) -> None:
         """Report liveness and progress to the broker."""
-        if not self.client.is_asking(Progress):
-            steps, is_draining = self.session.num_steps, self.session.is_draining
-            is_drained = self.is_paused and self.session.is_drained
-            costs = draw_costs(self.incarnation, steps) if self.is_automatic else None
-            progress = Progress(steps=steps, tokens=steps, is_draining=is_draining, is_drained=is_drained, costs=costs)
-            timing = Timing(can_wait=True, step_seconds=self.turns_per_step, waited_seconds=self._num_waits)
-            timing = timing.changed(overlapped_seconds=ROUND_TIME_FACTOR * self.session.overlapped_seconds)
-            if self.is_in_mixed_fleet:
-                timing = timing.changed(round_seconds=self.session.round_seconds)
-                progress = progress.changed(unmerged=self.session.unmerged)
-            self._beat_at = now
-            self._handle_client_output(self.client.ask(progress.changed(timing=timing), now), now)
+        if self.client.is_asking(Progress):
+            return
+        session = self.session
+        step_seconds = self._step_seconds if self._num_steps else 0.0
+        progress = Progress(
+            steps=self._num_steps,
+            tokens=self._num_steps,
+            step_seconds=step_seconds,
+            is_draining=session.is_draining,
+            is_drained=self.is_paused and session.is_drained,
+            unmerged=session.unmerged,
+            costs=draw_costs(self.incarnation, session.num_steps, self.turn_seconds) if self.is_automatic else None,
+            timing=Timing(
+                can_wait=True,
+                step_seconds=step_seconds,
+                round_seconds=session.round_seconds,
+                waited_seconds=self._num_waits * self.turn_seconds,
+                overlapped_seconds=self.round_time_factor * session.overlapped_seconds,
+            ),
+        )
+        self._beat_at = now
+        self._handle_client_output(self.client.ask(progress, now), now)
 
     def take_turn(self) -> bool:
         """Return whether the learner is at a step boundary in this turn. A slow one is mostly within a step."""
@@ -194,7 +204,7 @@ class LearnerActor:
         for fragment in self.theta:
             self.theta[fragment] += Pair(self.increment(item_id, fragment), one_hot(item_id))
             self.worked[fragment] |= one_hot(item_id)
-        self._dispatch(events.StepTaken(tokens=1, seconds=self.turns_per_step, cursor={self.index: item + 1}), now)
+        self._dispatch(events.StepTaken(tokens=1, seconds=self._step_seconds, cursor={self.index: item + 1}), now)
 
     @property
     def is_waiting(self) -> bool:
@@ -338,12 +348,14 @@ class LearnerActor:
                     self._handle_complete_replies(now)
             case Error() if isinstance(ask, AskVersion):
                 self._asking.discard(ask.fragment)
-            case Alive():
-                self._follow_run(reply, now)
+            case Alive() if isinstance(ask, Progress):
+                self._follow_run(ask, reply, now)
 
-    def _follow_run(self, alive: Alive, now: float) -> None:
+    def _follow_run(self, report: Progress, alive: Alive, now: float) -> None:
         outage_steps = alive.outage_steps and max(1, alive.outage_steps // OUTAGE_STEPS_DIVISOR)
-        self._dispatch(events.LeadLimited(alive.lead_steps, alive.waits_first, outage_steps, alive.outage), now)
+        is_first = alive.lead_steps > 0 and not report.steps
+        lead = events.LeadLimited(alive.lead_steps, alive.waits_first, outage_steps, alive.outage, is_first)
+        self._dispatch(lead, now)
         if (state := alive.run_state) is None or state.budget.amount < self._budget_amount:
             return
         is_raised, self._budget_amount = state.budget.amount > self._budget_amount, state.budget.amount
