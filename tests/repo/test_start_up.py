@@ -63,3 +63,8 @@ def test_the_built_in_gpt_loads_no_library_of_the_hf_extra():
     )
     program = f"import sys, {modules}; print(*sorted({{'transformers', 'peft', 'pyarrow'}} & sys.modules.keys()))"
     assert subprocess.check_output([sys.executable, "-P", "-c", program], text=True).split() == []
+
+
+@pytest.mark.long
+def test_the_fault_simulator_loads_no_tensor_library() -> None:
+    assert {"numpy", "torch"}.isdisjoint(modules_loaded_by_command("simulate", "faults", "--seed", "0"))

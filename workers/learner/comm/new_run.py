@@ -57,7 +57,6 @@ from isles.workers.learner.task_names import BUILT_IN_TASKS
 
 if TYPE_CHECKING:
     from isles.workers.learner.tensors.inspection import ModelTensors
-from isles.workers.learner.tensors.sketches import frozen_sketches
 
 BOUNDED_PROTOCOL: Final = (3, 2)
 """The first protocol whose brokers can store `sync.bounded_influence`. Older ones drop the INIT."""
@@ -88,6 +87,8 @@ class NewRun:
 
     def with_sketches(self, tensors: ModelTensors, manifest: Manifest) -> NewRun:
         """Admit the frozen weights in other types too. The built-in tasks load them in one type everywhere."""
+        from isles.workers.learner.tensors.sketches import frozen_sketches  # loads torch
+
         if self.task in BUILT_IN_TASKS or self.broker_protocol < SKETCH_PROTOCOL:
             return self
         return replace(self, frozen_sketches=frozen_sketches(manifest, tensors.read_frozen))
