@@ -69,11 +69,11 @@ def test_no_run_is_left_out_silently(compare):
 def test_a_released_result_has_the_settings_of_its_model(compare, tmp_path, release):
     unpack(release, tmp_path)
     model = min(tmp_path.glob("*/summary.json")).with_name("model.safetensors")
-    task = json.loads(model.with_name("summary.json").read_text())["task"]
-    write("new", {"task.learning_rate": 0.5, "sync.codec_up": "int8"}, task=task)
+    summary = json.loads(model.with_name("summary.json").read_text())
+    write("new", {"task.learning_rate": 0.5, "sync.codec_up": "int8"}, task=summary["task"])
     text = " ".join(compare("."))
     assert f"learning_rate={read_description(model)['task_settings']['learning_rate']}" in text
-    assert "codec_up" not in text
+    assert ("codec_up" in text) == ("settings" in summary), "only summaries since 0.9.0 have the sync settings"
     assert "left out" not in text
 
 
