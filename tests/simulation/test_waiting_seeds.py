@@ -1,7 +1,5 @@
 """Learners that wait for their rounds get through every schedule of faults."""
 
-from unittest.mock import create_autospec
-
 import pytest
 
 from isles.brokers.routing import router
@@ -21,13 +19,18 @@ CI_SEEDS = SEEDS[0], next(seed for seed in SEEDS if not is_stored_seed(seed))
     "seed", [pytest.param(one, marks=() if one in CI_SEEDS else pytest.mark.soak) for one in SEEDS]
 )
 def test_no_schedule_of_faults_leaves_everyone_waiting(seed, monkeypatch):
-    jointly = create_autospec(JointSubmission.due, side_effect=JointSubmission.due)
-    monkeypatch.setattr(JointSubmission, "due", jointly)
+    due, modes = JointSubmission.due, []
+
+    def watch(*arguments, **options):  # a far straggler submits jointly in any mode
+        modes.append(simulator.machine.broker.router.state.membership.plan.mode)
+        return due(*arguments, **options)
+
+    monkeypatch.setattr(JointSubmission, "due", watch)
     simulator = Simulator(seed)
     assert "learners wait for rounds" in str(simulator.scenario)
     assert not simulator.run().fault
     assert simulator.waits.num_waits > 50
-    assert (jointly.call_count > 50) == (seed % 3 == 0)
+    assert (modes.count("wait_first") > 50) == (seed % 3 == 0)
 
 
 @pytest.mark.long
