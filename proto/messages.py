@@ -288,6 +288,7 @@ class LearnerStats(Part):
     """L2 norm of the delta as merged, excluding counters. 0 if not measured."""
     steps: Count = 0
     weight: NotNegative = 0.0
+    """tokens * (tokens / steps) after the cap, even if the merge weighs by tokens."""
     rate: NotNegative = 0.0
     """Self-reported tokens per second. 0 if unknown."""
     tokens: Count = 0
