@@ -26,7 +26,8 @@ class _RelayEntry:
 
     @property
     def totals(self) -> dict[str, int]:
-        return {kind: min(COUNT_MAX, self.earlier[kind] + getattr(self.stats, kind)) for kind in TRAFFIC}
+        current = {"bytes_up": self.stats.bytes_up, "bytes_down": self.stats.bytes_down}
+        return {kind: min(COUNT_MAX, self.earlier[kind] + current[kind]) for kind in TRAFFIC}
 
 
 @dataclass
