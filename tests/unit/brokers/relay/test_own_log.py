@@ -27,9 +27,9 @@ def test_warnings_outlast_an_outage(harness, logger, is_private, text):
     if is_private:
         logger.outbox.note_run(is_private=True)
     harness.is_link_up = False
-    for _ in range(2):
+    for log in (logger.warning, logger.error):  # a repeat would only be counted
         logger.info("cache.evicted")
-        logger.warning("outbox.full", bytes=9)
+        log("outbox.full", bytes=9)
         harness.advance(1)
     harness.is_link_up = True
     assert at_home(harness, "remote.logged") == [text] * 2
