@@ -77,7 +77,7 @@ class LearnerView:
 
 @dataclass(frozen=True)
 class WorkerShare:
-    """What one learner has given to the run, also if it left long ago."""
+    """A learner's work totals for the run, kept after it leaves."""
 
     learner: str
     region: str
@@ -244,7 +244,7 @@ class RoundsView:
     stragglers: tuple[StragglerView, ...] = ()
     """The slowest first."""
     limited_by: str = ""
-    """What limits the run's speed, in words."""
+    """A description of the run's bottleneck."""
 
 
 @dataclass(frozen=True)

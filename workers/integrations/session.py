@@ -134,7 +134,7 @@ class FrameworkSession:
         self._examples = 0
         self._num_rollbacks = 0
         self._step = self._cooldown_step = math.inf
-        """What the schedulers were last given. The framework's checkpoint may have restored any later state."""
+        """The schedulers' last input. The framework's checkpoint may have restored any later state."""
         self._steps_left = script.num_steps - script.first_step
         self.validation = CallbackValidation(learner)
         self._can_validate = PRIVATE_SITES in learner.record.features
