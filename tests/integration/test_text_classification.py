@@ -51,7 +51,7 @@ def test_a_classifier_survives_a_kill_and_its_result_loads_without_isles(
     assert summary["restarts_by_process"] == {victim: 1}
     assert summary["val_accuracy_last"] == 1.0
     planned = next(event for event in small_run.events("us-0") if event["event"] == "steps.planned")
-    assert planned["text"].endswith("at 16 examples each.")
+    assert planned["text"].endswith("at 16 examples each. The warm-up takes 6 of them.")
     command = [sys.executable, "-c", CLASSIFY, small_run.run_dir / "model", *(f"a {word} 7" for word in WORDS.values())]
     result = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_SECONDS, check=False)
     assert result.stdout.split() == list(WORDS), result.stderr
