@@ -30,6 +30,27 @@ class StopAfter(threading.Event):
         return self._num_left < 0
 
 
+class StopOnceJoined(threading.Event):
+    def __init__(self):
+        super().__init__()
+        self.log = ListLogger()
+
+    def is_set(self):
+        return "learner.joined" in self.log.events()
+
+
+@pytest.fixture
+def join() -> Callable[[Config], ListLogger]:
+    """Return a function that runs a worker until it has joined, and returns its log."""
+
+    def run(config: Config) -> ListLogger:
+        stop = StopOnceJoined()
+        worker.serve(config, logger=stop.log, should_stop=stop)
+        return stop.log
+
+    return run
+
+
 @pytest.fixture
 def address(tmp_path: Path) -> Iterator[str]:
     """The address of a broker without a run."""

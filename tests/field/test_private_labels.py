@@ -1,28 +1,15 @@
 """A site whose private data has labels that the run lacks is told so, and the broker is not."""
 
-import threading
-
 import pytest
 import zmq
 
 from isles.ops.settings import section_models
 from isles.proto.config.loader import Override, resolve
 from isles.proto.errors import ConfigError
-from isles.proto.observability.logs import ListLogger
-from isles.workers.trainer.training import worker
 from support.text_classifiers import save_classifier, write_table
 
 
-class StopOnceJoined(threading.Event):
-    def __init__(self):
-        super().__init__()
-        self.log = ListLogger()
-
-    def is_set(self):
-        return "learner.joined" in self.log.events()
-
-
-def test_the_other_labels_of_a_site_are_never_sent(address, tmp_path, monkeypatch):
+def test_the_other_labels_of_a_site_are_never_sent(address, join, tmp_path, monkeypatch):
     model, sent, send = save_classifier(tmp_path / "base"), [], zmq.Socket.send
 
     def record(socket, data, *arguments, **keywords):
@@ -34,8 +21,7 @@ def test_the_other_labels_of_a_site_are_never_sent(address, tmp_path, monkeypatc
         values |= {"run.tokens": "1000", "task.model": model, "task.data": data, "task.private_data": "true"}
         values["worker.checkpoint_dir"] = str(tmp_path / "checkpoints")
         config = resolve(section_models(), flags=[Override(key, value, "the test") for key, value in values.items()])
-        stop = StopOnceJoined()
-        worker.serve(config, logger=stop.log, should_stop=stop)
+        join(config)
 
     monkeypatch.setattr(zmq.Socket, "send", record)
     work("first", write_table(tmp_path / "a.csv"))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import os
 from contextlib import ExitStack, closing
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from threading import Event
 from typing import Final, Literal
@@ -166,6 +166,8 @@ class _Worker:
     next_run: NextRun
     device: torch.device
     ranks: Ranks = SINGLE
+    _logged_precisions: set[Precision] = field(default_factory=set)
+    """Keeps a worker that prepares its task again from logging the same device twice, as if it had restarted."""
 
     def work(self) -> None:
         """Join or start the run and train to its end. Rejoin if rejected work leaves the budget unmet."""
@@ -322,7 +324,9 @@ class _Worker:
 
         def before_weights(task: BaseTask) -> None:
             self._declare_data(record, task)
-            log_device(self.device, self.logger, precision=self._precision(task))
+            if (precision := self._precision(task)) not in self._logged_precisions:
+                self._logged_precisions.add(precision)
+                log_device(self.device, self.logger, precision=precision)
             summary, warnings = data_messages(task)
             budget = plan_budget(self.config, task) if record is None else record.budget
             log_steps(self.config, task, budget, self.ranks.size, self.logger, record)
