@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import signal
+from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -18,29 +19,40 @@ if TYPE_CHECKING:
 FLAGS: Final = ("--workers=us=1,eu=1", "--relays", "--rounds=100000", "--no-has-evaluator", "--step-seconds=0.05")
 CUT_SECONDS: Final = 10.0
 """Long enough for a relay to report its link as lost, plus some rounds."""
-LATER_FAULTS: Final = (("freeze", "relay-eu", "seconds = 4.0"), ("kill", "relay-us", ""), ("disk-lost", "relay-eu", ""))
-"""Each begins when the run has recovered from the one before."""
+FREEZE: Final = {"kind": "freeze", "process": "relay-eu", "seconds": 4.0}
+KILL: Final = {"kind": "kill", "process": "relay-us"}
+DISK_LOSS: Final = {"kind": "disk-lost", "process": "relay-eu"}
+LATER_FAULTS: Final = ([FREEZE], [KILL], [DISK_LOSS], [KILL, DISK_LOSS])
+"""The faults of a group happen at once, when the run has recovered from the group before."""
 
 pytestmark = [needs_linux, pytest.mark.long, pytest.mark.timeout(600)]
 
 
-def write_plan(run: SmallRun, kind: str, *lines: str) -> Path:
-    plan = run.run_dir.with_name(f"{kind}.toml")
-    plan.write_text("\n".join(["[[fault]]", "at = 0.0", f'kind = "{kind}"', *lines]), encoding="utf-8")
+def write_plan(run: SmallRun, *faults: dict[str, Any]) -> Path:
+    plan, lines = run.run_dir.with_name("plan.toml"), []
+    for fault in faults:
+        lines += ["[[fault]]", "at = 0.0", *(f"{key} = {value!r}" for key, value in fault.items())]
+    plan.write_text("\n".join(lines), encoding="utf-8")
     return plan
 
 
 def test_relay_faults_lose_no_work(small_run: SmallRun) -> None:
-    cut = write_plan(small_run, "cut", 'region = "us"', f"seconds = {CUT_SECONDS}")
+    cut = write_plan(small_run, {"kind": "cut", "region": "us", "seconds": CUT_SECONDS})
     process = small_run.begin(*FLAGS, f"--chaos={cut}")
     small_run.wait_for(process, lambda: small_run.count("relay-us", "link.restored") > 0, "the end of the cut")
     small_run.wait_for_rounds(process, "us-0", "eu-0")
-    for kind, relay, duration in LATER_FAULTS:
-        plan = write_plan(small_run, kind, f'process = "{relay}"', duration)
-        [fault] = small_run.ask("chaos", plan, "--run-dir", small_run.run_dir)["faults"]
-        assert (fault["targets"], fault["failure"]) == ([relay], "")
+    starts = Counter(["relay-us", "relay-eu"])
+
+    def have_restarted() -> bool:
+        return all(small_run.count(relay, "process.started") == count for relay, count in starts.items())
+
+    for faults in LATER_FAULTS:
+        done = small_run.ask("chaos", write_plan(small_run, *faults), "--run-dir", small_run.run_dir)["faults"]
+        assert [(one["targets"], one["failure"]) for one in done] == [([one["process"]], "") for one in faults]
+        assert len({one["began_unix"] for one in done}) == 1
+        starts.update(one["process"] for one in faults if one is not FREEZE)
+        small_run.wait_for(process, have_restarted, "the relays to restart")
         small_run.wait_for_rounds(process, "us-0", "eu-0")
-    small_run.wait_for(process, lambda: small_run.count("relay-eu", "process.started") == 2, "the last restart")
     process.send_signal(signal.SIGINT)
     out, err = process.communicate(timeout=WAIT_SECONDS)
     assert process.returncode == 130, out + err
@@ -60,9 +72,7 @@ def test_relay_faults_lose_no_work(small_run: SmallRun) -> None:
 def test_chaos_command_targets_a_running_relay(small_run: SmallRun) -> None:
     process = small_run.begin(*FLAGS, "--workers=eu=1", "--log-level=debug")
     small_run.wait_for(process, lambda: small_run.count("broker", "round.committed") >= 4, "round 4")
-    plan = small_run.run_dir.with_name("plan.toml")
-    plan.write_text('[[fault]]\nat = 0.0\nkind = "disk-lost"\nprocess = "relay-eu"\n', encoding="utf-8")
-    report = small_run.ask("chaos", plan, "--run-dir", small_run.run_dir)
+    report = small_run.ask("chaos", write_plan(small_run, DISK_LOSS), "--run-dir", small_run.run_dir)
     assert (report["is_kept"], report["faults"][0]["targets"], report["faults"][0]["failure"]) == (
         True,
         ["relay-eu"],
