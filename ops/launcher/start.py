@@ -14,6 +14,7 @@ from isles.ops.follow.outcome import EXIT_CODES
 from isles.ops.hosts.logins import Logins
 from isles.ops.launcher.checks import check_before_launch
 from isles.ops.launcher.next_run import EarlierRun
+from isles.ops.launcher.orphans import await_orphans
 from isles.ops.launcher.resolve import ResolvedRun, StartRequest, remember_given, resolve_run
 from isles.ops.launcher.run_config import bind_to_folder
 from isles.ops.launcher.script import plan_script
@@ -75,6 +76,7 @@ def _count_starts(folder: RunFolder) -> int:
 
 
 def _start(request: StartRequest, folder: RunFolder, logins: Logins, stops: StopRequests, events: EventCommand) -> int:
+    await_orphans(folder)
     earlier = EarlierRun.read(RunFolder(request.after), folder) if request.after else None
     if earlier is not None:
         request = replace(request, config=earlier.with_address(request.config))

@@ -302,10 +302,12 @@ def test_a_killed_supervisor_leaves_no_orphans_and_the_run_can_be_resumed(up: Up
     until(lambda: has_event(run_dir, "broker", "round.committed"), "the first round", [process])
     process.kill()
     process.communicate()
-    until(lambda: not any(map(is_alive, pids(run_dir).values())), "the orphans to end")
+    children = pids(run_dir)
     code, _, err = finish(up("--workers=us=1", "--no-evaluator", "--rounds=12"))
     assert code == 0, err
     assert summary_of(run_dir)["rounds_committed"] >= 12
+    assert summary_of(run_dir)["restarts"] == 0
+    until(lambda: not any(map(is_alive, children.values())), "the orphans to end")
 
 
 # ------------------------------------------------------------------------------------------------------------- failures
