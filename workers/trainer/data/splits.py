@@ -216,10 +216,10 @@ def _repeated_shares(sources: Sequence[Sequence[_Items]], *, by_size: bool) -> l
 
 
 def _related_shares(sources: Sequence[Sequence[_Items]]) -> list[float]:
-    """Return the share of each source's validation items whose question is trained on."""
+    """Return the share of each source's validation items whose question or group is trained on."""
     trained = np.concatenate([train.groups.prefixes_of(train.validated < 1) for train, *_ in sources])
-    asked = (items.groups.questions[items.validated > 0] for *_, items in sources)
-    return [float(np.isin(keys, trained).mean()) if len(keys) else 0.0 for keys in asked]
+    asked = (np.column_stack([one.groups.questions, one.groups.keys])[one.validated > 0] for *_, one in sources)
+    return [float(np.isin(keys, trained).any(axis=1).mean()) if len(keys) else 0.0 for keys in asked]
 
 
 def _packs_apart(documents: _Items, *, has_copies: bool) -> bool:

@@ -71,7 +71,7 @@ def test_images_are_held_out_by_class(write):
 
 
 def test_classes_that_a_split_lacks_are_named(write):
-    data = read(write("a.jsonl", rows_of("ab" * 5)), eval_data=write("b.jsonl", rows_of("ca")))
+    data = read(write("a.jsonl", rows_of("ab" * 5)), eval_data=write("b.jsonl", rows_of("ca" * 6)[10:]))
     assert [warning.partition(". ")[0] for warning in data.warnings] == [
         "Cannot validate 1 label (no validation rows): 'b'",
         "Cannot learn 1 label (no training rows): 'c'.",

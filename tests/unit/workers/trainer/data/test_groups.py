@@ -83,6 +83,15 @@ def test_supplied_rows_of_trained_conversations_are_warned_of(write, load):
     assert warning.startswith("50% of the validation rows of b.jsonl share their question or conversation")
 
 
+@pytest.mark.parametrize("extra", [{}, {"system": "Be kind."}])
+@pytest.mark.parametrize("kind", ["answers", "turns", "turns after a long opening"])
+def test_supplied_rows_with_a_later_turn_or_another_system_prompt_are_warned_of(write, load, kind, extra):
+    both = rows(kind, 10, 2)
+    supplied = write("b.jsonl", [row | extra for row in both[10:]])
+    [warning] = load(write("a.jsonl", both[:5]), eval_data=supplied).warnings
+    assert warning.startswith("50% of the validation rows of b.jsonl share their question or conversation")
+
+
 def classified(write, records, **settings):
     data = load_labelled_text(DataSettings(data=write("a.jsonl", records), **settings), None, 99)
     return [{bytes(one["input_ids"]).split(b"\n")[0] for one, _ in side} for side in (data.train, data.validation)]
