@@ -13,7 +13,7 @@ from isles.proto.run_record import Scalar
 from isles.workers.trainer.data.formats.readers import reading
 from isles.workers.trainer.data.formats.table import format_of, read_records
 from isles.workers.trainer.data.notes import Notes
-from isles.workers.trainer.data.records.layouts import PROBED_RECORDS, Layouts
+from isles.workers.trainer.data.records.layouts import ANSWERS, PROBED_RECORDS, QUESTIONS, Layouts
 from isles.workers.trainer.data.records.nested import NestedColumns
 from isles.workers.trainer.data.records.preferences import NO_LABELS
 from isles.workers.trainer.data.records.values import column_key
@@ -38,12 +38,14 @@ def inherited_flags(record: Mapping[str, Scalar], site: DataSettings) -> tuple[F
     chosen, warnings = [], []
     for number, source in enumerate(sources):
         flags, doubt = _choose(source, offers, number if len(offers) == len(sources) else None)
-        if flags and not site.data_rules.sites_inherit_flags:
-            flags, doubt = {}, f"is read without the run's {_shown(flags)}, because an earlier release started the run"
+        is_implied = flags == {"layout": CLASSIFICATION}  # by the run's kind of model
+        if flags and not is_implied and not site.data_rules.sites_inherit_flags:
+            flags, doubt = {}, f"is read without the run's {as_flags(flags)}, as the run has an earlier data version"
         if doubt:
             warnings.append(f"{source.data} {doubt}. Check it with `isles data`, and pass the right flags here.")
         chosen.append(source.reading() | flags)
-    return {name: "\n".join(flags[name] for flags in chosen) for name in names}, warnings
+    taken = [name for name in names if any(flags[name] != getattr(site, name) for flags in chosen)]
+    return {name: "\n".join(flags[name] for flags in chosen) for name in taken}, warnings
 
 
 def _per_source(flags: Flags) -> list[Flags]:
@@ -64,18 +66,23 @@ def _choose(source: DataSettings, offers: list[Flags], position: int | None) -> 
         return offers[position], ""
     best = max(whole or [flags for flags, _ in fits], key=len)
     if any(offer != best for offer in whole):
-        return best, f"fits several of the run's sources, and is read with {_shown(best)}"
+        return best, f"fits several of the run's sources, and is read with {as_flags(best)}"
     has_own_layout = not LAYOUT_FLAGS.isdisjoint(source.model_dump(exclude_defaults=True))
     settled = best.keys() | (LAYOUT_FLAGS if has_own_layout else {"layout"})
     lost = {name: value for offer in offers for name, value in offer.items() if name not in settled}
-    return best, f"lacks the columns for the run's {_shown(lost)}" if lost and not whole else ""
+    return best, f"lacks the columns for the run's {as_flags(lost)}" if lost and not whole else ""
 
 
 def _fitting(source: DataSettings, offer: Flags, columns: set[str]) -> tuple[Flags, bool]:
-    """Return the flags that suit these columns, and whether they make a layout."""
+    """Return the flags that suit these columns, and whether they make a layout. No column gets two roles."""
+    own = (value for name, value in source.reading().items() if name.endswith("_column"))
+    free = columns - {column_key(part) for value in own for part in (value, *value.split(","))}
+    for name, usual in (("prompt_column", QUESTIONS), ("completion_column", ANSWERS)):
+        if name in offer and column_key(offer[name]) not in columns:
+            free -= set(usual)  # one of them takes its place
 
     def is_present(name: str, value: str) -> bool:
-        known = columns | {NO_LABELS} if name == "label_column" else columns
+        known = free | {NO_LABELS} if name == "label_column" else free
         return column_key(value) in known or known.issuperset(map(column_key, value.split(",")))
 
     flags = {name: value for name, value in offer.items() if not name.endswith("_column") or is_present(name, value)}
@@ -108,5 +115,5 @@ def _columns(tables: list[Path], settings: DataSettings) -> set[str]:
     return columns
 
 
-def _shown(flags: Flags) -> str:
-    return " ".join(f"--{name.replace('_', '-')} {value!r}" for name, value in flags.items())
+def as_flags(flags: Flags) -> str:
+    return " ".join(f"--{name.replace('_', '-')} {value!r}" for name in flags for value in split_sources(flags[name]))

@@ -17,7 +17,7 @@ from torch.optim import AdamW, Optimizer
 
 from isles.proto.config.credentials import without_secrets
 from isles.proto.digests import digest_of
-from isles.proto.errors import ConfigError
+from isles.proto.errors import ConfigError, UsageError
 from isles.proto.run_record import Scalar
 from isles.workers.learner.extras import require_extra
 from isles.workers.learner.private_names import BatchNorm
@@ -188,8 +188,10 @@ class MicroBatchTask(ConfiguredTask, ABC):
 class DataTask(MicroBatchTask):
     """A task that trains on `--data`. The data is loaded on first use, so sampling and export need none."""
 
+    inherited_flags = ""
+    """At a private site: the run's data flags that it uses."""
     flag_warnings: Sequence[str] = ()
-    """At a private site: about the run's data flags that it does not use."""
+    """About those that it does not use."""
     _validates_all = False
 
     @abstractmethod
@@ -208,7 +210,12 @@ class DataTask(MicroBatchTask):
             )
         if self.private_data:
             self._settings.refuse(frozenset({"streaming", "data_weights"}), "needs shard leases. Drop --private-data.")
-        return self._load_data()
+        try:
+            return self._load_data()
+        except UsageError as error:
+            if self.inherited_flags:
+                error.args = (f"{error} The run's {self.inherited_flags} applies unless you pass your own.",)
+            raise
 
     @property
     def shared_settings(self) -> dict[str, Scalar]:
@@ -243,7 +250,7 @@ class DataTask(MicroBatchTask):
 
     @property
     def data_summary(self) -> str:
-        return self.data.summary
+        return self.data.summary + (f"; read with the run's {self.inherited_flags}" if self.inherited_flags else "")
 
     @property
     def data_warnings(self) -> Sequence[str]:

@@ -159,14 +159,14 @@ def _load_built_in(name: str, shared: Mapping[str, Scalar], settings: dict[str, 
     """Load a task with adopted settings. A private site also takes those of the run's data flags that fit its files."""
     if not (shared.get("private_data") and settings.get("data")):
         return load_task(name, settings)
-    from isles.workers.trainer.data.site_flags import inherited_flags
+    from isles.workers.trainer.data.site_flags import as_flags, inherited_flags
     from isles.workers.trainer.tasks.configured import DataTask
 
     site = parse_settings({key: settings[key] for key in TaskSettings.data_fields() & settings.keys()})
     flags, warnings = inherited_flags(shared, site)
     task = load_task(name, settings | flags)
     assert isinstance(task, DataTask)
-    task.flag_warnings = warnings
+    task.inherited_flags, task.flag_warnings = as_flags(flags), warnings
     return task
 
 

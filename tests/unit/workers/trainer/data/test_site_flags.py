@@ -16,7 +16,7 @@ CLASSES = {"layout": "classification", "text_column": "a,b", "label_column": "te
 
 def inherited(run, data, **own):
     flags, warnings = inherited_flags(run, DataSettings(data=data, **own))
-    return DataSettings(**flags).model_dump(exclude_defaults=True), " ".join(warnings)
+    return flags, " ".join(warnings)
 
 
 def table(columns):
@@ -31,6 +31,11 @@ def table(columns):
         (PAIR, "text", {}, [], "--completion-column"),
         (PAIR, "text gist b", {"completion_column": "b"}, ["layout", "prompt_column"], ""),
         (PAIR, "text gist", {"layout": "text"}, [], ""),
+        (PAIR, "text gist", {"prompt_column": "Gist"}, [], ""),
+        (PAIR, "text response", {}, ["layout", "prompt_column"], "--completion-column 'gist'"),
+        (PAIR | {"prompt_column": "response"}, "prompt response", {}, ["layout"], "--completion-column"),
+        (PAIR | {"completion_column": "question"}, "question answer", {}, ["layout"], "--completion-column"),
+        (CLASSES, "a b", {"label_column": "b"}, ["layout"], "--text-column 'a,b'"),
         ({"layout": "instruction"}, "messages", {}, [], ""),
         (CLASSES, "a b team label", {}, CLASSES, ""),
         (CLASSES, "a b label", {}, ["layout", "text_column"], "--label-column 'team'"),
@@ -84,6 +89,7 @@ def test_a_stored_run_keeps_its_examples_and_warns(write):
     assert not flags
     assert "is read without the run's --completion-column 'gist' --layout 'instruction'" in warning
     assert inherited(PAIR, name, data_version=7, **PAIR) == ({}, "")
+    assert not inherited({"layout": "classification"}, name, data_version=7)[1]
 
 
 def test_no_other_data_setting_can_be_lost():

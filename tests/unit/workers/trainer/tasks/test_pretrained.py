@@ -119,6 +119,17 @@ def test_a_private_site_has_the_runs_layout_or_is_warned(tiny_model, tmp_path, v
     assert site.data.layout == layout
     for text in ("without the run's --layout 'instruction'", "trains without the chat template"):
         assert any(text in warning for warning in site.data_warnings) == (version == 7)
+    assert site.data_summary.endswith("; read with the run's --layout 'instruction'") == (version == 8)
+
+
+def test_a_private_sites_error_names_the_flags_that_it_inherited(tiny_model, tmp_path):
+    (path := tmp_path / "a.jsonl").write_text('{"prompt": "q", "response": "a"}\n')
+    own = {"model": str(tiny_model()), "data": str(path)}
+    record = record_of(task_of(**own, private_data=True, layout="instruction"))
+    path.write_text(path.read_text() + '{"text": "some words"}\n')
+    with pytest.raises(UsageError, match=r"line 2: .* The run's --layout 'instruction' applies unless"):
+        stream_of(make_task(record, "gpt", own))
+    assert make_task(record, "gpt", own | {"layout": "auto"}).data.counts["num_examples"] == 2
 
 
 def test_accumulation_and_checkpointing_give_the_step_of_one_large_batch(tiny_model, chat_file):
