@@ -57,7 +57,7 @@ def is_routine(record: Record) -> bool:
 
 
 class RepeatedWarnings:
-    """The warnings of one period, by writer, subject and text."""
+    """The warnings and errors of one period. Repeats have the same writer, and differ only in numbers."""
 
     def __init__(self, unix: float) -> None:
         self.end_unix = unix + REPEAT_SECONDS
@@ -66,7 +66,9 @@ class RepeatedWarnings:
 
     def fold(self, record: Record) -> bool:
         """Count a warning, and return whether it is left to `summaries`."""
-        key = (record.name, record.host, record.subject, record.event, without_numbers(str(record.fields["text"])))
+        names = (value for key, value in record.fields.items() if key != "text" and isinstance(value, str))
+        text = without_numbers(str(record.fields.get("text")))
+        key = (record.name, record.host, record.level, record.event, text, *names)
         self._counts[key] += 1
         if self._counts[key] > REPEATS_SHOWN:
             self._last_folded[key] = record
@@ -74,7 +76,7 @@ class RepeatedWarnings:
 
     def summaries(self) -> Iterator[Record]:
         for key, record in self._last_folded.items():
-            text = f"{repeats_text(self._counts[key] - REPEATS_SHOWN)}: {record.fields['text']}"
+            text = f"{repeats_text(self._counts[key] - REPEATS_SHOWN)}: {record.fields.get('text') or ''}"
             yield replace(record, fields={**record.fields, "text": text})
 
 

@@ -49,7 +49,7 @@ class Printer:
         self.pass_time(record.unix)
         if self._should_fold and is_routine(record):
             self._fold = self._fold or Fold(record.unix)
-        elif self._should_fold and record.level == "warning" and record.fields.get("text"):
+        elif self._should_fold and record.level in ("warning", "error"):
             self._warnings = self._warnings or RepeatedWarnings(record.unix)
             if not self._warnings.fold(record):
                 self._print(record)

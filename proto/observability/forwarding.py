@@ -26,7 +26,8 @@ BATCH_BYTES: Final = 1000
 REPEAT_SECONDS: Final = 60.0
 REPEAT_SECONDS_MAX: Final = 3600.0
 """The repeats of a line are counted for REPEAT_SECONDS. While they go on, that time doubles up to this limit."""
-NUMBER: Final = re.compile(r"-?\d+(?:(?:[.,]|e[-+]?)\d+)*")
+NUMBER: Final = re.compile(r"(?:[-+.,]?(?:0x)?(?:[0-9a-f]{4,}|\d+e?))+")
+"""Decimal or hexadecimal, which includes addresses, hashes and UUIDs."""
 WRITER_FIELDS: Final = frozenset({"timestamp", "level", "process", "event", "id", "source", "learner"})
 
 

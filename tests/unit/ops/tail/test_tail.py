@@ -299,3 +299,16 @@ def test_a_repeated_warning_is_counted_each_minute(tail):
     shown = ["cut 0", "cut 1", "cut 2", "disk full", "56 repeats, the last: cut 59", "cut 60"]
     assert tail(data) == [f"WARN broker data.warning {text}" for text in shown]
     assert len(tail(data, "--all")) == 61
+
+
+@pytest.mark.parametrize("fields", [{"level": "error", "text": "bad batch"}, {"level": "warning"}])
+def test_errors_and_warnings_without_a_text_are_counted_too(tail, fields):
+    repeats = "".join(line(at, "data.warning", steps=at, **fields) for at in range(20))
+    *first, crash, count = tail(repeats + line(20, "data.warning", exception="KeyError", **fields))
+    assert (len(first), crash) == (4, "    KeyError")
+    assert "17 repeats, the last" in count
+
+
+def test_like_warnings_about_different_processes_are_all_shown(tail):
+    data = (line(n, "child.crashing", level="warning", child=f"eu-{n}", text=f"eu-{n} crashes") for n in range(6))
+    assert len(tail("".join(data))) == 6

@@ -2,6 +2,7 @@
 
 import json
 import os
+import uuid
 from itertools import count
 
 import pytest
@@ -159,3 +160,10 @@ def test_the_counts_of_a_private_site_do_not_depend_on_its_texts(texts):
     outbox = LogOutbox()
     relayed(outbox, "mark PRIVATE", *(WARNING | {"text": text} for text in texts))
     assert [line.text for line in sent(outbox)] == [WITHHELD, f"2 repeats, the last: {WITHHELD}"]
+
+
+def test_repeats_may_differ_in_hashes_and_addresses():
+    outbox, ids = LogOutbox(), [uuid.uuid5(uuid.NAMESPACE_OID, str(step)) for step in range(300)]
+    texts = [f"row {one} of doc_{one.hex[:8]} at {one.node:#x} has {-(7.0 ** (one.int % 30)):g}" for one in ids]
+    relayed(outbox, "mark SHARED", *(WARNING | {"text": text} for text in ("disk full", *texts)))
+    assert [line.text for line in sent(outbox)] == ["disk full", texts[0], f"299 repeats, the last: {texts[-1]}"]
