@@ -1742,6 +1742,8 @@ class Error(Message):
     tag = 61
     code: ErrorCode
     text: Text
+    is_harmless: bool = False
+    """The request was a late copy, as from a relay that its learner bypassed in an outage. Nothing is lost."""
 
 
 MESSAGES: Final[dict[int, type[Message]]] = {

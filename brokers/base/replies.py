@@ -22,6 +22,7 @@ def refuse(arrival: MessageArrived | GarbageArrived, error: Error, *, level: Lev
     """Reply with an error and log it."""
     request = arrival.message.request if isinstance(arrival, MessageArrived) else 0
     answer = error.addressed(request=request)
+    level = "debug" if error.is_harmless else level
     return [Send(arrival.channel, arrival.connection, answer), refusal_log(error.code, error.text, level=level)]
 
 

@@ -263,7 +263,8 @@ def _answer_already_given(index: Index, contribution: Contribution) -> Message:
     head = index.head_version(contribution_id.fragment)
     if head is not None and answered is not None and answered[1] == contribution_id.number:
         return Expired(id=contribution_id, head=head)
-    return Error(code="broken-rule", text=f"Contribution {contribution_id} is older than one already answered.")
+    text = f"Contribution {contribution_id} is older than one already answered."
+    return Error(code="broken-rule", text=text, is_harmless=True)
 
 
 def row_answer(row: StoredRow) -> Message:

@@ -38,6 +38,8 @@ because later ones are based on the newest version.
 """
 LAG_VERSIONS_MIN: Final = 8
 """Versions of one fragment before others count as lagging. Fragments take turns, so they start out uneven."""
+LAG_CYCLES: Final = 3
+"""Cycles for which a lag must last. The work of an outage reaches one fragment after another."""
 LAG_FRACTION: Final = 0.25
 """A fragment lags below this fraction of another's merged tokens, and has caught up at twice as much."""
 FULL_FRACTION: Final = 0.9
@@ -75,6 +77,8 @@ class Alerts:
     """Single-participant rounds since the last full cycle without one."""
     _num_shared: int = 0
     """Rounds since the last single-participant round."""
+    _num_lagging: int = 0
+    """Consecutive rounds after which a fragment lagged."""
     _only: str = ""
     """The sole contributor to recent rounds."""
     _has_others: bool = False
@@ -183,7 +187,8 @@ class Alerts:
         name, first = "fragments.lagging", max(heads, key=lambda head: head.tokens_total)
         fraction = 2 * LAG_FRACTION if (name, "") in self._active else LAG_FRACTION
         lagging = [head.fragment for head in heads if head.tokens_total < fraction * first.tokens_total]
-        if not lagging or first.version < LAG_VERSIONS_MIN:
+        self._num_lagging = self._num_lagging + 1 if lagging else 0
+        if self._num_lagging < LAG_CYCLES * len(heads) or first.version < LAG_VERSIONS_MIN:
             return self._end(name, "", "fragments.caught_up")
         alert = Alert(
             f"Part of the model is hardly trained: fragment {first.fragment} has merged far more tokens than "

@@ -72,7 +72,7 @@ def _for_worker(reply: Message) -> Message:
 def _forwarded_log(offer: Offer, reply: Message) -> Instruction:
     answer = reply.code if isinstance(reply, Error) else type(reply).__name__.lower()
     fields = {**named(offer.contribution.id), "answer": answer, "bytes": offer.contribution.blob.size_bytes}
-    if isinstance(reply, Error):
+    if isinstance(reply, Error) and not reply.is_harmless:
         return log("warning", "contribution.forwarded", **fields, text=reply.text)
     return log("debug", "contribution.forwarded", **fields)
 

@@ -227,6 +227,8 @@ def upload_durable(state: State, event: UploadDurable) -> list[Instruction]:
             state.index.put_blob(blob, 0.0)  # unreferenced, so the next sweep deletes it
         if is_late and isinstance(answer, Rejected):
             return [*sent, _unused_log(contribution)]
+        if answer.is_harmless if isinstance(answer, Error) else is_repeated:
+            return sent
         return [*sent, refusal_log(type(answer).__name__.lower(), f"contribution {name}")]
     state.membership.keep(name.learner)
     state.privacy.flush()

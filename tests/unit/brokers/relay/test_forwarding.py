@@ -260,3 +260,26 @@ def test_unforwarded_blobs_do_not_fill_the_disk(make_harness: Any) -> None:
     harness.advance(LONG_SECONDS)
     assert len(worker.answers(Stored)) == 5
     assert sum(map(len, harness.disk.blobs.blobs.values())) <= 20_000
+
+
+def test_a_copy_that_a_later_contribution_has_overtaken_causes_no_warning(harness: Any, offer_of: Any) -> None:
+    worker = harness.new_client().join()
+    for number in (1, 0):
+        worker.ask(*offer_of(number=number))
+    assert [type(answer) for answer in worker.answers()] == [Accepted, Error]
+    assert [one for one in (*harness.logs, *harness.home.logs) if one.level == "warning"] == []
+
+
+def test_a_copy_that_is_overtaken_during_its_upload_causes_no_warning(harness: Any, offer_of: Any) -> None:
+    worker, home = harness.new_client().join(), harness.home
+    home.is_disk_slow = True
+    worker.ask(*offer_of())
+    held, home.waiting, home.is_disk_slow = home.waiting, [], False
+    direct = home.client("worker", "us-1", "a1" * 8)
+    direct.join()
+    assert isinstance(direct.send(*offer_of(number=1)), Accepted)
+    home.waiting = held
+    home.run_disk_io()
+    harness.advance(1)
+    assert [one["answer"] for one in harness.logged("contribution.forwarded")] == ["broken-rule"]
+    assert [one for one in (*harness.logs, *home.logs) if one.level == "warning"] == []

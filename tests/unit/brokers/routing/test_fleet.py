@@ -352,3 +352,9 @@ def test_an_alert_names_the_fragments_that_lag(run):
     assert "fragment 0 has merged far more tokens than 1" in run.alerts["fragments.lagging", ""]
     run.merge("ab", fragments=[1], tokens=8)
     assert "fragments.caught_up" in run.broker.events()
+
+
+def test_fragments_do_not_lag_while_they_take_turns_to_merge_the_work_of_an_outage(run):
+    for tokens in (*[1] * 8, 40, 1):
+        run.merge("ab", tokens=tokens)
+    assert "fragments.lagging" not in run.broker.events()
