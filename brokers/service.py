@@ -159,7 +159,7 @@ class Broker:
         try:
             if not self._is_stale:
                 with _store_faults(self._settings.store), self._store.index.transaction():
-                    self.router.flush()
+                    self.router.flush(is_last=True)
         finally:
             self._store.close()
 

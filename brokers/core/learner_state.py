@@ -59,6 +59,8 @@ class LearnerState:
     scale_max: float = 0.0
     measured_at: float | None = None
     measured_tokens: int = 0
+    measured_seconds: float = 0.0
+    """The learner's own clock in the report of `measured_at`."""
     key_name: str = ""
     rejoin_digest: str = ""
     has_rejoin: bool = False
@@ -140,17 +142,21 @@ class LearnerState:
         self._measure_throughput(now)
 
     def _measure_throughput(self, now: float) -> None:
+        seconds = max(self.measured_seconds, self.timing.trained_seconds + self.timing.waited_seconds)
         if self.measured_at is None:
-            self.measured_at, self.measured_tokens, self.tokens_per_second = now, self.tokens, 0.0
+            self.measured_at, self.measured_tokens, self.measured_seconds = now, self.tokens, seconds
+            self.tokens_per_second = 0.0
             return
         elapsed, gained = now - self.measured_at, self.tokens - self.measured_tokens
         if elapsed < RATE_INTERVAL_SECONDS_MIN or (not gained and elapsed < OVERDUE_STEPS * self.step_seconds):
             return
+        if seconds - self.measured_seconds > 2 * elapsed + self.step_seconds:  # an outage held up the last report
+            elapsed = seconds - self.measured_seconds
         is_first = self.tokens_per_second == 0
         rate = gained / (max(elapsed, self.step_seconds) if is_first else elapsed)  # the step may have begun earlier
         share = 1.0 if is_first else 1 - math.exp(-elapsed / RATE_SECONDS)
         self.tokens_per_second += share * (rate - self.tokens_per_second)
-        self.measured_at, self.measured_tokens = now, self.tokens
+        self.measured_at, self.measured_tokens, self.measured_seconds = now, self.tokens, seconds
 
     @property
     def is_waiting(self) -> bool:

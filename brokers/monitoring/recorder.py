@@ -145,11 +145,13 @@ class Recorder:
         self.observe(self._activity.find_silent(now), unix)
         self._write_events(now)
 
-    def flush(self, now: float, unix: float) -> None:
-        """Write a sample, unless the run is idle. Call periodically and at shutdown."""
+    def flush(self, now: float, unix: float, *, is_last: bool = False) -> None:
+        """Write a sample, unless the run is idle. Call periodically, and at shutdown with `is_last`."""
         self._watch_relays(now, unix)
         self._write_events(now)
         self._activity.retain(self._membership.is_active)
+        if is_last and self._activity.learners:
+            self._write_learners(now)
         seconds, self._sampled_at = now - self._sampled_at, now
         try:
             sample = self._measure(seconds, unix)
@@ -157,7 +159,7 @@ class Recorder:
             return  # the requests that need the damaged entry report it
         if sample is not None:
             self._write(SAMPLE, add_sample(self._samples, sample, self._record.rollbacks if self._record else ()))
-            if now - self._saved_at >= SAVE_SECONDS:
+            if now - self._saved_at >= SAVE_SECONDS or not self._membership.live:  # no later sample may come
                 self._write_learners(now)
 
     def activity_of(self, learner: str) -> LearnerActivity | None:

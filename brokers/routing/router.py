@@ -341,8 +341,8 @@ class Router:
         for head in state.index.heads():
             prune(state.index, head.fragment, head.version, versions_kept=versions_kept, damaged=state.damaged)
 
-    def flush(self) -> None:
-        """Write buffered counters to the index. Call periodically and at shutdown."""
+    def flush(self, *, is_last: bool = False) -> None:
+        """Write buffered counters to the index. Call periodically, and at shutdown with `is_last`."""
         self.state.membership.flush()
         self.state.privacy.flush()
         self.state.sites.flush()
@@ -353,7 +353,7 @@ class Router:
         if self.state.bytes_down:
             self.state.index.add_to_counter(BYTES_DOWN_COUNTER, self.state.bytes_down)
             self.state.bytes_down = 0
-        self.state.recorder.flush(self.state.now, self.state.unix)
+        self.state.recorder.flush(self.state.now, self.state.unix, is_last=is_last)
 
     def _check_stalls(self) -> list[Log]:
         """Detect faulty learners. That of a deterministic run blocks while it awaits a version, which is no stall."""

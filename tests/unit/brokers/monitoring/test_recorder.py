@@ -26,6 +26,7 @@ from isles.proto.messages import (
     RelayFacts,
     Sample,
     Settle,
+    Timing,
     Upload,
     pack,
     unpack,
@@ -378,3 +379,37 @@ def test_the_final_model_is_checkpointed_without_waiting_for_a_stop(run, broker,
     operator.ask(Finish())
     assert run.go(2).status.run_state.final_versions == (1, 1)
     assert run.outer.ask(List(fragment=0)).checkpoint_wanted == 1
+
+
+def test_a_stopping_broker_stores_the_shares(run, broker, merge):
+    merge(0)
+    shares = run.go(2).workers
+    with broker.index.transaction():
+        broker.router.flush(is_last=True)
+    assert view_of_index(broker.index, "folder").workers == shares != ()
+
+
+def test_work_that_is_merged_after_all_have_left_is_in_the_stored_shares(run, broker, offered, commit_of):
+    contribution = offered(0)
+    while run.workers:
+        run.workers.pop().ask(Leave())
+    run.go(2)
+    run.outer.send(Upload(blob=blob_of(b"update")), b"update")
+    assert isinstance(run.outer.ask(commit_of([contribution])), Committed)
+    assert run.go(2).workers == view_of_index(broker.index, "folder").workers != ()
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_a_report_that_an_outage_held_up_does_not_raise_the_throughput(run, broker, worker, is_restarted):
+    def report(seconds):
+        broker.now += 1
+        worker.ask(Progress(steps=seconds, tokens=10 * seconds, step_seconds=1, timing=Timing(trained_seconds=seconds)))
+        return run.view().tokens_per_second
+
+    assert [report(seconds) for seconds in (1, 2, 3)] == [0, 10, 10]
+    broker.now += 40
+    if is_restarted:
+        broker.restart()
+        worker.join()
+    assert report(4) <= 10
+    assert [report(45), report(46)] == pytest.approx([10, 10], rel=0.03)
