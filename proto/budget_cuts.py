@@ -66,3 +66,8 @@ def _interpolate(x: float, points: Sequence[tuple[float, float]]) -> float:
         if x0 <= x < x1:
             return y0 + (y1 - y0) * (x - x0) / (x1 - x0)
     return x
+
+
+def cooldown_position(amount: int, cuts: BudgetCuts) -> float | None:
+    """Return the position from which the rate only falls, if this budget ends with a cooldown."""
+    return cuts[-1].cooldown_from if cuts and cuts[-1].after == amount else None

@@ -37,7 +37,15 @@ from isles.proto.automatic import (
     is_auto,
     without_fixed,
 )
-from isles.proto.budget_cuts import BUDGET_CUTS_MAX, BudgetCut, BudgetCuts, active_cuts, budget_order, schedule_position
+from isles.proto.budget_cuts import (
+    BUDGET_CUTS_MAX,
+    BudgetCut,
+    BudgetCuts,
+    active_cuts,
+    budget_order,
+    cooldown_position,
+    schedule_position,
+)
 from isles.proto.codec_names import CodecName
 from isles.proto.config.renamed import with_field_names
 from isles.proto.config.traits import Flag
@@ -740,8 +748,7 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
     @property
     def cooldown_from(self) -> float | None:
         """The position in the schedule from which the rate only falls, if the run ends with a cooldown."""
-        cuts = self.budget_cuts
-        return cuts[-1].cooldown_from if cuts and cuts[-1].after == self.budget.amount else None
+        return cooldown_position(self.budget.amount, self.budget_cuts)
 
     @property
     def budget_growth(self) -> float:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final
 
 from isles.brokers.base.events import Instruction, MessageArrived
@@ -47,8 +48,8 @@ def handle_raise_budget(
     if budget == record.budget and state.ending.reason != "operator":  # a repeated request
         return answer
     state.raise_budget(budget)
-    changes = {f"run.{budget.unit}": [record.budget.amount, budget.amount]}
-    logged = log("info", "run.changed", settings_epoch=len(record.past_sync), changes=changes, operator=session.id)
+    action = f"set the budget to {budget.amount:,} {budget.unit}"
+    logged = _changed(record, session, action, {f"run.{budget.unit}": [record.budget.amount, budget.amount]})
     return [*answer, logged, *state.review_ending()]
 
 
@@ -72,8 +73,9 @@ def handle_lower_budget(
     for client in state.sessions:
         if client.protocol < CUT_PROTOCOL and client.role in BUDGET_ROLES:
             state.sessions.end(client)  # it is silent now. If it returns, it must join again, and is refused
-    changes = {f"run.{new.budget.unit}": [record.budget.amount, new.budget.amount]}
-    logged = log("info", "run.changed", settings_epoch=len(record.past_sync), changes=changes, operator=session.id)
+    action = "started a cooldown, which ends at" if message.cooldown else "lowered the budget to"
+    action += f" {new.budget.amount:,} {new.budget.unit}"
+    logged = _changed(record, session, action, {f"run.{new.budget.unit}": [record.budget.amount, new.budget.amount]})
     return [*reply(arrival, Done()), logged, *state.review_ending()]
 
 
@@ -111,8 +113,12 @@ def handle_change_rate(
     except ConfigError as error:
         return respond(arrival, Error(code="settings", text=str(error)))
     changes = {"task.learning_rate": [record.learning_rate, rate]}
-    logged = log("info", "run.changed", settings_epoch=len(record.past_sync), changes=changes, operator=session.id)
-    return [*reply(arrival, Done()), logged]
+    return [*reply(arrival, Done()), _changed(record, session, f"set the learning rate to {rate:g}", changes)]
+
+
+def _changed(record: RunRecord, session: Session, action: str, changes: Mapping[str, object]) -> Instruction:
+    fields = {"settings_epoch": len(record.past_sync), "changes": changes, "operator": session.id}
+    return log("info", "run.changed", **fields, text=f"An operator has {action}.")
 
 
 def handle_finish(state: State, session: Session, arrival: MessageArrived, _message: Finish) -> list[Instruction]:

@@ -13,6 +13,7 @@ from isles.ops.monitor.processes import abandoned, running
 from isles.ops.monitor.series import Trends
 from isles.ops.monitor.view import WORKING_STATES, Finding, Health, RunView
 from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL
+from isles.proto.budget_cuts import cooldown_position
 from isles.proto.messages import LOSS_METRIC, Status
 from isles.proto.observability.alert import Alert
 from isles.proto.observability.data_metrics import WAIT_METRIC
@@ -90,8 +91,11 @@ def _end_text(status: Status) -> str:
         return f"An operator has ended the run at {percent(status.ended_progress)}."
     if status.early_stop is not None:
         return f"The run has ended at {percent(status.shown_progress)}: {early_stop_text(status.early_stop)}."
-    is_privacy_spent = status.run_state is not None and status.run_state.is_privacy_spent
-    return "Every site has spent its privacy budget." if is_privacy_spent else "The run has reached its budget."
+    if (state := status.run_state) is not None and state.is_privacy_spent:
+        return "Every site has spent its privacy budget."
+    if state is not None and cooldown_position(state.budget.amount, state.budget_cuts) is not None:
+        return "An operator has ended the run with a cooldown."
+    return "The run has reached its budget."
 
 
 def awaited_sites_text(status: Status) -> str:

@@ -81,7 +81,8 @@ def view_of_index(index: Index, place: str) -> RunView:
         ),
     )
     if record is not None and (end := stored_end(index, record)) is not None:
-        status = with_end(status, record, end.run_state(heads).changed(patience=validations.patience))
+        state = end.run_state(heads).changed(patience=validations.patience, budget_cuts=record.budget_cuts)
+        status = with_end(status, record, state)
     return builder.build(status, is_live=False)
 
 

@@ -5,6 +5,7 @@ from unit.brokers.core.test_ending import Run, drained, finish
 
 from isles.brokers.core import ledger
 from isles.ops.follow.ending import early_end_text
+from isles.ops.monitor.stored_run import view_of_index
 from isles.proto.messages import CUT_PROTOCOL, AskHeads, Done, Error, Lease, List, LowerBudget, Progress, Welcome
 from isles.proto.run_record import BUDGET_CUTS, FEATURES
 
@@ -93,3 +94,19 @@ def test_a_released_process_never_runs_under_a_lowered_budget(run, role):
     assert isinstance(lower(run, cooldown=0.1), Done)
     assert isinstance(old.ask(AskHeads()), Error)
     assert BUDGET_CUTS in old.join(**OLD).text
+
+
+@pytest.mark.parametrize(
+    ("fields", "action", "end"),
+    [
+        ({"amount": 220}, "lowered the budget to", "The run has reached its budget."),
+        ({"cooldown": 0.1}, "started a cooldown, which ends at", "An operator has ended the run with a cooldown."),
+    ],
+)
+def test_the_status_tells_a_cooldown_from_a_lower_budget(run, fields, action, end):
+    lower(run, **fields)
+    run.train(run.anna, 20)
+    run.wait(1)
+    view = view_of_index(run.broker.index, "folder")
+    assert view.health.summary == end
+    assert f"An operator has {action} 220 tokens." in [one.text for one in view.events]
