@@ -33,19 +33,18 @@ def rounds_view(status: Status) -> RoundsView | None:
     if not versions:
         return None
     learners = status.telemetry.learners if status.telemetry else ()
-    slow = {one.learner: one.straggler for one in learners if one.straggler}
-    unawaited = {name for name, one in slow.items() if not one.needed_by}
-    shares = {one.learner: one.merged_share for one in worker_shares(status)}
-    costs = {one.learner: one.costs for one in status.learners if one.costs and one.learner not in unawaited}
     live = {one.learner for one in status.learners if one.is_live}
-    if live and not status.has_ended:  # a run that has ended also lists those that have left
-        slow = {name: one for name, one in slow.items() if name in live}
-        costs = {name: one for name, one in costs.items() if name in live}
+    if live and not status.has_ended:  # a run that has ended also counts those that have left
+        learners = tuple(one for one in learners if one.learner in live)
+    slow = {one.learner: one.straggler for one in learners if one.straggler}
+    awaited = {one.learner for one in learners if one.straggler is None or one.straggler.needed_by}
+    shares = {one.learner: one.merged_share for one in worker_shares(status)}
+    costs = {one.learner: one.costs for one in status.learners if one.costs and one.learner in awaited}
     stragglers = tuple(
         StragglerView(name, one.cause, one.seconds, one.needed_by, shares.get(name, 0.0))
         for name, one in sorted(slow.items(), key=lambda item: -item[1].seconds)
     )
-    times = round_times(one.timing for one in learners if one.learner not in unawaited and one.presence != "archived")
+    times = round_times(one.timing for one in learners if one.learner in awaited and one.presence != "archived")
     if times is None:
         return RoundsView(median_high(versions), stragglers=stragglers)
     write_seconds = status.store.write_seconds if status.store else 0.0

@@ -44,7 +44,7 @@ def describe_rounds(rounds: RoundsView | None) -> tuple[SyncPart, ...]:
     count = f"{rounds.per_fragment:,} per fragment"
     if rounds.steps is None or rounds.seconds is None:
         return (SyncPart("rounds", count, "length not measured"), *_stragglers(rounds))
-    length = f"{counted(max(1, round(rounds.steps)), 'step')} or {brief(rounds.seconds)} each"
+    length = f"latency {brief(rounds.seconds)} or {counted(max(1, round(rounds.steps)), 'step')}"
     waiting = f"{100 * rounds.waiting_fraction:.0f} % of time waiting" if rounds.waiting_fraction else "no waiting"
     training = f"{100 * (1 - (rounds.waiting_fraction or 0)):.0f} % of time training"
     limit = [SyncPart("limited by", rounds.limited_by, training)] if rounds.limited_by else []

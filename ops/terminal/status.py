@@ -97,8 +97,10 @@ def render(view: RunView) -> list[RenderableType]:
     if folded:
         parts.append(_not_shown(folded).append("; --json lists them"))
     if reporting := [learner for learner in learners if learner.device]:
-        parts.append(_learner_table(reporting, ("learner", "device"), ("loss", "lr", "blocked", "contributed")))
-    parts += [_plain(_part_text(part)) for part in describe_shares(view.workers)]
+        figures = ("loss", "lr", "merged", "waiting", "blocked", "contributed")
+        parts.append(_learner_table(reporting, ("learner", "device"), figures))
+    shares = describe_shares(view.workers, shown={one.learner for one in reporting})
+    parts += [_plain(_part_text(part)) for part in shares]
     if status.relays:
         parts.append(_relay_table(status, view.unix))
     parts.append(_fragment_table(status, view.unix))
@@ -264,6 +266,8 @@ def _event(event: TimelineEvent) -> Text:
 
 def _learner_table(learners: Iterable[LearnerView], left: Sequence[str], right: Sequence[str]) -> Table:
     table = make_table(left, right)
+    for column in table.columns:
+        column.no_wrap = column.header != "device"  # so that a GPU's long name cuts no figure
     for one in learners:
         table.add_row(*(_plain(COLUMNS[name](one), one.state if name == "state" else "") for name in (*left, *right)))
     return table

@@ -13,6 +13,7 @@ from isles.ops.terminal.status import render
 from isles.proto.messages import (
     LearnerActivity,
     LearnerInfo,
+    LearnerReport,
     Status,
     Straggler,
     SyncCosts,
@@ -47,12 +48,12 @@ def view_of(*workers, uploads=()):
     return ViewBuilder("here").build(status)
 
 
-def texts(view):
+def texts(view, width=200):
     """Yield the status, the saved summary, and the dashboard's notes."""
     own = {"ended": "finished", "text": "", "wall_seconds": 1, "restarts": {}, "task": "gpt", "num_fragments": 1}
     summary = Summary.model_validate_json(summarise(view.status, LossCurve(), **own).model_dump_json())
     for drawn in (Group(*render(view)), render_summary(summary)):
-        console = Console(width=200, record=True)
+        console = Console(width=width, record=True)
         console.print(drawn)
         yield " ".join(console.export_text().split())
     yield " ".join("{name} {value} ({mode})".format(**part) for part in state_document(view)["sync"])
@@ -91,3 +92,16 @@ def test_the_limit_is_named(waited, uploads, straggler, limit):
     view = view_of(worker("us-0", waited=waited), worker("eu-0", waited=waited, straggler=straggler), uploads=uploads)
     for text in texts(view):
         assert f"limited by {limit} (" in text
+
+
+def test_the_status_of_a_large_fleet_keeps_the_share_of_each_listed_worker():
+    report = LearnerReport(device="NVIDIA RTX PRO 6000 Blackwell Workstation Edition")
+    view = view_of(*(worker(f"us-{n}", n, waited=15, report=report) for n in range(1, 10)))
+    assert "us-3 NVIDIA RTX PRO 6000 6.7 % 20.0 %" in next(texts(view, width=80))
+
+
+def test_a_worker_that_has_left_does_not_decide_the_limit():
+    status = view_of(worker("us-0"), worker("eu-0", waited=90), uploads={"us-0": 0.1, "eu-0": 1.5}).status
+    near, far = status.learners
+    view = ViewBuilder("here").build(status.changed(learners=(near, far.changed(is_live=False))))
+    assert view.rounds.limited_by == "the workers' steps"

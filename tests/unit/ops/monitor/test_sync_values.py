@@ -145,7 +145,7 @@ def test_the_rounds_and_the_waiting_for_them_are_shown_everywhere(view):
     timing = Timing(step_seconds=0.05, round_seconds=1.6, trained_seconds=10, waited_seconds=30)
     learners = tuple(LearnerActivity(learner=name, timing=timing) for name in "abcdefgh")
     status = view.status.changed(telemetry=Telemetry(learners=learners), num_parameters=1)
-    view, line = ViewBuilder("here").build(status), "3 per fragment, 32 steps or 1.6 s each (75 % of time waiting)"
+    view, line = ViewBuilder("here").build(status), "3 per fragment, latency 1.6 s or 32 steps (75 % of time waiting)"
     assert line in screen(view)
     assert "{value} ({mode})".format(**state_document(view)["sync"][0]) == line
     assert view_as_json(view)["rounds"]["waiting_fraction"] == 0.75
