@@ -13,7 +13,7 @@ const charts = new Map();
 const range = byId("range");
 let library;
 let newestUnix = 0;
-let outageEnds = [];
+let outages = []; // the middle of each, since a validation may come before the first sample after it
 
 range.addEventListener("change", redrawCharts);
 
@@ -57,7 +57,7 @@ function describe(history) {
 
 export function showCharts(history) {
   newestUnix = Math.max(...Object.values(history).map((curve) => (Array.isArray(curve.unix) && curve.unix.at(-1)) || 0));
-  outageEnds = history.outages.unix;
+  outages = history.outages.unix.map((end, index) => end - history.outages.value[index] / 2);
   const unused = new Set(charts.keys());
   for (const [section, specs] of Object.entries(describe(history))) {
     for (const spec of specs) {
@@ -106,7 +106,7 @@ function inRange({ unix, tokens, value }) {
 function overTime({ unix, value }) {
   const points = unix.flatMap((time, index) => {
     const point = [new Date(time * 1000), value[index]];
-    return outageEnds.some((end) => unix[index - 1] < end && end <= time) ? [[point[0], null], point] : [point];
+    return outages.some((at) => unix[index - 1] < at && at <= time) ? [[point[0], null], point] : [point];
   });
   return { x: points.map(([x]) => x), y: points.map(([, y]) => y) };
 }
