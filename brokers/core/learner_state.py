@@ -61,6 +61,8 @@ class LearnerState:
     measured_tokens: int = 0
     measured_seconds: float = 0.0
     """The learner's own clock in the report of `measured_at`."""
+    averaged_seconds: float = 0.0
+    """The time that the throughput covers. Its first sample counts only for its own length, which may be short."""
     key_name: str = ""
     rejoin_digest: str = ""
     has_rejoin: bool = False
@@ -154,7 +156,8 @@ class LearnerState:
             elapsed = seconds - self.measured_seconds
         is_first = self.tokens_per_second == 0
         rate = gained / (max(elapsed, self.step_seconds) if is_first else elapsed)  # the step may have begun earlier
-        share = 1.0 if is_first else 1 - math.exp(-elapsed / RATE_SECONDS)
+        self.averaged_seconds = elapsed if is_first else self.averaged_seconds + elapsed
+        share = math.expm1(-elapsed / RATE_SECONDS) / math.expm1(-self.averaged_seconds / RATE_SECONDS)
         self.tokens_per_second += share * (rate - self.tokens_per_second)
         self.measured_at, self.measured_tokens, self.measured_seconds = now, self.tokens, seconds
 

@@ -413,3 +413,12 @@ def test_a_report_that_an_outage_held_up_does_not_raise_the_throughput(run, brok
         worker.join()
     assert report(4) <= 10
     assert [report(45), report(46)] == pytest.approx([10, 10], rel=0.03)
+
+
+@pytest.mark.parametrize("first_tokens", [5, 75])
+def test_a_short_first_sample_does_not_decide_the_throughput(run, broker, worker, first_tokens):
+    worker.ask(Progress(steps=1, tokens=1))
+    for second in range(6):
+        broker.now += 1 if second else 0.25
+        worker.ask(Progress(steps=2 + second, tokens=1 + first_tokens + 100 * second))
+    assert run.view().tokens_per_second == pytest.approx(100, rel=0.1)
