@@ -282,6 +282,10 @@ class Sites:
         """Wrap a command so that it runs at a site."""
         return ["ip", "netns", "exec", self.namespaces[site], *arguments]
 
+    def set_mtu(self, num_bytes: int) -> None:
+        for namespace in self.namespaces:
+            _ip("-n", namespace, "link", "set", "dev", DEVICE, "mtu", str(num_bytes))
+
     def shape(self, shape: Shape) -> tuple[int, int]:
         """Configure all links, and return the bytes sent and packets lost since the last command."""
         passed = self.shape_each([shape] * len(self.namespaces))

@@ -1,140 +1,292 @@
-"""One process of `loss.py`: trains the small GPT with one method, and prints its loss curve as JSON.
+"""One process of `loss.py`: trains the GPT with one method, and prints its events and its loss curve as JSON.
 
-Steps are padded with sleep to a fixed length, and synchronisation adds to that. The first learner copies its
+Steps are padded with sleep to a fixed length, and synchronisation adds to that. The first learner copies the
 parameters as it goes and evaluates the copies afterwards, so that evaluation takes no time from training.
 """
 
 from __future__ import annotations
 
 import argparse
+import faulthandler
 import json
+import math
+import os
 import sys
+import threading
 import time
+from collections.abc import Iterator
+from dataclasses import asdict
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, cast
 from unittest.mock import patch
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn.utils import clip_grad_norm_, parameters_to_vector, vector_to_parameters
 
-from benchmarks.convergence.simulator import shards_of
-from benchmarks.quality.training import gpt_task
+from benchmarks.convergence.simulator import RoundTime, Simulator, shards_of
+from benchmarks.quality.cases import FIXED, ISLES
+from benchmarks.quality.training import features_of, gpt_task
 from benchmarks.wan.learner import Alone, DataParallel, DiLoCo, Method
-from benchmarks.wan.loss_rows import TORCHFT
+from benchmarks.wan.loss_job import MARKS, TORCHFT, Job, Result
+from benchmarks.wan.run import BROKER
 from benchmarks.wan.streaming import StreamingDiLoCo
+from isles.proto.automatic import CODECS, TRANSFER_ROUND_TRIPS
+from isles.proto.errors import NonFiniteError, RangeError
 from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.sizing import bits_of, choose_num_fragments
 from isles.workers.learner import Learner
 from isles.workers.learner.sync import costs
 from isles.workers.sampling.shards import NUM_SHARDS
+from isles.workers.trainer.tasks.gpt import GPTTask
 
-POINTS: Final = 25
-DEEP: Final = {"layers": 4, "width": 48, "context": 32, "batch_size": 4}
-"""The GPT of --limited: enough matrices for the fragments of a large model, and cheap steps."""
+POLL_SECONDS: Final = 0.1
+
+
+def make_task(job: Job) -> GPTTask:
+    text = Path(job.text) if job.text else None
+    task = gpt_task(text, job.rate, "adamw", job.width, layers=job.layers, heads=job.heads, context=job.context)
+    return cast("GPTTask", task)
+
+
+def sync_of(job: Job) -> SyncSettings:
+    stated = {"preset": job.preset, "interval_steps": job.interval_steps, "num_fragments": job.fragments}
+    return SyncSettings.model_validate({name: value for name, value in stated.items() if value})
+
+
+class Text:
+    """One learner's part of the text, of which it reads no window twice, even after a restart."""
+
+    def __init__(self, task: GPTTask, job: Job, site: int, scratch: Path) -> None:
+        shards = shards_of(site, NUM_SHARDS // job.learners)
+        self._reader = task.batches(shards, job.seed)
+        self._batches_max = task.tokens_per_epoch * len(shards) // NUM_SHARDS // task.tokens_per_batch
+        self._tally = scratch / f"l{site}.batches"
+        """Has one byte for each batch that was read."""
+        self._tally.touch()
+        for _ in range(self.num_read):
+            self._reader.next_batch()
+
+    @property
+    def num_read(self) -> int:
+        return self._tally.stat().st_size
+
+    def next_batch(self) -> tuple[Tensor, Tensor]:
+        if self.num_read >= self._batches_max:
+            raise SystemExit(f"the text would repeat after {self.num_read} steps: use a longer text or fewer steps")
+        os.truncate(self._tally, self.num_read + 1)
+        return self._reader.next_batch()
 
 
 class Isles(Alone):
-    """A `Learner` with default settings, except for --fragments."""
+    """A `Learner` that follows the run's progress and budget."""
 
-    def __init__(self, given: argparse.Namespace, model: nn.Module, optimizer: Any, tokens: int) -> None:
+    def __init__(self, job: Job, site: int, scratch: Path, model: nn.Module, optimizer: Any, tokens: int) -> None:
         self._tokens = tokens
-        budget = Budget(tokens=given.learners * given.steps * tokens)
-        sync = SyncSettings(num_fragments=given.fragments) if given.fragments else None
-        self._learner = Learner(
+        self.learner = Learner(
             model,
             optimizer,
-            broker=given.broker,
-            key=Path(given.key),
-            learner=f"l{given.site}",
-            budget=budget,
-            sync=sync,
+            broker=BROKER,
+            key=scratch / f"keys/l{site}.key",
+            learner=f"l{site}",
+            budget=Budget(tokens=job.learners * job.steps * tokens),
+            sync=sync_of(job),
+            checkpoint_dir=scratch / f"l{site}" if job.is_rough else None,
         )
         # Padded steps stand in for a GPU, beside which isles does not count background coding as overhead.
-        with patch.object(costs, "BACKGROUND", () if given.limited else costs.BACKGROUND):
-            self._learner.start()
+        with patch.object(costs, "BACKGROUND", costs.BACKGROUND if job.counts_coding else ()):
+            self.learner.start()
+
+    def progress(self) -> Iterator[float]:
+        """Yield the progress before each step, until the budget is merged."""
+        while not self.learner.is_finished:
+            if self.learner.budget_reached:
+                self.learner.flush(POLL_SECONDS)
+            else:
+                yield self.learner.progress
 
     def after_step(self) -> None:
-        self._learner.step(tokens=self._tokens)
+        self.learner.step(tokens=self._tokens)
 
     def barrier(self) -> None:
-        """Wait until the model holds the work of all learners."""
-        deadline = time.monotonic() + 60
-        while not (self._learner.flush(0.05) and self._learner.is_finished):
-            if time.monotonic() > deadline:
-                raise SystemExit("the run did not merge its whole budget")
+        """Load the weights that `isles export` would give."""
+        if not self.learner.load_final_weights():
+            raise SystemExit("a learner did not get the final weights")
 
     def versions(self) -> int:
-        return self._learner.versions[0]
+        return sum(self.learner.versions.values()) // len(self.learner.versions)
 
     def close(self) -> None:
-        self._learner.close()
+        self.learner.close()
 
 
-def make_method(given: argparse.Namespace, model: nn.Module, optimizer: Any, tokens: int) -> Method:
-    match given.method:
-        case "isles":
-            return Isles(given, model, optimizer, tokens)
-        case "data-parallel":
-            return DataParallel(given, model)
-        case "diloco":
-            return DiLoCo(given, model, rate=given.diloco_rate, momentum=given.diloco_momentum)
-    return StreamingDiLoCo(given, model, optimizer) if given.method.startswith(TORCHFT) else Alone()
+class Training:
+    """The loop of one site. A `pooled` job trains on the batches of all sites, as data parallel does."""
+
+    def __init__(self, job: Job, site: int, scratch: Path) -> None:
+        self._job, self._site, self._scratch = job, site, scratch
+        self._task = make_task(job)
+        self._model = self._task.build_model(job.seed)
+        self._optimizer = self._task.make_optimizer(self._model)
+        sites = range(job.learners) if job.is_one_process else [site]
+        self._texts = [Text(self._task, job, one, scratch) for one in sites]
+        self._pace_seconds = 0.0 if job.is_one_process else job.pace_at(site)
+        self._begun = self._computed_at = 0.0
+        self._num_late = 0
+        self._copies: list[tuple[int, float, dict[str, Tensor]]] = []
+        self._optimizer.register_step_post_hook(self._pad)  # the first hook, so that torchft's adds to the step
+        self._wait_for_all("loaded")
+        self._method = self._make_method()
+
+    def run(self) -> Result:
+        job, method, resumed_at = self._job, self._method, self._texts[0].num_read
+        self._wait_for_all("ready")
+        self._train()
+        num_steps = self._texts[0].num_read - resumed_at
+        speed = num_steps * job.pace_at(self._site) / self._seconds()
+        method.barrier()
+        self._copy()
+        found: Result = {"speed": speed, "rounds": method.versions(), "resumed_at": resumed_at}
+        found["late_fraction"] = self._num_late / max(1, num_steps)
+        found["parameters"] = sum(one.numel() for one in self._model.parameters())
+        if isinstance(method, Isles):
+            found["fragments"] = len(method.learner.versions)
+        self._finish()
+        found["steps"] = [step for step, _, _ in self._copies]
+        return found | (self._evaluate() if self._site == 0 else {})
+
+    def _make_method(self) -> Method:
+        job, model = self._job, self._model
+        given = argparse.Namespace(**asdict(job), site=self._site)
+        match job.method:
+            case "isles":
+                return Isles(job, self._site, self._scratch, model, self._optimizer, self._task.tokens_per_batch)
+            case "data-parallel":
+                return DataParallel(given, model)
+            case "diloco":
+                return DiLoCo(given, model, rate=job.diloco_rate, momentum=job.diloco_momentum)
+        return StreamingDiLoCo(job, self._site, model, self._optimizer) if job.method.startswith(TORCHFT) else Alone()
+
+    def _train(self) -> None:
+        job, method, marks = self._job, self._method, list(MARKS)
+        self._begun = time.monotonic()
+        own = (step / job.steps for step in range(job.steps))
+        for progress in method.progress() if isinstance(method, Isles) else own:
+            if marks and progress >= marks[0]:
+                report("mark", progress=marks.pop(0))
+            if self._site == 0 and len(self._copies) + 1 <= progress * job.points < job.points:
+                self._copy()
+            self._step(progress)
+        for mark in marks:
+            report("mark", progress=mark)
+
+    def _step(self, progress: float) -> None:
+        self._computed_at = time.monotonic() + self._pace_seconds
+        for group in self._optimizer.param_groups:
+            group["lr"] = self._task.schedule.at(progress)
+        inputs, targets = map(torch.cat, zip(*(text.next_batch() for text in self._texts), strict=True))
+        self._task.loss(self._model, (inputs, targets)).backward()  # type: ignore[no-untyped-call]
+        self._computed_at -= time.monotonic()
+        self._method.after_backward()
+        self._computed_at += time.monotonic()
+        clip_grad_norm_(self._model.parameters(), self._task.gradient_norm_max)
+        self._optimizer.step()
+        self._optimizer.zero_grad()
+        self._method.after_step()
+
+    def _pad(self, *_: object) -> None:
+        if (left := self._computed_at - time.monotonic()) > 0:
+            time.sleep(left)
+        elif self._pace_seconds:
+            self._num_late += 1
+
+    def _seconds(self) -> float:
+        if self._job.is_one_process:
+            return self._texts[0].num_read * self._job.pace_seconds
+        return time.monotonic() - self._begun
+
+    def _copy(self) -> None:
+        """Keep the sets of parameters of which the best counts."""
+        if isinstance(self._method, Isles):
+            with self._method.learner.validation():
+                sets = {"global": parameters_to_vector(self._model.parameters()).detach()}
+        else:
+            sets = {"local": parameters_to_vector(self._model.parameters()).detach()}
+        if isinstance(self._method, StreamingDiLoCo):
+            sets["global"] = self._method.global_parameters()
+        self._copies.append((self._texts[0].num_read, self._seconds(), sets))
+
+    def _finish(self) -> None:
+        """Leave together. torchft ends without a last merge, so it also gets the mean of its replicas, at no cost."""
+        _, _, final = self._copies[-1]
+        if is_averaged := isinstance(self._method, StreamingDiLoCo) and not self._job.is_small:
+            np.save(self._scratch / f"l{self._site}.npy", final["local"].numpy())
+        self._wait_for_all("trained")
+        self._method.close()
+        if is_averaged:
+            replicas = [np.load(self._scratch / f"l{site}.npy") for site in range(self._job.learners)]
+            final["mean"] = torch.from_numpy(np.mean(replicas, axis=0))
+
+    def _evaluate(self) -> Result:
+        curve, losses = [], {}
+        for _, seconds, sets in self._copies:
+            for name, values in sets.items():
+                vector_to_parameters(values, self._model.parameters())
+                losses[name] = comparable(self._task.validation_loss(self._model))
+            curve.append((seconds, min(losses.values())))
+        return {"curve": curve, "final_losses": losses}
+
+    def _wait_for_all(self, event: str) -> None:
+        if not self._job.is_one_process:
+            report(event)
+            sys.stdin.readline()
 
 
-def copy_parameters(model: nn.Module, method: Method) -> list[Tensor]:
-    """Copy the parameters to evaluate. torchft ends without a last merge, so the better of its two sets counts."""
-    local = parameters_to_vector(model.parameters()).detach()
-    return [local, method.global_parameters()] if isinstance(method, StreamingDiLoCo) else [local]
+def simulate(job: Job) -> Result:
+    """Train isles on the virtual clock. All learners but one share the broker's link."""
+    task, sync = make_task(job), sync_of(job)
+    sizes = [one.numel() for one in task.build_model(job.seed).parameters()]
+    transfer_seconds = (job.learners - 1) * sum(sizes) * bits_of(CODECS[0]) / job.shape.bits_per_second
+    simulator = Simulator(
+        task,
+        sync.with_fallbacks({"num_fragments": choose_num_fragments(sizes, sync)}),
+        num_learners=job.learners,
+        num_steps=job.steps,
+        seed=job.seed,
+        spread=0.0,
+        features=features_of(FIXED if job.preset else ISLES),
+        shards_each=NUM_SHARDS // job.learners,
+        round_time=RoundTime(
+            link_steps=2 * TRANSFER_ROUND_TRIPS * job.shape.round_trip_seconds / job.pace_seconds,
+            step_seconds=job.pace_seconds,
+            model_steps=transfer_seconds / job.pace_seconds,
+        ),
+    )
+    try:
+        loss = comparable(simulator.run())
+    except (NonFiniteError, RangeError):
+        loss = math.inf
+    return {"curve": [(simulator.finished_at * job.pace_seconds, loss)], "rounds": simulator.rounds[0].version}
 
 
-def wait_for_all() -> None:
-    print("{}", flush=True)
-    sys.stdin.readline()
+def comparable(loss: float) -> float:
+    return math.inf if math.isnan(loss) else loss
 
 
-def train(given: argparse.Namespace) -> None:
-    """Train, and print a line when ready, half-way, at the end, and with the result."""
+def report(event: str, **fields: Any) -> None:
+    print(json.dumps({"event": event, **fields}), flush=True)
+
+
+def _exit_without(parent: int) -> None:
+    while os.getppid() == parent:
+        time.sleep(POLL_SECONDS)
+    os._exit(1)
+
+
+def train(job: Job, site: int, scratch: Path) -> None:
+    """Train and report. Exit if the parent does, and with every thread's stack if the run hangs."""
+    threading.Thread(target=_exit_without, args=(os.getppid(),), daemon=True).start()
+    faulthandler.dump_traceback_later(job.timeout_seconds, exit=True)
     torch.set_num_threads(1)
-    task = gpt_task(given.text, given.rate, "adamw", **(DEEP if given.limited else {}))
-    model = task.build_model(given.seed)
-    optimizer = task.make_optimizer(model)
-    count = 1 if given.method.startswith("alone") else given.learners
-    batches = task.batches(shards_of(given.site, NUM_SHARDS // count), given.seed)
-    num_steps = given.steps * given.learners // (2 if given.method == "alone-half" else count)
-    computed_at = 0.0
-    # The first hook, so that the time in torchft's hook adds to the step.
-    optimizer.register_step_post_hook(lambda *_: time.sleep(max(0.0, computed_at - time.monotonic())))
-    method = make_method(given, model, optimizer, task.tokens_per_batch)
-    wait_for_all()
-    copies: list[tuple[int, float, list[Tensor]]] = []
-    begun = time.monotonic()
-    for step in range(1, num_steps + 1):
-        computed_at = time.monotonic() + given.pace_seconds
-        for group in optimizer.param_groups:
-            group["lr"] = task.schedule.at((step - 1) / num_steps)
-        task.loss(model, batches.next_batch()).backward()  # type: ignore[no-untyped-call]
-        computed_at -= time.monotonic()
-        method.after_backward()
-        computed_at += time.monotonic()
-        clip_grad_norm_(model.parameters(), task.gradient_norm_max)
-        optimizer.step()
-        optimizer.zero_grad()
-        method.after_step()
-        if step == (num_steps + 1) // 2:
-            print("{}", flush=True)
-        if step % max(1, num_steps // POINTS) == 0 and step < num_steps:
-            copies.append((step, time.monotonic() - begun, copy_parameters(model, method)))
-    speed = num_steps * given.pace_seconds / (time.monotonic() - begun)
-    method.barrier()
-    copies.append((num_steps, time.monotonic() - begun, copy_parameters(model, method)))
-    rounds = method.versions()
-    wait_for_all()
-    method.close()
-
-    def loss_of(values: Tensor) -> float:
-        vector_to_parameters(values, model.parameters())
-        return task.validation_loss(model)
-
-    curve = [(seconds, min(map(loss_of, sets))) for _, seconds, sets in copies if given.site == 0]
-    steps = [step for step, _, _ in copies]
-    print(json.dumps({"curve": curve, "steps": steps, "speed": speed, "rounds": rounds}), flush=True)
+    report("result", **(simulate(job) if job.method == "simulated" else Training(job, site, scratch).run()))

@@ -24,7 +24,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -38,6 +38,7 @@ from isles.ops.admin.key_dir import KeyFolder
 from isles.ops.processes.child_process import child_environment, isles_command
 from isles.proto.auth.keys import KeyRole
 
+BROKER: Final = f"tcp://{address(0)}:7700"
 RATIO_MIN: Final = 0.95
 DATA_PARALLEL_RATIO_MAX: Final = 0.1
 METHODS: Final = ("data-parallel", "diloco", "isles")
@@ -149,24 +150,40 @@ def end(process: subprocess.Popen[Any]) -> None:
 
 @contextmanager
 def broker_and_outer(sites: Sites, scratch: Path) -> Iterator[str]:
-    """Run a broker with keys and an outer at the first site. Yield the broker's address."""
+    """Run the `services`, and yield the broker's address."""
+    with services(sites, scratch):
+        yield BROKER
+
+
+@contextmanager
+def services(sites: Sites, scratch: Path) -> Iterator[Callable[[float], None]]:
+    """Run a broker with keys and an outer at the first site. Yield a function to kill the broker for some seconds."""
     keys = KeyFolder(scratch / "keys")
     roles: dict[str, KeyRole] = {f"l{site}": "worker" for site in range(len(sites.namespaces))}
     for name, role in {**roles, "outer": "outer", "operator": "operator"}.items():
         keys.add(name, role, int(time.time()))
-    where = f"tcp://{address(0)}"
+    where, _, port = BROKER.rpartition(":")
+    store = ["--store", str(scratch / "store"), "--keys", str(keys.path), "--bind", where, "--port", port]
     children: list[subprocess.Popen[Any]] = []
+
+    def restart_broker(outage_seconds: float) -> None:
+        children[0].kill()
+        children[0].wait()
+        time.sleep(outage_seconds)
+        children[0] = _service(sites, "broker", store, errors)
+
     with (scratch / "services.err").open("ab") as errors:
         try:
-            store = ["--store", str(scratch / "store"), "--keys", str(keys.path), "--bind", where, "--port", "7700"]
             children.append(_service(sites, "broker", store, errors))
-            _wait_for(scratch / "store" / "address", children[0], scratch)
-            broker = f"{where}:7700"
-            own = ["--broker", broker, "--key", str(keys.path / "outer.key"), "--scratch-dir", str(scratch)]
+            _wait_for(scratch / "store" / "address", children[0])
+            own = ["--broker", BROKER, "--key", str(keys.path / "outer.key"), "--scratch-dir", str(scratch)]
             children.append(_service(sites, "outer", own, errors))
-            yield broker
+            yield restart_broker
             if any(child.poll() is not None for child in children):
-                raise SystemExit(f"broker or outer ended early: {(scratch / 'services.err').read_text()[-2000:]}")
+                raise SystemExit("the broker or the outer ended early; see its message above")
+        except (Exception, SystemExit):
+            print((scratch / "services.err").read_text()[-4000:], file=sys.stderr)
+            raise
         finally:
             for child in reversed(children):
                 child.terminate()
@@ -178,11 +195,11 @@ def _service(sites: Sites, role: str, own: list[str], errors: IO[bytes]) -> subp
     return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=errors, stderr=errors, env=child_environment(2))
 
 
-def _wait_for(path: Path, broker: subprocess.Popen[Any], scratch: Path) -> None:
+def _wait_for(path: Path, broker: subprocess.Popen[Any]) -> None:
     deadline = time.monotonic() + START_SECONDS
     while not path.exists():
         if broker.poll() is not None or time.monotonic() >= deadline:
-            raise SystemExit(f"the broker did not start: {(scratch / 'services.err').read_text()[-2000:]}")
+            raise SystemExit("the broker did not start; see its message above")
         time.sleep(0.05)
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import os
 from contextlib import ExitStack
 from datetime import timedelta
@@ -16,7 +15,7 @@ from torch.nn.utils import parameters_to_vector
 from benchmarks.peers.with_torchft import make_lighthouse, make_manager
 from benchmarks.wan.learner import GLOO_SECONDS, PORT, Alone
 from benchmarks.wan.links import DEVICE, address
-from benchmarks.wan.loss_rows import Streaming
+from benchmarks.wan.loss_job import Job, Streaming
 
 HEARTBEAT_SECONDS: Final = 1.0
 """The default of ten heartbeats a second would take a part of so slow a link."""
@@ -25,15 +24,15 @@ HEARTBEAT_SECONDS: Final = 1.0
 class StreamingDiLoCo(Alone):
     """One replica, which synchronises in the optimizer's hooks. The first also runs the lighthouse."""
 
-    def __init__(self, given: argparse.Namespace, model: Any, optimizer: torch.optim.Optimizer) -> None:
+    def __init__(self, job: Job, site: int, model: Any, optimizer: torch.optim.Optimizer) -> None:
         os.environ["GLOO_SOCKET_IFNAME"] = DEVICE
         os.environ.setdefault("RUST_LOG", "error")
         from torchft.local_sgd import DiLoCo
 
-        setting, host = Streaming.parse(given.method), address(given.site)
+        setting, host = Streaming.parse(job.method), address(site)
         self._model, self._stack = model, ExitStack()
-        if given.site == 0:
-            self._stack.callback(make_lighthouse(f"{host}:{PORT}", given.learners, 1000 * int(GLOO_SECONDS)).shutdown)
+        if site == 0:
+            self._stack.callback(make_lighthouse(f"{host}:{PORT}", job.learners, 1000 * int(GLOO_SECONDS)).shutdown)
         self._store = TCPStore(host, 0, is_master=True, wait_for_workers=False)
         self._manager = make_manager(
             model,
@@ -41,16 +40,25 @@ class StreamingDiLoCo(Alone):
             self._store,
             gloo_seconds=GLOO_SECONDS,
             lighthouse_addr=f"http://{address(0)}:{PORT}",
-            replica_id=f"l{given.site}",
-            min_replica_size=given.learners,
+            replica_id=f"l{site}",
+            min_replica_size=job.learners,
             heartbeat_interval=timedelta(seconds=HEARTBEAT_SECONDS),
+            timeout=timedelta(seconds=GLOO_SECONDS),
+            quorum_timeout=timedelta(seconds=GLOO_SECONDS),
             init_sync=False,  # the seed gives all replicas the same parameters
         )
         self._stack.callback(self._manager.shutdown, wait=False)
-        self._parts = [nn.ModuleList([model.embedding, model.head]), *model.blocks]
+        self._parts = [nn.ModuleList([block]) for block in model.blocks]
+        if job.is_small:
+            self._parts.insert(0, nn.ModuleList([model.embedding, model.head]))
+        else:  # all parts get the same time, so equal sizes use the link best
+            self._parts[0].append(model.embedding)
+            self._parts[-1].append(model.head)
         turn_steps = setting.interval_steps // len(self._parts)
         outer = [
-            torch.optim.SGD(part.parameters(), lr=setting.rate, momentum=setting.momentum, nesterov=True)
+            torch.optim.SGD(
+                part.parameters(), lr=setting.rate, momentum=setting.momentum, nesterov=setting.momentum > 0
+            )
             for part in self._parts
         ]
         self._wrapper = DiLoCo(
@@ -64,7 +72,7 @@ class StreamingDiLoCo(Alone):
             fragment_update_alpha=setting.alpha,
         )
         self._stack.enter_context(self._wrapper)
-        self._num_due = given.steps // turn_steps
+        self._num_due = job.steps // turn_steps
         self._manager.start_quorum()  # connects Gloo before the clock starts
 
     def global_parameters(self) -> Tensor:
@@ -85,4 +93,7 @@ class StreamingDiLoCo(Alone):
         return int(self._manager.current_step()) // len(self._parts)
 
     def close(self) -> None:
+        for fragment in self._wrapper._fragments:
+            for work in fragment._allreduce_work:  # begun in the last steps, and never applied
+                work.wait()
         self._stack.close()

@@ -26,7 +26,7 @@ def run(folder, *arguments):
 
 
 def test_methods_are_compared_where_both_stay_below_the_higher_final_loss():
-    from benchmarks.wan.loss_rows import same_loss_table
+    from benchmarks.wan.loss_small import same_loss_table
 
     curves = {
         "isles": [(5, 2.5), (10, 4.0), (30, 2.0)],
@@ -41,7 +41,7 @@ def test_methods_are_compared_where_both_stay_below_the_higher_final_loss():
 
 @pytest.mark.parametrize("method", ["island", "torchft:", "torchft:40,1", "torchft:x,1,0.5,0", "40,1,0.5,0"])
 def test_an_unknown_method_is_refused(method, monkeypatch, capsys):
-    from benchmarks.wan.loss import parse
+    from benchmarks.wan.loss_small import parse
 
     monkeypatch.setattr(sys, "argv", ["loss.py", f"--only={method}"])
     with pytest.raises(SystemExit):
@@ -60,9 +60,15 @@ def test_a_short_run_learns_and_says_if_torchft_is_missing(tmp_path):
 
 
 @pytest.mark.soak
+def test_the_other_methods_learn_in_a_short_run(tmp_path):
+    _, results = run(tmp_path, "--short", "--megabits=100", "--only=diloco", "--only=data-parallel")
+    assert [one["curve"][-1][1] < math.log(256) - 0.3 for one in results.values()] == [True, True]
+
+
+@pytest.mark.soak
 @pytest.mark.timeout(3600)
 def test_isles_reaches_the_same_loss_sooner_than_the_baselines_while_the_link_limits_it(tmp_path):
-    from benchmarks.wan.loss_rows import seconds_to
+    from benchmarks.wan.loss_small import seconds_to
 
     _, results = run(tmp_path)
     limits = [limit for _, limit in results["isles"]["intervals"]]

@@ -1,0 +1,99 @@
+"""The settings of one training run of `loss.py`."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple, Self
+
+from benchmarks.wan.links import Shape
+
+Result = dict[str, Any]
+
+TORCHFT: Final = "torchft:"
+ROUGH_SPEEDS: Final = (1.0, 1.0, 0.5, 0.25)
+MARKS: Final = (1 / 3, 1 / 2, 2 / 3)
+"""The progress at which a rough run loses a worker, the status is read, and a rough run loses its broker."""
+
+
+class RunError(Exception):
+    """A run gave no valid result."""
+
+
+class Streaming(NamedTuple):
+    """A setting of torchft's Streaming DiLoCo."""
+
+    interval_steps: int
+    rate: float
+    momentum: float
+    alpha: float
+    """Weight of the local parameters when a fragment's outer step arrives."""
+    link_factor: float = 1.0
+    """A link of four times the rate stands in for its 8-bit all-reduce, which needs a GPU."""
+
+    @classmethod
+    def parse(cls, method: str) -> Self:
+        """Read `torchft:H,RATE,MOMENTUM,ALPHA[,LINK_FACTOR]`. Raises ValueError for other text."""
+        interval, *others = method.removeprefix(TORCHFT).split(",")
+        if not method.startswith(TORCHFT) or len(others) not in (3, 4):
+            raise ValueError(method)
+        return cls(int(interval), *map(float, others))
+
+    @property
+    def method(self) -> str:
+        return TORCHFT + ",".join(f"{value:g}" for value in self)
+
+    def __str__(self) -> str:
+        return f"H = {self.interval_steps}, outer {self.rate:g} / {self.momentum:g}, alpha {self.alpha:g}"
+
+
+@dataclass(frozen=True)
+class Job:
+    """One run. The defaults are those of the full size."""
+
+    method: str = "isles"
+    """`isles`, `simulated` for isles on the virtual clock, `pooled` for all batches in one process, or `torchft:...`"""
+    learners: int = 4
+    steps: int = 1600
+    """Of each learner. Those of isles share the sum."""
+    pace_seconds: float = 0.5
+    """A step takes about 0.13 CPU seconds. With coding, merges and the links, a run then uses 1.2 cores."""
+    megabits: float = 2.0
+    """The broker's link then needs 16 steps for three deltas of 0.7 MB, and sets H above 20. 0 is no limit."""
+    milliseconds: float = 80.0
+    rate: float = 0.001
+    seed: int = 2
+    text: str = ""
+    layers: int = 5
+    width: int = 256
+    heads: int = 4
+    context: int = 64
+    points: int = 16
+    """Validations, the final one included."""
+    preset: str = ""
+    interval_steps: int = 0
+    """A fixed H; 0 leaves it unset."""
+    is_rough: bool = False
+
+    # Only `loss_small.py` sets these, and uses the methods `alone`, `data-parallel` and `diloco`.
+    is_small: bool = False
+    counts_coding: bool = False
+    fragments: int = 0
+    diloco_rate: float = 0.0
+    diloco_momentum: float = 0.0
+
+    @property
+    def shape(self) -> Shape:
+        factor = Streaming.parse(self.method).link_factor if self.method.startswith(TORCHFT) else 1
+        return Shape(1e6 * self.megabits * factor, self.milliseconds / 1000)
+
+    @property
+    def is_one_process(self) -> bool:
+        return self.method in ("pooled", "simulated")
+
+    @property
+    def timeout_seconds(self) -> float:
+        """The time of all learners' steps in sequence, at no less than the full size's pace, and ten minutes."""
+        return self.learners * self.steps * max(self.pace_seconds, Job.pace_seconds) + 600
+
+    def pace_at(self, site: int) -> float:
+        return self.pace_seconds / (ROUGH_SPEEDS[site % len(ROUGH_SPEEDS)] if self.is_rough else 1)

@@ -1,0 +1,120 @@
+"""The tables and the plot of `loss.py --full`. They show the rows that are saved."""
+
+from __future__ import annotations
+
+import statistics
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from benchmarks.wan.loss_job import TORCHFT, Result, RunError, Streaming
+from benchmarks.wan.loss_study import ROWS, PendingError, Row, Study, best_of
+from isles.ops.terminal.plotting import COLOURS, GREY, new_figure, save
+
+LATE_FRACTION_MAX: Final = 0.05
+"""If more steps than this outlast their padding, the cores were a limit."""
+LINES: Final = {
+    "isles": ("isles", COLOURS[0], "-"),
+    "torchft": ("torchft's Streaming DiLoCo", COLOURS[1], "-"),
+    "data-parallel": ("data parallel on a free network", COLOURS[2], "--"),
+    "alone": ("one machine", GREY, "-"),
+}
+
+
+def saved_rows(study: Study) -> dict[str, Row]:
+    rows = {}
+    for name, kind in ROWS.items():
+        with suppress(PendingError, RunError):
+            rows[name] = kind.measure(study)
+    return rows
+
+
+def report(study: Study, rows: dict[str, Row]) -> Iterator[str]:
+    yield from _table(study, rows)
+    yield ""
+    for name, row in rows.items():
+        yield from (f"- {ROWS[name].label}: {note}" for note in _notes(row))
+    for fraction in (2.0**power for power in range(-4, 2)):
+        with suppress(PendingError, RunError):
+            row = study.alone(fraction)
+            yield f"- one machine: a whole run of {row.job.steps} steps ends at {row.loss:.3f} in {row.seconds:.0f} s"
+    for name, costs in sorted(study.searches.items()):
+        tried = ", ".join(f"{value:g}: {cost:.3f}" for value, cost in sorted(costs.items()))
+        yield f"- {name}: {tried}; best {best_of(costs):g}"
+    with suppress(PendingError, RunError):
+        yield from _plan_table(study.plan(), rows["isles"])
+    if missing := [name for name in ROWS if name not in rows]:
+        yield f"\nNot measured yet: {', '.join(missing)}"
+
+
+def rounds_text(result: Result) -> str:
+    """Describe the automatic rounds of isles."""
+    intervals, limits = zip(*result["intervals"], strict=True)
+    shares = ", ".join(f"{name} {100 * count / len(limits):.0f} %" for name, count in Counter(limits).most_common())
+    lasts = f"; a round lasts {result['round_seconds']:.2f} s" if result["round_seconds"] else ""
+    return f"H = {statistics.median_low(intervals)} ({min(intervals)}-{max(intervals)}), set by {shares}{lasts}"
+
+
+def _table(study: Study, rows: dict[str, Row]) -> Iterator[str]:
+    yield "| Method | Inner rate | Loss | Against data parallel | Seconds | Speed-up | Rounds | MB on one link |"
+    yield "|---" + "|--:" * 7 + "|"
+    parallel = {row.job.seed: row.loss for row in rows.values() if row.job.is_one_process and row.job.learners > 1}
+    for name, row in rows.items():
+        job, result = row
+        excess = f"{100 * (row.loss / parallel[job.seed] - 1):+.1f} %" if job.seed in parallel else ""
+        speed_up = "pending"
+        with suppress(PendingError, RunError):
+            steps, bound = study.steps_alone(row.loss)
+            speed_up = f"{bound}{steps * job.pace_seconds / row.seconds:.2f}"
+        traffic = ["", ""] if job.is_one_process else [str(result["rounds"]), f"{result['megabytes']:.0f}"]
+        cells = [ROWS[name].label, f"{job.rate:g}", f"{row.loss:.3f}", excess, f"{row.seconds:.0f}", speed_up, *traffic]
+        yield f"| {' | '.join(cells)} |"
+
+
+def _notes(row: Row) -> Iterator[str]:
+    job, result = row
+    if job.is_one_process:
+        return
+    if job.method.startswith(TORCHFT):
+        losses = ", ".join(f"{name} {loss:.3f}" for name, loss in result["final_losses"].items())
+        yield f"{Streaming.parse(job.method)}; losses: {losses}"
+    else:
+        steps = f"{result['fragments']} fragments; steps {' + '.join(map(str, result['steps_each']))}"
+        yield steps if job.preset else f"{steps}; {rounds_text(result)}"
+    busy, late = result["busy_seconds"] / row.seconds, result["late_fraction"]
+    warning = ". **The cores were a limit: repeat it on an idle machine**" if late > LATE_FRACTION_MAX else ""
+    yield f"step rate {result['speed']:.3f}, busiest link {100 * busy:.0f} %, late steps {100 * late:.1f} %{warning}"
+
+
+def _plan_table(plan: Result, row: Row) -> Iterator[str]:
+    pairs = {
+        "Median H": (plan["interval_steps"], statistics.median_low(steps for steps, _ in row.result["intervals"])),
+        "Rounds": (plan["rounds"], row.result["rounds"]),
+        "Seconds": (plan["seconds"], row.seconds),
+    }
+    yield f"\n`isles plan` expects the limit `{plan['interval_limit']}` to set H.\n"
+    yield "| | Planned | Measured | Ratio |\n|---|--:|--:|--:|"
+    for name, (planned, measured) in pairs.items():
+        yield f"| {name} | {planned:.0f} | {measured:.0f} | {measured / planned:.2f} |"
+
+
+def draw(rows: dict[str, Row], path: Path) -> None:
+    shown = {name: rows[name] for name in LINES if name in rows}
+    if not shown:
+        return
+    figure, [axes] = new_figure(1, width=8.4, height=3.8)
+    for name, row in shown.items():
+        label, colour, style = LINES[name]
+        minutes, losses = zip(*((seconds / 60, loss) for seconds, loss in row.result["curve"]), strict=True)
+        text = f"{label}: {row.loss:.2f} after {minutes[-1]:.1f} min"
+        width = 2.6 if name == "isles" else 1.5
+        axes.plot(minutes, losses, style, color=colour, linewidth=width, label=text, marker="o", markevery=[-1])
+    job, result = next(iter(shown.values()))
+    finals = [row.loss for row in shown.values()]
+    axes.set_title(f"A GPT of {result['parameters'] / 1e6:.2g} M parameters on {job.learners} machines at {job.shape}")
+    axes.set(xlabel="Minutes, for equal tokens", ylabel="Validation loss, nats per byte")
+    axes.set(xlim=(0, None), ylim=(0.96 * min(finals), 1.4 * max(finals)))
+    axes.legend(edgecolor="none", framealpha=1, loc="upper right")
+    save(figure, path)
