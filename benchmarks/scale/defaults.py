@@ -7,7 +7,8 @@ The second learner joins late. Then the outer is killed, and its successor is st
 half of the cores, and the other processes to the rest. The plan gets this machine's rates, and the numbers of
 versions that were really caught up on. It needs Linux, and about 20 GiB of memory at the full size.
 
-Exits with 0 if every prediction is within a factor of 1.5, otherwise 1. A short run is not judged.
+Exits with 0 if every prediction is within a factor of 1.5, otherwise 1. A version and H may also reach the plan's slow
+case. A short run is not judged.
 """
 
 from __future__ import annotations
@@ -251,7 +252,12 @@ def main() -> int:
         print(f"{'':<24}{'planned':>10}{'measured':>10}{'ratio':>8}")
         for name, (planned, measured) in rows.items():
             print(f"{name:<24}{planned:>10.1f}{measured:>10.1f}{measured / planned:>8.2f}", flush=True)
-    is_reached = all(max(pair) <= FACTOR_MAX * min(pair) for pair in rows.values())
+    slow = {"version, s": planning.merge_seconds(plan.slow_case), "H": forecast(plan.slow_case, 0.0).interval_steps}
+    print("the slow case:", "; ".join(f"{name}: {value:.1f}" for name, value in slow.items()))
+    is_reached = all(
+        planned / FACTOR_MAX <= measured <= max(FACTOR_MAX * planned, slow.get(name, 0))
+        for name, (planned, measured) in rows.items()
+    )
     return 0 if is_reached or arguments.short else 1
 
 

@@ -23,7 +23,13 @@ from isles.ops.planning.capacity.model import (
     processes,
     value_bits,
 )
-from isles.ops.planning.capacity.settings import DAY_SECONDS, PUBLISHED_GBIT, PUBLISHED_PARAMETERS, PlanSettings
+from isles.ops.planning.capacity.settings import (
+    DAY_SECONDS,
+    PUBLISHED_GBIT,
+    PUBLISHED_PARAMETERS,
+    SLOWDOWN,
+    PlanSettings,
+)
 from isles.proto.lead import is_one_machine_quicker
 from isles.proto.round_plan import MODE_TEXTS
 from isles.proto.sizing import bits_of
@@ -54,8 +60,8 @@ def as_json(settings: PlanSettings, **more: Any) -> str:
             "fragment_seconds": round(needed.fragment_seconds, 6),
             "outer_cores": round(needed.outer_cores, 4),
         },
-        "automatic": [asdict(forecast(settings, progress)) for progress in STAGES.values()],
-        "durations": [asdict(found) for found in _durations(settings)],
+        **_predictions(settings),
+        "slow_case": _predictions(settings.slow_case),
         "processes": [
             {
                 "process": one.name,
@@ -69,6 +75,13 @@ def as_json(settings: PlanSettings, **more: Any) -> str:
         "egress_dollars": round(egress_dollars(ours, settings), 2),
     }
     return json.dumps(plain | more, indent=2)
+
+
+def _predictions(settings: PlanSettings) -> dict[str, Any]:
+    return {
+        "automatic": [asdict(forecast(settings, progress)) for progress in STAGES.values()],
+        "durations": [asdict(found) for found in _durations(settings)],
+    }
 
 
 def _load(load: Load, settings: PlanSettings) -> dict[str, Any]:
@@ -103,6 +116,7 @@ def render(settings: PlanSettings) -> list[RenderableType]:
         Text(f"By its length, such a run takes (the last row is --days {settings.days:g}):"),
         _duration_table(settings),
         Text(_mode_text(duration(settings))),
+        Text(_slow_case_text(settings.slow_case)),
         Text(_break_even_text(settings)),
     ]
 
@@ -129,6 +143,14 @@ def _duration_table(settings: PlanSettings) -> Table:
 
 def _mode_text(found: Duration) -> str:
     return f"In the last row, the sites {MODE_TEXTS[found.mode]}, because {found.mode_reason}."
+
+
+def _slow_case_text(slow: PlanSettings) -> str:
+    found, interval = duration(slow), forecast(slow, STAGES["halfway"]).interval_steps
+    return (
+        f"Merges and coding can take {SLOWDOWN:g} times as long. H is then {interval} halfway, a round takes "
+        f"{seconds_text(found.round_seconds)}, and the run {seconds_text(found.seconds)}."
+    )
 
 
 def _break_even_text(settings: PlanSettings) -> str:

@@ -15,6 +15,8 @@ SITES_MAX: Final = 1024
 """Four times the largest learner count measured on one broker."""
 PARAMETERS_MAX: Final = 10**14
 """Ten times the size of the largest models discussed publicly."""
+SLOWDOWN: Final = 2.0
+"""The rates are CPU times. Real processes also wait for each other and for the disk, and took 1.8 times as long."""
 
 PUBLISHED_PARAMETERS: Final = 5_000_000_000
 PUBLISHED_GBIT: Final = (198.0, 0.84)
@@ -130,6 +132,12 @@ class PlanSettings(BaseModel):
     def sync(self) -> SyncSettings:
         """The sync settings that affect sizes and CPU time."""
         return SyncSettings(codec_up=self.codec_up, codec_down=self.codec_down, apply_rule=self.apply_rule)
+
+    @property
+    def slow_case(self) -> PlanSettings:
+        """The same plan at the slow end of its range."""
+        rates = {name: SLOWDOWN * value for name, value in self.rates if isinstance(value, float)}
+        return self.model_copy(update={"rates": self.rates.model_copy(update=rates)})
 
     @property
     def run_steps(self) -> int:

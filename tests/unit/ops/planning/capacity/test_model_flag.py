@@ -88,3 +88,10 @@ def test_a_hub_model_is_planned_without_its_weights(plan, tmp_path, monkeypatch)
     assert plan("--model", "openai-community/gpt2")["settings"]["parameters"] == 124_439_808
     assert list(tmp_path.rglob("config.json"))
     assert not list(tmp_path.rglob("*.safetensors"))
+
+
+def test_the_slow_case_doubles_the_time_of_merges_and_pauses_but_not_of_the_link(plan):
+    found = plan("--up-gbit", 0.01, "--down-gbit", 0.01)
+    usual, slow = (one["automatic"][1]["limits"] for one in (found, found["slow_case"]))
+    ratios = [slow[name] / usual[name] for name in ("outer", "overhead", "link")]
+    assert ratios == pytest.approx([2, 2, 1], rel=0.05)
