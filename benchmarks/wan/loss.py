@@ -29,7 +29,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import partial
 from importlib.util import find_spec
 from multiprocessing.pool import ThreadPool
@@ -72,9 +72,9 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--search-steps", type=int, help="steps in a search, by default a quarter; 0 for no search")
     parser.add_argument("--short", action="store_true", help="smoke test: a tiny model, two learners, few steps")
     for name, text in FLAGS.items():
-        parser.add_argument(f"--{name.replace('_', '-')}", type=type(getattr(Job, name)), help=text)
+        parser.add_argument(f"--{name.replace('_', '-')}", type=type(asdict(Job())[name]), help=text)
     arguments = parser.parse_args()
-    stated = {name: value for name in FLAGS if (value := getattr(arguments, name)) is not None}
+    stated = {name: value for name in FLAGS if (value := vars(arguments)[name]) is not None}
     base = arguments.base = replace(SHORT if arguments.short else Job(), **stated)
     if min(base.steps, base.pace_seconds, base.megabits, base.rate) <= 0:
         parser.error("--steps, --pace-seconds, --megabits and --rate must be above 0")

@@ -20,8 +20,8 @@ from pathlib import Path
 from typing import Any, Final, cast
 from unittest.mock import patch
 
-import numpy as np
 import torch
+from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 from torch.nn.utils import clip_grad_norm_, parameters_to_vector, vector_to_parameters
 
@@ -221,12 +221,14 @@ class Training:
         """Leave together. torchft ends without a last merge, so it also gets the mean of its replicas, at no cost."""
         _, _, final = self._copies[-1]
         if is_averaged := isinstance(self._method, StreamingDiLoCo) and not self._job.is_small:
-            np.save(self._scratch / f"l{self._site}.npy", final["local"].numpy())
+            save_file(final, self._scratch / f"l{self._site}.safetensors")
         self._wait_for_all("trained")
         self._method.close()
         if is_averaged:
-            replicas = [np.load(self._scratch / f"l{site}.npy") for site in range(self._job.learners)]
-            final["mean"] = torch.from_numpy(np.mean(replicas, axis=0))
+            replicas = [
+                load_file(self._scratch / f"l{site}.safetensors")["local"] for site in range(self._job.learners)
+            ]
+            final["mean"] = torch.stack(replicas).mean(0)
 
     def _evaluate(self) -> Result:
         curve, losses = [], {}

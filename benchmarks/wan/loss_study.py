@@ -73,7 +73,7 @@ class Runs:
         self._save({})  # a path that cannot be written fails before the first run
 
     def row(self, job: Job) -> Row:
-        changes = [f"{name}={value}" for name, value in asdict(job).items() if value != getattr(self.base, name)]
+        changes = [f"{name}={value}" for name, value in asdict(job).items() if value != self._settings[name]]
         key = " ".join([job.method, *(one for one in changes if not one.startswith("method="))])
         return Row(job, self.get(key, partial(self._train, job)))
 

@@ -165,6 +165,18 @@ def test_a_tiny_study_survives_both_kills_and_is_not_run_twice(tmp_path):
 
 
 @pytest.mark.soak
+def test_torchft_counts_with_the_best_of_its_local_global_and_averaged_parameters():
+    pytest.importorskip("torchft")
+    from benchmarks.wan.loss import SHORT
+    from benchmarks.wan.loss_sites import run_job
+
+    result = run_job(replace(SHORT, method="torchft:8,1,0.5,0.5", steps=18))
+    losses = result["final_losses"]
+    assert losses["mean"] == pytest.approx(losses["local"], rel=0.05)
+    assert result["curve"][-1][1] == min(losses["local"], losses["global"], losses["mean"])
+
+
+@pytest.mark.soak
 @pytest.mark.timeout(900)
 def test_a_rough_run_ends_even_if_its_killed_worker_returns_too_late(monkeypatch):
     from benchmarks.wan import loss_sites
