@@ -124,6 +124,8 @@ def _device_text(line: Line) -> str:
 def _warned(child: str, line: Line) -> LoggedWarning | None:
     if line["event"] == "steps.few":  # `isles up` prints this itself, once for all workers
         return None
+    if line["event"] in ("remote.logged", "remote.crashed"):  # the broker only forwards these
+        child, line = printable(str(line.get("child"))), {**line, "event": str(line.get("name") or line["event"])}
     level = line.get("level")
     return LoggedWarning(child, level, _text(line)) if isinstance(level, str) and level in LEVELS else None
 

@@ -38,6 +38,13 @@ def test_existing_lines_are_skipped(log: Path) -> None:
     assert logs.poll() == []
 
 
+@pytest.mark.parametrize("event", ["remote.logged", "remote.crashed"])
+def test_a_forwarded_line_names_its_writer(log, event):
+    logs = ChildLogs({"broker": log})
+    write_event(log, level="error", event=event, child="clinic-0", name="process.failed", text="OSError")
+    assert logs.poll() == [LoggedWarning("clinic-0", "error", "process.failed: OSError")]
+
+
 def test_log_created_later_is_read_from_the_start(tmp_path: Path) -> None:
     logs = ChildLogs({"eu-0": tmp_path / "eu-0.jsonl"})
     assert logs.poll() == []
