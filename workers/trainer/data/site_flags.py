@@ -44,7 +44,7 @@ def inherited_flags(record: Mapping[str, Scalar], site: DataSettings) -> tuple[F
         if doubt:
             warnings.append(f"{source.data} {doubt}. Check it with `isles data`, and pass the right flags here.")
         chosen.append(source.reading() | flags)
-    taken = [name for name in names if any(flags[name] != getattr(site, name) for flags in chosen)]
+    taken = [name for name in names if any(flags[name] != site.reading()[name] for flags in chosen)]
     return {name: "\n".join(flags[name] for flags in chosen) for name in taken}, warnings
 
 
