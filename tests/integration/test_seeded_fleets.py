@@ -1,6 +1,7 @@
 """Unequal fleets on the virtual clock, against their fastest worker alone."""
 
 from pathlib import Path
+from statistics import median
 
 import pytest
 
@@ -64,6 +65,16 @@ def test_a_slow_majority_speeds_up_a_long_run(fleets, speed_up):
     study = speed_up.FleetStudy(None, speed_up.Results.load(None, {}), rate_factors=(1.0,))
     figures = study.measure("gpt", fleets.draw(3015).machines)
     assert figures.speed_up > 0.8 * figures.summed_speed > 2
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(("workload", "published", "worst"), [("gpt", 1.77, 0.77), ("mlp", 1.05, 0.42)])
+def test_two_dozen_fleets_keep_their_published_speed_ups(speed_up, workload, published, worst):
+    study = speed_up.FleetStudy(None, speed_up.Results.load(None, {}))
+    cases = map(speed_up.draw, range(2000, 2024))
+    found = [study.measure(workload, case.machines, case.outer_away).speed_up for case in cases]
+    assert median(found) >= 0.85 * published
+    assert min(found) >= 0.85 * worst
 
 
 def test_a_site_that_accumulates_adds_to_a_run_at_a_low_rate(fleets):
