@@ -54,7 +54,7 @@ class Job:
     """`isles`, `simulated` for isles on the virtual clock, `pooled` for all batches in one process, or `torchft:...`"""
     learners: int = 4
     steps: int = 1600
-    """Of each learner. Those of isles share the sum."""
+    """Steps per learner. With isles, all learners draw on one budget of `learners * steps`."""
     pace_seconds: float = 0.5
     """A step takes about 0.13 CPU seconds. With coding, merges and the links, a run then uses 1.2 cores."""
     megabits: float = 2.0

@@ -132,7 +132,7 @@ class Study:
     search_steps: int
     """Steps of each learner in a miniature. With 0, the first values of all searches apply."""
     searches: dict[str, dict[float, float]] = field(default_factory=dict)
-    """What was searched -> the cost of each value."""
+    """Maps the name of each search to the values that it tried and their costs."""
 
     @property
     def base(self) -> Job:
