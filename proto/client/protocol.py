@@ -141,6 +141,8 @@ class _PendingRequest:
     transfer: int = 0
     """Transfer ID of the payload upload, which several requests may share."""
     num_damaged: int = 0
+    num_unanswered: int = 0
+    """Copies of the request whose replies may still come. A slow link makes several."""
 
 
 def as_error(reply: Message) -> Error:
@@ -240,6 +242,7 @@ class Client:
         for asked in self._asked.values():
             if has_lost_chunks or not self._uploads.is_sending(asked.transfer):
                 asked.deadline, asked.retry_seconds = now, RETRY_SECONDS
+            asked.num_unanswered = 0
         if has_lost_chunks:
             for download in self._downloads.values():
                 download.deadline = now
@@ -292,7 +295,8 @@ class Client:
                 asked.deadline = now + asked.retry_seconds
                 if self._uploads.is_sending(asked.transfer):
                     self._is_upload_stuck = now - self._upload_moved_at >= 2 * STALL_SECONDS
-                self._uploads.end(asked.transfer)  # free its window; the reply reports its state
+                if self._uploads.end(asked.transfer):  # free its window; the reply reports its state
+                    asked.num_unanswered = 0
                 instructions += self._repeat(asked)
         for download in self._downloads.values():
             if now >= download.deadline:
@@ -386,6 +390,7 @@ class Client:
         self._uploads = Uploads()  # also resets the congestion window, as the link may have changed
         for asked in self._asked.values():
             asked.retry_seconds, asked.deadline = RETRY_SECONDS, now + RETRY_SECONDS
+            asked.num_unanswered = 0
             instructions += self._repeat(asked)
         for download in self._downloads.values():
             download.deadline = now + STALL_SECONDS
@@ -434,12 +439,15 @@ class Client:
             message = message.changed(closed_ports=self._link.closed_ports)
         if isinstance(message, Progress) and self._is_bulk_blocked:
             message = message.changed(is_bulk_blocked=True)
+        asked.num_unanswered += 1
         return self._send(Channel.CONTROL, message, request=asked.request)
 
     def _handle_answer(self, asked: _PendingRequest, message: Message, now: float) -> list[Instruction]:
+        is_expected = asked.num_unanswered > 0
+        asked.num_unanswered -= is_expected
         match message:
             case Grant():
-                return self._handle_grant(asked, message, now)
+                return self._handle_grant(asked, message, now, is_expected)
             case Receipt():
                 self._uploads.end(asked.transfer)
                 asked.deadline = now + RECEIPT_SECONDS
@@ -459,13 +467,14 @@ class Client:
 
     # ------------------------------------------------------------------------------------------------------- transfers
 
-    def _handle_grant(self, asked: _PendingRequest, grant: Grant, now: float) -> list[Instruction]:
+    def _handle_grant(self, asked: _PendingRequest, grant: Grant, now: float, is_expected: bool) -> list[Instruction]:
+        """Begin the upload. Only a GRANT that answers no copy of the request reports lost chunks, and rewinds it."""
         if asked.payload is None:
             return []
         asked.deadline = now + STALL_SECONDS
         is_again = asked.transfer == grant.transfer
         self._upload_moved_at = self._upload_moved_at if is_again else now
-        self._uploads.begin(grant, asked.payload, self.limits.chunk_bytes, is_again=is_again)
+        self._uploads.begin(grant, asked.payload, self.limits.chunk_bytes, is_again=is_again and not is_expected)
         asked.transfer = grant.transfer
         return []
 

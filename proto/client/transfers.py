@@ -72,7 +72,7 @@ class Uploads:
     _window: Window = field(default_factory=Window)
 
     def begin(self, grant: Grant, payload: memoryview, chunk_bytes: int, *, is_again: bool) -> None:
-        """Start a granted upload. `is_again` marks a repeated grant for the same request, which resets the offset."""
+        """Start a granted upload. `is_again` marks a grant after lost chunks, which resets the offset."""
         if is_again or grant.transfer not in self._open:
             offset = min(grant.offset, len(payload))
             credit_chunks = max(1, grant.credit_chunks)

@@ -275,6 +275,15 @@ def test_a_stalled_upload_resumes_at_the_brokers_offset() -> None:
     assert [offset for offset, _ in chunks] == [CHUNK_BYTES, 2 * CHUNK_BYTES]
 
 
+def test_late_grants_for_retries_resend_nothing_but_a_further_one_does() -> None:
+    client = joined(make_client())
+    data = bytes(CHUNK_BYTES)
+    [ask] = sent(client.ask(Upload(blob=blob_of(data)), 0.0, data))
+    assert sent(client.tick(1.0)) == sent(client.tick(3.0)) == [ask]
+    grant = Grant(request=ask.request, transfer=5, offset=0, credit_chunks=2)
+    assert [pieces(client.handle(grant, now)) for now in (4.0, 5.0, 7.0, 8.0)] == [[(0, data)], [], [], [(0, data)]]
+
+
 def test_an_unknown_upload_is_retried_without_blocking_others() -> None:
     client = joined(make_client())
     data, other = bytes(CHUNK_BYTES), bytes([1]) * CHUNK_BYTES
