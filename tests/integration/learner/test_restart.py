@@ -9,7 +9,9 @@ from typing import Any
 import pytest
 import torch
 
+from isles.proto.client.protocol import Client
 from isles.proto.errors import ConfigError
+from isles.proto.messages import AskVersion
 from isles.proto.observability.logs import ListLogger
 
 
@@ -74,6 +76,25 @@ def test_stale_checkpoint_resets_to_the_head(cluster: Any, tmp_path: Path) -> No
         assert third.learner.versions == elsewhere.learner.versions
         assert third.learner.num_steps == first.learner.num_steps
         assert log.events().count("learner.reset") == 2
+
+
+def test_a_stale_checkpoint_needs_only_the_missed_updates(cluster, tmp_path, monkeypatch):
+    cluster.start_outer()
+    with cluster.make(checkpoint_dir=tmp_path) as first:
+        first.train_to(1)
+    with cluster.make() as elsewhere:
+        elsewhere.train_to(max(first.learner.versions.values()) + 1)
+    bases, ask = {}, Client.ask
+
+    def note_base(client, message, *rest):
+        if client.hello.role == "worker" and isinstance(message, AskVersion):
+            bases.setdefault(message.fragment, message.base_version)
+        return ask(client, message, *rest)
+
+    monkeypatch.setattr(Client, "ask", note_base)
+    with cluster.make(seed=9, checkpoint_dir=tmp_path) as restarted, cluster.make("us-1") as new:
+        assert bases == first.learner.versions
+        assert torch.equal(restarted.values, new.values)
 
 
 def test_damaged_checkpoint_falls_back_to_the_store(cluster: Any, tmp_path: Path) -> None:

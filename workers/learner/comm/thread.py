@@ -68,7 +68,7 @@ from isles.workers.learner.comm.queues import (
 from isles.workers.learner.comm.run_watch import RunWatch
 from isles.workers.learner.comm.version_builder import BuiltVersion, VersionBuilder
 from isles.workers.learner.sync.costs import CostMeter
-from isles.workers.learner.sync.delta_buffers import DeltaBuffers
+from isles.workers.learner.sync.delta_buffers import CachedVersion, DeltaBuffers
 from isles.workers.learner.sync.events import (
     LeadLimited,
     PayloadEncoded,
@@ -120,12 +120,14 @@ class CommThread:
         worker: Executor | None = None,
         features: Features = (),
         shares_cpu: bool = True,
+        older: Mapping[int, CachedVersion] | None = None,
     ) -> None:
         """Set up the thread. The initial `deltas` and `payloads` come from a checkpoint, `shards` from WELCOME.
 
         `check_model` runs before each contribution, to find changes for the training thread to confirm. `worker`
         runs the CPU-heavy work and defaults to one thread. The run must keep `features`, if they are given.
-        `shares_cpu` says whether the model trains on the CPU.
+        `shares_cpu` says whether the model trains on the CPU. `older` has versions of fragments without a delta, from
+        which the updates lead to the head.
         """
         self.mailbox = Mailbox()
         self.traffic = connection.client.traffic
@@ -175,8 +177,9 @@ class CommThread:
         self._arrived: deque[ClientEvent] = deque()
         """Connection events that are not handled yet."""
         self._worker = worker or ThreadPoolExecutor(1, thread_name_prefix=f"comm_thread-{learner}-work")
-        own = flat.initial_reader(deltas.held)
-        self._versions = VersionBuilder(connection, flat.num_values, log, deltas.held, own=own, work=self._work)
+        held = {**(older or {}), **deltas.held}
+        own = flat.initial_reader(held)
+        self._versions = VersionBuilder(connection, flat.num_values, log, held, own=own, work=self._work)
         self._returning: dict[int, int] = {}
         """Data shards that the broker has not taken back yet, with their cursors."""
         self._settled: dict[int, ContributionId] = {}

@@ -37,6 +37,7 @@ from isles.workers.learner.session.options import Options
 from isles.workers.learner.session.progress import OwnProgress
 from isles.workers.learner.session.saved_state import SavedState
 from isles.workers.learner.session.validation import SiteValidation
+from isles.workers.learner.sync.delta_buffers import CachedVersion
 from isles.workers.learner.sync.events import Instruction, RolledBack, Welcomed, log_rolled_back
 from isles.workers.learner.sync.fragment_state import predates_rollback
 from isles.workers.learner.sync.state_machine import SyncStateMachine
@@ -259,6 +260,7 @@ class Startup:
             check_model=model_watch.check_frozen if model_watch is not None else lambda: None,
             features=record.features,
             shares_cpu=all(parameter.is_cpu for parameter in options.model.parameters()),
+            older=None if checkpoint is None else self._older_versions(checkpoint),
         )
         executor.execute(instructions)
         return Components(
@@ -274,6 +276,17 @@ class Startup:
             swap=flat.swap,
             faults=faults,
         )
+
+    def _older_versions(self, checkpoint: Checkpoint) -> dict[int, CachedVersion]:
+        """Return the saved versions that precede the heads, whose digests will therefore verify them.
+
+        A fragment that starts over then downloads only the updates that it missed, and not all its values.
+        """
+        return {
+            head.fragment: CachedVersion(version, checkpoint.anchors[head.fragment])
+            for head in self._joined.welcome.heads
+            if (version := checkpoint.anchor_versions.get(head.fragment, head.version)) < head.version
+        }
 
     def _may_predate_rollback(self, checkpoint: Checkpoint | None) -> bool:
         """Return whether the run was rolled back, and nothing shows that this learner's state is from after that."""
