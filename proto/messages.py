@@ -483,6 +483,8 @@ class LearnerInfo(Part):
     """From its last PROGRESS to this broker process."""
     is_straggler: bool = False
     """Rounds do not wait for it, and its times do not count. Set in LISTING only."""
+    is_drained: bool = False
+    """Training is over, and it has nothing left to send for this fragment. Set in LISTING only."""
 
 
 class ReportInfo(Part):

@@ -316,6 +316,11 @@ class Membership(LearnerRegistry):
     def is_draining(self, learner: str) -> bool:
         return self._wake(learner).is_draining
 
+    def has_drained(self, learner: str, fragment: int) -> bool:
+        """Return whether a learner has stopped training, and has no unmerged work on this fragment."""
+        known = self._wake(learner)
+        return known.is_drained or (known.is_draining and self.work.is_merged(learner, fragment))
+
     @property
     def live(self) -> frozenset[str]:
         """The learners with an unexpired lease."""

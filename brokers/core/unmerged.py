@@ -77,6 +77,11 @@ class UnmergedWork:
         work = self._work.get(learner)
         return work is not None and bool(work.unmerged) and not any(work.unmerged)
 
+    def is_merged(self, learner: str, fragment: int) -> bool:
+        """Return whether a learner has reported its work on a fragment, and all of it is in the newest version."""
+        work = self._work.get(learner)
+        return work is not None and fragment < len(work.unmerged) and not work.unmerged[fragment]
+
     @property
     def behind(self) -> set[str]:
         """The learners that have yet to apply a version with their own work."""

@@ -19,6 +19,7 @@ from isles.proto.messages import (
     Done,
     Error,
     Fenced,
+    LearnerInfo,
     Lease,
     Leased,
     List,
@@ -27,6 +28,7 @@ from isles.proto.messages import (
     Stale,
 )
 from isles.proto.round_plan import follows_fastest
+from isles.proto.run_record import RunRecord
 
 
 def handle_lease(state: State, session: Session, arrival: MessageArrived, message: Lease) -> list[Instruction]:
@@ -58,11 +60,8 @@ def handle_list(state: State, _: Session, arrival: MessageArrived, message: List
     contributors = {contribution.id.learner for contribution in listing.pending}
     assert state.record is not None
     learners = state.membership.infos_for_round(contributors)
-    if state.ending.is_waiting:  # no quorum may wait for a learner whose work would not be accepted
-        is_late = state.ending.is_late
-        learners = tuple(
-            one.changed(is_draining=True) if is_late(one.learner, one.incarnation) else one for one in learners
-        )
+    if _is_training_over(state, state.record):
+        learners = tuple(_for_last_round(state, one, message.fragment) for one in learners)
     if state.has_sites:
         learners = state.sites.with_weights(learners, state.record)
     wanted = state.points.wanted.get(message.fragment, 0)
@@ -73,6 +72,21 @@ def handle_list(state: State, _: Session, arrival: MessageArrived, message: List
     listing = listing.changed(budget=state.record.budget, budget_cuts=state.record.budget_cuts)
     listing = listing.changed(learners=learners, rounds_wanted=plan.rounds)
     return [*reply(arrival, listing.changed(checkpoint_wanted=wanted, waits_first=plan.waits_first)), *logs]
+
+
+def _is_training_over(state: State, record: RunRecord) -> bool:
+    """Return whether only merges are left. Before that, a learner that reported a drain may be training again."""
+    work, num_fragments, budget = state.membership.work, record.sync.num_fragments, record.budget.tokens
+    if state.ending.is_finished or not budget:
+        return state.ending.is_waiting
+    return work.merged(num_fragments) + work.unmerged(state.membership.live) >= budget * num_fragments
+
+
+def _for_last_round(state: State, info: LearnerInfo, fragment: int) -> LearnerInfo:
+    """Mark a learner that has no work left, or whose work would not be accepted, so that no round waits for it."""
+    is_late = state.ending.is_late(info.learner, info.incarnation)
+    is_drained = info.is_live and (is_late or state.membership.has_drained(info.learner, fragment))
+    return info.changed(is_draining=info.is_draining or is_late, is_drained=is_drained)
 
 
 def handle_settle(state: State, session: Session, arrival: MessageArrived, message: Settle) -> list[Instruction]:

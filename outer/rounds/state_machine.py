@@ -412,7 +412,8 @@ class RoundStateMachine:
             self._start_grace(now)
         if self.state is not State.GRACE:
             return out
-        is_complete = has_everyone(contributors, live_learners(self._members)) and not self._results.are_awaited
+        awaited = live_learners([info for info in self._members if not info.is_drained])
+        is_complete = has_everyone(contributors, awaited) and not self._results.are_awaited
         capped_until, grace_end = self._capped_until(contributors), self._quorum_at + self._grace(contributors)
         self._close_at = max(capped_until, self._not_before, grace_end)
         if is_complete and now < capped_until:

@@ -170,6 +170,16 @@ def test_a_process_that_starts_after_the_finish_is_neither_merged_nor_awaited(ru
     assert drained(anna).num_awaited == (name != "boris")
 
 
+@pytest.mark.parametrize(("merged", "expected"), [(994, []), (995, ["anna"]), (1000, ["anna"])])
+def test_a_learner_is_listed_as_drained_by_fragment_once_the_budget_is_trained(run, merged, expected):
+    anna, boris = run.learner("anna"), run.learner("boris")
+    run.train(anna, merged)
+    anna.ask(Progress(steps=2, is_draining=True, unmerged=((1, 0), (1, 5))))
+    boris.ask(Progress(steps=2, unmerged=((1, 5), (1, 0))))
+    listed = [run.outer.ask(List(fragment=fragment)).learners for fragment in (0, 1)]
+    assert [[one.learner for one in learners if one.is_drained] for learners in listed] == [expected, []]
+
+
 def test_a_dead_learner_is_awaited_for_its_lease(run):
     anna, dead = run.learner("anna"), run.learner("dead")
     run.train(anna)

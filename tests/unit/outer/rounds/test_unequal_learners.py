@@ -127,3 +127,14 @@ def test_the_choices_are_the_same_in_a_round_that_the_slow_learners_miss(
     assert full.interval() == partial.interval() == (10, "schedule")
     assert full.outer_step(40, AUTOMATIC) == partial.outer_step(40, AUTOMATIC)
     assert partial.outer_step(40, AUTOMATIC).merge_rule == "whitened"
+
+
+def test_a_last_round_does_not_wait_for_a_drained_learner_and_merges_the_same(make_harness, rows, learners):
+    waiting, prompt = make_harness(), make_harness()
+    for harness in (waiting, prompt):
+        last = learners[2].changed(is_draining=True, is_drained=harness is prompt)
+        harness.deliver_listing(rows[:2], [*learners[:2], last])
+        harness.pass_screen(*rows[:2])
+    assert (waiting.state, prompt.state) == ("grace", "merging")
+    waiting.wait(waiting.grace_seconds)
+    assert prompt.one(Merge).plan.recipe == waiting.one(Merge).plan.recipe.changed(waited_seconds=0.0)
