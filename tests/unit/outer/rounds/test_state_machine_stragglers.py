@@ -43,3 +43,14 @@ def test_a_straggler_gets_its_own_round_if_it_or_all_others_stop_training(harnes
     plan = harness.one(Merge).plan
     assert plan.contributions == (rows[2],)
     assert plan.recipe.fraction < 1
+
+
+def test_stragglers_share_a_last_round_once_the_others_have_drained(harness, rows, fleet):
+    a, b, c = (one.changed(is_draining=True) for one in fleet)
+    learners = [a.changed(is_drained=True), b.changed(is_straggler=True), c]
+    harness.deliver_listing(rows[2:], learners)
+    harness.pass_screen(rows[2])
+    assert harness.state is State.GRACE
+    harness.deliver_listing(rows[1:], learners)
+    harness.pass_screen(rows[1])
+    assert harness.one(Merge).plan.contributions == tuple(rows[1:])
