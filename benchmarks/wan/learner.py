@@ -132,20 +132,13 @@ class DataParallel(Gloo):
 class DiLoCo(Gloo):
     """The outer step is the same everywhere, so only deltas travel."""
 
-    def __init__(
-        self,
-        arguments: argparse.Namespace,
-        model: nn.Module,
-        *,
-        rate: float = OUTER_LEARNING_RATE,
-        momentum: float = OUTER_MOMENTUM,
-    ) -> None:
+    def __init__(self, arguments: argparse.Namespace, model: nn.Module) -> None:
         super().__init__(arguments)
         self._parameters = list(model.parameters())
         self._interval_steps = arguments.interval_steps
         self._num_steps = self._num_rounds = 0
         self._anchor = nn.Parameter(self._flat())
-        self._outer = torch.optim.SGD([self._anchor], lr=rate, momentum=momentum, nesterov=True)
+        self._outer = torch.optim.SGD([self._anchor], lr=OUTER_LEARNING_RATE, momentum=OUTER_MOMENTUM, nesterov=True)
 
     def _flat(self) -> Tensor:
         return torch.cat([parameter.detach().view(-1) for parameter in self._parameters])

@@ -1,6 +1,6 @@
 """Compare the loss and the time of isles, torchft, data parallel and one machine, on a GPT of 4 M parameters.
 
-    python -P benchmarks/wan/loss.py --full --json PATH [--plot PATH] [--only ROW] [--minutes N]
+    python -P benchmarks/wan/loss.py --json PATH [--plot PATH] [--only ROW] [--minutes N]
 
 All rows train with the same AdamW loop on the same number of tokens, and read no text twice. isles and torchft are
 real processes with padded steps, on the emulated links of `links.py`. The clock starts when all have the first weights.
@@ -40,7 +40,6 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is 
 
 import isles
 from benchmarks.measure.host import FOLDER, announce
-from benchmarks.wan import loss_small
 from benchmarks.wan.links import unsupported_reason
 from benchmarks.wan.loss_job import Job, RunError
 from benchmarks.wan.loss_report import draw, report, saved_rows
@@ -62,7 +61,6 @@ FLAGS: Final = {
 
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--full", action="store_true", help="without it, `loss_small.py` trains a tiny GPT")
     parser.add_argument("--json", type=Path, help="results file; runs already in it are skipped")
     parser.add_argument("--plot", type=Path, help="SVG or PNG file")
     names = [*ROWS, *sorted({kind.group for kind in ROWS.values()})]
@@ -126,8 +124,6 @@ def main() -> int:
         train(Job(**settings), site, Path(scratch))
         return 0
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # removes the sites and their processes
-    if "--full" not in sys.argv:
-        return loss_small.main()
     arguments = parse()
     announce()
     if not Path(isles.__file__).resolve().is_relative_to(FOLDER):

@@ -74,13 +74,6 @@ class Job:
     """A fixed H; 0 leaves it unset."""
     is_rough: bool = False
 
-    # Only `loss_small.py` sets these, and uses the methods `alone`, `data-parallel` and `diloco`.
-    is_small: bool = False
-    counts_coding: bool = False
-    fragments: int = 0
-    diloco_rate: float = 0.0
-    diloco_momentum: float = 0.0
-
     @property
     def shape(self) -> Shape:
         factor = Streaming.parse(self.method).link_factor if self.method.startswith(TORCHFT) else 1

@@ -6,7 +6,6 @@ parameters as it goes and evaluates the copies afterwards, so that evaluation ta
 
 from __future__ import annotations
 
-import argparse
 import faulthandler
 import json
 import math
@@ -15,7 +14,6 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Final, cast
 from unittest.mock import patch
@@ -28,7 +26,7 @@ from torch.nn.utils import clip_grad_norm_, parameters_to_vector, vector_to_para
 from benchmarks.convergence.simulator import RoundTime, Simulator, shards_of
 from benchmarks.quality.cases import FIXED, ISLES
 from benchmarks.quality.training import features_of, gpt_task
-from benchmarks.wan.learner import Alone, DataParallel, DiLoCo, Method
+from benchmarks.wan.learner import Alone, Method
 from benchmarks.wan.loss_job import MARKS, TORCHFT, Job, Result
 from benchmarks.wan.run import BROKER
 from benchmarks.wan.streaming import StreamingDiLoCo
@@ -51,7 +49,7 @@ def make_task(job: Job) -> GPTTask:
 
 
 def sync_of(job: Job) -> SyncSettings:
-    stated = {"preset": job.preset, "interval_steps": job.interval_steps, "num_fragments": job.fragments}
+    stated = {"preset": job.preset, "interval_steps": job.interval_steps}
     return SyncSettings.model_validate({name: value for name, value in stated.items() if value})
 
 
@@ -95,7 +93,7 @@ class Isles(Alone):
             checkpoint_dir=scratch / f"l{site}" if job.is_rough else None,
         )
         # Padded steps stand in for a GPU, beside which isles does not count background coding as overhead.
-        with patch.object(costs, "BACKGROUND", costs.BACKGROUND if job.counts_coding else ()):
+        with patch.object(costs, "BACKGROUND", ()):
             self.learner.start()
 
     def progress(self) -> Iterator[float]:
@@ -134,7 +132,7 @@ class Training:
         self._pace_seconds = 0.0 if job.is_one_process else job.pace_at(site)
         self._begun = self._computed_at = 0.0
         self._num_late = 0
-        self._copies: list[tuple[int, float, dict[str, Tensor]]] = []
+        self._copies: list[tuple[float, dict[str, Tensor]]] = []
         self._optimizer.register_step_post_hook(self._pad)  # the first hook, so that torchft's adds to the step
         self._wait_for_all("loaded")
         self._method = self._make_method()
@@ -153,19 +151,13 @@ class Training:
         if isinstance(method, Isles):
             found["fragments"] = len(method.learner.versions)
         self._finish()
-        found["steps"] = [step for step, _, _ in self._copies]
+        found["steps"] = self._texts[0].num_read
         return found | (self._evaluate() if self._site == 0 else {})
 
     def _make_method(self) -> Method:
         job, model = self._job, self._model
-        given = argparse.Namespace(**asdict(job), site=self._site)
-        match job.method:
-            case "isles":
-                return Isles(job, self._site, self._scratch, model, self._optimizer, self._task.tokens_per_batch)
-            case "data-parallel":
-                return DataParallel(given, model)
-            case "diloco":
-                return DiLoCo(given, model, rate=job.diloco_rate, momentum=job.diloco_momentum)
+        if job.method == "isles":
+            return Isles(job, self._site, self._scratch, model, self._optimizer, self._task.tokens_per_batch)
         return StreamingDiLoCo(job, self._site, model, self._optimizer) if job.method.startswith(TORCHFT) else Alone()
 
     def _train(self) -> None:
@@ -187,9 +179,6 @@ class Training:
             group["lr"] = self._task.schedule.at(progress)
         inputs, targets = map(torch.cat, zip(*(text.next_batch() for text in self._texts), strict=True))
         self._task.loss(self._model, (inputs, targets)).backward()  # type: ignore[no-untyped-call]
-        self._computed_at -= time.monotonic()
-        self._method.after_backward()
-        self._computed_at += time.monotonic()
         clip_grad_norm_(self._model.parameters(), self._task.gradient_norm_max)
         self._optimizer.step()
         self._optimizer.zero_grad()
@@ -215,12 +204,12 @@ class Training:
             sets = {"local": parameters_to_vector(self._model.parameters()).detach()}
         if isinstance(self._method, StreamingDiLoCo):
             sets["global"] = self._method.global_parameters()
-        self._copies.append((self._texts[0].num_read, self._seconds(), sets))
+        self._copies.append((self._seconds(), sets))
 
     def _finish(self) -> None:
         """Leave together. torchft ends without a last merge, so it also gets the mean of its replicas, at no cost."""
-        _, _, final = self._copies[-1]
-        if is_averaged := isinstance(self._method, StreamingDiLoCo) and not self._job.is_small:
+        _, final = self._copies[-1]
+        if is_averaged := isinstance(self._method, StreamingDiLoCo):
             save_file(final, self._scratch / f"l{self._site}.safetensors")
         self._wait_for_all("trained")
         self._method.close()
@@ -232,7 +221,7 @@ class Training:
 
     def _evaluate(self) -> Result:
         curve, losses = [], {}
-        for _, seconds, sets in self._copies:
+        for seconds, sets in self._copies:
             for name, values in sets.items():
                 vector_to_parameters(values, self._model.parameters())
                 losses[name] = comparable(self._task.validation_loss(self._model))

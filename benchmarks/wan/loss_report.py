@@ -1,4 +1,4 @@
-"""The tables and the plot of `loss.py --full`. They show the rows that are saved."""
+"""The tables and the plot of `loss.py`. They show the rows that are saved."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def report(study: Study, rows: dict[str, Row]) -> Iterator[str]:
         yield f"\nNot measured yet: {', '.join(missing)}"
 
 
-def rounds_text(result: Result) -> str:
+def _rounds_text(result: Result) -> str:
     """Describe the automatic rounds of isles."""
     intervals, limits = zip(*result["intervals"], strict=True)
     shares = ", ".join(f"{name} {100 * count / len(limits):.0f} %" for name, count in Counter(limits).most_common())
@@ -82,7 +82,7 @@ def _notes(row: Row) -> Iterator[str]:
         yield f"{Streaming.parse(job.method)}; losses: {losses}"
     else:
         steps = f"{result['fragments']} fragments; steps {' + '.join(map(str, result['steps_each']))}"
-        yield steps if job.preset else f"{steps}; {rounds_text(result)}"
+        yield steps if job.preset else f"{steps}; {_rounds_text(result)}"
     busy, late = result["busy_seconds"] / row.seconds, result["late_fraction"]
     warning = ". **The cores were a limit: repeat it on an idle machine**" if late > LATE_FRACTION_MAX else ""
     yield f"step rate {result['speed']:.3f}, busiest link {100 * busy:.0f} %, late steps {100 * late:.1f} %{warning}"

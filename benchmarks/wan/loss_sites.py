@@ -80,7 +80,7 @@ def run_job(job: Job) -> Result:
 
 
 def _train_sites(job: Job, fleet: Fleet, sites: Sites, restart_broker: Callable[[float], None] | None) -> Result:
-    if job.megabits and not job.is_small:
+    if job.megabits:
         sites.set_mtu(MTU_BYTES)
     sites.shape(job.shape)  # from the start, because TCP would remember a faster link
     for site in range(job.learners):
@@ -104,7 +104,7 @@ def _train_sites(job: Job, fleet: Fleet, sites: Sites, restart_broker: Callable[
     fleet.release()
     results = fleet.wait("result")
     found["late_fraction"] = max(one["late_fraction"] for one in results)
-    found["steps_each"] = [one["steps"][-1] for one in results]
+    found["steps_each"] = [one["steps"] for one in results]
     found["resumed_at"] = [one["resumed_at"] for one in results]
     return results[0] | found
 

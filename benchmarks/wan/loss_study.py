@@ -1,4 +1,4 @@
-"""The rows of `loss.py --full`, the searches for their settings, and the file that keeps every run.
+"""The rows of `loss.py`, the searches for their settings, and the file that keeps every run.
 
 A search tries *miniatures* of a run: fewer and longer steps, which leave its seconds and its rounds about the same.
 """

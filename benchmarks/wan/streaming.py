@@ -49,11 +49,8 @@ class StreamingDiLoCo(Alone):
         )
         self._stack.callback(self._manager.shutdown, wait=False)
         self._parts = [nn.ModuleList([block]) for block in model.blocks]
-        if job.is_small:
-            self._parts.insert(0, nn.ModuleList([model.embedding, model.head]))
-        else:  # all parts get the same time, so equal sizes use the link best
-            self._parts[0].append(model.embedding)
-            self._parts[-1].append(model.head)
+        self._parts[0].append(model.embedding)  # all parts get the same time, so equal sizes use the link best
+        self._parts[-1].append(model.head)
         turn_steps = setting.interval_steps // len(self._parts)
         outer = [
             torch.optim.SGD(

@@ -394,14 +394,6 @@ def test_a_short_sweep_prints_its_table_and_saved_runs_are_skipped(tmp_path):
     assert cells(first, "gpt-adamw-2 | isles") == cells(second, "gpt-adamw-2 | isles")
 
 
-@pytest.mark.long
-def test_real_processes_on_a_slow_link_learn_in_a_short_run(tmp_path):
-    isles = cells(run("wan/loss.py", "--short", "--only=isles", f"--plot={tmp_path}/loss.svg"), "isles")
-    assert float(isles[1]) < math.log(256) - 0.3
-    assert int(isles[4]) > 0
-    assert "<svg" in (tmp_path / "loss.svg").read_text()
-
-
 @pytest.mark.soak
 @pytest.mark.timeout(4 * 3600)
 def test_every_row_keeps_its_ceiling_though_muon_many_learners_and_skewed_labels_miss_parity(tmp_path):
@@ -418,12 +410,3 @@ def test_every_row_keeps_its_ceiling_though_muon_many_learners_and_skewed_labels
     results = Results.load(tmp_path / "runs.json", {})
     rows = [(one.name, *row) for one in WORKLOADS if ISLES in one.methods for row in compare(one, results)]
     assert [row for row in rows if not row[-2] <= row[-1]] == []
-
-
-@pytest.mark.timeout(3600)
-@pytest.mark.soak
-def test_real_processes_on_slow_links_match_data_parallel():
-    table = run("wan/loss.py", "--only=isles", "--only=data-parallel")
-    isles, parallel = cells(table, "isles"), cells(table, "data parallel")
-    assert float(isles[1]) < 1.03 * float(parallel[1])
-    assert float(isles[5]) < float(parallel[5]) / 100

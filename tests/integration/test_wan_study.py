@@ -1,10 +1,11 @@
-"""`benchmarks/wan/loss.py --full` tunes every method alike, compares whole runs, and resumes."""
+"""`benchmarks/wan/loss.py` tunes every method alike, compares whole runs, and resumes."""
 
 import json
 import math
 import subprocess
 import sys
 from dataclasses import replace
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -45,7 +46,7 @@ def make_study(path=None, train=modelled):
 
 def run(folder, *arguments):
     path = folder / "results.json"
-    command = [sys.executable, "-P", ROOT / "benchmarks/wan/loss.py", "--full", f"--json={path}", *arguments]
+    command = [sys.executable, "-P", ROOT / "benchmarks/wan/loss.py", f"--json={path}", *arguments]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
     return result.stdout, json.loads(path.read_text())["results"]
@@ -97,6 +98,15 @@ def test_a_failed_run_spares_the_other_rows_and_is_the_only_one_that_a_second_ca
     study.runs.forget("isles", "simulated")
     assert measure(study, names)
     assert {job.method for job in jobs} == {"isles", "simulated"}
+
+
+def test_an_unknown_row_is_refused(monkeypatch, capsys):
+    from benchmarks.wan.loss import parse
+
+    monkeypatch.setattr(sys, "argv", ["loss.py", "--only=island"])
+    with pytest.raises(SystemExit):
+        parse()
+    assert "invalid choice: 'island'" in capsys.readouterr().err
 
 
 def test_a_file_with_other_settings_is_refused(tmp_path):
@@ -155,10 +165,12 @@ def test_a_tiny_study_survives_both_kills_and_is_not_run_twice(tmp_path):
     text, results = run(tmp_path, "--short", "--search-steps=0", *rows, f"--plot={tmp_path}/loss.svg")
     for one in (results["isles"], results["isles is_rough=True"]):
         assert one["curve"][-1][1] < 4
+        assert one["rounds"] > 0
         assert sum(one["steps_each"]) >= 2 * 64
     assert results["isles is_rough=True"]["resumed_at"][1] > 0
     assert results["pooled"]["curve"][-1][0] == pytest.approx(64 * 0.1)
     assert "| Median H |" in text
+    assert ("torchft is not installed" in text) == (find_spec("torchft") is None)
     assert "pending" not in text
     assert "one machine" in (tmp_path / "loss.svg").read_text()
     assert run(tmp_path, "--short", "--search-steps=0", *rows)[1] == results
@@ -198,3 +210,8 @@ def test_at_the_full_size_the_link_sets_h_and_four_workers_beat_one_machine(tmp_
     assert 2 * limits.count("link") > len(limits)
     for row in (study.isles(), study.isles(repeat=1), study.rough()):
         assert study.steps_alone(row.loss)[0] * row.job.pace_seconds > row.seconds
+    for repeat in (0, 1):
+        row = study.isles(repeat)
+        assert row.loss < 1.03 * study.data_parallel(repeat).loss
+        gradient_bytes = 2 * 4 * row.result["parameters"] * row.job.steps  # fp32, up and down at every step
+        assert 1e6 * row.result["megabytes"] < gradient_bytes / 100
