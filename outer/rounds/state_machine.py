@@ -412,7 +412,7 @@ class RoundStateMachine:
             self._start_grace(now)
         if self.state is not State.GRACE:
             return out
-        awaited = live_learners(members_of([info for info in self._learners if not info.is_drained]))
+        awaited = live_learners(members_of([info for info in self._learners if info.is_live and not info.is_drained]))
         is_complete = has_everyone(contributors, awaited) and not self._results.are_awaited
         capped_until, grace_end = self._capped_until(contributors), self._quorum_at + self._grace(contributors)
         self._close_at = max(capped_until, self._not_before, grace_end)

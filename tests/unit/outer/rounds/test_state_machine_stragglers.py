@@ -45,9 +45,10 @@ def test_a_straggler_gets_its_own_round_if_it_or_all_others_stop_training(harnes
     assert plan.recipe.fraction < 1
 
 
-def test_stragglers_share_a_last_round_once_the_others_have_drained(harness, rows, fleet):
+@pytest.mark.parametrize("ending", [{"is_drained": True}, {"is_live": False}], ids=["stays", "left"])
+def test_stragglers_share_a_last_round_once_the_others_have_drained(harness, rows, fleet, ending):
     a, b, c = (one.changed(is_draining=True) for one in fleet)
-    learners = [a.changed(is_drained=True), b.changed(is_straggler=True), c]
+    learners = [a.changed(**ending), b.changed(is_straggler=True), c]
     harness.deliver_listing(rows[2:], learners)
     harness.pass_screen(rows[2])
     assert harness.state is State.GRACE
