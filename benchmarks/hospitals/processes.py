@@ -12,6 +12,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from multiprocessing.process import BaseProcess
 from pathlib import Path
@@ -177,3 +178,10 @@ class Site:
         self._due_at = max(self._due_at + self.step_seconds, now - CATCH_UP_SECONDS)
         if self._due_at > now:
             time.sleep(self._due_at - now)
+
+    @contextmanager
+    def between_steps(self) -> Iterator[None]:
+        """Keep this time out of the padding, which would otherwise shorten the next steps to make up for it."""
+        begun = time.monotonic()
+        yield
+        self._due_at += time.monotonic() - begun

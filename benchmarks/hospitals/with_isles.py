@@ -51,7 +51,8 @@ def learn(address: str, site: Site) -> None:
         while not learner.budget_reached:
             inner_step(model, optimizer, *next(batches))
             site.pad_step()
-            learner.step(tokens=settings.batch_size)  # also for an epoch's short last batch: the budget is in steps
+            with site.between_steps():
+                learner.step(tokens=settings.batch_size)  # also for a short last batch: the budget is in steps
         load_final_weights(learner)
         site.run.report(
             site.name,

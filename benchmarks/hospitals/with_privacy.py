@@ -53,7 +53,8 @@ def learn(address: str, noises: list[float], site: Site) -> None:
         for batch in privacy.batches():
             inner_step(model, optimizer, *batch)
             site.pad_step()
-            learner.step(tokens=settings.batch_size)
+            with site.between_steps():
+                learner.step(tokens=settings.batch_size)
         load_final_weights(learner)
         site.run.report(site.name, weights=weights_of(model), epsilon=privacy.epsilon_spent, noise=noises[site.index])
 

@@ -5,6 +5,7 @@ import random
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -23,6 +24,20 @@ def write_patients(folder):
             values = [40 + 30 * (number % 2), *(generator.randint(1, 4) for _ in range(9)), "?", "?", "?"]
             lines.append(",".join(map(str, [*values, 3 * (number % 2)])))
         (folder / f"processed.{name}.data").write_text("\n".join(lines) + "\n")
+
+
+def test_a_wait_for_other_sites_does_not_shorten_the_next_steps(monkeypatch):
+    monkeypatch.syspath_prepend(str(PROGRAM.parents[2]))
+    from benchmarks.hospitals import processes
+
+    sleeps = []
+    monkeypatch.setattr(processes, "time", SimpleNamespace(monotonic=lambda: sum(sleeps), sleep=sleeps.append))
+    site = processes.Site(SimpleNamespace(steps=[0]), index=0, step_seconds=0.004, is_restart=False)
+    for _ in range(3):
+        site.pad_step()
+        with site.between_steps():
+            sleeps.append(0.036)
+    assert sleeps == pytest.approx([0.004, 0.036] * 3)
 
 
 @pytest.mark.long
