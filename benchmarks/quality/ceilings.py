@@ -32,7 +32,7 @@ RATIOS: Final = {
 }
 """Workload -> row -> the highest loss, relative to that of data parallel at its best rate.
 
-Each is above the worst published figure, mostly by about 0.02, since rounding alone moves a loss by 1 %.
+Most are about 0.02 above the worst published figure, since rounding alone moves a loss by 1 %.
 """
 LOSSES: Final = {
     "low-rank-sgd-4": 0.000110,
