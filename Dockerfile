@@ -40,11 +40,16 @@ RUN $INSTALL -r base.txt
 FROM build-broker AS build-train
 COPY --from=requirements /build/train.txt .
 ARG TORCH_SOURCE=
+# As in the Makefile, torch comes from the source alone. If that lacks the pinned release, pip would take another build.
 RUN case "$TORCH_SOURCE" in \
       "") set -- ;; \
-      *://*) set -- --extra-index-url "$TORCH_SOURCE" ;; \
-      *) set -- --find-links "$TORCH_SOURCE" ;; \
+      *://*) set -- --extra-index-url "$TORCH_SOURCE"; only="--index-url=$TORCH_SOURCE" ;; \
+      *) set -- --find-links "$TORCH_SOURCE"; only=--no-index ;; \
     esac \
+ && if [ -n "$TORCH_SOURCE" ] && ! PIP_EXTRA_INDEX_URL=" " PIP_FIND_LINKS=" " $INSTALL "$@" "$only" --no-deps torch; then \
+      echo "pip cannot get the torch of constraints.txt from TORCH_SOURCE. Correct or unset it; see docs/guides/gpus.md." >&2; \
+      exit 2; \
+    fi \
  && $INSTALL "$@" -r train.txt
 
 FROM python AS process

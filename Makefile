@@ -1,6 +1,6 @@
 # One command per chore; `make` alone lists them. Needs nothing but Python 3.11 to 3.15 with pip or ensurepip.
 #
-#   TORCH_SOURCE   where pip finds a build of torch for the CPU or an older
+#   TORCH_SOURCE   where pip finds a build of torch for the CPU, AMD or an older
 #                  driver: the address of a package index, or a folder of
 #                  wheels. Without it pip's own settings decide, and on Linux
 #                  a plain package index brings a download of 3 GB with CUDA 13.
@@ -37,37 +37,42 @@ TORCH_FLAGS = $(if $(SOURCE),$(if $(findstring ://,$(SOURCE)),--extra-index-url,
 ONLY_SOURCE = $(if $(findstring ://,$(SOURCE)),--index-url "$(SOURCE)",--no-index)
 # Only wheels: compiling numpy or pyarrow would take an hour, and then probably fail.
 PIP_INSTALL = $(BIN)/python -m pip install --only-binary :all: --disable-pip-version-check -c constraints.txt $(TORCH_FLAGS)
+# A blank replaces the further places of pip's configuration. pip would ignore an empty value.
+PIP_INSTALL_FROM_SOURCE = PIP_EXTRA_INDEX_URL=" " PIP_FIND_LINKS=" " $(PIP_INSTALL) $(ONLY_SOURCE) --no-deps
 
 PYTEST = OMP_NUM_THREADS=$${OMP_NUM_THREADS:-1} $(BIN)/pytest
 # Each file goes to one process, which makes its shared fixtures once, in the order of tests/support/speed.py.
-PARALLEL := -n 4 --dist loadfile --no-loadscope-reorder --durations=30
+PARALLEL := --dist loadfile --no-loadscope-reorder
 # tests/gpu needs a pytest of its own. TEST_FLAGS may select nothing in one of the two, which then exits with 5.
 NONE_SELECTED = $(if $(TEST_FLAGS),[ $$? = 5 ],false)
 
-.PHONY: help install setup demo test long long-cpu long-gpu gpu lint check types docs site soak bench clean switch-torch
+.PHONY: help install install-test setup demo test long long-cpu long-gpu gpu lint check types docs site soak bench clean switch-torch
 
 help: ## list the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-8s %s\n", $$1, $$2}' Makefile
+	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-12s %s\n", $$1, $$2}' Makefile
 	@sed -n '2,/^$$/s/^#//p' Makefile
 
 install: $(VENV)/.installed-train ## make .venv and install only what the demo needs (TORCH_SOURCE=...)
 	@:
 
+install-test: $(VENV)/.installed-test ## make .venv and install only what the quick tests need (TORCH_SOURCE=...)
+	@:
+
 setup: $(VENV)/.installed-dev ## make .venv and install everything (TORCH_SOURCE=...)
 	@:
 
-demo: $(VENV)/.installed-train ## train the demo model on this machine in a few minutes
+demo: $(VENV)/.installed-train ## train the demo model on this machine, and print a sample of it
 	@_ISLES_MAKE_DEMO=1 $(BIN)/isles up --run-dir $(RUN_DIR) --dashboard $(UP_FLAGS)
 
-test: setup ## the quick tests, in about five minutes
-	@$(PYTEST) $(PARALLEL) $(TEST_FLAGS)
+test: install-test ## the quick tests
+	@$(PYTEST) -n auto $(PARALLEL) --durations=10 $(TEST_FLAGS)
 
 long: setup ## tests that are costly, download, or need the programs of .ci/install-programs
 	@$(MAKE) --keep-going --jobs=2 long-cpu long-gpu
 
 # For exactly these marks, tests/support/speed.py collects only the files that have long tests.
 long-cpu:
-	@$(PYTEST) $(PARALLEL) -m "long and not soak" $(TEST_FLAGS) || $(NONE_SELECTED)
+	@$(PYTEST) -n 4 $(PARALLEL) --durations=30 -m "long and not soak" $(TEST_FLAGS) || $(NONE_SELECTED)
 
 # It runs beside long-cpu, so its report is printed in one piece.
 long-gpu:
@@ -113,31 +118,45 @@ clean: ## remove .venv and everything that tools leave behind; runs/ stays
 	rm -rf $(VENV) .cache .tools .soak-tools .types .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis build dist site *.egg-info
 
 # Each stamp is newer than what it was made from, so that a second `make setup` does nothing at once.
+# pip would spend most of its time on the bytecode of modules that the demo and the quick tests never import.
 $(VENV)/.installed-train: pyproject.toml constraints.txt | $(VENV)/bin/python
 	@echo "installing isles and what training needs into $(VENV)"
 	@$(BIN)/python scripts/check_platform.py announce
-	@$(PIP_INSTALL) -e '.[dashboard,relay,train]'
+	@$(PIP_INSTALL) --no-compile -e '.[dashboard,relay,train]'
+	@$(BIN)/python -P scripts/precompile.py
 	@touch $@
+
+$(VENV)/.installed-test: pyproject.toml constraints.txt | $(VENV)/bin/python
+	@echo "installing isles and what the quick tests need into $(VENV)"
+	@$(BIN)/python scripts/check_platform.py announce
+	@$(PIP_INSTALL) --no-compile -e '.[test]'
+	@$(BIN)/python -P scripts/precompile.py
+	@touch $(VENV)/.installed-train $@
 
 $(VENV)/.installed-dev: pyproject.toml constraints.txt | $(VENV)/bin/python
 	@echo "installing isles, what training needs, and the tools into $(VENV)"
 	@$(BIN)/python scripts/check_platform.py announce
 	@$(PIP_INSTALL) -e '.[bitsandbytes,cluster,dashboard,hf,lightning,opacus,plot,relay,tensorboard,train,trl,wandb,websocket,dev]'
-	@touch $(VENV)/.installed-train $@
+	@$(BIN)/python -P scripts/precompile.py
+	@touch $(VENV)/.installed-train $(VENV)/.installed-test $@
 
 ifneq ($(SOURCE),$(LAST_SOURCE))
-$(VENV)/.installed-train $(VENV)/.installed-dev: | switch-torch
+$(VENV)/.installed-train $(VENV)/.installed-test $(VENV)/.installed-dev: | switch-torch
 endif
 
-# pip ignores a wrong source, so a dry run tries it before a working torch is replaced. torch's dependencies are
-# reinstalled too, because NVIDIA's packages for CUDA 12 and 13 overwrite each other. The URL may hold a password.
+# Among several places, pip ignores one that lacks the pinned torch, so the source is first asked alone. If a working torch
+# is to be replaced, that is a dry run: its dependencies are reinstalled with it, because NVIDIA's packages for CUDA 12
+# and 13 overwrite each other. The URL may hold a password.
+switch-torch: IS_INSTALLED = $(wildcard $(VENV)/.installed-train)
 switch-torch: | $(VENV)/bin/python
 	@set -e; if ! $(BIN)/python scripts/check_platform.py has-build; then \
 	  $(BIN)/python scripts/check_platform.py announce; \
 	  echo "installing torch from TORCH_SOURCE into $(VENV)"; \
-	  [ ! -e $(VENV)/.installed-train ] || $(PIP_INSTALL) $(ONLY_SOURCE) --dry-run --ignore-installed --no-deps torch || \
-	    { echo "pip cannot get the torch of constraints.txt from TORCH_SOURCE. Correct or unset it." >&2; exit 2; }; \
-	  $(PIP_INSTALL) --force-reinstall torch; \
+	  $(PIP_INSTALL_FROM_SOURCE) $(if $(IS_INSTALLED),--dry-run --ignore-installed,--no-compile --force-reinstall) torch || { \
+	    echo "pip cannot get the torch of constraints.txt from TORCH_SOURCE. Correct or unset it; see docs/guides/gpus.md." >&2; \
+	    exit 2; \
+	  }; \
+	  $(if $(IS_INSTALLED),$(PIP_INSTALL) --force-reinstall torch;) \
 	fi
 	@umask 077; printf '%s\n' "$(SOURCE)" >$(SOURCE_RECORD)
 

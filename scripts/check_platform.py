@@ -1,7 +1,8 @@
 """Stop `make` at once if the pins of constraints.txt have no wheels for this Python and this system.
 
 With the argument `announce`, also check the GPUs before the first installation, and say how much it downloads. With
-`has-build`, exit with 0 only if torch is already the build of TORCH_SOURCE. Python 3.6 must be able to run this.
+`has-build`, exit with 0 only if torch is already the build of TORCH_SOURCE. With `cuda-build`, print the build that the
+GPUs need, unless the default one suits them. Python 3.6 must be able to run this.
 """
 
 import importlib.util
@@ -23,9 +24,10 @@ SUPPORTED = (
     "  - macOS 14 or newer, on Apple silicon\n"
     "Name another Python with `make PYTHON=/path/to/python3 ...`, or use Docker: see docs/guides/compose.md."
 )
-CPU_BUILD = "https://download.pytorch.org/whl/cpu"
-LEGACY_BUILD = "https://download.pytorch.org/whl/cu126"
-# What the default build of torch and the legacy one support. ops/hosts/bootstrap.py chooses for SSH hosts.
+INDEXES = "https://download.pytorch.org/whl"
+# Builds of the pinned torch. Later releases lack some of them, so look them up again when the pin rises.
+LEGACY_BUILD, BLACKWELL_BUILD, AMD_BUILD = "cu126", "cu129", "rocm7.2"
+# What the default build of torch and those for CUDA 12 support. ops/hosts/bootstrap.py chooses for SSH hosts.
 DRIVER_MIN, CAPABILITY_MIN = 580, 7.5
 LEGACY_DRIVER_MIN, LEGACY_CAPABILITY_MAX, LEGACY_PYTHON_MAX = 525, 9.0, (3, 14)
 QUERY_SECONDS = 30.0
@@ -59,21 +61,25 @@ def query_gpus(field: str) -> "list[float]":
     return [float(number) for number in re.findall(rb"(?m)^ *(\d+\.\d+)", output)]
 
 
-def gpu_mismatch() -> str:
-    """Say why the default build of torch cannot use the GPUs and what to do, or return an empty string."""
+def gpu_mismatch() -> "tuple[str, str]":
+    """Return why the default build of torch cannot use the GPUs, and a build that can. Either may be empty."""
     driver = int(min(query_gpus("driver_version"), default=DRIVER_MIN))
     capabilities = query_gpus("compute_cap") or [CAPABILITY_MIN]
-    suits_legacy = driver >= LEGACY_DRIVER_MIN and max(capabilities) <= LEGACY_CAPABILITY_MAX
+    build = LEGACY_BUILD if max(capabilities) <= LEGACY_CAPABILITY_MAX else BLACKWELL_BUILD
     if driver < DRIVER_MIN:
         failure = f"NVIDIA driver {driver} is too old for the default build of torch, which needs {DRIVER_MIN}."
-    elif min(capabilities) < CAPABILITY_MIN and suits_legacy:
-        failure = f"A GPU of compute capability {min(capabilities)} is too old for the default build of torch."
-    else:
-        return ""
-    if not suits_legacy:
-        return f"{failure}\nUpdate the driver. Or, to use the CPU, start again after\n  export TORCH_SOURCE={CPU_BUILD}"
+        return failure, build if driver >= LEGACY_DRIVER_MIN else ""
+    if min(capabilities) < CAPABILITY_MIN and build == LEGACY_BUILD:
+        return f"A GPU of compute capability {min(capabilities)} is too old for the default build of torch.", build
+    return "", ""
+
+
+def remedy(build: str) -> str:
+    """Say how to get a build for CUDA 12, or what is left if `build` is empty."""
+    if not build:
+        return f"Update the driver. Or, to use the CPU, start again after\n  export TORCH_SOURCE={INDEXES}/cpu"
     older_python = "\n  make clean; export PYTHON=python3.14  # or older" * (sys.version_info[:2] > LEGACY_PYTHON_MAX)
-    return f"{failure}\nTo use CUDA 12.6, start again after{older_python}\n  export TORCH_SOURCE={LEGACY_BUILD}"
+    return f"To use CUDA 12, start again after{older_python}\n  export TORCH_SOURCE={INDEXES}/{build}"
 
 
 def has_build(source: str) -> bool:
@@ -97,8 +103,10 @@ def download_notice(source: str) -> str:
         return "The first installation downloads up to 0.7 GB."
     return (
         "The first installation downloads 3 to 4 GB and needs up to 8 GB of disk, mostly for torch's CUDA libraries.\n"
-        "Without an NVIDIA GPU, the CPU build (0.2 GB) is enough. To get it, press Ctrl-C and start again after\n"
-        f"  export TORCH_SOURCE={CPU_BUILD}"
+        "They serve only NVIDIA GPUs. For an AMD GPU, press Ctrl-C and start again, with Python 3.14 or older, after\n"
+        f"  export TORCH_SOURCE={INDEXES}/{AMD_BUILD}\n"
+        "Without a GPU, the CPU build (0.2 GB) is enough:\n"
+        f"  export TORCH_SOURCE={INDEXES}/cpu"
     )
 
 
@@ -109,10 +117,15 @@ def main() -> None:
     source = os.environ.get("TORCH_SOURCE", "")
     if sys.argv[1:] == ["has-build"]:
         sys.exit(0 if has_build(source) else 1)
+    if sys.argv[1:] == ["cuda-build"]:
+        failure, build = gpu_mismatch()
+        if failure and not build:
+            sys.exit(f"{failure} Choose a machine or an image with driver {LEGACY_DRIVER_MIN} or newer.")
+        sys.stdout.write(build)
     if sys.argv[1:] == ["announce"] and importlib.util.find_spec("torch") is None:
-        mismatch = "" if source else gpu_mismatch()
-        if mismatch:
-            sys.exit(mismatch)
+        failure, build = ("", "") if source else gpu_mismatch()
+        if failure:
+            sys.exit(f"{failure}\n{remedy(build)}")
         sys.stdout.write(f"\n{download_notice(source)}\n\n")
 
 

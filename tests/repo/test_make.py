@@ -4,6 +4,7 @@ import importlib.util
 import os
 import platform
 import re
+import runpy
 import shutil
 import subprocess
 import sys
@@ -100,7 +101,8 @@ def test_a_chosen_build_of_torch_gets_no_advice(check, monkeypatch, nvidia_smi):
         ("535.183.01", "8.0 9.0", "NVIDIA driver 535 is too old", "cu126"),
         ("580.65.06", "7.0", "A GPU of compute capability 7.0", "cu126"),
         ("470.256.02", "", "NVIDIA driver 470 is too old", "cpu"),
-        ("576.88", "12.0", "NVIDIA driver 576 is too old", "cpu"),
+        ("576.88", "12.0", "NVIDIA driver 576 is too old", "cu129"),
+        ("570.172.08", "8.6 10.0", "NVIDIA driver 570 is too old", "cu129"),
         ("580.65.06", "7.5", "The first installation", "cpu"),
         ("580.65.06", "6.1 12.0", "The first installation", "cpu"),
     ],
@@ -111,13 +113,23 @@ def test_an_old_driver_or_card_gets_a_build_that_works(check, nvidia_smi, driver
     assert text.startswith(start)
     assert text.endswith(f"export TORCH_SOURCE=https://download.pytorch.org/whl/{build}")
     assert "PYTHON=" not in text
-    assert ("PYTHON=" in check(python=(3, 15, 0))) == (build == "cu126")
+    assert ("PYTHON=" in check(python=(3, 15, 0))) == (build != "cpu")
+
+
+def test_the_guide_names_each_build_for_the_pinned_torch(check, root):
+    from check_platform import AMD_BUILD, BLACKWELL_BUILD, INDEXES, LEGACY_BUILD
+
+    guide = (root / "docs/guides/gpus.md").read_text()
+    pin = re.search(r"(?m)^torch==(\d+\.\d+)", (root / "constraints.txt").read_text())[1]
+    assert f"For torch {pin} " in guide, "look up which builds this release has"
+    assert all(f"`{INDEXES}/{build}`" in guide for build in (AMD_BUILD, BLACKWELL_BUILD, LEGACY_BUILD))
+    assert re.search(f"AMD GPU.*\n  export TORCH_SOURCE={INDEXES}/{AMD_BUILD}\n", check())
 
 
 def test_make_and_ssh_hosts_agree_on_the_legacy_build(check):
     import check_platform
 
-    assert check_platform.LEGACY_BUILD.endswith(bootstrap.LEGACY_BACKEND)
+    assert check_platform.LEGACY_BUILD == bootstrap.LEGACY_BACKEND
     for name in ("CAPABILITY_MIN", "LEGACY_DRIVER_MIN", "LEGACY_CAPABILITY_MAX"):
         assert getattr(check_platform, name) == getattr(bootstrap, name)
 
@@ -148,7 +160,13 @@ def test_make_announces_the_installation_shows_its_progress_and_compiles_nothing
     before, _, flags = make("--dry-run", target).stdout.partition("pip install")
     assert "check_platform.py announce" in before
     assert "--only-binary :all:" in flags
+    assert "--no-compile" in flags
     assert "--quiet" not in flags
+
+
+def test_the_precompiled_modules_exist(root):
+    groups = runpy.run_path(str(root / "scripts/precompile.py"))["GROUPS"]
+    assert all(importlib.util.find_spec(name) for group in groups for name in group.split(", "))
 
 
 def test_a_workflow_installs_the_extras_of_make_setup(make, root):
@@ -167,17 +185,18 @@ def install(make, tmp_path, nvidia_smi):
     """Run `make install` with a Python without ensurepip, whose pip only prints. Return pip's calls and the errors."""
     (python := tmp_path / "my python").write_text(f"""#!/bin/sh
 case "$*" in
-  "-m pip"*mistyped*--dry-run*) exit 1 ;;
+  "-m pip"*mistyped*--no-index*) exit 1 ;;
   "-m pip"*) [ -z "$NO_PIP" ] && echo "$*" ;;
   "-m venv --without-pip"*) mkdir -p .venv/bin && cp "$0" .venv/bin/python ;;
   "-m venv"*) exit 1 ;;
+  *precompile.py) ;;
   *) PYTHONPATH=.venv exec "{sys.executable}" -S "$@" ;;
 esac
 """)
     python.chmod(0o700)
 
-    def run(*variables):
-        done = make("install", f"PYTHON={python}", *variables)
+    def run(*variables, target="install"):
+        done = make(target, f"PYTHON={python}", *variables)
         assert bool(done.returncode) == bool(done.stderr)
         return re.findall(r"(?m)^-m pip (.*)", done.stdout), done.stderr
 
@@ -198,7 +217,15 @@ def test_an_old_driver_stops_make_before_the_download_and_its_advice_works(insta
     assert calls == ["--python .venv/bin/python install pip"]
     calls, errors = install(re.search(r"export (.*)", errors)[1])
     assert not errors
-    assert "/cu126 -e " in calls[-1]
+    assert "/cu126 --no-compile -e " in calls[-1]
+
+
+def test_a_larger_installation_serves_the_smaller_ones(install, tmp_path):
+    assert install(target="install-test")[0][-1].endswith("-e .[test]")
+    assert install() == ([], "")
+    (tmp_path / ".venv/.installed-test").unlink()
+    assert install(target="setup")[0][-1].endswith(",dev]")
+    assert install(target="install-test") == ([], "")
 
 
 def test_only_a_changed_source_that_has_torch_replaces_it(install, tmp_path):
@@ -210,7 +237,7 @@ def test_only_a_changed_source_that_has_torch_replaces_it(install, tmp_path):
     assert install() == install("TORCH_SOURCE=my wheels") == ([], "")
     os.utime(tmp_path / ".venv/.installed-train", (1, 1))
     [upgrade], _ = install()
-    assert "--find-links my wheels -e " in upgrade
+    assert "--find-links my wheels --no-compile -e " in upgrade
 
 
 @pytest.mark.parametrize(

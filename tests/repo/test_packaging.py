@@ -74,9 +74,8 @@ def test_every_requirement_is_pinned(project: dict[str, Any], root: Path) -> Non
         names = [pin.name for pin in map(Requirement, pins) if pin.marker is None or pin.marker.evaluate(python)]
         assert sorted(names) == sorted({Requirement(pin).name for pin in pins}), f"one pin for each on {python}"
     extras = project["project"]["optional-dependencies"]
-    wanted = project["project"]["dependencies"] + extras["plot"] + extras["relay"] + extras["train"] + extras["dev"]
-    wanted += [line for line in extras["hf"] + extras["lightning"] + extras["trl"] if requirement_name(line) != "isles"]
-    assert {requirement_name(line) for line in wanted} <= {requirement_name(pin) for pin in pins}
+    wanted = project["project"]["dependencies"] + [line for name in extras.keys() - {"bench"} for line in extras[name]]
+    assert {requirement_name(line) for line in wanted} - {"isles"} <= {requirement_name(pin) for pin in pins}
 
 
 def test_indirect_requirements_are_pinned(root):
