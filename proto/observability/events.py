@@ -186,6 +186,7 @@ EVENTS: Final[dict[str, tuple[str, ...]]] = {
     "checkpoint.disabled": ("learner", "text"),
     "checkpoint.missing": ("learner", "text"),
     "checkpoint.behind": ("learner", "steps", "text"),
+    "optimizer.differs": ("learner", "text"),
     "privacy.started": ("learner", "path", "text"),
     "privacy.resumed": ("learner", "path", "steps", "text"),
     "privacy.uncounted": ("learner", "path", "text"),

@@ -337,7 +337,7 @@ class RankModel:
         owned = {name for name, part in self._parts.items() if part.is_owned}
         size = min(FILE_BYTES_MAX, max(FILE_BYTES_MIN, *(2 * one.num_values for one in self._manifest.fragments)))
         files: list[str] = []
-        for entries in shard_entries(self.tensors, self._optimizers, owned, size):
+        for entries in shard_entries(self.tensors, self._optimizers, self.inner.declared, owned, size):
             path = Path(f"{prefix}-rank{self._channel.index}-{len(files)}.safetensors")
             files.append(path.name)
             try:
@@ -347,14 +347,14 @@ class RankModel:
         return files, ""
 
     @torch.no_grad()
-    def restore(self, folder: str, stamp: str) -> None:
-        """Restore this rank's part of the checkpoint that the leader has verified."""
+    def restore(self, folder: str, stamp: str) -> list[str]:
+        """Restore this rank's part of the checkpoint that the leader has verified, as `InnerOptimizers.load` does."""
         checkpoint = read_verified(Path(folder))
         if checkpoint is None or checkpoint.stamp != stamp:
             raise StoreError(f"The checkpoint in {folder} changed while the ranks read it. Restart this learner.")
         checkpoint = for_this_rank(checkpoint, self.tensors, self._optimizers)
         check_saved(self.tensors.local_parameters, checkpoint.buffers)
-        self.inner.load(checkpoint.optimizer_state, checkpoint.shadows)
+        differences = self.inner.load(checkpoint.optimizer_state, checkpoint.shadows)
         restore_parameters(self.tensors.local_parameters, checkpoint.buffers)
         for name, buffer in self.tensors.buffers.items():
             if name in checkpoint.buffers and not is_dtensor(buffer.tensor):
@@ -366,6 +366,7 @@ class RankModel:
                 if one.name in checkpoint.lives:
                     residual = checkpoint.lags.get(one.name)
                     slot.restore(cut(checkpoint.lives[one.name], box), None if residual is None else cut(residual, box))
+        return differences
 
 
 def dtype_named(name: str) -> torch.dtype:

@@ -27,6 +27,7 @@ from torch.optim import Optimizer
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import KEEP_LEDGER, ConfigError
 from isles.workers.learner.checkpoint import Checkpoint
+from isles.workers.learner.tensors.declared_settings import DECLARED, DeclaredSettings
 from isles.workers.learner.tensors.dtensors import box_of, box_shape, box_size, cut, is_dtensor, local, whole_box
 from isles.workers.learner.tensors.inspection import ModelTensors, has_memory
 from isles.workers.learner.tensors.names import named_tensors
@@ -37,7 +38,11 @@ Entry = tuple[str, int, str, str, Any]
 
 
 def shard_entries(
-    tensors: ModelTensors, optimizers: Sequence[Optimizer], owned: Container[str], file_bytes: int
+    tensors: ModelTensors,
+    optimizers: Sequence[Optimizer],
+    declared: Sequence[DeclaredSettings],
+    owned: Container[str],
+    file_bytes: int,
 ) -> Iterator[list[Entry]]:
     """Yield the entries of one file after another, so that about `file_bytes` are copied at a time.
 
@@ -67,7 +72,7 @@ def shard_entries(
             for group in saved["param_groups"]
         ]
         rest = pack(saved | {"state": states, "param_groups": groups}, type(optimizer).__name__)
-        entries.append(("groups", number, "", "", rest))
+        entries.append(("groups", number, "", "", rest | {DECLARED: declared[number].groups}))
     yield entries
 
 
@@ -141,18 +146,22 @@ def _by_name(entries: Iterable[Entry], number: int, optimizer: Optimizer, names:
         elif kind == "groups":
             rests.append(value)
     states, groups, start = dict(rests[0]["state"]), [], 0
+    declared = []
     for place, group in enumerate(optimizer.param_groups):
-        saved = [rest["param_groups"][place] for rest in rests if place < len(rest["param_groups"])]
+        holders = [rest for rest in rests if place < len(rest["param_groups"])]
+        saved = [rest["param_groups"][place] for rest in holders]
         wanted = {names[id(one)] for one in group["params"]}
         if not saved or wanted.difference(*(one["params"] for one in saved)):
             raise _mismatch(f"group {place} has other parameters")
-        found = next((one for one in saved if not wanted.isdisjoint(one["params"])), saved[0])
+        holder = next((index for index, one in enumerate(saved) if not wanted.isdisjoint(one["params"])), 0)
+        found = saved[holder]
+        declared.append(dict(enumerate(holders[holder].get(DECLARED, ()))).get(place))
         indices = list(range(start, start := start + len(group["params"])))
         groups.append({key: value for key, value in found.items() if key != "param_names"} | {"params": indices})
     for index, parameter in enumerate(_parameters(optimizer)):
         if state := parts.get(names[id(parameter)]):
             states[index] = {key: _assemble(values, parameter, key) for key, values in state.items()}
-    return {**rests[0], "state": states, "param_groups": groups}
+    return {**rests[0], "state": states, "param_groups": groups, DECLARED: declared}
 
 
 def _assemble(values: Sequence[Any], parameter: Tensor, key: str) -> Any:

@@ -430,7 +430,9 @@ class SyncExecutor:
                 f"this worker trains with {name}. Use the same inner optimizer, or another checkpoint folder. "
                 f"{KEEP_LEDGER}"
             )
-        self._restore_model(checkpoint if unshard is None else unshard(checkpoint))
+        differences = self._restore_model(checkpoint if unshard is None else unshard(checkpoint))
+        for text in dict.fromkeys(differences):
+            self._log.warning("optimizer.differs", learner=checkpoint.learner, text=text)
         for state in self._machine.fragments:
             fragment = state.fragment
             if state.base is None:
@@ -444,12 +446,14 @@ class SyncExecutor:
                 own=opened.id if opened is not None and opened.has_payload else None,
             )
 
-    def _restore_model(self, checkpoint: Checkpoint) -> None:
+    def _restore_model(self, checkpoint: Checkpoint) -> list[str]:
+        """Restore the model and the optimizers, and describe the settings in which the script differs."""
         check_saved(self._local_parameters, checkpoint.buffers)
-        self._optimizers.load(checkpoint.optimizer_state, checkpoint.shadows)
+        differences = self._optimizers.load(checkpoint.optimizer_state, checkpoint.shadows)
         restore_parameters(self._local_parameters, checkpoint.buffers)
         for buffer, values in checkpoint.buffers.items():
             if buffer in self._buffers:
                 self._buffers[buffer].put(values)
         for fragment, theta in checkpoint.thetas.items():  # all, since optimizer copies move relative to them
             self._flat.restore(fragment, theta, checkpoint.lives, checkpoint.lags)
+        return differences

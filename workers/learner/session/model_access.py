@@ -179,5 +179,6 @@ class GroupExecutor(SyncExecutor):
             "shard_error": "; ".join(error for _, error in written if error),
         }
 
-    def _restore_model(self, checkpoint: Checkpoint) -> None:
-        self._ask(self._rank.restore, str(self._group.folder), checkpoint.stamp)
+    def _restore_model(self, checkpoint: Checkpoint) -> list[str]:
+        differences = self._ask(self._rank.restore, str(self._group.folder), checkpoint.stamp)
+        return [text for texts in differences for text in texts]

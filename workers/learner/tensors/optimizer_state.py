@@ -44,7 +44,7 @@ def load_state(optimizer: Optimizer, packed: dict[str, Any]) -> None:
     written: set[int] = set()
     for number, (group, before) in enumerate(groups):
         group.update(
-            {key: _reuse(before.get(key), value, written) for key, value in optimizer.param_groups[number].items()}
+            {key: write_into(before.get(key), value, written) for key, value in optimizer.param_groups[number].items()}
         )
         optimizer.param_groups[number] = group
     parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
@@ -53,7 +53,7 @@ def load_state(optimizer: Optimizer, packed: dict[str, Any]) -> None:
             continue  # not per-parameter state
         found, before = optimizer.state[parameters[number]], states.get(parameters[number], {})
         for key in kept.keys() & found.keys():
-            found[key] = _reuse(before.get(key), _uncast(kept[key], found[key]), written)
+            found[key] = write_into(before.get(key), _uncast(kept[key], found[key]), written)
 
 
 def _uncast(saved: Any, loaded: Any) -> Any:
@@ -66,7 +66,7 @@ def _uncast(saved: Any, loaded: Any) -> Any:
 
 
 @torch.no_grad()
-def _reuse(old: Any, new: Any, written: set[int]) -> Any:
+def write_into(old: Any, new: Any, written: set[int]) -> Any:
     """Return `new`, written into the tensors of `old` where they fit.
 
     `written` collects their IDs. A shared tensor is written once, and stays shared only where the values agree.
@@ -74,7 +74,7 @@ def _reuse(old: Any, new: Any, written: set[int]) -> Any:
     if old is new:
         return new
     if type(old) in (list, tuple) and type(new) is type(old) and len(old) == len(new):
-        return type(new)(_reuse(one, other, written) for one, other in zip(old, new, strict=True))
+        return type(new)(write_into(one, other, written) for one, other in zip(old, new, strict=True))
     if not isinstance(old, Tensor):
         return new
     if isinstance(new, float):

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import cached_property
 from typing import Any
 
 from torch import nn
 from torch.optim import Optimizer
 
 from isles.proto.errors import ConfigError
+from isles.workers.learner.tensors.declared_settings import DECLARED, DeclaredSettings
 from isles.workers.learner.tensors.optimizer_copies import OptimizerParamCopies
-from isles.workers.learner.tensors.optimizer_state import load_state, save_state
+from isles.workers.learner.tensors.optimizer_state import save_state
 
 
 def as_optimizers(given: Optimizer | Sequence[Optimizer]) -> tuple[Optimizer, ...]:
@@ -51,8 +53,14 @@ class InnerOptimizers:
         """By the prefix of the optimizer's keys in `is_copy_by_key`."""
         self.name = " + ".join(type(one).__name__ for one in self._optimizers)
 
+    @cached_property
+    def declared(self) -> list[DeclaredSettings]:
+        """The script's settings for each optimizer, as they were before `load` and `start`."""
+        return [DeclaredSettings(one) for one in self._optimizers]
+
     def start(self) -> None:
-        """Install the hooks that find parameter copies."""
+        """Note the script's settings, and install the hooks that find parameter copies."""
+        _ = self.declared
         for copies in self._copies.values():
             copies.start()
 
@@ -81,14 +89,20 @@ class InnerOptimizers:
 
     def save(self) -> dict[str, Any]:
         """Return a host copy of the state. Raises ConfigError if it cannot be checkpointed."""
-        states = [save_state(one) for one in self._optimizers]
+        pairs = zip(self._optimizers, self.declared, strict=True)
+        states = [save_state(one) | {DECLARED: declared.groups} for one, declared in pairs]
         return states[0] if self._is_single else {"optimizers": states}
 
-    def load(self, saved: dict[str, Any], is_copy_by_key: Mapping[str, bool]) -> None:
-        """Restore what optimizers of the same `name` saved. Raises ConfigError if it does not fit."""
-        for optimizer, state in zip(self._optimizers, [saved] if self._is_single else saved["optimizers"], strict=True):
-            load_state(optimizer, state)
+    def load(self, saved: dict[str, Any], is_copy_by_key: Mapping[str, bool]) -> list[str]:
+        """Restore what optimizers of the same `name` saved, and describe the settings in which the script differs.
+
+        Raises ConfigError if it does not fit.
+        """
+        texts = []
+        for declared, state in zip(self.declared, [saved] if self._is_single else saved["optimizers"], strict=True):
+            texts += declared.restore(state)
         self.adopt(is_copy_by_key)
+        return texts
 
     def inspect(self) -> None:
         """Look for parameter copies in the state that is new."""
