@@ -130,9 +130,15 @@ class InnerStep:
         weights = self._weigh(batches, num_own)
         tokens = sum(int(self._count_tokens(batch)) for batch in batches[:num_own])
         result = self._try_step(batches, weights, tokens, stream)
+        if result.is_applied:
+            return result
         # An fp16 overflow lowers the loss scale. The same batches are tried again, so that no example is skipped.
-        while not result.is_applied and math.isfinite(result.loss) and self._scaler.get_scale() > 1:
+        first_scale = self._scaler.get_scale()
+        while not result.is_applied and math.isfinite(result.loss) and (scale := self._scaler.get_scale()) > 1:
+            self._scaler.update(scale / 2)
             result = self._try_step(batches, weights, tokens)
+        if not result.is_applied:  # the scale was not the cause, and would need thousands of steps to grow back
+            self._scaler.update(first_scale)
         return result
 
     def draw(self, stream: Batches) -> tuple[list[Any], int]:
@@ -183,7 +189,7 @@ class InnerStep:
         result = InnerStepResult(tokens, *read_together(loss, norm))  # the step's one wait for the device
         if result.is_applied:
             self._optimizer.step()  # the scaler's own `step` would wait again, to learn what the norm has shown
-        self._scaler.update(None if result.is_applied else max(1.0, self._scaler.get_scale() / 2))
+        self._scaler.update(None if result.is_applied else self._scaler.get_scale())
         self._optimizer.zero_grad(set_to_none=True)
         return result
 
