@@ -19,6 +19,7 @@ from lightning.pytorch.utilities.model_helpers import is_overridden
 
 from isles.proto.errors import UsageError
 from isles.workers.integrations.loaders import batch_rule, count_text_tokens, indivisible
+from isles.workers.integrations.reshuffling import reshuffle, warn_of_fixed_order
 from isles.workers.integrations.schedulers import DrivenScheduler
 from isles.workers.integrations.script import Script, ScriptData
 from isles.workers.integrations.session import FrameworkSession, check_options, own_folder
@@ -126,11 +127,9 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
         self._global_step = self._first_step = trainer.global_step
         self._tokens = None
         if session.loader is not None:
-            # Lightning has no hook that replaces a loader, and has already started to iterate the script's.
-            fetcher = trainer.fit_loop._data_fetcher
-            fetcher.teardown()
-            fetcher.combined_loader.flattened = [session.loader]
-            iter(fetcher)
+            _start_loaders(trainer, [session.loader])
+        elif session.order_seed:
+            _reshuffle_loaders(trainer, session.order_seed)
         trainer.should_stop |= session.is_over
 
     def on_train_batch_start(self, trainer: Any, module: Any, batch: Any, batch_idx: int) -> None:
@@ -205,6 +204,28 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
         for saver in trainer.checkpoint_callbacks:
             if isinstance(saver, callbacks.ModelCheckpoint):
                 _save_once(trainer, saver, has_new_weights=has_new_weights)
+
+
+def _start_loaders(trainer: Any, loaders: list[Any]) -> None:
+    """Lightning has no hook that replaces a loader, and has already started to iterate the script's."""
+    fetcher = trainer.fit_loop._data_fetcher
+    fetcher.teardown()
+    fetcher.combined_loader.flattened = loaders
+    iter(fetcher)
+
+
+def _reshuffle_loaders(trainer: Any, seed: int) -> None:
+    """Reshuffle also after resuming, because Lightning restores the position only of a loader with a `state_dict`."""
+    loaders = trainer.fit_loop._data_fetcher.combined_loader.flattened
+    if any(hasattr(loader, "state_dict") for loader in loaders):  # it is restored before a callback could reseed it
+        if not trainer.global_step:
+            warn_of_fixed_order()
+        return
+    are_reshuffled = [reshuffle(loader, seed, trainer.world_size) for loader in loaders]
+    if any(are_reshuffled):
+        _start_loaders(trainer, loaders)
+    if not all(are_reshuffled):
+        warn_of_fixed_order()
 
 
 def _reset_patience(trainer: Any) -> None:

@@ -79,6 +79,8 @@ class Script:
     on_rollback: Callable[[], None] = lambda: None
     """Resets the patience of the framework's early stopping, which the abandoned weights may have used up."""
     tokenizer: object = None
+    order_seed: int | None = None
+    """If the framework has restored its position in the script's own loader, the `order_seed` of that session."""
 
     def work_in(self, num_steps: int) -> int:
         """Return the work of the first steps: their examples if those are known, else their number."""

@@ -145,6 +145,8 @@ class FrameworkSession:
             self._start_fraction = float(recorded.get(START_FRACTION) or 0)
             self._tokens_of_others = _tokens_at(learner.progress, learner.record) - learner.tokens
             self._script_randomness: str = learner.broadcast(generator_digest(script.model))
+            self.order_seed = self._choose_order()
+            """The seed for reshuffling the script's own loader, equal on all ranks; 0 to keep its order."""
             self.reseed()
             if script.data is not None:
                 self._divide(script.data)
@@ -157,13 +159,19 @@ class FrameworkSession:
         if learner.is_finished:
             warnings.warn(f"Run {learner.record.run} is already finished. Loaded its final weights.", stacklevel=2)
 
+    def _choose_order(self) -> int:
+        if self._script.data is not None or self.learner.record.sync.is_deterministic:
+            return 0
+        saved = self._script.order_seed
+        return int(self.learner.broadcast(self.learner.data_seed if saved is None else saved))
+
     def reseed(self) -> None:
         """Give each learner, data rank and restart its own dropout masks, as secret as the script's own seed."""
         learner = self.learner
         step = max(learner.num_steps, self._script.first_step)
         is_private = self._script.data is None
         seed = script_seed(learner.record, learner.name, step, self._script_randomness, is_private=is_private)
-        torch.manual_seed(seed + learner.data_rank)
+        torch.manual_seed(seed + self.order_seed + learner.data_rank)
 
     def begin_validation(self) -> None:
         """Let the framework's next evaluation see the global model, if the run has sites. End it with `validation`."""

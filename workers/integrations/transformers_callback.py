@@ -19,6 +19,7 @@ from isles.workers.integrations.batch_rules import BatchRule
 from isles.workers.integrations.loaders import batch_rule, check_replaceable, indivisible, warn_if_sequential
 from isles.workers.integrations.loss_parameters import with_loss_parameters
 from isles.workers.integrations.own_samplers import is_from, is_plain
+from isles.workers.integrations.reshuffling import reshuffle, warn_of_fixed_order
 from isles.workers.integrations.schedulers import DrivenScheduler
 from isles.workers.integrations.script import Groups, Script, ScriptData
 from isles.workers.integrations.script_stream import ScriptStream
@@ -37,6 +38,8 @@ UNREPORTED_SUFFIXES: Final = (
     "_preparation_time",
 )
 """Logged values that isles measures itself, or that mean nothing for the whole run."""
+ORDER_KEY: Final = "isles_data_order"
+"""Keeps the seed of private data in the trainer's checkpoints. The trainer would rebuild a callback of this name."""
 
 
 class IslesCallback(TrainerCallback):  # type: ignore[misc]
@@ -89,6 +92,7 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
         _check_supported(args, state, optimizer)
         _use_own_folder(args)  # `add_callback` skips `on_init_end`
         self._is_resuming = state.global_step > 0
+        has_position = self._is_resuming and not args.ignore_data_skip
         script = Script(
             with_loss_parameters(model, optimizer, _calling_trainer(), args.world_size),
             optimizer,
@@ -101,6 +105,7 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
             tokenizer=find_tokenizer(
                 objects.get("processing_class"), getattr(_calling_trainer(), "data_collator", None)
             ),
+            order_seed=state.stateful_callbacks.get(ORDER_KEY, 0) if has_position else None,
         )
         self._sigterm = sigterm = DeferredSigterm(inspect.unwrap(Trainer.train).__code__)
         options = _describe_site(args, loader) | self._options if self._private_data else self._options
@@ -110,6 +115,10 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
         if session.loader is not None:
             loader.base_dataloader = session.loader
             args.ignore_data_skip = True  # the broker knows the position
+        elif session.order_seed:
+            state.stateful_callbacks[ORDER_KEY] = session.order_seed
+            if not reshuffle(loader, session.order_seed, args.world_size) and not has_position:
+                warn_of_fixed_order()
         self._tokens = None
         if not session.tokens_per_example and getattr(model, "main_input_name", "input_ids") == "input_ids":
             self._tokens = _TokenCounter(args, state, script.data)

@@ -18,6 +18,8 @@ class DataStream(ABC):
 
     has_epochs = False
     """Whether it reads every example once per pass, so that a budget can be counted in passes."""
+    can_skip = True
+    """False if `seek` starts from the beginning."""
 
     @property
     @abstractmethod
@@ -76,6 +78,7 @@ class AdaptedStream(DataStream):
 
     def __init__(self, batches: Any) -> None:
         self._batches = batches
+        self.can_skip = isinstance(batches, ShardReader)
 
     @property
     def cursors(self) -> dict[int, int]:
@@ -99,7 +102,7 @@ class AdaptedStream(DataStream):
 
     def seek(self, num_batches: int) -> None:
         """Hold all shards. `Batches` has no way to skip, so a custom task's stream starts from its beginning."""
-        if isinstance(self._batches, ShardReader):
+        if self.can_skip:
             self._batches.seek(num_batches)
         else:
             self._batches.replace(dict.fromkeys(range(NUM_SHARDS), 0))

@@ -71,6 +71,12 @@ def run_script(kind, case, **arguments):
     return {case: describe(script.net, script.learner, script.rates)}
 
 
+def run_private_twice(kind, case):
+    options = {"size": SIZE, "private_data": True, "budget": Budget(tokens=10_000)}
+    with new_cluster(case) as cluster:
+        return {case: [kind(Path(case), cluster, **options).train().net.seen for _ in range(2)]}
+
+
 def run_terminated(kind, case, **options):
     """Only the second rank gets the signal, during the third step."""
     with new_cluster(case) as cluster:
@@ -101,6 +107,7 @@ def main():
     for kind in (TransformersScript, LightningScript):
         results |= run_script(kind, kind.__name__, accumulation=2, workers=1)
         results |= run_script(kind, f"{kind.__name__} budget")
+        results |= run_private_twice(kind, f"{kind.__name__} private")
     results |= run_terminated(TransformersScript, "TransformersScript sigterm", should_stop=lambda: False)
     results |= run_terminated(LightningScript, "LightningScript sigterm")
     results |= run_grpo()

@@ -266,11 +266,36 @@ def test_two_learners_at_once_read_different_examples(script, make_cluster, wait
 def test_an_explicit_budget_counts_tokens_without_padding(script, scripts, make_cluster, is_private):
     rows = scripts.make_rows(200)
     options = {"rows": Stream(rows) if is_private else rows, "private_data": is_private}
-    joined = script(make_cluster(), budget=Budget(tokens=200), **options).train(steps=100, accumulation=2)
+    with warns("cannot reshuffle") if is_private else nullcontext():
+        joined = script(make_cluster(), budget=Budget(tokens=200), **options).train(steps=100, accumulation=2)
     lengths = [scripts.length(index) for index in joined.net.seen]
     assert sum(lengths[:-8]) < 200 <= sum(lengths) == joined.learner.tokens
     assert (joined.net.seen == list(range(len(lengths)))) == is_private
     assert joined.rates[-1] < 0.2 * max(joined.rates)
+
+
+PRIVATE = {"size": 80, "private_data": True, "budget": Budget(tokens=10_000)}
+
+
+@pytest.mark.parametrize(
+    ("has_seed", "strategy"), [(True, "random"), (True, "group_by_length"), (False, "random")], ids=str
+)
+def test_a_trainers_checkpoint_continues_its_pass_over_private_data(
+    scripts, make_cluster, tmp_path, has_seed, strategy
+):
+    cluster, script = make_cluster(), partial(scripts.TransformersScript, tmp_path, **PRIVATE)
+    with leaves_early():
+        first = script(cluster if has_seed else None, stop_at=7).train(train_sampling_strategy=strategy)
+        second = script(cluster).train(resume=first.checkpoint, train_sampling_strategy=strategy)
+    assert sorted(first.net.seen + second.net.seen) == list(range(80))
+
+
+@pytest.mark.parametrize("is_deterministic", [False, True])
+def test_only_a_deterministic_run_repeats_the_order_of_private_data(script, make_cluster, is_deterministic):
+    sync = DETERMINISTIC if is_deterministic else {}
+    with leaves_early():  # a loader's worker prefetches before the callback starts
+        first, second = (script(make_cluster(**sync), **PRIVATE).train(steps=4, workers=1) for _ in range(2))
+    assert (first.net.seen[:4] == second.net.seen[:4]) == is_deterministic
 
 
 @pytest.mark.parametrize("source", ["framework", "learner", "both"])
@@ -393,6 +418,10 @@ def test_two_ranks_form_one_learner(tmp_path):
     assert sorted(prompt for rows in generated for prompt in rows[::4]) == list(range(12))
     for case, code in (("TransformersScript sigterm", 143), ("LightningScript sigterm", None)):
         assert first.pop(case) == second.pop(case) == {"code": code, "merged": pytest.approx(3 * 8 / 72)}
+    for case in ("TransformersScript private", "LightningScript private"):
+        starts = [own + other for own, other in zip(first.pop(case), second.pop(case), strict=True)]
+        assert starts[0] != starts[1], case
+        assert sorted(starts[0]) == sorted(starts[1]) == list(range(72)), case
     assert len(first) == 7
     for case, result in first.items():
         seen = result.pop("seen") + second[case].pop("seen")

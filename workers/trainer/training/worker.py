@@ -44,6 +44,7 @@ from isles.workers.trainer.training.next_run import NextRun
 from isles.workers.trainer.training.parallel.model import LocalModel, ReplicatedModel, ShardedModel
 from isles.workers.trainer.training.parallel.ranks import SINGLE, Ranks, count_ranks, join_ranks
 from isles.workers.trainer.training.precision import AUTOCAST_DTYPES, choose_precision
+from isles.workers.trainer.training.private_order import Order, resume_order
 from isles.workers.trainer.training.run_plan import (
     check_streaming_budget,
     plan_budget,
@@ -230,7 +231,8 @@ class _Worker:
         budget = plan_budget(self.config, task) if record is None else record.budget
         sync = plan_sync(self.config, task, budget, self.ranks.size) if record is None else sync
         is_private = task.private_data
-        batches = as_stream(task.batches({}, learner_seed(seed, self.identity.name, 0) if is_private else seed))
+        data_seed = learner_seed(seed, self.identity.name, 0) if is_private else seed
+        batches = as_stream(task.batches({}, data_seed))
         if self.ranks.size > 1:
             self._check_ranks(task, batches, seed, sync)
         model = self._build_model(task, seed)
@@ -240,7 +242,10 @@ class _Worker:
         release_cache(self.device)  # loading and quantising leave blocks of sizes that no step uses
         for text in inner_step.notes:
             self.logger.info("model.prepared", text=text)
-        with self._make_learner(record, task, model.module, optimizer, sync, budget) as learner, closing(batches):
+        with (
+            self._make_learner(record, task, model.module, optimizer, sync, budget) as learner,
+            closing(self._reorder(task, learner, batches, data_seed)) as batches,
+        ):
             found = learner.record
             if record is None and not _is_planned_run(found, task, sync, seed):
                 return "another run"
@@ -284,6 +289,15 @@ class _Worker:
             if learner.is_finished:
                 self.next_run.note_finished()
             return "unfinished" if budget_reached and not learner.is_finished else "done"
+
+    def _reorder(self, task: BaseTask, learner: Learner, batches: DataStream, public_seed: int) -> DataStream:
+        """Return the data in the order of this start. Only the join shows whether a checkpoint applies."""
+        if not task.private_data or learner.record.sync.is_deterministic:
+            return batches
+        batches.close()
+        new = Order(seed=learner.data_seed, first_step=learner.num_steps, step_examples=self._examples_per_step(task))
+        folder = self.identity.folder if batches.can_skip else None
+        return as_stream(task.batches({}, self.ranks.on_leader(partial(resume_order, folder, new, public_seed))))
 
     def _suggest_batch_size(self, task: BaseTask, budget: Budget, fit: MemoryFit) -> None:
         settings = self.settings

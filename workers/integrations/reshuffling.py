@@ -1,0 +1,59 @@
+"""Give a script's own loader another order, so that a restarted site does not train on its first rows again."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+
+from isles.workers.learner.seeding import DATA_SEEDS
+
+
+def reshuffle(loader: Any, seed: int, num_ranks: int) -> bool:
+    """Reseed the loader's samplers for its next pass, and return whether that changes its order.
+
+    `seed` is the same on all ranks. It is added to the samplers' own seeds, so ranks that shared an order still do.
+    """
+    samplers = list({id(one): one for one in _samplers(loader)}.values())
+    if any(hasattr(one, "sample_rate") for one in samplers):
+        return True  # Poisson sampling has no order, and Opacus's guarantee rests on its generator
+    if any(getattr(one, "num_replicas", 1) > num_ranks for one in samplers):
+        return False  # the common seed divides the data among learners
+    shares_order = hasattr(loader, "base_dataloader")  # Accelerate deals out the batches of one order to the ranks
+    reseeded = [one for one in samplers if getattr(one, "shuffle", True) and _reseed(one, seed, shares_order)]
+    return bool(reseeded)
+
+
+def warn_of_fixed_order() -> None:
+    warnings.warn(
+        "isles cannot reshuffle this training loader, so every start without a saved position in it may train on "
+        "the same first rows. Use a map-style data set with the default shuffling, or shuffle the data with a new "
+        "seed at each start.",
+        stacklevel=2,
+    )
+
+
+def _samplers(owner: Any) -> Iterator[Any]:
+    direct = (getattr(owner, name, None) for name in ("batch_sampler", "sampler"))
+    for sampler in (*direct, *getattr(owner, "batch_samplers", ())):
+        if sampler is not None and sampler is not owner:
+            yield sampler
+            yield from _samplers(sampler)
+
+
+def _reseed(sampler: Any, seed: int, shares_order: bool) -> bool:
+    """Change the sources of randomness that torch's samplers and their imitations have. Return whether it has any."""
+    fields = getattr(sampler, "__dict__", {})
+    if "initial_seed" in fields:  # Accelerate copies it from torch's seed, which an earlier `train()` has changed
+        fields["initial_seed"] = seed
+    if has_seed := isinstance(fields.get("seed"), int):
+        fields["seed"] = (fields["seed"] + seed) % DATA_SEEDS
+    if "generator" not in fields:
+        return has_seed and hasattr(sampler, "set_epoch")  # otherwise only its constructor may have read the seed
+    if isinstance(generator := fields["generator"], torch.Generator):
+        generator.manual_seed((generator.initial_seed() + seed) % DATA_SEEDS)
+    elif generator is None and shares_order:  # torch's default generator differs between ranks, and after resuming
+        fields["generator"] = torch.Generator(torch.get_default_device()).manual_seed(seed)
+    return isinstance(generator, torch.Generator | None)
