@@ -152,6 +152,8 @@ DATA_VERSION_7: Final = "data-version-7"
 """Feature: the task reads its data by the rules of `data_version` 7."""
 DATA_VERSION_8: Final = "data-version-8"
 """Feature: the task reads its data by the rules of `data_version` 8."""
+DATA_VERSION_9: Final = "data-version-9"
+"""Feature: the task reads its data by the rules of `data_version` 9."""
 BUDGET_CUTS: Final = "budget-cuts"
 """Feature: the budget was lowered. An older process would keep the larger one, or jump in its schedule."""
 MODEL_KIND: Final = "meta_model_kind"
@@ -181,6 +183,7 @@ FEATURES: Final = (
     DATA_VERSION_7,
     DATA_VERSION_8,
     BUDGET_CUTS,
+    DATA_VERSION_9,
 )
 """The features that this release implements. Add new ones at the end. Protocol 3.0 has none."""
 LISTED_FEATURES_MAX: Final = 32

@@ -60,6 +60,7 @@ from isles.proto.run_record import (
     DATA_VERSION_6,
     DATA_VERSION_7,
     DATA_VERSION_8,
+    DATA_VERSION_9,
     EARLY_STOPPING,
     FIXED_ORDER_SUMS,
     LR_SCHEDULER,
@@ -97,6 +98,7 @@ FEATURE_ROLES: Final = {
     DATA_VERSION_6: ("outer", "worker", "evaluator"),
     DATA_VERSION_7: ("outer", "worker", "evaluator"),
     DATA_VERSION_8: ("outer", "worker", "evaluator"),
+    DATA_VERSION_9: ("outer", "worker", "evaluator"),
     PRIVATE_SITES: ("outer", "worker", "relay"),  # an older relay would drop the sizes in HELLO
     RATE_CHANGES: ("worker", "relay"),  # an older relay would drop the rate in WELCOME and ALIVE
     PACED_SITES: ("outer", "worker", "relay"),  # an older relay would drop the pace in ALIVE

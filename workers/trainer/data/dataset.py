@@ -37,7 +37,7 @@ from isles.workers.trainer.data.sources import (
     find_sources,
     suggest_streaming_files,
 )
-from isles.workers.trainer.data.splits import REPEATED_SHARE, Split, StoredSource, split_stored
+from isles.workers.trainer.data.splits import LARGE_GROUP_MIN, REPEATED_SHARE, Split, StoredSource, split_stored
 from isles.workers.trainer.data.storage.cache import cached, fingerprint
 from isles.workers.trainer.data.storage.preparation import Builder, write_splits
 from isles.workers.trainer.data.storage.store import Examples
@@ -254,6 +254,17 @@ def _open(entry: _Entry, split: Split, decode: Callable[[bytes], Any], *, counts
         warnings.append(
             f"{split.related_share:.0%} of the validation rows of {settings.eval_data or settings.data} share their "
             f"question or conversation with a training row.{cause} Pass --eval-data with unseen ones."
+        )
+    elif split.reply_share >= REPEATED_SHARE and not has_warned:
+        warnings.append(
+            f"{split.reply_share:.0%} of the validation rows of {settings.eval_data or settings.data} have a long "
+            "reply that is also trained on. The validation loss rewards memorising it. Pass --eval-data with unseen "
+            "replies."
+        )
+    if split.num_large_groups:
+        warnings.append(
+            f"Validation takes all rows of {counted(split.num_large_groups, 'prompt')} of {settings.data}, each with "
+            f"{LARGE_GROUP_MIN} rows or more. If such a prompt is a task that the model must learn, pass --eval-data."
         )
     used = labels
     if classes:

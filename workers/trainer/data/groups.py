@@ -17,8 +17,10 @@ from isles.workers.trainer.data.storage.store import HELD_OUT_MAX, HELD_OUT_SHAR
 DISTINCT_MIN: Final = 5
 """With fewer different rows or groups, one is too much of the data to hold out."""
 GROUP_SHARE_MAX: Final = 2 * HELD_OUT_SHARE
+TASK_SHARE: Final = 0.01
+"""A prompt that begins more of the conversations than this is a task, which the model must be trained on."""
 SMALL_GROUP_ROWS: Final = 20
-"""A group up to this size may exceed that share, so that a file of a few conversations is still split between them."""
+"""A group up to this size may exceed both shares, so that a file of a few questions is still split between them."""
 
 
 class Groups:
@@ -28,31 +30,44 @@ class Groups:
         row_keys: The key of each row, which only its copies share.
         rows: The row of each prefix, in ascending order. A row without prefixes is grouped with its copies.
         prefixes: The keys of the prefixes.
+        divides_tasks: Whether to apply `TASK_SHARE`.
 
     Attributes:
         keys: The key of each row's group.
         sizes: The number of different rows in that group.
+        conversations: The same, but a conversation that has a row for each turn counts once.
         sample_keys: Tell the rows of a group apart, whatever their class or the common system prompt.
         questions: The key of all that precedes each row's last answer, or 0.
     """
 
-    def __init__(self, row_keys: Keys, rows: NDArray[np.intp], prefixes: Keys) -> None:
+    def __init__(self, row_keys: Keys, rows: NDArray[np.intp], prefixes: Keys, *, divides_tasks: bool) -> None:
         self._rows, self._prefixes = rows, prefixes
         is_original = np.zeros(len(row_keys), bool)
-        is_original[np.unique(row_keys, return_index=True)[1]] = True
-        total = int(is_original.sum())
-        limit = min(HELD_OUT_MAX, max(1, total * GROUP_SHARE_MAX, min(SMALL_GROUP_ROWS, total / DISTINCT_MIN)))
+        originals = np.unique(row_keys, return_index=True)[1]
+        is_original[originals] = True
         is_last = np.diff(rows, append=-1) != 0
-        usable = np.flatnonzero(is_last | (_counts(prefixes, is_original[rows]) <= limit))
+        is_question = np.roll(is_last, -1) & ~is_last
+        self.questions = np.zeros_like(row_keys)
+        self.questions[rows[is_question]] = prefixes[is_question]
+
+        # If a longer row goes on after a question, one answer to that question is an earlier turn of that row.
+        continued = np.intersect1d(self.questions[originals], prefixes[~is_last & ~is_question], return_indices=True)[1]
+        is_ending = is_original.copy()
+        is_ending[originals[continued]] = False
+
+        total = len(originals)
+        limit = min(HELD_OUT_MAX, max(1, total * GROUP_SHARE_MAX, min(SMALL_GROUP_ROWS, total / DISTINCT_MIN)))
+        is_small = _counts(prefixes, is_original[rows]) <= limit
+        if divides_tasks:
+            is_small &= _counts(prefixes, is_ending[rows]) <= max(SMALL_GROUP_ROWS, int(is_ending.sum()) * TASK_SHARE)
+        usable = np.flatnonzero(is_last | is_small)
         grouped, firsts = np.unique(rows[usable], return_index=True)
         self.keys = row_keys.copy()
         self.keys[grouped] = prefixes[usable[firsts]]
         self.sizes = _counts(self.keys, is_original)
+        self.conversations = _counts(self.keys, is_ending)
         self.sample_keys = self.keys.copy()
         self.sample_keys[grouped] += prefixes[is_last]
-        is_question = np.roll(is_last, -1) & ~is_last
-        self.questions = np.zeros_like(row_keys)
-        self.questions[rows[is_question]] = prefixes[is_question]
 
     def prefixes_of(self, is_chosen: NDArray[np.bool_]) -> Keys:
         return self._prefixes[is_chosen[self._rows]]

@@ -13,9 +13,10 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from isles.workers.trainer.data.classes import Classes, by_rarity, hold_out_by_class
-from isles.workers.trainer.data.groups import DISTINCT_MIN, Groups
+from isles.workers.trainer.data.groups import DISTINCT_MIN, TASK_SHARE, Groups
 from isles.workers.trainer.data.row_keys import Keys, key_of_bytes, ranked
 from isles.workers.trainer.data.storage.cache import cached
 from isles.workers.trainer.data.storage.store import (
@@ -38,6 +39,10 @@ DOCUMENT_SHARE_MAX: Final = 0.25
 """A larger document would be missed too much in training, so its source is split by windows."""
 SHORTEST: Final = 2 * TOKEN_TYPE.itemsize
 """Bytes of the shortest example: a lone token has no target."""
+LARGE_GROUP_MIN: Final = 50
+"""A prompt with so many answers may be a task, even if it is a small share of the data."""
+LONG_REPLY_TOKENS: Final = 24
+"""A shorter reply may be a label or a stock phrase, which rightly repeats."""
 
 
 @dataclass(frozen=True)
@@ -66,11 +71,15 @@ class Split(NamedTuple):
     """The key of each validation example, from data version 7 on."""
     related_share: float
     """The share of its validation rows whose question any source trains on, from data version 8 on."""
+    reply_share: float
+    """The same for the rows whose last reply is long, and is also that of a training row."""
+    num_large_groups: int
+    """The held-out groups that may be whole tasks."""
 
 
 def split_stored(sources: Sequence[StoredSource], data_version: int) -> list[Split]:
     """Split the sources of one run. The result is cached, since finding it reads every example."""
-    key = ["splits", data_version, [source.folder.name for source in sources]]
+    key = ["checked splits", data_version, [source.folder.name for source in sources]]
     folder, metadata = cached(key, partial(_build, sources, DataRules(data_version)))
     splits = []
     for number, source in enumerate(sources):
@@ -79,8 +88,8 @@ def split_stored(sources: Sequence[StoredSource], data_version: int) -> list[Spl
             train, validation = source.folder / "train", source.folder / "validation"
         supplied = validation if is_apart or source.has_validation else None
         keys = stored_keys(folder / f"sample-{number}") if DataRules(data_version).splits_by_content else None
-        related = metadata["related"][number] if "related" in metadata else 0.0
-        splits.append(Split(train, supplied, metadata["rows"][number], metadata["shares"][number], keys, related))
+        found = {name: values[number] for name, values in metadata["splits"].items()}
+        splits.append(Split(train, supplied, keys=keys, **found))
     return splits
 
 
@@ -101,7 +110,13 @@ class _Items:
     """
 
     def __init__(
-        self, path: Path, *, are_documents: bool = False, by_content: bool = False, by_group: bool = False
+        self,
+        path: Path,
+        *,
+        are_documents: bool = False,
+        by_content: bool = False,
+        by_group: bool = False,
+        divides_tasks: bool = False,
     ) -> None:
         self.data, offsets = stored_bytes(path)
         self.bounds = np.append(document_starts(path), offsets[-1]) if are_documents else offsets[record_starts(path)]
@@ -114,7 +129,9 @@ class _Items:
             own[items] = stored_keys(path)[starts]
         self.row_keys, self.has_rows = np.where(own, own, self.keys), bool(own.all())
         rows, prefixes = stored_prefixes(path) if by_group else (np.empty(0, np.int64), own[:0])
-        self.groups = Groups(self.row_keys, np.searchsorted(self.bounds, offsets[rows]), prefixes)
+        self.groups = Groups(
+            self.row_keys, np.searchsorted(self.bounds, offsets[rows]), prefixes, divides_tasks=divides_tasks
+        )
         self.validated = np.full(len(self.keys), float(path.name == "validation"))
 
     def validate_like(self, other: _Items) -> None:
@@ -128,8 +145,15 @@ def _build(sources: Sequence[StoredSource], rules: DataRules, folder: Path) -> d
         names = ["train", "validation"] if source.has_validation else ["train"]
         by_content = rules.splits_by_content and (are_documents or not source.window)
         by_group = rules.keeps_groups_together
+        divides_tasks = rules.divides_tasks and source.classes is None  # a reranker's query rightly has many rows
         return [
-            _Items(source.folder / name, are_documents=are_documents, by_content=by_content, by_group=by_group)
+            _Items(
+                source.folder / name,
+                are_documents=are_documents,
+                by_content=by_content,
+                by_group=by_group,
+                divides_tasks=divides_tasks,
+            )
             for name in names
         ]
 
@@ -163,7 +187,15 @@ def _build(sources: Sequence[StoredSource], rules: DataRules, folder: Path) -> d
         keys = _Items(_packed_paths(folder, number)[1]).keys if number in apart else keys
         keys.astype("<u8").tofile(folder / f"sample-{number}.keys")
     shares = [max(share, overlaps.get(number, 0)) for number, share in enumerate(shares)]
-    return {"rows": rows, "shares": shares, "related": _related_shares(records)}
+    is_classifier = sources[0].classes is not None
+    found = {
+        "held_out": rows,
+        "repeated_share": shares,
+        "related_share": _related_shares(records),
+        "reply_share": [0.0] * len(sources) if is_classifier else _reply_shares(records),
+        "num_large_groups": [_count_large_groups(train, is_classifier=is_classifier) for train, *_ in records],
+    }
+    return {"splits": found}
 
 
 def _hold_out(sources: Sequence[tuple[_Items, Classes | None]], rules: DataRules) -> None:
@@ -220,6 +252,31 @@ def _related_shares(sources: Sequence[Sequence[_Items]]) -> list[float]:
     trained = np.concatenate([train.groups.prefixes_of(train.validated < 1) for train, *_ in sources])
     asked = (np.column_stack([one.groups.questions, one.groups.keys])[one.validated > 0] for *_, one in sources)
     return [float(np.isin(keys, trained).any(axis=1).mean()) if len(keys) else 0.0 for keys in asked]
+
+
+def _reply_shares(sources: Sequence[Sequence[_Items]]) -> list[float]:
+    """Return the share of each source's validation items that end with the long reply of a training item."""
+    trained = np.concatenate([_reply_keys(train, train.validated < 1) for train, *_ in sources])
+    validated = (_reply_keys(items, items.validated > 0) for *_, items in sources)
+    return [float(np.isin(keys, trained[trained > 0]).mean()) if len(keys) else 0.0 for keys in validated]
+
+
+def _reply_keys(items: _Items, is_chosen: NDArray[np.bool_]) -> Keys:
+    """Return a digest of each chosen item's last run of trained tokens, or 0 if that is short or no reply."""
+    keys, data = np.zeros_like(items.keys), np.asarray(items.data)
+    for item in np.flatnonzero(is_chosen & (items.groups.questions > 0)):
+        tokens = data[items.bounds[item] : items.bounds[item + 1]].view(TOKEN_TYPE)
+        mask = (tokens >= 0).tobytes().rstrip(b"\0")
+        if len(reply := tokens[mask.rfind(0) + 1 : len(mask)]) >= LONG_REPLY_TOKENS:
+            keys[item] = key_of_bytes(reply.tobytes())
+    return keys[is_chosen]
+
+
+def _count_large_groups(items: _Items, *, is_classifier: bool) -> int:
+    """Count the large groups of which nothing is trained. A reranker that has many queries can spare some."""
+    groups, size_min = items.groups, max(LARGE_GROUP_MIN, TASK_SHARE * len(items.keys) if is_classifier else 0)
+    held_out = groups.keys[(items.validated > 0) & (groups.conversations >= size_min)]
+    return len(np.setdiff1d(held_out, groups.keys[items.validated < 1]))
 
 
 def _packs_apart(documents: _Items, *, has_copies: bool) -> bool:

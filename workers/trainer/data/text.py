@@ -247,7 +247,8 @@ class TextBuilder:
             layout, content = self._layouts.convert(record, place)
             has_key = self._has_keys and not isinstance(record, Tokens)  # a token file has no rows
             key = content_key(content) if has_key and not isinstance(content, Document) else 0
-            prefixes = content_prefixes(content) if key and self._rules.keeps_groups_together else []
+            is_grouped = key and self._rules.keeps_groups_together
+            prefixes = content_prefixes(content, joins_greeting=self._rules.divides_tasks) if is_grouped else []
             for step in self._plan_content(layout, content, noun, place):
                 step.place, step.notes, step.key = place, self._early_notes.take(), step.key or key
                 step.prefixes = prefixes

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-DATA_VERSION: Final = 8
+DATA_VERSION: Final = 9
 """The rules of new runs. A change to the examples, their order or the validation sample needs a new version."""
 MODEL_VERSION: Final = 3
 """The same for a change to the model's class, adapters or arithmetic."""
@@ -80,6 +80,8 @@ class DataRules:
     """The rows of one question or conversation are on one side, whatever their class or the common system prompt."""
     sites_inherit_flags = _Since(8)
     """The run's layout and columns are the defaults of a site with private data."""
+    divides_tasks = _Since(9)
+    """An assistant's greeting is no question, and nor is a prompt with which many conversations begin."""
 
 
 @dataclass(frozen=True)

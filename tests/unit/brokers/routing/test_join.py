@@ -310,6 +310,7 @@ def test_a_refusal_of_a_very_long_setting_still_fits_its_message(broker: BrokerH
         ("data-version-3", {"outer", "worker", "evaluator"}),
         ("data-version-7", {"outer", "worker", "evaluator"}),
         ("data-version-8", {"outer", "worker", "evaluator"}),
+        ("data-version-9", {"outer", "worker", "evaluator"}),
         ("bounded-influence", {"outer", "worker", "relay", "evaluator", "operator"}),
     ],
 )

@@ -72,14 +72,19 @@ def content_key(content: Tokens | Completion | Chat) -> int:
     return row_key(*(ids.tolist() for ids in content.blocks))
 
 
-def content_prefixes(content: Content) -> list[int]:
-    """Return the `prefix_keys` of a row with questions and answers, and none for other content."""
+def content_prefixes(content: Content, *, joins_greeting: bool) -> list[int]:
+    """Return the `prefix_keys` of a row with questions and answers, and none for other content.
+
+    With `joins_greeting`, an assistant's opening counts as a part of the first question.
+    """
     if isinstance(content, Chat):
         context, turns = [str(row_key(tool)) for tool in content.tools], list[str]()
         for message in content.messages:
             calls = (str(row_key(call["function"])) for call in message.get("tool_calls", ()))
             text = " ".join([message["content"], *calls])
             (turns if turns or message["role"] in ("user", "assistant") else context).append(text)
+        if joins_greeting and len(turns) > 2 and content.messages[-len(turns)]["role"] == "assistant":
+            turns[:2] = [" ".join(turns[:2])]
         return prefix_keys(turns if len(turns) > 1 else ["", *turns], " ".join(context))
     if isinstance(content, Completion):
         system_prompt = content.details.system_prompt

@@ -71,6 +71,38 @@ def test_a_stored_run_keeps_its_split(write, load):
     assert topics(load(write("a.jsonl", rows("turns", 40, 3)), data_version=7).validation) == [26, 27, 3, 6, 11, 19]
 
 
+@pytest.mark.parametrize("kind", ["answers", "topic in the system prompt", "token IDs"])
+def test_every_task_is_trained_but_a_stored_run_keeps_its_split_and_warns(write, load, kind):
+    path = write("a.jsonl", rows(kind, 10, 50))
+    assert len(set(topics(load(path).train))) == 10
+    stored = load(path, data_version=8)
+    assert len(set(topics(stored.train))) == 9
+    assert "all rows of 1 prompt of a.jsonl" in str(stored.warnings)
+
+
+def test_a_greeting_is_no_question(write, load):
+    chats = [chat("", f"I am topic{n % 12}x", f"Question {n}", "Yes")["messages"][1:] for n in range(120)]
+    path = write("a.jsonl", [{"messages": one} for one in chats])
+    assert [len(set(topics(load(path, data_version=version).train))) for version in (8, 9)] == [11, 12]
+
+
+def test_a_long_conversation_is_no_task(write, load):
+    data = load(write("a.jsonl", rows("turns", 10, 24)), context=2048)
+    assert len(set(topics(data.train))) == 9
+    assert "validation" not in str(data.warnings).lower()
+
+
+def test_small_tasks_that_are_held_out_are_warned_of(write, load):
+    [warning] = load(write("a.jsonl", rows("answers", 100, 50))).warnings
+    assert warning.startswith("Validation takes all rows of 5 prompts of a.jsonl")
+
+
+@pytest.mark.parametrize(("reply", "warns"), [("SELECT name FROM ships WHERE deck =", True), ("Deck", False)])
+def test_long_replies_on_both_sides_are_warned_of(write, load, reply, warns):
+    data = load(write("a.jsonl", [chat(f"Wording {n}", f"{reply} {n % 20}") for n in range(80)]))
+    assert ("100% of the validation rows of a.jsonl have a long reply" in str(data.warnings)) == warns
+
+
 def test_an_empty_prompt_is_no_question(write, load):
     data = load(write("a.jsonl", [{"prompt": "", "completion": f"Poem {n}"} for n in range(60)]))
     assert len(data.validation) == 3
@@ -120,6 +152,12 @@ def test_pairs_with_one_first_text_stay_together_across_classes(write):
     trained, validated = classified(write, pairs)
     assert (len(trained), len(validated)) == (57, 3)
     assert classified(write, pairs[::-1]) == [trained, validated]
+
+
+def test_a_query_with_many_passages_stays_together(write):
+    pairs = [{"text": f"query {n // 30}", "text_pair": f"passage {n}", "label": n % 2} for n in range(600)]
+    trained, validated = classified(write, pairs)
+    assert trained.isdisjoint(validated)
 
 
 def test_an_interrupted_preparation_keeps_only_the_prefixes_of_its_kept_rows(tmp_path):
