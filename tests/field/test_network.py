@@ -41,6 +41,7 @@ from isles.proto.transport.memory import MemoryBroker
 from isles.proto.transport.zmq_transport import ZmqBroker, ZmqClient
 from isles.workers.learner.comm.global_parameters import ask
 from isles.workers.learner.comm.run_record import say_hello
+from support.source import nodes_by_file
 from support.wait import WAIT_SECONDS, until
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -86,12 +87,10 @@ STARTERS = {
 """Files that may start processes, with the reason. No training process has a hidden helper process."""
 
 
-@pytest.fixture(scope="module")
-def nodes() -> dict[str, list[ast.AST]]:
-    """The syntax nodes of each installed file."""
+def installed_files(containing: str) -> Iterator[tuple[str, list[ast.AST]]]:
+    """Yield each installed file, with its syntax nodes if its text matches the pattern."""
     paths = [path for package in PACKAGES for path in (ROOT / package).rglob("*.py")]
-    trees = {str(path.relative_to(ROOT)): ast.parse(path.read_text(encoding="utf-8")) for path in paths}
-    return {path: list(ast.walk(tree)) for path, tree in trees.items()}
+    return ((str(path.relative_to(ROOT)), nodes) for path, nodes in nodes_by_file(paths, containing))
 
 
 def listens(node: ast.AST) -> bool:
@@ -110,14 +109,14 @@ def starts_processes(node: ast.AST) -> bool:
     return is_call and node.func.attr in {"fork", "posix_spawn", "spawnv"}  # type: ignore[attr-defined]
 
 
-def test_only_listed_files_listen(
-    nodes: dict[str, list[ast.AST]],
-) -> None:
-    assert {path for path in nodes if any(map(listens, nodes[path]))} == set(LISTENERS)
+def test_only_listed_files_listen() -> None:
+    files = installed_files(containing="bind|listen|_server")
+    assert {path for path, nodes in files if any(map(listens, nodes))} == set(LISTENERS)
 
 
-def test_only_listed_files_start_processes(nodes: dict[str, list[ast.AST]]) -> None:
-    assert {path for path in nodes if any(map(starts_processes, nodes[path]))} == set(STARTERS)
+def test_only_listed_files_start_processes() -> None:
+    files = installed_files(containing="subprocess|multiprocessing|ProcessPoolExecutor|fork|spawn")
+    assert {path for path, nodes in files if any(map(starts_processes, nodes))} == set(STARTERS)
 
 
 # ------------------------------------------------------------------------------------------------------- error messages
@@ -193,12 +192,12 @@ def is_mentioned(handler: ast.ExceptHandler) -> bool:
     return any(name.id == handler.name and name not in causes for name in names)
 
 
-def test_reraised_errors_include_their_cause(nodes: dict[str, list[ast.AST]]) -> None:
+def test_reraised_errors_include_their_cause() -> None:
     """A handler of a broad exception class must put the original text in its message."""
     broad = {"OSError", "Error", "ZMQError", "SafetensorError", "Exception"}
     found = []
-    for path, all_nodes in nodes.items():
-        for node in all_nodes:
+    for path, nodes in installed_files(containing="except"):
+        for node in nodes:
             if not isinstance(node, ast.ExceptHandler) or node.type is None:
                 continue
             caught = {name for one in ast.walk(node.type) if (name := getattr(one, "attr", getattr(one, "id", "")))}

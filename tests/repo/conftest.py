@@ -1,9 +1,7 @@
-"""Fixtures that list and parse the repository's files."""
+"""Fixtures that list the repository's files."""
 
 from __future__ import annotations
 
-import ast
-import gc
 import tomllib
 from pathlib import Path
 from typing import Any
@@ -57,14 +55,3 @@ def text_files() -> list[Path]:
     paths = [path for entry in entries for path in (entry.rglob("*") if entry.is_dir() else [entry])]
     is_text = [path for path in paths if path.suffix in TEXT_SUFFIXES or path.name in TEXT_NAMES]
     return sorted(path for path in is_text if path.is_file())
-
-
-@pytest.fixture(scope="session")
-def trees(python_files: list[Path]) -> dict[Path, ast.Module]:
-    """The syntax tree of every Python file."""
-    gc.disable()  # scanning these millions of nodes would take longer than parsing
-    try:
-        return {path: ast.parse(path.read_text(encoding="utf-8"), filename=str(path)) for path in python_files}
-    finally:
-        gc.freeze()
-        gc.enable()

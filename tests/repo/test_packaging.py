@@ -15,6 +15,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 import isles
+from support.source import nodes_of
 
 IMPORT_NAMES = {"pyzmq": "zmq"}
 """Import names that differ from their requirement's name."""
@@ -112,18 +113,18 @@ def test_the_base_requirements_hold_no_tensor_library(project: dict[str, Any]) -
 
 
 def test_base_requirements_exclude_training_only_libraries(
-    project: dict[str, Any], trees: dict[Path, ast.Module], package_files: list[Path], root: Path
+    project: dict[str, Any], package_files: list[Path], root: Path
 ) -> None:
     """Payloads are opaque to a broker, so libraries that read them belong to the `train` extra."""
+    needed = {IMPORT_NAMES.get(name, name) for name in map(requirement_name, project["project"]["dependencies"])}
     imported = set()
     for path in package_files:
         parts = path.relative_to(root).parts
-        if parts[0] in {"brokers", "ops", "proto"} and "codec" not in parts:
-            for node in ast.walk(trees[path]):
+        if parts[0] in {"brokers", "ops", "proto"} and "codec" not in parts and needed - imported:
+            for node in nodes_of(path.read_text(encoding="utf-8"), containing="|".join(needed - imported)):
                 names = [node.module or ""] if isinstance(node, ast.ImportFrom) else []
                 names += [alias.name for alias in node.names] if isinstance(node, ast.Import) else []
                 imported |= {name.split(".")[0] for name in names}
-    needed = {IMPORT_NAMES.get(name, name) for name in map(requirement_name, project["project"]["dependencies"])}
     assert needed <= imported
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from isles.proto.messages import MESSAGES
+from support.source import nodes_by_file
 
 UNSAFE_MODULES = {
     "_pickle", "cffi", "cloudpickle", "code", "codeop", "ctypes", "dill", "joblib", "jsonpickle", "marshal", "pickle",
@@ -133,18 +134,17 @@ def is_dynamic_lookup(node: ast.AST) -> bool:
     return function == "import_module" and not (node.args and isinstance(node.args[0], ast.Constant))
 
 
-@pytest.fixture(scope="session")
-def all_trees(trees: dict[Path, ast.Module], root: Path) -> dict[Path, ast.Module]:
-    """The syntax trees of all Python files, including those outside the packages."""
-    others = [path for folder in ("docs", "deploy", ".ci") for path in (root / folder).rglob("*.py")]
-    return trees | {path: ast.parse(path.read_text(encoding="utf-8")) for path in others}
+@pytest.fixture(scope="module")
+def all_files(python_files: list[Path], root: Path) -> list[Path]:
+    """All Python files, including those outside the packages."""
+    return python_files + [path for folder in ("docs", "deploy", ".ci") for path in (root / folder).rglob("*.py")]
 
 
-def test_no_file_unpickles_evaluates_or_starts_a_shell(all_trees: dict[Path, ast.Module], root: Path) -> None:
+def test_no_file_unpickles_evaluates_or_starts_a_shell(all_files: list[Path], root: Path) -> None:
     found = {
         (str(path.relative_to(root)), name)
-        for path, tree in all_trees.items()
-        for node in ast.walk(tree)
+        for path, nodes in nodes_by_file(all_files)
+        for node in nodes
         if (name := unsafe_name(node)) is not None
     }
     assert found == FORK_SERVER
@@ -156,11 +156,12 @@ def test_no_string_or_script_unpickles(text_files: list[Path], root: Path) -> No
     assert [str(path) for path in code if UNSAFE_TEXT.search(path.read_text(encoding="utf-8"))] == []
 
 
-def test_dynamic_lookups_occur_only_in_listed_files(all_trees: dict[Path, ast.Module], root: Path) -> None:
+def test_dynamic_lookups_occur_only_in_listed_files(all_files: list[Path], root: Path) -> None:
+    paths = [path for path in all_files if not path.is_relative_to(root / "tests")]
     found = {
         str(path.relative_to(root))
-        for path, tree in all_trees.items()
-        if not path.is_relative_to(root / "tests") and any(map(is_dynamic_lookup, ast.walk(tree)))
+        for path, nodes in nodes_by_file(paths, containing="(get|set|del)attr|import_module")
+        if any(map(is_dynamic_lookup, nodes))
     }
     assert found == set(NAMES_BY_VALUE)
 
@@ -233,10 +234,10 @@ def test_constant_lookup_is_not_flagged(line: str) -> None:
     assert not any(is_dynamic_lookup(node) for node in ast.walk(ast.parse(line)))
 
 
-def test_no_handler_catches_everything_silently(trees: dict[Path, ast.Module]) -> None:
+def test_no_handler_catches_everything_silently(python_files: list[Path]) -> None:
     found = []
-    for path, tree in trees.items():
-        for node in ast.walk(tree):
+    for path, nodes in nodes_by_file(python_files, containing=r"except\s*:|Exception"):
+        for node in nodes:
             if not isinstance(node, ast.ExceptHandler):
                 continue
             is_bare = node.type is None

@@ -5,8 +5,12 @@ import re
 
 import pytest
 
+from support.source import nodes_of
+
 OWN_LIMIT = re.compile(r"(WAIT|RUN|START|END)_SECONDS")
 REAL_CLOCKS = {"time.monotonic()", "time.perf_counter()", "time.time()", "SystemClock().now()"}
+SUSPECT = r"sleep|Event\(\)\s*\.wait|TimeoutExpired|(WAIT|RUN|START|END)_SECONDS|\(\)[\s)]*\+"
+"""Text without which none of the checks below can find anything."""
 
 
 def is_sleep(node):
@@ -38,10 +42,10 @@ def is_polling_by_timeout(node):
     return any(isinstance(part, ast.Attribute) and part.attr == "TimeoutExpired" for part in ast.walk(node))
 
 
-def own_waits(tree):
+def own_waits(text):
     checks = (is_sleep, is_own_limit, is_deadline, is_polling_by_timeout)
     kinds = (ast.Call, ast.Name, ast.Assign, ast.For, ast.While)
-    nodes = (node for node in ast.walk(tree) if isinstance(node, kinds))
+    nodes = (node for node in nodes_of(text, containing=SUSPECT) if isinstance(node, kinds))
     return [node.lineno for node in nodes if any(check(node) for check in checks)]
 
 
@@ -57,10 +61,10 @@ def own_waits(tree):
     ],
 )
 def test_a_home_made_wait_is_found(code):
-    assert own_waits(ast.parse(code)) == [1]
+    assert own_waits(code) == [1]
 
 
-def test_no_test_has_a_wait_of_its_own(trees, root):
-    tests = [path for path in trees if path.is_relative_to(root / "tests") and path != root / "tests/support/wait.py"]
-    found = [f"{path.relative_to(root)}:{line}" for path in tests for line in own_waits(trees[path])]
+def test_no_test_has_a_wait_of_its_own(root):
+    tests = sorted(set((root / "tests").rglob("*.py")) - {root / "tests/support/wait.py"})
+    found = [f"{path.relative_to(root)}:{line}" for path in tests for line in own_waits(path.read_text("utf-8"))]
     assert found == [], "use `until`, `WAIT_SECONDS` or `time_limit` of support.wait"

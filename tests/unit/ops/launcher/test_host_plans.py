@@ -30,6 +30,7 @@ from isles.proto.run_record import Budget
 
 HOST = Host("us", "gpu1")
 build_wheel_once = cache(host_plans.build_wheel)
+list_versions_once = cache(host_plans.installed_versions)
 
 
 @pytest.fixture
@@ -37,6 +38,7 @@ def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(host_settings, "count_gpus", lambda: 0)
     monkeypatch.setattr(host_plans, "build_wheel", build_wheel_once)
+    monkeypatch.setattr(host_plans, "installed_versions", list_versions_once)
     return RunFolder(tmp_path / "run")
 
 
