@@ -290,7 +290,7 @@ class Learner:
             raise
 
     def drain(self, timeout_seconds: float | None = None) -> bool:
-        """Write a checkpoint, submit all work, wait until it is merged, and leave the run. No step may follow.
+        """Submit all work, write a checkpoint, wait for the merge, and leave the run. No step may follow.
 
         Leaving the `with` block without an exception calls this. Raises the same errors as `step`.
 

@@ -19,10 +19,13 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Partial
 
 from isles import Budget, Learner, SyncSettings
+from isles.ops.admin.rescue import find_rescue
+from isles.ops.admin.stored_parameters import read_parameters
 from isles.proto.errors import BrokerLostError, ConfigError, FencedError, ManifestError, UnreachableError, UsageError
 from isles.proto.messages import ChangeRate, Fenced, LowerBudget, RaiseBudget
 from isles.proto.runtime.clock import SystemClock
 from isles.workers.learner import checkpoint
+from isles.workers.learner.distributed import rank_model
 from isles.workers.learner.distributed.channel import Channel
 from isles.workers.learner.tensors.dtensors import local
 
@@ -134,6 +137,8 @@ def test_shards_of_other_dtypes_and_buffers_resume_bit_for_bit(ranks, tmp_path, 
     after = ranks().run(train, tmp_path, "fsdp", options, 7)
     assert after[0]["first_step"] == 6
     assert after[0]["first_values"] == after[1]["first_values"] == before[0]["values"]
+    rescued, stored = find_rescue(tmp_path / "checkpoint").parameters, read_parameters(tmp_path / "store")
+    torch.testing.assert_close(rescued.tensors(), stored.tensors(), rtol=0, atol=0)
 
 
 def test_a_damaged_shard_discards_the_checkpoint_on_all_ranks(ranks, tmp_path):
@@ -466,6 +471,27 @@ def write_the_checkpoint_slowly(folder):
 
 def test_no_rank_leaves_drain_before_the_checkpoint_is_written(ranks, tmp_path):
     assert ranks().run(write_the_checkpoint_slowly, tmp_path) == [True, True]
+
+
+def drain_with_open_contributions(folder):
+    """Return, for each shard file that the leader writes, the tokens that it has not submitted by then."""
+    cluster, unsent = Cluster(Path(folder, "store")), []
+
+    def write(*arguments, write_shard=rank_model.write_shard):
+        if dist.get_rank() == 0:
+            states = learner._running.machine.fragments
+            unsent.append(sum(one.tokens - (one.open.tokens if one.open else 0) for one in states))
+        write_shard(*arguments)
+
+    with run(folder, cluster, overlap_steps=3) as arguments, mock.patch.object(rank_model, "write_shard", write):
+        job = Job("fsdp")
+        with job.join(**arguments, checkpoint_dir=Path(folder, "checkpoint")) as learner:
+            job.train(5)
+    return unsent
+
+
+def test_sharded_ranks_submit_their_work_before_they_write_their_files(ranks, tmp_path):
+    assert set(ranks().run(drain_with_open_contributions, tmp_path)[0]) == {0}
 
 
 def end_with_the_final_weights(folder, form, dtype):

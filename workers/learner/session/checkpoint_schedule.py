@@ -52,6 +52,13 @@ class CheckpointSchedule:
         if self._writer is not None and self._clock.now() >= self._due_at and not self._writer.is_busy:
             self.write()
 
+    def try_write(self) -> bool:
+        """Start a write unless that means waiting. Return False to ask for another call. For use in a drain."""
+        try:
+            return self._writer is None or (not self._writer.is_busy and self.write())
+        except ConfigError:  # `write_last` reports it
+            return True
+
     def write_last(self) -> ConfigError | None:
         """Start a write after the previous one. Return the error for unstorable state, which must not stop a drain."""
         self.wait()
@@ -61,14 +68,16 @@ class CheckpointSchedule:
             return error
         return None
 
-    def write(self, *, is_last: bool = False) -> None:
-        """Capture a checkpoint and start writing it. Raises ConfigError if the optimizer's state cannot be stored."""
+    def write(self, *, is_last: bool = False) -> bool:
+        """Capture a checkpoint, and return whether its write began. Raises ConfigError for unstorable state."""
         begun = self._clock.now()
-        if self._writer is not None and (checkpoint := self._capture(is_last)) is not None:
-            ended = self._clock.now()
-            self._due_at = ended + max(self._seconds, (ended - begun) / TIME_FRACTION_MAX)
-            self.has_unsaved_steps = False
-            self._writer.start(checkpoint)
+        if self._writer is None or (checkpoint := self._capture(is_last)) is None:
+            return False
+        ended = self._clock.now()
+        self._due_at = ended + max(self._seconds, (ended - begun) / TIME_FRACTION_MAX)
+        self.has_unsaved_steps = False
+        self._writer.start(checkpoint)
+        return True
 
     def wait(self) -> None:
         """Wait for the write in progress, if any."""

@@ -401,6 +401,11 @@ class SyncExecutor:
             **self._save_local_state(),
         )
 
+    @property
+    def is_capture_blocking(self) -> bool:
+        """Whether `capture_checkpoint` itself writes files, so that the training thread waits for the disk."""
+        return False
+
     def _save_local_state(self) -> dict[str, Any]:
         """Return the checkpoint's fields for what is not synchronised."""
         buffers = {name: saved for name, slot in self._buffers.items() if (saved := slot.saved()) is not None}

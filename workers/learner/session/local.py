@@ -34,6 +34,8 @@ from isles.workers.learner.tensors.step_scaling import StepScaler
 
 LEAVE_SECONDS: Final = 2.0
 """Longest wait to deliver LEAVE. If it is lost, the lease expires instead."""
+SUBMIT_SECONDS: Final = 15.0
+"""Longest time for which a drain puts off a blocking checkpoint: half the default grace of Kubernetes and Slurm."""
 
 
 class LocalSession(LearnerSession):
@@ -372,22 +374,36 @@ class LocalSession(LearnerSession):
         """Submit all work and wait until it is merged. Return whether the final versions were wanted and are held."""
         parts, clock, limit = self.parts, self._options.clock, self._options.drain_limit(total_seconds)
         machine, executor, comm_thread = parts.machine, parts.executor, parts.comm_thread
-        will_wait = limit > 0 and (is_final_wanted or not machine.is_drained)
-        # A preempted job may be killed during the wait. A fenced learner must not overwrite its successor's file.
-        if will_wait and comm_thread.mailbox.failure is None:
-            parts.checkpoints.write_last()
-        deadline = clock.now() + (math.inf if total_seconds is None else total_seconds)
+        begun, is_saved = clock.now(), False
+        deadline = begun + (math.inf if total_seconds is None else total_seconds)
+
+        def save_and_process() -> None:
+            nonlocal is_saved
+            is_saved = is_saved or self._try_checkpoint(clock.now() - begun)
+            executor.process_pending()
+
         executor.process_pending(DrainRequested())
         timer = drain_timer(machine, comm_thread, limit, clock)
         while not machine.is_drained and (left := min(timer.left(), deadline - clock.now())) > 0:
             comm_thread.mailbox.wait(min(left, SLICE_SECONDS))
-            executor.process_pending()
+            save_and_process()
         if is_final_wanted or parts.run_progress.is_site_spent():
             parts.own_progress.is_drained = machine.is_drained
         if not is_final_wanted:
             return False
         end = RunEnd(machine, comm_thread, parts.run_progress, clock, self._log)
-        return end.wait(executor.process_pending, self._access.poll_stop, limit, deadline)
+        return end.wait(save_and_process, self._access.poll_stop, limit, deadline)
+
+    def _try_checkpoint(self, drained_seconds: float) -> bool:
+        """Start a checkpoint, in case the job is killed while it waits. Return False if that would hold up its work."""
+        parts = self.parts
+        self.raise_failure()  # a fenced learner must not overwrite its successor's file
+        # Steps that followed an open contribution are submitted by this thread, once its version has arrived.
+        has_unsent = any(one.open and one.tokens > one.open.tokens for one in parts.machine.fragments)
+        can_send_soon = drained_seconds < SUBMIT_SECONDS and not parts.comm_thread.outage
+        if has_unsent and can_send_soon and parts.executor.is_capture_blocking:
+            return False
+        return parts.checkpoints.try_write()
 
     def log_broker_timeout(self, text: str) -> None:
         """Log that the learner has stopped without its broker, if this process is the one that talked to it."""

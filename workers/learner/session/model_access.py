@@ -164,11 +164,15 @@ class GroupExecutor(SyncExecutor):
         if self._group.layout.local:
             self._ask(self._rank.check_local_parameters)
 
-    def _save_local_state(self) -> dict[str, Any]:
-        self._group.check_optimizer_state()
+    @property
+    def is_capture_blocking(self) -> bool:
         layout = self._group.layout
         is_plain = not any(map(is_dtensor, (*self._rank.tensors.parameters.values(), *self._local_parameters.values())))
-        if is_plain and layout.replicated == layout.specs.keys():  # the leader has it all, and writes in the background
+        return not is_plain or layout.replicated != layout.specs.keys()
+
+    def _save_local_state(self) -> dict[str, Any]:
+        self._group.check_optimizer_state()
+        if not self.is_capture_blocking:  # the leader has it all, and writes in the background
             return super()._save_local_state()
         prefix = self._group.folder / f"checkpoint-{self._machine.num_steps}-{secrets.token_hex(4)}"
         written = self._ask(self._rank.save, str(prefix))

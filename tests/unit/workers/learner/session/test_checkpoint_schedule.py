@@ -44,6 +44,7 @@ def test_a_checkpoint_stays_due_while_the_writer_is_busy_or_the_capture_fails():
 def test_only_the_last_checkpoint_returns_its_error_instead_of_raising_it():
     error = ConfigError("unstorable")
     schedule, _, writes_after = make_schedule(Mock(side_effect=error))
+    assert schedule.try_write()
     assert schedule.write_last() is error
     with pytest.raises(ConfigError):
         writes_after(10.0)
