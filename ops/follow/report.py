@@ -70,7 +70,9 @@ def print_new_summary(folder: RunFolder, earlier: Mapping[str, Any] | None) -> N
     elif summary.get("status") == "failed":
         raise RunFailedError(str(summary.get("text")))
     else:
-        print_saved_summary(folder, summary, None, is_json=False)
+        settings = summary.get("settings", {})
+        stated = {unit: settings[f"run.{unit}"] for unit in ("tokens", "rounds") if f"run.{unit}" in settings}
+        print_saved_summary(folder, summary, Budget(**stated) if stated else None, is_json=False)
 
 
 def print_saved_summary(folder: RunFolder, found: Mapping[str, Any], budget: Budget | None, *, is_json: bool) -> int:

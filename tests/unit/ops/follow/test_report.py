@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from isles.ops.follow.hints import Hints
-from isles.ops.follow.report import print_summary
+from isles.ops.follow.report import print_new_summary, print_summary
 from isles.ops.follow.summary import Summary, summarise
 from isles.ops.monitor.loss_curve import LossCurve
 from isles.ops.run_dir import RunFolder
@@ -103,3 +103,14 @@ def test_a_custom_task_gets_its_own_unit_and_hints(tmp_path, capsys, unit, can_s
     printed = capsys.readouterr().out
     assert f"  {unit} " in printed
     assert ("isles sample" in printed) == can_sample
+
+
+@pytest.mark.parametrize(
+    ("progress", "settings", "words"),
+    [(1, {"run.tokens": 3000}, "--tokens 6k"), (0.5, {"run.rounds": 40}, "--rounds 40 && "), (1, {}, " ...")],
+)
+def test_the_summary_of_another_process_names_a_budget_to_train_on_with(progress, settings, words, tmp_path, capsys):
+    folder = RunFolder(tmp_path)
+    folder.summary.write_text(Summary(status="finished", progress=progress, settings=settings).model_dump_json())
+    print_new_summary(folder, None)
+    assert words in next(line for line in capsys.readouterr().out.splitlines() if "train longer" in line)
