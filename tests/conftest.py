@@ -35,8 +35,15 @@ def pytest_sessionstart():
             signal.signal(number, lambda *_: None)
 
 
-def pytest_collection():
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_auto_num_workers():
+    return speed.count_processes()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection(session):
     gc.disable()  # the libraries and the collected tests live until the exit
+    speed.compile_a_share(session.config)
 
 
 def pytest_ignore_collect(collection_path, config):

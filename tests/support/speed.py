@@ -1,15 +1,33 @@
-"""Hooks and a fixture that shorten a run of many tests: the choice and order of files, and less garbage collection."""
+"""Hooks and a fixture that shorten a run of many tests: which files run when, and work that is done only once."""
 
 import gc
 import os
+import re
+import sys
 from collections import Counter
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
 import pytest
+from _pytest.assertion import rewrite
 
 STARTUP = Path(__file__).with_name("startup")
 LAST_FILE = pytest.StashKey[Path]()
+PROCESSES_MAX = 4
+"""Each process repeats the imports and the collection, and takes up to 2 GB."""
+UNDECLARED_SECONDS = 10
+"""What a test without a timeout of its own adds to the rank of its file. Most of those take about a second."""
+QUICK_SELECTIONS = ("not soak and not long", "not slow and not long and not soak")
+"""The `-m` of `make test` and of `make check`."""
+COSTLY_FILE = re.compile(r"^pytestmark = (\[[\s\w.,]*)?pytest\.mark\.(long|soak)\b", re.MULTILINE)
+"""Finds a mark for the whole file, if it comes before any mark with arguments."""
+
+
+def count_processes():
+    """Return one more than there are cores, because many tests wait."""
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    return min(cores + 1, PROCESSES_MAX)
 
 
 def timeout_seconds(item):
@@ -28,12 +46,31 @@ def names_long_mark(path):
 
 
 def needs_no_import(path, config):
-    """Return whether `make long` can leave this file out. Each of its processes would collect ten thousand tests."""
-    return config.option.markexpr == "long and not soak" and path.match("test_*.py") and not names_long_mark(path)
+    """Return whether the file has no selected test. A long file may import packages that `make test` lacks."""
+    if not path.match("test_*.py"):
+        return False
+    if config.option.markexpr in QUICK_SELECTIONS:
+        return bool(COSTLY_FILE.search(path.read_text(encoding="utf-8")))
+    return config.option.markexpr == "long and not soak" and not names_long_mark(path)
+
+
+def compile_a_share(config):
+    """Write the bytecode of this process's share of the test files. In a fresh clone, each would compile them all."""
+    worker = getattr(config, "workerinput", None)
+    if worker is None or sys.dont_write_bytecode or config.option.assertmode != "rewrite":
+        return
+    paths = sorted(path for folder in config.args for path in Path(folder).absolute().rglob("test_*.py"))
+    for path in paths[int(worker["workerid"].removeprefix("gw")) :: worker["workercount"]]:
+        bytecode = rewrite.get_cache_dir(path) / (path.stem + rewrite.PYC_TAIL)
+        if not bytecode.exists() and not needs_no_import(path, config):
+            with suppress(OSError, SyntaxError):  # the collection reports those that matter
+                bytecode.parent.mkdir(parents=True, exist_ok=True)
+                stamp, code = rewrite._rewrite_test(path, config)
+                rewrite._write_pyc(config.stash[rewrite.assertstate_key], code, stamp, bytecode)
 
 
 def check_long_marks(items):
-    """Refuse a long test that `make long` would not find. `make test` collects them all."""
+    """Refuse a long test that `make long` would not find. `make test` collects every file that could hide one."""
     for item in items:
         if item.get_closest_marker("long") and not names_long_mark(item.path):
             raise pytest.UsageError(f"{item.nodeid} is long, so its file must contain `pytest.mark.long`")
@@ -44,7 +81,7 @@ def start_with_slow_files(items):
     seconds = Counter()
     for item in items:
         if is_slow(item):
-            seconds[item.path] += timeout_seconds(item)
+            seconds[item.path] += timeout_seconds(item) if item.get_closest_marker("timeout") else UNDECLARED_SECONDS
     items.sort(key=lambda item: -seconds[item.path])
 
 
