@@ -84,6 +84,7 @@ def test_a_released_broker_and_relay_serve_a_run_with_the_longest_list(release, 
         assert json.loads(status)["run"] == "trial"
 
 
+@pytest.mark.long
 def test_the_features_of_a_release_can_all_be_listed(release):
     script = "from isles.proto.run_record import FEATURES; print(*FEATURES)"
     released = subprocess.check_output([sys.executable, "-Pc", script], env=release, text=True).split()

@@ -28,6 +28,7 @@ def join(address, name, labels, **options):
         return log.events()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("local_tensors", [[], ["*.body"]])
 def test_other_labels_are_refused_with_the_first_difference(address, local_tensors):
     join(address, "north", LABELS, local_tensors=local_tensors)
@@ -46,6 +47,7 @@ def test_a_local_head_has_its_own_labels(address):
     assert "labels.unchecked" not in join(address, "south", ["a", "b", "c"], local_tensors=["*.head"])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("first", "second"), [(LABELS, []), ([], LABELS)])
 def test_a_site_is_warned_if_only_one_side_names_its_labels(address, first, second):
     join(address, "north", first)

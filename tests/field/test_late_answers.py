@@ -155,6 +155,7 @@ def test_unreachable_broker_times_out() -> None:
         assert broker.clock.now() - started == pytest.approx(TIMEOUT_SECONDS, abs=0.3)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("answer_seconds", [0.8, 3.0, 6.0])
 def test_poller_waits_for_each_reply(answer_seconds: float) -> None:
     broker = SlowBroker(answer_seconds=answer_seconds, notification_seconds=0.05)

@@ -8,6 +8,8 @@ from isles.proto.config.loader import Override, resolve
 from isles.proto.errors import ConfigError
 from support.text_classifiers import save_classifier, write_table
 
+pytestmark = pytest.mark.long
+
 
 def test_the_other_labels_of_a_site_are_never_sent(address, join, tmp_path, monkeypatch):
     model, sent, send = save_classifier(tmp_path / "base"), [], zmq.Socket.send

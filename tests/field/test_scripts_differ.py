@@ -17,6 +17,8 @@ from isles.proto.errors import ManifestMismatchError
 from isles.proto.observability.logs import ListLogger
 from isles.workers.integrations.data_sample import sample_data
 
+pytestmark = pytest.mark.long
+
 ROWS = [{"ids": [number, number + 1]} for number in range(100)]
 
 

@@ -34,6 +34,7 @@ def test_stop_while_waiting_for_the_broker_exits_with_0(
     check_stop(serve, role, configure(UNREACHABLE), num_polls)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("role", "num_polls"),
     [("outer", 1), ("outer", 4), ("evaluator", 1), ("evaluator", 3), *(("worker", number) for number in range(14))],

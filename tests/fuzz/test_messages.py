@@ -38,6 +38,7 @@ def read(header: bytes, check_error_text: Callable[[Exception], None]) -> Messag
     return message
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_mutated_message_round_trips_or_is_rejected(
     make_mutator: MakeMutator,

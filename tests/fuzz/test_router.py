@@ -287,6 +287,7 @@ def fuzz(seed: int, num_acts: int, run_record: RunRecord, mutator: Mutator, samp
     assert list(state.sessions) == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_honest_clients_progress_among_hostile_ones(
     seed: int, run_record: RunRecord, make_mutator: MakeMutator, sample_messages: tuple[Message, ...]

@@ -216,6 +216,7 @@ def test_null_and_plain_clients_are_harmless(target: Target) -> None:
 # -------------------------------------------------------------------------------------------------- authenticated peers
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("channel", [Channel.CONTROL, Channel.BULK])
 def test_authenticated_random_frames_are_harmless(
     target: Target, channel: Channel, make_mutator: Callable[[int], Mutator], sample_messages: tuple[Message, ...]
@@ -233,6 +234,7 @@ def test_authenticated_random_frames_are_harmless(
     client.close()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("channel", [Channel.CONTROL, Channel.BULK])
 def test_oversized_frame_is_harmless(target: Target, channel: Channel) -> None:
     client = target.dial(channel)
@@ -253,6 +255,7 @@ def test_large_message_flood_stays_within_memory_limit(target: Target) -> None:
     client.close()
 
 
+@pytest.mark.long
 def test_subscription_flood_stays_within_memory_limit(target: Target) -> None:
     """Keeping all these subscriptions would cost libzmq about 700 MB."""
     rng = random.Random(1)

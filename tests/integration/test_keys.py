@@ -29,6 +29,8 @@ from isles.workers.learner.identity import IDENTITY_NAME, LEDGER_NAME, OWNER_NAM
 from support.connections import next_event
 from support.wait import WAIT_SECONDS
 
+pytestmark = pytest.mark.long
+
 SERVICE = Owner(key_name="service", region="local")
 
 

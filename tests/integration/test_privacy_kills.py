@@ -17,11 +17,12 @@ from support.private_site import BATCH_SIZE, NOISE, SAMPLE_RATE, epsilon_for, ep
 from support.speed import python_path
 from support.wait import WAIT_SECONDS, until
 
+pytestmark = pytest.mark.long
+
 STEPS_ALLOWED = 400
 STEPS_BEFORE_KILL = (7, 90, 130)
 
 
-@pytest.mark.long
 def test_the_epsilon_after_kills_covers_every_step_that_was_sent(address, tmp_path):  # noqa: F811
     hello = Hello(role="operator", id="auditor", incarnation=secrets.token_hex(8))
     connection = Route(address).connect(hello, SystemClock())

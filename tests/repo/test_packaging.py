@@ -79,6 +79,7 @@ def test_every_requirement_is_pinned(project: dict[str, Any], root: Path) -> Non
     assert {requirement_name(line) for line in wanted} - {"isles"} <= {requirement_name(pin) for pin in pins}
 
 
+@pytest.mark.long
 def test_indirect_requirements_are_pinned(root):
     """Follow what `make setup` installs on Linux. Another release than the pinned one may require other packages."""
     found = re.findall(r"^([\w.-]+)==([\w.]+)", (root / "constraints.txt").read_text(), re.MULTILINE)

@@ -39,6 +39,7 @@ def test_help_and_version_load_no_heavy_module(arguments: list[str]) -> None:
     assert {"numpy", "pydantic", "rich", "sqlite3", "structlog", "torch", "zmq", "zstandard"}.isdisjoint(loaded)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "command", ["broker", "evaluate", "export", "outer", "plan", "sample", "simulate", "status", "up", "worker"]
 )
@@ -46,6 +47,7 @@ def test_arguments_are_parsed_before_a_tensor_library_is_loaded(command: str) ->
     assert {"numpy", "safetensors", "torch"}.isdisjoint(modules_loaded_by_command(command, "--help"))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("command", "library"), [("evaluate", "torch"), ("outer", "numpy"), ("worker", "torch")])
 def test_missing_training_library_is_named(tmp_path: Path, command: str, library: str) -> None:
     result = subprocess.run(

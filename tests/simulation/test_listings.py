@@ -26,6 +26,8 @@ from isles.proto.messages import (
 )
 from isles.proto.run_record import Budget, SyncSettings
 
+pytestmark = pytest.mark.long
+
 INCARNATION = "ab" * 8
 UNIX = 1_700_000_000.0
 

@@ -194,6 +194,7 @@ STABLE: Final[tuple[dict[str, Any], ...]] = (
 )
 
 
+@pytest.mark.long
 @SEEDS
 @pytest.mark.parametrize("settings", STORMY, ids=str)
 def test_short_grace_window_causes_a_storm_and_a_warning(settings: dict[str, Any], seed: int) -> None:
@@ -204,6 +205,7 @@ def test_short_grace_window_causes_a_storm_and_a_warning(settings: dict[str, Any
     assert grace_window_warning(simulation.sync)
 
 
+@pytest.mark.long
 @SEEDS
 @pytest.mark.parametrize("settings", STABLE, ids=str)
 def test_sufficient_grace_window_gives_one_full_round_per_interval(settings: dict[str, Any], seed: int) -> None:

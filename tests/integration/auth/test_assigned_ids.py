@@ -139,6 +139,7 @@ def test_concurrent_workers_get_distinct_ids_and_keep_them(
     claimants.kill(*again, *late)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("point", POINTS)
 def test_killed_worker_keeps_its_assigned_id(
     broker: BrokerProcess, claimants: Claimants, tmp_path: Path, point: str
@@ -203,6 +204,7 @@ def test_wrong_rejoin_token_is_refused(broker: BrokerProcess, claimants: Claiman
     claimants.kill(fresh, others)
 
 
+@pytest.mark.long
 def test_id_from_another_run_is_accepted_only_if_unassigned(
     broker: BrokerProcess,
     make_broker: Callable[..., BrokerProcess],

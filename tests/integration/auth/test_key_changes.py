@@ -191,6 +191,7 @@ def test_key_rotation_does_not_interrupt_training(
     assert broker.events("contribution.rejected") == broker.events("message.refused") == []
 
 
+@pytest.mark.long
 def test_revocation_during_training_raises_refused_error(broker_with_outer: BrokerProcess) -> None:
     training = Training(broker_with_outer, ListLogger())
 

@@ -88,6 +88,7 @@ class Worker:
         return event.welcome.new_session
 
 
+@pytest.mark.long
 def test_client_fails_over_to_home_broker_and_back(
     broker: BrokerProcess, link: Network, key: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -128,6 +129,7 @@ def test_client_without_home_address_waits_for_relay(broker: BrokerProcess, link
         assert worker.routes == []
 
 
+@pytest.mark.long
 def test_messages_through_a_relay_carry_a_proof(broker: BrokerProcess, link: Network, key: Path) -> None:
     with closing(Worker(Route(None, key, str(link.addresses["relay"])))) as worker:
         assert worker.join()

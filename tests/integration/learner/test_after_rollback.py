@@ -20,6 +20,8 @@ from isles.workers.learner.settings import EvaluatorSettings
 from isles.workers.trainer.training.evaluator import Evaluator
 from support.wait import WAIT_SECONDS
 
+pytestmark = pytest.mark.long
+
 
 def roll_back(cluster, to=0):
     """Stop the run, roll it back and start it again. Return the round that undoes this."""
@@ -74,7 +76,6 @@ def test_learners_end_with_the_same_weights_when_the_broker_stops_early(make_clu
         assert first.learner.progress < 1
 
 
-@pytest.mark.long
 def test_a_frozen_and_a_killed_learner_return_without_the_spike(make_cluster, tmp_path):
     cluster, log = make_cluster(), ListLogger()
     with cluster.make("frozen", log=log) as frozen:

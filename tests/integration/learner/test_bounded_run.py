@@ -8,6 +8,8 @@ import pytest
 from isles import Budget
 from isles.proto.messages import AskHistory
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def cluster(make_cluster):
@@ -20,7 +22,6 @@ def three(cluster):
         yield [stack.enter_context(cluster.make(f"us-{n}", budget=Budget(tokens=2400))) for n in range(3)]
 
 
-@pytest.mark.long
 def test_unequal_learners_finish_the_budget_with_the_documented_loop(cluster, three):
     while not all(one.learner.budget_reached for one in three):
         for one, num_steps in zip(three, (1, 1, 3), strict=True):

@@ -13,6 +13,7 @@ from isles.workers.learner.environment import FROM_ENV, resolve_broker_timeout
 from isles.workers.learner.session import local
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("activity", ["training", "idle", "deterministic"])
 def test_a_learner_without_a_broker_checkpoints_and_stops(make_cluster, tmp_path, monkeypatch, activity):
     monkeypatch.setattr(local, "LEAVE_SECONDS", 0.0)

@@ -8,6 +8,8 @@ from isles.proto.messages import Finish, RaiseBudget
 from isles.proto.observability.logs import ListLogger
 from support.wait import until
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize(
     ("budget", "remedy"),

@@ -16,6 +16,8 @@ from isles.proto.run_record import Budget
 from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 from support.wait import WAIT_SECONDS
 
+pytestmark = pytest.mark.long
+
 SHARD = 3
 
 

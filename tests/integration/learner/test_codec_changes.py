@@ -1,11 +1,15 @@
 """A learner follows the codec that each version announces, and the outer merges all of them."""
 
+import pytest
+
 from isles import SyncSettings
 from isles.outer.rounds.automatic import RoundInputs
 from isles.proto.automatic import CODECS
 from isles.proto.messages import AskHistory
 from isles.workers.learner.comm import thread
 from isles.workers.learner.comm.delta_encoding import encode_delta
+
+pytestmark = pytest.mark.long
 
 
 def test_the_codec_may_change_with_every_version(cluster, monkeypatch):

@@ -35,6 +35,7 @@ def raise_once(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str, error: Ba
     monkeypatch.setattr(owner, name, fail)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("error", [MemoryError("none left"), KeyboardInterrupt()])
 def test_interrupted_step_blocks_further_steps_and_checkpoints(
     make_cluster: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, tmp_path: Path, error: BaseException
@@ -202,6 +203,7 @@ def test_default_logger_writes_warnings_to_stderr(cluster: Any, capsys: pytest.C
     assert "learner.reset" in capsys.readouterr().err
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("apply_rule", ["rebase", "blend"])
 def test_learner_ignores_the_default_device(
     make_cluster: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, tmp_path: Path, apply_rule: str
@@ -267,6 +269,7 @@ def test_change_to_unsynchronised_tensors_is_refused(cluster: Any, change: Calla
         train()
 
 
+@pytest.mark.long
 def test_rewriting_frozen_tensors_with_equal_values_is_allowed(make_cluster: Callable[..., Any]) -> None:
     with make_cluster().make(model=WithTeacher()) as toy:
         toy.train()

@@ -6,6 +6,8 @@ import torch
 from isles.workers.learner.tensors.batch_watch import WATCHED_STEPS
 from support.wait import until
 
+pytestmark = pytest.mark.long
+
 STEPS = WATCHED_STEPS + 1
 
 
@@ -13,7 +15,6 @@ def alerts(cluster):
     return [alert.text for alert in cluster.status().warnings if alert.name == "batches.duplicated"]
 
 
-@pytest.mark.long
 def test_a_fixed_seed_raises_the_alert_even_for_a_learner_that_joins_later(make_cluster):
     cluster = make_cluster()
     with cluster.make("a") as first, cluster.make("b") as second, cluster.make("c") as third:

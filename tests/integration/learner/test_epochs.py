@@ -21,6 +21,8 @@ from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 from isles.workers.trainer.training.trainer import Trainer, TrainerRuntime, TrainerSettings
 from support.wait import WAIT_SECONDS, time_limit, until
 
+pytestmark = pytest.mark.long
+
 
 class Worker:
     """A trainer and its task. One example is one token."""
@@ -78,7 +80,6 @@ def flush_until(learner, is_reached):
     until(is_reached, "the flushed learner", between=lambda: learner.flush(0.02))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("size", "epochs", "sync", "first", "second"),
     [
@@ -109,7 +110,6 @@ class BrokenWorker(Worker):
         return super().loss(model, batch)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(("size", "batch_size", "num_good"), [(100, 4, 0), (2100, 25, 3)])
 def test_a_worker_that_stays_nan_fails_and_a_waiting_peer_gets_its_data(make_cluster, size, batch_size, num_good):
     cluster = make_cluster()
@@ -145,7 +145,6 @@ def test_a_fractional_epoch_ends_at_the_budget(make_cluster):
     assert Counter(count(Worker(make_cluster(), "a", 40, 1.5)).values()) == {1: 20, 2: 20}
 
 
-@pytest.mark.long
 def test_a_deterministic_run_repeats_its_order_and_bits(make_cluster):
     results = []
     for _ in range(2):

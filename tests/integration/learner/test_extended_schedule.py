@@ -7,6 +7,8 @@ from isles.proto.messages import BudgetRaised, RaiseBudget
 from isles.proto.run_record import Budget
 from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 
+pytestmark = pytest.mark.long
+
 
 def test_the_first_worker_and_a_later_one_keep_the_warm_up_of_the_first_budget(make_cluster, monkeypatch):
     monkeypatch.setattr(Worker, "schedule", LearningRateSchedule(0.01, warmup_fraction=0.2, kind="wsd"))

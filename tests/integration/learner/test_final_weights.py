@@ -17,6 +17,8 @@ from isles.workers.learner.comm import run_end
 from isles.workers.learner.session import local
 from support.wait import WAIT_SECONDS, until
 
+pytestmark = pytest.mark.long
+
 BUDGET = Budget(tokens=200)
 """Twenty steps."""
 
@@ -213,7 +215,6 @@ def test_unmerged_work_stays_in_the_model(cluster):
     assert "its own work was not merged" in warnings_of(log)[-1][1]
 
 
-@pytest.mark.long
 def test_loading_final_weights_does_not_change_a_resumed_run(make_cluster, tmp_path):
     histories = []
     for ending in ("drain", "load_final_weights"):

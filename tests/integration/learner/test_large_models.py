@@ -220,6 +220,7 @@ def test_a_whole_model_preset_computes_the_same_when_it_is_split(link, make_clus
     torch.testing.assert_close(results[NUM_LAYERS + 1], results[1], rtol=0, atol=0)
 
 
+@pytest.mark.long
 def test_a_budget_in_rounds_keeps_the_fragment_count_and_thus_its_length(link):
     with link.make(sync=SyncSettings(preset="diloco"), budget=Budget(rounds=22)) as toy:
         assert toy.learner.record.sync.num_fragments == 1
@@ -230,6 +231,7 @@ def test_the_memory_estimate_counts_the_simultaneous_snapshots_of_a_split_preset
     assert size.learner_memory_bytes(SyncSettings(preset="diloco")) - size.learner_memory_bytes(SyncSettings()) >= 28e9
 
 
+@pytest.mark.long
 def test_a_split_preset_refuses_an_old_learner(link, cluster):
     log = Log()
     with link.make(sync=SyncSettings(preset="diloco"), log=log):

@@ -11,6 +11,8 @@ from isles import Budget
 from isles.brokers.core import census, membership
 from support.wait import WAIT_SECONDS, until
 
+pytestmark = pytest.mark.long
+
 BUDGET = Budget(tokens=200)
 """Twenty steps."""
 

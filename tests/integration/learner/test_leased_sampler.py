@@ -16,7 +16,10 @@ from isles.proto.errors import NonFiniteError, UsageError
 from isles.workers.sampling.sampler import ExampleSampler
 from support.wait import WAIT_SECONDS, until
 
-pytestmark = pytest.mark.filterwarnings("ignore:This (DataLoader will create|process .* is multi-threaded)")
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.filterwarnings("ignore:This (DataLoader will create|process .* is multi-threaded)"),
+]
 
 
 class Reader:
@@ -93,7 +96,6 @@ def test_the_ordinary_skips_of_a_grad_scaler_keep_their_tokens(make_cluster, is_
     assert toy.learner.tokens == 300
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("is_fused", [False, True])
 def test_a_loop_whose_grad_scaler_skips_every_step_fails_and_returns_its_data(make_cluster, is_fused):
     cluster = make_cluster()
@@ -115,7 +117,6 @@ def test_the_examples_of_a_skipped_step_are_counted(make_cluster):
     assert cluster.status().totals.examples_missed == 4
 
 
-@pytest.mark.long
 def test_prefetched_examples_pass_to_the_next_learner(make_cluster):
     cluster, seen = make_cluster(), []
     with cluster.make("us-0") as first, cluster.make("eu-0") as second:
@@ -166,14 +167,12 @@ def train_beside_a_slow_peer(cluster, size, epochs, batch_size, **options):
             return Counter(seen + of_fast.result())
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(("epochs", "num_workers"), [(1, 0), (1, 1), (3, 0)])
 def test_learners_of_different_speeds_train_each_example_once_per_epoch(make_cluster, epochs, num_workers):
     counts = train_beside_a_slow_peer(make_cluster(), 40, epochs, 1, num_workers=num_workers)
     assert counts == dict.fromkeys(range(40), epochs)
 
 
-@pytest.mark.long
 def test_only_the_padding_of_each_learners_last_step_displaces_examples(make_cluster):
     counts = train_beside_a_slow_peer(make_cluster(), 3001, 1, 50, num_workers=1, prefetch_factor=6)
     assert 3001 - len(counts) <= counts.total() - len(counts) < 2 * 50
@@ -218,7 +217,6 @@ def test_a_learner_with_unequal_tokens_per_example_goes_on_to_the_next_epoch(mak
     assert Counter(Counter(seen).values()) == {2: 36, 1: 4}
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("kind", ["TransformersScript", "LightningScript"])
 @pytest.mark.filterwarnings("ignore:::(lightning|torch|transformers|accelerate).*")
 def test_callbacks_of_different_speeds_train_each_example_once(make_cluster, tmp_path, monkeypatch, kind):
@@ -245,7 +243,6 @@ def test_callbacks_of_different_speeds_train_each_example_once(make_cluster, tmp
     assert len(slow.net.seen) >= 12, "the batches that it held while it paused"
 
 
-@pytest.mark.long
 def test_training_continues_without_the_broker(make_cluster):
     cluster = make_cluster()
     with cluster.make(drain_timeout_seconds=0.1) as toy:

@@ -69,6 +69,7 @@ class MasterSGD(torch.optim.Optimizer):
                 parameter.copy_(master.sub_(parameter.grad, alpha=group["lr"]))
 
 
+@pytest.mark.long
 def test_sites_end_with_one_body_and_their_own_heads(make_cluster):
     cluster, budget = make_cluster(), Budget(tokens=400)
     toys = [site(cluster, name, model=network(width), budget=budget) for name, width in {"a": 3, "b": 5}.items()]
@@ -89,6 +90,7 @@ def test_sites_end_with_one_body_and_their_own_heads(make_cluster):
             assert torch.equal(toy.model.state_dict()[name], exported)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("dtype", "optimizer"), [(torch.float32, torch.optim.AdamW), (torch.bfloat16, MasterSGD)])
 def test_a_restart_restores_local_tensors_and_their_optimizer_state(make_cluster, tmp_path, dtype, optimizer):
     cluster, log = make_cluster(), ListLogger()
@@ -124,6 +126,7 @@ def test_lost_training_is_never_silent(make_cluster, tmp_path):
     assert start(None, first.learner.state_dict())[2] == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", ["shape", "added", "damaged"])
 def test_a_checkpoint_that_cannot_restore_the_head_is_refused_and_kept(make_cluster, tmp_path, fault):
     cluster, folder, model = make_cluster(), tmp_path / "own", network(5 if fault == "shape" else 3)
@@ -140,6 +143,7 @@ def test_a_checkpoint_that_cannot_restore_the_head_is_refused_and_kept(make_clus
     assert {path: path.read_bytes() for path in folder.glob("checkpoint*")} == files
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("checkpoint_seconds", [0, 1000])
 def test_a_diverged_head_stops_the_learner_and_spares_its_checkpoint(make_cluster, tmp_path, checkpoint_seconds):
     cluster, folder = make_cluster(), tmp_path / "own"
@@ -181,6 +185,7 @@ def test_all_names_of_a_tied_tensor_must_match(cluster):
         assert Manifest.from_text(toy.learner.record.manifest).names == {"1.weight", "1.bias"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("first", "second"), [(PATTERNS, ["head"]), (PATTERNS, []), ([], PATTERNS)])
 def test_a_learner_with_other_patterns_is_refused(cluster, first, second):
     refusal = pytest.raises(ManifestMismatchError, match=r"has local_tensors = .* but this learner has")

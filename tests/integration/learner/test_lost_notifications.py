@@ -10,6 +10,8 @@ import pytest
 from isles.workers.learner.comm import join
 from isles.workers.learner.comm import thread as comm_thread
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def lossy_cluster(cluster: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
@@ -20,7 +22,6 @@ def lossy_cluster(cluster: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
     return cluster
 
 
-@pytest.mark.long
 def test_learners_join_and_sync_without_notifications(lossy_cluster: Any) -> None:
     waiting = lossy_cluster.make("us-1", run="", sync=None, budget=None)
     thread = threading.Thread(target=waiting.learner.start)

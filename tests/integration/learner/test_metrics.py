@@ -3,9 +3,12 @@
 import math
 from functools import partial
 
+import pytest
 import torch
 
 from isles.proto.messages import METRICS_MAX, AskStatus
+
+pytestmark = pytest.mark.long
 
 BAD = {"nan": math.nan, "huge": 10**400, "vector": torch.ones(3), "\ud800": 1, **{f"m{n}": n for n in range(1000)}}
 

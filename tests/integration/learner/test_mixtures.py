@@ -22,6 +22,8 @@ from isles.workers.trainer.training.trainer import Trainer, TrainerRuntime, Trai
 from support.data_server import DataServer
 from support.wait import WAIT_SECONDS, time_limit, until
 
+pytestmark = pytest.mark.long
+
 LENGTHS = {"a": 10, "b": 40}
 """Tokens of a document, by source."""
 
@@ -116,7 +118,6 @@ def token_share(seen, source):
     )
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("streaming", [True, False])
 def test_weights_are_shares_of_tokens_and_only_the_small_source_repeats(make_cluster, load, streaming):
     # `a` is three times what the run needs. Near its end, peers would hold its last shards, and `b` would stand in.
@@ -132,7 +133,6 @@ def test_weights_are_shares_of_tokens_and_only_the_small_source_repeats(make_clu
     assert not any("a.jsonl" in text for text in texts)
 
 
-@pytest.mark.long
 def test_a_single_learner_keeps_the_weights_and_reports_them(make_cluster, load):
     worker = Worker(
         make_cluster(interval_steps=16), "x", load({"a": 3000, "b": 100}, data_weights="3,1", streaming=True), 30_000
@@ -152,7 +152,6 @@ def test_sources_without_weights_form_one_epoch(make_cluster, load):
     assert worker.batches.metrics() == pytest.approx({"data_share/1 a.jsonl": 1 / 3, "data_share/2 b.jsonl": 2 / 3})
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("suffix", [".jsonl", ".jsonl.gz"])
 def test_clean_stops_lose_and_repeat_nothing(make_cluster, load, suffix):
     cluster, data, seen = make_cluster(interval_steps=1000), load({"a": 600}, suffix=suffix, streaming=True), Counter()
@@ -170,7 +169,6 @@ def test_learners_without_a_shard_wait_instead_of_repeating(make_cluster, load):
     assert set(count(*(Worker(cluster, name, data, 2500) for name in "xyz")).values()) == {1}
 
 
-@pytest.mark.long
 def test_a_learner_hands_files_to_those_that_join_and_says_that_they_are_too_few(make_cluster, load, tmp_path):
     load({"a": 400, "b": 400}, suffix=".jsonl.gz", streaming=True)
     data = load_text(DataSettings(data=f"{tmp_path}/*.gz", streaming=True), None, 64)
@@ -204,7 +202,6 @@ def test_a_step_may_take_many_shards(make_cluster, load):
     assert len(worker.seen) == 300 * worker.learner.num_steps
 
 
-@pytest.mark.long
 def test_a_deterministic_run_repeats_its_order_and_bits(make_cluster, load):
     results, data = [], load({"a": 500, "b": 40}, data_weights="1,1", streaming=True)
     for _ in range(2):

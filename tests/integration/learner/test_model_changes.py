@@ -34,6 +34,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("call", ["step", "drain"])
 @pytest.mark.parametrize("kind", CHANGES)
 def test_a_structural_change_is_refused_even_if_the_optimizer_is_unaware(toy, kind, call):
@@ -52,6 +53,7 @@ def test_harmless_changes_are_accepted(toy, cluster):
     assert toy.learner.drain()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("call", ["train", "flush", "drain"])
 @pytest.mark.parametrize("is_submodule", [False, True])
 def test_loaded_weights_are_refused(toy, call, is_submodule):
@@ -72,6 +74,7 @@ def write(model, state):
         parameter.data.copy_(state[name])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("swap_in", [load, write])
 @pytest.mark.parametrize("swap_out", [load, write])
 def test_temporary_swaps_work(toy, swap_in, swap_out):

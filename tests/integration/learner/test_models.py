@@ -21,6 +21,8 @@ from isles.proto.messages import AskHistory, History, MergeRecord
 from isles.proto.observability.logs import ListLogger
 from isles.workers.learner.comm.global_parameters import GlobalParameters
 
+pytestmark = pytest.mark.long
+
 NUM_STEPS = 3
 MOMENTUM, RATE = 0.5, 0.7
 

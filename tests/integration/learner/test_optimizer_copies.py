@@ -13,6 +13,8 @@ from torch.optim import Optimizer
 
 from support.wait import until
 
+pytestmark = pytest.mark.long
+
 
 class ScheduleFree(Optimizer):
     """Steps from `z` and sets the parameter to the running average of `z`.
@@ -47,7 +49,6 @@ def take_empty_step(toy: Any) -> None:
     toy.learner.step(tokens=10)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("rule", ["rebase", "overwrite"])
 def test_idle_learner_does_not_undo_peer_progress(make_cluster: Any, rule: str) -> None:
     cluster = make_cluster(apply_rule=rule)

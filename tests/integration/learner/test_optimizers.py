@@ -11,6 +11,8 @@ from isles.proto.errors import ConfigError, ManifestError
 from isles.workers.learner.tensors.optimizer_state import load_state, save_state
 from support.platforms import needs_linux
 
+pytestmark = pytest.mark.long
+
 BUILT_IN = {
     name: kind
     for name, kind in vars(optim).items()

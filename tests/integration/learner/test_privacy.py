@@ -27,7 +27,7 @@ from support.private_site import (
 )
 from support.wait import until
 
-pytestmark = [pytest.mark.filterwarnings(f"ignore:{text}") for text in IGNORED_WARNINGS]
+pytestmark = [pytest.mark.long, *(pytest.mark.filterwarnings(f"ignore:{text}") for text in IGNORED_WARNINGS)]
 
 
 @pytest.fixture
@@ -174,7 +174,6 @@ def test_equal_seeds_give_other_noise_and_other_batches(site):
 # ----------------------------------------------------------------------------------------------------------- the ledger
 
 
-@pytest.mark.long
 def test_each_step_is_in_the_ledger_before_it_changes_the_model(site, tmp_path):
     north, recorded = site(), []
     north.inner.register_step_pre_hook(lambda *_: recorded.append(history(tmp_path)[0][2]))
@@ -281,7 +280,6 @@ def test_a_site_that_has_contributed_without_noise_gets_no_budget(site, cluster)
 # --------------------------------------------------------------------------------------------------- what leaves a site
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("share", [(), ("buffers", "metrics")])
 def test_only_nominal_counts_leave_unless_the_site_shares_more(site, cluster, share):
     model = nn.Sequential(Scaled(), nn.Linear(4, 2))
@@ -331,7 +329,6 @@ def test_step_scaling_reaches_the_optimizer_inside_that_of_opacus(site):
 # --------------------------------------------------------------------------------------------------- the end of the run
 
 
-@pytest.mark.long
 def test_the_run_ends_when_all_sites_have_spent_their_budgets(site, cluster):
     north, south = site(epsilon=epsilon_for(5)), site("south", epsilon=epsilon_for(17))
     leave(north, 100)
@@ -371,7 +368,6 @@ def test_a_late_site_or_a_higher_epsilon_reopens_the_run(site, cluster, name):
     assert cluster.status().totals.tokens_merged == (8 if name == "north" else 11) * BATCH_SIZE
 
 
-@pytest.mark.long
 def test_a_loop_that_ends_within_the_tolerance_of_opacus_ends_the_run(site):
     epsilon = epsilon_for(121)
     north = site(epsilon=epsilon)

@@ -13,7 +13,7 @@ from isles.workers.learner.privacy.ledger import count_steps
 from isles.workers.learner.privacy.ledger_places import ledger_places
 from support.private_site import IGNORED_WARNINGS, NOISE, SAMPLE_RATE, Site, epsilon_for
 
-pytestmark = [pytest.mark.filterwarnings(f"ignore:{text}") for text in IGNORED_WARNINGS]
+pytestmark = [pytest.mark.long, *(pytest.mark.filterwarnings(f"ignore:{text}") for text in IGNORED_WARNINGS)]
 
 
 class Runs:

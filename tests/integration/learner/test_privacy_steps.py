@@ -19,7 +19,7 @@ from isles.proto.errors import ConfigError, UsageError
 from isles.workers.learner.privacy.draws import DrawTracker
 from support.private_site import DELTA, IGNORED_WARNINGS, ORDERS, SYNC, epsilon_of
 
-pytestmark = [pytest.mark.filterwarnings(f"ignore:{text}") for text in IGNORED_WARNINGS]
+pytestmark = [pytest.mark.long, *(pytest.mark.filterwarnings(f"ignore:{text}") for text in IGNORED_WARNINGS)]
 
 NUM_ROWS, NOISE, RATE = 200, 2.0, 0.25
 GHOST = {"grad_sample_mode": "ghost"}

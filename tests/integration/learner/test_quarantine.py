@@ -9,6 +9,8 @@ import pytest
 from isles.proto.errors import QuarantinedError
 from isles.proto.messages import Pardon
 
+pytestmark = pytest.mark.long
+
 REASON = "too odd for this test"
 
 

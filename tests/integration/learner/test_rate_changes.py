@@ -16,6 +16,8 @@ from isles.proto.run_record import FEATURES, RATE_CHANGES
 from isles.proto.runtime.clock import SystemClock
 from support.wait import WAIT_SECONDS
 
+pytestmark = pytest.mark.long
+
 RUN = {"task": "gpt", "task_settings": {"learning_rate": 0.001}}
 
 

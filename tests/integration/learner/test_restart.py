@@ -31,6 +31,7 @@ def test_restart_resumes_from_the_checkpoint(cluster: Any, tmp_path: Path) -> No
     assert cluster.status().totals.rejected == 0
 
 
+@pytest.mark.long
 def test_a_drained_learner_restarts_without_any_loss(cluster: Any, tmp_path: Path) -> None:
     cluster.start_outer()
     log = ListLogger()
@@ -65,6 +66,7 @@ def test_a_checkpoint_of_any_age_is_safe(make_cluster: Any, tmp_path: Path, rule
     assert status.totals.tokens_merged <= status.totals.tokens_produced
 
 
+@pytest.mark.long
 def test_stale_checkpoint_resets_to_the_head(cluster: Any, tmp_path: Path) -> None:
     cluster.start_outer()
     with cluster.make(checkpoint_dir=tmp_path) as first:
@@ -78,6 +80,7 @@ def test_stale_checkpoint_resets_to_the_head(cluster: Any, tmp_path: Path) -> No
         assert log.events().count("learner.reset") == 2
 
 
+@pytest.mark.long
 def test_a_stale_checkpoint_needs_only_the_missed_updates(cluster, tmp_path, monkeypatch):
     cluster.start_outer()
     with cluster.make(checkpoint_dir=tmp_path) as first:
@@ -97,6 +100,7 @@ def test_a_stale_checkpoint_needs_only_the_missed_updates(cluster, tmp_path, mon
         assert torch.equal(restarted.values, new.values)
 
 
+@pytest.mark.long
 def test_damaged_checkpoint_falls_back_to_the_store(cluster: Any, tmp_path: Path) -> None:
     cluster.start_outer()
     with cluster.make(checkpoint_dir=tmp_path) as first:
@@ -128,6 +132,7 @@ def test_a_checkpoint_of_another_inner_optimizer_is_refused(cluster: Any, tmp_pa
         cluster.make(checkpoint_dir=tmp_path, optimizer=torch.optim.SGD).learner.start()
 
 
+@pytest.mark.long
 def test_submitted_cursor_is_restored_without_a_checkpoint(cluster: Any) -> None:
     cluster.start_outer()
     with cluster.make(num_shards=2) as first:

@@ -7,6 +7,8 @@ from isles import SyncSettings
 from isles.proto.messages import AskStatus
 from support.wait import until
 
+pytestmark = pytest.mark.long
+
 RATE = 1e-4
 
 
@@ -28,7 +30,6 @@ def reported(cluster):
     return {info.report.metrics.get("lr_scale") for info in learners if info.presence == "active" and info.report}
 
 
-@pytest.mark.long
 def test_the_factor_follows_a_learner_that_joins_and_leaves(cluster, capfd):
     cluster.start_outer()
     options = {"sync": SyncSettings(), "optimizer": slow_adam}

@@ -7,6 +7,8 @@ from isles import Budget, SyncSettings
 from isles.proto.observability.logs import ListLogger
 from support.wait import until
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize(("num_steps", "rate", "num_warnings"), [(80, 0.01, 1), (100, 0.01, 0), (80, 1e-4, 0)])
 def test_a_peer_makes_a_run_too_short_unless_its_steps_are_scaled(make_cluster, num_steps, rate, num_warnings):

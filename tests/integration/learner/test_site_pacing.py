@@ -2,8 +2,12 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
+
 from isles import Budget
 from support.wait import until
+
+pytestmark = pytest.mark.long
 
 
 def test_a_fast_site_waits_until_the_slow_one_leaves(cluster):

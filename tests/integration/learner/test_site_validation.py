@@ -22,6 +22,7 @@ def validate(toy, loss):
         metrics["loss"] = loss
 
 
+@pytest.mark.long
 def test_the_mean_is_weighted_survives_a_restart_and_says_that_it_mixes_versions(cluster, capsys):
     cluster.start_outer()
     options = {"private_data": True, "budget": Budget(tokens=400)}

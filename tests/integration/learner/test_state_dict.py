@@ -8,6 +8,7 @@ import torch
 from isles.proto.errors import RefusedError, UsageError
 
 
+@pytest.mark.long
 def test_an_old_state_resumes_the_counters_with_the_newest_parameters(make_cluster):
     cluster = make_cluster()
     with cluster.make() as first:

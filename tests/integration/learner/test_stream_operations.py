@@ -21,10 +21,13 @@ from support.framework_scripts import TransformersScript
 from support.stream_operations import ENDLESS, NOT_SWEPT, POSITION, ROWS, SHARES, TAILS, Files
 from support.wait import until
 
-pytestmark = pytest.mark.filterwarnings(
-    "ignore:::(torch|transformers|accelerate|datasets).*",
-    "ignore:unclosed (event loop|<socket|file .*csv):ResourceWarning",  # datasets leaves these to the collector
-)
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.filterwarnings(
+        "ignore:::(torch|transformers|accelerate|datasets).*",
+        "ignore:unclosed (event loop|<socket|file .*csv):ResourceWarning",  # datasets leaves these to the collector
+    ),
+]
 IN_CI = {
     ("repeat", "jsonl"),
     ("shuffle", "parquet"),
@@ -120,7 +123,6 @@ def check_examples(row, seen, alone):
         assert Counter(seen) == Counter(alone)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "suffix"),
     [

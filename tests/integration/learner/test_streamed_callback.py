@@ -19,9 +19,12 @@ from support.framework_scripts import BATCH_SIZE, Net, TransformersScript, make_
 from support.stream_operations import Files
 from support.wait import WAIT_SECONDS, until
 
-pytestmark = pytest.mark.filterwarnings(
-    "ignore:::(torch|transformers|accelerate|datasets).*", "ignore:The training stream( has too few|'s files count)"
-)
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.filterwarnings(
+        "ignore:::(torch|transformers|accelerate|datasets).*", "ignore:The training stream( has too few|'s files count)"
+    ),
+]
 SIZE = 160
 
 
@@ -62,7 +65,6 @@ def test_two_learners_train_on_each_example_once_per_epoch(make_cluster, num_fil
     assert epochs[0] != epochs[1]
 
 
-@pytest.mark.long
 def test_the_files_of_a_slow_learner_are_read_as_often_as_the_others(make_cluster):
     cluster, seen = make_cluster(interval_steps=1000), Counter()
     with cluster.make("a") as first, cluster.make("b") as second:
@@ -231,7 +233,6 @@ def test_a_run_of_release_0_5_keeps_its_examples_and_names_what_it_gets_wrong(ma
     assert script.net.seen == [*range(1, 80, 4), 1, 5, 9, 13]  # shards 2 and 3: the second of every four in each file
 
 
-@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:Learner .* left with")
 @pytest.mark.parametrize(
     ("num_files", "is_dispatched", "stop_at", "skipped"),

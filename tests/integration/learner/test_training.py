@@ -45,6 +45,7 @@ def test_four_learners_train_one_model(cluster: Any) -> None:
     assert totals.tokens_merged == totals.tokens_produced == sum(10 * toy.learner.num_steps for toy in toys)
 
 
+@pytest.mark.long
 def test_work_during_a_broker_outage_is_merged_later(cluster: Any) -> None:
     cluster.start_outer()
     with cluster.make() as toy:
@@ -60,6 +61,7 @@ def test_work_during_a_broker_outage_is_merged_later(cluster: Any) -> None:
     assert cluster.status().totals.tokens_merged == 10 * steps
 
 
+@pytest.mark.long
 def test_work_during_an_outer_outage_is_merged_later(cluster: Any) -> None:
     cluster.start_outer()
     with cluster.make() as toy:
@@ -85,6 +87,7 @@ def test_a_second_incarnation_fences_the_first(cluster: Any) -> None:
     first.learner.close()
 
 
+@pytest.mark.long
 def test_rejection_resets_the_learner_and_training_continues(cluster: Any) -> None:
     log = ListLogger()
     with cluster.make(log=log) as toy:
@@ -99,6 +102,7 @@ def test_rejection_resets_the_learner_and_training_continues(cluster: Any) -> No
     assert totals.tokens_produced - totals.tokens_merged == fields["tokens"] / 2
 
 
+@pytest.mark.long
 def test_a_local_nan_is_never_sent_and_training_recovers_from_it(cluster: Any) -> None:
     cluster.start_outer()
     log = ListLogger()
@@ -115,6 +119,7 @@ def test_a_local_nan_is_never_sent_and_training_recovers_from_it(cluster: Any) -
     assert cluster.status().totals.rejected == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rule", ["rebase", "overwrite", "blend", "hybrid"])
 def test_every_apply_rule_submits_all_work(make_cluster: Callable[..., Any], rule: str) -> None:
     cluster = make_cluster(apply_rule=rule)
@@ -124,6 +129,7 @@ def test_every_apply_rule_submits_all_work(make_cluster: Callable[..., Any], rul
     assert totals.tokens_merged == totals.tokens_produced
 
 
+@pytest.mark.long
 def test_progress_goes_from_zero_to_one(cluster: Any) -> None:
     cluster.start_outer()
     with cluster.make(budget=Budget(tokens=200)) as toy:
@@ -161,6 +167,7 @@ def test_deterministic_run_is_reproducible(make_cluster: Callable[..., Any]) -> 
     assert len(results[0][0]) > 4
 
 
+@pytest.mark.long
 def test_data_shards_are_leased_and_returned_with_their_cursors(cluster: Any) -> None:
     cluster.start_outer()
     with cluster.make(num_shards=3) as toy:

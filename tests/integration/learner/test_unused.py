@@ -11,6 +11,8 @@ from torch import Tensor, nn
 
 from isles.proto.run_record import Budget
 
+pytestmark = pytest.mark.long
+
 
 class WithUnusedHead(nn.Module):
     """A model with a second head that is never called."""

@@ -10,6 +10,8 @@ from isles import Budget
 from isles.proto.errors import UsageError
 from isles.proto.observability.logs import ListLogger
 
+pytestmark = pytest.mark.long
+
 
 def copied(model):
     return {name: tensor.clone() for name, tensor in model.state_dict().items()}

@@ -16,6 +16,8 @@ from isles.workers.learner.comm import new_run, thread
 from isles.workers.learner.sync import outage_wait
 from support.wait import WAIT_SECONDS, until
 
+pytestmark = pytest.mark.long
+
 STEPS = 400
 OPTIONS = {"sync": SyncSettings(num_fragments=2), "budget": Budget(tokens=10 * STEPS), "drain_timeout_seconds": 0.0}
 
@@ -33,7 +35,6 @@ def train_together(toy, together, is_done=lambda: False):
         toy.train()
 
 
-@pytest.mark.long
 def test_steps_that_outrun_rounds_still_leave_the_run_its_rounds(cluster):
     cluster.start_outer()
     together = threading.Barrier(2)
@@ -45,7 +46,6 @@ def test_steps_that_outrun_rounds_still_leave_the_run_its_rounds(cluster):
         assert timing.round_seconds > 0
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("role", ["none", "outer", "broker"])
 def test_learners_that_wait_first_get_whitened_versions_and_survive_a_restart(cluster, monkeypatch, role):
     monkeypatch.setattr(lead, "WAIT_FIRST_RATIO", 0.0)
@@ -115,7 +115,6 @@ def test_a_wait_ends_with_a_stop_request_or_in_a_stored_run_when_no_round_can_co
             stop.set()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("outage", "ending"),
     [("outer", "return"), ("outer", "stop"), ("outer", "finish"), ("broker", "stop"), ("broker", "timeout")],

@@ -11,6 +11,8 @@ from isles.proto.errors import ManifestError
 from isles.proto.manifest import Manifest
 from isles.workers.learner.tensors import inspection
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module", autouse=True)
 def process_group():

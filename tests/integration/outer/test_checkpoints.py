@@ -14,6 +14,8 @@ from isles.outer.service import Outer
 from isles.proto.errors import StoreError
 from isles.proto.messages import AskVersion, Checkpoint, List, Listing, Upload, VersionReply
 
+pytestmark = pytest.mark.long
+
 
 def merged(learner: Any) -> bool:
     return bool(learner.row().state == "merged")

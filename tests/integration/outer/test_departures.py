@@ -34,6 +34,7 @@ def test_round_stops_waiting_for_a_learner_that_left(cluster: Any, learners: Any
     assert cluster.clock.now() - left_at < LIST_SECONDS + 1.0
 
 
+@pytest.mark.long
 def test_round_waits_at_most_a_lease_for_a_silent_learner(cluster: Any, learners: Any) -> None:
     first, _ = learners
     cluster.outer("outer")

@@ -14,6 +14,8 @@ from isles.proto.messages import AskStatus, BlobRef, Commit, Committed, List, Li
 from isles.proto.run_record import SyncSettings
 from isles.proto.runtime.clock import ManualClock
 
+pytestmark = pytest.mark.long
+
 
 def merged(learner: Any) -> bool:
     return bool(learner.row().state == "merged")

@@ -10,6 +10,8 @@ from isles.proto.codec import dispatch
 from isles.proto.run_record import FIXED_ORDER_SUMS, SyncSettings
 from tests.support.kernels import compiled
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def sync():

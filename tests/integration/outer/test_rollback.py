@@ -39,6 +39,8 @@ from isles.proto.messages import (
 from isles.proto.run_record import EARLY_STOPPING, FEATURES, ROLLBACK, Budget, SyncSettings
 from support.wait import WAIT_SECONDS
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def sync():
@@ -115,7 +117,6 @@ def trial(empty_cluster, tmp_path, capsys, request):
     empty_cluster.store.close()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("trial", [Budget(tokens=2000), Budget(rounds=40)], indirect=True)
 def test_a_finished_run_returns_to_a_pruned_state_with_its_progress_and_schedule(trial):
     trial.train(4)
@@ -137,7 +138,6 @@ def test_a_finished_run_returns_to_a_pruned_state_with_its_progress_and_schedule
     assert trial.status().run_state.is_finished
 
 
-@pytest.mark.long
 def test_an_undo_is_exact_although_the_outer_left_no_checkpoint(trial):
     trial.train(6)
     latest = trial.state()
@@ -204,7 +204,6 @@ def test_stopping_the_run_deletes_no_listed_point(trial):
     assert list(trial.points()) == [0, 8, 16, 20]
 
 
-@pytest.mark.long
 def test_space_for_one_point_keeps_one_besides_the_newest_checkpoints(trial, monkeypatch):
     trial.train(4)
     point_bytes = sum(blob.size_bytes for blob in stored_points(trial.index)[0].blobs)
@@ -252,7 +251,6 @@ def test_the_alert_names_the_command_and_ends_with_the_rollback(trial):
     assert [finding.name for finding in view_of_index(trial.index, "").health.findings] == ["run.stopped"]
 
 
-@pytest.mark.long
 def test_the_point_before_the_best_loss_stays_and_is_named(trial):
     trial.restart(rollback_points=2)
     with trial.stopped():
@@ -294,7 +292,6 @@ def test_undone_losses_are_shown_nowhere_until_the_rollback_is_undone(trial):
     assert shown() == ([3, 2, 1], 1, 10, [None])
 
 
-@pytest.mark.long
 def test_early_stopping_ends_the_run_until_the_patience_is_raised_or_it_is_rolled_back(trial):
     def is_stopped():
         status, stored = trial.status(), view_of_index(trial.index, "")
@@ -361,7 +358,6 @@ def test_an_older_run_keeps_points_only_on_request(trial):
     assert list(trial.points()) == [0, 24]
 
 
-@pytest.mark.long
 def test_a_full_store_gives_up_points_and_goes_on(trial):
     trial.train(16)
     trial.cluster.broker_settings = {
@@ -390,7 +386,6 @@ def test_a_refused_rollback_changes_nothing(trial):
     assert trial.index.heads() == heads
 
 
-@pytest.mark.long
 def test_a_command_that_is_killed_before_its_last_write_changes_nothing(trial):
     trial.train(4)
     before = trial.index.heads(), ledger.run_record(trial.index)
@@ -405,7 +400,6 @@ def test_a_command_that_is_killed_before_its_last_write_changes_nothing(trial):
     assert trial.roll_back(0)["progress"] == 0
 
 
-@pytest.mark.long
 def test_the_command_works_without_numpy_as_in_the_brokers_image(trial):
     trial.train(5)
     program = "import sys; sys.modules['numpy'] = None; from isles.ops.cli.main import run; sys.exit(run(sys.argv[1:]))"
@@ -416,7 +410,6 @@ def test_the_command_works_without_numpy_as_in_the_brokers_image(trial):
     assert done.stdout.endswith("--to 8\n")
 
 
-@pytest.mark.long
 def test_a_run_in_postgres_and_s3_is_rolled_back_and_forth(trial, postgres, s3, tmp_path):
     trial.train(14)
     latest, index = trial.state(), postgres.url()

@@ -18,6 +18,8 @@ from isles.proto.codec.registry import codec_named
 from isles.proto.messages import COUNT_MAX, AskHistory, BlobRef, History, Message, Progress, VersionInfo
 from isles.proto.run_record import SyncSettings
 
+pytestmark = pytest.mark.long
+
 Vector = npt.NDArray[np.float32]
 
 HONEST = ("a", "b", "c", "d")

@@ -11,7 +11,7 @@ from isles.proto.client.protocol import Refused
 from isles.proto.messages import Accepted, Offer, pack, unpack
 from support.wait import WAIT_SECONDS
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(480)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(480)]
 PAYLOAD = b"a delta " * 50_000
 
 
@@ -32,7 +32,6 @@ def test_authenticated_worker_contributes_through_a_relay(make_region: Any, init
     assert [one.relay for one in status.relays] == ["relay"]
 
 
-@pytest.mark.long
 def test_relay_without_an_allow_list_defers_workers(make_region: Any, initialise: Any) -> None:
     region = make_region(has_keys=True)
     region.relay.stop()
@@ -56,7 +55,6 @@ def strand(region: Any, initialise: Any, offer_of: Any) -> None:
     region.relay.stop(signal.SIGKILL)
 
 
-@pytest.mark.long
 def test_offer_altered_by_a_relay_is_refused(make_region: Any, initialise: Any, offer_of: Any) -> None:
     region = make_region(has_keys=True)
     strand(region, initialise, offer_of)
@@ -70,7 +68,6 @@ def test_offer_altered_by_a_relay_is_refused(make_region: Any, initialise: Any, 
     assert region.home.logs.of("contribution.accepted") == []
 
 
-@pytest.mark.long
 def test_unaltered_offer_is_accepted_after_a_relay_crash(make_region: Any, initialise: Any, offer_of: Any) -> None:
     region = make_region(has_keys=True)
     strand(region, initialise, offer_of)
@@ -103,7 +100,6 @@ def test_queued_offer_of_a_revoked_key_is_refused(make_region: Any, initialise: 
     assert region.home.logs.of("contribution.accepted") == []
 
 
-@pytest.mark.long
 def test_revoked_relay_exits(make_region: Any, initialise: Any) -> None:
     region = make_region(has_keys=True)
     initialise(region.worker())

@@ -23,7 +23,7 @@ from isles.proto.messages import (
 )
 from support.broker_harness import blob_of
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(480)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(480)]
 PAYLOAD_BYTES: Final = 4 << 20
 OVERHEAD: Final = 1.02
 """Bytes on the link per payload byte, including headers, heartbeats and notifications."""
@@ -35,7 +35,6 @@ def payload() -> Callable[[int], bytes]:
     return lambda number, num_bytes=PAYLOAD_BYTES: random.Random(number).randbytes(num_bytes)
 
 
-@pytest.mark.long
 def test_each_payload_crosses_the_link_once_in_each_direction(
     make_region: Any, initialise: Any, offer_of: Any, commit: Any, payload: Any
 ) -> None:
@@ -67,7 +66,6 @@ def test_each_payload_crosses_the_link_once_in_each_direction(
     assert reply.row.id == offers[1].contribution.id
 
 
-@pytest.mark.long
 def test_payloads_are_spread_over_several_links_and_still_cross_once(
     make_region: Any, initialise: Any, offer_of: Any, payload: Any
 ) -> None:
@@ -85,7 +83,6 @@ def test_payloads_are_spread_over_several_links_and_still_cross_once(
     assert region.link_bytes("up") - before <= OVERHEAD * len(workers) * PAYLOAD_BYTES
 
 
-@pytest.mark.long
 def test_queued_offer_is_forwarded_after_sigkill(
     make_region: Any, initialise: Any, offer_of: Any, payload: Any
 ) -> None:
@@ -108,7 +105,6 @@ def test_queued_offer_is_forwarded_after_sigkill(
     operator.poll_until(lambda: not any((region.relay.store / "offers").iterdir()), "the removal of the offer")
 
 
-@pytest.mark.long
 def test_repeated_relay_kills_lose_no_acknowledged_offer(
     make_region: Any, initialise: Any, offer_of: Any, payload: Any
 ) -> None:
@@ -134,7 +130,6 @@ def test_repeated_relay_kills_lose_no_acknowledged_offer(
     assert sorted(accepted) == ["us-1", "us-2", "us-3"]
 
 
-@pytest.mark.long
 def test_outbox_fills_to_its_quota_and_drains_after_a_cut(
     make_region: Any, initialise: Any, offer_of: Any, payload: Any
 ) -> None:
@@ -163,7 +158,6 @@ def test_outbox_fills_to_its_quota_and_drains_after_a_cut(
     assert sorted(accepted) == ["us-1", "us-2", "us-3", "us-4"]
 
 
-@pytest.mark.long
 def test_learner_offers_again_after_relay_disk_loss(
     make_region: Any, initialise: Any, offer_of: Any, payload: Any
 ) -> None:
@@ -191,7 +185,6 @@ def damage(path: Path) -> None:
     path.write_bytes(data)
 
 
-@pytest.mark.long
 def test_damaged_cache_file_is_fetched_again(make_region: Any, initialise: Any, payload: Any) -> None:
     region = make_region()
     founder = region.at_home("founder", "worker")
@@ -206,7 +199,6 @@ def test_damaged_cache_file_is_fetched_again(make_region: Any, initialise: Any, 
     assert (region.relay.store / "blobs" / blob.digest).read_bytes() == parameters
 
 
-@pytest.mark.long
 def test_region_ack_keeps_the_offer_open_until_home_accepts(
     make_region: Any, initialise: Any, offer_of: Any, payload: Any
 ) -> None:
@@ -224,7 +216,6 @@ def test_region_ack_keeps_the_offer_open_until_home_accepts(
     assert isinstance(worker.answer(offer), Accepted)
 
 
-@pytest.mark.long
 def test_offer_through_two_relays_is_accepted_once(
     make_region: Any, initialise: Any, offer_of: Any, payload: Any
 ) -> None:
@@ -261,7 +252,6 @@ def test_status_lists_relays(make_region: Any, initialise: Any) -> None:
     assert isinstance(worker.status(), Status)
 
 
-@pytest.mark.long
 def test_relay_stops_gracefully_and_restarts(make_region: Any, initialise: Any) -> None:
     region = make_region()
     worker = region.worker()

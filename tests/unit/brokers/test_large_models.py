@@ -56,6 +56,7 @@ def tensors_of(billions):
         return describe(AutoModelForCausalLM.from_config(AutoConfig.for_model(kind, **sizes)), allow_meta=True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("preset", ["decoupled", "diloco"])
 @pytest.mark.parametrize("billions", MODELS)
 def test_a_large_model_passes_every_default_limit(billions, preset):

@@ -179,6 +179,7 @@ def test_nothing_is_answered_when_the_transaction_fails(
     assert client.poll(0.0) == []
 
 
+@pytest.mark.long
 def test_a_full_disk_under_the_index_ends_the_process_and_loses_nothing(tmp_path: Path, record: RunRecord) -> None:
     harness = ServiceHarness(Store.open(tmp_path / "store"))
     worker, [kept, lost] = harness.connect("worker", "us-1"), [b"kept" * 2000, b"lost" * 3000]

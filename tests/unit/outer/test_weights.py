@@ -151,6 +151,7 @@ metadata = st.tuples(st.integers(0, 10**12), st.integers(0, 10**6), st.floats(0,
 rates = st.floats(0, 1e300)
 
 
+@pytest.mark.long
 @given(
     merged=st.lists(metadata, min_size=1, max_size=8),
     others=st.lists(rates, max_size=8),
@@ -166,6 +167,7 @@ def test_a_fraction_is_above_zero_and_at_most_one(
     assert 0 < part <= 1
 
 
+@pytest.mark.long
 @given(st.lists(st.integers(1, 10**9), min_size=1, max_size=10))
 def test_rounds_of_one_learner_each_sum_to_one_full_round(tokens: list[int]) -> None:
     contributions = [contribution_of(f"l{index}", number, 10, 1.0) for index, number in enumerate(tokens)]
@@ -188,6 +190,7 @@ def test_a_fresh_base_is_not_discounted() -> None:
     assert staleness_discount(7, 0.0) == 1.0
 
 
+@pytest.mark.long
 @given(
     weights=st.lists(st.floats(1e-3, 1e12), min_size=1, max_size=8),
     seed=st.integers(0, 2**32),

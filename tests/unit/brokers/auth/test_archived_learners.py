@@ -180,6 +180,7 @@ def without_archiving(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         yield
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(12))
 def test_archiving_is_not_observable(
     seed: int,

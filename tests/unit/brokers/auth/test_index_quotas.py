@@ -96,6 +96,7 @@ def test_reported_metrics_per_key_are_bounded(
     assert len(status.reports) == num_taken + 1, "no accepted report is lost"
 
 
+@pytest.mark.long
 def test_a_status_with_large_metrics_fits_a_message(
     allow: Callable[..., AllowList], initialise: Callable[[FakeClient], object]
 ) -> None:

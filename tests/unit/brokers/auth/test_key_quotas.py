@@ -176,6 +176,7 @@ class HostileClient:
                 self.client.deliver(Credit(transfer=rng.randrange(9), offset=offset), channel=Channel.BULK)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(6))
 def test_hostile_clients_neither_exceed_the_memory_limit_nor_block_others(tight: BrokerHarness, seed: int) -> None:
     rng = random.Random(seed)
@@ -392,6 +393,7 @@ def test_concurrent_fetches_of_one_client_are_not_deferred(
     assert well_behaved.num_deferred == 0
 
 
+@pytest.mark.long
 def test_256_learners_on_one_key_reach_no_limit(
     allow: Allow, initialise: Initialise, payload: Callable[[FakeClient, int], bytes]
 ) -> None:

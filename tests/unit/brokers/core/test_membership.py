@@ -85,6 +85,7 @@ def test_the_rate_uses_the_brokers_clock(broker: BrokerHarness, worker: FakeClie
     assert (info.tokens, info.steps, info.step_seconds) == (500 * 59, 590, 0.1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("step_seconds", [7, 60, 300])
 def test_the_rate_is_steady_with_long_steps(broker: BrokerHarness, worker: FakeClient, step_seconds: int) -> None:
     rates = []

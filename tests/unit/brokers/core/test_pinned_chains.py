@@ -66,6 +66,7 @@ def test_a_damaged_update_is_not_offered(broker, late, run_on, advance):
     assert late.ask(AskVersion(fragment=0, base_version=10)).snapshot.version == 15
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("client", "is_kept"), [("reads", True), ("relayed", True), ("idles", False), ("left", False)])
 def test_a_chain_is_kept_while_its_client_may_be_downloading(broker, late, run_on, client, is_kept):
     first = late.ask(AskVersion(fragment=0))

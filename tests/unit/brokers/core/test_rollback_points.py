@@ -52,6 +52,7 @@ def best_at(number):
     return BestValidation(loss=1, round=number, tokens=0, versions={0: number})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("best", [None, best_at(100)])
 def test_going_back_typically_loses_less_than_the_spike_went_unnoticed(best):
     hour, points, lost = 3, [], {1: [], 8: [], 60: []}

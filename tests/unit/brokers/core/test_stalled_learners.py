@@ -32,6 +32,7 @@ def alerts(worker):
     return [(one.name, one.subject) for one in worker.ask(AskStatus()).warnings]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("report", "limit"),
     [(HUNG, 10), (HUNG.changed(step_seconds=30.0), 300), (Progress(), FIRST_STEP_SECONDS_MAX)],

@@ -22,6 +22,7 @@ def test_a_failure_before_the_run_exists_is_logged_once_and_survives_a_restart()
     assert [one.report for one in status_of(broker).processes] == [FAILED]
 
 
+@pytest.mark.long
 def test_one_key_cannot_crowd_out_the_failures_of_another():
     index = BrokerHarness().index
     with index.transaction():

@@ -107,6 +107,7 @@ def test_reports_become_metrics_and_curves(run):
     assert again.status.telemetry.samples == again.status.telemetry.events == ()
 
 
+@pytest.mark.long
 def test_rates_and_time_left_ignore_the_time_without_a_broker(run, broker, merge, payload, worker):
     for base in range(8):
         if base == 6:
@@ -129,6 +130,7 @@ def test_rates_and_time_left_ignore_the_time_without_a_broker(run, broker, merge
     assert findings(run.view()) == ["finished"]
 
 
+@pytest.mark.long
 def test_spot_churn_is_healthy_and_folded_until_half_of_the_learners_are_lost(run, broker):
     for number in range(12):
         spot = broker.client("worker", f"a-{number}")
@@ -296,6 +298,7 @@ def test_old_samples_are_averaged_evenly(short_history):
         assert Sample(**one.model_dump()).metrics["loss"] == pytest.approx(one.seq - (one.weight - 1) / 2)
 
 
+@pytest.mark.long
 def test_the_store_and_a_viewer_downsample_alike(run, broker, short_history):
     for loss in range(40):
         run.losses["us-1"] = loss

@@ -13,6 +13,7 @@ from isles.proto.messages import Channel, Stored, Upload
 from support.broker_harness import blob_of
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["upload", "offer", "fetch"])
 def test_a_client_sees_progress_until_the_link_to_the_home_broker_stops(harness, outer, offer_of, kind):
     offer, data = offer_of(size=400_000)

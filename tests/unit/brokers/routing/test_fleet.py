@@ -204,6 +204,7 @@ def test_a_learner_that_dies_during_an_upload_is_neither_slow_nor_blocked(run):
     assert {"learner.blocked", "learner.straggling", "learner.expired"} & {*run.broker.events()} == {"learner.expired"}
 
 
+@pytest.mark.long
 def test_an_upload_that_advances_counts_and_shows_a_slow_link_before_it_ends(run):
     offer, payload = run.offer("c")
     transfer = run.workers["c"].ask(offer).transfer
@@ -250,6 +251,7 @@ def test_the_learners_behind_a_relay_share_the_fate_of_its_connections(run, is_m
     assert run.num_counted == (2 if is_moving else 0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("reason", NEEDS)
 def test_nobody_makes_up_for_a_learner_that_the_run_needs(request, reason):
     run = Run(request, **NEEDS[reason])
@@ -299,6 +301,7 @@ def test_blocked_learners_do_not_make_up_for_each_other(run, names):
     assert (run.num_counted, len(run.alerts)) == (2, len(names))
 
 
+@pytest.mark.long
 def test_a_link_that_takes_long_for_each_chunk_does_not_flap(run):
     offer, payload = run.offer("c")
     transfer = run.workers["c"].ask(offer).transfer

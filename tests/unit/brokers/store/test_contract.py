@@ -241,6 +241,7 @@ def test_a_run_gives_the_same_replies_and_tables_as_in_memory(
         assert dump(snapshot.index) == dump(model.index)
 
 
+@pytest.mark.long
 def test_round_trips_do_not_grow_with_the_learners(broker, outer, contribute, merge, monkeypatch):
     calls, costs = [], {}
     # SQLite has no round trips, so count the statements that PostgreSQL would get.

@@ -171,6 +171,7 @@ def test_a_second_broker_on_one_store_is_refused(tmp_path: Path) -> None:
     Store.open(tmp_path / "store").close()
 
 
+@pytest.mark.long
 def test_a_killed_process_releases_the_lock(tmp_path: Path) -> None:
     program = (
         "import sys, os, signal; from pathlib import Path; from isles.brokers.store.store import Store\n"

@@ -92,6 +92,7 @@ def test_a_download_keeps_to_the_credit_of_its_client():
     assert max(download(create(Downloads), 1, credit_chunks=8)) == 16 * MIB
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("num_clients", "mib"), [(8, 256), (256, 512)])
 def test_many_downloads_stay_within_the_memory_limit(num_clients, mib):
     assert 0.9 * mib * MIB < max(download(create(Downloads), num_clients)) <= mib * MIB

@@ -34,6 +34,7 @@ def test_secrets_are_nowhere_and_a_users_text_stays_at_home(record):
     assert {key: one for key, one in public_settings(record).items() if "task" in key} == {"task.depth": 3}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("recorded", "given", "shown"),
     [

@@ -134,6 +134,7 @@ guard.close()
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("end", ["closed", "killed"])
 def test_frozen_process_resumes_when_the_injector_ends_or_is_killed(sleeper: subprocess.Popen[bytes], end: str) -> None:
     command = [sys.executable, "-c", FREEZER, str(sleeper.pid), end]

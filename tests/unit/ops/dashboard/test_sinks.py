@@ -26,6 +26,7 @@ def read(folder):
     return sorted((one.wall_time, one.step, value.tensor.float_val[0]) for one in events for value in one.summary.value)
 
 
+@pytest.mark.long
 def test_a_restart_continues_its_run_and_another_run_gets_its_own_folder(tmp_path):
     warnings = []
     for view in (RunView("here", Health("waiting", "")), view_of(2), view_of(3), view_of(1, store="bb")):
@@ -37,6 +38,7 @@ def test_a_restart_continues_its_run_and_another_run_gets_its_own_folder(tmp_pat
     }
 
 
+@pytest.mark.long
 def test_a_failure_is_reported_and_its_points_are_written_later(tmp_path):
     (tmp_path / "demo-aa").touch()
     warnings = Queue()
@@ -52,6 +54,7 @@ def test_an_unwritable_folder_is_refused_at_once(tmp_path):
         TensorBoardSink(tmp_path / "file" / "board")
 
 
+@pytest.mark.long
 def test_a_folder_has_the_name_of_its_run_unless_it_was_begun_under_another(tmp_path):
     for view in (view_of(1), replace(view_of(2), name="first"), replace(view_of(1, store="bb"), name="second")):
         SinkWriter(TensorBoardSink(tmp_path), lambda view=view: view, print).close()

@@ -51,6 +51,7 @@ def test_few_losses_are_all_kept_and_many_evenly_with_both_ends(num_losses: int)
     assert len(gaps) == 1, "evenly"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size", [1, 7, 100_000])
 def test_curve_is_independent_of_batching(size: int) -> None:
     reports = [report(number + 1, 5.0 - number / 1e4, number) for number in range(20_000)]

@@ -28,6 +28,7 @@ def test_missing_matplotlib_error_names_the_remedy(
     ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("command", "expected"),
     [
@@ -39,7 +40,6 @@ def test_missing_matplotlib_error_names_the_remedy(
 def test_plot_is_labelled(
     command: list[str], expected: set[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    pytest.importorskip("matplotlib")
     path = tmp_path / "figure.svg"
     assert run([*command, "--plot", str(path)]) == 0
     texts = {element.text.strip() for element in ET.parse(path).iter() if element.text and element.text.strip()}
@@ -47,8 +47,8 @@ def test_plot_is_labelled(
     assert capsys.readouterr().out
 
 
+@pytest.mark.long
 def test_a_png_is_a_png(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    pytest.importorskip("matplotlib")
     path = tmp_path / "figure.png"
     assert run(["plan", "--json", "--plot", str(path)]) == 0
     assert path.read_bytes()[:8] == b"\x89PNG\r\n\x1a\n"

@@ -74,6 +74,7 @@ def test_payloads_are_added_in_order_with_bounded_prefetch(seed: int, context: A
     assert harness.ended == [None]
 
 
+@pytest.mark.long
 def test_many_cached_payloads_need_no_recursion(context: Any) -> None:
     harness = PrefetchHarness(context, 3000, tuple(range(3000)))
     assert len(harness.accumulator.added) == 3000

@@ -136,6 +136,7 @@ def test_adding_the_update_reproduces_the_parameters_exactly() -> None:
     assert new.parameters_digest == digest_of(learners.astype("<f4").tobytes())
 
 
+@pytest.mark.long
 def test_steps_too_small_for_the_parameters_precision_are_not_lost() -> None:
     sync = EXACT.model_copy(update={"outer_learning_rate": 1.0, "outer_momentum": 0.0})
     state = FragmentState(np.full(4, 1.0, np.float32))

@@ -155,6 +155,7 @@ def history() -> FragmentHistory:
     return history_of(6)
 
 
+@pytest.mark.long
 @given(
     num_versions=st.integers(0, 9), checkpoint=st.integers(0, 9), crashes=st.lists(st.integers(0, 12), max_size=5),
     page=st.integers(1, 4), is_held_kept=st.booleans(),

@@ -24,6 +24,8 @@ from isles.proto.messages import (
 )
 from isles.proto.run_record import Budget, SyncSettings
 
+pytestmark = pytest.mark.long
+
 NUM_LEARNERS = 4
 BLOBS = events.NewBlobs(
     parameters_digest="1" * 64, optimizer_digest="3" * 64, update=BlobRef(digest="2" * 64, size_bytes=10)

@@ -62,6 +62,7 @@ def test_a_zero_vector_has_an_empty_sketch() -> None:
     assert sketch(np.full(LONG, 3e38, np.float32) * np.float32(-1)) in (b"", sketch(np.full(LONG, -3e38, np.float32)))
 
 
+@pytest.mark.long
 @given(st.integers(PEERS_MIN, 9), st.floats(0.0, 1.0), st.integers(0, 8))
 def test_slightly_correlated_deltas_are_not_opposed(num: int, agreement: float, seed: int) -> None:
     deltas = {name: delta * np.float32(seed + 1) for name, delta in learners(num, 5000, agreement).items()}

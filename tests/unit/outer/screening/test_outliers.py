@@ -97,6 +97,7 @@ def test_many_step_counts_need_few_medians(monkeypatch: pytest.MonkeyPatch) -> N
     assert num_medians < 10
 
 
+@pytest.mark.long
 @given(st.lists(st.floats(1e-6, 1e6), min_size=1, max_size=12))
 def test_a_lone_learner_is_never_rejected(norms: list[float]) -> None:
     past = NO_HISTORY
@@ -138,6 +139,7 @@ def test_the_first_contribution_after_a_long_absence_is_not_rejected(steps: int)
         assert not decision.clips
 
 
+@pytest.mark.long
 @given(st.floats(1 / 30, 30))
 def test_slow_and_fast_learners_pass(speed: float) -> None:
     fast = candidate("fast", tokens=max(1, round(100 * speed)), seconds=1.0)
@@ -158,6 +160,7 @@ def test_a_common_change_of_norm_is_accepted_in_small_rounds(num_together: int) 
     assert {stats.norm for stats in past.habits} == {1.0}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("slowdown", [1e-4, 1e4])
 def test_a_common_change_of_speed_is_accepted(slowdown: float) -> None:
     past = stats_after([honest()] * 1000)
@@ -247,6 +250,7 @@ def test_the_weight_of_one_learner_is_bounded(weight: float) -> None:
     assert decision.rate_factor == DEFAULT_LIMITS.weight_factor
 
 
+@pytest.mark.long
 @given(st.lists(st.integers(0, COUNT_MAX), min_size=1, max_size=30), st.floats(0.1, 1e6))
 def test_merged_tokens_are_bounded_by_elapsed_time(reported: list[int], seconds: float) -> None:
     past = stats_after([honest()])

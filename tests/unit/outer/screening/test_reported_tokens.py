@@ -109,6 +109,7 @@ clock_jumps = st.one_of(
 """Clock jump as a function of an outage's length, including jumps that nearly cancel the outage."""
 
 
+@pytest.mark.long
 @given(
     st.lists(st.floats(RATE / 5, RATE * 5), min_size=1, max_size=5),
     st.lists(st.tuples(outages, clock_jumps, st.integers(0, 31), st.integers(0, 9)), min_size=1, max_size=12),
@@ -129,6 +130,7 @@ def test_a_clock_jump_during_an_outage_rejects_no_honest_work(
         assert simulation.merge([simulation.submit(learner) for learner in together]) == []
 
 
+@pytest.mark.long
 @given(st.lists(st.tuples(outages, st.integers(0, 3), st.integers(0, 63)), min_size=1, max_size=12))
 def test_learner_churn_rejects_no_honest_work(
     schedule: list[tuple[float, int, int]],

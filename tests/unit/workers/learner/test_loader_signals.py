@@ -33,6 +33,7 @@ def blocked_signals():
     return signal.pthread_sigmask(signal.SIG_BLOCK, ()) & set(STOP_SIGNALS)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("number", STOP_SIGNALS)
 @needs_linux
 def test_a_worker_survives_a_handled_signal_but_obeys_its_parent(number):

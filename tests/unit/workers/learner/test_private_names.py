@@ -18,6 +18,7 @@ from isles import Learner
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", sorted(private_names.GLOBALS.keys() - private_names.FALLBACKS.keys()))
 def test_the_libraries_have_each_name_that_has_no_fallback(name):
     import_bitsandbytes()

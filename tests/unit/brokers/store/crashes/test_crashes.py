@@ -266,6 +266,7 @@ def frees_data(operation: Operation) -> bool:
     return False
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mutate", MUTATIONS, ids=lambda mutate: mutate.__name__)
 def test_each_mutation_violates_the_invariant(
     mutate: Callable[[pytest.MonkeyPatch], None],

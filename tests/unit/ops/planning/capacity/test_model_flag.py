@@ -7,7 +7,7 @@ import pytest
 from isles.ops.cli.main import run
 from isles.proto.run_record import SyncSettings
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 WIDTH, INNER, LAYERS, VOCABULARY = 5120, 14336, 40, 131072
 CONFIG = {
@@ -82,7 +82,6 @@ def test_measured_rates_decide_the_cores(plan, codec):
     assert found["needs"]["learner_cores"] == pytest.approx(rates["learner"] * 0.002 / 0.024, abs=1e-3)
 
 
-@pytest.mark.long
 def test_a_hub_model_is_planned_without_its_weights(plan, tmp_path, monkeypatch):
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
     assert plan("--model", "openai-community/gpt2")["settings"]["parameters"] == 124_439_808

@@ -44,6 +44,7 @@ def test_same_seed_gives_the_same_results(capsys: pytest.CaptureFixture[str]) ->
     assert outputs[0] == outputs[1] != outputs[2]
 
 
+@pytest.mark.long
 def test_rounds_are_shown_on_request(capsys: pytest.CaptureFixture[str]) -> None:
     _, printed = simulated(capsys, *SMALL, "--rounds", "--system", "decoupled", "--json")
     assert all({"participation", "rounds_per_hour", "merge_seconds", "lost", "merging"} <= one.keys()
@@ -77,6 +78,7 @@ def test_published_values_are_shown_for_comparison(capsys: pytest.CaptureFixture
     assert "3 figures differ by" in printed
 
 
+@pytest.mark.long
 def test_a_small_fleet_is_also_simulated_event_by_event(capsys: pytest.CaptureFixture[str]) -> None:
     flags = ("--chips", "1k", "--learners", "2", "--days", "0.1", "--chip-failure-years", "0.002", "--json")
     slow, fast = (json.loads(simulated(capsys, *flags, *more)[1]) for more in (("--events",), ()))

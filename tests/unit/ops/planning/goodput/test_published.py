@@ -34,6 +34,7 @@ def test_published_table_is_reproduced_within_two_points_mean_and_five_max(
     assert max(found) <= 5.0
 
 
+@pytest.mark.long
 def test_more_learners_are_better_and_more_chips_worse(table: list[Outcome]) -> None:
     decoupled = {(one.learners, one.chips): one.goodput for one in table if one.system == "decoupled"}
     for chips in CHIPS:

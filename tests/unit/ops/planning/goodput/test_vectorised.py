@@ -50,6 +50,7 @@ def test_goodput_and_uptime_are_the_same_to_the_last_digits(system: System, give
     assert 0 < by_events.goodput <= by_events.uptime + 1e-9
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "given",
     [
@@ -72,6 +73,7 @@ def test_round_statistics_match_the_event_simulation(given: dict[str, object]) -
     assert fast.rounds.merge_seconds == pytest.approx(by_events.rounds.merge_seconds, rel=0.12, abs=0.15)
 
 
+@pytest.mark.long
 def test_lost_work_matches_the_event_simulation() -> None:
     given = {"chips": 8, "chip_failure_years": 1e5, "learner_failure_days": 0.003, "learner_outage_seconds": 60}
     by_events, fast = both("decoupled", **given, checkpoint_seconds=8, days=0.2)

@@ -97,6 +97,7 @@ def test_run_pauses_only_while_every_group_does() -> None:
 intervals = st.lists(st.tuples(st.floats(0, 900), st.floats(0.1, 80)), max_size=12)
 
 
+@pytest.mark.long
 @given(intervals, st.lists(st.floats(0, 1000), min_size=1, max_size=20))
 def test_clock_excludes_pauses_and_is_invertible(given_pauses: list[tuple[float, float]], times: list[float]) -> None:
     starts = np.array([one[0] for one in given_pauses])

@@ -13,6 +13,8 @@ from isles.ops.planning.goodput.vectorised_rounds import update_averages
 from isles.outer.rounds.grace_window import updated
 from isles.proto.messages import Averages
 
+pytestmark = pytest.mark.long
+
 FLEET = {"chips": 600_000, "learners": 8, "days": 1.0}
 
 

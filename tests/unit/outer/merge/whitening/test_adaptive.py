@@ -88,6 +88,7 @@ def test_a_non_finite_delta_fails_the_step():
         )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rule", ["rda", WHITENED])
 @pytest.mark.parametrize("kind", KINDS)
 def test_both_backends_have_the_same_bits_in_the_recorded_codec(kind, rule):

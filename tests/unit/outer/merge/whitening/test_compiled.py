@@ -15,6 +15,8 @@ from isles.outer.merge.whitening.adaptive import whiten_adaptively
 from isles.proto.codec import parallel
 from tests.support.kernels import KINDS, compiled, draw, matrix_slices
 
+pytestmark = pytest.mark.long
+
 PATTERNS = {
     "rank one": lambda values, other: values[..., :1] * other[..., :1, :],
     "uneven columns": lambda values, other: values * np.exp(3 * other[..., :1, :]),
@@ -69,7 +71,6 @@ SIDES = st.integers(65, 200)
 SHAPES = st.tuples(SIDES, SIDES) | st.tuples(st.integers(1, 3), SIDES, SIDES) | st.tuples(st.integers(1, 70))
 
 
-@pytest.mark.long
 @settings(max_examples=60)
 @given(
     tensors=st.lists(st.tuples(SHAPES, st.sampled_from(VALUES)), min_size=1, max_size=2),

@@ -104,6 +104,7 @@ def test_the_step_uses_the_recorded_rate_and_momentum():
     assert made.state.parameters == pytest.approx(-0.8 * 1.6 * whitened(values).ravel(), abs=1e-3)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 def test_both_backends_have_the_same_bits(kind):
     slices = [TensorSlice("w", 0, 7000, (70, 100)), TensorSlice("b", 7000, 7070, (70,))]

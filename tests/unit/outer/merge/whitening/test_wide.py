@@ -70,11 +70,13 @@ def test_dominant_directions_end_near_the_level_of_noise_at_any_width(shape):
     assert np.linalg.norm(white) == pytest.approx(np.linalg.norm(matrix), rel=1e-3)
 
 
+@pytest.mark.long
 def test_many_dominant_directions_are_bounded_by_the_number_of_tiles():
     matrix = power_law(2048)
     assert peak_over_rms(whitened(matrix)) < 4 < 5.5 < peak_over_rms(whitened(matrix, has_wide_rule=False))
 
 
+@pytest.mark.long
 def test_the_result_is_closer_to_exact_whitening_than_narrow_tiles_are():
     matrix = spiked(2048, 512)
     left, _, right = np.linalg.svd(matrix, full_matrices=False)

@@ -254,6 +254,7 @@ def test_heartbeats_continue_during_bulk_traffic(harness: Harness) -> None:
     harness.serve(flood)
 
 
+@pytest.mark.long
 def test_heartbeats_continue_during_an_inner_step(harness: Harness) -> None:
     before, total = harness.count_of(Progress), 0
     while (

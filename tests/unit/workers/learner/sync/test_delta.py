@@ -47,6 +47,7 @@ def reference_theta(rule: ApplyRule, theta: Fraction, theta_w: Fraction, unmerge
     return theta_w - unmerged
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rule", RULES)
 @given(events=EVENTS)
 def test_exact_accounting_keeps_all_unmerged_work(rule: ApplyRule, events: list[tuple[str, Fraction]]) -> None:
@@ -71,6 +72,7 @@ def test_exact_accounting_keeps_all_unmerged_work(rule: ApplyRule, events: list[
         assert pending.contribution(theta).value == unmerged
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rule", RULES)
 @given(events=LOOSE_EVENTS)
 def test_parameters_may_follow_versions_later(rule: ApplyRule, events: list[tuple[str, Fraction]]) -> None:
@@ -145,6 +147,7 @@ def test_an_open_contribution_is_subtracted_once_and_never_after_a_reset() -> No
     assert pending.open is None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("before", RULES)
 @pytest.mark.parametrize("after", RULES)
 @given(numbers=st.lists(EXACT, min_size=5, max_size=5))

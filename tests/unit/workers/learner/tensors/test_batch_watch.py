@@ -60,6 +60,7 @@ def test_a_copy_of_a_watched_model_runs_without_isles():
     assert torch.equal(copy.deepcopy(model)(batch), model(batch))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_wrapper_watched", [True, False])
 def test_a_compiled_model_is_not_compiled_again(is_wrapper_watched):
     torch.compiler.reset()

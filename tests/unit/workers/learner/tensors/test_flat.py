@@ -225,6 +225,7 @@ def test_mixed_dtypes_are_gathered_into_one_buffer(dtypes: tuple[torch.dtype, ..
 RULES: list[ApplyRule] = ["rebase", "overwrite", "blend", "hybrid"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rule", RULES)
 @pytest.mark.parametrize("dtype", [*LOW_PRECISION, torch.float32, torch.float64])
 def test_no_rule_loses_work_to_rounding(dtype: torch.dtype, rule: ApplyRule) -> None:

@@ -24,6 +24,7 @@ LAYOUTS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("empty", ["", " \n", None, float("nan")])
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_rows_with_an_empty_field_are_counted_once_and_named(write, load, layout, empty):

@@ -36,6 +36,7 @@ def topics(examples):
     return [int(re.search(rb"topic(\d+)x", bytes(ids.tolist()))[1]) for ids, _ in examples]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ROWS)
 @pytest.mark.parametrize(("num_topics", "num_validated"), [(40, 6), (6, 3)])
 def test_a_topic_is_either_trained_or_validated(write, load, kind, num_topics, num_validated):
@@ -51,6 +52,7 @@ def test_groups_span_sources(write, load):
     assert set(topics(data.train)).isdisjoint(topics(data.validation))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["answers", "turns", "turns after a long opening"])
 def test_the_common_system_prompt_and_the_order_move_no_row(write, load, kind):
     plain = load(write("a.jsonl", rows(kind, 40, 2)))

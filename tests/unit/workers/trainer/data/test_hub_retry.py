@@ -218,6 +218,7 @@ def xet(hub, monkeypatch, tmp_path):
     hub.storage_status = 503
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("load", [dataset, model])
 @pytest.mark.parametrize("status", [503, 403])
 def test_a_failure_of_xet_storage_is_an_outage(hub, xet, load, status):

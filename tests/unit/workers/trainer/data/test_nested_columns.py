@@ -20,6 +20,7 @@ def read(name, **settings):
     return load_text(DataSettings(data=name, **settings), None, 99)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["a.jsonl", "a.json", "a.parquet", "a.csv", "flat.csv", "a.xlsx"])
 def test_every_format_gives_the_examples_of_plain_columns(write, name):
     write("a.jsonl", PAIRS)

@@ -93,6 +93,7 @@ def fail_after(monkeypatch, count, error):
     monkeypatch.setattr("isles.workers.trainer.data.storage.store.sync_descriptor", lambda _: None)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("version", [1, 2])
 @pytest.mark.parametrize(("has_tokenizer", "batch_chars"), [(False, 1), (True, 1), (True, 1 << 20)])
 def test_any_batch_size_gives_the_recorded_result(
@@ -159,6 +160,7 @@ def test_after_a_kill_only_the_records_since_the_checkpoint_are_tokenised(write,
     assert resumed == outcome(load("a.jsonl"))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("damaged", [CHECKPOINT_NAME, "train.data", "train.offsets", None])
 def test_a_full_disk_keeps_the_checkpoint_and_a_damaged_one_is_not_used(corpus, load, monkeypatch, capsys, damaged):
     expected = outcome(load(**corpus))

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.long
+
 FOLDER = Path(find_spec("trl").origin).parent / "chat_templates"
 TEMPLATES = sorted(path for path in FOLDER.glob("*.jinja") if not path.stem.endswith("_training"))
 
@@ -129,7 +131,6 @@ def test_the_catalogue_is_found():
     assert len(TEMPLATES) > 100
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("path", TEMPLATES, ids=lambda path: path.stem)
 def test_replies_are_trained_as_generated_up_to_a_stop_token(path, tokenizer, write, load):
     tokenizer.chat_template = path.read_text(encoding="utf-8")

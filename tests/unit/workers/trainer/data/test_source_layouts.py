@@ -97,6 +97,7 @@ def test_a_column_is_not_guessed(name, content, write, load):
         load(write(name, content))
 
 
+@pytest.mark.long
 @both_ways
 def test_a_copy_of_the_training_data_is_a_poor_validation_set(streaming, write, load):
     rows = [{"prompt": f"{number:03}?", "completion": "yes"} for number in range(200)]

@@ -36,6 +36,7 @@ def overlaps(data):
     return [warning.split()[0] for warning in data.warnings if "also trained on" in warning]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("layout", ROWS)
 def test_the_copies_of_a_row_stay_together_and_none_is_lost(write, load, layout):
     numbers = shuffled([*range(100)] * 3)
@@ -47,6 +48,7 @@ def test_the_copies_of_a_row_stay_together_and_none_is_lost(write, load, layout)
     assert data.warnings == ()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("layout", ROWS)
 def test_other_rows_and_their_order_do_not_change_a_rows_side(write, load, layout):
     def held_out(name, numbers):
@@ -112,6 +114,7 @@ def test_a_stored_run_keeps_the_rows_that_0_6_0_held_out_and_is_warned(write, lo
     assert overlaps(data) == ["100%"]
 
 
+@pytest.mark.long
 def test_a_row_that_fills_the_data_is_trained_on(write, load):
     data = load(write("a.jsonl", rows([3] * 500 + [*range(100)])))
     assert crates(data.train).count(3) == 501
@@ -138,6 +141,7 @@ def test_equal_records_of_a_custom_task_stay_together(write):
     assert set(map(repr, data.train)).isdisjoint(map(repr, data.validation))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("layout", ["messages", "text"])
 def test_one_source_does_not_train_on_what_another_holds_out(write, load, layout):
     names = f"{write('a.jsonl', rows(range(200), layout))}\n{write('b.jsonl', rows(shuffled(range(150)), layout))}"

@@ -50,6 +50,7 @@ SOURCES = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", SOURCES)
 @pytest.mark.parametrize("is_supplied", [False, True])
 def test_each_kind_has_its_share(load, write, monkeypatch, name, is_supplied):

@@ -25,6 +25,8 @@ from isles.workers.trainer.data.streaming.stores import File, WebStore
 from isles.workers.trainer.data.text import decode_example
 from support.data_server import COMMIT, DATASET, DataServer
 
+pytestmark = pytest.mark.long
+
 COUNT = 1500
 SECRET = "X-Amz-Signature=5ecre7"
 
@@ -447,7 +449,6 @@ def test_a_gs_object_is_read_with_the_variables_of_its_client(stream, write, ser
     assert_read_once(stream("gs://files/a.jsonl"))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("suffix", ["jsonl", "jsonl.gz"])
 def test_a_small_file_takes_one_request(stream, write, server, suffix):
     for number in range(100):

@@ -99,6 +99,7 @@ READ = {
 }
 
 
+@pytest.mark.long
 @both_ways
 @pytest.mark.parametrize("tool", READ)
 def test_exactly_the_tokens_are_read(tool, streaming, read):
@@ -142,6 +143,7 @@ TYPES = ["uint16", "uint32", "int64"]
 VOCABULARIES = {"dna": IDS % 4, "bytes": IDS % 256, "gpt2": IDS, "gemma": IDS * 5}
 
 
+@pytest.mark.long
 @both_ways
 @pytest.mark.parametrize(
     ("vocabulary", "stored"), [(name, stored) for name in VOCABULARIES for stored in TYPES[name == "gemma" :]]

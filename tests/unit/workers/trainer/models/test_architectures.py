@@ -14,7 +14,7 @@ from isles.workers.trainer.training.memory_estimate import MemoryEstimator, Step
 from isles.workers.trainer.training.step import InnerStep
 from support.architecture_sweep import REFUSED, TRAINED, load, make_task, next_token_loss, own_loss
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 KINDS = ["gemma3", "gpt2", "gpt_oss", "llama4_text", "falcon_h1", "granitemoehybrid:dense"]
 """Multimodal and tied; Conv1D layers; stacked experts; experts and a router with their own code; a Mamba hybrid;
@@ -80,13 +80,11 @@ def is_router(model, path):
     return any(re.search("Router|TopKGating|MoEV1Gate", name) for name in names)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 def test_each_kind_of_architecture_trains_with_lora(kind, tmp_path):
     check(kind, "lora-bf16", tmp_path)
 
 
-@pytest.mark.long
 def test_an_adapter_that_would_load_only_in_part_is_merged(tmp_path):
     task, _, _ = check("laguna", "lora", tmp_path)
     assert (tmp_path / "merged-False/adapter/adapter_model.safetensors").is_file()
@@ -125,7 +123,6 @@ def test_an_adapter_on_other_layers_of_that_model_stays_an_adapter(tmp_path):
     assert "merged" not in " ".join(task.inspect(model))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("kind", ["prophetnet", "git"], ids=["embedding returns a tuple", "head shares its name"])
 def test_an_unusual_layer_does_not_hide_the_reason_for_a_refusal(kind, tmp_path):
     with pytest.raises(UsageError, match=REFUSED[kind]):

@@ -22,6 +22,7 @@ def failing(tiny_model, chat_file):
     return make
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("error", ERRORS, ids=repr)
 def test_an_unexpected_error_is_raised_as_it_is(failing, error):
     task, model = failing(error)

@@ -6,6 +6,8 @@ import transformers
 
 from isles.workers.trainer.models.quantisation import loading_options
 
+pytestmark = pytest.mark.long
+
 BLOCK_SIZE = 64
 
 

@@ -67,6 +67,7 @@ def unusual_model():
     return model
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("rank", "size"), [(0, 1), (1, 2), (2, 3), (7, 8)])
 def test_values_do_not_depend_on_the_number_of_ranks(rank, size):
     assert_builds_alike(unusual_model, rank, size)

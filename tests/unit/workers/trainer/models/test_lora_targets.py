@@ -12,7 +12,7 @@ from isles.workers.trainer.tasks.discovery import load_task
 from isles.workers.trainer.training.memory_estimate import MemoryEstimator, StepShape
 from support.architectures import byte_tokenizer, tiny_architecture
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 IDS = torch.arange(40, 60).view(2, 10)
 BATCH = {"input_ids": IDS, "labels": IDS, "attention_mask": torch.ones_like(IDS)}
 
@@ -108,7 +108,6 @@ def test_an_update_below_the_resolution_of_bf16_weights_still_acts(task_of, kind
     assert 0 < output.abs().max() < 0.01
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("config", "millions"),
     [

@@ -129,6 +129,7 @@ def test_an_adapter_whose_base_never_stops_gets_a_warning(base, tmp_path):
     assert "its adapter will not stop" in load_task("hf", own).data_warnings[-1]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_in_template", [True, False])
 def test_a_private_site_s_own_untrained_token_trains_or_is_named(base, tmp_path, is_in_template):
     own = base()
@@ -140,6 +141,7 @@ def test_a_private_site_s_own_untrained_token_trains_or_is_named(base, tmp_path,
     assert ("<call>. Their embedding rows train" if is_in_template else "<call>, whose rows this run does not") in notes
 
 
+@pytest.mark.long
 def test_an_untrained_token_that_stops_the_base_model_is_learnt(base, tmp_path):
     own = base(eos_token_id=[EOS, OVER], initializer_range=0.1)
     task = load_task("hf", own | {"lora_rank": 4, "learning_rate": 0.02})
@@ -149,6 +151,7 @@ def test_an_untrained_token_that_stops_the_base_model_is_learnt(base, tmp_path):
     assert reply(tmp_path / "out") == "ok<|over|>"
 
 
+@pytest.mark.long
 def test_a_full_result_stops_at_the_end_of_the_turn(base, tmp_path):
     own = base()
     (tmp_path / "base" / "generation_config.json").write_text('{"eos_token_id": 2, "top_p": 0.5}')  # strictly invalid
@@ -165,6 +168,7 @@ def test_fully_trained_embeddings_need_no_rows(base):
     assert "Their embedding rows train too" in notes
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_private", [False, True])
 def test_a_chat_template_file_is_compared_by_content_and_saved(base, tmp_path, is_private):
     own, (first, copy, other) = base(template=None), (tmp_path / f"{name}.jinja" for name in "abc")
@@ -222,6 +226,7 @@ def test_a_multimodal_result_replaces_the_published_folder(base, tmp_path, rank,
     assert transformers.AutoTokenizer.from_pretrained(out).chat_template == TEMPLATE
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "changes", "reason"),
     [

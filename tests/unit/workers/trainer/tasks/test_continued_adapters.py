@@ -17,7 +17,7 @@ from isles.workers.trainer.tasks.model_card import model_card
 from isles.workers.trainer.training.run_task import make_task, shared_task_settings
 from support.architectures import auto_class, byte_tokenizer, tiny_architecture
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 IDS = torch.arange(40, 104).view(2, 32)
 ATTENTION = {"target_modules": ["q_proj", "v_proj"]}
 
@@ -112,7 +112,6 @@ def test_an_adapter_of_isles_trains_further_with_its_template(tiny_model, chat_f
     assert transformers.AutoTokenizer.from_pretrained(tmp_path / "merged").chat_template == template
 
 
-@pytest.mark.long
 def test_adapters_on_a_vision_tower_are_kept_but_not_trained(tiny_model, chat_file, tmp_path):
     tiny_architecture("gemma3").save_pretrained(base := tmp_path / "base")
     byte_tokenizer([]).save_pretrained(base)
@@ -189,7 +188,6 @@ def test_flags_must_agree_with_the_adapter(tiny_model, chat_file):
         task_of(base, chat_file(), base_model=str(base))
 
 
-@pytest.mark.long
 def test_other_kinds_of_adapter_are_refused_by_name(tiny_model, chat_file):
     adapter = peft_adapter(tiny_model(), **ATTENTION)
     plain = (adapter / "adapter_config.json").read_text()

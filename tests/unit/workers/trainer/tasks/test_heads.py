@@ -54,6 +54,7 @@ def test_a_head_fits_by_name_or_by_number(own, labels, classes, warning):
     assert [warning in text for text in warnings] == ([True] if warning else [])
 
 
+@pytest.mark.long
 def test_an_adapter_without_names_keeps_a_head_of_another_size_than_its_bases(tmp_path):
     base = save_classifier(tmp_path / "base")
     model = CLASSIFIER.from_pretrained(base, num_labels=3, ignore_mismatched_sizes=True)
@@ -66,6 +67,7 @@ def test_an_adapter_without_names_keeps_a_head_of_another_size_than_its_bases(tm
         assert "head" not in " ".join(task.data_warnings).replace(str(tmp_path), "")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rank", [0, 2])
 def test_a_reranker_trains_and_exports_its_single_score(tmp_path, rank):
     base = save_classifier(tmp_path / "base", labels=("LABEL_0",), initializer_range=0.2)
@@ -112,6 +114,7 @@ def test_a_start_stops_if_adapting_changed_a_loaded_tensor(tmp_path, monkeypatch
         own_task("SequenceClassification", save_classifier(tmp_path / "base")).build_model(1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("head", "kind"), [("Seq2SeqLM", "t5"), ("Seq2SeqLM", "bart"), ("MaskedLM", "bert")])
 def test_a_stored_run_on_zeroed_embeddings_is_refused(tmp_path, head, kind):
     base = publish(tmp_path, head, kind, True).folder
@@ -125,6 +128,7 @@ def test_an_undamaged_stored_run_trains_the_same_tensors(tmp_path):
     assert own_task("MaskedLM", base, model_version=2).build_model(1).active_peft_config.modules_to_save == ["cls"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("head", ["QuestionAnswering", "MaskedLM"])
 def test_a_head_that_the_checkpoint_lacks_is_in_the_adapter(tmp_path, head):
     task = own_task(head, save_classifier(tmp_path / "base", tie_word_embeddings=False))

@@ -51,6 +51,7 @@ def frozen_digests(model):
     return {spec.name: spec.values_digest for spec in describe(model).specs if spec.role == "frozen"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("stored", "name"), [(torch.bfloat16, "bf16"), (torch.float16, "fp16"), (torch.float32, None)])
 def test_a_new_lora_run_records_the_type_of_its_checkpoint(tiny_model, chat_file, stored, name):
     folder = tiny_model(dtype=stored)
@@ -60,6 +61,7 @@ def test_a_new_lora_run_records_the_type_of_its_checkpoint(tiny_model, chat_file
     assert "dtype" not in shared_task_settings(task_of(folder, chat_file(), lora_rank=0))
 
 
+@pytest.mark.long
 def test_a_run_that_recorded_no_type_stays_fp32(tiny_model, chat_file):
     own = {"model": str(tiny_model(dtype=torch.bfloat16)), "data": str(chat_file())}
     record = record_of(task_of(*own.values()), without={"dtype"})
@@ -99,6 +101,7 @@ def test_a_4bit_run_has_its_loss_in_plain_peft_and_when_merged(tiny_model, chat_
     assert task.sample(model, "Where?", 2, temperature=0, seed=0).startswith("\n")
 
 
+@pytest.mark.long
 def test_4bit_weights_are_identified_by_their_source(tiny_model, chat_file):
     task = task_of(tiny_model(**WIDE), chat_file(), load_in_4bit=True)
     model = task.build_model(1)
@@ -136,6 +139,7 @@ def test_another_kind_of_quantisation_is_refused(tiny_model, chat_file):
         task_of(tiny_model(quantization_config={"quant_method": "gptq", "bits": 4}), chat_file())
 
 
+@pytest.mark.long
 def test_8bit_state_has_its_estimated_size_and_resumes_exactly(tiny_model, chat_file):
     task = task_of(tiny_model(**WIDE), chat_file(), lora_rank=0, optimizer="adamw_8bit")
     model, resumed = task.build_model(1), task.build_model(1)
@@ -151,6 +155,7 @@ def test_8bit_state_has_its_estimated_size_and_resumes_exactly(tiny_model, chat_
     torch.testing.assert_close(resumed.state_dict(), model.state_dict(), rtol=0, atol=0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("is_tied", "saved"), [(False, "lm_head"), (True, "lm_head"), (True, "embed_tokens, norm")])
 def test_the_lora_options_reach_the_adapter_and_the_merged_model(tiny_model, chat_file, tmp_path, is_tied, saved):
     options = {"lora_alpha": 3, "lora_dropout": 0.1, "lora_target_modules": "q_proj,v_proj"}

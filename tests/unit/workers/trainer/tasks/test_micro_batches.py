@@ -17,7 +17,7 @@ from isles.workers.trainer.training.memory_plan import MemoryPlan
 from isles.workers.trainer.training.step import InnerStep
 from isles.workers.trainer.training.tensor_memory import TensorMemory
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 FAMILIES = {
     "llama": ({}, Abilities()),
@@ -187,7 +187,6 @@ def test_the_other_built_in_tasks_split_too(tiny_model, chat_file, image_folder,
     assert_same_step(step_gradient(task, model, batch, micro_batch_size=2), step_gradient(task, model, batch))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("kind", ["llama", "gpt2", "mixtral"])
 @pytest.mark.parametrize("checkpointing", [False, True])
 def test_16_bit_weights_compute_as_their_fp32_copy(tiny_model, chat_file, small_chunks, kind, checkpointing):

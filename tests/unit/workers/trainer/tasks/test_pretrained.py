@@ -56,6 +56,7 @@ def hub(tiny_model, tmp_path, monkeypatch):
     return asked
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["llama", "gpt2", "mixtral"])
 @pytest.mark.parametrize(("rank", "merge"), [(0, False), (4, False), (4, True)])
 def test_a_saved_model_has_the_same_loss_in_transformers(tiny_model, chat_file, tmp_path, kind, rank, merge):
@@ -71,6 +72,7 @@ def test_a_saved_model_has_the_same_loss_in_transformers(tiny_model, chat_file, 
     assert AutoTokenizer.from_pretrained(tmp_path / "out").chat_template
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rank", [0, 4])
 def test_an_image_classifier_gets_a_head_for_the_classes_of_the_data(tiny_model, image_folder, tmp_path, rank):
     from transformers import AutoModelForImageClassification
@@ -87,6 +89,7 @@ def test_an_image_classifier_gets_a_head_for_the_classes_of_the_data(tiny_model,
     assert task.validation_metrics(loaded) == pytest.approx(metrics, abs=1e-5)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("version", "place"), [(2, "out"), (3, "out/adapter")])
 def test_an_image_adapter_loads_with_its_base_config(tiny_model, image_folder, tmp_path, version, place):
     from transformers import AutoConfig, AutoModelForImageClassification
@@ -132,6 +135,7 @@ def test_a_private_sites_error_names_the_flags_that_it_inherited(tiny_model, tmp
     assert make_task(record, "gpt", own | {"layout": "auto"}).data.counts["num_examples"] == 2
 
 
+@pytest.mark.long
 def test_accumulation_and_checkpointing_give_the_step_of_one_large_batch(tiny_model, chat_file):
     folder, data = tiny_model(), chat_file()
     large, (whole,) = trained(task_of(folder, data, batch_size=8), 1, sgd)
@@ -142,6 +146,7 @@ def test_accumulation_and_checkpointing_give_the_step_of_one_large_batch(tiny_mo
     torch.testing.assert_close(small.state_dict(), large.state_dict())
 
 
+@pytest.mark.long
 def test_padding_counts_neither_as_tokens_nor_in_the_loss(tiny_model, chat_file):
     folder, data, held_out = tiny_model(), chat_file(), str(chat_file(range(7), "held-out.jsonl"))
     task, single = (task_of(folder, data, eval_data=held_out, batch_size=size) for size in (4, 1))
@@ -150,6 +155,7 @@ def test_padding_counts_neither_as_tokens_nor_in_the_loss(tiny_model, chat_file)
     assert task.validation_loss(model.eval()) == pytest.approx(single.validation_loss(model), abs=1e-5)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("precision", ["bf16", "fp16"])
 def test_mixed_precision_keeps_fp32_parameters_and_skips_no_batch(tiny_model, chat_file, precision):
     task = task_of(tiny_model(), chat_file())

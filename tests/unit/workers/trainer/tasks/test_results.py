@@ -61,6 +61,7 @@ def test_a_weight_too_large_for_fp16_is_refused():
         round_stochastically(torch.tensor([1e5]), torch.float16, "head")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "dtype", "settings"),
     [
@@ -105,6 +106,7 @@ def test_merging_an_adapter_on_a_tied_head_leaves_the_embeddings(tiny_model, cha
     torch.testing.assert_close(transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "out")(IDS).logits, logits)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("settings", [{"lora_modules_to_save": "lm_head,embed_tokens,norm"}, {"model_version": 1}])
 def test_a_sample_is_computed_in_fp32_on_a_16_bit_base(tiny_model, chat_file, settings):
     task = task_of(tiny_model(dtype=torch.bfloat16), chat_file(), lora_rank=4, **settings)
@@ -142,6 +144,7 @@ def test_a_card_states_no_loss_for_rounded_weights():
     assert "1.2345" not in model_card(record, 10, 1.2345, is_adapter=False, is_rounded=True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("rank", "merge"), [(0, False), (4, False), (4, True)])
 def test_a_result_has_the_files_of_a_base_from_transformers_4(tiny_model, chat_file, tmp_path, rank, merge):
     base, out = tiny_model(dtype=torch.bfloat16), tmp_path / "out"

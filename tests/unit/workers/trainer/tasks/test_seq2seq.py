@@ -25,6 +25,8 @@ from isles.workers.trainer.training.step import InnerStep
 from support.architectures import byte_tokenizer, tiny_fields
 from support.text_classifiers import save_classifier, write_table
 
+pytestmark = pytest.mark.long
+
 AUTO = transformers.AutoModelForSeq2SeqLM
 ROWS = [{"prompt": "Bay " * (1 + 3 * (number // 3)), "completion": "far " * (6 - number)} for number in range(6)]
 TYPES = ("t5", "bart", "longt5", "m2m_100", "marian", "mbart", "mt5", "pegasus", "umt5")
@@ -75,7 +77,6 @@ def outputs(model, folder):
     return logits, torch.nn.functional.cross_entropy(logits, torch.cat([row["labels"][0] for row in rows])).item()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(("kind", "is_tied", "rank"), CASES)
 def test_the_published_model_starts_and_the_trained_one_loads(tmp_path, kind, is_tied, rank):
     base = save_model(tmp_path / "base", kind, is_tied)

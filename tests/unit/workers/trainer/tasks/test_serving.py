@@ -19,7 +19,7 @@ from isles.workers.trainer.tasks.model_card import model_card
 from isles.workers.trainer.tasks.sharing import adopt
 from isles.workers.trainer.training.run_task import shared_task_settings
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 TURNS = "{% for turn in messages %}{{ turn.role }}: {{ turn.content }}</s>{% endfor %}"
 TURNS += "{% if add_generation_prompt %}assistant: {% endif %}"
 WITH_DEFAULT = "{% if messages[0].role != 'system' %}system: Be the clerk.</s>{% endif %}" + TURNS

@@ -15,6 +15,8 @@ from isles.workers.trainer.training.measurement import measure
 from isles.workers.trainer.training.step import InnerStep
 from support.model_sweep import built_in_task, publish
 
+pytestmark = pytest.mark.long
+
 WORDS = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "we", "need", "lamps", "say", "in", "english", ":"]
 TEXT_KINDS = [("CausalLM", "llama"), ("Seq2SeqLM", "t5"), ("SequenceClassification", "bert")]
 

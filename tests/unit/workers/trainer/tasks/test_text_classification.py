@@ -9,7 +9,6 @@ import datasets
 import pytest
 import torch
 import transformers
-from sklearn.metrics import f1_score
 
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.run_record import TEXT_CLASSIFICATION, Budget, SyncSettings
@@ -40,8 +39,11 @@ def encoder(tmp_path, tiny_model):
     return str(tmp_path / "bert")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("is_decoder", "rank"), [(False, 4), (False, 0), (True, 4)])
 def test_the_pipeline_loads_what_was_trained(encoder, tiny_model, tmp_path, is_decoder, rank):
+    from sklearn.metrics import f1_score
+
     source = {"model": str(tiny_model()), "layout": "classification"} if is_decoder else {"model": encoder}
     task = load_task("hf", source | {"data": write_table(tmp_path / "a.csv"), "lora_rank": rank, "learning_rate": 0.01})
     model = task.build_model(1).train()
@@ -69,6 +71,7 @@ def test_the_pipeline_loads_what_was_trained(encoder, tiny_model, tmp_path, is_d
     assert f1_score(labels, [row[0]["label"] for row in scores], average="macro") == pytest.approx(metrics["macro_f1"])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rank", [0, 4])
 @pytest.mark.parametrize(
     ("own", "is_kept"), [(("no", "yes"), False), (("x", "y", "z"), False), (("tool", "x", "colour", "animal"), True)]
@@ -84,6 +87,7 @@ def test_a_head_is_kept_only_if_it_has_the_labels_of_the_data(tmp_path, own, is_
     assert torch.equal(new.bert.pooler.dense.weight, old.bert.pooler.dense.weight)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("trained", "validated", "settings", "expected"),
     [
@@ -199,6 +203,7 @@ def test_ambiguous_data_is_refused(tmp_path, monkeypatch, text, message):
         read(tmp_path, monkeypatch, "a.csv", text)
 
 
+@pytest.mark.long
 def test_a_custom_task_gets_the_readers_lora_and_the_export(encoder, tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(str(Path(__file__).parents[5] / "examples"))
     (path := tmp_path / "a.csv").write_text("text;score\n" + "cat;0.5\nred;2\n" * 20)

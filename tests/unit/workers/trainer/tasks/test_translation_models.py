@@ -19,6 +19,8 @@ from isles.workers.trainer.tasks.discovery import load_task
 from support.architectures import tiny_fields
 from support.data_server import DATASET, DataServer
 
+pytestmark = pytest.mark.long
+
 AUTO = transformers.AutoModelForSeq2SeqLM
 ROWS = [{"prompt": f"we need {number} lamps", "completion": f"wir brauchen {number} lampen"} for number in range(10)]
 LANGUAGES = {"src_lang": "en_XX", "tgt_lang": "de_DE"}

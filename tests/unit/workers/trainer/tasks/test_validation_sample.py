@@ -7,6 +7,8 @@ from isles.workers.trainer.data.mixing.mixture import Selection
 from isles.workers.trainer.tasks.discovery import load_task
 from support.text_classifiers import save_classifier
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize(("version", "accuracy"), [(3, 1.0), (4, pytest.approx(0.5, abs=0.1))])
 def test_alternating_labels_are_both_sampled_except_in_a_stored_run(tmp_path, version, accuracy):
@@ -40,7 +42,6 @@ def test_the_digest_changes_only_with_the_validated_examples(tmp_path, sources):
     assert validated(tmp_path, range(500, 700)) != first
 
 
-@pytest.mark.long
 def test_the_built_in_corpus_has_a_digest(tmp_path):
     assert validated(tmp_path) == validated(tmp_path, width=32) != validated(tmp_path, context=32)
 

@@ -134,6 +134,7 @@ def test_a_missing_compiler_is_reported_before_training(tmp_path, monkeypatch):
         compilation.check_compiler(torch.device("cpu"))
 
 
+@pytest.mark.long
 def test_a_model_that_does_not_compile_names_the_flag(monkeypatch):
     monkeypatch.setattr(compilation, "BACKEND", lambda graph, inputs: graph if len(inputs) == 1 else 1 / 0)
     with pytest.raises(ConfigError, match=r"--torch-compile cannot compile this model: .*division by zero"):

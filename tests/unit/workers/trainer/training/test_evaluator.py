@@ -342,6 +342,7 @@ def train_under(broker, evaluator, cycles_per_poll=1):
     return [report.tokens for report in broker.reports]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("patience", "settings", "epoch", "every", "is_kept"),
     [
@@ -364,6 +365,7 @@ def test_the_search_for_the_best_model_validates_every_stretch(
     assert "validation.behind" not in logger.events()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("epoch", "cycles_per_poll", "num_warnings"), [(0, 10, 1), (5, 1, 0)])
 def test_an_evaluator_says_once_that_it_skips_stretches_with_versions(
     broker, tmp_path, epoch, cycles_per_poll, num_warnings

@@ -245,6 +245,7 @@ def failing_step(task, fits, make_error=CUDA_FULL, **worker):
     return model, InnerStep(task, model, optimizer, WorkerSettings(**worker), None, plans.append), plans
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("make_error", [CUDA_FULL, MIG_FULL], ids=["cuda", "mig"])
 def test_a_step_that_runs_out_of_memory_is_repeated_with_the_same_result(tiny_model, chat_file, make_error):
     task = load_task("hf", {"model": str(tiny_model()), "data": str(chat_file())})

@@ -68,6 +68,7 @@ def test_shards_are_replaced_only_by_a_complete_export(tmp_path, monkeypatch):
         saving.save_shards(streamed(model, fails_at=0), folder)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("kind", "rank"), [("llama", 0), ("gpt2", 0), ("mixtral", 0), ("vit", 0), ("llama", 2)])
 def test_a_streamed_folder_equals_that_of_the_model_in_memory(
     tiny_model, chat_file, image_folder, tmp_path, monkeypatch, kind, rank
@@ -99,6 +100,7 @@ def test_a_streamed_folder_equals_that_of_the_model_in_memory(
         assert (tmp_path / "streamed" / name).read_bytes() == (tmp_path / "plain" / name).read_bytes(), name
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("kind", "rank"), [("mixtral", 0), ("llama", 2)])
 def test_kept_models_are_exported_and_sampled_without_their_run(
     tiny_model, chat_file, tmp_path, monkeypatch, kind, rank
@@ -128,6 +130,7 @@ def test_kept_models_are_exported_and_sampled_without_their_run(
     assert run_command(["export", str(finished), "--output", str(tmp_path / "out")]) == 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_from_hub", [False, True])
 def test_the_model_card_has_the_loss_of_its_versions_and_no_path(tiny_model, chat_file, tmp_path, is_from_hub):
     task = load_task("hf", {"model": str(tiny_model()), "data": str(chat_file()), "lora_rank": 2})

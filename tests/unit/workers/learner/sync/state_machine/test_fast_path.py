@@ -73,6 +73,7 @@ def any_event(rng: random.Random, kit: Any, pair: Pair, opened: dict[int, Contri
     return rng.choice(events)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize(
     "settings", [{}, {"has_cues": False}, {"has_dynamic_interval": True}, {"apply_rule": "overwrite"}]
