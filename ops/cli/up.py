@@ -26,6 +26,7 @@ from isles.ops.cli.options import (
 )
 from isles.ops.follow.event_command import parse_command
 from isles.ops.format import UNIT_SECONDS
+from isles.ops.launcher.demo import print_demo_sample, with_demo_budget
 from isles.ops.launcher.prepare import absolute
 from isles.ops.launcher.resolve import StartRequest
 from isles.ops.launcher.run_config import (
@@ -167,21 +168,26 @@ def _up(
     if has_dashboard:
         require("aiohttp", "plotly", "prometheus_client")
     event_command = [] if on_event is None else parse_command(on_event)
+    folder = RunFolder(requested.section("up", UpSettings).run_dir)
     if is_detached:
         from isles.ops.launcher.detach import detach
 
         if is_json:
             raise click.UsageError("--detach returns before the summary of --json exists. Read RUN/summary.json later")
-        folder = RunFolder(requested.section("up", UpSettings).run_dir)
         return detach(folder, click.get_current_context().meta["without_detach"])
 
     def read_faults(targets: TargetList) -> Plan | None:
         return None if chaos is None else read_plan(chaos, chaos_options, targets, RANDOM_KINDS_WITH_LINKS)
 
+    if not script:
+        requested = with_demo_budget(requested, folder)
     flags = _start_flags(limit_seconds, on_event)
     request = StartRequest(requested, assignments, script, read_faults, is_json, has_dashboard, flags, after)
     with outliving_terminal():
-        return start_run(request, limit_seconds or math.inf, event_command)
+        code = start_run(request, limit_seconds or math.inf, event_command)
+        if code == 0 and not is_json:
+            print_demo_sample(folder)
+        return code
 
 
 def _start_flags(limit_seconds: float | None, on_event: str | None) -> list[str]:
