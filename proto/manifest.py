@@ -274,7 +274,8 @@ class Manifest:
             if ours.values_digest != theirs.values_digest:
                 return (
                     f"the frozen tensor {name!r} has different values in the two models. Frozen tensors are never "
-                    "sent: load the same values on every learner, or register a computed table as a buffer"
+                    "sent: load the same values on every learner, or register a computed table as a buffer. If the "
+                    "script computes weights, as PiSSA does, save the prepared model once and copy it"
                 )
         for name in sorted(self.aliases.keys() | other.aliases.keys()):
             if self.aliases.get(name) != other.aliases.get(name):

@@ -55,9 +55,24 @@ def test_other_weights_are_refused_in_every_type(stored, other):
 def test_what_no_rounding_explains_is_refused():
     (edited := WEIGHTS.bfloat16())[7] *= 1.02
     assert not is_admitted(WEIGHTS.bfloat16(), edited.half())
-    assert not is_admitted(WEIGHTS[:9], WEIGHTS[:9].nextafter(NOISE[:9]))
     large = torch.tensor([1e5, 1.0])
     assert not is_admitted(large, large.half())
+    assert not is_admitted(large, torch.tensor([2e5, 1.0]))
+    mask = torch.tensor([0, -torch.inf])
+    assert not is_admitted(mask, mask.flip(0))
+
+
+@pytest.mark.parametrize("values", [WEIGHTS, WEIGHTS[:9], 1e-6 * WEIGHTS[:999]])
+def test_computed_weights_may_differ_in_their_last_bits(values):
+    assert is_admitted(values, values.nextafter(values.roll(1)))
+    assert not is_admitted(values, 1.00002 * values)
+
+
+def test_the_lightest_fine_tune_is_refused():
+    step = 1e-6 * NOISE.roll(1).sign()  # Adam's first
+    assert not is_admitted(WEIGHTS, WEIGHTS + step)
+    (one_row := WEIGHTS.clone())[:256] += 10 * step[:256]
+    assert not is_admitted(WEIGHTS, one_row)
 
 
 def test_the_stored_form_is_fixed():

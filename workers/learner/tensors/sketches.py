@@ -1,7 +1,8 @@
 """Recognise one checkpoint's frozen weights in fp32, bf16 and fp16. Runs store the sketches, so their form is fixed.
 
-Rounding to bf16 and then to fp16 makes most copies bit-equal, so a digest decides. The exception is an fp32 checkpoint
-that was loaded in fp16, and is thus rounded twice. There, sums with random signs estimate the distance of the copies.
+Rounding to bf16 and then to fp16 makes most copies bit-equal, so a digest decides. One exception is an fp32 checkpoint
+that was loaded in fp16, and is thus rounded twice. The other is fp32 weights that each machine computes, whose last
+bits depend on its processor and threads. There, sums with random signs estimate the distance of the copies.
 """
 
 from __future__ import annotations
@@ -29,6 +30,10 @@ SKETCH: Final = struct.Struct(f"<8s??{1 + NUM_SUMS}f")
 """The digest, whether bf16 and fp16 hold the values exactly, their norm, and the sums."""
 DISTANCE_MAX: Final = 2**-7
 """As a share of the norm: twice bf16's largest rounding error, since the sums give only an estimate."""
+FP32_DISTANCE_MAX: Final = 2**-18
+"""The same between fp32 copies: 64 rounding errors. One Adam step of 1e-6 moves weights of 0.02 13 times as far."""
+FP16_MAX: Final = torch.finfo(torch.float16).max
+"""The norm and the sums cannot tell larger values apart."""
 FP16_NORMAL_MIN: Final = 2**-14
 """Below this, the rounding error of fp16 no longer shrinks with the value."""
 CHUNK_VALUES: Final = 1 << 18
@@ -65,11 +70,14 @@ def _has_sketch(spec: TensorSpec) -> bool:
 
 def _is_copy(one: tuple[Any, ...], other: tuple[Any, ...], num_values: int) -> bool:
     digests, in_bf16, in_fp16, norms, *sums = zip(one, other, strict=True)
+    distance = math.hypot(*(a - b for a, b in sums))
+    if not any(in_bf16 + in_fp16):
+        return bool(distance < FP32_DISTANCE_MAX * max(norms) and max(norms) < FP16_MAX)
     floor = FP16_NORMAL_MIN * math.sqrt(num_values)
-    is_near = math.hypot(*(a - b for a, b in sums)) <= DISTANCE_MAX * max(floor, *norms)
+    is_near = distance <= DISTANCE_MAX * max(floor, *norms)
     num_rounded_twice = sum(fp16 and not bf16 for bf16, fp16 in zip(in_bf16, in_fp16, strict=True))
-    is_digest_useless = num_rounded_twice == 1 or max(norms) < floor
-    return bool(is_near and any(in_bf16 + in_fp16) and (digests[0] == digests[1] or is_digest_useless))
+    is_digest_useless = num_rounded_twice == 1 or 0 < max(norms) < floor  # a mask of 0 and -inf has no norm
+    return bool(is_near and (digests[0] == digests[1] or is_digest_useless))
 
 
 def _sketch(tensor: torch.Tensor) -> bytes:
@@ -85,8 +93,7 @@ def _sketch_chunk(chunk: torch.Tensor, number: int) -> tuple[str, bool, bool, fl
     coarse = values.bfloat16().float()
     words = np.random.PCG64(number).random_raw(len(values) // 64)  # numpy never changes this stream
     signs = torch.from_numpy(np.unpackbits(words.astype("<u8").view(np.uint8))).float().mul_(2).sub_(1)
-    limit = torch.finfo(torch.float16).max
-    signed = values.nan_to_num(0, 0, 0).clamp_(-limit, limit).mul_(signs)  # an overflow in fp16 is thus far off
+    signed = values.nan_to_num(0, 0, 0).clamp_(-FP16_MAX, FP16_MAX).mul_(signs)  # an overflow in fp16 is thus far off
     return (
         digest_of(coarse.half().view(torch.uint8).numpy().data),
         torch.equal(values, coarse),
