@@ -21,7 +21,10 @@ setup: |
   set -e
   pip install uv
   uv venv --allow-existing --python 3.12 ~/isles-env
-  uv pip install --python ~/isles-env/bin/python --constraint constraints.txt '.[bitsandbytes,hf,relay]'
+  # An old card or driver needs a build of torch for CUDA 12.
+  build=$(~/isles-env/bin/python scripts/check_platform.py cuda-build)
+  uv pip install --python ~/isles-env/bin/python ${build:+--torch-backend=$build} \
+    --constraint constraints.txt '.[bitsandbytes,hf,relay]'
 
 run: |
   set -e
@@ -30,7 +33,8 @@ run: |
   unset INVITE
   # Ranks that ran out of memory exit, and need a restart on this machine to use the leaner plan that they saved.
   export TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1
-  # torchrun allows 30 s for the last checkpoint by default. AWS gives two minutes' notice of a preemption.
+  # After SIGTERM, torchrun allows 30 s by default to submit and save. A preemption allows less, whatever is set here:
+  # Google shuts the machine down within 30 s, and the notices of AWS and Azure send no signal. Unsent steps may be lost.
   export TORCH_ELASTIC_SHUTDOWN_TIMEOUT=115
   # torchrun would also restart ranks that exit with 12, so their shell records that code and hides it.
   rank='trap : TERM; "$@"; code=$?; ((code == 12)) || exit $code; touch ~/broker-lost'

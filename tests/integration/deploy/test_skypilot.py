@@ -1,6 +1,7 @@
 """The SkyPilot task, checked by SkyPilot's own schemas without a network."""
 
 import json
+import re
 import subprocess
 import sys
 
@@ -33,6 +34,27 @@ def test_the_task_matches_the_schemas(task, machines, start, tmp_path):
         validator = jsonschema.Draft202012Validator(schema)
         validator.validate(part)
         assert not validator.is_valid({**part, "misspelt": 1})
+
+
+@pytest.mark.parametrize(
+    ("driver", "capability", "builds"),
+    [("580.65", "8.9", []), ("535.21", "7.0", ["cu126"]), ("570.17", "12.0", ["cu129"]), ("470.25", "3.7", None)],
+)
+def test_the_card_and_its_driver_choose_the_build_of_torch(task, deploy, start, tmp_path, driver, capability, builds):
+    programs = {
+        "bin/nvidia-smi": f'case "$1" in *=driver_version) echo {driver};; *) echo {capability};; esac',
+        "bin/pip": "",
+        "bin/uv": 'echo uv "$@"',
+        "isles-env/bin/python": f'exec "{sys.executable}" "$@"',
+    }
+    for name, text in programs.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / name).chmod(0o755)
+    (tmp_path / "scripts").symlink_to(deploy.parent / "scripts")
+    output = start("bash", "-c", task["setup"]).finish(1 if builds is None else 0)
+    assert ("driver 470 is too old" if builds is None else "uv pip install") in output
+    assert re.findall(r"--torch-backend=(\S*)", output) == (builds or [])
 
 
 def test_the_secret_becomes_a_private_file(task, start, tmp_path):
