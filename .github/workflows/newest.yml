@@ -2,7 +2,7 @@ name: Newest releases
 
 # CI tests the pins of constraints.txt. This tests what a plain `pip install` would bring, and goes past the caps of the
 # `hf` extra, so that a breaking release is known before the pins and caps are raised. It also runs the README's two
-# commands on the Pythons after 3.11.
+# commands on the Pythons after 3.11, and the demo on Arm and macOS.
 on:
   schedule:
     - cron: "17 4 * * 1"
@@ -36,6 +36,25 @@ jobs:
           python-version: ${{ matrix.python }}
       - run: make demo
       - run: make test
+
+  demo:
+    name: make demo on ${{ matrix.runner }}
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 25
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [ubuntu-24.04-arm, macos-15]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      - run: make demo
+        env:
+          TORCH_SOURCE: https://download.pytorch.org/whl/cpu
 
   newest:
     name: ${{ matrix.name }}

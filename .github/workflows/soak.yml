@@ -22,9 +22,11 @@ jobs:
             tests: tests/integration/test_installation_commands.py
           - name: model quality
             tests: tests/integration/test_quality.py
+          - name: slow link
+            tests: tests/integration/test_wan_study.py
           - name: real processes
             tests: >-
-              tests/integration
+              tests/integration --ignore=tests/integration/test_wan_study.py
               --ignore=tests/integration/test_installation_commands.py --ignore=tests/integration/test_quality.py
           - name: architectures
             tests: tests/unit
@@ -43,7 +45,7 @@ jobs:
         with:
           fetch-depth: 0 # the compatibility tests run the released commits
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
