@@ -181,6 +181,7 @@ services:
       COMPOSE_PROJECT_NAME: ${COMPOSE_PROJECT_NAME:-}
       RESULT_DIR: ${RESULT_DIR:-./results}
       REGIONS: us=${US:-1} eu=${EU:-1} asia=${ASIA:-} au=${AU:-}
+      ISLES_BROKER__HEALTH_PORT: &health-port "7799" # here too, so that FLAGS may override it
       ISLES_EVALUATOR__DEVICE: ${EVAL_DEVICE:-}
       ISLES_EVALUATOR__SAVE_EVERY: ${SAVE_EVERY:-}
     volumes:
@@ -234,6 +235,7 @@ services:
       ISLES_BROKER__STORE: /data
       ISLES_BROKER__BIND: tcp://0.0.0.0
       ISLES_BROKER__PORT: "7700"
+      ISLES_BROKER__HEALTH_PORT: *health-port
       ISLES_BROKER__KEYS: /keys
       ISLES_OPERATOR__KEY: /keys/operator.key # for `docker compose exec broker isles status`
     volumes: ["store:/data", "keys-broker:/keys"]
@@ -248,9 +250,14 @@ services:
     security_opt: ["no-new-privileges:true"]
     logging: *logging
     healthcheck:
-      test: [CMD, isles, status, --broker, "tcp://127.0.0.1:7700", --timeout, "20", --json]
+      test: # loading isles takes too long on a busy machine, so that is left for a health port that FLAGS has moved
+        - CMD-SHELL
+        - >-
+          python -I -S -c "import socket; s = socket.create_connection(('127.0.0.1', 7799));
+          s.sendall(b'GET /healthz HTTP/1.0\r\n\r\n'); assert b' 200 ' in s.makefile('rb').readline()"
+          || isles status --broker tcp://127.0.0.1:7700 --timeout 20 --json
       interval: 10s
-      timeout: 30s # on a crowded machine the interpreter alone takes seconds to start
+      timeout: 30s
       start_period: 60s
       retries: 3
 

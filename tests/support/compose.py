@@ -103,6 +103,7 @@ class LocalProject:
         def local(text):
             text = re.sub(rf"(?<![\w./])/(?={mount_points})", f"{root}/", text.replace("0.0.0.0", HOST))
             text = re.sub(r"([a-z][\w-]*):7700", lambda found: f"{HOST}:{self._port(found[1])}", text)
+            text = re.sub(r"^7799$", lambda _: str(self._port("health")), text)
             return re.sub(r"^77[08]0$", str(self._port(name)), text).replace("=10001", f"={os.getuid()}")
 
         words = [*(service.get("entrypoint") or ["isles"]), *(command or service["command"])]
