@@ -154,7 +154,8 @@ def _merge_settings(
     request: StartRequest, folder: RunFolder, state: State, record: RunRecord | None
 ) -> tuple[Config, State, Plan | None]:
     """Apply the request over the stored settings and state, and read its faults. Raises ConfigError."""
-    config = with_default_workers(merge_with_stored(folder, with_derived(request.config), record))
+    merged = merge_with_stored(folder, with_derived(request.config), record, has_script=bool(request.script))
+    config = with_default_workers(merged)
     up = config.section("up", UpSettings)
     check_ranks(config, request.config)
     check_relays(up)

@@ -14,6 +14,7 @@ from isles.ops.admin.reconfigure import (
     check_budget,
     record_overrides,
 )
+from isles.ops.admin.recorded_config import recorded_config
 from isles.ops.hosts.host_list import read_hosts
 from isles.ops.launcher.demo import demo_device, is_make_demo
 from isles.ops.launcher.gpus import default_workers
@@ -47,16 +48,17 @@ PER_WORKER_TASK_SETTINGS: Final = frozenset(names_with(TaskSettings, Trait.BY_WO
 WORKER_KEY: Final = re.compile(r"^worker\.(?P<worker>[a-z0-9][a-z0-9._-]*)\.(?P<name>[a-z_-]+)=(?P<value>.*)$")
 
 
-def merge_with_stored(folder: RunFolder, requested: Config, record: RunRecord | None) -> Config:
+def merge_with_stored(
+    folder: RunFolder, requested: Config, record: RunRecord | None, *, has_script: bool = False
+) -> Config:
     """Apply the requested settings over the stored ones. Raises ConfigError if a fixed setting would change."""
-    if not folder.config.exists() and record is None:
+    if folder.config.exists():
+        stored = resolve(section_models(has_own_task=not kind_of(_task_of(folder)).is_built_in), file=folder.config)
+    elif record is None:
         return requested
-    if not folder.config.exists():
-        raise ConfigError(
-            f"{folder.path} has a store with a run but no {folder.config.name}. Restore it, or use another --run-dir."
-        )
-    models = section_models(has_own_task=not kind_of(_task_of(folder)).is_built_in)
-    stored = resolve(models, file=folder.config)
+    else:  # a restored backup
+        stored = recorded_config(record, requested, has_script=has_script)
+    models = {name: type(section) for name, section in stored.sections.items()}
     changed_keys = dict(_fixed_setting_changes(stored, requested, record))
     if record is None:
         return _merge_unstarted(stored, requested, is_changed=bool(changed_keys))

@@ -96,9 +96,12 @@ def check_resume(
     """Raise ConfigError if a run would switch between a script and the built-in worker, or change its seed or name."""
     if record is None:
         return
-    if state.has_script and not command:
+    has_script = state.has_script
+    if not folder.config.exists():  # a restored backup, whose record names a task unless a script has started it
+        has_script = bool(command or (not record.task and requested.section("up", UpSettings).worker_ids))
+    if has_script and not command:
         raise ConfigError(f"The run in {folder.path} was trained by a script. Add its command again, after `--`.")
-    if command and record.task and not state.has_script:
+    if command and record.task and not has_script:
         raise ConfigError(f"The run in {folder.path} trains the task {record.task}. Give the script another --run-dir.")
     fixed = {
         RECORD_KEYS[key]: value for key, value in _shared_settings(requested).items() if key in ("run.id", "run.seed")

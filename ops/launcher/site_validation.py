@@ -56,6 +56,8 @@ def _without_eval_data(settings: Mapping[str, str]) -> dict[str, str]:
 
 
 def _had_eval_data(folder: RunFolder) -> bool:
+    if not folder.config.exists():  # a restored backup
+        return False
     return bool(tomllib.loads(decode_text(folder.config.read_bytes())).get("task", {}).get("eval_data"))
 
 
