@@ -22,7 +22,7 @@ from isles.brokers.core.learner_registry import ARCHIVE_SECONDS, Holder, Learner
 from isles.proto.auth.keys import AllowedKey, AllowList, KeyRole
 from isles.proto.auth.proofs import hello_words
 from isles.proto.digests import digest_of
-from isles.proto.errors import KEEP_LEDGER
+from isles.proto.errors import EXPORT_FIRST, KEEP_LEDGER
 from isles.proto.ids import assigned_id_base
 from isles.proto.messages import LEARNERS_MAX, Error, Hello, Proof, Role
 
@@ -228,7 +228,7 @@ def _holder_error(hello: Hello, key_name: str, holder: Holder) -> Error | None:
         text = (
             f"The id {hello.id} was assigned to another worker with the key {key_name}. Reusing it requires the "
             "rejoin token in that worker's checkpoint folder. Give this worker another id or, if its id was "
-            f"assigned, an empty checkpoint folder. {KEEP_LEDGER}"
+            f"assigned, {EXPORT_FIRST} and then give it an empty checkpoint folder. {KEEP_LEDGER}"
         )
         return Error(code="denied", text=text)
     return None

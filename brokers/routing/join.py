@@ -29,7 +29,7 @@ from isles.proto.automatic import (
     TIMELY_WHITENING,
     WIDE_WHITENING,
 )
-from isles.proto.errors import KEEP_LEDGER
+from isles.proto.errors import EXPORT_FIRST, KEEP_LEDGER
 from isles.proto.local_tensors import LOCAL_TENSORS
 from isles.proto.messages import (
     PROTOCOL_MAJOR,
@@ -223,19 +223,19 @@ def _starts_error(state: State, hello: Hello, key_name: str) -> Error | None:
 def _refuse_other_store(state: State, hello: Hello) -> tuple[Error, list[Log]]:
     """Return the error and log events for a client whose state belongs to another store."""
     if hello.store in state.replaced_stores:
-        emptying = f"Start it with `isles supervise --hold`, or with an empty checkpoint folder. {KEEP_LEDGER}"
-        remedy = emptying if hello.role == "worker" else "Start it again."
+        following = f"Start it with `isles supervise --hold`, or with another checkpoint folder. {KEEP_LEDGER}"
+        remedy = following if hello.role == "worker" else "Start it again."
         return Error(code="run", text=f"A new run has replaced that of {hello.role} {hello.id}. {remedy}"), []
     emptying = (
-        f"give {hello.id} an empty checkpoint folder. {KEEP_LEDGER} On a region's own machine, but never at home, "
-        "`docker compose down --volumes` deletes the checkpoints."
+        f"{EXPORT_FIRST} on the machine of {hello.id}, which may have the last copy. Then give it an empty "
+        f'checkpoint folder. {KEEP_LEDGER} For Compose, see "If home is lost" in docs/guides/storage.md.'
     )
     remedy = emptying if hello.role == "worker" else f"start {hello.id} again, as Compose does by itself."
     if state.record is None:
         run = f"the run {hello.run}" if hello.run else "a run"
         text = (
             f"This broker's store is new, but the state of {hello.role} {hello.id} belongs to {run} in another store "
-            f"({hello.store[:8]}). Give this broker the old store, or {remedy}"
+            f"({hello.store[:8]}). Give this broker the old store. If that run is lost, {remedy}"
         )
         return Error(code="run", text=text), []
     run = state.record.run

@@ -3,29 +3,36 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
 from isles.brokers.store.urls import IndexUrl
-from isles.ops.admin.best_model import chosen_model
+from isles.ops.admin.best_model import KeptModel, chosen_model
 from isles.ops.admin.export import (
     local_settings,
     open_parameters,
     write_model,
     write_parameters,
 )
+from isles.ops.admin.rescue import Rescue, find_rescue
 from isles.ops.cli.options import Number, Timeout
+from isles.ops.cli.rescue_hint import train_the_rest
 from isles.ops.cli.store_options import PLACE
 from isles.ops.launcher.temporary_broker import broker_of
 from isles.ops.monitor.client import BrokerEndpoint, key_option
 from isles.proto.config.loader import variable_name
+from isles.proto.messages import ReportInfo
 from isles.workers.trainer.tasks.base import SHARD_BYTES
 from isles.workers.trainer.tasks.kinds import kind_of
 from isles.workers.trainer.training.saved_models import protect_models
+
+if TYPE_CHECKING:
+    from isles.workers.learner.comm.global_parameters import GlobalParameters
 
 DTYPE_NAMES: Final = {
     "auto": "auto",
@@ -48,7 +55,8 @@ def build(name: str) -> click.Command:
         default=None,
         type=PLACE,
         metavar="DIR",
-        help="Also a store folder, an index URL or RUN/finished-ROUND. The run may be live or stopped.",
+        help="Also a store folder, an index URL, RUN/finished-ROUND or a worker's checkpoint folder. The run may be "
+        "live or stopped.",
     )
     @click.option(
         "--output",
@@ -140,14 +148,10 @@ def build(name: str) -> click.Command:
         kept = chosen_model(run_dir, wants_best=wants_best)
         if kept is not None and path.resolve().is_relative_to(kept.folder.resolve()):
             raise click.UsageError(f"--output {path} is inside the kept model's folder: choose another")
+        rescue = find_rescue(run_dir) if kept is None and isinstance(run_dir, Path) else None
+        run_dir = run_dir if kept is None else kept.run_dir
         with ExitStack() as stack:
-            if kept is not None:
-                run_dir, opened = kept.run_dir, kept.open_parameters()
-            else:
-                if isinstance(source, Path) and (source / "store").is_dir():  # a run folder is read through its broker
-                    source = stack.enter_context(broker_of(source, timeout))
-                opened = open_parameters(source, timeout, partial(click.echo, err=True))
-            parameters, read_reports = stack.enter_context(opened)
+            parameters, read_reports = _open(kept or rescue or source, timeout, stack)
             file = None
             has_folder = kind_of(parameters.record.task).exports_folder(parameters.record.task_settings)
             if has_folder:
@@ -182,7 +186,23 @@ def build(name: str) -> click.Command:
                         task_name=task,
                     )
                 )
+        if rescue is not None:
+            click.echo(train_the_rest(rescue, path, is_merged=merge))
         return 0
 
     export.params.insert(1, key_option())
     return export
+
+
+def _open(
+    source: KeptModel | Rescue | Path | IndexUrl | BrokerEndpoint, timeout: float, stack: ExitStack
+) -> tuple[GlobalParameters, Callable[[], Sequence[ReportInfo]]]:
+    """Return the parameters and a reader of their reports, which are valid until `stack` closes."""
+    if isinstance(source, KeptModel):
+        return stack.enter_context(source.open_parameters())
+    if isinstance(source, Rescue):
+        click.echo(source.describe())
+        return source.parameters, tuple
+    if isinstance(source, Path) and (source / "store").is_dir():  # a run folder is read through its broker
+        source = stack.enter_context(broker_of(source, timeout))
+    return stack.enter_context(open_parameters(source, timeout, partial(click.echo, err=True)))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -31,6 +32,9 @@ TEXT: Final = """Create a run whose initial parameters (version 0) are existing 
 
 The safetensors file must match the task's model in tensor names, shapes and dtypes. A file written by isles also
 supplies the settings of the gpt task. With --run-dir, continue with `isles up`. With --broker, start workers as usual.
+
+A worker's checkpoint folder continues a run whose store is lost, also one of --model. It supplies the task's settings
+and the rest of the budget. Name the run's local model, data and custom task again.
 """
 HEADING: Final = "Source and destination"
 TIMEOUT_SECONDS: Final = 300.0
@@ -42,9 +46,9 @@ def build(name: str) -> click.Command:
             ["--from", "weights"],
             heading=HEADING,
             required=True,
-            type=click.Path(dir_okay=False, path_type=Path),
-            metavar="FILE",
-            help="The weights, as a safetensors file.",
+            type=click.Path(path_type=Path),
+            metavar="PATH",
+            help="The weights: a safetensors file, or a worker's checkpoint folder.",
         ),
         HeadedOption(
             ["--run-dir"],
@@ -89,24 +93,24 @@ def _init(
     key: Path | None,
     timeout: float,
 ) -> int:
-    from isles.ops.launcher.init_run import init_broker, init_folder, with_settings_of
+    from isles.ops.launcher.init_run import init_broker, init_folder, open_weights
 
     if (run_dir is None) == (broker is None):
         raise click.UsageError("give either --run-dir or --broker")
     if run_dir is not None:
         stated = [*stated, Override("up.run_dir", str(run_dir), "the flag --run-dir")]
     requested = load_config(section_models(), file=config_file, stated=stated, assignments=assignments)
-    if task_kind(requested).needs_model:
+    if task_kind(requested).needs_model and not weights.is_dir():
         raise click.UsageError("--model already names the initial weights: pass it to `isles up` or `isles worker`")
-    config = with_settings_of(weights, requested)
-    if run_dir is not None:
-        manifest = init_folder(run_dir, config, weights, timeout, has_port="broker.port" in requested.stated)
-    else:
-        assert broker is not None
-        manifest = init_broker(BrokerEndpoint(broker, key), config, weights, timeout)
+    with open_weights(weights, requested, click.echo) as (file, config):
+        if run_dir is not None:
+            manifest = init_folder(run_dir, config, file, timeout, has_port="broker.port" in requested.stated)
+        else:
+            assert broker is not None
+            manifest = init_broker(BrokerEndpoint(broker, key), config, file, timeout)
     click.echo(_started_message(config, weights, manifest))
     if run_dir is not None:
-        click.echo(f"train it: isles up --run-dir {run_dir}")
+        click.echo(f"train it: isles up --run-dir {shlex.quote(str(run_dir))}")
     return 0
 
 

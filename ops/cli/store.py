@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from isles.ops.cli.store_options import PLACE
-from isles.proto.errors import KEEP_LEDGER
+from isles.proto.errors import EXPORT_FIRST, KEEP_LEDGER
 from isles.proto.quantities import bytes_text
 
 if TYPE_CHECKING:
@@ -79,7 +79,10 @@ def build(name: str) -> click.Command:
         done = adopt_store(url, None if blobs is None else BlobsUrl.parse(blobs), may_roll_back=roll_back)
         click.echo(f"{url} is now the index of {done.blobs}")
         if done.is_rolled_back:
-            click.echo(f"Later work is given up. Start the workers with empty checkpoint folders. {KEEP_LEDGER}")
+            click.echo(
+                f"Later work is given up. A worker may still have it, so {EXPORT_FIRST}. Then start the workers with "
+                f"empty checkpoint folders. {KEEP_LEDGER}"
+            )
         if done.num_lost:
             click.echo(f"warning: {done.num_lost:,} blobs are no longer in the bucket. See `isles check`.", err=True)
         return 0

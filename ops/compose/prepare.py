@@ -163,7 +163,10 @@ def _other_run_text(cause: str, run: str, store: Place) -> str:
     project = project_name()
     remedy = f"To keep it and start the next one: {next_run_command(project)}"
     if not isinstance(store, Path):
-        remedy = f"To delete it for good, with the keys but not the results: {compose_command(project)} down --volumes"
+        remedy = (
+            "`isles export` saves its model. To delete it for good, with the keys but not the results: "
+            f"{compose_command(project)} down --volumes"
+        )
     return (
         f"The volumes hold {run} with other settings: {cause.rstrip('.')}. To resume that run, correct the settings. "
         f"{remedy}"

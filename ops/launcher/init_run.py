@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
-from isles.ops.admin.export import read_description
+from isles.ops.admin.change import BUDGET_KEYS
+from isles.ops.admin.export import read_description, write_parameters
 from isles.ops.admin.reconfigure import read_record
+from isles.ops.admin.recorded_config import as_overrides, local_inputs
+from isles.ops.admin.rescue import find_rescue
 from isles.ops.launcher.prepare import derived_keys
 from isles.ops.launcher.run_config import bind_to_folder
 from isles.ops.launcher.temporary_broker import temporary_broker
@@ -18,6 +24,7 @@ from isles.proto.config.settings import RunSettings
 from isles.proto.errors import UsageError
 from isles.workers.trainer.tasks.kinds import kind_of
 from isles.workers.trainer.tasks.sharing import ALWAYS_RECORDED
+from isles.workers.trainer.training.run_task import make_task, task_name
 
 if TYPE_CHECKING:
     from isles.proto.manifest import Manifest
@@ -48,6 +55,31 @@ def init_broker(endpoint: BrokerEndpoint, config: Config, weights: Path | None, 
         return start_run(config, weights, connection, address=endpoint.address, timeout_seconds=timeout)
     finally:
         connection.close()
+
+
+@contextmanager
+def open_weights(source: Path, requested: Config, say: Callable[[str], None]) -> Iterator[tuple[Path, Config]]:
+    """Yield the weights of a file or a checkpoint folder as a file, and the new run's settings. Raises UsageError."""
+    if not source.is_dir():
+        yield source, with_settings_of(source, requested)
+        return
+    if (rescue := find_rescue(source)) is None:
+        raise UsageError(f"{source} is not a worker's checkpoint folder. Pass one, or a file from `isles export`.")
+    say(rescue.describe())
+    record, own = rescue.parameters.record, local_inputs(requested)
+    if not record.task:
+        raise UsageError(f"A script has trained the run {record.run}. Use `isles export`, and load its file there.")
+    make_task(record, task_name(requested), own)  # refuses another model, other data, and code that was not named
+    settings = rescue.next_settings(own)
+    if BUDGET_KEYS & requested.stated.keys():
+        settings = {key: value for key, value in settings.items() if key not in BUDGET_KEYS}
+    elif not rescue.remaining:
+        raise UsageError(f"The run {record.run} had reached its budget. Give the new one --tokens or --epochs.")
+    models = {name: type(section) for name, section in requested.sections.items()}
+    config = resolve(models, earlier=as_overrides(settings), flags=requested.stated.values())
+    with TemporaryDirectory(prefix="isles-") as temporary:
+        write_parameters(rescue.parameters, file := Path(temporary, "checkpoint.safetensors"))
+        yield file, config
 
 
 def with_settings_of(weights: Path, requested: Config) -> Config:

@@ -3,6 +3,7 @@
     checkpoint.json               line 1: digest of line 2; line 2: sync state, counters, cursor, optimizer scalars
     checkpoint-<...>.safetensors  parameters, anchors, residuals, open payloads, buffers, optimizer tensors
     ...-rank<R>-<N>.safetensors   for a sharded model: the buffers and optimizer state of rank R instead
+    checkpoint-run.json           like the index, with the run record; only an export without the broker reads it
 
 The JSON index names the tensor files and their digests, and is replaced last, atomically. A crash therefore leaves
 the old or the new checkpoint. A corrupt checkpoint is logged and ignored, since the broker's ledger is authoritative,
@@ -16,28 +17,32 @@ import os
 import secrets
 import threading
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, TypeVar
 
 import numpy as np
 import torch
 from pydantic import BaseModel, ConfigDict, ValidationError
 from safetensors import SafetensorError, safe_open
-from safetensors.torch import load_file, save_file
+from safetensors.torch import save_file
 
 from isles.proto.digests import begin_digest, digest_of
-from isles.proto.errors import KEEP_LEDGER, ConfigError, place_of
+from isles.proto.errors import EXPORT_FIRST, KEEP_LEDGER, ConfigError, place_of
 from isles.proto.ids import ContributionId
 from isles.proto.observability.disclosure import disclosed
 from isles.proto.observability.logs import Logger
+from isles.proto.run_record import RunRecord
 from isles.proto.runtime.atomic_files import atomic_write, replacing, sync_descriptor
 from isles.proto.runtime.clock import Clock
 from isles.workers.learner.sync.fragment_state import FragmentSyncState
 
 FORMAT: Final = 2
 INDEX_NAME: Final = "checkpoint.json"
+RECORD_NAME: Final = "checkpoint-run.json"
+"""A file of its own, because earlier releases refuse an index with a new field."""
 LEFTOVERS: Final = ("checkpoint-*.safetensors", "checkpoint*.tmp", ".tmp*")
 """Old tensor files and the remains of interrupted writes. safetensors creates the `.tmp*` files."""
 HASH_BYTES: Final = 1 << 20
@@ -46,6 +51,8 @@ WRITE_SECONDS_MAX: Final = 300.0
 """Longest wait for a running write at exit, per WRITE_VALUES parameters or fewer."""
 WRITE_VALUES: Final = 500_000_000
 """With AdamW these take 8 GB, so the wait suffices for a disk of 30 MB/s."""
+
+_File = TypeVar("_File", bound=BaseModel)
 
 
 @dataclass
@@ -87,6 +94,8 @@ class Checkpoint:
     """When writing: the files that the ranks have put into the folder."""
     shard_error: str = ""
     """When writing: why a rank could not, if so."""
+    record: RunRecord | None = None
+    """When writing: the run record, which names the tensors in the anchors."""
     shards: Sequence[Any] = ()
     """After reading: the entries of all shard files."""
 
@@ -96,7 +105,7 @@ class Checkpoint:
         return repr((self.incarnation, self.num_steps, self.books))
 
 
-class _Index(BaseModel):
+class CheckpointIndex(BaseModel):
     """The second line of checkpoint.json."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", ser_json_inf_nan="constants")
@@ -122,7 +131,14 @@ class _Index(BaseModel):
     """File -> digest. Omitted if empty, so that earlier releases can read an unsharded checkpoint."""
 
 
-class _DamagedError(Exception):
+class SavedRecord(BaseModel):
+    """The second line of checkpoint-run.json."""
+
+    store: str
+    record: RunRecord
+
+
+class DamagedCheckpointError(Exception):
     """This checkpoint cannot be used; the message says why."""
 
 
@@ -153,6 +169,8 @@ def write_checkpoint(folder: Path, checkpoint: Checkpoint) -> Path:
     path = folder / INDEX_NAME
     try:
         _refuse_if_taken(path, checkpoint)
+        if checkpoint.record is not None:
+            write_record(folder, checkpoint.record, checkpoint.store)
         index = _write_tensors(folder, checkpoint)
     except BaseException:
         for name in checkpoint.shard_files:
@@ -166,6 +184,15 @@ def write_checkpoint(folder: Path, checkpoint: Checkpoint) -> Path:
     return path
 
 
+def write_record(folder: Path, record: RunRecord, store: str) -> None:
+    """Keep the run record beside a checkpoint whose owner has been checked. Raises OSError."""
+    content = _with_digest(SavedRecord(store=store, record=record).model_dump_json().encode())
+    with suppress(OSError):
+        if (folder / RECORD_NAME).read_bytes() == content:
+            return
+    atomic_write(folder / RECORD_NAME, content)
+
+
 def write_shard(path: Path, entries: Sequence[Any]) -> None:
     """Write one rank's file. `write_checkpoint` later syncs and hashes it, off the training thread."""
     tensors: dict[str, torch.Tensor] = {}
@@ -173,7 +200,7 @@ def write_shard(path: Path, entries: Sequence[Any]) -> None:
     save_file(tensors, path, {"entries": json.dumps(tree)})
 
 
-def _write_tensors(folder: Path, checkpoint: Checkpoint) -> _Index:
+def _write_tensors(folder: Path, checkpoint: Checkpoint) -> CheckpointIndex:
     if checkpoint.shard_error:
         raise OSError(checkpoint.shard_error)
     for name in checkpoint.shard_files:
@@ -192,7 +219,7 @@ def _write_tensors(folder: Path, checkpoint: Checkpoint) -> _Index:
     tensors_path = folder / f"checkpoint-{checkpoint.num_steps}-{secrets.token_hex(4)}.safetensors"
     with replacing(tensors_path) as partial:
         save_file(tensors, partial)
-    return _Index(
+    return CheckpointIndex(
         format=FORMAT,
         **{name: getattr(checkpoint, name) for name in _COPIED},
         optimizer_state=optimizer_state,
@@ -204,8 +231,8 @@ def _write_tensors(folder: Path, checkpoint: Checkpoint) -> _Index:
 
 def _refuse_if_taken(path: Path, checkpoint: Checkpoint) -> None:
     try:
-        index = _read_index(path)
-    except _DamagedError:
+        index = read_index(path)
+    except DamagedCheckpointError:
         return  # a corrupt checkpoint may be overwritten
     if index is not None:
         digest = checkpoint.manifest_digest
@@ -216,7 +243,7 @@ _COPIED: Final = (
     "learner", "run", "manifest_digest", "incarnation", "num_steps", "tokens", "cursor", "books", "optimizer_name",
     "store", "anchor_versions", "subtracted", "shadows",
 )  # fmt: skip
-"""Fields that are identical in `Checkpoint` and `_Index`."""
+"""Fields that are identical in `Checkpoint` and `CheckpointIndex`."""
 
 
 class CheckpointWriter:
@@ -282,18 +309,18 @@ def read_checkpoint(
     """
     path = folder / INDEX_NAME
     try:
-        index = _read_index(path)
+        index = read_index(path)
         if index is None:
             return None
         _check_owner(path, index, learner=learner, run=run, manifest_digest=manifest_digest)
         try:
             return _read_content(folder, index)
-        except _DamagedError:
-            newer = _read_index(path)
+        except DamagedCheckpointError:
+            newer = read_index(path)
             if newer is None or newer.tensors_file == index.tensors_file:
                 raise
             return _read_content(folder, newer)  # the previous process has just finished its last write
-    except _DamagedError as error:
+    except DamagedCheckpointError as error:
         if has_local_tensors:
             raise ConfigError(
                 f"The checkpoint {path} has the only copy of this learner's local tensors, but {error}. Restore the "
@@ -306,54 +333,81 @@ def read_checkpoint(
 def read_verified(folder: Path) -> Checkpoint | None:
     """Map a checkpoint whose digests another rank has checked, or return None. Only what is used is read."""
     try:
-        index = _read_index(folder / INDEX_NAME)
+        index = read_index(folder / INDEX_NAME)
         return None if index is None else _read_content(folder, index, is_verified=True)
-    except _DamagedError:
+    except DamagedCheckpointError:
         return None
 
 
-def _read_content(folder: Path, index: _Index, *, is_verified: bool = False) -> Checkpoint:
+def _read_content(folder: Path, index: CheckpointIndex, *, is_verified: bool = False) -> Checkpoint:
     try:
         files = {index.tensors_file: index.tensors_digest, **index.shard_digests}
         (main, _), *shards = (_read_tensors(folder, name, None if is_verified else one) for name, one in files.items())
         entries = [entry for tensors, texts in shards for entry in _unflatten(json.loads(texts["entries"]), tensors)]
         return replace(_assemble(index, main), shards=tuple(entries))
     except (AttributeError, LookupError, RecursionError, TypeError, ValueError) as error:
-        raise _DamagedError(f"its content has an invalid format ({type(error).__name__})") from error
+        raise DamagedCheckpointError(f"its content has an invalid format ({type(error).__name__})") from error
 
 
 def origin_of(folder: Path) -> tuple[str, str]:
     """Return the run and store of the folder's checkpoint, or empty strings if none is readable."""
     try:
-        index = _read_index(folder / INDEX_NAME)
-    except _DamagedError:
+        index = read_index(folder / INDEX_NAME)
+    except DamagedCheckpointError:
         return "", ""
     return ("", "") if index is None else (index.run, index.store)
 
 
-def _read_index(path: Path) -> _Index | None:
+def read_anchors(folder: Path) -> tuple[CheckpointIndex, dict[int, torch.Tensor]]:
+    """Map the verified global parameters of a checkpoint, even while its worker runs. Raises DamagedCheckpointError."""
+    index = read_index(folder / INDEX_NAME)
+    while index is not None:
+        try:
+            tensors, _ = _read_tensors(folder, index.tensors_file, index.tensors_digest)
+        except DamagedCheckpointError:
+            failed, index = index.tensors_file, read_index(folder / INDEX_NAME)
+            if index is None or index.tensors_file == failed:
+                raise
+        else:
+            return index, _assemble(index, tensors).anchors
+    raise DamagedCheckpointError(f"it has no {INDEX_NAME}")
+
+
+def read_record(folder: Path) -> SavedRecord | None:
+    """Return the run record beside a checkpoint, if there is one. Raises DamagedCheckpointError."""
+    return _read_json(folder / RECORD_NAME, SavedRecord, RECORD_NAME)
+
+
+def read_index(path: Path) -> CheckpointIndex | None:
+    """Return a checkpoint's index, if there is one. Raises DamagedCheckpointError."""
+    return _read_json(path, CheckpointIndex, "its index")
+
+
+def _read_json(path: Path, model: type[_File], what: str) -> _File | None:
     try:
         lines = path.read_bytes().split(b"\n")
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise _DamagedError(f"it cannot be read ({error.strerror})") from error
+        raise DamagedCheckpointError(f"{what} cannot be read ({error.strerror})") from error
     if len(lines) != 3 or digest_of(lines[1]).encode() != lines[0]:
-        raise _DamagedError("its index does not match its digest")
+        raise DamagedCheckpointError(f"{what} does not match its digest")
     try:
-        return _Index.model_validate_json(lines[1])
+        return model.model_validate_json(lines[1])
     except ValidationError as error:
         fault = error.errors(include_url=False, include_input=False)[0]
-        raise _DamagedError(f"its index has an invalid format ({place_of(fault['loc'])}: {fault['msg']})") from error
+        raise DamagedCheckpointError(
+            f"{what} has an invalid format ({place_of(fault['loc'])}: {fault['msg']})"
+        ) from error
 
 
-def _check_owner(path: Path, index: _Index, *, learner: str, run: str, manifest_digest: str) -> None:
+def _check_owner(path: Path, index: CheckpointIndex, *, learner: str, run: str, manifest_digest: str) -> None:
     found = {"learner": index.learner, "run": index.run, "model": index.manifest_digest[:12]}
     for what, wanted in {"learner": learner, "run": run, "model": manifest_digest[:12]}.items():
         if found[what] != wanted:
             raise ConfigError(
                 f"The checkpoint {path} belongs to {what} {found[what]}, but this worker has {what} {wanted}. Use "
-                f"another checkpoint folder, or empty this one if it is no longer needed. {KEEP_LEDGER}"
+                f"another checkpoint folder, or {EXPORT_FIRST} and then empty this one. {KEEP_LEDGER}"
             )
 
 
@@ -361,15 +415,19 @@ def _read_tensors(folder: Path, name: str, digest: str | None) -> tuple[dict[str
     """Return a file's tensors and metadata."""
     path = folder / Path(name).name
     try:
-        if digest is not None and _digest(path) != digest:
-            raise _DamagedError(f"{path.name} does not match its digest")
-        with safe_open(path, "pt") as file:
-            return load_file(path), file.metadata()
+        with safe_open(path, "pt") as file:  # first, because a running worker may delete it during the hashing
+            if digest is not None and _digest(path) != digest:
+                raise DamagedCheckpointError(f"{path.name} does not match its digest")
+            return {key: file.get_tensor(key) for key in file.keys()}, file.metadata()  # noqa: SIM118 - no dict
     except (OSError, SafetensorError) as error:
-        raise _DamagedError(f"{path.name} cannot be read ({error})") from error
+        raise DamagedCheckpointError(f"{path.name} cannot be read ({error})") from error
+    except RuntimeError as error:  # torch opens the file again to map it
+        if path.exists():
+            raise
+        raise DamagedCheckpointError(f"{path.name} was deleted") from error
 
 
-def _assemble(index: _Index, tensors: Mapping[str, torch.Tensor]) -> Checkpoint:
+def _assemble(index: CheckpointIndex, tensors: Mapping[str, torch.Tensor]) -> Checkpoint:
     by_kind: dict[str, dict[str, torch.Tensor]] = {}
     for name, tensor in tensors.items():
         kind, _, rest = name.partition(".")
@@ -379,9 +437,9 @@ def _assemble(index: _Index, tensors: Mapping[str, torch.Tensor]) -> Checkpoint:
         payloads = {named: by_kind["payload"][fragment].numpy().tobytes() for fragment, named in opened.items()}
         optimizer_state = _unflatten(index.optimizer_state, tensors)
     except KeyError as error:
-        raise _DamagedError(f"{index.tensors_file} lacks {error}") from error
+        raise DamagedCheckpointError(f"{index.tensors_file} lacks {error}") from error
     if not isinstance(optimizer_state, dict):
-        raise _DamagedError("its optimizer state is not a dict")
+        raise DamagedCheckpointError("its optimizer state is not a dict")
     vectors = {
         kind: {int(fragment): vector for fragment, vector in by_kind.get(kind, {}).items()}
         for kind in ("theta", "anchor", "residual")
@@ -441,11 +499,15 @@ def _unflatten(tree: Any, tensors: Mapping[str, torch.Tensor]) -> Any:
 # ---------------------------------------------------------------------------------------------------------------- files
 
 
-def _replace(path: Path, index: _Index) -> None:
+def _replace(path: Path, index: CheckpointIndex) -> None:
     text = json.dumps(
         index.model_dump(mode="json", exclude=None if index.shard_digests else {"shard_digests"})
     ).encode()
-    atomic_write(path, digest_of(text).encode() + b"\n" + text + b"\n")
+    atomic_write(path, _with_digest(text))
+
+
+def _with_digest(text: bytes) -> bytes:
+    return digest_of(text).encode() + b"\n" + text + b"\n"
 
 
 def _digest(path: Path) -> str:

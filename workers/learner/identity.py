@@ -22,7 +22,7 @@ from typing import Final, Self, TypeVar
 
 from pydantic import BaseModel, ConfigDict, TypeAdapter, ValidationError
 
-from isles.proto.errors import KEEP_LEDGER, UsageError
+from isles.proto.errors import EXPORT_FIRST, KEEP_LEDGER, UsageError
 from isles.proto.ids import Name, Token, assigned_id_base, is_name
 from isles.proto.runtime.atomic_files import atomic_write
 from isles.proto.runtime.file_locks import NO_LOCKS, try_lock
@@ -219,8 +219,8 @@ def _read(folder: Path) -> Identity | Asked | None:
         raise UsageError(f"{path} cannot be read ({error.strerror}). Check its owner and the disk.") from error
     except ValidationError:
         raise UsageError(
-            f"{path} is damaged and holds no valid learner ID. Delete the folder {folder} to start as a new learner. "
-            f"{KEEP_LEDGER}"
+            f"{path} is damaged and holds no valid learner ID. If the run's store is lost, {EXPORT_FIRST}. "
+            f"Delete the folder {folder} to start as a new learner. {KEEP_LEDGER}"
         ) from None
 
 

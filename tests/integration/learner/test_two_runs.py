@@ -28,7 +28,7 @@ def test_checkpoint_of_a_same_named_run_is_refused_with_an_alert(
         toy.train(6)
     start_run(other)
     assert origin_of(folder)[0] == "toy"
-    with pytest.raises(RefusedError, match="two runs with the name toy"):
+    with pytest.raises(RefusedError, match=r"two runs with the name toy.*isles export.*empty checkpoint folder"):
         other.make(checkpoint_dir=folder).learner.start()
     [warning] = other.status().warnings
     assert (warning.name, warning.subject) == ("run.duplicated", "us-0")
@@ -41,7 +41,7 @@ def test_a_checkpoint_starts_no_run_in_an_empty_store(make_cluster: Callable[...
     folder = tmp_path / "checkpoint"
     with mine.make(checkpoint_dir=folder) as toy:
         toy.train(2)
-    with pytest.raises(RefusedError, match="empty checkpoint folder"):
+    with pytest.raises(RefusedError, match=r"isles export.*empty checkpoint folder"):
         empty.make(checkpoint_dir=folder).learner.start()
     assert empty.status().run == ""
 

@@ -21,6 +21,7 @@ from isles.proto.codec.torch_codec import encode_state
 from isles.proto.config.timeouts import broker_timeouts, check_times, times_of
 from isles.proto.digests import digest_of
 from isles.proto.errors import (
+    EXPORT_FIRST,
     KEEP_LEDGER,
     ConfigError,
     FencedError,
@@ -166,8 +167,8 @@ class Joiner:
         if welcome.run_record is None and self._resumes:
             raise RefusedError(
                 f"The broker at {self._address} has no run, but this learner's checkpoint belongs to run "
-                f"{self._resumes}: its store was emptied, or this is another broker. Restore the old store, or restart "
-                f"all workers with empty checkpoint folders. {KEEP_LEDGER}"
+                f"{self._resumes}: its store was emptied, or this is another broker. Restore the old store. If that "
+                f"run is lost, {EXPORT_FIRST}. Then restart all workers with empty checkpoint folders. {KEEP_LEDGER}"
             )
         for _ in range(FIRST_VERSION_TRIES_MAX):
             if welcome.run_record is None and self._new_run is not None:

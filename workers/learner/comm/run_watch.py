@@ -53,6 +53,13 @@ class RunWatch:
             self.state = None  # a finished run has reopened under the same budget
             self.rollbacks = record.rollbacks
 
+    def updated(self, record: RunRecord) -> RunRecord:
+        """Return the record of the join with the changes that were reported since. Any thread may call this."""
+        if (budget := self.budget) is not None:
+            record = record.with_budget(*budget)
+        rollbacks = max(record.rollbacks, self.rollbacks, key=len)
+        return record.with_rate_change(self.rate_change).model_copy(update={"rollbacks": rollbacks})
+
     def _see_rate_change(self, change: RateChange | None) -> None:
         if change is not None and (self.rate_change is None or change.number > self.rate_change.number):
             self.rate_change = change

@@ -24,7 +24,15 @@ from typing import Final, TypeVar
 from isles.proto.automatic import AUTO_CODEC, CODECS
 from isles.proto.client.connection import ClientEvent, Connection
 from isles.proto.client.protocol import Answered, Notified, Refused, Welcomed
-from isles.proto.errors import KEEP_LEDGER, IslesError, NonFiniteError, RangeError, RefusedError, refusal_error
+from isles.proto.errors import (
+    EXPORT_FIRST,
+    KEEP_LEDGER,
+    IslesError,
+    NonFiniteError,
+    RangeError,
+    RefusedError,
+    refusal_error,
+)
 from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     Accepted,
@@ -485,7 +493,8 @@ class CommThread:
         if welcome.run_record is None:
             raise RefusedError(
                 f"The broker at {self._address} restarted without this run: its store was emptied. Restore the old "
-                f"store, or restart all workers with empty checkpoint folders. {KEEP_LEDGER}"
+                f"store. If the run is lost, {EXPORT_FIRST}. Then restart all workers with empty checkpoint folders. "
+                f"{KEEP_LEDGER}"
             )
         features = welcome.run_record.features  # a 3.0 relay drops them
         has_other_values = welcome.run_record.sync.fixed_values() != self._sync.fixed_values()

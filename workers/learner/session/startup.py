@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 
 from isles.proto.auth.key_files import read_client_key
 from isles.proto.automatic import AUTO_INTERVAL
@@ -15,7 +16,14 @@ from isles.proto.observability.disclosure import DataUse
 from isles.proto.observability.logs import identify, make_logger
 from isles.proto.run_record import Budget, RunRecord
 from isles.proto.transport.hop_failures import HOP_FAILURES
-from isles.workers.learner.checkpoint import Checkpoint, CheckpointWriter, check_folder, origin_of, read_checkpoint
+from isles.workers.learner.checkpoint import (
+    Checkpoint,
+    CheckpointWriter,
+    check_folder,
+    origin_of,
+    read_checkpoint,
+    write_record,
+)
 from isles.workers.learner.comm.fingerprints import warn_of_other_data
 from isles.workers.learner.comm.join import Joined, Joiner, check_learner_times, with_origin
 from isles.workers.learner.comm.join_progress import await_heads
@@ -300,7 +308,7 @@ class Startup:
         if self._folder is None:
             return None
         record = self._joined.record
-        return read_checkpoint(
+        checkpoint = read_checkpoint(
             self._folder,
             learner=self._name,
             run=record.run,
@@ -308,6 +316,10 @@ class Startup:
             log=self.log,
             has_local_tensors=bool(self._options.local_tensors),
         )
+        if checkpoint is not None:  # which may be from an earlier release, or from before a rollback
+            with suppress(OSError):  # the next checkpoint tries again, and reports a failure
+                write_record(self._folder, record, self._joined.welcome.store)
+        return checkpoint
 
     def _schedule_checkpoints(self, executor: SyncExecutor, own_progress: OwnProgress) -> CheckpointSchedule:
         name, folder, incarnation, clock = self._name, self._folder, self._hello.incarnation, self._options.clock
@@ -321,6 +333,7 @@ class Startup:
             )
             if checkpoint is not None:
                 checkpoint.store = store
+                checkpoint.record = executor.comm_thread.watch.updated(self._joined.record)
             return checkpoint
 
         is_private = self._options.has_private_data(self._joined.record)

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import field
 from typing import Any, Literal
 
-from isles.proto.errors import KEEP_LEDGER
+from isles.proto.errors import EXPORT_FIRST, KEEP_LEDGER
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Expired, Fenced, Head, Merged, Rejected, Row
 from isles.proto.runtime.dataclass import value
@@ -269,7 +269,7 @@ def stop_before_older_store(learner: str, fragment: int, version: int, head: int
     """Build the Stop for a checkpoint that is ahead of the store and so belongs to another one."""
     text = (
         f"Learner {learner} has version {version} of fragment {fragment} in its checkpoint, but the broker's newest is "
-        f"{head}: its store is older or belongs to another run. Give this worker an empty checkpoint folder, or the "
-        f"broker the right store. {KEEP_LEDGER}"
+        f"{head}: its store is older or belongs to another run. Give the broker the right store. If that is lost, "
+        f"{EXPORT_FIRST}. Then give this worker an empty checkpoint folder. {KEEP_LEDGER}"
     )
     return Stop(is_fenced=False, text=text)

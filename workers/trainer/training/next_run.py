@@ -104,7 +104,7 @@ class NextRun:
         self._save()
         self._check(status)
         if note.store not in ("", status.store_id):
-            _set_aside(folder, note.store)
+            _set_aside(folder, note.store, is_replaced=note.store in status.replaced_stores)
             text = "Its last run is over, so this worker joins the next one."
             self._logger.info("run.followed", store=status.store_id, text=text)
         self.admit(status)
@@ -171,12 +171,14 @@ def _read_note(folder: Path) -> Note:
         return Note()
 
 
-def _set_aside(folder: Path, store: str) -> None:
-    """Move a run's files into a subfolder. Only the newest checkpoint that was set aside is kept."""
+def _set_aside(folder: Path, store: str, *, is_replaced: bool) -> None:
+    """Move a run's files into a subfolder. Older ones go only if home has replaced the run, and so was not lost."""
     earlier = folder / f"{EARLIER_PREFIX}{digest_of(store.encode())[:8]}"
     earlier.mkdir(exist_ok=True)
     for path in [path for pattern in RUN_FILES for path in folder.glob(pattern)]:
         path.replace(earlier / path.name)
-    has_checkpoint = (earlier / INDEX_NAME).exists()
-    for path in set(folder.glob(f"{EARLIER_PREFIX}*")) - {earlier} if has_checkpoint else [earlier]:
-        shutil.rmtree(path)
+    if not (earlier / INDEX_NAME).exists():
+        shutil.rmtree(earlier)
+    elif is_replaced:
+        for path in set(folder.glob(f"{EARLIER_PREFIX}*")) - {earlier}:
+            shutil.rmtree(path)

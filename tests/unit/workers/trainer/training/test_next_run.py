@@ -52,6 +52,13 @@ def test_following_keeps_the_ledger_and_one_earlier_checkpoint(join, tmp_path):
     assert [origin(folder) for folder in tmp_path.glob("slot/earlier-*")] == ["b"]
 
 
+def test_a_new_home_makes_a_worker_delete_no_checkpoint(join, tmp_path):
+    join(run_in("a"))
+    join(run_in("b", "a")).note_finished()
+    join(run_in("c"))
+    assert {origin(folder) for folder in tmp_path.glob("slot/earlier-*")} == {"a", "b"}
+
+
 def test_a_reopened_run_whose_store_is_lost_keeps_its_checkpoint(join, tmp_path):
     join(run_in("a")).note_finished()
     join(run_in("a"))
