@@ -801,7 +801,7 @@ class Sample(Part):
     bytes_up: Count = 0
     bytes_down: Count = 0
     gauges: Annotated[dict[MetricName, float], Field(max_length=METRICS_MAX)] = {}
-    """Means of `learners`, `tokens_per_second` and `blocked_fraction`."""
+    """Means of `learners`, `tokens_per_second`, `blocked_fraction`, `trained_seconds` and `waited_seconds`."""
     metrics: Annotated[dict[MetricName, float], Field(max_length=METRICS_MAX)] = {}
     """Means of the learners' metrics."""
     is_undone: bool = False

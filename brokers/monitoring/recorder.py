@@ -36,6 +36,7 @@ from isles.proto.messages import (
     Straggler,
     Telemetry,
     TimelineEntry,
+    Timing,
 )
 from isles.proto.run_record import RunRecord
 
@@ -105,6 +106,7 @@ class Recorder:
         self._started_unix: float | None = None
         self._sampled_at = self._saved_at = now
         self._sampled_steps = {one.learner: one.steps for one in membership.infos()}
+        self._sampled_timings: dict[str, Timing] = {}
         self._silent_relays: set[str] = set()
 
     def start(self, incarnation: str, unix: float) -> None:
@@ -216,7 +218,18 @@ class Recorder:
         }
         if reports:
             gauges["blocked_fraction"] = fmean(report.blocked_fraction for report in reports)
-        return gauges, mean_metrics((report.metrics, 1) for report in reports)
+        return gauges | self._measure_waiting(training), mean_metrics((report.metrics, 1) for report in reports)
+
+    def _measure_waiting(self, training: set[str]) -> dict[str, float]:
+        """Sum the times that the learners whom rounds wait for have reported since the last sample."""
+        known, before = self._activity.learners, self._sampled_timings
+        names = sorted(training - self._membership.unawaited)
+        self._sampled_timings = {name: timing for name in names if (timing := known[name].timing)}
+        pairs = [(before[name], timing) for name, timing in self._sampled_timings.items() if name in before]
+        return {  # a restart resets both counters
+            "waited_seconds": sum(max(0.0, new.waited_seconds - old.waited_seconds) for old, new in pairs),
+            "trained_seconds": sum(max(0.0, new.trained_seconds - old.trained_seconds) for old, new in pairs),
+        }
 
     def _watch_relays(self, now: float, unix: float) -> None:
         silent = self._relays.silent(now)

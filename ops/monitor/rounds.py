@@ -4,10 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from statistics import median_high
+from typing import Final
 
 from isles.brokers.monitoring.slow_rounds import LARGE_FRACTION, RoundTimes, advice, round_times, slowest_part
-from isles.ops.monitor.view import RoundsView, StragglerView, WorkerShare
+from isles.ops.monitor.view import Health, RoundsView, StragglerView, WorkerShare
 from isles.proto.messages import Status, SyncCosts, Timing
+
+OUTAGES: Final = {
+    "outer.missing": "an outage of the outer",
+    "learners.missing": "missing workers",
+    "store.full": "the broker's full disk",
+    "store.unavailable": "an outage of the broker's store",
+}
+"""Critical finding -> the limit that it amounts to. Every critical finding stops the rounds."""
 
 
 def worker_shares(status: Status) -> tuple[WorkerShare, ...]:
@@ -27,8 +36,8 @@ def _waiting_fraction(timing: Timing | None) -> float | None:
     return timing.waited_seconds / (timing.waited_seconds + timing.trained_seconds)
 
 
-def rounds_view(status: Status) -> RoundsView | None:
-    """Return None before the first round."""
+def rounds_view(status: Status, health: Health | None = None, recent_waiting: float | None = None) -> RoundsView | None:
+    """Return None before the first round. With a live run's health and waiting share, name its present limit."""
     versions = [head.version for head in status.fragments if head.version]
     if not versions:
         return None
@@ -48,6 +57,10 @@ def rounds_view(status: Status) -> RoundsView | None:
     if times is None:
         return RoundsView(median_high(versions), stragglers=stragglers)
     write_seconds = status.store.write_seconds if status.store else 0.0
+    if health is not None and health.verdict == "critical":
+        limit = OUTAGES.get(health.findings[0].name, "an outage")
+    else:
+        limit = _limit(times, recent_waiting, max(versions), costs, stragglers, write_seconds)
     return RoundsView(
         per_fragment=median_high(versions),
         steps=times.round_steps,
@@ -55,19 +68,21 @@ def rounds_view(status: Status) -> RoundsView | None:
         waiting_fraction=times.waiting_fraction,
         advice=advice(times, list(costs.values()), slow, write_seconds).text if times.is_waiting_long else "",
         stragglers=stragglers,
-        limited_by=_limit(times, max(versions), costs, stragglers, write_seconds),
+        limited_by=limit,
+        recent_waiting_fraction=recent_waiting,
     )
 
 
 def _limit(
     times: RoundTimes,
+    recent_waiting: float | None,
     num_rounds: int,
     costs: Mapping[str, SyncCosts],
     slow: Sequence[StragglerView],
     write_seconds: float,
 ) -> str:
     """Name what limits the run's speed. Unless the learners wait, slow rounds only lengthen the interval."""
-    if times.waiting_fraction < LARGE_FRACTION:
+    if (times.waiting_fraction if recent_waiting is None else recent_waiting) < LARGE_FRACTION:
         return "the workers' steps"
     if needed := next((one for one in slow if one.needed_by), None):
         return f"the {needed.cause} of {needed.learner}"

@@ -18,7 +18,7 @@ RATE_SECONDS_MIN: Final = 10.0
 RATE_CYCLES: Final = 2
 """Rates are taken over this many cycles, because totals jump at each round."""
 TREND_FACTOR: Final = 6
-"""Goodput and the time left use a window this many times longer."""
+"""Goodput, waiting and the time left use a window this many times longer."""
 OUTAGE_SECONDS_MIN: Final = 3.0
 """Time that the samples must have missed to count as an outage. Less may be a correction of the clock."""
 GAUGES: Final = ("learners", "tokens_per_second", "blocked_fraction")
@@ -69,6 +69,16 @@ class Trends:
             if last.rounds > first.rounds:
                 self.cycle_seconds = (last.seconds - first.seconds) * num_fragments / (last.rounds - first.rounds)
         self._window = max(RATE_SECONDS_MIN, RATE_CYCLES * (self.cycle_seconds or 0.0))
+
+    @property
+    def waiting_fraction(self) -> float | None:
+        """The share of their recent time in which the learners waited. None if the broker does not record it."""
+        if not self._samples:
+            return None
+        recent = self._samples[bisect_right(self._times, self._times[-1] - TREND_FACTOR * self._window) :]
+        waited = sum(one.weight * one.gauges.get("waited_seconds", 0.0) for one in recent)
+        trained = sum(one.weight * one.gauges.get("trained_seconds", 0.0) for one in recent)
+        return waited / (waited + trained) if waited + trained else None
 
     def seconds_left(self, progress: float, budget: Budget | None = None) -> float | None:
         """Extrapolate the progress between recent rounds. Return None until there are two to compare.

@@ -47,6 +47,8 @@ def describe_rounds(rounds: RoundsView | None) -> tuple[SyncPart, ...]:
     length = f"latency {brief(rounds.seconds)} or {counted(max(1, round(rounds.steps)), 'step')}"
     waiting = f"{100 * rounds.waiting_fraction:.0f} % of time waiting" if rounds.waiting_fraction else "no waiting"
     training = f"{100 * (1 - (rounds.waiting_fraction or 0)):.0f} % of time training"
+    if rounds.recent_waiting_fraction is not None:
+        training = f"{100 * (1 - rounds.recent_waiting_fraction):.0f} % of recent time training"
     limit = [SyncPart("limited by", rounds.limited_by, training)] if rounds.limited_by else []
     return (SyncPart("rounds", f"{count}, {length}", waiting), *_stragglers(rounds), *limit)
 

@@ -245,6 +245,8 @@ class RoundsView:
     """The slowest first."""
     limited_by: str = ""
     """A description of the run's bottleneck."""
+    recent_waiting_fraction: float | None = None
+    """In a live run: the share of waiting in its last cycles, from which `limited_by` then follows."""
 
 
 @dataclass(frozen=True)

@@ -141,7 +141,6 @@ class ViewBuilder:
             bytes_down_per_second=(is_active and _last(history.bytes_down_per_second)) or 0.0,
             last_round_seconds=_age(status, merged_unix),
             sync=status.sync,
-            rounds=rounds_view(status),
             sources=data_sources((one for region in regions for one in region.learners), history.metrics),
             regions=regions,
             history=history,
@@ -158,7 +157,9 @@ class ViewBuilder:
         is_advancing = health.verdict in ("healthy", "warning")
         budget = status.run_state.budget if status.run_state else None
         left = advance.seconds_left(view.progress, budget) if is_advancing else None
-        return replace(view, health=health, eta_seconds=left)
+        is_running = is_live and not status.has_ended
+        rounds = rounds_view(status, health, trends.waiting_fraction) if is_running else rounds_view(status)
+        return replace(view, health=health, eta_seconds=left, rounds=rounds)
 
     def _trends_since(self, rollback: Rollback) -> Trends:
         """Follow the progress from a rollback on. What it undid says nothing about the time left."""

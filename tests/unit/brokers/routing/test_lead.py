@@ -10,6 +10,7 @@ from isles.brokers.routing.fleet import OUTER_START_SECONDS
 from isles.brokers.routing.join import PROTOCOL_MAX
 from isles.ops.monitor.rounds import rounds_view
 from isles.ops.monitor.sync_text import describe_sync
+from isles.ops.monitor.view_builder import ViewBuilder
 from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL, AUTOMATIC
 from isles.proto.messages import AskStatus, Lease, Leave, List, Offer, Progress, Shards, SyncCosts, Timing, Upload
 from isles.proto.round_plan import plan_rounds
@@ -376,3 +377,33 @@ def test_a_large_fleet_shares_its_plans_but_counts_work_exactly_and_answers_a_ne
 def test_a_learner_of_a_new_run_has_a_lead_before_its_first_step(make_run, fields, lead):
     run = make_run(**{"bounds_outages": True} | fields)
     assert [run.beat("a", steps=steps).lead_steps for steps in (0, 1)] == [lead, 0]
+
+
+def limits_after(run, seconds, timing_at, *, has_outer=True):
+    """Return what limits the run now, and in its summary."""
+    for second in range(seconds):
+        run.broker.advance(1.0)
+        if has_outer:
+            run.lease()
+        run.leads(0.1, 0.1, 0.1, steps=10 + second, round_seconds=3, **timing_at(second))
+    builder = ViewBuilder("here")
+    while not builder.take(status := run.outer.ask(builder.request())):
+        pass
+    heads = tuple(head.changed(version=10_000, committed_unix=status.unix) for head in status.fragments)
+    status = status.changed(fragments=heads)
+    return builder.build(status).rounds.limited_by, rounds_view(status).limited_by
+
+
+def test_a_live_run_is_limited_by_new_waiting_after_hours_without(make_run):
+    limits = limits_after(make_run(), 20, lambda second: {"trained_seconds": 36_000, "waited_seconds": second})
+    assert limits == ("the links or the outer", "the workers' steps")
+
+
+def test_a_live_run_is_not_limited_by_waiting_that_is_over(make_run):
+    limits = limits_after(make_run(), 20, lambda second: {"trained_seconds": 1 + second, "waited_seconds": 36_000})
+    assert limits == ("the workers' steps", "the links or the outer")
+
+
+def test_an_outage_is_the_limit_although_the_workers_train_on(make_run):
+    limits = limits_after(make_run(), 30, lambda second: {"trained_seconds": 1 + second}, has_outer=False)
+    assert limits == ("an outage of the outer", "the workers' steps")

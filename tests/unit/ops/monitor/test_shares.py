@@ -14,6 +14,7 @@ from isles.proto.messages import (
     LearnerActivity,
     LearnerInfo,
     LearnerReport,
+    LeaseInfo,
     Status,
     Straggler,
     SyncCosts,
@@ -38,6 +39,7 @@ def view_of(*workers, uploads=()):
         progress=0.5,
         num_parameters=1,
         fragments=(VersionInfo(fragment=0, version=50, parameters_digest="0" * 64),),
+        leases=(LeaseInfo(fragment=0, holder="outer", epoch=1, expires_seconds=5),),
         learners=tuple(
             LearnerInfo(learner=one.learner, region=one.region, costs=costs.get(one.learner), **live)
             for one in workers
