@@ -71,3 +71,8 @@ def _interpolate(x: float, points: Sequence[tuple[float, float]]) -> float:
 def cooldown_position(amount: int, cuts: BudgetCuts) -> float | None:
     """Return the position from which the rate only falls, if this budget ends with a cooldown."""
     return cuts[-1].cooldown_from if cuts and cuts[-1].after == amount else None
+
+
+def is_cooldown_skipped(tokens: int | None, cuts: BudgetCuts) -> bool:
+    """Return whether work from before a cooldown has left it no room in this budget."""
+    return tokens is not None and cooldown_position(tokens, cuts) is not None and tokens - cuts[-1].start <= 1

@@ -72,6 +72,14 @@ class UnmergedWork:
         """Return whether a learner's last settled contribution to any fragment was rejected."""
         return learner in self._work and bool(self._work[learner].rejected)
 
+    def has_reported(self, learner: str) -> bool:
+        return learner in self._work
+
+    def pending(self, learner: str, num_fragments: int) -> int:
+        """Return the tokens of a learner's accepted contributions that are in no version yet."""
+        rows = (row for row in self._index.rows_of(learner) if row.id.fragment < num_fragments)
+        return sum(row.contribution.tokens for row in rows if row.state == "pending")
+
     def is_all_merged(self, learner: str) -> bool:
         """Return whether a learner has reported its work, and all of it is in the newest versions."""
         work = self._work.get(learner)

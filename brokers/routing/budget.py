@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from isles.brokers.base.events import Instruction, MessageArrived
+from isles.brokers.base.events import Instruction, Log, MessageArrived
 from isles.brokers.base.replies import log, reply, respond
 from isles.brokers.base.sessions import Session
+from isles.brokers.core.cooldown import Cooldown
 from isles.brokers.core.ending import work_merged
 from isles.brokers.routing.state import State
 from isles.proto.errors import ConfigError
@@ -19,11 +20,13 @@ from isles.proto.messages import (
     RATE_PROTOCOL,
     BudgetRaised,
     ChangeRate,
+    Contribution,
     Done,
     Error,
     Finish,
     Finished,
     LowerBudget,
+    Progress,
     RaiseBudget,
 )
 from isles.proto.run_record import RunRecord
@@ -69,6 +72,8 @@ def handle_lower_budget(
         return respond(arrival, Error(code="settings", text=str(error)))
     if (new.budget, new.cooldown_from) == (record.budget, record.cooldown_from) and not state.ending.is_finished:
         return reply(arrival, Done())
+    if new.cooldown_from is not None and new.budget.tokens and not new.sync.is_deterministic:
+        _note_absent(state, record, new, message.cooldown)
     state.extend_run(new)
     for client in state.sessions:
         if client.protocol < CUT_PROTOCOL and client.role in BUDGET_ROLES:
@@ -82,11 +87,13 @@ def handle_lower_budget(
 def _lowered(state: State, record: RunRecord, message: LowerBudget) -> RunRecord:
     """Return the record with the cut. Unmerged work counts as done, as in the workers' schedules."""
     done, notice = work_merged(record, state.ending.heads), 0.0
-    if record.budget.tokens and not state.ending.is_finished:
+    if record.budget.tokens:
         num_fragments, membership = record.sync.num_fragments, state.membership
-        done += membership.work.unmerged(membership.live - membership.blocked) // num_fragments
+        present = _present(state)
+        pending = (membership.work.pending(name, num_fragments) for name in state.index.pending_learners() - present)
+        done += (membership.work.unmerged(present) + sum(pending)) // num_fragments
         throughput = sum(speed.tokens_per_second for speed in membership.speeds.values())
-        notice = NOTICE_HEARTBEATS * state.settings.heartbeat_seconds * throughput
+        notice = 0.0 if state.ending.is_finished else NOTICE_HEARTBEATS * state.settings.heartbeat_seconds * throughput
     if done >= record.budget.amount or state.ending.reason not in (None, "operator"):
         raise ConfigError(f"The run {record.run} has finished training already.")
     amount = message.amount
@@ -96,6 +103,70 @@ def _lowered(state: State, record: RunRecord, message: LowerBudget) -> RunRecord
         amount = min(record.budget.amount, done + max(1, round(message.cooldown * done)))
     start = done + int(min(notice, NOTICE_FRACTION_MAX * max(0, amount - done)))
     return record.with_lower_budget(amount, start, is_cooldown=bool(message.cooldown))
+
+
+def _present(state: State) -> set[str]:
+    """Return the learners whose unmerged work is known and expected, and who will hear of a cut in time."""
+    membership, recently = state.membership, state.now - NOTICE_HEARTBEATS * state.settings.heartbeat_seconds
+    return {
+        name
+        for name, incarnation in membership.incarnations(membership.live - membership.blocked).items()
+        if membership.work.has_reported(name)
+        and membership.heard_at(name) >= recently
+        and not state.ending.is_late(name, incarnation)
+    }
+
+
+def _note_absent(state: State, old: RunRecord, new: RunRecord, fraction: float) -> None:
+    """Store who may return with work that the new cut has not counted. A budget given as a number never grows."""
+    cut, present = new.budget_cuts[-1], _present(state)
+    old_budget = state.cooldown.budget_max if state.cooldown.applies_to(old) else old.budget.amount
+    state.cooldown = Cooldown(
+        cut_number=cut.number,
+        fraction=fraction,
+        budget_max=min(old_budget, cut.before) if fraction else cut.after,
+        absent={one.learner: one.incarnation for one in state.index.learners() if one.learner not in present},
+    )
+    state.cooldown.save(state.index)
+
+
+def count_accepted_work(state: State, contribution: Contribution) -> list[Log]:
+    """Move the cooldown past a new contribution, if its learner has not reported since the cut."""
+    assert state.record is not None
+    name = contribution.id
+    if name.learner not in state.cooldown.absent or name.fragment >= state.record.sync.num_fragments:
+        return []
+    return _move_cooldown(state, name.learner, contribution.tokens)
+
+
+def count_reported_work(state: State, session: Session, report: Progress) -> list[Log]:
+    """Move the cooldown past the work in a learner's first report since the cut. Call it before the reply is built."""
+    learner, work, num_fragments = session.id, state.membership.work, len(report.unmerged)
+    if learner not in state.cooldown.absent or learner in state.membership.blocked:
+        return []
+    tokens = work.unmerged([learner]) - work.pending(learner, num_fragments)
+    if state.cooldown.absent.pop(learner) != session.incarnation:  # only its checkpoint predates the cut
+        tokens -= report.tokens * num_fragments
+    state.cooldown.save(state.index)
+    return _move_cooldown(state, learner, tokens)
+
+
+def _move_cooldown(state: State, learner: str, tokens: int) -> list[Log]:
+    """Store a later cut. `tokens` is a sum over fragments."""
+    record, cooldown, work = state.record, state.cooldown, state.membership.work
+    assert record is not None
+    num_fragments = record.sync.num_fragments
+    if (earlier := tokens // num_fragments) <= 0 or not cooldown.applies_to(record) or state.ending.is_finished:
+        return []
+    done = (work.merged(num_fragments) + work.unmerged(_present(state) - {learner})) // num_fragments
+    if (new := cooldown.moved(record, done, earlier)) is record:
+        return []
+    cooldown.cut_number = new.budget_cuts[-1].number
+    cooldown.save(state.index)
+    state.extend_run(new)
+    text = f"Learner {learner} has work from before the cooldown, which now ends at {new.budget.amount:,} tokens."
+    changes = {"run.tokens": [record.budget.amount, new.budget.amount]}
+    return [log("info", "run.changed", settings_epoch=len(record.past_sync), changes=changes, text=text)]
 
 
 def handle_change_rate(

@@ -15,6 +15,7 @@ from isles.brokers.base.replies import joined_log, left_log, log, reply, respond
 from isles.brokers.base.sessions import Session
 from isles.brokers.core import ledger, retention
 from isles.brokers.core.status import count_repeats
+from isles.brokers.routing.budget import count_reported_work
 from isles.brokers.routing.fleet import renew_plan, review_fleet
 from isles.brokers.routing.quarantine import quarantine_error
 from isles.brokers.routing.state import State
@@ -318,6 +319,7 @@ def handle_progress(state: State, session: Session, arrival: MessageArrived, mes
     """Handle PROGRESS: acknowledge the heartbeat and record a learner's counters."""
     membership, has_lost_shards, workload = state.membership, False, None
     is_plan_due = False
+    moved: list[Log] = []
     if session.role == "worker":
         membership.progress(session.id, message, state.now)
         is_plan_due = membership.is_census_due
@@ -328,6 +330,7 @@ def handle_progress(state: State, session: Session, arrival: MessageArrived, mes
         if message.unmerged and state.record is not None and len(message.unmerged) == state.record.sync.num_fragments:
             if message.unmerged[0][0] >= state.record.rollback_version(0):  # older work will be dropped
                 membership.work.report(session.id, message)
+                moved = count_reported_work(state, session, message)
             num_shards = session.last_shards.num_shards if session.last_shards else 0
             workload = membership.workload(session.id, len(message.unmerged), num_shards)
     ended: list[Log] = []
@@ -358,7 +361,7 @@ def handle_progress(state: State, session: Session, arrival: MessageArrived, mes
         outage_steps=0 if state.ending.is_finished else membership.plan.outage_steps.get(session.id),
         outage="transfers" if session.id in membership.blocked else membership.outage,
     )
-    return [*reply(arrival, alive), *ended]
+    return [*reply(arrival, alive), *moved, *ended]
 
 
 def _shares_scaling(state: State, session: Session) -> bool:

@@ -11,6 +11,7 @@ from isles.brokers.base.events import Bytes, Instruction, Log, Publish, Send
 from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.base.sessions import Sessions
 from isles.brokers.core import ledger
+from isles.brokers.core.cooldown import Cooldown
 from isles.brokers.core.deliveries import Deliveries
 from isles.brokers.core.ending import Ending
 from isles.brokers.core.leases import Leases
@@ -128,6 +129,7 @@ class State:
             self.site_epoch = SiteEpoch(self.membership)
             self.sites = Sites(self.index, self.membership, settings)
             self.privacy = PrivacyBudgets(self.index, self.membership)
+            self.cooldown = Cooldown.read(self.index)
             self.processes = Processes(self.index)
             self.recorder = Recorder(self.index, self.membership, self.relays, settings.heartbeat_seconds, now)
         self.remote_logs = RemoteLogs(self.alerts, self.recorder)

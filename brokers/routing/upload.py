@@ -12,6 +12,7 @@ from isles.brokers.base.events import (
 from isles.brokers.base.replies import log, named, refusal_log, refuse, reply, respond
 from isles.brokers.base.sessions import Owner, Session
 from isles.brokers.core import ledger
+from isles.brokers.routing.budget import count_accepted_work
 from isles.brokers.routing.relay import for_offerer, offer_error
 from isles.brokers.routing.state import State
 from isles.brokers.transfer.uploads import DISK_FULL_RETRY_SECONDS
@@ -240,7 +241,8 @@ def upload_durable(state: State, event: UploadDurable) -> list[Instruction]:
     details = {"base_version": contribution.base_version, "tokens": contribution.tokens, "bytes": blob.size_bytes}
     eased = state.alerts.record_acceptance(name.learner)
     notices = [] if is_repeated else [log("info", "contribution.accepted", **named(name), **details)]
-    return [*sent, *notices, *eased]
+    moved = [] if is_repeated else count_accepted_work(state, contribution)
+    return [*sent, *notices, *moved, *eased]
 
 
 def upload_failed(state: State, event: UploadFailed) -> list[Instruction]:

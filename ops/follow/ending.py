@@ -9,6 +9,7 @@ from typing import Final
 
 from isles.ops.follow.outcome import End, Failure, Finishing, Situation, decide
 from isles.ops.format import percent
+from isles.ops.monitor.health import cooldown_text
 from isles.ops.monitor.processes import abandoned, running
 from isles.ops.monitor.view import RunView, TimelineEvent
 from isles.proto.messages import ProcessInfo, Status
@@ -81,7 +82,9 @@ def early_end_text(status: Status, record: RunRecord | None = None) -> str:
         return early_stop_text(status.early_stop) + warmup
     if state is not None and state.is_privacy_spent:
         return f"every site has spent its privacy budget{warmup}"
-    return f"an operator ended the run with a cooldown{warmup}" if cooldown_from and status.has_ended else ""
+    if state is not None and cooldown_from and status.has_ended:
+        return f"an operator ended the run{cooldown_text(state)}{warmup}"
+    return ""
 
 
 def _failure(process: ProcessInfo, prefix: str = "") -> Failure:

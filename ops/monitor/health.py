@@ -13,8 +13,8 @@ from isles.ops.monitor.processes import abandoned, running
 from isles.ops.monitor.series import Trends
 from isles.ops.monitor.view import WORKING_STATES, Finding, Health, RunView
 from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL
-from isles.proto.budget_cuts import cooldown_position
-from isles.proto.messages import LOSS_METRIC, Status
+from isles.proto.budget_cuts import cooldown_position, is_cooldown_skipped
+from isles.proto.messages import LOSS_METRIC, RunState, Status
 from isles.proto.observability.alert import Alert
 from isles.proto.observability.data_metrics import WAIT_METRIC
 from isles.proto.observability.validation import LossTrend, early_stop_text
@@ -94,8 +94,15 @@ def _end_text(status: Status) -> str:
     if (state := status.run_state) is not None and state.is_privacy_spent:
         return "Every site has spent its privacy budget."
     if state is not None and cooldown_position(state.budget.amount, state.budget_cuts) is not None:
-        return "An operator has ended the run with a cooldown."
+        return f"An operator has ended the run{cooldown_text(state)}."
     return "The run has reached its budget."
+
+
+def cooldown_text(state: RunState) -> str:
+    """Continue "ended the run" for a budget that ends with a cooldown."""
+    if is_cooldown_skipped(state.budget.tokens, state.budget_cuts):
+        return ", but work from before the cooldown spent the budget, so the cooldown was skipped or cut short"
+    return " with a cooldown"
 
 
 def awaited_sites_text(status: Status) -> str:

@@ -32,6 +32,25 @@ def test_the_built_in_rate_only_falls_also_from_the_warm_up_and_after_a_rollback
     assert rates[20:] == pytest.approx(first)
 
 
+def test_a_loop_that_returns_with_more_work_than_the_cooldown_still_trains_all_of_it(make_cluster, tmp_path):
+    cluster, arguments = make_cluster(), {"budget": Budget(tokens=10_000), "checkpoint_dir": tmp_path / "own"}
+    with cluster.make(**arguments) as toy:
+        toy.train(10)
+        flush_until(toy.learner, lambda: toy.learner.merged_progress == 0.01)
+        cluster.kill_broker()
+        toy.train(10)
+        toy.learner.drain(0.0)
+    cluster.start_broker()
+    cluster.ask(LowerBudget(cooldown=0.5))
+    with cluster.make(**arguments) as toy:
+        assert not toy.learner.budget_reached
+        flush_until(toy.learner, lambda: toy.learner.record.budget.tokens == 300)
+        while not toy.learner.budget_reached:
+            toy.train()
+        assert toy.learner.num_steps == 30
+        assert toy.learner.record.budget_cuts[0].start >= 200
+
+
 def test_only_a_flag_lowers_the_budget_of_a_stopped_run_or_restores_it(make_cluster):
     def run(*flags, **variables):
         result = CliRunner().invoke(change.build("change"), ["--store", str(cluster.folder), *flags], env=variables)

@@ -13,7 +13,7 @@ from isles.proto.round_plan import RoundPlan, RunShape, Speed, plan_rounds
 from isles.proto.run_record import PRIVATE_SITES, Budget, RunRecord, raise_budget_command
 from isles.workers.learner.comm.thread import CommThread
 from isles.workers.learner.sync.counters import Counters
-from isles.workers.learner.sync.progress_estimate import REPORTS_PER_BUDGET
+from isles.workers.learner.sync.progress_estimate import REPORTS_PER_BUDGET, Estimate
 from isles.workers.learner.sync.short_run import ShortRunWatch
 from isles.workers.learner.sync.state_machine import SyncStateMachine
 
@@ -40,6 +40,9 @@ class RunProgress:
         self._log = log
         self._seen_budget: tuple[Budget, BudgetCuts] | None = None
         self._progress_max = self._unmerged_max = 0.0
+        self._cooldown_from: float | None = None
+        self._uncounted: tuple[Estimate | None, float] = None, 0.0
+        """The broker's last answer when this learner heard of that cooldown, and the tokens unmerged then."""
 
     @property
     def record(self) -> RunRecord:
@@ -84,7 +87,8 @@ class RunProgress:
     @property
     def budget_reached(self) -> bool:
         # Bounded influence may count fewer tokens than were trained, so unmerged work says too little.
-        is_reached = (self.merged_progress if self._record.sync.bounded_influence else self._estimate()) >= 1.0
+        is_bounded = self._record.sync.bounded_influence
+        is_reached = (self.merged_progress if is_bounded else self._estimate(is_for_end=True)) >= 1.0
         self.has_reached_budget |= is_reached
         return is_reached or self.is_site_spent() or self.is_stopped_early
 
@@ -147,7 +151,17 @@ class RunProgress:
         if count := watch.poll(self.record.budget, self._counters, 1 + estimate.workload.num_peers, scale_max):
             self._log.warning("steps.few", num_steps=count.num_steps, text=count.warning)
 
-    def _estimate(self) -> float:
+    def _tokens_uncounted(self, record: RunRecord, estimate: Estimate | None) -> float:
+        """Return the own work for which the broker may yet move a cooldown. It must not end the training loop."""
+        if record.cooldown_from != self._cooldown_from:
+            self._cooldown_from = record.cooldown_from
+            may_move = record.cooldown_from is not None and not record.sync.is_deterministic
+            self._uncounted = estimate, self._session.tokens_unmerged if may_move else 0.0
+        elif estimate is not self._uncounted[0]:
+            self._uncounted = None, 0.0
+        return self._uncounted[1]
+
+    def _estimate(self, *, is_for_end: bool = False) -> float:
         session, counters, estimate, sync = self._session, self._counters, self._comm_thread.estimate, self._record.sync
         record = self.record
         if len(self._comm_thread.watch.rollbacks) > len(record.rollbacks):
@@ -160,6 +174,8 @@ class RunProgress:
                 max(sync.interval_steps, session.interval_steps) * counters.tokens / max(1, counters.steps)
             )
             tokens = max(tokens, estimate.tokens(counters.tokens, max(interval_tokens, self._unmerged_max)))
+        if record.budget_cuts and (uncounted := self._tokens_uncounted(record, estimate)) and is_for_end:
+            tokens = max(session.tokens_merged, tokens - uncounted)
         return record.progress(tokens_merged=tokens, rounds_committed=session.rounds_committed)
 
 

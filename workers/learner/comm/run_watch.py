@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from isles.proto.budget_cuts import BudgetCuts, budget_order
+from isles.proto.budget_cuts import BudgetCuts, budget_order, cooldown_position
 from isles.proto.messages import Heads, Pace, RunState, Scaling
 from isles.proto.run_record import Budget, RateChange, Rollback, RunRecord
 
@@ -39,6 +39,10 @@ class RunWatch:
         self.silent_seconds = 0.0
         """How long heartbeats have gone unanswered, not counting time in which this process was suspended."""
         self._counted_at: float | None = None
+
+    @property
+    def is_cooling(self) -> bool:
+        return self.budget is not None and cooldown_position(self.budget[0].amount, self.budget[1]) is not None
 
     def see_budget(self, budget: Budget, cuts: BudgetCuts) -> None:
         known = self.budget

@@ -415,6 +415,8 @@ class CommThread:
         is_newer = hint.kind in ("contribution", "version") and hint.version > self._versions.version(hint.fragment)
         if is_newer:
             self.costs.start("download", self._clock.now(), hint.fragment)
+        if is_newer and self.watch.is_cooling:  # the version may exceed a budget that has moved since the last answer
+            self._ask_heads()
         if is_newer or hint.kind == "settled":
             self._versions.want(hint.fragment)
 

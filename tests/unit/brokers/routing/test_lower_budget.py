@@ -50,6 +50,7 @@ def test_the_run_ends_at_the_new_budget_after_a_repeated_request_and_a_restart(r
     assert run.outer.ask(List(fragment=0)).budget_cuts == (cut,)
     assert run.broker.index.value("format") == b"12"
     assert isinstance(run.anna.join(stated={"budget.tokens": 1000}, **NEW), Welcome)
+    report(run, run.anna, 0)
     run.train(run.anna, 20)
     assert drained(run.anna).final_versions
     assert not run.state.is_cut_short
@@ -105,8 +106,87 @@ def test_a_released_process_never_runs_under_a_lowered_budget(run, role):
 )
 def test_the_status_tells_a_cooldown_from_a_lower_budget(run, fields, action, end):
     lower(run, **fields)
+    report(run, run.anna, 0)
     run.train(run.anna, 20)
     run.wait(1)
     view = view_of_index(run.broker.index, "folder")
     assert view.health.summary == end
     assert f"An operator has {action} 220 tokens." in [one.text for one in view.events]
+
+
+def report(run, client, unmerged, tokens=None):
+    """Report unmerged tokens, and return the cooldown's start and end in the answer."""
+    held = tuple((version, unmerged) for version in run.versions)
+    state = client.ask(Progress(steps=1, tokens=unmerged if tokens is None else tokens, unmerged=held)).run_state
+    return [(cut.start, state.budget.tokens) for cut in state.budget_cuts]
+
+
+def test_returning_work_moves_the_cooldown_once_also_across_restarts(run):
+    lower(run, cooldown=0.1)
+    for unmerged in (100, 110):
+        restart(run)
+        assert report(run, run.anna, unmerged) == [(300, 330)]
+    assert isinstance(run.anna.join(stated={"budget.tokens": 220}, **NEW), Welcome)
+    run.train(run.anna, 110)
+    assert (run.state.is_finished, run.state.budget_cuts[0].cooldown_from) == (False, 0.2)
+    report(run, run.anna, 0)
+    run.train(run.anna, 20)
+    assert end_text(run, 0.1) == "an operator ended the run with a cooldown"
+
+
+def test_the_work_of_a_learner_that_was_present_does_not_move_the_cooldown(run):
+    report(run, run.anna, 100)
+    lower(run, cooldown=0.1)
+    restart(run)
+    assert report(run, run.anna, 120) == [(300, 330)]
+
+
+def test_a_learner_that_has_just_gone_silent_counts_as_absent(run):
+    report(run, run.anna, 10)
+    run.wait(3)
+    lower(run, cooldown=0.1)
+    assert report(run, run.anna, 100) == [(300, 330)]
+
+
+@pytest.mark.parametrize("is_merged", [False, True])
+def test_contributions_that_precede_the_report_count_once(run, is_merged):
+    """One is pending at the cut, and the other arrives as from a relay's outbox."""
+    held = tuple((version, 300) for version in run.versions)
+    run.offer(run.anna, 0, 100)
+    lower(run, cooldown=0.1)
+    run.offer(run.anna, 1, 100)
+    for fragment in (0, 1) if is_merged else ():
+        run.merge(fragment)
+    assert (run.state.budget.tokens, run.state.is_finished) == (330, False)
+    run.anna.ask(Progress(unmerged=held))
+    assert run.state.budget.tokens == 550
+
+
+def test_only_a_checkpoint_counts_for_a_learner_that_starts_in_the_cooldown(run):
+    lower(run, cooldown=0.5)
+    new, resumed = run.broker.client("worker", "ben"), run.broker.client("worker", "anna", "b2" * 8)
+    for client in (new, resumed):
+        client.join(**NEW)
+    assert report(run, new, 50) == [(200, 300)]
+    assert report(run, resumed, 110, tokens=10) == [(275, 425)], "still halfway, at 350 tokens"
+
+
+@pytest.mark.parametrize(("unmerged", "start", "words"), [(390, 590, "with a cooldown"), (450, 599, "was skipped")])
+def test_a_cooldown_moves_only_within_the_budget_before_it(run, unmerged, start, words):
+    lower(run, amount=600)
+    lower(run, cooldown=0.1)
+    assert report(run, run.anna, unmerged) == [(start, 600)]
+    run.train(run.anna, 450)
+    assert words in end_text(run, 0.1)
+    assert words in view_of_index(run.broker.index, "folder").health.summary
+
+
+@pytest.mark.parametrize(
+    "change", [finish, lambda run: run.raise_budget(tokens=500), lambda run: lower(run, amount=210)]
+)
+def test_returning_work_never_overrides_a_later_command(run, change):
+    lower(run, cooldown=0.1)
+    change(run)
+    before = run.state
+    report(run, run.anna, 100)
+    assert (run.state.budget, run.state.is_finished) == (before.budget, before.is_finished)
