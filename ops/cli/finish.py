@@ -30,8 +30,8 @@ The command prints how to train on.
 """
 COOLDOWN_HELP: Final = "First train on for this part of the work done so far, such as 10%, while the rate falls."
 SCRIPT_NOTE: Final = (
-    "A script goes through the rest of its own schedule, so a constant rate does not fall. "
-    "The callbacks skip any warm-up, but a loop's own formula does not."
+    "Under a callback, the rate falls linearly. A loop's own formula goes through the rest of its schedule instead, "
+    "with any warm-up, so a constant rate does not fall there."
 )
 
 

@@ -134,6 +134,8 @@ class Module(lightning.LightningModule):
             scheduler = self.script.scheduler(optimizer)
         else:
             scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.01, self.trainer.estimated_stepping_batches)
+        if scheduler is None:
+            return optimizer
         return [optimizer], [{"scheduler": scheduler, "interval": self.interval, "monitor": "loss"}]
 
 

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import copy
-import math
 import warnings
 from contextlib import nullcontext
 from statistics import fmean
 from typing import Any, Final
 
 from torch import Tensor
-from torch.optim import SGD
+from torch.optim import SGD, Optimizer
 from torch.optim.lr_scheduler import ChainedScheduler, CosineAnnealingWarmRestarts, LRScheduler, ReduceLROnPlateau
 
 from isles.proto.errors import UsageError
@@ -22,6 +21,10 @@ TRACED_RATES_MAX: Final = 200_000
 """Steps times parameter groups for which a schedule is computed ahead, which takes about a second."""
 DECAY_STEPS_MIN: Final = 40
 """A shorter decay is too coarse to compare."""
+UNCOOLED: Final = "isles_uncooled_lr"
+"""In a cooldown, a parameter group keeps the script's own rate under this key, so that checkpoints have it too."""
+COOLED_SHARE_MIN: Final = 0.01
+"""Steps at a rate of 0 would yield no delta, and so could not make up for lost work."""
 
 
 class DrivenScheduler:
@@ -44,8 +47,7 @@ class DrivenScheduler:
         self._scheduler = scheduler
         self._class = type(scheduler)
         self._period = period
-        self._own_rates: list[float] = []
-        """During a cooldown, the rates that the script alone would have."""
+        restore_rates(scheduler.optimizer)
         self._position: int = (
             scheduler.state_dict()["_schedulers"][0]["last_epoch"]
             if isinstance(scheduler, ChainedScheduler)
@@ -77,32 +79,22 @@ class DrivenScheduler:
     def attach(self) -> None:
         """Disable the framework's calls of `step`. Call it after the learner has started."""
         # The learner's checkpoint restores a later rate, and many schedulers compute each rate from the last.
+        restore_rates(self._scheduler.optimizer)
         _set_groups(self._scheduler, self._groups)
         # An instance attribute would end up in the scheduler's state_dict, and so in the framework's checkpoints.
         self._scheduler.__class__ = type(self._class.__name__, (self._class,), {"step": lambda *_, **__: None})
 
-    def advance_to(self, step: int, cooldown_step: float = math.inf) -> None:
-        """Go on to the script's rate after `step` optimizer steps, leaving out any rise after `cooldown_step`."""
+    def advance_to(self, step: int) -> None:
+        """Go on to the script's rate after `step` optimizer steps."""
         while self._position < step // self._period:
             # A late learner catches up before its first optimizer step, which torch warns of.
             with nullcontext() if self._position else warnings.catch_warnings(action="ignore", category=UserWarning):
-                if (self._position + 1) * self._period > cooldown_step:
-                    self._step_without_rise()
-                else:
-                    self._class.step(self._scheduler)
+                self._class.step(self._scheduler)
             self._position += 1
 
-    def _step_without_rise(self) -> None:
-        """Lower each rate by the same factor as the script's own, or keep it if that rises."""
-        scheduler, groups = self._scheduler, self._scheduler.optimizer.param_groups
-        rates = [float(group["lr"]) for group in groups]
-        before = self._own_rates + rates[len(self._own_rates) :]
-        _set_groups(scheduler, [{"lr": rate} for rate in before])
-        self._class.step(scheduler)
-        self._own_rates = after = [float(group["lr"]) for group in groups]
-        rates = [rate * new / old if new < old else rate for rate, old, new in zip(rates, before, after, strict=True)]
-        _set_groups(scheduler, [{"lr": rate} for rate in rates])
-        vars(scheduler)["_last_lr"] = rates  # which the frameworks log
+    def show_rates(self) -> None:
+        """Make `get_last_lr`, which the frameworks log, return the optimizer's rates."""
+        vars(self._scheduler)["_last_lr"] = [copy.deepcopy(one["lr"]) for one in self._scheduler.optimizer.param_groups]
 
     def rewind(self) -> None:
         """Go back to the start of the schedule, from where `advance_to` reaches an earlier point."""
@@ -110,11 +102,24 @@ class DrivenScheduler:
             attached = type(self._scheduler)
             self.detach()
             _restart(self._scheduler)
-            self._scheduler.__class__, self._position, self._own_rates = attached, 0, []
+            self._scheduler.__class__, self._position = attached, 0
 
     def detach(self) -> None:
         """Give the scheduler back to the framework."""
         self._scheduler.__class__ = self._class
+
+
+def cool_rates(optimizer: Optimizer, share: float) -> None:
+    """Use this share of the script's rates, which need no scheduler, until `restore_rates`."""
+    for group in optimizer.param_groups:
+        if group.get("lr") is not None:
+            _set_value(group, "lr", group.setdefault(UNCOOLED, float(group["lr"])) * max(share, COOLED_SHARE_MIN))
+
+
+def restore_rates(optimizer: Optimizer) -> None:
+    for group in optimizer.param_groups:
+        if UNCOOLED in group:
+            _set_value(group, "lr", group.pop(UNCOOLED))
 
 
 def _trace(scheduler: LRScheduler, num_steps: int) -> list[float]:
@@ -143,10 +148,14 @@ def _copy_for(optimizer: SGD, scheduler: LRScheduler) -> LRScheduler:
 def _set_groups(scheduler: LRScheduler, groups: list[dict[str, Any]]) -> None:
     for group, values in zip(scheduler.optimizer.param_groups, groups, strict=True):
         for key, value in values.items():
-            if isinstance(group.get(key), Tensor):
-                group[key].fill_(value)
-            else:
-                group[key] = value
+            _set_value(group, key, value)
+
+
+def _set_value(group: dict[str, Any], key: str, value: Any) -> None:
+    if isinstance(group.get(key), Tensor):
+        group[key].fill_(value)
+    else:
+        group[key] = value
 
 
 def _restart(scheduler: LRScheduler, *, keeps_rates: bool = False) -> None:

@@ -29,6 +29,7 @@ from isles.workers.integrations.loaders import (
     mean_tokens,
     with_batches,
 )
+from isles.workers.integrations.schedulers import cool_rates, restore_rates
 from isles.workers.integrations.script import Script, ScriptData
 from isles.workers.integrations.script_stream import ScriptStream
 from isles.workers.integrations.site_validation import CallbackValidation
@@ -38,6 +39,7 @@ from isles.workers.learner.environment import default_budget, worker_settings
 from isles.workers.learner.loader_signals import shield_spawned_workers
 from isles.workers.learner.seeding import generator_digest, script_seed
 from isles.workers.learner.session.last_work import await_last_work
+from isles.workers.learner.tensors.optimizers import as_optimizers
 
 # Keys of the run record's task settings.
 NUM_EXAMPLES: Final = "script_examples"
@@ -104,7 +106,8 @@ class FrameworkSession:
                 f"The schedule-free optimizer {type(script.optimizer).__name__} swaps the weights for evaluation, "
                 "which a callback cannot tell from training. Use another optimizer, or a Learner in your own loop."
             )
-        self._script = script
+        self._script, self._optimizers = script, as_optimizers(script.optimizer)
+        self._restore_rates()  # the framework's checkpoint may be from a cooldown
         is_derived = "budget" not in options and default_budget() is None
         options = _with_new_run(script, options, count_tokens)
         self._has_own_stop = "should_stop" in options
@@ -133,7 +136,7 @@ class FrameworkSession:
         self._stream: LeasedStream | None = None
         self._examples = 0
         self._num_rollbacks = 0
-        self._step = self._cooldown_step = math.inf
+        self._step = math.inf
         """The schedulers' last input. The framework's checkpoint may have restored any later state."""
         self._steps_left = script.num_steps - script.first_step
         self.validation = CallbackValidation(learner)
@@ -299,6 +302,7 @@ class FrameworkSession:
             self.leave()
             return
         progress = learner.progress
+        self._restore_rates()
         if (num_rollbacks := len(learner.record.rollbacks)) > self._num_rollbacks:
             self._num_rollbacks = num_rollbacks
             self._tokens_of_others = _tokens_at(progress, learner.record) - learner.tokens
@@ -308,13 +312,27 @@ class FrameworkSession:
         record = learner.record
         if budget := record.budget.tokens:  # in a deterministic run, `progress` moves only once per round
             progress = max(progress, record.schedule_position((self._tokens_of_others + learner.tokens) / budget))
-        step = max(step_min, self._step_at(progress))
-        cooldown_step = math.inf if record.cooldown_from is None else max(1, self._step_at(record.cooldown_from))
+        self._set_rates(record, progress, step_min)
+
+    def _set_rates(self, record: RunRecord, progress: float, step_min: int) -> None:
+        """Follow the script's schedule. In a cooldown, stop it and fall linearly from there."""
+        step, start = max(step_min, self._step_at(progress)), record.cooldown_from
+        if start is not None:
+            step = min(step, max(1, self._step_at(start)))
         for scheduler in self._script.schedulers:
-            if record.budget_cuts and (step < self._step or cooldown_step > self._cooldown_step):
-                scheduler.rewind()  # a lowered budget was raised again
-            scheduler.advance_to(step, cooldown_step)
-        self._step, self._cooldown_step = step, cooldown_step
+            if record.budget_cuts and step < self._step:
+                scheduler.rewind()  # a lowered budget was raised again, or a cooldown began earlier
+            scheduler.advance_to(step)
+        self._step = step
+        if start is not None and progress > start:
+            for optimizer in self._optimizers:
+                cool_rates(optimizer, (1 - progress) / (1 - start))
+        for scheduler in self._script.schedulers if record.budget_cuts else ():
+            scheduler.show_rates()
+
+    def _restore_rates(self) -> None:
+        for optimizer in self._optimizers:
+            restore_rates(optimizer)
 
     def _step_at(self, progress: float) -> int:
         return self._script.step_at(self._start_fraction + progress * (1 - self._start_fraction))

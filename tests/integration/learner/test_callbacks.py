@@ -187,8 +187,22 @@ def test_a_cooldown_skips_the_warm_up_and_the_old_budget_restores_the_schedule(s
     if not is_live:
         cluster.ask(undo)
         rates += script(cluster, "eu-0").train(resume=second.checkpoint).rates
-    assert rates[:3] == pytest.approx([alone.rates[4] * factor for factor in (1, 1, 0.8)])
+    assert rates[:3] == pytest.approx([alone.rates[4] * factor for factor in (1, 0.75, 0.5)])
     assert rates[3:6] == alone.rates[7:10]
+
+
+def test_a_constant_rate_falls_in_a_cooldown_also_through_a_restart(script, scripts, make_cluster, tmp_path):
+    is_optional = script.func is scripts.LightningScript
+    constant = partial(lr_scheduler.LambdaLR, lr_lambda=lambda _: 1)
+    cluster = make_cluster()
+    script = partial(script, cluster, size=80, scheduler=(lambda _: None) if is_optional else constant)
+    with leaves_early():
+        peak = script(stop_at=4).train().rates[-1]
+    cluster.ask(LowerBudget(cooldown=1.0))
+    with leaves_early():
+        rates = script("eu-0", stop_at=2, checkpoint_dir=tmp_path / "own").train().rates
+    rates += script("eu-0", checkpoint_dir=tmp_path / "own").train().rates
+    assert rates == pytest.approx([peak * share for share in (1, 0.75, 0.5, 0.25)])
 
 
 def test_the_schedule_stretches_over_a_raised_budget(scripts, make_cluster, tmp_path):

@@ -1,10 +1,10 @@
-"""A script's scheduler goes back after a rollback, and does not rise in a cooldown."""
+"""A script's scheduler goes back after a rollback, and goes on unchanged after a cooldown."""
 
 import pytest
 import torch
 from torch.optim import lr_scheduler as lr
 
-from isles.workers.integrations.schedulers import DrivenScheduler
+from isles.workers.integrations.schedulers import DrivenScheduler, cool_rates, restore_rates
 
 SCHEDULERS = {
     "lambda": lambda optimizer: lr.LambdaLR(optimizer, lambda step: step / 20),
@@ -38,14 +38,22 @@ def test_a_scheduler_that_was_restored_late_repeats_its_rates(name, make_rate):
 
 
 @pytest.mark.parametrize("make_rate", [float, torch.tensor])
-@pytest.mark.parametrize(("name", "fallen"), [("lambda", 1), ("exponential", 0.9**13), ("sequential", 0.25)])
-def test_a_cooldown_follows_only_the_falls(name, fallen, make_rate):
-    optimizer = torch.optim.AdamW([torch.nn.Parameter(torch.zeros(1))], lr=make_rate(0.01))
-    scheduler, rates = SCHEDULERS[name](optimizer), []
-    driven = DrivenScheduler(scheduler)
-    optimizer.step()
-    for step in range(2, 16):
-        driven.advance_to(step, cooldown_step=2)
-        rates.append(float(optimizer.param_groups[0]["lr"]))
-    assert rates == sorted(rates, reverse=True)
-    assert [rates[-1], *scheduler.get_last_lr()] == pytest.approx(2 * [rates[0] * fallen], rel=1e-4)
+@pytest.mark.parametrize("name", SCHEDULERS)
+def test_a_cooled_rate_is_logged_and_leaves_no_trace_in_the_schedule(name, make_rate):
+    def rate_after(*shares):
+        optimizer = torch.optim.AdamW([torch.nn.Parameter(torch.zeros(1))], lr=make_rate(0.01))
+        scheduler, group = SCHEDULERS[name](optimizer), optimizer.param_groups[0]
+        driven = DrivenScheduler(scheduler)
+        optimizer.step()
+        driven.advance_to(2)
+        first = float(group["lr"])
+        for share in shares:
+            cool_rates(optimizer, share)
+            driven.show_rates()
+            rates = [float(group["lr"]), float(*scheduler.get_last_lr())]
+            assert rates == pytest.approx(2 * [first * (share or 0.01)])
+        restore_rates(optimizer)
+        driven.advance_to(15)
+        return float(group["lr"])
+
+    assert rate_after(0.5, 0.25, 0.0) == rate_after()
