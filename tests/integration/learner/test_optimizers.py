@@ -90,7 +90,9 @@ def test_restart_does_not_change_the_next_step(make, name):
 
 
 def test_a_restart_fills_the_existing_rate_group_and_state(make):
-    with make(optimizer=optim.Adagrad) as first:
+    first = make(optimizer=optim.Adagrad)
+    first.optimizer.param_groups[0]["lr"] = torch.tensor(0.5)
+    with first:
         first.optimizer.param_groups[0]["lr"] = torch.tensor(0.25)
         first.train(2)
     again = make(optimizer=optim.Adagrad)
