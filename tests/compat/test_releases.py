@@ -23,10 +23,12 @@ from isles.ops.settings import section_models
 from isles.proto.auth.key_files import read_allow_list
 from isles.proto.messages import HEADER_BYTES_MAX
 from isles.proto.observability.events import EVENTS
+from isles.workers.learner.identity import learner_seed
 from support.ports import free_address
 from support.releases import (
     ENDED,
     ISLES,
+    LOWERED,
     NUM_PRIVATE_STEPS,
     ROLLED_BACK,
     STOPPED_EARLY,
@@ -41,8 +43,8 @@ from support.wait import until
 
 pytestmark = pytest.mark.timeout(400)
 FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = "2d94610", "a192928", "f0f8e32c", "94fe3828", "c59699b6", "2b818bff"
-SEVENTH, EIGHTH, NINTH = "de1ead89", "77651d4e", "1f5edb56"
-RELEASES = FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH
+SEVENTH, EIGHTH, NINTH, TENTH = "de1ead89", "77651d4e", "1f5edb56", "407b2f13"
+RELEASES = FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH
 
 
 def of_releases(*commits):
@@ -156,6 +158,19 @@ def test_a_stored_run_with_a_straggler_keeps_its_rules_and_replays(release, tmp_
 
 
 @pytest.mark.long
+@of_releases(TENTH)
+def test_a_stored_run_keeps_its_lowered_budget_and_the_order_of_its_private_data(release, tmp_path):
+    with read_store(tmp_path / LOWERED) as store:
+        record = ledger.run_record(store.index)
+    assert [(cut.before, cut.after) for cut in record.budget_cuts] == [(12000, 6000)]
+    summary, _ = resume(tmp_path / LOWERED)
+    assert summary["tokens_merged"] == pytest.approx(6000, rel=0.05)
+    [order] = (tmp_path / LOWERED).rglob("data-order.json")
+    assert json.loads(order.read_text())["seed"] == learner_seed(record.seed, "us-0", 0)
+    assert "optimizer.differs" not in (tmp_path / LOWERED / "logs/us-0.jsonl").read_text()
+
+
+@pytest.mark.long
 @of_releases(EIGHTH)
 @pytest.mark.parametrize(
     ("earlier", "results", "later", "name"),
@@ -227,6 +242,7 @@ def flat_weights(folder):
         (SEVENTH, "classifier"),
         (EIGHTH, "lora"),
         (NINTH, "classifier"),
+        (TENTH, "lora"),
         # Other tests in CI resume a run of each of these releases.
         soak(THIRD, "qlora"),
         soak(FOURTH, "classifier"),

@@ -49,6 +49,7 @@ def broker(store):
         pytest.param("de1ead89", False, marks=pytest.mark.soak),
         ("77651d4e", False),
         ("1f5edb56", False),
+        ("407b2f13", False),
     ],
 )
 def test_a_released_learner_is_refused_only_for_a_feature_that_it_lacks(commit, is_refused, tmp_path, monkeypatch):

@@ -57,6 +57,7 @@ PUBLIC = {
     "de1ead89": f"{FIRST_MODULES} {SECOND_MODULES} {FOURTH_MODULES} {SEVENTH_MODULES}",
     "77651d4e": f"{FIRST_MODULES} {SECOND_MODULES} {FOURTH_MODULES} {SEVENTH_MODULES}",
     "1f5edb56": f"{FIRST_MODULES} {SECOND_MODULES} {FOURTH_MODULES} {SEVENTH_MODULES}",
+    "407b2f13": f"{FIRST_MODULES} {SECOND_MODULES} {FOURTH_MODULES} {SEVENTH_MODULES}",
 }
 EVENT_MODULES = {
     "2d94610": "isles.proto.events",
@@ -68,6 +69,7 @@ EVENT_MODULES = {
     "de1ead89": "isles.proto.observability.events",
     "77651d4e": "isles.proto.observability.events",
     "1f5edb56": "isles.proto.observability.events",
+    "407b2f13": "isles.proto.observability.events",
 }
 
 GPT = "--tokens=6000 --task.corpus=corpus --task.layers=1 --task.width=8 --task.heads=1 --task.context=8"
@@ -81,6 +83,8 @@ ENDED = "ended"
 """The run that `isles finish` ends. A copy of it is in `volumes/`, as Compose keeps a run after NEXT_RUN=second."""
 UNEQUAL = "unequal"
 """The run with a straggler. It gets five times the rounds, because few have work of both workers."""
+LOWERED = "lowered"
+"""The run whose budget is lowered to 6,000 tokens after its stop. Its data is private."""
 NEXT_RUN = """
 from functools import partial
 from pathlib import Path
@@ -138,6 +142,10 @@ RUNS = {
         "lora": f"{REPEATABLE} --lora-rank=2 --epochs=1 --learning-rate=0.003",
         "classifier": f"--workers=us=1 --no-evaluator --model=encoder --data=repeated.csv --epochs=1 --batch-size=4 "
         f"--learning-rate=0.003 {FIXED} {DETERMINISTIC}",
+    },
+    "407b2f13": {
+        LOWERED: f"--workers=us=1 --no-evaluator --private-data {GPT} --tokens=12000 {FIXED}",
+        "lora": f"{REPEATABLE} --lora-rank=2 --epochs=1 --learning-rate=0.003",
     },
 }
 """Release -> run folder -> flags of `isles up`."""
@@ -392,6 +400,8 @@ def record(commit, temporary):
             train_on_and_roll_back(folder, name, environment)
         if name == ENDED:
             end_and_keep(folder, name, environment)
+        if name == LOWERED:
+            subprocess.run([*ISLES, "change", name, "--tokens=6000"], cwd=folder, env=environment, check=True)
         if DETERMINISTIC in flags:
             finish_a_copy(folder, name, environment)
     if commit in SHARED_STORES:
