@@ -15,7 +15,7 @@ TEMPLATES = sorted(path for path in FOLDER.glob("*.jinja") if not path.stem.ends
 
 # TRL ships no tokenizers, so whatever looks like a control token in a template becomes one.
 CONTROL_TOKEN = re.compile(r"<[|\uff5c][^<>\s'\"]+>|<[^<>\s'\"]+\|>|</?(?:think|tool_call|\w+_of_\w+)>|\[/?[A-Z_]+\]")
-DATE = re.compile(r"\d+ \w{3} \d{4}|\d{4}-\d\d-\d\d")
+DATE = re.compile(r"\d+ [A-Z][a-z]+ \d{4}|\d{4}-\d\d-\d\d")
 WORD = re.compile(r"(?:rule|ask|result|answer|thought|lookup)\d\d")
 
 
@@ -59,10 +59,12 @@ def records():
 
 
 def render(tokenizer, messages, **options):
-    """Render as a user would, with content and arguments in the first form that works; else return None."""
+    """Render as a user would, with content, arguments and IDs in the first form that works; else return None."""
     as_parts = [{**turn, "content": [{"type": "text", "text": turn["content"]}]} for turn in messages]
     as_strings = json.loads(json.dumps(messages).replace('{"city": "Oslo"}', json.dumps('{"city": "Oslo"}')))
-    for form in (messages, as_parts, as_strings):
+    with_ids = json.dumps(messages).replace('"type": "function"', '"type": "function", "id": "123456789"')
+    with_ids = json.loads(with_ids.replace('"role": "tool"', '"role": "tool", "tool_call_id": "123456789"'))
+    for form in (messages, as_parts, as_strings, with_ids):
         try:
             text = tokenizer.apply_chat_template(form, tokenize=False, **options)
         except Exception:  # noqa: BLE001 - the template rejects this form
@@ -154,6 +156,8 @@ def test_replies_are_trained_as_generated_up_to_a_stop_token(path, tokenizer, wr
     check_prompts(found, tokenizer, warnings)
     check_reasoning(found)
     check_tools(found, tokenizer, warnings)
-    # Only chats with reasoning need several examples, so other data costs no more than its own length.
-    for name in ("multi-turn", "tool", "parallel tools"):
-        assert sum(CHATS[name][0]["content"] in tokenizer.decode(ids) for ids, _ in data.train) == 1
+    # Without reasoning, a chat costs no more than its own length, unless the tools move to the newest question.
+    two_questions = render(tokenizer, CHATS["tool"], tools=TOOLS) or ""
+    moves_tools = "Look it up" in two_questions.partition("answer60")[2]
+    for name, count in {"multi-turn": 1, "tool": 2 if moves_tools else 1, "parallel tools": 1}.items():
+        assert sum(CHATS[name][0]["content"] in tokenizer.decode(ids) for ids, _ in data.train) == count
