@@ -130,14 +130,13 @@ $(VENV)/.installed-test: pyproject.toml constraints.txt | $(VENV)/bin/python
 	@echo "installing isles and what the quick tests need into $(VENV)"
 	@$(BIN)/python scripts/check_platform.py announce
 	@$(PIP_INSTALL) --no-compile -e '.[test]'
-	@$(BIN)/python -P scripts/precompile.py
+	@$(BIN)/python -P scripts/precompile.py tests
 	@touch $(VENV)/.installed-train $@
 
 $(VENV)/.installed-dev: pyproject.toml constraints.txt | $(VENV)/bin/python
 	@echo "installing isles, what training needs, and the tools into $(VENV)"
 	@$(BIN)/python scripts/check_platform.py announce
 	@$(PIP_INSTALL) -e '.[bitsandbytes,cluster,dashboard,hf,lightning,opacus,plot,relay,tensorboard,train,trl,wandb,websocket,dev]'
-	@$(BIN)/python -P scripts/precompile.py
 	@touch $(VENV)/.installed-train $(VENV)/.installed-test $@
 
 ifneq ($(SOURCE),$(LAST_SOURCE))

@@ -4,7 +4,6 @@ import importlib.util
 import os
 import platform
 import re
-import runpy
 import shutil
 import subprocess
 import sys
@@ -164,9 +163,11 @@ def test_make_announces_the_installation_shows_its_progress_and_compiles_nothing
     assert "--quiet" not in flags
 
 
-def test_the_precompiled_modules_exist(root):
-    groups = runpy.run_path(str(root / "scripts/precompile.py"))["GROUPS"]
-    assert all(importlib.util.find_spec(name) for group in groups for name in group.split(", "))
+def test_the_precompiled_modules_exist(root, monkeypatch):
+    monkeypatch.syspath_prepend(root / "scripts")
+    from precompile import TEST_GROUPS
+
+    assert all(importlib.util.find_spec(name) for group in TEST_GROUPS for name in group.split(", "))
 
 
 def test_a_workflow_installs_the_extras_of_make_setup(make, root):
@@ -189,7 +190,7 @@ case "$*" in
   "-m pip"*) [ -z "$NO_PIP" ] && echo "$*" ;;
   "-m venv --without-pip"*) mkdir -p .venv/bin && cp "$0" .venv/bin/python ;;
   "-m venv"*) exit 1 ;;
-  *precompile.py) ;;
+  *precompile.py*) ;;
   *) PYTHONPATH=.venv exec "{sys.executable}" -S "$@" ;;
 esac
 """)
