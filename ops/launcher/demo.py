@@ -77,6 +77,9 @@ def print_demo_sample(folder: RunFolder) -> None:
         return
     if not (task := summary.get("task")) or not kind_of(task).is_demo:
         return
+    import torch
+
+    torch.set_num_threads(1)  # on a busy machine, threads wait for each other far longer than these tiny steps take
     click.echo("\nA sample of the model:\n")
     pieces = continuation(
         folder.model, prompt="def ", num_tokens=SAMPLE_TOKENS, temperature=0.7, seed=1, device="cpu", task=task
