@@ -8,6 +8,7 @@ from typing import Final
 
 from isles.brokers.base.limits import RoutingSettings
 from isles.ops.simulation.automatic_scenario import is_automatic_seed, with_automatic_sync
+from isles.ops.simulation.cooldown_scenario import ENDLESS, is_cooldown_seed
 from isles.ops.simulation.ending_scenario import BUDGETS, is_ending_seed
 from isles.ops.simulation.faults import ROLLBACK, Faults
 from isles.ops.simulation.mixed_scenario import is_mixed_seed
@@ -20,7 +21,7 @@ from isles.outer.settings import OuterSettings
 from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import CHUNK_BYTES, PROTOCOL_MAJOR, PROTOCOL_MINOR, Limits
-from isles.proto.run_record import ApplyRule, Budget, RunRecord, SyncSettings
+from isles.proto.run_record import ApplyRule, RunRecord, SyncSettings
 from isles.workers.learner.comm.new_run import NewRun
 
 RULES: Final[tuple[ApplyRule, ...]] = ("rebase", "overwrite", "blend", "hybrid")
@@ -121,6 +122,7 @@ class Scenario:
             f"credit {routing.credit_chunks}",
             *(["rules of a stored run"] if is_stored_seed(self.seed) else []),
             *(["budget reached and raised"] if is_ending_seed(self.seed) else []),
+            *(["budget lowered, with cooldowns"] if is_cooldown_seed(self.seed) else []),
             *(["learners wait for rounds"] if is_waiting_seed(self.seed) else []),
             *(["slow and half-connected learners"] if is_mixed_seed(self.seed) else []),
             *(["three sites, and a fourth that leaves"] if is_sites_seed(self.seed) else []),
@@ -137,7 +139,7 @@ def is_stored_seed(seed: int) -> bool:
 def _build_record(seed: int, drawn: SyncSettings) -> RunRecord:
     """Build the run record as a run's first worker does, so that every new rule applies."""
     sync = with_automatic_sync(seed, drawn) if is_automatic_seed(seed) or is_waiting_seed(seed) else drawn
-    budget = Budget(tokens=1 << 40)
+    budget = ENDLESS
     if is_waiting_seed(seed):
         sync, budget = with_waiting(seed, sync), WAITING_BUDGET
     elif is_ending_seed(seed):  # a budget in rounds fixes the interval

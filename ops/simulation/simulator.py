@@ -24,8 +24,9 @@ from isles.brokers.base.events import Instruction
 from isles.brokers.core.rollback_points import all_points
 from isles.brokers.routing.fleet import is_outer_starting
 from isles.ops.simulation.automatic_scenario import STEP_FACTOR
+from isles.ops.simulation.cooldown_scenario import CooldownOperator, is_cooldown_seed
 from isles.ops.simulation.delivery import Delivery
-from isles.ops.simulation.ending_scenario import BUDGETS, EndingChecker, OperatorActor, is_ending_seed
+from isles.ops.simulation.ending_scenario import EndingChecker, OperatorActor, is_ending_seed
 from isles.ops.simulation.event_queue import Timeline
 from isles.ops.simulation.faults import (
     DELIVERIES_MIN,
@@ -457,8 +458,8 @@ class Simulator:
         timeline.plan(FAULT_TICK_SECONDS, self._maybe_inject_fault)
         timeline.plan(LEAVE_TICK_SECONDS, self._consider_leave)
         self.waits = WaitChecker(self.scenario.record)
-        self.ending = EndingChecker(self.machine.broker.index)
-        self._operator = self._start_operator() if is_ending_seed(seed) else None
+        self.ending = EndingChecker(self.machine.broker.index, self.scenario.record)
+        self._operator = self._start_operator() if is_ending_seed(seed) or is_cooldown_seed(seed) else None
 
     # ------------------------------------------------------------------------------------------------------- randomness
 
@@ -559,7 +560,7 @@ class Simulator:
         return [process for delivery in self._deliveries for process in delivery.processes.values()]
 
     def _is_fault_phase_done(self) -> bool:
-        if self._operator is not None and self._operator.budget != BUDGETS[-1]:
+        if self._operator is not None and not self._operator.is_done:
             return False
         return (
             self.invariants.num_versions_all >= self._num_faulty and self.num_faults >= self.scenario.faults.num_faults
@@ -753,19 +754,19 @@ class Simulator:
     # ------------------------------------------------------------------------------------------------------- operator
 
     def _start_operator(self) -> OperatorActor:
-        """Start the operator that raises the budget, and the checks on the end of the run."""
+        """Start the operator that changes the budget, and the checks on the end of the run."""
 
         def observe(instructions: list[Instruction]) -> None:
             self.invariants.observe(instructions)
             self.ending.observe(instructions)
 
         self.machine.broker.on_durable = observe
-        actor = OperatorActor(self._draw_token())
+        actor = (CooldownOperator if is_cooldown_seed(self.scenario.seed) else OperatorActor)(self._draw_token())
         self._tick_operator(self._admit("operator", REGIONS[0], actor, self.delivery))
         return actor
 
     def _tick_operator(self, process: Process[OperatorActor]) -> None:
-        if process.actor.budget == BUDGETS[-1]:
+        if process.actor.is_done:
             self._end(process)
             return
         process.actor.tick(process.clock.at(self.timeline.now))

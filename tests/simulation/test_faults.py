@@ -172,6 +172,14 @@ def test_a_seed_with_a_budget_has_final_models_and_late_work_behind_relays() -> 
     assert simulator.ending.num_unused > 0
 
 
+@pytest.mark.long
+def test_a_seed_with_cooldowns_has_final_models_and_returning_work() -> None:
+    simulator = Simulator(19)
+    check([simulator.run()])
+    assert simulator.ending.num_final >= 2
+    assert simulator.ending.num_moved > 0
+
+
 def test_different_seeds_give_different_histories() -> None:
     simulators = [Simulator(seed) for seed in (1, 2)]
     for simulator in simulators:

@@ -8,6 +8,7 @@ from typing import Final
 
 from isles.ops.simulation.automatic_scenario import draw_costs
 from isles.ops.simulation.values import UP_QUANTUM, ZERO, ItemId, Pair, item_id_of, one_hot, ref_of
+from isles.proto.budget_cuts import budget_order
 from isles.proto.client.protocol import (
     Answered,
     Client,
@@ -128,7 +129,8 @@ class LearnerActor:
         """Fragments whose update chain from the cached version failed. The next chain starts from a checkpoint."""
         self._notified: set[int] = set()
         """Fragments to request at the next poll. Several notifications result in one request."""
-        self._budget_amount = self._num_steps = self._num_turns = 0
+        self._budget_order = 0, 0
+        self._num_steps = self._num_turns = 0
         self._step_seconds = self.turns_per_step * self.turn_seconds
         self._is_admitted = False
         self._beat_at = self._num_waits = 0.0
@@ -356,13 +358,15 @@ class LearnerActor:
         is_first = alive.lead_steps > 0 and not report.steps
         lead = events.LeadLimited(alive.lead_steps, alive.waits_first, outage_steps, alive.outage, is_first)
         self._dispatch(lead, now)
-        if (state := alive.run_state) is None or state.budget.amount < self._budget_amount:
+        if (state := alive.run_state) is None:
             return
-        is_raised, self._budget_amount = state.budget.amount > self._budget_amount, state.budget.amount
+        if (order := budget_order(state.budget.amount, state.budget_cuts)) < self._budget_order:
+            return
+        is_changed, self._budget_order = order > self._budget_order, order
         if state.is_finished and not self.session.is_draining and self._num_steps >= UNAWARE_STEPS:
             self.is_paused = True
             self._dispatch(events.DrainRequested(), now)
-        elif self.is_paused and is_raised and not state.is_finished:
+        elif self.is_paused and is_changed and not state.is_finished:
             self.is_paused = False
             self.session.resume()
 
