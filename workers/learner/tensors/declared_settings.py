@@ -44,7 +44,7 @@ class DeclaredSettings:
         for number, (group, now) in enumerate(groups):
             own, restored = now["settings"], _settings(group)
             if (before := earlier.get(number)) is None:
-                texts += _undecided(own, restored)
+                texts += _note_undecided(now, restored, _at_peak(restored))
                 continue
             keys = _changed(own, before["settings"], restored, has_state=now["has_state"] or before["has_state"])
             for key in keys:
@@ -54,6 +54,7 @@ class DeclaredSettings:
             self._complete_state(group, [key for key in keys if own[key] and not restored.get(key)])
             if differences := _differences(keys, own, restored):
                 texts.append(f"The script's new optimizer settings apply: {differences}. The moments are kept.")
+            texts += _note_undecided(now, _settings(group), before.get("undecided", {}))
         return texts
 
     def _complete_state(self, group: dict[str, Any], enabled: Sequence[str]) -> None:
@@ -81,17 +82,25 @@ def _changed(own: Settings, before: Settings, restored: Settings, *, has_state: 
     return [key for key in own if key in keys]
 
 
-def _undecided(own: Settings, restored: Settings) -> list[str]:
-    """Describe the differences from a checkpoint that does not show whether the script or its training made them."""
-    if "initial_lr" in restored:  # compare the peaks, and not two points of a schedule
-        own, restored = ({**one, "lr": one.get("initial_lr", one.get("lr"))} for one in (own, restored))
-    if not (differences := _differences([key for key in own if key != "initial_lr"], own, restored)):
+def _note_undecided(declared: dict[str, Any], restored: Settings, unexplained: Settings) -> list[str]:
+    """Warn of differences that either an edit or training has made, at every start until their values change."""
+    own, restored = _at_peak(declared["settings"]), _at_peak(restored)
+    keys = [key for key in own if key in unexplained and own[key] != restored.get(key) == unexplained[key]]
+    declared["undecided"] = {key: unexplained[key] for key in keys}
+    if not (differences := _differences(keys, own, restored)):
         return []
     text = (
         f"The script has {differences}. This checkpoint does not record what the script had before, so its values "
-        "were restored. If you changed them, set them in param_groups once after the learner has started."
+        "were restored. If you changed them, restart with slightly different values, which will then apply."
     )
     return [text]
+
+
+def _at_peak(settings: Settings) -> Settings:
+    """Replace a scheduled rate by its peak, since two points of one schedule differ."""
+    peak = dict(settings)
+    peak["lr"] = peak.pop("initial_lr", peak.get("lr"))
+    return peak
 
 
 def _differences(keys: Sequence[str], own: Settings, restored: Settings) -> str:

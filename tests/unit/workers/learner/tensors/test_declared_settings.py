@@ -88,6 +88,10 @@ def test_a_released_checkpoint_wins_and_warns_only_of_a_difference():
     saved, _ = train(make(), lr=0.25, initial_lr=0.5)
     del saved[DECLARED]
     assert train(make(), saved)[1] == []
-    _, [text] = train(second := make(lr=0.125), saved)
-    assert "lr = 0.125 (checkpoint: 0.5). This checkpoint does not record" in text
-    assert values(second, "lr") == [0.25]
+    for _ in range(3):
+        saved, [text] = train(second := make(lr=0.125), saved)
+        assert "lr = 0.125 (checkpoint: 0.5). This checkpoint does not record" in text
+        assert values(second, "lr") == [0.25]
+    _, [text] = train(edited := make(lr=0.12), saved)
+    assert "new optimizer settings apply" in text
+    assert values(edited, "lr") == [0.12]
