@@ -35,6 +35,7 @@ def is_admitted(first, second):
     return not manifest.mismatch(matched_specs(own.specs, own.read_frozen, manifest, sketches), {})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("stored", TYPES)
 @pytest.mark.parametrize(
     "values", [WEIGHTS, 1 + WEIGHTS[:99], 1e-6 * NOISE[:999], NOISE[0], NOISE[:0], torch.tensor([0.3, -torch.inf])]
@@ -45,6 +46,7 @@ def test_a_checkpoint_is_admitted_in_every_type(stored, values):
         assert is_admitted(first.float(), second.float())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("stored", TYPES)
 @pytest.mark.parametrize("other", [1.02 * WEIGHTS, WEIGHTS + 0.02 * WEIGHTS.flip(0), WEIGHTS.roll(1)])
 def test_other_weights_are_refused_in_every_type(stored, other):

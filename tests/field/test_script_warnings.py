@@ -85,7 +85,7 @@ def test_templates_are_compared_by_a_chat_without_the_date():
     assert stated("{{ raise_exception('no') }}") == {}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_private_site_is_warned_and_home_shows_an_alert_while_the_learners_disagree(address):
     def learner(name, rate):
         model, options = nn.Linear(2, 2), {"budget": Budget(tokens=99), "checkpoint_dir": None, "private_data": True}

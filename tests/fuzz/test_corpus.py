@@ -114,6 +114,7 @@ PAYLOADS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", PAYLOADS)
 def test_mutated_payload_decodes_within_memory_limit(
     name: str, make_mutator: Callable[[int], Mutator], check_error_text: Callable[[Exception], None]

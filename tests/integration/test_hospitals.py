@@ -26,6 +26,7 @@ def write_patients(folder):
         (folder / f"processed.{name}.data").write_text("\n".join(lines) + "\n")
 
 
+@pytest.mark.long
 def test_a_wait_for_other_sites_does_not_shorten_the_next_steps(monkeypatch):
     monkeypatch.syspath_prepend(str(PROGRAM.parents[2]))
     from benchmarks.hospitals import processes

@@ -224,7 +224,7 @@ def with_slow_rounds(num_steps, round_time, **sync):
     return simulator
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("outer_steps", "step_seconds", "sync", "rounds", "rule"),
     [

@@ -104,11 +104,13 @@ def generator(root: Path) -> ModuleType:
     return module
 
 
-def test_reference_is_up_to_date(generator: ModuleType) -> None:
+@pytest.mark.parametrize("is_api", [False, pytest.param(True, marks=pytest.mark.long)], ids=["others", "python"])
+def test_reference_is_up_to_date(generator: ModuleType, is_api: bool) -> None:
+    """The page of the Python API needs Lightning."""
     outdated = [
         name
         for name, render in generator.PAGES.items()
-        if (generator.REFERENCE / name).read_text(encoding="utf-8") != render()
+        if (name == "python.md") == is_api and (generator.REFERENCE / name).read_text(encoding="utf-8") != render()
     ]
     assert outdated == [], "run `make docs`"
 

@@ -58,7 +58,7 @@ def test_missing_training_library_is_named(tmp_path: Path, command: str, library
     assert "Traceback" not in result.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_built_in_gpt_loads_no_library_of_the_hf_extra():
     modules = ", ".join(
         f"isles.workers.trainer.{name}" for name in ("training.worker", "training.evaluator", "tasks.gpt")

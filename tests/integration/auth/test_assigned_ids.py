@@ -155,6 +155,7 @@ def test_killed_worker_keeps_its_assigned_id(
     claimants.kill(again, other)
 
 
+@pytest.mark.long
 def test_worker_without_its_folder_gets_a_new_id(broker: BrokerProcess, claimants: Claimants, tmp_path: Path) -> None:
     first = claimants.claim(broker, tmp_path / "volume")
     claimants.kill(first)

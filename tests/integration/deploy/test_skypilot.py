@@ -36,6 +36,7 @@ def test_the_task_matches_the_schemas(task, machines, start, tmp_path):
         assert not validator.is_valid({**part, "misspelt": 1})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("driver", "capability", "builds"),
     [("580.65", "8.9", []), ("535.21", "7.0", ["cu126"]), ("570.17", "12.0", ["cu129"]), ("470.25", "3.7", None)],

@@ -11,6 +11,7 @@ from isles.ops.cli import change, finish
 from isles.proto.messages import Done, LowerBudget
 
 
+@pytest.mark.long
 def test_the_built_in_rate_only_falls_also_from_the_warm_up_and_after_a_rollback(make_cluster):
     cluster, rates = make_cluster(), []
     worker = Worker(cluster, "us-0", 2000)
@@ -51,6 +52,7 @@ def test_a_loop_that_returns_with_more_work_than_the_cooldown_still_trains_all_o
         assert toy.learner.record.budget_cuts[0].start >= 200
 
 
+@pytest.mark.long
 def test_only_a_flag_lowers_the_budget_of_a_stopped_run_or_restores_it(make_cluster):
     def run(*flags, **variables):
         result = CliRunner().invoke(change.build("change"), ["--store", str(cluster.folder), *flags], env=variables)

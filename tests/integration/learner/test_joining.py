@@ -17,6 +17,7 @@ from isles.workers.learner.comm import join
 from support.wait import WAIT_SECONDS
 
 
+@pytest.mark.long
 def test_new_learner_does_not_overwrite_an_existing_run(cluster: Any) -> None:
     cluster.start_outer()
     with cluster.make(seed=1) as first:

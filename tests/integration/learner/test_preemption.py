@@ -9,6 +9,7 @@ from isles.workers.learner import checkpoint
 from support.wait import until
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_idle", [False, True])
 def test_a_drain_checkpoints_while_it_waits(cluster, tmp_path, monkeypatch, is_idle):
     with cluster.make(checkpoint_dir=tmp_path / "own", checkpoint_seconds=3600.0) as toy:

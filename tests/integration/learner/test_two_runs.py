@@ -19,6 +19,7 @@ def start_run(cluster: Any) -> None:
         pass
 
 
+@pytest.mark.long
 def test_checkpoint_of_a_same_named_run_is_refused_with_an_alert(
     make_cluster: Callable[..., Any], tmp_path: Path
 ) -> None:
@@ -46,6 +47,7 @@ def test_a_checkpoint_starts_no_run_in_an_empty_store(make_cluster: Callable[...
     assert empty.status().run == ""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("role", ["worker", "outer", "evaluator"])
 def test_client_is_refused_by_another_run_at_the_same_address(role: str, make_cluster: Callable[..., Any]) -> None:
     mine, other = make_cluster(), make_cluster()

@@ -68,6 +68,7 @@ def test_two_fragments_compute_at_the_same_time(cluster, learners, owner, name):
     assert replayed_by_a_successor(cluster) == 0
 
 
+@pytest.mark.long
 def test_a_stop_outlasts_its_timeout_while_it_computes_and_uploads(cluster, learners, monkeypatch):
     monkeypatch.setattr(dispatch, "LARGE_VALUES", 1)  # encode the checkpoints like large ones
     monkeypatch.setattr(dispatch, "_load_kernels", lambda: False)

@@ -38,6 +38,7 @@ def holders(text, secret):
     return {service for service in SERVICES if secret in flags.share_of(service).model_dump_json()}
 
 
+@pytest.mark.long
 def test_every_setting_flag_of_up_is_delivered_or_refused_with_a_remedy():
     refused = {}
     for option in (one for one in up.build("up").params if isinstance(one, SettingOption)):

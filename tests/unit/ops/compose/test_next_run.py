@@ -48,6 +48,7 @@ def lineage(store):
         return Lineage.read(opened.index)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "flags", "error"),
     [
@@ -121,6 +122,7 @@ def test_a_kill_before_any_move_loses_nothing(volumes, monkeypatch):
     assert fatal >= 9
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("flags", ["--seed 5 --tokens 9M", "--seed 5 --task.width 16", ""])
 def test_the_present_name_is_refused_with_other_settings_once_its_run_has_begun(volumes, flags):
     record = read_record(volumes.store)

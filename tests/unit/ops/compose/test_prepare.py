@@ -77,6 +77,7 @@ def test_repeated_values_do_not_undo_isles_change(store, prepare, has_started_be
     assert read_record(store) == lowered
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("text", "error"),
     [
@@ -96,6 +97,7 @@ def test_a_refused_start_changes_nothing_and_is_refused_again(store, prepare, tm
     assert read_record(store) == before
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "text", ["--model corpus --data corpus --lora-rank 8", "--model corpus --data corpus", "--task.corpus other"]
 )
@@ -206,7 +208,7 @@ def test_isles_up_treats_repeated_values_as_compose_does(store, monkeypatch, cap
     assert run(["up", "run", "--tokens=7000"]) == 2
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_home_without_workers_creates_the_run_that_a_worker_builds(tmp_path, prepare, tiny_model, chat_file):
     store, own = tmp_path / "new", {"model": str(tiny_model()), "data": str(chat_file())}
     flags = shlex.join([f"--{name}={path}" for name, path in own.items()]) + " --lora-rank 2 --epochs 3 --seed 5"

@@ -78,6 +78,7 @@ def test_a_site_may_have_one_label_but_no_other_label(tmp_path):
         prepare(config, None, {"ap-0.data": other})
 
 
+@pytest.mark.long
 def test_a_site_with_one_class_of_images_can_join_but_not_start_the_run(tiny_model, image_folder):
     model, single = f"task.model={tiny_model('vit')}", image_folder("eu")
     for folder in sorted(single.iterdir())[1:]:

@@ -88,7 +88,7 @@ def test_a_folder_is_followed_through_stops_and_new_addresses(released):
     assert [(one.seq, one.event) for one in view.events] == [(1, "broker.started"), (2, "broker.started")]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_metrics_survive_an_outage_but_not_a_change_of_run(released, tmp_path):
     address = free_address()
     with RunSource(BrokerEndpoint(str(address))) as source:

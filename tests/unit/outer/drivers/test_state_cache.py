@@ -159,6 +159,7 @@ def test_the_cache_grows_into_spare_memory_and_gives_it_back() -> None:
     assert (cache.bytes_in_memory, cache.bytes_on_disk) == (0, second.num_bytes)
 
 
+@pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux resizes a mapping")
 @pytest.mark.parametrize("bytes_max", [0, 1000], ids=["on disk", "in memory"])
 def test_the_pool_gets_only_vectors_that_no_slot_holds(bytes_max: int) -> None:

@@ -49,6 +49,7 @@ def test_a_tensor_unchanged_by_the_majority_does_not_move(rule):
     assert not merge([np.zeros(SIZE), np.zeros(SIZE), np.ones(SIZE)], rule).any()
 
 
+@pytest.mark.long
 @RULES
 @pytest.mark.parametrize("kind", KINDS)
 def test_both_backends_give_the_same_version(rule, kind):

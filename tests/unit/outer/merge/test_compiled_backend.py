@@ -15,6 +15,8 @@ from isles.proto.ids import ContributionId
 from isles.proto.run_record import FEATURES, SyncSettings
 from tests.support.kernels import KINDS, compiled, draw, matrix_slices, merge_record_of, merged, slices_of
 
+pytestmark = pytest.mark.long
+
 SLICES = slices_of(7, 2000, 1, 66_000, 960)
 SIZE = SLICES[-1].stop
 SYNC = SyncSettings()
@@ -44,7 +46,6 @@ def merged_alike(payloads, sync=SYNC, state=STATE, slices=SLICES, features=FEATU
     return expected
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("rule", ["mean", "rda"])
 def test_every_kind_of_delta(kind, rule):
@@ -52,7 +53,6 @@ def test_every_kind_of_delta(kind, rule):
         assert isinstance(merged_alike(payloads_of(3, kind), SyncSettings(merge_rule=rule), state), tuple)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("count", [1, 8, 9, 17])
 def test_any_number_of_contributions(count):
     assert isinstance(merged_alike(payloads_of(count)), tuple)
@@ -75,7 +75,6 @@ def test_a_run_of_the_release_keeps_its_arithmetic():
     assert merged_alike(payloads_of(9), slices=slices, features=()) != merged_alike(payloads_of(9), slices=slices)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("cores", [1, 5])
 def test_tensors_that_span_several_tasks(cores, monkeypatch):
     monkeypatch.setattr(parallel, "available_cores", lambda: cores)

@@ -12,7 +12,7 @@ from isles.outer.merge import vector_pool
 from isles.outer.merge.vector_pool import HUGE_PAGE_BYTES, VectorPool
 from tests.support.kernels import compiled
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux resizes a mapping")
+pytestmark = [pytest.mark.long, pytest.mark.skipif(sys.platform != "linux", reason="only Linux resizes a mapping")]
 PAGE = HUGE_PAGE_BYTES // 4
 
 

@@ -115,6 +115,7 @@ def test_an_unmeasured_link_gets_the_fewest_bits(choose):
     assert choose().codec == "step1.5"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("steps", [50, 150, 300, 600, 1000, 3000])
 def test_a_run_stays_within_a_hundredth_of_the_bytes_of_data_parallel(choose, steps):
     done = bits = 0

@@ -10,6 +10,8 @@ from isles.ops.planning.goodput.scenario import Scenario
 from isles.ops.planning.goodput.trace import draw
 from isles.ops.planning.goodput.vectorised import simulate
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def table() -> list[Outcome]:
@@ -34,7 +36,6 @@ def test_published_table_is_reproduced_within_two_points_mean_and_five_max(
     assert max(found) <= 5.0
 
 
-@pytest.mark.long
 def test_more_learners_are_better_and_more_chips_worse(table: list[Outcome]) -> None:
     decoupled = {(one.learners, one.chips): one.goodput for one in table if one.system == "decoupled"}
     for chips in CHIPS:

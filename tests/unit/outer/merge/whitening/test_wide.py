@@ -62,6 +62,7 @@ def cosine(first, second):
     return (first * second).sum() / np.linalg.norm(first) / np.linalg.norm(second)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shape", [(65, 65), (256, 256), (300, 1100), (1100, 300), (2048, 2048)])
 def test_dominant_directions_end_near_the_level_of_noise_at_any_width(shape):
     matrix = spiked(*shape)

@@ -131,6 +131,7 @@ WITH_COPIES: dict[str, Callable[[list[nn.Parameter]], Optimizer]] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("first", [0, 1, 40])
 @pytest.mark.parametrize("name", WITH_COPIES)
 def test_later_steps_do_not_undo_an_outer_update(name: str, first: int) -> None:

@@ -232,7 +232,7 @@ def test_a_skipped_scaler_step_leaves_the_snapshot_pending(make: Callable[..., K
     assert not torch.equal(kit.flat.gather(0), expected)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # raised inside torch
 def test_a_compiled_step_disables_deferral(make: Callable[..., Kit]) -> None:
     kit = make(IdleThread())

@@ -78,6 +78,7 @@ def fingerprint(data):
     return data.digest[:16], data.num_tokens
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", TEMPLATES)
 def test_the_examples_of_a_template_are_unchanged(name, tokenizer, write, load):
     tokenizer.chat_template = TEMPLATES[name]

@@ -25,6 +25,7 @@ def counts(examples):
     return Counter(label for _, label in examples)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("offset", range(10))
 def test_a_rare_class_is_held_out_wherever_its_rows_are(write, offset):
     data = read(write("a.jsonl", rows_of(int(number % 50 == offset) for number in range(400))))

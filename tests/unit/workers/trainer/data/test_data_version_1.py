@@ -110,6 +110,7 @@ DIGESTS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", FOLDERS)
 def test_text_data_gives_the_released_examples(name, write, load):
     for file, content in FOLDERS[name].items():

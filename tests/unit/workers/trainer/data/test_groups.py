@@ -73,6 +73,7 @@ def test_a_stored_run_keeps_its_split(write, load):
     assert topics(load(write("a.jsonl", rows("turns", 40, 3)), data_version=7).validation) == [26, 27, 3, 6, 11, 19]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["answers", "topic in the system prompt", "token IDs"])
 def test_every_task_is_trained_but_a_stored_run_keeps_its_split_and_warns(write, load, kind):
     path = write("a.jsonl", rows(kind, 10, 50))
@@ -88,12 +89,14 @@ def test_a_greeting_is_no_question(write, load):
     assert [len(set(topics(load(path, data_version=version).train))) for version in (8, 9)] == [11, 12]
 
 
+@pytest.mark.long
 def test_a_long_conversation_is_no_task(write, load):
     data = load(write("a.jsonl", rows("turns", 10, 24)), context=2048)
     assert len(set(topics(data.train))) == 9
     assert "validation" not in str(data.warnings).lower()
 
 
+@pytest.mark.long
 def test_small_tasks_that_are_held_out_are_warned_of(write, load):
     [warning] = load(write("a.jsonl", rows("answers", 100, 50))).warnings
     assert warning.startswith("Validation takes all rows of 5 prompts of a.jsonl")

@@ -94,6 +94,7 @@ def test_only_a_trained_head_is_replaced_with_a_warning(tmp_path):
             assert any("is replaced: it has 2 labels" in text for text in task.data_warnings) == is_trained
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "damage",
     [

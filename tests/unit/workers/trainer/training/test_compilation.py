@@ -16,6 +16,7 @@ from isles.workers.trainer.training.memory_plan import MemoryPlan
 from isles.workers.trainer.training.step import InnerStep
 
 pytestmark = [
+    pytest.mark.long,
     pytest.mark.slow,
     pytest.mark.timeout(900),
     pytest.mark.filterwarnings("ignore:The .grad attribute", "ignore:`torch.jit", "ignore:.*not be instantiated"),
@@ -59,7 +60,6 @@ def compare(task, plan=None, graphs=(), tolerance=1e-4, **worker):
     return counts
 
 
-@pytest.mark.long
 def test_all_blocks_of_the_gpt_share_one_graph(graphs):
     task = load_task("gpt", {"layers": 3, "width": 8, "heads": 1, "context": 8})
     assert compare(task, graphs=graphs, micro_batch_size=2) == [2] * NUM_STEPS  # with the check of the compiler
@@ -124,7 +124,6 @@ def test_inductor_takes_the_same_steps(tiny_model, chats):
     compare(task, MemoryPlan(2, task.example_tokens_max, checkpointing=True), tolerance=1e-3)
 
 
-@pytest.mark.long
 def test_a_missing_compiler_is_reported_before_training(tmp_path, monkeypatch):
     monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", str(tmp_path))
     with (
@@ -134,7 +133,6 @@ def test_a_missing_compiler_is_reported_before_training(tmp_path, monkeypatch):
         compilation.check_compiler(torch.device("cpu"))
 
 
-@pytest.mark.long
 def test_a_model_that_does_not_compile_names_the_flag(monkeypatch):
     monkeypatch.setattr(compilation, "BACKEND", lambda graph, inputs: graph if len(inputs) == 1 else 1 / 0)
     with pytest.raises(ConfigError, match=r"--torch-compile cannot compile this model: .*division by zero"):

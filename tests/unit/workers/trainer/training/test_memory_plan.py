@@ -288,6 +288,7 @@ def test_ranks_restart_with_the_leaner_plan_until_their_conditions_change(tmp_pa
         (fit := started(None)).on_exceeded(fit.plan.leaner())
 
 
+@pytest.mark.long
 def test_bitsandbytes_is_refused_under_fsdp():
     task = load_task("gpt", {"optimizer": "adamw_8bit"})
     with pytest.raises(ConfigError, match="adamw_8bit does not work with --parallel fsdp"):

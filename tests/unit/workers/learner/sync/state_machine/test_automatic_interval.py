@@ -70,6 +70,7 @@ def test_too_long_an_interval_is_corrected_before_it_has_passed(kit, num_fragmen
     assert machine.interval_steps == 5
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("num_fragments", [5, 24, 99])
 @pytest.mark.parametrize("interval", [7, 23, 48, 100])
 def test_every_fragment_settles_at_the_chosen_interval(kit, num_fragments, interval):
