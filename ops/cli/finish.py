@@ -30,8 +30,8 @@ The command prints how to train on.
 """
 COOLDOWN_HELP: Final = "First train on for this part of the work done so far, such as 10%, while the rate falls."
 SCRIPT_NOTE: Final = (
-    "Under a callback, the rate falls linearly. A loop's own formula goes through the rest of its schedule instead, "
-    "with any warm-up, so a constant rate does not fall there."
+    "Under a callback, the rate falls linearly. Code that sets the rate at every step goes through the rest of its "
+    "schedule instead, with any warm-up, so a constant rate does not fall there."
 )
 
 

@@ -22,7 +22,7 @@ TRACED_RATES_MAX: Final = 200_000
 DECAY_STEPS_MIN: Final = 40
 """A shorter decay is too coarse to compare."""
 UNCOOLED: Final = "isles_uncooled_lr"
-"""In a cooldown, a parameter group keeps the script's own rate under this key, so that checkpoints have it too."""
+"""In a cooldown, a parameter group keeps the script's rate and the cooled one here, so that checkpoints have them."""
 COOLED_SHARE_MIN: Final = 0.01
 """Steps at a rate of 0 would yield no delta, and so could not make up for lost work."""
 
@@ -111,15 +111,20 @@ class DrivenScheduler:
 
 def cool_rates(optimizer: Optimizer, share: float) -> None:
     """Use this share of the script's rates, which need no scheduler, until `restore_rates`."""
+    restore_rates(optimizer)
     for group in optimizer.param_groups:
         if group.get("lr") is not None:
-            _set_value(group, "lr", group.setdefault(UNCOOLED, float(group["lr"])) * max(share, COOLED_SHARE_MIN))
+            own = float(group["lr"])
+            _set_value(group, "lr", own * max(share, COOLED_SHARE_MIN))
+            group[UNCOOLED] = (own, float(group["lr"]))
 
 
 def restore_rates(optimizer: Optimizer) -> None:
     for group in optimizer.param_groups:
         if UNCOOLED in group:
-            _set_value(group, "lr", group.pop(UNCOOLED))
+            own, cooled = group.pop(UNCOOLED)
+            if float(group["lr"]) == cooled:  # otherwise the script has set a new rate since
+                _set_value(group, "lr", own)
 
 
 def _trace(scheduler: LRScheduler, num_steps: int) -> list[float]:

@@ -57,3 +57,11 @@ def test_a_cooled_rate_is_logged_and_leaves_no_trace_in_the_schedule(name, make_
         return float(group["lr"])
 
     assert rate_after(0.5, 0.25, 0.0) == rate_after()
+
+
+def test_a_rate_that_the_script_sets_during_a_cooldown_is_cooled_from_then_on():
+    optimizer = torch.optim.AdamW([torch.nn.Parameter(torch.zeros(1))], lr=1.0)
+    cool_rates(optimizer, 0.5)
+    optimizer.param_groups[0]["lr"] = 0.1
+    cool_rates(optimizer, 0.25)
+    assert optimizer.param_groups[0]["lr"] == 0.025
