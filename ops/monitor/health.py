@@ -30,6 +30,8 @@ FIRST_ROUND_SECONDS: Final = 900.0
 """The same limit while no cycle has been measured."""
 REJECTION_SECONDS: Final = 600.0
 """How long a rejection is listed."""
+SHORT_COOLDOWN: Final = 0.01
+"""The length of a cooldown below this share of the budget is stated, since it may cover hardly a step."""
 SHRUNK_FRACTION: Final = 0.5
 """Silent learners are a warning if at most this share of the earlier number still works. Otherwise they are churn."""
 DATA_WAIT_MAX: Final = 0.1
@@ -102,6 +104,8 @@ def cooldown_text(state: RunState) -> str:
     """Continue "ended the run" for a budget that ends with a cooldown."""
     if is_cooldown_skipped(state.budget.tokens, state.budget_cuts):
         return ", but work from before the cooldown spent the budget, so the cooldown was skipped or cut short"
+    if (tokens := state.budget.tokens) and (length := tokens - state.budget_cuts[-1].start) < SHORT_COOLDOWN * tokens:
+        return f" with a cooldown of only {counted(length, 'token')}"
     return " with a cooldown"
 
 

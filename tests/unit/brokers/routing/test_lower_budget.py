@@ -171,7 +171,10 @@ def test_only_a_checkpoint_counts_for_a_learner_that_starts_in_the_cooldown(run)
     assert report(run, resumed, 110, tokens=10) == [(275, 425)], "still halfway, at 350 tokens"
 
 
-@pytest.mark.parametrize(("unmerged", "start", "words"), [(390, 590, "with a cooldown"), (450, 599, "was skipped")])
+@pytest.mark.parametrize(
+    ("unmerged", "start", "words"),
+    [(390, 590, "with a cooldown"), (396, 596, "of only 4 tokens"), (450, 599, "was skipped")],
+)
 def test_a_cooldown_moves_only_within_the_budget_before_it(run, unmerged, start, words):
     lower(run, amount=600)
     lower(run, cooldown=0.1)
