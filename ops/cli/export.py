@@ -187,7 +187,7 @@ def build(name: str) -> click.Command:
                     )
                 )
         if rescue is not None:
-            click.echo(train_the_rest(rescue, path, is_merged=merge))
+            click.echo(train_the_rest(rescue, path))
         return 0
 
     export.params.insert(1, key_option())

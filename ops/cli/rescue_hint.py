@@ -12,6 +12,7 @@ from isles.ops.cli.options import setting_flag
 from isles.proto.config.loader import toml_value
 from isles.proto.config.traits import Trait
 from isles.proto.run_record import Scalar
+from isles.workers.trainer.models.adapter_files import ADAPTER_CONFIG
 from isles.workers.trainer.tasks.kinds import kind_of
 from isles.workers.trainer.tasks.settings import TaskSettings
 
@@ -23,7 +24,7 @@ CLASSIFIER_DEFAULTS: Final = ("batch_size", "validation_windows")
 """Settings for which a text classifier has other defaults."""
 
 
-def train_the_rest(rescue: Rescue, output: Path, *, is_merged: bool) -> str:
+def train_the_rest(rescue: Rescue, output: Path) -> str:
     """Say how to continue from the export at `output`."""
     record = rescue.parameters.record
     if not rescue.remaining:
@@ -37,7 +38,8 @@ def train_the_rest(rescue: Rescue, output: Path, *, is_merged: bool) -> str:
     settings |= dict.fromkeys(missing_paths(record, settings), "PATH")
     if kind.needs_model and output.is_dir():
         words = ["up", RUN_DIR, "--model", str(output)]
-        for name in IN_MODEL if is_merged else IN_MODEL + IN_ADAPTER:
+        is_adapter = (output / ADAPTER_CONFIG).exists()  # a classifier is merged even without --merge
+        for name in IN_MODEL + IN_ADAPTER if is_adapter else IN_MODEL:
             settings.pop(f"task.{name}", None)
     else:
         words = ["init", RUN_DIR, "--from", str(rescue.folder if kind.needs_model or output.is_dir() else output)]

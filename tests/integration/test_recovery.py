@@ -9,8 +9,10 @@ import pytest
 import torch
 
 from isles.ops.admin.reconfigure import read_record
+from isles.ops.admin.rescue import find_rescue
 from isles.ops.admin.stored_parameters import read_parameters
 from isles.ops.cli.main import run
+from isles.ops.cli.rescue_hint import train_the_rest
 from isles.ops.run_dir import RunFolder
 
 pytestmark = pytest.mark.long
@@ -44,6 +46,8 @@ def test_a_run_outlives_its_folder(small_run, tiny_model, chat_file, tmp_path, m
     name, _, *flags = shlex.split(command.replace("--data PATH", shlex.quote(data)))
     if name == "up":
         up(tmp_path / "rescued", *flags)
+        Path("my model/adapter_config.json").unlink()  # as for a classifier, which is always merged
+        assert "--lora-rank 2" in train_the_rest(find_rescue(lost / "workers"), Path("my model"))
     else:
         assert run([name, "rescued", *flags]) == 0
     rest = 5000 - RunFolder(lost).read_summary()["tokens_merged"]
