@@ -134,11 +134,12 @@ class InnerStep:
             return result
         # An fp16 overflow lowers the loss scale. The same batches are tried again, so that no example is skipped.
         first_scale = self._scaler.get_scale()
-        while not result.is_applied and math.isfinite(result.loss) and (scale := self._scaler.get_scale()) > 1:
+        while math.isfinite(result.loss) and (scale := self._scaler.get_scale()) > 1:
             self._scaler.update(scale / 2)
-            result = self._try_step(batches, weights, tokens)
-        if not result.is_applied:  # the scale was not the cause, and would need thousands of steps to grow back
-            self._scaler.update(first_scale)
+            if (retried := self._try_step(batches, weights, tokens)).is_applied:
+                return retried
+            result = retried
+        self._scaler.update(first_scale)  # the scale was not the cause, and would need thousands of steps to grow back
         return result
 
     def draw(self, stream: Batches) -> tuple[list[Any], int]:
