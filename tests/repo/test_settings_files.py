@@ -25,6 +25,8 @@ def compose_variables(root: Path) -> dict[str, dict[str, str]]:
     """Return each service's ISLES_* variables, relying on the file's two-space indentation."""
     text = (root / "docker-compose.yml").read_text(encoding="utf-8")
     text = re.sub(r"\$\{\w+:-([^}]*)\}", r'"\1"', text)  # as compose reads it with no variable set
+    for name, value in re.findall(r'&([\w-]+) ("[^"]*")', text):  # YAML anchors of single values
+        text = text.replace(f"&{name} ", "").replace(f"*{name}", value)
     services = re.split(r"^  ([a-z-]+):$", text.split("\nservices:\n")[1].split("\nnetworks:\n")[0], flags=re.MULTILINE)
     bodies = dict(zip(services[1::2], services[2::2], strict=True))
     return {name: {key: value.strip("\"'") for key, value in VARIABLE.findall(body)} for name, body in bodies.items()}
@@ -37,6 +39,7 @@ def test_every_settings_file_is_valid(text_files: list[Path]) -> None:
 
 def test_every_variable_of_the_compose_file_is_a_valid_setting(root: Path) -> None:
     services = compose_variables(root)
+    assert services["keys"].pop("ISLES_BROKER__HEALTH_PORT") == services["broker"]["ISLES_BROKER__HEALTH_PORT"]
     assert not any(services.pop("keys").values())
     assert services.pop("prepare") == services.pop("follower") == services.pop("wait") == {}
     assert services.pop("rollback") == services.pop("region-keys") == services.pop("relay") == {}

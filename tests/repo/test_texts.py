@@ -11,7 +11,7 @@ MACHINE_TRACES = re.compile(
     (?<![\w.])/(?:work|root|home|Users|opt)/[\w.]   # folders of one machine
     | \.pyenv
     | https?://\S*(?:/simple\b|registry|/debian\b)   # package registries
-    | \b(?:index-url|find-links|extra-index-url)\s*=\s*\S
+    | \b(?:index-url|find-links|extra-index-url)\s*=\s*[^\s${]  # a fixed address, and not a variable
     """,
     re.VERBOSE,
 )
