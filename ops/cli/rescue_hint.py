@@ -11,6 +11,7 @@ from isles.ops.admin.rescue import Rescue
 from isles.ops.cli.options import setting_flag
 from isles.proto.config.loader import toml_value
 from isles.proto.config.traits import Trait
+from isles.proto.errors import KEEP_LEDGER
 from isles.proto.run_record import Scalar
 from isles.workers.trainer.models.adapter_files import ADAPTER_CONFIG
 from isles.workers.trainer.tasks.kinds import kind_of
@@ -32,7 +33,7 @@ def train_the_rest(rescue: Rescue, output: Path) -> str:
     if not record.task:
         return (
             f"train the rest: load {output} into your script's model before it starts a new run, with "
-            f"Budget({record.budget.unit}={rescue.remaining}) and another checkpoint folder"
+            f"Budget({record.budget.unit}={rescue.remaining}) and another checkpoint folder. {KEEP_LEDGER}"
         )
     kind, settings = kind_of(record.task), rescue.next_settings({})
     settings |= dict.fromkeys(missing_paths(record, settings), "PATH")
