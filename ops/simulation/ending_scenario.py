@@ -64,7 +64,7 @@ class OperatorActor:
     def tick(self, now: float) -> None:
         """Advance the client's timers, and poll the run's state."""
         self._handle(self.client.tick(now), now)
-        if not any(map(self.client.is_asking, (AskHeads, RaiseBudget, LowerBudget))):
+        if not any(self.client.is_asking(kind) for kind in (AskHeads, RaiseBudget, LowerBudget)):
             self._handle(self.client.ask(AskHeads(), now), now)
 
     def _handle(self, instructions: list[Instruction], now: float) -> None:
