@@ -47,8 +47,12 @@ class Probe(Learner):
         blob = BlobRef(digest=digest_of(payload), size_bytes=len(payload))
         traffic = self._connection.client.traffic
         before = traffic.sent
+
+        def sent() -> int:  # STORED can overtake the last CREDIT, whose bytes are then never counted
+            return traffic.sent - before if self._connection.client.is_asking(Upload) else len(payload)
+
         self._connection.ask(Upload(blob=blob), payload)
-        upload = self._follow(lambda: traffic.sent - before, len(payload), round_trip)
+        upload = self._follow(sent, len(payload), round_trip)
         self._ask(Upload(blob=blob), Stored, payload)
         self._connection.fetch(blob, bytes_max=len(payload))
         return {"upload": upload, "download": self._follow(lambda: traffic.received, len(payload), round_trip)}
