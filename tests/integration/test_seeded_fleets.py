@@ -61,6 +61,7 @@ def speed_up(fleets):
     return fleet_speed_up
 
 
+@pytest.mark.timeout(400)
 def test_a_slow_majority_speeds_up_a_long_run(fleets, speed_up):
     study = speed_up.FleetStudy(None, speed_up.Results.load(None, {}), rate_factors=(1.0,))
     figures = study.measure("gpt", fleets.draw(3015).machines)
