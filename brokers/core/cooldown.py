@@ -18,7 +18,7 @@ COOLDOWN: Final = "cooldown"
 
 
 class Cooldown(BaseModel):
-    """What the broker stores to move the newest cut."""
+    """The stored state of the current cooldown: its limits, and the learners that were away when it began."""
 
     cut_number: int = 0
     fraction: float = 0.0

@@ -1,4 +1,4 @@
-"""What remains of a run whose store is lost: a worker's copy of the global parameters, and the work left to do."""
+"""Recover the global parameters and the remaining budget of a lost run from a worker's checkpoint."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `make demo` adds to `isles up`: a small budget, a sample at the end, and four workers on any machine.
+"""Give `make demo` a small budget, a sample at the end, and four workers on any machine.
 
 With one worker per GPU, it might have nothing to merge.
 """
@@ -25,7 +25,7 @@ from isles.workers.trainer.training.run_task import task_kind
 
 DEMO_VARIABLE: Final = "_ISLES_MAKE_DEMO"
 DEMO_TOKENS: Final = 400_000
-"""Enough for the model to write Python's keywords and indentation."""
+"""Enough for a clearly falling loss, and for a few words in the sample."""
 SAMPLE_TOKENS: Final = 240
 """A few lines, so that the summary stays on the screen."""
 TENSOR_BYTES: Final = 100_000_000

@@ -1,4 +1,4 @@
-"""What a restarted learner trains: its rows, its learning rate and its weight decay."""
+"""A restarted learner trains on other rows, with the script's new learning rate and weight decay."""
 
 import os
 import shutil

@@ -17,7 +17,7 @@ LAST_FILE = pytest.StashKey[Path]()
 PROCESSES_MAX = 4
 """Each process repeats the imports and the collection, and takes up to 2 GB."""
 UNDECLARED_SECONDS = 10
-"""What a test without a timeout of its own adds to the rank of its file. Most of those take about a second."""
+"""The timeout assumed, when files are sorted, for a test that declares none. Most of those take about a second."""
 QUICK_SELECTIONS = ("not soak and not long", "not slow and not long and not soak")
 """The `-m` of `make test` and of `make check`."""
 COSTLY_FILE = re.compile(r"^pytestmark = (\[[\s\w.,]*)?pytest\.mark\.(long|soak)\b", re.MULTILINE)
