@@ -38,7 +38,7 @@ class Run:
     cpu_seconds: float = 0.0
     commit: str = ""
     duration: float | None = None
-    """Time of the last inner step, in inner steps of an average learner."""
+    """Time until the final model, in inner steps of an average learner."""
     settings: Mapping[str, Any] = field(default_factory=dict)
     """The run's full settings, if the benchmark records more than the key."""
     has_duplicated_batches: bool | None = None
@@ -109,7 +109,7 @@ class Results:
 
     def add(self, run: Run) -> None:
         kept = [one for one in self.runs if (one.key, one.seed) != (run.key, run.seed)]
-        self.runs = [*kept, replace(run, loss=round(run.loss, 6))]
+        self.runs = [*kept, replace(run, loss=float(f"{run.loss:.7g}"))]
 
     def set_aside(self, run: Run) -> None:
         self.runs.remove(run)

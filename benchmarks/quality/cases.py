@@ -7,9 +7,12 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from benchmarks.convergence.results import Results
+
+if TYPE_CHECKING:
+    from benchmarks.convergence.simulator import Machine, RoundTime
 
 DATA_PARALLEL: Final = "data parallel"
 ISLES: Final = "isles"
@@ -24,6 +27,7 @@ LONGER: Final = "isles, 4/3 of the steps"
 """AdamW for about as long as Muon takes on a CPU."""
 
 SCAVENGING: Final = "scavenging"
+REPLACEMENT: Final = "replacement"
 BETA1: Final = 0.9
 """The trainer's default."""
 SWEEP_SEED: Final = 1
@@ -59,9 +63,20 @@ class Workload:
     """Without a sweep, all methods use `rate`."""
     disturbance: str = ""
     """`unequal`: the slowest learner takes four times as long as the fastest. `outage`: one is killed and returns.
-    `scavenging`: more learners take part in the middle of the run."""
+    `scavenging`: more learners take part in the middle of the run. `replacement`: each is replaced several times."""
     beta1: float = BETA1
     """Setting of the GPT's optimizer."""
+    batch_size: int = 0
+    """Rows in a step of a small GPT or a synthetic problem; 0 for its usual number."""
+    round_time: RoundTime | None = None
+    """None for rounds of one step."""
+    machines: tuple[Machine, ...] = ()
+    """One for each learner, if they differ. The outer then screens their contributions."""
+    outer_away: tuple[float, float] = (0, 0)
+    sync: tuple[tuple[str, int], ...] = ()
+    """Sync settings besides the method's."""
+    label: str = ""
+    """Replaces the derived name, which omits the five fields above."""
 
     @property
     def is_fine_tuning(self) -> bool:
@@ -70,7 +85,8 @@ class Workload:
     @property
     def name(self) -> str:
         beta1 = "" if self.beta1 == BETA1 else f"beta{self.beta1:g}"
-        return "-".join(filter(None, (self.data, self.optimizer, str(self.num_learners), self.disturbance, beta1)))
+        parts = self.data, self.optimizer, str(self.num_learners), self.disturbance, beta1
+        return self.label or "-".join(filter(None, parts))
 
     @property
     def key(self) -> str:

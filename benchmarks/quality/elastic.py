@@ -1,12 +1,16 @@
-"""A simulated run that gains learners for a part of its tokens, and loses them without warning."""
+"""Simulated runs whose learners join in mid-run, and are killed without warning."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
 from benchmarks.convergence.simulator import Learner, Simulator
+
+NUM_LIVES: Final = 4
+GAP_STEPS: Final = 30
+"""Time until a killed learner's replacement starts."""
 
 
 @dataclass(frozen=True)
@@ -45,3 +49,17 @@ class ElasticSimulator(Simulator):
             _, change = self.changes.pop(0)
             for extra in self.extras:
                 change(now, extra)
+
+
+class ReplacingSimulator(Simulator):
+    """Kills the learners in turn, at equal distances. Each replacement has a new optimizer."""
+
+    num_kills = 0
+
+    def on_step(self, now: float, learner: Learner, incarnation: int) -> None:
+        super().on_step(now, learner, incarnation)
+        victim = self.learners[self.num_kills % len(self.learners)]
+        if victim.is_up and (self.num_kills + 1) / (NUM_LIVES * len(self.learners)) <= self.progress < 1:
+            self.num_kills += 1
+            self.on_death(now, victim)
+            self.at(now + GAP_STEPS, self.on_return, victim)

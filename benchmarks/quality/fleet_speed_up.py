@@ -32,7 +32,7 @@ from benchmarks.quality import fleets
 from benchmarks.quality.adapters import FineTuningTask
 from benchmarks.quality.cases import ISLES
 from benchmarks.quality.speed_up import RATE_FACTORS, steps_alone
-from benchmarks.quality.training import data_parallel, features_of, gpt_task
+from benchmarks.quality.training import SHAPES, data_parallel, features_of, gpt_task
 from isles.outer.screening.outliers import Limits
 from isles.proto.run_record import SyncSettings
 from isles.workers.sampling.shards import NUM_SHARDS
@@ -43,7 +43,7 @@ RATES: Final = {"gpt": 0.006, "fine-tune": 0.0001, "mlp": fleets.RATES["tuned"][
 BUDGET: Final = fleets.LENGTHS["long"]
 """Batches of all workers together."""
 BATCHES: Final = (1, 2, 4, 8)
-GPT: Final = {"width": 32, "layers": 2, "batch_size": 2, "context": 32, "validation_windows": 2048}
+GPT: Final = SHAPES["tiny"]
 MODEL_SEED: Final = 4
 """All runs start from the same weights, so that they can share the runs of one worker."""
 

@@ -19,14 +19,12 @@ from functools import cache
 from pathlib import Path
 from typing import Final, NamedTuple, cast
 
-from torch import nn
-
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is not an installed package
 
 from benchmarks.convergence.measurement import configure_process
 from benchmarks.convergence.simulator import SHARDS_EACH, Machine, RoundTime, Simulator
 from benchmarks.quality.cases import ISLES
-from benchmarks.quality.problems import WIDTH, Problem, ProblemTask, piecewise, vectors
+from benchmarks.quality.problems import PROBLEMS, ProblemTask
 from benchmarks.quality.training import data_parallel, features_of
 from isles.outer.screening.outliers import Limits
 from isles.proto.run_record import SyncSettings
@@ -44,12 +42,8 @@ FAR_STEPS: Final = (4, 48)
 WORST_SHOWN: Final = 5
 
 
-def network() -> nn.Module:
-    return nn.Sequential(nn.Linear(WIDTH, 64), nn.ReLU(), nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 8))
-
-
 def task_at(rate: float) -> Task:
-    return cast("Task", ProblemTask(Problem(network, vectors, piecewise), LearningRateSchedule(rate), "adamw"))
+    return cast("Task", ProblemTask(PROBLEMS["piecewise"], LearningRateSchedule(rate), "adamw"))
 
 
 def describe(machines: Sequence[Machine]) -> str:

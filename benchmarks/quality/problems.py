@@ -83,6 +83,10 @@ def perceptron() -> nn.Module:
     return nn.Sequential(nn.Linear(2, 64), nn.Tanh(), nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 1))
 
 
+def network() -> nn.Module:
+    return nn.Sequential(nn.Linear(WIDTH, 64), nn.ReLU(), nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 8))
+
+
 class Factors(nn.Module):
     def __init__(self) -> None:
         super().__init__()
@@ -157,6 +161,7 @@ PROBLEMS: Final = {
     "factorisation": Problem(Factors, cells, lambda x: RATINGS[x[:, 0], x[:, 1]]),
     "table": Problem(Table, keys, lambda x: ENTRIES[x]),
     "experts": Problem(Experts, vectors, piecewise),
+    "piecewise": Problem(network, vectors, piecewise),
 }
 
 
@@ -164,9 +169,10 @@ PROBLEMS: Final = {
 class FreshBatches:
     problem: Problem
     source: Generator
+    size: int = BATCH_SIZE
 
     def next_batch(self) -> tuple[Tensor, Tensor]:
-        return self.problem.draw(BATCH_SIZE, self.source)
+        return self.problem.draw(self.size, self.source)
 
 
 @dataclass
@@ -189,7 +195,7 @@ class ProblemTask:
         return torch.optim.AdamW(model.parameters(), lr=self.schedule.peak, fused=True)
 
     def batches(self, shards: Mapping[int, int], seed: int) -> FreshBatches:
-        return FreshBatches(self.problem, stream(100_000 * seed + min(shards)))
+        return FreshBatches(self.problem, stream(100_000 * seed + min(shards)), self.tokens_per_batch)
 
     def loss(self, model: nn.Module, batch: tuple[Tensor, Tensor]) -> Tensor:
         return functional.mse_loss(model(batch[0]), batch[1])

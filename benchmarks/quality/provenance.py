@@ -19,10 +19,10 @@ from benchmarks.quality.images import ImageTask
 from benchmarks.quality.training import (
     PRETRAINING,
     PRETRAINING_RATE,
-    SYNC,
     features_of,
     gpt_task,
     make_task,
+    sync_of,
     timing_of,
     train,
 )
@@ -55,8 +55,8 @@ def settings_of(trial: Trial, sources: Sources) -> dict[str, Any]:
     }
     settings["optimizer"] |= optimizer.defaults
     if trial.method != DATA_PARALLEL:
-        settings["sync"] = SYNC[trial.method].model_dump(mode="json")
-        settings["features"] = sorted(features_of(trial.method))
+        settings["sync"] = sync_of(trial).model_dump(mode="json")
+        settings["features"] = sorted(features_of(trial.method, sync_of(trial)))
         settings["rules"] = {
             **_constants(automatic),
             **_constants(outer_step),
@@ -67,6 +67,15 @@ def settings_of(trial: Trial, sources: Sources) -> dict[str, Any]:
         }
         settings["clock"] = _constants(simulator)
     return dict(json.loads(json.dumps(settings, default=asdict)))
+
+
+def identity_of(trial: Trial, sources: Sources) -> dict[str, str]:
+    """Return digests of the trial's data and of its other inputs. No change of a rule alters them."""
+    settings = settings_of(trial, sources)
+    data = settings["data"] + settings.get("pretraining", {}).get("data", "")
+    inputs = [settings[part] for part in ("method", "workload", "model", "schedule")]
+    inputs += [settings["optimizer"]["name"], trial.workload.beta1, trial.workload.disturbance, trial.workload.sync]
+    return {"data": _digest(data), "workload": _digest(json.dumps(inputs))}
 
 
 def measure(trial: Trial, sources: Sources) -> Run:

@@ -33,7 +33,7 @@ from benchmarks.measure.host import announce
 from benchmarks.quality.adapters import AdapterTask
 from benchmarks.quality.cases import ISLES, steps_to_reach
 from benchmarks.quality.images import DeepPerceptronTask, ImageTask, PerceptronTask
-from benchmarks.quality.training import data_parallel, features_of, gpt_task, pretrained_gpt
+from benchmarks.quality.training import SHAPES, data_parallel, features_of, gpt_task, pretrained_gpt
 from isles.proto.run_record import SyncSettings
 from isles.proto.sizing import STREAMED_FRAGMENTS
 from isles.workers.sampling.shards import NUM_SHARDS
@@ -145,7 +145,7 @@ class Study:
     def _task(self, cell: Cell) -> Task:
         rate = cell.rate_factor * (RATES | DEEP_RATES)[cell.workload]
         if cell.workload == "deep-gpt":
-            return gpt_task(None, rate, "adamw", width=32, layers=4, batch_size=2, context=32, validation_windows=2048)
+            return gpt_task(None, rate, "adamw", **SHAPES["deep"])
         if cell.workload == "gpt":
             return gpt_task(self.text, rate, "adamw", layers=1, batch_size=4, **SMALL)
         if cell.workload == "lora":

@@ -17,6 +17,7 @@ import torch
 from benchmarks.convergence.cases import EVEN, OUTAGE, TASK, WIDE
 from benchmarks.convergence.results import Run
 from benchmarks.convergence.simulator import Outage, Simulator, shards_of
+from benchmarks.convergence.stacked import StackedFleet
 from benchmarks.quality.adapters import AdapterTask, FineTuningTask
 from benchmarks.quality.cases import (
     AVERAGING,
@@ -26,6 +27,7 @@ from benchmarks.quality.cases import (
     ISLES,
     LONGER,
     NARROW,
+    REPLACEMENT,
     SCAVENGING,
     SITES,
     SMALL_BATCH,
@@ -35,10 +37,11 @@ from benchmarks.quality.cases import (
     Trial,
     Workload,
 )
-from benchmarks.quality.elastic import ElasticSimulator, Window
+from benchmarks.quality.elastic import ElasticSimulator, ReplacingSimulator, Window
 from benchmarks.quality.images import SKEW, ImageTask
-from benchmarks.quality.problems import PROBLEMS, ProblemTask
+from benchmarks.quality.problems import BATCH_SIZE, PROBLEMS, ProblemTask
 from benchmarks.quality.weighted_sites import WeightedSimulator
+from isles.outer.screening.outliers import Limits
 from isles.proto.automatic import AUTOMATIC, STEP_SCALING, WIDE_WHITENING, without_fixed
 from isles.proto.errors import NonFiniteError, RangeError
 from isles.proto.run_record import FIXED_ORDER_SUMS, PRIVATE_SITES, SyncSettings
@@ -64,7 +67,14 @@ SYNC: Final = {
 OMITTED: Final = {UNSCALED: STEP_SCALING, NARROW: WIDE_WHITENING}
 """Method -> the feature of a new run that it lacks."""
 FINE_TUNING: Final = {"context": 48, "batch_size": 1, "validation_windows": 64}
-SHAPES: Final[dict[str, dict[str, int]]] = {"code": {}, "wide": {"width": 256}, "wider": {"width": 512, "layers": 1}}
+TINY: Final = {"width": 32, "layers": 2, "batch_size": 2, "context": 32, "validation_windows": 2048}
+SHAPES: Final[dict[str, dict[str, int]]] = {
+    "code": {},
+    "wide": {"width": 256},
+    "wider": {"width": 512, "layers": 1},
+    "tiny": TINY,
+    "deep": TINY | {"layers": 4},
+}
 """The GPTs that learn Python's standard library, by how they differ from TASK."""
 PRETRAINING: Final = {"num_learners": 2, "num_steps": 600}
 PRETRAINING_RATE: Final = 0.008
@@ -92,17 +102,20 @@ def pretrained_gpt() -> torch.nn.Module:
 def make_task(trial: Trial, sources: Sources) -> Task:
     workload = trial.workload
     changes = {} if workload.beta1 == BETA1 else {"beta1": workload.beta1}
+    if workload.batch_size:
+        changes["batch_size"] = workload.batch_size
     if trial.method == SMALL_BATCH:
         changes["batch_size"] = TASK["batch_size"] // 4
     if workload.data == "gpt":
         return gpt_task(sources.text, trial.rate, workload.optimizer, **changes)
     if workload.data in SHAPES:
-        return gpt_task(None, trial.rate, workload.optimizer, **SHAPES[workload.data], **changes)
+        return gpt_task(None, trial.rate, workload.optimizer, **(SHAPES[workload.data] | changes))
     if workload.data in ("adapters", "weights"):
         kind = AdapterTask if workload.data == "adapters" else FineTuningTask
         return cast("Task", kind(gpt_task(sources.text, trial.rate, workload.optimizer, **changes), pretrained_gpt()))
     if workload.data in PROBLEMS:
-        return cast("Task", ProblemTask(PROBLEMS[workload.data], LearningRateSchedule(trial.rate), workload.optimizer))
+        schedule, batch_size = LearningRateSchedule(trial.rate), workload.batch_size or BATCH_SIZE
+        return cast("Task", ProblemTask(PROBLEMS[workload.data], schedule, workload.optimizer, batch_size))
     if workload.is_fine_tuning:
         source = {"model": sources.model, "data": str(sources.fine_tuning_text)}
         rank = 8 if workload.data == "lora" else 0
@@ -111,21 +124,40 @@ def make_task(trial: Trial, sources: Sources) -> Task:
     return cast("Task", ImageTask(sources.images, LearningRateSchedule(trial.rate), workload.num_learners, skew))
 
 
-def features_of(method: str) -> tuple[str, ...]:
-    features = without_fixed((FIXED_ORDER_SUMS, *AUTOMATIC), SYNC[method].model_fields_set)
+def sync_of(trial: Trial) -> SyncSettings:
+    return SYNC[trial.method].model_copy(update=dict(trial.workload.sync))
+
+
+def features_of(method: str, sync: SyncSettings | None = None) -> tuple[str, ...]:
+    features = without_fixed((FIXED_ORDER_SUMS, *AUTOMATIC), (sync or SYNC[method]).model_fields_set)
     if method == SITES:
         return (*features, PRIVATE_SITES)
     return tuple(feature for feature in features if feature != OMITTED.get(method))
 
 
 def timing_of(workload: Workload) -> dict[str, Any]:
-    """Return the simulator's arguments for the workload's disturbance."""
+    """Return the simulator's arguments for the workload's machines, links and disturbance."""
     timing: dict[str, Any] = {"spread": WIDE if workload.disturbance == "unequal" else EVEN}
     if workload.disturbance == "outage":
         timing["outage"] = Outage(*OUTAGE)
     if workload.disturbance == SCAVENGING:
         timing["window"] = WINDOW
+    if workload.round_time:
+        timing["round_time"] = workload.round_time
+    if workload.machines:
+        timing |= {"machines": workload.machines, "outer_away": workload.outer_away}
     return timing
+
+
+def make_simulator(trial: Trial, task: Task, **options: Any) -> Simulator:
+    workload, sync = trial.workload, sync_of(trial)
+    kinds: dict[str, type[Simulator]] = {SCAVENGING: ElasticSimulator, REPLACEMENT: ReplacingSimulator}
+    kind = kinds.get(workload.disturbance, WeightedSimulator if trial.method == SITES else Simulator)
+    if workload.machines:
+        options["limits"] = Limits(credits_speed=True)
+    elif workload.data in ("tiny", "deep"):
+        options["fleet_class"] = StackedFleet
+    return kind(task, sync, features=features_of(trial.method, sync), **options)
 
 
 def train(trial: Trial, sources: Sources) -> Run:
@@ -145,8 +177,7 @@ def train(trial: Trial, sources: Sources) -> Run:
         loss = task.validation_loss(model)
         loss = loss if math.isfinite(loss) else math.inf
         return Run(trial.key, trial.seed, loss, 32, 32, steps, cpu_seconds=time.process_time() - begun, duration=steps)
-    kind = ElasticSimulator if window else WeightedSimulator if trial.method == SITES else Simulator
-    simulator = kind(task, SYNC[trial.method], features=features_of(trial.method), **timing, **sizes)
+    simulator = make_simulator(trial, task, **timing, **sizes)
     try:
         loss = simulator.run()
     except (NonFiniteError, RangeError):
@@ -161,7 +192,7 @@ def train(trial: Trial, sources: Sources) -> Run:
         num_rounds=simulator.rounds[0].version,
         participants=statistics.fmean(simulator.participants or [0]),
         cpu_seconds=time.process_time() - begun,
-        duration=simulator.duration,
+        duration=simulator.finished_at,
         has_duplicated_batches=simulator.has_duplicated_batches,
     )
 

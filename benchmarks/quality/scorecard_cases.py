@@ -1,0 +1,76 @@
+"""The workloads of `scorecard.py`. The README beside this file describes them."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from benchmarks.convergence.simulator import Machine, RoundTime
+from benchmarks.quality import fleet_speed_up, fleets
+from benchmarks.quality.cases import ISLES, REPLACEMENT, SCAVENGING, SITES, Workload
+from benchmarks.quality.long_runs import LINKS
+from benchmarks.quality.speed_up import round_time
+
+NEAR: Final = Machine(1, 0.5)
+
+
+def case(label: str, data: str, rate: float, method: str = ISLES, **fields: Any) -> Workload:
+    return Workload(data, rate, methods=(method,), is_swept=False, label=label, **fields)
+
+
+def slow_link(model_steps: float = 16) -> dict[str, Any]:
+    """Return the fields for links that take `model_steps` for a delta of the whole model."""
+    return {"round_time": RoundTime(0.5, 0.5, 0.2, model_steps), "sync": (("num_fragments", 10),)}
+
+
+def fleet(total_steps: int, *machines: Machine) -> dict[str, Any]:
+    """Return the fields for unequal machines that share one budget."""
+    sizes = {"num_learners": len(machines), "num_steps": total_steps // len(machines)}
+    return {**sizes, "machines": machines, "round_time": fleets.ROUND_TIME}
+
+
+def random_fleet(number: int) -> dict[str, Any]:
+    """Return the fields for a fleet of `fleet_speed_up.py`."""
+    drawn = fleet_speed_up.draw(number)
+    return {**fleet(fleet_speed_up.BUDGET, *drawn.machines), "outer_away": drawn.outer_away}
+
+
+WORKLOADS: Final = (
+    # Slow links. All but the last two have 512 tokens or examples in a step.
+    case("slow-link-adamw", "code", 0.008, num_steps=1280, batch_size=8, **slow_link()),
+    case("slow-link-muon", "code", 0.012, optimizer="muon", num_steps=1280, batch_size=8, **slow_link()),
+    case("slow-link-lora", "adapters", 0.008, num_steps=400, batch_size=8, **slow_link()),
+    case("slow-link-fine-tune", "weights", 0.0001, num_steps=400, batch_size=8, **slow_link()),
+    case("slow-link-regression", "wide-low-rank", 0.02, num_steps=800, batch_size=512, **slow_link(8)),
+    case("slow-link-small-batch", "wide-low-rank", 0.02, num_steps=800, **slow_link(8)),
+    case(
+        "slow-link-eight-workers",
+        "deep",
+        0.004,
+        num_learners=8,
+        num_steps=1600,
+        round_time=LINKS["slow"],
+        sync=(("num_fragments", 16),),
+    ),
+    # Quick rounds
+    case("many-workers", "tiny", 0.006, num_learners=32, num_steps=300),
+    case("wide-gpt", "wide", 0.002, num_steps=200),
+    case("quick-muon", "gpt", 0.016, optimizer="muon"),
+    case("quick-regression", "wide-low-rank", 0.02, num_steps=300),
+    case("very-low-rate", "weights", 0.00002, num_steps=100),
+    case("skewed-sites", "skewed", 0.004, SITES),
+    case("replaced-workers", "code", 0.008, disturbance=REPLACEMENT),
+    case("added-workers", "code", 0.008, disturbance=SCAVENGING),
+    # Short runs
+    case("short-fine-tune", "weights", 0.0001, num_steps=40),
+    case("short-slow-rounds", "gpt", 0.008, num_steps=100, round_time=round_time(32)),
+    case("short-slow-outer", "gpt", 0.008, num_steps=400, round_time=round_time(32)),
+    case(
+        "short-four-rounds", "gpt", 0.008, num_steps=100, round_time=round_time(32, "link"), sync=(("min_rounds", 0),)
+    ),
+    case("short-ten-rounds", "low-rank", 0.6, optimizer="sgd", num_steps=300, sync=(("interval_steps", 30),)),
+    # Unequal fleets
+    case("fleet-mostly-one", "piecewise", 0.0003, **fleet(400, NEAR, Machine(5, 0.5))),
+    case("fleet-far-majority", "piecewise", 0.0003, **fleet(400, NEAR, *[Machine(1, 48)] * 5)),
+    case("fleet-large-batches", "tiny", 0.006, **random_fleet(2015)),
+    case("fleet-outage", "piecewise", 0.01, **random_fleet(2009)),
+)
