@@ -112,20 +112,21 @@ class RoundPlan:
 
 
 def counts_tokens_equally(sync: SyncSettings, features: Collection[str]) -> bool:
-    """Return whether every learner's tokens are worth the same, so that the fastest learners matter most.
+    """Return whether a contribution's weight is its tokens, in screening and in the merge.
 
-    A fixed outer step keeps the paper's rules. Private sites and bounded influence limit a fast learner on purpose.
+    A fixed outer step and bounded influence keep the paper's weight. If sites have weights, those replace either.
     """
-    return AUTO_OUTER_STEP in features and PRIVATE_SITES not in features and not sync.bounded_influence
+    return AUTO_OUTER_STEP in features and not sync.bounded_influence
 
 
 def follows_fastest(sync: SyncSettings, features: Collection[str], *, keeps_fast_steps: bool) -> bool:
     """Return whether overlapping rounds keep the pace of the fastest learners, so that much slower ones miss some.
 
-    Without `keeps_fast_steps`, such rounds would take too short a step. A dynamic interval keeps the median's pace.
+    Without `keeps_fast_steps`, such rounds would take too short a step. A dynamic interval keeps the median's pace,
+    and so does private data, of which the fastest learners have only a part.
     """
     is_automatic = AUTO_GRACE in features and sync.has_cues and not sync.has_dynamic_interval
-    return keeps_fast_steps and is_automatic and counts_tokens_equally(sync, features)
+    return keeps_fast_steps and is_automatic and PRIVATE_SITES not in features and counts_tokens_equally(sync, features)
 
 
 def plan_rounds(run: RunShape, speeds: Mapping[str, Speed], last: RoundPlan, review: Review | None = None) -> RoundPlan:

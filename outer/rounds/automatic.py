@@ -175,18 +175,21 @@ class RoundInputs:
         """The fastest learner's steps in the whole run, or so far if a loop has trained past it."""
         if self.budget.rounds:
             return self.budget.rounds / self.sync.num_fragments * self.sync.interval_steps
-        return max(self.budget.tokens or 0, self.head.tokens_total) / (self._batch * self._num_like_fastest)
+        return max(self.budget.tokens or 0, self.head.tokens_total) / self._tokens_per_fastest_step
 
     @cached_property
-    def _batch(self) -> float:
-        """Median tokens of a step. Learners that missed the round count too, so that the choices do not alternate."""
-        counted = self._active if self._counts_by_speed else ()
-        batches = {one.learner: one.tokens / one.steps for one in self.learners if one.learner in counted and one.steps}
+    def _tokens_per_fastest_step(self) -> float:
+        """The tokens of all learners in one step of the fastest. Absent ones count, so the choices do not alternate."""
+        listed = [one for one in self.learners if one.learner in self._active and one.steps]
+        batches = {one.learner: one.tokens / one.steps for one in listed}
         batches.update((one.id.learner, one.tokens / one.steps) for one in self.contributions if one.steps)
-        return max(1.0, median_of_known(batches.values()))
+        typical = max(1.0, median_of_known(batches.values()))
+        trusted = {} if self.sync.bounded_influence else batches
+        return math.fsum((trusted.get(name) or typical) * self._step_rates.get(name, 1.0) for name in self._active)
 
     @property
     def _counts_by_speed(self) -> bool:
+        """Whether a faster learner has more weight in the merge."""
         is_weighed_otherwise = self.sync.bounded_influence or any(one.site_weight for one in self.learners)
         return self.keeps_fast_steps and not is_weighed_otherwise
 
@@ -199,7 +202,7 @@ class RoundInputs:
     def _step_rates(self) -> dict[str, float]:
         """Each learner's step rate over the fastest one's. A learner without an entry counts as 1."""
         timed = [one for one in self.learners if one.learner in self._active and one.step_seconds]
-        if not self._counts_by_speed or not timed or self.sync.has_dynamic_interval:
+        if not self.keeps_fast_steps or not timed or self.sync.has_dynamic_interval or self.sync.bounded_influence:
             return {}
         quickest = min(one.step_seconds for one in timed)
         return {one.learner: quickest / one.step_seconds for one in timed}
@@ -338,7 +341,7 @@ class RoundInputs:
         facts = RunFacts(
             num_learners=len(self._active),
             effective_learners=effective,
-            is_mostly_one=max(effective, self._num_like_fastest) < MOSTLY_ONE,
+            is_mostly_one=self._counts_by_speed and max(effective, self._num_like_fastest) < MOSTLY_ONE,
             counts_by_speed=self._counts_by_speed,
             num_rounds=num_rounds,
             scale_max=median_of_known(info.scale_max for info in active) if SHARED_SCALING in features else 1.0,

@@ -96,8 +96,42 @@ def test_other_runs_count_the_steps_of_the_median(merge, run):
     assert window(merge(SLOW_MAJORITY, **run)) == 4.0
 
 
-def test_equal_tokens_have_equal_weights_whatever_the_batch(merge):
-    assert weights(merge((FAST, ACCUMULATING))) == [8000, 8000]
+@pytest.mark.parametrize("features", [(), (PRIVATE_SITES,)], ids=["shared data", "sites without sizes"])
+def test_equal_tokens_have_equal_weights_whatever_the_batch(merge, features):
+    assert weights(merge((FAST, ACCUMULATING), more_features=features)) == [8000, 8000]
+
+
+def test_screening_caps_the_tokens_of_a_site_without_a_size(merge):
+    assert weights(merge((FAST, FAST, (0.1, 100)), more_features=(PRIVATE_SITES,))) == [8000, 8000, 4 * 8000]
+
+
+@pytest.fixture
+def run_steps(make_learner, make_head):
+    def count(fleet, tokens, site_weight=0, **settings):
+        """Return the outer's count of the quickest learner's steps, as the interval of a run with one round."""
+        learners = [
+            make_learner(f"l{number}", steps=1, tokens=100 * batches, step_seconds=seconds, site_weight=site_weight)
+            for number, (seconds, batches) in enumerate(fleet)
+        ]
+        run = SyncSettings(**settings), Budget(tokens=tokens), make_head(0), (), learners
+        return RoundInputs(*run, keeps_fast_steps=True, waits_first=True, rounds_wanted=1).interval()[0]
+
+    return count
+
+
+@pytest.mark.parametrize("site_weight", [0, 0.2], ids=["shared data", "weighted sites"])
+@pytest.mark.parametrize(
+    "fleet",
+    [[(1, 1)] * 5, [(1, 8)] * 2 + [(2, 1)] * 3, [(1, 1)] * 2 + [(8, 8)] * 3],
+    ids=["equal", "quick large batches", "slow large batches"],
+)
+def test_the_length_of_a_run_counts_the_batch_of_each_learner(run_steps, fleet, site_weight):
+    tokens = sum(400 // seconds * 100 * batches for seconds, batches in fleet)
+    assert run_steps(fleet, tokens, site_weight) == 400
+
+
+def test_with_bounded_influence_a_false_batch_does_not_shorten_the_run(run_steps):
+    assert run_steps([FAST, FAST, (0.001, 1000)], 3 * 400 * 100, bounded_influence=True) == 400
 
 
 @pytest.mark.parametrize("run", [{"preset": "decoupled"}, {"merge_rule": "mean"}, {"bounded_influence": True}], ids=str)
@@ -112,7 +146,7 @@ def test_the_cap_compares_weights_of_one_kind(merge, earlier):
     assert weights(merge(fleet, last, merge_rule="mean")) == [8000 * 100, 4 * 8000 * 100]
 
 
-@pytest.mark.parametrize(("batches", "tokens"), [(1, 100_000), (8, 800_000)])
+@pytest.mark.parametrize(("batches", "tokens"), [(1, 100_000), (8, 280_000)])
 def test_the_choices_are_the_same_in_a_round_that_the_slow_learners_miss(
     make_learner, make_contribution, make_head, batches, tokens
 ):
