@@ -28,6 +28,8 @@ SHARED_SCALING: Final = "shared-scaling"
 """Feature: the broker keeps the peak rate and counts learners by their work, and the outer allows for the factor."""
 TIMELY_WHITENING: Final = "timely-whitening"
 """Feature: the outer does not whiten if the run has too few rounds for it, or would have because of it."""
+HALF_RESIDUAL: Final = "half-residual"
+"""Feature: a whitened version applies only half of the downlink residual."""
 
 FIXED_BY: Final[Mapping[str, frozenset[str]]] = MappingProxyType(
     {
@@ -50,18 +52,27 @@ FIXED_BY: Final[Mapping[str, frozenset[str]]] = MappingProxyType(
     }
 )
 """Feature -> the sync settings that switch it off. The values of an outer step only work together."""
-REQUIRES: Final[Mapping[str, str]] = MappingProxyType(
+REQUIRES: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
     {
-        AUTO_CODEC: AUTO_INTERVAL,
-        ADAPTIVE_WHITENING: AUTO_OUTER_STEP,
-        WIDE_WHITENING: AUTO_OUTER_STEP,
-        STEP_SCALING: AUTO_OUTER_STEP,
-        SHARED_SCALING: AUTO_OUTER_STEP,
-        TIMELY_WHITENING: AUTO_OUTER_STEP,
+        AUTO_CODEC: (AUTO_INTERVAL,),
+        ADAPTIVE_WHITENING: (AUTO_OUTER_STEP,),
+        WIDE_WHITENING: (AUTO_OUTER_STEP,),
+        STEP_SCALING: (AUTO_OUTER_STEP,),
+        SHARED_SCALING: (AUTO_OUTER_STEP,),
+        TIMELY_WHITENING: (AUTO_OUTER_STEP,),
+        HALF_RESIDUAL: (AUTO_OUTER_STEP, AUTO_INTERVAL, AUTO_CODEC),
     }
 )
-"""Feature -> the feature without which it is switched off."""
-AUTOMATIC: Final = (*FIXED_BY, ADAPTIVE_WHITENING, STEP_SCALING, WIDE_WHITENING, SHARED_SCALING, TIMELY_WHITENING)
+"""Feature -> the features that it needs. It is switched off with any of them."""
+AUTOMATIC: Final = (
+    *FIXED_BY,
+    ADAPTIVE_WHITENING,
+    STEP_SCALING,
+    WIDE_WHITENING,
+    SHARED_SCALING,
+    TIMELY_WHITENING,
+    HALF_RESIDUAL,
+)
 """The features of a new run without sync settings."""
 
 AUTO: Final = "auto"
@@ -128,7 +139,7 @@ def without_fixed(
     """Return the features that remain if the sync settings named in `explicit` are given."""
     timed = (AUTO_INTERVAL, AUTO_GRACE) if is_deterministic else ()
     kept = [one for one in features if one not in timed and FIXED_BY.get(one, frozenset()).isdisjoint(explicit)]
-    return tuple(one for one in kept if REQUIRES.get(one, one) in kept)
+    return tuple(one for one in kept if all(needed in kept for needed in REQUIRES.get(one, ())))
 
 
 def automatic_names(features: Iterable[str]) -> set[str]:

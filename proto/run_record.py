@@ -30,6 +30,7 @@ from isles.proto.automatic import (
     AUTO_INTERVAL,
     AUTO_SETTINGS,
     AUTOMATIC,
+    HALF_RESIDUAL,
     SHARED_SCALING,
     STEP_SCALING,
     automatic_keys,
@@ -176,7 +177,7 @@ FEATURES: Final = (
     SEQ2SEQ,
     ROLLBACK,
     RATE_CHANGES,
-    *AUTOMATIC,
+    *AUTOMATIC[: AUTOMATIC.index(HALF_RESIDUAL)],
     EARLY_STOPPING,
     DATA_VERSION_5,
     DATA_VERSION_6,
@@ -184,6 +185,7 @@ FEATURES: Final = (
     DATA_VERSION_8,
     BUDGET_CUTS,
     DATA_VERSION_9,
+    HALF_RESIDUAL,
 )
 """The features that this release implements. Add new ones at the end. Protocol 3.0 has none."""
 LISTED_FEATURES_MAX: Final = 32

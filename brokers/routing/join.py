@@ -25,6 +25,7 @@ from isles.proto.automatic import (
     AUTO_GRACE,
     AUTO_INTERVAL,
     AUTO_OUTER_STEP,
+    HALF_RESIDUAL,
     SHARED_SCALING,
     STEP_SCALING,
     TIMELY_WHITENING,
@@ -88,6 +89,7 @@ FEATURE_ROLES: Final = {
     SHARED_SCALING: ("outer",),  # an older worker scales by its own peak and the number of learners
     WIDE_WHITENING: ("outer",),
     TIMELY_WHITENING: ("outer",),
+    HALF_RESIDUAL: ("outer",),
     LOCAL_TENSORS: ("outer", "worker", "evaluator"),
     LR_SCHEDULER: ("outer", "worker"),  # an outer refuses merge records with a feature that it does not know
     DATA_SOURCES: ("outer", "worker", "evaluator", "relay"),  # an older relay would drop the groups of SHARDS

@@ -18,7 +18,7 @@ from isles.outer.merge.buffers import is_absolute, step_share, update_toward
 from isles.outer.merge.rules import CHUNK_VALUES, spans, start_merge
 from isles.outer.merge.whitening.adaptive import AdaptBands, limit_lengthening, whiten_adaptively
 from isles.outer.merge.whitening.tiles import whiten
-from isles.proto.automatic import ADAPTIVE_WHITENING, WHITENED, WIDE_WHITENING
+from isles.proto.automatic import ADAPTIVE_WHITENING, HALF_RESIDUAL, WHITENED, WIDE_WHITENING
 from isles.proto.codec import decode, encode
 from isles.proto.codec.parallel import vector_digest
 from isles.proto.errors import NonFiniteError
@@ -106,7 +106,7 @@ def finish_version(
 
         buf       <- mu^f buf + f D
         step       = lr f (D + mu buf)
-        exact      = parameters + remainder - step
+        exact      = parameters + k remainder - step, with k from `residual_share`
         update     = Q(exact - parameters)
         parameters <- parameters + dec(update)
         remainder <- exact - parameters
@@ -141,13 +141,13 @@ def take_step(
     slices: Sequence[TensorSlice],
     spare: Vector | None = None,
 ) -> tuple[Vector | None, Vector]:
-    """Return the new momentum (None if disabled) and the target parameter change, remainder - step.
+    """Return the new momentum (None if disabled) and the target parameter change, k remainder - step.
 
     Both are [n] float32, reuse the memory of `gradient` and `spare`, and are computed in cache-sized chunks. Raises
     NonFiniteError.
     """
     mu = 0.0 if slices[0].is_buffers else momentum_of(recipe, sync)
-    fraction, decay, ahead, factor = step_factors(mu, recipe, sync)
+    fraction, decay, ahead, factor, kept = step_factors(mu, recipe, sync)
     wanted = gradient if not mu else np.empty_like(gradient) if spare is None else spare
     scratch = np.empty((2, min(CHUNK_VALUES, gradient.size)), np.float32)
     with np.errstate(over="ignore", invalid="ignore"):
@@ -160,7 +160,7 @@ def take_step(
             np.add(part, np.multiply(momentum, ahead, out=product), out=step)
             step *= factor
             if state.remainder is not None:
-                step += state.remainder[span]
+                step += np.multiply(state.remainder[span], kept, out=product)
             # A non-finite gradient or momentum always makes the step non-finite, regardless of the factors.
             stages = {"merged delta": part, "momentum": momentum} if mu else {}
             check_finite(step, span.start, stages | {"step": step})
@@ -175,9 +175,19 @@ def momentum_of(recipe: MergeRecord, sync: SyncSettings) -> float:
 
 
 def step_factors(mu: float, recipe: MergeRecord, sync: SyncSettings) -> tuple[np.float32, ...]:
-    """Return f, mu^f, mu and -lr f."""
+    """Return f, mu^f, mu, -lr f and k."""
     rate = sync.outer_learning_rate if recipe.learning_rate is None else recipe.learning_rate
-    return tuple(np.float32(one) for one in (recipe.fraction, _decay(mu, recipe), mu, -rate * recipe.fraction))
+    factors = recipe.fraction, _decay(mu, recipe), mu, -rate * recipe.fraction, residual_share(recipe)
+    return tuple(np.float32(one) for one in factors)
+
+
+def residual_share(recipe: MergeRecord) -> float:
+    """Return the fraction of the downlink residual that this version applies. The rest is dropped.
+
+    Learners correct part of the quantisation error themselves, so all of the residual would overshoot. Runs in which
+    they cannot, as with one learner or a low rate, are not whitened.
+    """
+    return 0.5 if HALF_RESIDUAL in recipe.features and recipe.merge_rule == WHITENED else 1.0
 
 
 def _decay(mu: float, recipe: MergeRecord) -> float:

@@ -273,7 +273,7 @@ def add_level_squares(packed: Bytes, scales: Vector, first: int, last: int, sums
 # ----------------------------------------------------------------------------------------------------------- outer step
 
 
-@kernel(_IN, _IN, _IN, _TUPLE(types.float32, 5), _OUT, _OUT)
+@kernel(_IN, _IN, _IN, _TUPLE(types.float32, 6), _OUT, _OUT)
 def take_step(
     total: Vector, momentum: Vector, remainder: Vector, factors: tuple[float32, ...], moved: Vector, wanted: Vector
 ) -> bool:
@@ -281,12 +281,12 @@ def take_step(
 
     Return whether all are finite.
     """
-    rescale, fraction, decay, ahead, rate = factors
+    rescale, fraction, decay, ahead, rate, kept = factors
     is_finite = True
     for i in range(total.size):
         gradient = total[i] * rescale
         moved[i] = velocity = gradient * fraction + momentum[i] * decay
-        wanted[i] = change = (gradient + velocity * ahead) * rate + remainder[i]
+        wanted[i] = change = (gradient + velocity * ahead) * rate + remainder[i] * kept
         is_finite &= abs(change) < _INFINITY
     return is_finite
 
