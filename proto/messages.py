@@ -1039,7 +1039,7 @@ class Progress(Message):
     telemetry: LearnerReport | None = None
     costs: SyncCosts | None = None
     uses_muon: bool = False
-    """An inner optimizer has Muon in its class name. Such deltas get another automatic outer step."""
+    """An inner optimizer has Muon in its class name. Outers before 0.11.0 then take another step."""
     is_drained: bool = False
     """All of the learner's work is settled, and it trains no more unless the budget is raised."""
     privacy: PrivacyReport | None = None

@@ -74,7 +74,6 @@ from isles.workers.learner.sync.fragment_state import first_clock
 from isles.workers.learner.sync.joint_submission import JointSubmission
 from isles.workers.learner.sync.round_wait import RoundWait
 from isles.workers.learner.tensors.batch_watch import BatchWatch
-from isles.workers.learner.tensors.optimizers import uses_muon
 from isles.workers.learner.tensors.step_scaling import StepScaler, rate_limit
 from isles.workers.trainer.tasks.base import Task
 
@@ -750,7 +749,6 @@ class Simulator:
             steps=1,
             costs=learner.costs,
             is_straggler=not self.plan.awaits(learner.name),
-            uses_muon=uses_muon([learner.optimizer]),
             scale_max=learner.scaler.factor_max,
             tokens_per_second=learner.num_batches * self.task.tokens_per_batch / step_seconds,
             step_seconds=step_seconds,

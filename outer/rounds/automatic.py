@@ -1,7 +1,7 @@
 """The rules of automatic synchronisation: the grace window, sync interval, codec and outer step of a round. No I/O.
 
 All inputs come from one listing and the outer's load. The results go into the merge record, so replay never evaluates
-these rules, and a later release may change them. Each rule of `docs/concepts/algorithm.md` has one function here.
+these rules, and a later release may change them. `docs/reference/sync-rules.md` lists them.
 """
 
 from __future__ import annotations
@@ -346,7 +346,6 @@ class RoundInputs:
             num_rounds=num_rounds,
             scale_max=median_of_known(info.scale_max for info in active) if SHARED_SCALING in features else 1.0,
             momentum_min=MOMENTUM_MIN if is_adaptive else 0.0,
-            is_mostly_muon=2 * sum(info.uses_muon for info in active) >= len(self._active),
             has_barely_moved=self._has_barely_moved(),
             lacks_rounds_to_whiten=is_timely and (self._has_too_few_rounds() or self._would_cost_rounds()),
             is_first_of_few_rounds=is_adaptive and self.head.version == 0 and num_rounds <= SHORT_RUN_ROUNDS,

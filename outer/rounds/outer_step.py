@@ -1,6 +1,6 @@
 """Choose the merge rule, the learning rate and the momentum of an automatic outer step. Pure.
 
-`RoundInputs` in `automatic` measures the facts. `docs/concepts/algorithm.md` has the same cases as `outer_step`.
+`RoundInputs` in `automatic` measures the facts. `docs/reference/sync-rules.md` has the cases of `outer_step`.
 """
 
 from __future__ import annotations
@@ -41,7 +41,6 @@ class RunFacts:
     scale_max: float
     """The largest factor that step scaling allows at the run's inner rate."""
     momentum_min: float
-    is_mostly_muon: bool
     has_barely_moved: bool
     """The weights are near their start, where the directions that whitening slows matter most."""
     lacks_rounds_to_whiten: bool
@@ -55,8 +54,6 @@ class RunFacts:
 
     @property
     def momentum(self) -> float:
-        if self.is_mostly_muon:
-            return self.momentum_min
         momentum = 1 - math.sqrt(MOMENTUM_ROUNDS_MIN / max(MOMENTUM_ROUNDS_MIN, self.num_rounds))
         return round(min(MOMENTUM_MAX, max(self.momentum_min, momentum)), 2)
 
@@ -85,8 +82,6 @@ def outer_step(run: RunFacts) -> OuterStep:
 
 def _usual_step(run: RunFacts, merge_rule: str, momentum: float) -> OuterStep:
     """Take the rate at which the total effect of a delta, rate / (1 - momentum), stays within its limit."""
-    if run.is_mostly_muon:
-        return OuterStep(merge_rule, 1 - momentum, momentum)
     gain = min(GAIN_MAX, math.sqrt(run.effective_learners if run.counts_by_speed else run.num_learners))
     return OuterStep(merge_rule, round(min(1.0, gain * (1 - momentum)), 2), momentum)
 
