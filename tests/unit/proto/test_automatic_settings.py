@@ -13,6 +13,7 @@ from isles.proto.automatic import (
     AUTO_INTERVAL,
     AUTO_OUTER_STEP,
     FIXED_BY,
+    HALF_RESIDUAL,
     SHARED_SCALING,
     STEP_SCALING,
     TIMELY_WHITENING,
@@ -83,11 +84,18 @@ def test_a_cap_without_effect_is_refused(settings):
         create(bandwidth_mbit=20, **settings)
 
 
+@pytest.mark.parametrize(
+    "settings", [{"preset": "decoupled"}, {"codec_down": "step2"}, {"interval_steps": 8}, {"outer_momentum": 0.5}]
+)
+def test_presets_and_explicit_settings_keep_the_whole_residual(settings):
+    assert HALF_RESIDUAL in set(create().features) - set(create(**settings).features)
+
+
 def test_a_change_fixes_only_its_part():
     old = create()
     assert changed(old, old.sync, TOKENS) == old
     new = changed(old, old.sync, TOKENS, ["interval_steps"])
-    assert set(old.features) - set(new.features) == {AUTO_INTERVAL, AUTO_CODEC}
+    assert set(old.features) - set(new.features) == {AUTO_INTERVAL, AUTO_CODEC, HALF_RESIDUAL}
     codecs = {f"sync.codec_{direction}": ["automatic", "step1.5"] for direction in ("up", "down")}
     assert differences(old, new) == {"sync.interval_steps": ["automatic", 9], **codecs}
     assert differences(old, changed(old, old.sync, TOKENS, ["codec_up"])) == codecs
@@ -99,12 +107,13 @@ def test_a_change_fixes_only_its_part():
         SHARED_SCALING,
         TIMELY_WHITENING,
         WIDE_WHITENING,
+        HALF_RESIDUAL,
     }
 
 
 def test_a_run_on_a_broker_that_would_drop_the_chosen_codec_has_fixed_codecs():
     record = NewRun("main", SyncSettings(), TOKENS, broker_protocol=(3, 1)).record(MANIFEST)
-    assert set(create().features) - set(record.features) == {AUTO_CODEC, SHARED_SCALING}
+    assert set(create().features) - set(record.features) == {AUTO_CODEC, SHARED_SCALING, HALF_RESIDUAL}
 
 
 def test_step_scaling_has_a_switch_that_leaves_the_rest_automatic():

@@ -305,6 +305,7 @@ def test_a_refusal_of_a_very_long_setting_still_fits_its_message(broker: BrokerH
     ("feature", "roles"),
     [
         ("fixed-order-sums", {"outer"}),
+        ("half-residual", {"outer"}),
         ("absolute-buffers", {"outer", "worker", "relay"}),
         ("data-sources", {"outer", "worker", "relay", "evaluator"}),
         ("data-version-3", {"outer", "worker", "evaluator"}),

@@ -20,6 +20,7 @@ from isles.outer.merge.nesterov import (
     parameters_digest,
 )
 from isles.outer.merge.rules import CHUNK_VALUES
+from isles.proto.automatic import HALF_RESIDUAL
 from isles.proto.codec import decode
 from isles.proto.digests import digest_of
 from isles.proto.errors import NonFiniteError, RangeError
@@ -276,3 +277,15 @@ def test_the_order_of_contributions_changes_the_digest(merge_rule: str) -> None:
     made, again, other = (next_version(state, order, record, sync) for order in (deltas, deltas, deltas[::-1]))
     assert made.parameters_digest == again.parameters_digest == parameters_digest(made.state.parameters)
     assert made.parameters_digest != other.parameters_digest
+
+
+@pytest.mark.parametrize(
+    ("rule", "is_new", "share"), [("whitened", True, 0.5), ("whitened", False, 1), ("rda", True, 1), ("mean", True, 1)]
+)
+def test_only_a_whitened_version_of_a_new_run_drops_half_of_the_residual(rule, is_new, share):
+    zeros, residual = np.zeros(1000, np.float32), random_vector(0)
+    record = record_of([1]).changed(merge_rule=rule, features=(HALF_RESIDUAL,) * is_new)
+    state = next_version(FragmentState(zeros, None, residual), [zeros.copy()], record, EXACT).state
+    assert np.array_equal(state.parameters, share * random_vector(0))
+    assert not state.remainder.any()
+    assert np.array_equal(residual, random_vector(0))  # a failed commit reuses the old state
