@@ -184,7 +184,7 @@ class RoundInputs:
         batches = {one.learner: one.tokens / one.steps for one in listed}
         batches.update((one.id.learner, one.tokens / one.steps) for one in self.contributions if one.steps)
         typical = max(1.0, median_of_known(batches.values()))
-        trusted = {} if self.sync.bounded_influence else batches
+        trusted = batches if self._step_rates else {}  # without its speed, a large batch would count too often
         return math.fsum((trusted.get(name) or typical) * self._step_rates.get(name, 1.0) for name in self._active)
 
     @property

@@ -77,12 +77,14 @@ class RoundRecorder:
             return recipe
         stragglers = {info.learner for info in closed.learners if info.is_straggler}
         typical = [one for one in closed.contributions if one.id.learner not in stragglers] or closed.contributions
+        # Rejected tokens do not spend the budget, so a false count must not shorten the run.
+        learners = [info.changed(tokens=0) if info.learner in closed.dismissed else info for info in closed.learners]
         return automatic.RoundInputs(
             self.sync,
             closed.budget,
             scheduled_head,
             typical,
-            members_of(closed.learners),
+            members_of(learners),
             self.bandwidth_mbit,
             automatic.delta_rms((closed.norms[one.id] for one in typical), self.num_values),
             self.num_model_values,

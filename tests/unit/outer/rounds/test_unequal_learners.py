@@ -3,7 +3,7 @@
 import pytest
 
 from isles.outer.rounds.automatic import JITTER_SECONDS, RoundInputs
-from isles.outer.rounds.events import LeaseGranted, Listed, Merge
+from isles.outer.rounds.events import LeaseGranted, Listed, Merge, PayloadScreened
 from isles.outer.rounds.state_machine import RoundStateMachine
 from isles.proto.automatic import AUTOMATIC, without_fixed
 from isles.proto.run_record import PRIVATE_SITES, Budget, SyncSettings
@@ -128,6 +128,27 @@ def run_steps(make_learner, make_head):
 def test_the_length_of_a_run_counts_the_batch_of_each_learner(run_steps, fleet, site_weight):
     tokens = sum(400 // seconds * 100 * batches for seconds, batches in fleet)
     assert run_steps(fleet, tokens, site_weight) == 400
+
+
+def test_a_dynamic_interval_does_not_count_a_slow_large_batch_at_full_speed(run_steps):
+    assert run_steps([FAST] * 3 + [ACCUMULATING], 4 * 400 * 100, has_dynamic_interval=True) == 400
+
+
+def test_the_false_batch_of_a_rejected_learner_does_not_shorten_the_run(make_harness, make_learner, make_contribution):
+    def choices(tokens):
+        rows = list(map(make_contribution, "abcd"))
+        learners = [make_learner(name, steps=1, tokens=tokens if name == "d" else 100) for name in "abcd"]
+        harness, budget = make_harness(has_lease=False), Budget(tokens=800_000)
+        harness.rounds = RoundStateMachine(0, SyncSettings(), budget, features=AUTOMATIC, keeps_fast_steps=True)
+        harness.handle(LeaseGranted(1))
+        harness.deliver_listing(rows, learners, tokens_total=400_000)
+        for row, norm in zip(rows, (1, 1, 1, 1000), strict=True):
+            harness.handle(PayloadScreened(row.id, norm=norm))
+        harness.wait(1)
+        record = harness.one(Merge).plan.recipe
+        return len(record.ingredients), record.interval_steps, record.momentum
+
+    assert choices(100_000) == choices(100) == (3, 16, 0.7)
 
 
 def test_with_bounded_influence_a_false_batch_does_not_shorten_the_run(run_steps):
