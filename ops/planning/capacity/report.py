@@ -113,6 +113,7 @@ def render(settings: PlanSettings) -> list[RenderableType]:
         _process_table(settings),
         Text(f"Without sync settings, a run with {_outers_text(settings)} chooses:"),
         _automatic_table(settings),
+        *[Text(line) for line in _pause_lines(settings)],
         Text(f"By its length, such a run takes (the last row is --days {settings.days:g}):"),
         _duration_table(settings),
         Text(_mode_text(duration(settings))),
@@ -139,6 +140,20 @@ def _duration_table(settings: PlanSettings) -> Table:
             f"{found.break_even:.1f}",
         )
     return table
+
+
+def _pause_lines(settings: PlanSettings) -> list[str]:
+    """Say if the assumed pause of a GPU lengthens H, and give H without it."""
+    unpaused = settings.model_copy(update={"rates": settings.rates.model_copy(update={"blocking": 0.0})})
+    without = [forecast(unpaused, progress).interval_steps for progress in STAGES.values()]
+    if without == [forecast(settings, progress).interval_steps for progress in STAGES.values()]:
+        return []
+    intervals = ", ".join(f"{interval} {stage}" for interval, stage in zip(without, STAGES, strict=True))
+    pause = f"{settings.rates.blocking:g} s per billion parameters"
+    return [
+        f"This H assumes that a GPU pauses for {pause} in each interval, which has not been measured.",
+        f"Without that pause, H is {intervals}.",
+    ]
 
 
 def _mode_text(found: Duration) -> str:

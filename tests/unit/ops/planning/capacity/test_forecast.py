@@ -4,7 +4,7 @@ import pytest
 
 from isles.ops.planning.capacity.forecast import duration, forecast
 from isles.ops.planning.capacity.model import join_seconds, restart_seconds, site_gbit
-from isles.ops.planning.capacity.report import _break_even_text
+from isles.ops.planning.capacity.report import _break_even_text, render
 from isles.ops.planning.capacity.settings import PlanSettings
 
 RATES = {"contribution": 1, "version": 40, "learner": 8, "load": 4, "blocking": 0}
@@ -61,6 +61,12 @@ def test_sites_that_would_mostly_wait_take_their_steps_between_the_rounds(rate, 
 def test_the_plan_says_when_one_site_is_probably_quicker(parameters, is_slower):
     text = _break_even_text(plan(parameters=parameters, sites=2, step_seconds=0.5))
     assert ("With 100 steps a site or fewer, one site alone is probably quicker" in text) == is_slower
+
+
+@pytest.mark.parametrize(("blocking", "sets_interval"), [(5, True), (0.1, False)])
+def test_the_plan_gives_the_interval_without_the_assumed_pause_if_that_sets_it(blocking, sets_interval):
+    lines = [str(part) for part in render(plan(rates=RATES | {"blocking": blocking})) if "that pause" in str(part)]
+    assert lines == ["Without that pause, H is 60 at the start, 60 halfway, 60 at the end."] * sets_interval
 
 
 def test_a_long_run_is_whitened_and_waits_only_for_its_last_version():
