@@ -37,7 +37,7 @@ Most are about 0.02 above the worst published figure, since rounding alone moves
 LOSSES: Final = {
     "low-rank-sgd-4": 0.000110,
     "wide-low-rank-sgd-4": 0.000115,
-    "wide-low-rank-adamw-4": 0.00130,
+    "wide-low-rank-adamw-4": 0.00055,
     "sine-adamw-4": 0.0135,
     "table-adamw-4": 0.0110,
     "converged-adamw-4": 0.0106,

@@ -3,7 +3,7 @@
     .venv/bin/python -P benchmarks/quality/scorecard.py --text tinyshakespeare.txt --jobs 2
 
 Each run is compared with the recorded run of the same seed. A workload is worse if its loss rises by more than both
-1 % and the spread of the recorded seeds, or its time by more than both 6 % and that spread.
+1 % and the spread of the recorded seeds, or its time by more than both 6 % and that spread. Bytes are only shown.
 
 Exits with 1 if a workload is worse, and with 2 if the record lacks it or has other data.
 """
@@ -61,14 +61,15 @@ def change(runs: Mapping[int, Run], recorded: Mapping[int, Run], figure: Callabl
 
 def report(results: Results, record: Results) -> list[str]:
     """Print each workload's changes, and return the names of those that are worse."""
-    print("\n| Workload | Loss | Change | Spread | Time | Change | Spread | |\n|---" + "|--:" * 6 + "|---|")
+    print("\n| Workload | Loss | Change | Spread | Time | Change | Spread | Bytes | |\n|---" + "|--:" * 7 + "|---|")
     worse = []
     for name in dict.fromkeys(run.key for run in results.runs):
         loss = change(results.of(name), record.of(name), lambda run: run.loss)
         time = change(results.of(name), record.of(name), lambda run: run.duration or 0.0)
+        sent = change(results.of(name), record.of(name), lambda run: (run.bits_up or 0.0) + (run.bits_down or 0.0))
         if loss.exceeds(LOSS_TOLERANCE) or time.exceeds(TIME_TOLERANCE):
             worse.append(name)
-        print(f"| {name} | {loss} | {time} | {'WORSE' if name in worse else 'ok'} |")
+        print(f"| {name} | {loss} | {time} | {100 * sent.rise:+.0f} % | {'WORSE' if name in worse else 'ok'} |")
     print(f"\nWorse: {', '.join(worse)}" if worse else "\nNo workload is worse.")
     return worse
 
