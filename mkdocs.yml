@@ -63,6 +63,7 @@ nav:
       - benchmarks.md
       - glossary.md
   - Rules:
+      - reference/sync-rules.md
       - reference/data.md
       - reference/tensors.md
       - reference/gpus.md
