@@ -29,7 +29,7 @@ SHARED_SCALING: Final = "shared-scaling"
 TIMELY_WHITENING: Final = "timely-whitening"
 """Feature: the outer does not whiten if the run has too few rounds for it, or would have because of it."""
 HALF_RESIDUAL: Final = "half-residual"
-"""Feature: a whitened version applies only half of the downlink residual."""
+"""Feature: a whitened version applies only half of the downlink residual, if its merge record lists this feature."""
 
 FIXED_BY: Final[Mapping[str, frozenset[str]]] = MappingProxyType(
     {

@@ -323,7 +323,7 @@ class MergeRecord(Part):
     waited_seconds: NotNegative = 0.0
     conduct: ScreeningStats = ScreeningStats()
     features: Features = ()
-    """The run's features, which select the arithmetic of this version."""
+    """The run's features that apply to this version. They select its arithmetic."""
     momentum: Annotated[float, Field(ge=0, lt=1)] | None = None
     """Momentum of this outer step. None means the one in the settings."""
     interval_steps: Annotated[int, Field(ge=0, le=INTERVAL_STEPS_MAX)] = 0

@@ -61,6 +61,8 @@ WORKLOADS: Final = (
     case("replaced-workers", "code", 0.008, disturbance=REPLACEMENT),
     case("added-workers", "code", 0.008, disturbance=SCAVENGING),
     # Short runs
+    case("short-pre-training", "tiny", 0.003, num_steps=40),
+    case("short-low-rate", "tiny", 0.001, num_steps=200),
     case("short-fine-tune", "weights", 0.0001, num_steps=40),
     case("short-slow-rounds", "gpt", 0.008, num_steps=100, round_time=round_time(32)),
     case("short-slow-outer", "gpt", 0.008, num_steps=400, round_time=round_time(32)),

@@ -185,7 +185,7 @@ def residual_share(recipe: MergeRecord) -> float:
     """Return the fraction of the downlink residual that this version applies. The rest is dropped.
 
     Learners correct part of the quantisation error themselves, so all of the residual would overshoot. Where they
-    cannot, as with one learner or weights that barely move, `outer_step` chooses another merge rule.
+    cannot, the merge record has another rule or omits the feature.
     """
     return 0.5 if HALF_RESIDUAL in recipe.features and recipe.merge_rule == WHITENED else 1.0
 

@@ -14,7 +14,7 @@ from functools import cached_property
 from typing import Final
 
 from isles.outer.rounds.grace_window import fastest_step_seconds
-from isles.outer.rounds.outer_step import OuterStep, RunFacts, outer_step
+from isles.outer.rounds.outer_step import GAIN_MAX, OuterStep, RunFacts, outer_step
 from isles.outer.rounds.schedule import fragment_progress
 from isles.outer.weights import median_of_known
 from isles.proto.automatic import (
@@ -24,6 +24,7 @@ from isles.proto.automatic import (
     AUTO_OUTER_STEP,
     CODECS,
     COSTLY_INTERVAL_MAX,
+    HALF_RESIDUAL,
     INTERVAL_MIN,
     ROUNDS_MIN,
     SHARED_SCALING,
@@ -155,6 +156,8 @@ class RoundInputs:
         if AUTO_OUTER_STEP in recipe.features:
             rule, rate, momentum = self.outer_step(interval, recipe.features)
             recipe = recipe.changed(merge_rule=rule, learning_rate=rate, momentum=momentum)
+            if self._needs_whole_residual(momentum):
+                recipe = recipe.changed(features=tuple(one for one in recipe.features if one != HALF_RESIDUAL))
         return recipe
 
     # ---------------------------------------------------------------------------------------------------- measurements
@@ -215,6 +218,11 @@ class RoundInputs:
         if not times:
             return math.inf
         return max(1e-6, statistics.median(times) if self.sync.has_dynamic_interval else min(times))
+
+    @property
+    def _scale_max(self) -> float:
+        """The largest factor that step scaling allows. It is above 1 if the inner rate is below the limit."""
+        return median_of_known(one.scale_max for one in self.learners if one.learner in self._active)
 
     @property
     def _was_whitened(self) -> bool:
@@ -344,13 +352,20 @@ class RoundInputs:
             is_mostly_one=self._counts_by_speed and max(effective, self._num_like_fastest) < MOSTLY_ONE,
             counts_by_speed=self._counts_by_speed,
             num_rounds=num_rounds,
-            scale_max=median_of_known(info.scale_max for info in active) if SHARED_SCALING in features else 1.0,
+            scale_max=self._scale_max if SHARED_SCALING in features else 1.0,
             momentum_min=MOMENTUM_MIN if is_adaptive else 0.0,
             has_barely_moved=self._has_barely_moved(),
             lacks_rounds_to_whiten=is_timely and (self._has_too_few_rounds() or self._would_cost_rounds()),
             is_first_of_few_rounds=is_adaptive and self.head.version == 0 and num_rounds <= SHORT_RUN_ROUNDS,
         )
         return outer_step(facts)
+
+    def _needs_whole_residual(self, momentum: float) -> bool:
+        """Whether the step is already short: the inner rate is low, or few rounds leave too little momentum.
+
+        Dropping part of the residual would shorten it further, and the learners could not make up for that.
+        """
+        return self._scale_max > 1 or 1 / (1 - momentum) < GAIN_MAX
 
     def _has_too_few_rounds(self) -> bool:
         """Whether this round holds so much of the run that too few others could correct it."""

@@ -2,6 +2,7 @@
 
 import pytest
 
+from isles.outer.merge.nesterov import residual_share
 from isles.outer.rounds.events import LeaseGranted, Listed, Merge, Merged, PayloadScreened
 from isles.outer.rounds.merge_record import merge_record_error
 from isles.outer.rounds.state_machine import RoundStateMachine
@@ -182,6 +183,22 @@ def test_whitening_begins_once_the_weights_have_moved(start, choose, rows, learn
     record = harness.one(Merge).plan.recipe
     assert (record.merge_rule, record.momentum) == (rule, 0.7)
     assert merge_record_error(record, SYNC) is None
+
+
+@pytest.mark.parametrize(
+    ("situation", "share"),
+    [
+        ({}, 0.5),
+        ({"steps": 180}, 0.5),
+        ({"steps": 150}, 1),
+        ({"every": {"scale_max": 1.5}}, 1),
+        ({"count": 1}, 1),
+        ({"is_buffers": True}, 1),
+    ],
+    ids=["long", "36 rounds", "30 rounds", "low rate", "one learner", "buffers"],
+)
+def test_the_whole_residual_stays_where_learners_cannot_correct_the_error(choose, situation, share):
+    assert residual_share(choose(features=AUTOMATIC, **situation)) == share
 
 
 STORED = tuple(feature for feature in AUTOMATIC if feature != TIMELY_WHITENING)
