@@ -11,7 +11,7 @@ from isles.brokers.core.lineage import Lineage
 from isles.brokers.core.undone import marked
 from isles.brokers.store.condition import SharedCondition
 from isles.brokers.store.index import Index
-from isles.proto.automatic import FIXED_BY, RECENT_CHOICES
+from isles.proto.automatic import FIXED_BY, HALF_RESIDUAL, RECENT_CHOICES
 from isles.proto.messages import (
     COUNT_MAX,
     HEADER_BYTES_MAX,
@@ -136,7 +136,9 @@ def make_sync_info(record: RunRecord, heads: Sequence[VersionInfo]) -> SyncInfo 
     recipes = [
         head.recipe
         for head in sorted(heads[: sync.num_fragments], key=lambda head: head.committed_unix)
-        if head.recipe and (head.recipe.settings_digest, head.recipe.features) == (sync.digest, record.features)
+        if head.recipe
+        and head.recipe.settings_digest == sync.digest
+        and {*head.recipe.features, HALF_RESIDUAL} == {*record.features, HALF_RESIDUAL}  # a round may omit that one
     ]
     if not recipes:
         return None

@@ -2,13 +2,14 @@
 
 import pytest
 
+from isles.brokers.core.status import make_sync_info
 from isles.outer.merge.nesterov import residual_share
 from isles.outer.rounds.events import LeaseGranted, Listed, Merge, Merged, PayloadScreened
 from isles.outer.rounds.merge_record import merge_record_error
 from isles.outer.rounds.state_machine import RoundStateMachine
 from isles.proto.automatic import AUTO_CODEC, AUTO_OUTER_STEP, AUTOMATIC, FIXED_BY, TIMELY_WHITENING
 from isles.proto.messages import Committed, SyncCosts
-from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.proto.sizing import bits_of
 
 SYNC = SyncSettings()
@@ -199,6 +200,12 @@ def test_whitening_begins_once_the_weights_have_moved(start, choose, rows, learn
 )
 def test_the_whole_residual_stays_where_learners_cannot_correct_the_error(choose, situation, share):
     assert residual_share(choose(features=AUTOMATIC, **situation)) == share
+
+
+def test_the_status_shows_the_choices_of_a_round_that_keeps_the_whole_residual(choose, make_head):
+    run = RunRecord.model_construct(sync=SYNC, features=AUTOMATIC)
+    head = make_head(1, recipe=choose(steps=150, features=AUTOMATIC))
+    assert make_sync_info(run, [head]).outer_momentum == 0.45
 
 
 STORED = tuple(feature for feature in AUTOMATIC if feature != TIMELY_WHITENING)
