@@ -69,7 +69,7 @@ def test_a_slow_majority_speeds_up_a_long_run(fleets, speed_up):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize(("workload", "published", "worst"), [("gpt", 1.81, 0.81), ("mlp", 1.08, 0.44)])
+@pytest.mark.parametrize(("workload", "published", "worst"), [("gpt", 1.81, 0.82), ("mlp", 1.08, 0.44)])
 def test_two_dozen_fleets_keep_their_published_speed_ups(speed_up, workload, published, worst):
     study = speed_up.FleetStudy(None, speed_up.Results.load(None, {}))
     cases = map(speed_up.draw, range(2000, 2024))
