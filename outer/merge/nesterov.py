@@ -185,9 +185,10 @@ def residual_share(recipe: MergeRecord) -> float:
     """Return the fraction of the downlink residual that this version applies. The rest is dropped.
 
     Learners correct part of the quantisation error themselves, so all of the residual would overshoot. Where they
-    cannot, the merge record has another rule or omits the feature.
+    cannot, the merge record has another rule or omits the feature. Rounds that lack learners come more often, so each
+    drops less.
     """
-    return 0.5 if HALF_RESIDUAL in recipe.features and recipe.merge_rule == WHITENED else 1.0
+    return 1 - recipe.fraction / 2 if HALF_RESIDUAL in recipe.features and recipe.merge_rule == WHITENED else 1.0
 
 
 def _decay(mu: float, recipe: MergeRecord) -> float:

@@ -280,11 +280,18 @@ def test_the_order_of_contributions_changes_the_digest(merge_rule: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("rule", "is_new", "share"), [("whitened", True, 0.5), ("whitened", False, 1), ("rda", True, 1), ("mean", True, 1)]
+    ("rule", "fraction", "is_new", "share"),
+    [
+        ("whitened", 1.0, True, 0.5),
+        ("whitened", 0.25, True, 0.875),
+        ("whitened", 1.0, False, 1),
+        ("rda", 1.0, True, 1),
+        ("mean", 1.0, True, 1),
+    ],
 )
-def test_only_a_whitened_version_of_a_new_run_drops_half_of_the_residual(rule, is_new, share):
+def test_only_a_whitened_version_of_a_new_run_drops_half_of_the_residual(rule, fraction, is_new, share):
     zeros, residual = np.zeros(1000, np.float32), random_vector(0)
-    record = record_of([1]).changed(merge_rule=rule, features=(HALF_RESIDUAL,) * is_new)
+    record = record_of([1], fraction).changed(merge_rule=rule, features=(HALF_RESIDUAL,) * is_new)
     state = next_version(FragmentState(zeros, None, residual), [zeros.copy()], record, EXACT).state
     assert np.array_equal(state.parameters, share * random_vector(0))
     assert not state.remainder.any()
