@@ -27,7 +27,7 @@ RATIOS: Final = {
     "images-adamw-4": {ISLES: 0.99},
     "skewed-adamw-4": {ISLES: 1.14, ISLES + UNCHANGED: 1.18, SITES: 1.13, SITES + UNCHANGED: 1.15},
     "adapters-adamw-4": {ISLES: 1.03, ISLES + UNCHANGED: 1.05},
-    "lora-adamw-4": {ISLES: 1.05},  # its seeds range from 1.01 to 1.06
+    "lora-adamw-4": {ISLES: 1.03},
     "full-adamw-4": {ISLES: 1.01},
 }
 """Workload -> row -> the highest loss, relative to that of data parallel at its best rate.
