@@ -60,6 +60,7 @@ class Job:
     megabits: float = 2.0
     """The broker's link then needs 16 steps for three deltas of 0.7 MB, and sets H above 20. 0 is no limit."""
     milliseconds: float = 80.0
+    optimizer: str = "adamw"
     rate: float = 0.001
     seed: int = 2
     text: str = ""
