@@ -1,4 +1,4 @@
-"""The worst results that the tests accept for the published rows. Lower a ceiling when its figure improves."""
+"""The worst accepted results of the published rows. Lower a ceiling when its figure improves."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from typing import Final
 
 from benchmarks.convergence.results import Results
-from benchmarks.quality.cases import DATA_PARALLEL, ISLES, SITES, Trial, Workload, sweep
+from benchmarks.measure.limits import Limit
+from benchmarks.quality.cases import DATA_PARALLEL, ISLES, SITES, Trial, Workload, missing, sweep
 
 UNCHANGED: Final = ", unchanged rate"
 """Marks a row in which isles has data parallel's best rate instead of its own."""
@@ -54,8 +55,10 @@ def loss_ceiling(before: float, alone: float, slack: float) -> float:
     return alone + slack * (before - alone)
 
 
-def compare(workload: Workload, results: Results) -> Iterator[tuple[str, float, float]]:
-    """Yield the name, result and ceiling of each row of a workload whose runs are complete."""
+def compare(workload: Workload, results: Results) -> Iterator[Limit]:
+    """Yield each row of isles with its ceiling, if the workload's runs are complete."""
+    if ISLES not in workload.methods or any(missing(workload, results)):
+        return
     _, best = sweep(workload, results)
 
     def mean_loss(row: str) -> float:
@@ -64,7 +67,8 @@ def compare(workload: Workload, results: Results) -> Iterator[tuple[str, float, 
         return statistics.fmean(losses[seed] for seed in workload.seeds)
 
     if workload.name in LOSSES:
-        yield ISLES, mean_loss(ISLES), LOSSES[workload.name]
+        yield Limit(f"{workload.name}: the loss", mean_loss(ISLES), below=LOSSES[workload.name])
     else:
         for row, ceiling in RATIOS[workload.name].items():
-            yield row, mean_loss(row) / mean_loss(DATA_PARALLEL), ceiling
+            ratio = mean_loss(row) / mean_loss(DATA_PARALLEL)
+            yield Limit(f"{workload.name}, {row}: the loss over data parallel's", ratio, below=ceiling)

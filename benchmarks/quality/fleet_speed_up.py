@@ -5,6 +5,8 @@
 The fleets are those of `fleets.py`. In half of them, each worker also accumulates 1, 2, 4 or 8 batches in a step. The
 speed-up is the time that the worker with the highest throughput needs alone for the fleet's loss, over the fleet's
 time. That worker trains whole runs of doubling length, as in `speed_up.py`.
+
+Exits with 1 if the default fleets lose over 15 % of their median or worst speed-up, on the GPT or the MLP.
 """
 
 from __future__ import annotations
@@ -28,6 +30,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is 
 from benchmarks.convergence.measurement import configure_process
 from benchmarks.convergence.results import Results, Run
 from benchmarks.convergence.simulator import Machine, Simulator
+from benchmarks.measure.limits import SPEED_UP_SHARE, Limit, exit_code
 from benchmarks.quality import fleets
 from benchmarks.quality.adapters import FineTuningTask
 from benchmarks.quality.cases import ISLES
@@ -46,6 +49,9 @@ BATCHES: Final = (1, 2, 4, 8)
 GPT: Final = SHAPES["tiny"]
 MODEL_SEED: Final = 4
 """All runs start from the same weights, so that they can share the runs of one worker."""
+FLEETS: Final = range(2000, 2024)
+SPEED_UPS: Final = {"gpt": (1.81, 0.82), "mlp": (1.08, 0.44)}
+"""Workload -> the published median and worst speed-up of `FLEETS`."""
 
 
 class Figures(NamedTuple):
@@ -155,13 +161,20 @@ def table(results: Mapping[str, Sequence[Figures]]) -> Iterator[str]:
         yield f"| {workload} | {' | '.join(cells)} |"
 
 
-def main() -> None:
+def limits(results: Mapping[str, Sequence[Figures]]) -> Iterator[Limit]:
+    for workload, (median, worst) in SPEED_UPS.items():
+        if found := [one.speed_up for one in results.get(workload, ())]:
+            yield Limit(f"{workload}: the median speed-up", statistics.median(found), above=SPEED_UP_SHARE * median)
+            yield Limit(f"{workload}: the worst speed-up", min(found), above=SPEED_UP_SHARE * worst)
+
+
+def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--text", type=Path, help="the text of the fine-tune")
     parser.add_argument("--json", type=Path, help="results file; runs already in it are skipped")
     parser.add_argument("--workloads", nargs="+", choices=RATES, default=list(RATES))
-    parser.add_argument("--first-fleet", type=int, default=2000)
-    parser.add_argument("--fleets", type=int, default=24)
+    parser.add_argument("--first-fleet", type=int, default=FLEETS.start)
+    parser.add_argument("--fleets", type=int, default=len(FLEETS))
     arguments = parser.parse_args()
     if "fine-tune" in arguments.workloads and not (arguments.text and arguments.text.is_file()):
         parser.error("the workload fine-tune needs a file as --text")
@@ -169,14 +182,16 @@ def main() -> None:
     setup = {"text": str(arguments.text), "budget": BUDGET, "rates": RATES, "gpt": GPT}
     study = FleetStudy(arguments.text, Results.load(arguments.json, setup), arguments.json)
     results: dict[str, list[Figures]] = {workload: [] for workload in arguments.workloads}
-    for workload, number in product(results, range(arguments.first_fleet, arguments.first_fleet + arguments.fleets)):
+    numbers = range(arguments.first_fleet, arguments.first_fleet + arguments.fleets)
+    for workload, number in product(results, numbers):
         case = draw(number)
         figures = study.measure(workload, case.machines, case.outer_away)
         results[workload].append(figures)
         fleet = fleets.describe(case.machines) + ", outage" * any(case.outer_away)
         print(f"{workload} {number}: {figures.speed_up:.2f} of {figures.summed_speed:.2f} with {fleet}", flush=True)
     print("", *table(results), sep="\n")
+    return exit_code(limits(results) if numbers == FLEETS else ())
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

@@ -4,6 +4,8 @@
 
 The method is that of `speed_up.py`, and data parallel also gets the best of three rates. The two models are tiny. They
 stand in for larger ones, so they have enough layers for 16 fragments.
+
+Exits with 1 if eight workers lose over 15 % of their speed-up on the GPT, at the default length and seed.
 """
 
 from __future__ import annotations
@@ -21,11 +23,16 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is 
 from benchmarks.convergence.measurement import configure_process
 from benchmarks.convergence.results import Results
 from benchmarks.convergence.simulator import RoundTime
+from benchmarks.measure.limits import SPEED_UP_SHARE, Limit, exit_code
 from benchmarks.quality.speed_up import DEEP_RATES, IMAGES, LENGTHS, Cell, Study
 
 FAST: Final = RoundTime(step_seconds=0.1, model_steps=1, overhead_steps=2)
 LINKS: Final = {"fast": FAST, "slow": replace(FAST, model_steps=48, overhead_steps=1)}
 """The slow link is like 40 Mbit/s for 135 M parameters. On the fast one, the overhead sets H."""
+STEPS: Final = 3200
+SEEDS: Final = [4]
+SPEED_UPS: Final = {("deep-gpt", 8, "fast"): 6.2, ("deep-gpt", 8, "slow"): 4.0}
+"""Workload, workers and link -> the speed-up from which the limit is derived."""
 
 
 def table(study: Study, workloads: Sequence[str], workers: Sequence[int], num_steps: int) -> Iterator[str]:
@@ -38,20 +45,30 @@ def table(study: Study, workloads: Sequence[str], workers: Sequence[int], num_st
         yield f"| {workload} | {count} | {link} | {figures} |"
 
 
-def main() -> None:
+def limits(study: Study, workloads: Sequence[str], workers: Sequence[int]) -> Iterator[Limit]:
+    for (workload, count, link), expected in SPEED_UPS.items():
+        if workload in workloads and count in workers:
+            found = study.measure(Cell(workload, count, STEPS, LINKS[link])).speed_up
+            name = f"{workload}, {count} workers, {link} link: the speed-up"
+            yield Limit(name, found, above=SPEED_UP_SHARE * expected)
+
+
+def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--images", type=Path, default=IMAGES, help="folder with Fashion-MNIST")
     parser.add_argument("--json", type=Path, help="results file; runs already in it are skipped")
     parser.add_argument("--workloads", nargs="+", choices=DEEP_RATES, default=list(DEEP_RATES))
     parser.add_argument("--workers", type=int, nargs="+", default=[4, 8])
-    parser.add_argument("--steps", type=int, default=3200, help="steps of each worker")
-    parser.add_argument("--seeds", type=int, nargs="+", default=[4])
+    parser.add_argument("--steps", type=int, default=STEPS, help="steps of each worker")
+    parser.add_argument("--seeds", type=int, nargs="+", default=SEEDS)
     arguments = parser.parse_args()
     configure_process()
     study = Study(None, Results.load(arguments.json, {}), arguments.seeds, arguments.json, arguments.images)
     for line in table(study, arguments.workloads, arguments.workers, arguments.steps):
         print(line, flush=True)
+    has_limits = (arguments.steps, arguments.seeds) == (STEPS, SEEDS)
+    return exit_code(limits(study, arguments.workloads, arguments.workers) if has_limits else ())
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

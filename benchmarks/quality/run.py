@@ -17,6 +17,9 @@ All methods of a workload try the same learning rates on one seed. They are then
 seeds, paired. The learners run in one process on a virtual clock, with the production rules, codecs and merges;
 `benchmarks/wan/loss.py` uses real processes. With --json, each run is saved as it ends, with its full settings. A saved
 run is used again only while those are the same. A change of the code that alters no setting needs a new file.
+
+Exits with 1 if a workload misses its ceiling in `ceilings.py`. The ceilings apply to the full sweep without --text.
+Those of lora and full need the default model, and Python's `pydoc_data/topics.py` as their text.
 """
 
 from __future__ import annotations
@@ -30,11 +33,13 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
 from dataclasses import replace
 from pathlib import Path
+from typing import Final
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is not an installed package
 
 from benchmarks.convergence.results import Results, Run, difference
 from benchmarks.measure.host import announce, commit
+from benchmarks.measure.limits import exit_code
 from benchmarks.quality.cases import (
     ALONE,
     DATA_PARALLEL,
@@ -47,13 +52,16 @@ from benchmarks.quality.cases import (
     steps_to_reach,
     sweep,
 )
+from benchmarks.quality.ceilings import compare
+
+MODEL: Final = "distilbert/distilgpt2"
 
 
 def parse() -> tuple[argparse.Namespace, list[Workload]]:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--text", type=Path, help="text file for the GPT; without it, Python's standard library")
     parser.add_argument("--fine-tuning-text", type=Path, help="text file for lora and full, which need it")
-    parser.add_argument("--model", default="distilbert/distilgpt2", help="pretrained model for lora and full")
+    parser.add_argument("--model", default=MODEL, help="pretrained model for lora and full")
     parser.add_argument(
         "--images",
         type=Path,
@@ -150,6 +158,16 @@ def worths(workloads: Sequence[Workload], results: Results) -> Iterator[str]:
                 yield f"{workload.name}, {method}: worth {steps / workload.num_steps:.1f} machines per step"
 
 
+def has_ceiling(workload: Workload, sources: Sources) -> bool:
+    """Return whether the workload has the size, the sweep and the data for which its ceiling was set."""
+    if workload not in WORKLOADS:
+        return False
+    if workload.is_fine_tuning:
+        text = sources.fine_tuning_text
+        return sources.model == MODEL and text is not None and text.match("pydoc_data/topics.py")
+    return sources.text is None
+
+
 def main() -> int:
     arguments, workloads = parse()
     announce()
@@ -162,7 +180,7 @@ def main() -> int:
         print(*rows(workload, results), sep="\n")
     print("", *worths(workloads, results), sep="\n")
     print(f"\n{len(results.runs)} runs took {sum(run.cpu_seconds for run in results.runs) / 60:.0f} CPU minutes")
-    return 0
+    return exit_code(limit for one in workloads if has_ceiling(one, sources) for limit in compare(one, results))
 
 
 if __name__ == "__main__":

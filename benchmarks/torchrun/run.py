@@ -8,6 +8,8 @@ returns. Goodput is the share of all machines' time, down or not, that went into
 
 With --json, each run is saved as it ends, and is skipped while its full settings stay the same. Requires Linux and
 root; see `benchmarks/wan/links.py`.
+
+Exits with 1 if, with kills, isles has no more goodput than torchrun, or 5 % more loss. --short has no limits.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ import json
 import statistics
 import sys
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import fields
 from itertools import product
@@ -27,6 +29,7 @@ from typing import Any, Final
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is not an installed package
 
 from benchmarks.measure.host import announce
+from benchmarks.measure.limits import Limit, exit_code
 from benchmarks.torchrun.accounting import Account, seconds_to_reach
 from benchmarks.torchrun.machine import serve
 from benchmarks.torchrun.measurement import Machines, measure, settings_of
@@ -35,6 +38,7 @@ from benchmarks.wan.links import unsupported_reason
 
 RENDEZVOUS: Final = "last_call_timeout=1,keep_alive_interval=1,keep_alive_max_attempt=3,read_timeout=3"
 """torchrun's defaults are 30, 5, 3 and 60. It takes only whole seconds, and with two attempts it drops live nodes."""
+LOSS_RATIO_MAX: Final = 1.05
 SHORT: Final = {"machines": 2, "steps": 30, "kill_seconds": [9.0], "start_seconds": 0.1, "down_seconds": 0.5, "seed": 1}
 
 
@@ -98,6 +102,15 @@ def _print_table(header: str, rows: Sequence[Sequence[object]]) -> None:
         print(f"| {' | '.join(map(str, row))} |")
 
 
+def limits(results: Sequence[dict[str, Any]]) -> Iterator[Limit]:
+    runs = {(one["settings"]["system"], one["settings"]["kill_seconds"]): one for one in results}
+    for (system, seconds), ours in runs.items():
+        if system == "isles" and seconds and (theirs := runs.get(("torchrun", seconds))):
+            name = f"isles with a kill every {seconds:g} s"
+            yield Limit(f"{name}: the goodput", ours["account"]["goodput"], above=theirs["account"]["goodput"])
+            yield Limit(f"{name}: the loss", ours["curve"][-1][1], below=LOSS_RATIO_MAX * theirs["curve"][-1][1])
+
+
 def plans_of(arguments: argparse.Namespace) -> list[Plan]:
     """List the runs, with the systems of one failure rate back to back."""
     shared = {field.name: vars(arguments).get(field.name) for field in fields(Plan)}
@@ -133,7 +146,7 @@ def main() -> int:
                     path.write_text(json.dumps(saved))
             results.append(result)
     print_tables(results)
-    return 0
+    return exit_code(() if arguments.short else limits(results))
 
 
 if __name__ == "__main__":

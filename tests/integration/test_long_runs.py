@@ -87,9 +87,15 @@ def test_a_loss_that_one_machine_never_reaches_counts_as_its_best_run():
     assert steps_alone(0.5, lambda steps: 1 + abs(steps - 800)) == 800
 
 
-@pytest.mark.soak
-@pytest.mark.timeout(7200)
-def test_eight_workers_keep_their_published_speed_ups():
-    fast, slow = speed_ups("deep-gpt", 8, 3200)
-    assert fast >= 0.85 * 6.2
-    assert slow >= 0.85 * 4.0
+@pytest.mark.parametrize(
+    ("speed_up", "flags", "code"), [(5.3, [], 0), (5.2, [], 1), (1, ["--steps=40"], 0), (1, ["--workers=4"], 0)]
+)
+def test_the_command_fails_if_eight_workers_lose_their_speed_up(monkeypatch, speed_up, flags, code):
+    from benchmarks.quality import long_runs
+    from benchmarks.quality.speed_up import Figures
+
+    monkeypatch.setattr("sys.argv", ["long_runs.py", *flags])
+    monkeypatch.setattr(long_runs, "configure_process", lambda: None)
+    monkeypatch.setattr(long_runs.Study, "measure", lambda *_: Figures(1, speed_up, speed_up))
+    monkeypatch.setattr(long_runs.Study, "best_loss", lambda *_: 1)
+    assert long_runs.main() == code

@@ -5,6 +5,7 @@ import re
 import statistics
 import subprocess
 import sys
+from importlib.util import find_spec
 from itertools import product
 from pathlib import Path
 
@@ -394,19 +395,29 @@ def test_a_short_sweep_prints_its_table_and_saved_runs_are_skipped(tmp_path):
     assert cells(first, "gpt-adamw-2 | isles") == cells(second, "gpt-adamw-2 | isles")
 
 
-@pytest.mark.soak
-@pytest.mark.timeout(4 * 3600)
-def test_every_row_keeps_its_ceiling_though_muon_many_learners_and_skewed_labels_miss_parity(tmp_path):
-    import pydoc_data.topics
+@pytest.mark.parametrize(
+    ("flags", "ratio", "code", "text"),
+    [
+        (["--only=gpt-muon"], 1.06, 0, "Limits met: 1 of 1"),
+        (["--only=gpt-muon"], 1.08, 1, "gpt-muon-4, isles: the loss over data parallel's is 1.08, and must be below"),
+        (["--only=sine"], 1, 1, "sine-adamw-4: the loss is 1, and must be below 0.0135"),
+        (["--only=lora", f"--fine-tuning-text={find_spec('pydoc_data.topics').origin}"], 1.04, 1, "lora-adamw-4"),
+        (["--only=lora", f"--fine-tuning-text={__file__}"], 2, 0, "no limits"),
+        (["--only=gpt-muon", f"--text={__file__}"], 2, 0, "no limits"),
+        (["--only=gpt-muon", "--no-sweep"], 2, 0, "no limits"),
+        (["--only=gpt-muon", "--no-runs"], 2, 0, "no limits"),
+    ],
+)
+def test_the_command_fails_if_a_published_row_misses_its_ceiling(monkeypatch, capsys, flags, ratio, code, text):
+    from benchmarks.quality import run as command
 
-    from benchmarks.convergence.results import Results
-    from benchmarks.quality.cases import ISLES, WORKLOADS
-    from benchmarks.quality.ceilings import compare
+    def train(workloads, results, _sources, num_jobs, **_):
+        [workload] = workloads
+        while num_jobs and (trial := next(command.missing(workload, results), None)):
+            loss = (ratio if trial.method == "isles" else 1) + abs(math.log(trial.rate / workload.rate))
+            results.add(command.Run(trial.key, trial.seed, loss, bits_up=1))
 
-    text = pydoc_data.topics.__file__
-    arguments = ("quality/run.py", "--jobs=2", f"--json={tmp_path}/runs.json", f"--fine-tuning-text={text}")
-    assert "CPU seconds" in run(*arguments)
-    assert "CPU seconds" not in run(*arguments)
-    results = Results.load(tmp_path / "runs.json", {})
-    rows = [(one.name, *row) for one in WORKLOADS if ISLES in one.methods for row in compare(one, results)]
-    assert [row for row in rows if not row[-2] <= row[-1]] == []
+    monkeypatch.setattr(sys, "argv", ["run.py", *flags])
+    monkeypatch.setattr(command, "train_missing", train)
+    assert command.main() == code
+    assert text in capsys.readouterr().out.partition("CPU minutes")[2]

@@ -1,7 +1,6 @@
 """Unequal fleets on the virtual clock, against their fastest worker alone."""
 
 from pathlib import Path
-from statistics import median
 
 import pytest
 
@@ -68,14 +67,13 @@ def test_a_slow_majority_speeds_up_a_long_run(fleets, speed_up):
     assert figures.speed_up > 0.8 * figures.summed_speed > 2
 
 
-@pytest.mark.soak
-@pytest.mark.parametrize(("workload", "published", "worst"), [("gpt", 1.81, 0.82), ("mlp", 1.08, 0.44)])
-def test_two_dozen_fleets_keep_their_published_speed_ups(speed_up, workload, published, worst):
-    study = speed_up.FleetStudy(None, speed_up.Results.load(None, {}))
-    cases = map(speed_up.draw, range(2000, 2024))
-    found = [study.measure(workload, case.machines, case.outer_away).speed_up for case in cases]
-    assert median(found) >= 0.85 * published
-    assert min(found) >= 0.85 * worst
+@pytest.mark.parametrize(("median", "worst", "code"), [(1.6, 0.7, 0), (1.5, 0.7, 1), (1.6, 0.69, 1)])
+def test_the_command_fails_if_two_dozen_fleets_lose_their_speed_ups(speed_up, monkeypatch, median, worst, code):
+    found = iter([worst, *23 * [median]])
+    monkeypatch.setattr("sys.argv", ["fleet_speed_up.py", "--workloads=gpt"])
+    monkeypatch.setattr(speed_up, "configure_process", lambda: None)
+    monkeypatch.setattr(speed_up.FleetStudy, "measure", lambda *_: speed_up.Figures(next(found), 2))
+    assert speed_up.main() == code
 
 
 def test_a_site_that_accumulates_adds_to_a_run_at_a_low_rate(fleets):

@@ -153,15 +153,20 @@ def test_a_short_run_learns_through_a_kill(tmp_path, system):
     assert result["curve"][-1][1] < math.log(256) - 1
     if system == "torchrun":
         assert result["account"]["pauses"], "the survivor restarts too"
-
-
-@pytest.mark.soak
-@pytest.mark.timeout(3600)
-def test_isles_has_more_goodput_at_every_failure_rate_and_saved_runs_are_skipped(tmp_path):
-    run(tmp_path / "runs.json")
-    output, results = run(tmp_path / "runs.json")
+    output, saved = run(tmp_path / "runs.json", "--short", f"--only={system}")
     assert "Measuring" not in output
-    for kill_seconds in (60, 30, 20):
-        isles, torchrun = results["isles", kill_seconds], results["torchrun", kill_seconds]
-        assert isles["account"]["goodput"] > torchrun["account"]["goodput"]
-        assert isles["curve"][-1][1] < 1.05 * torchrun["curve"][-1][1]
+    assert saved == results
+
+
+@pytest.mark.parametrize(
+    ("kill_seconds", "goodput", "loss", "code"),
+    [(20, 0.8, 2.09, 0), (20, 0.7, 2, 1), (20, 0.8, 2.11, 1), (20, 0.8, math.nan, 1), (0, 0.6, 2, 0)],
+)
+def test_with_kills_isles_must_have_more_goodput_and_a_similar_loss(kill_seconds, goodput, loss, code):
+    from benchmarks.torchrun.run import exit_code, limits
+
+    def result(system, goodput, loss):
+        settings = {"system": system, "kill_seconds": kill_seconds}
+        return {"settings": settings, "account": {"goodput": goodput}, "curve": [(60, loss)]}
+
+    assert exit_code(limits([result("isles", goodput, loss), result("torchrun", 0.7, 2)])) == code
