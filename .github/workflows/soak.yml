@@ -22,11 +22,9 @@ jobs:
             tests: tests/integration/test_installation_commands.py
           - name: model quality
             tests: tests/integration/test_quality.py
-          - name: slow link
-            tests: tests/integration/test_wan_study.py
           - name: real processes
             tests: >-
-              tests/integration --ignore=tests/integration/test_wan_study.py
+              tests/integration
               --ignore=tests/integration/test_installation_commands.py --ignore=tests/integration/test_quality.py
           - name: architectures
             tests: tests/unit

@@ -2,22 +2,24 @@
 
     python -P benchmarks/wan/loss.py --json PATH [--plot PATH] [--only ROW] [--minutes N]
 
-All rows train with the same AdamW loop on the same number of tokens, and read no text twice. isles and torchft are
-real processes with padded steps, on the emulated links of `links.py`. The clock starts when all have the first weights.
+All rows train with the same loop on the same number of tokens, and read no text twice. isles and torchft are real
+processes with padded steps, on the emulated links of `links.py`. The clock starts when all have the first weights.
 
     baselines   `alone`, `data-parallel` and its second seed `data-parallel-2`. Their losses do not depend on time, so
                 each trains in one process without padding, and its seconds are computed.
-    peers       `torchft`, and `torchft-fast` on a link four times as fast. The loss is the best of the local, global
-                and averaged parameters, and that last average costs no time.
+    peers       `torchft`, `torchft-fast` on a link four times as fast, and `torchft-half` there at half the inner
+                rate. The loss is the best of the local, global and averaged parameters. That average costs no time.
     ours        `isles` with default settings, its second seed `isles-2`, the paper's `preset`, and a `rough` fleet
                 with speeds of 1, 1, 1/2 and 1/4, in which a fast worker and the broker are killed once. The loss is
                 that of the final weights. As beside a GPU, background coding does not count as overhead.
 
-Shorter runs choose each method's inner rate, and torchft's H and outer step. A speed-up is one machine's time for the
-row's final loss, interpolated between whole runs of the first seed, over the row's time.
+These use AdamW. Add `-muon` to `alone`, `data-parallel` or `isles` for Muon, or `-shorter` for a quarter of the steps.
+These three search their inner rate at the row's length, and torchft and the preset in shorter runs. A speed-up is the
+time that one machine with the same optimizer needs for the row's final loss, over the row's time.
 
-It takes about four hours on two idle cores. Each run is saved as it ends, and the same command resumes. Exits with 1 if
-a run failed. Requires Linux and root, and for torchft the environment of `benchmarks/peers/README.md`.
+It takes about ten hours on two idle cores. Each run is saved as it ends, and the same command resumes. Exits with 1 if
+a run failed, or if the full size misses a limit of `loss_report.py`. Training requires Linux and root, and for torchft
+the environment of `benchmarks/peers/README.md`. `--json benchmarks/wan/wan.json --minutes 0` shows the published runs.
 """
 
 from __future__ import annotations
@@ -40,10 +42,12 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is 
 
 import isles
 from benchmarks.measure.host import FOLDER, announce
+from benchmarks.measure.limits import exit_code
 from benchmarks.wan.links import unsupported_reason
 from benchmarks.wan.loss_job import Job, RunError
-from benchmarks.wan.loss_report import draw, report, saved_rows
-from benchmarks.wan.loss_study import PRESET, ROWS, PendingError, Runs, Study
+from benchmarks.wan.loss_report import draw, limits, report, saved_rows
+from benchmarks.wan.loss_runs import PendingError, Runs
+from benchmarks.wan.loss_study import FLEETS, ROWS, Study
 from isles.ops.terminal.plotting import check_plot
 from isles.proto.runtime.cores import available_cores
 
@@ -67,7 +71,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--only", action="append", choices=names, metavar="ROW", help="a row or a group; repeatable")
     parser.add_argument("--minutes", type=float, default=math.inf, help="start no run after this time; 0 only reports")
     parser.add_argument("--forget-isles", action="store_true", help="first drop its saved runs, as after a new rule")
-    parser.add_argument("--search-steps", type=int, help="steps in a search, by default a quarter; 0 for no search")
+    parser.add_argument("--search-steps", type=int, help="steps in the shorter searches; 0 for no search at all")
     parser.add_argument("--short", action="store_true", help="smoke test: a tiny model, two learners, few steps")
     for name, text in FLAGS.items():
         parser.add_argument(f"--{name.replace('_', '-')}", type=type(asdict(Job())[name]), help=text)
@@ -78,8 +82,8 @@ def parse() -> argparse.Namespace:
         parser.error("--steps, --pace-seconds, --megabits and --rate must be above 0")
     if base.text and not Path(base.text).is_file():
         parser.error(f"there is no file {base.text}")
-    if arguments.search_steps is None:
-        arguments.search_steps = base.steps // SEARCH_DIVISOR
+    if not arguments.minutes and not (arguments.json and arguments.json.is_file()):
+        parser.error("--minutes 0 needs an existing file as --json")
     return arguments
 
 
@@ -97,23 +101,35 @@ def attempt(action: Callable[[], object]) -> bool:
 
 def measure(study: Study, names: Sequence[str]) -> bool:
     """Run what these rows lack, and return whether no run failed. Only untimed runs of one process share the cores."""
-    parallel = [name for name in names if name.startswith("data-parallel")]
-    chains: list[Callable[[], object]] = [
-        lambda: [study.alone(1.0), study.alone(0.5)],
-        lambda: [ROWS[name].measure(study) for name in parallel],
-    ]
-    presets = {PRESET if name == "preset" else "" for name in names if ROWS[name].group == "ours"}
-    chains += [partial(study.isles_job, preset) for preset in sorted(presets)]
+    chains = [partial(untimed, study) for name in names if (untimed := ROWS[name].untimed)]
     with ThreadPool(available_cores()) as pool:  # its threads do not delay an interrupt
         outcomes = pool.map(attempt, chains, chunksize=1)
 
+    optimizers = [optimizer for name, optimizer in FLEETS.items() if name in names]
+
     def compare(name: str) -> None:
-        study.steps_alone(ROWS[name].measure(study).loss)
+        row = ROWS[name].measure(study)
+        for optimizer in optimizers if name in FLEETS else [row.job.optimizer]:
+            study.speed_up(row, optimizer)
 
     outcomes += [attempt(partial(compare, name)) for name in names]
     if "isles" in names:
         outcomes.append(attempt(study.plan))
     return all(outcomes)
+
+
+def make_study(runs: Runs, search_steps: int | None = None) -> Study:
+    return Study(runs, runs.base.steps // SEARCH_DIVISOR if search_steps is None else search_steps)
+
+
+def show(study: Study, plot: Path | None) -> int:
+    """Report the saved rows, and return the exit code of their limits."""
+    study.runs.deadline = -math.inf
+    rows = saved_rows(study)
+    print("", *report(study, rows), sep="\n")
+    if plot:
+        draw(rows, plot)
+    return exit_code(limits(study, rows) if study.base == Job() else ())
 
 
 def main() -> int:
@@ -125,14 +141,16 @@ def main() -> int:
         return 0
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # removes the sites and their processes
     arguments = parse()
+    if arguments.plot:
+        check_plot(arguments.plot)
+    if not arguments.minutes and not arguments.forget_isles:
+        return show(make_study(Runs.read(arguments.json), arguments.search_steps), arguments.plot)
     announce()
     if not Path(isles.__file__).resolve().is_relative_to(FOLDER):
         raise SystemExit(f"this Python would measure {isles.__file__}: run `pip install --no-deps -e .` in {FOLDER}")
     if reason := unsupported_reason():
         print(f"nothing was measured: {reason}")
         return 0 if arguments.short else 2
-    if arguments.plot:
-        check_plot(arguments.plot)
     names = [name for name, kind in ROWS.items() if not arguments.only or {name, kind.group} & {*arguments.only}]
     if not find_spec("torchft"):
         print("torchft is not installed, so its rows do not run: see benchmarks/peers/README.md")
@@ -140,15 +158,11 @@ def main() -> int:
     runs = Runs(arguments.base, arguments.json)
     if arguments.forget_isles:
         runs.forget("isles", "simulated", "plan")
-    study = Study(runs, arguments.search_steps)
+    study = make_study(runs, arguments.search_steps)
     runs.deadline = time.monotonic() + 60 * arguments.minutes
     is_sound = bool(names) and measure(study, names)
-    runs.deadline = -math.inf
-    rows = saved_rows(study)
-    print("", *report(study, rows), sep="\n")
-    if arguments.plot:
-        draw(rows, arguments.plot)
-    return 0 if is_sound else 1
+    code = show(study, arguments.plot)
+    return code if is_sound else 1
 
 
 if __name__ == "__main__":

@@ -9,6 +9,8 @@ from benchmarks.wan.links import Shape
 
 Result = dict[str, Any]
 
+ADAMW: Final = "adamw"
+MUON: Final = "muon"
 TORCHFT: Final = "torchft:"
 ROUGH_SPEEDS: Final = (1.0, 1.0, 0.5, 0.25)
 MARKS: Final = (1 / 3, 1 / 2, 2 / 3)
@@ -60,7 +62,7 @@ class Job:
     megabits: float = 2.0
     """The broker's link then needs 16 steps for three deltas of 0.7 MB, and sets H above 20. 0 is no limit."""
     milliseconds: float = 80.0
-    optimizer: str = "adamw"
+    optimizer: str = ADAMW
     rate: float = 0.001
     seed: int = 2
     text: str = ""
@@ -74,11 +76,13 @@ class Job:
     interval_steps: int = 0
     """A fixed H; 0 leaves it unset."""
     is_rough: bool = False
+    slowdown: int = 1
+    """Slows the steps and the links alike, so that costly steps fit on the cores. The tables divide it out."""
 
     @property
     def shape(self) -> Shape:
         factor = Streaming.parse(self.method).link_factor if self.method.startswith(TORCHFT) else 1
-        return Shape(1e6 * self.megabits * factor, self.milliseconds / 1000)
+        return Shape(1e6 * self.megabits * factor / self.slowdown, self.slowdown * self.milliseconds / 1000)
 
     @property
     def is_one_process(self) -> bool:
@@ -87,7 +91,8 @@ class Job:
     @property
     def timeout_seconds(self) -> float:
         """The time of all learners' steps in sequence, at no less than the full size's pace, and ten minutes."""
-        return self.learners * self.steps * max(self.pace_seconds, Job.pace_seconds) + 600
+        return self.slowdown * self.learners * self.steps * max(self.pace_seconds, Job.pace_seconds) + 600
 
     def pace_at(self, site: int) -> float:
-        return self.pace_seconds / (ROUGH_SPEEDS[site % len(ROUGH_SPEEDS)] if self.is_rough else 1)
+        speed = ROUGH_SPEEDS[site % len(ROUGH_SPEEDS)] if self.is_rough else 1
+        return self.slowdown * self.pace_seconds / speed

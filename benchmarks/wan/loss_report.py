@@ -1,4 +1,4 @@
-"""The tables and the plot of `loss.py`. They show the rows that are saved."""
+"""The tables, the limits and the plot of `loss.py`. They show the rows that are saved."""
 
 from __future__ import annotations
 
@@ -9,12 +9,16 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from benchmarks.wan.loss_job import TORCHFT, Result, RunError, Streaming
-from benchmarks.wan.loss_study import ROWS, PendingError, Row, Study, best_of
+from benchmarks.measure.limits import Limit
+from benchmarks.wan.loss_job import ADAMW, TORCHFT, Result, RunError, Streaming
+from benchmarks.wan.loss_runs import PendingError, Row
+from benchmarks.wan.loss_study import FLEETS, ROWS, Study, best_of
 from isles.ops.terminal.plotting import COLOURS, GREY, new_figure, save
 
 LATE_FRACTION_MAX: Final = 0.05
 """If more steps than this outlast their padding, the cores were a limit."""
+EXCESS_MAX: Final = 0.03
+TRAFFIC_SAVING_MIN: Final = 100
 LINES: Final = {
     "isles": ("isles", COLOURS[0], "-"),
     "torchft": ("torchft's Streaming DiLoCo", COLOURS[1], "-"),
@@ -32,14 +36,15 @@ def saved_rows(study: Study) -> dict[str, Row]:
 
 
 def report(study: Study, rows: dict[str, Row]) -> Iterator[str]:
-    yield from _table(study, rows)
+    yield from table(study, rows)
     yield ""
+    for name in FLEETS:
+        if name in rows:
+            with suppress(PendingError, RunError):
+                speed_up, bound = min(study.speed_up(rows[name], one) for one in FLEETS.values())
+                yield f"- {ROWS[name].label}: a speed-up of {bound}{speed_up:.2f} over the best single machine"
     for name, row in rows.items():
         yield from (f"- {ROWS[name].label}: {note}" for note in _notes(row))
-    for fraction in (2.0**power for power in range(-4, 2)):
-        with suppress(PendingError, RunError):
-            row = study.alone(fraction)
-            yield f"- one machine: a whole run of {row.job.steps} steps ends at {row.loss:.3f} in {row.seconds:.0f} s"
     for name, costs in sorted(study.searches.items()):
         tried = ", ".join(f"{value:g}: {cost:.3f}" for value, cost in sorted(costs.items()))
         yield f"- {name}: {tried}; best {best_of(costs):g}"
@@ -57,19 +62,45 @@ def _rounds_text(result: Result) -> str:
     return f"H = {statistics.median_low(intervals)} ({min(intervals)}-{max(intervals)}), set by {shares}{lasts}"
 
 
-def _table(study: Study, rows: dict[str, Row]) -> Iterator[str]:
+def excess(row: Row, rows: dict[str, Row]) -> float | None:
+    """Return the row's loss over that of data parallel with the same optimizer, tokens and seed, less 1."""
+
+    def setting(one: Row) -> object:
+        return one.job.optimizer, one.job.learners * one.job.steps, one.job.seed
+
+    parallel = {setting(one): one for name, one in rows.items() if name.startswith("data-parallel")}.get(setting(row))
+    return None if parallel is None or parallel is row else row.loss / parallel.loss - 1
+
+
+def limits(study: Study, rows: dict[str, Row]) -> Iterator[Limit]:
+    """Yield the limits of the full size, for the rows that are saved."""
+    for name in ("isles", "isles-2", "isles-muon", "rough"):
+        if name not in rows:
+            continue
+        row, label = rows[name], ROWS[name].label
+        with suppress(PendingError, RunError):
+            yield Limit(f"{label}: the speed-up", study.speed_up(row, row.job.optimizer)[0], above=1)
+        if row.job.is_rough:
+            continue
+        share = statistics.fmean(limit == "link" for _, limit in row.result["intervals"])
+        yield Limit(f"{label}: the share of rounds whose H the link set", share, above=0.5)
+        yield Limit(f"{label}: data parallel's traffic over its own", row.traffic_saving, above=TRAFFIC_SAVING_MIN)
+        if row.job.optimizer == ADAMW and (gap := excess(row, rows)) is not None:
+            yield Limit(f"{label}: the loss over data parallel's", 1 + gap, below=1 + EXCESS_MAX)
+
+
+def table(study: Study, rows: dict[str, Row]) -> Iterator[str]:
     yield "| Method | Inner rate | Loss | Against data parallel | Seconds | Speed-up | Rounds | MB on one link |"
     yield "|---" + "|--:" * 7 + "|"
-    parallel = {row.job.seed: row.loss for row in rows.values() if row.job.is_one_process and row.job.learners > 1}
     for name, row in rows.items():
         job, result = row
-        excess = f"{100 * (row.loss / parallel[job.seed] - 1):+.1f} %" if job.seed in parallel else ""
+        gap = "" if (found := excess(row, rows)) is None else f"{100 * found:+.1f} %"
         speed_up = "pending"
         with suppress(PendingError, RunError):
-            steps, bound = study.steps_alone(row.loss)
-            speed_up = f"{bound}{steps * job.pace_seconds / row.seconds:.2f}"
-        traffic = ["", ""] if job.is_one_process else [str(result["rounds"]), f"{result['megabytes']:.0f}"]
-        cells = [ROWS[name].label, f"{job.rate:g}", f"{row.loss:.3f}", excess, f"{row.seconds:.0f}", speed_up, *traffic]
+            ratio, bound = study.speed_up(row, job.optimizer)
+            speed_up = f"{bound}{ratio:.2f}"
+        traffic = ["", ""] if job.is_one_process else [str(result["rounds"]), f"{result['megabytes']:,.0f}"]
+        cells = [ROWS[name].label, f"{job.rate:g}", f"{row.loss:.3f}", gap, f"{row.seconds:,.0f}", speed_up, *traffic]
         yield f"| {' | '.join(cells)} |"
 
 
@@ -77,13 +108,18 @@ def _notes(row: Row) -> Iterator[str]:
     job, result = row
     if job.is_one_process:
         return
+    if "source" in result:
+        yield f"only the table's figures are known, from {result['source']}"
+        return
     if job.method.startswith(TORCHFT):
         losses = ", ".join(f"{name} {loss:.3f}" for name, loss in result["final_losses"].items())
         yield f"{Streaming.parse(job.method)}; losses: {losses}"
     else:
         steps = f"{result['fragments']} fragments; steps {' + '.join(map(str, result['steps_each']))}"
         yield steps if job.preset else f"{steps}; {_rounds_text(result)}"
-    busy, late = result["busy_seconds"] / row.seconds, result["late_fraction"]
+        if not job.is_rough:
+            yield f"1/{row.traffic_saving:.0f} of data parallel's traffic in fp32"
+    busy, late = result["busy_seconds"] / (job.slowdown * row.seconds), result["late_fraction"]
     warning = ". **The cores were a limit: repeat it on an idle machine**" if late > LATE_FRACTION_MAX else ""
     yield f"step rate {result['speed']:.3f}, busiest link {100 * busy:.0f} %, late steps {100 * late:.1f} %{warning}"
 
@@ -107,7 +143,7 @@ def draw(rows: dict[str, Row], path: Path) -> None:
     figure, [axes] = new_figure(1, width=8.4, height=3.8)
     for name, row in shown.items():
         label, colour, style = LINES[name]
-        minutes, losses = zip(*((seconds / 60, loss) for seconds, loss in row.result["curve"]), strict=True)
+        minutes, losses = zip(*((seconds / 60, loss) for seconds, loss in row.curve), strict=True)
         text = f"{label}: {row.loss:.2f} after {minutes[-1]:.1f} min"
         width = 2.6 if name == "isles" else 1.5
         axes.plot(minutes, losses, style, color=colour, linewidth=width, label=text, marker="o", markevery=[-1])

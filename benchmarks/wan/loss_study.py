@@ -1,30 +1,31 @@
-"""The rows of `loss.py`, the searches for their settings, and the file that keeps every run.
+"""The rows of `loss.py`, and the searches for their settings.
 
-A search tries *miniatures* of a run: fewer and longer steps, which leave its seconds and its rounds about the same.
+One machine, data parallel and isles search their rates at the length of the row. torchft and the preset search on
+*miniatures*: runs of fewer and longer steps, with about the same seconds and rounds.
 """
 
 from __future__ import annotations
 
-import json
 import math
-import os
-import platform
-import threading
-import time
 from collections.abc import Callable, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
-from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from benchmarks.measure.host import commit
 from benchmarks.quality.cases import steps_to_reach
-from benchmarks.wan.loss_job import Job, Result, RunError, Streaming
-from benchmarks.wan.loss_sites import ask_plan, run_job
+from benchmarks.wan.loss_job import ADAMW, MUON, Job, Result, RunError, Streaming
+from benchmarks.wan.loss_runs import Row, Runs
+from benchmarks.wan.loss_sites import ask_plan
 from isles.proto.run_record import SyncSettings
 
 PRESET: Final = "decoupled"
 CONTROL_FACTOR: Final = 4
+SHORTER: Final = 0.25
+"""The shorter rows have this fraction of the steps, with the same pace and link."""
+MUON_RATE_FACTOR: Final = 2
+"""Muon's searches start at this multiple of AdamW's first rate."""
+MUON_SLOWDOWN: Final = 2
+"""A step with Muon takes about 0.3 CPU seconds, so two cores cannot keep the usual pace."""
 RATE_FACTORS: Final = tuple(2.0**power for power in range(-10, 11))
 OUTER_LADDERS: Final = {
     "rate": (0.1, 0.2, 0.4, 0.7, 1.0, 1.4, 2.0, 2.8, 4.0),
@@ -35,76 +36,6 @@ FIRST_OUTER: Final = {"rate": 1.0, "momentum": 0.7, "alpha": 0.5}
 INTERVAL_FACTORS: Final = (0.125, 0.25, 0.5, 1.0, 2.0, 4.0)
 LONGEST_FACTOR: Final = 2
 """One machine trains on at most this many times the tokens of the fleet."""
-
-
-class PendingError(Exception):
-    """A run is not saved, and may not start now."""
-
-
-class Row(NamedTuple):
-    job: Job
-    result: Result
-
-    @property
-    def seconds(self) -> float:
-        return float(self.result["curve"][-1][0])
-
-    @property
-    def loss(self) -> float:
-        return float(self.result["curve"][-1][1])
-
-
-class Runs:
-    """Saves each run as it ends, under the settings in which it differs from `base`. Thread-safe."""
-
-    def __init__(self, base: Job, path: Path | None, train: Callable[[Job], Result] = run_job) -> None:
-        self.base, self._path, self._train = base, path, train
-        self.deadline = math.inf
-        """No run starts after this time of the monotonic clock."""
-        self.results: dict[str, Result] = {}
-        self._failures: dict[str, RunError] = {}
-        self._lock = threading.Lock()
-        self._settings = {**asdict(base), "python": platform.python_version()}  # its library is the text
-        if path and path.exists():
-            saved = json.loads(path.read_text())
-            if any(saved["settings"].get(name) != value for name, value in self._settings.items()):
-                raise SystemExit(f"{path} has results for {saved['settings']}: use another file or the same settings")
-            self.results = saved["results"]
-        self._save({})  # a path that cannot be written fails before the first run
-
-    def row(self, job: Job) -> Row:
-        changes = [f"{name}={value}" for name, value in asdict(job).items() if value != self._settings[name]]
-        key = " ".join([job.method, *(one for one in changes if not one.startswith("method="))])
-        return Row(job, self.get(key, partial(self._train, job)))
-
-    def get(self, key: str, measure: Callable[[], Result]) -> Result:
-        """Return a saved result, or measure it. Raises PendingError or RunError."""
-        if key in self.results:
-            return self.results[key]
-        if (begun := time.monotonic()) >= self.deadline:
-            raise PendingError(key)
-        if key in self._failures:
-            raise self._failures[key]
-        try:
-            result = {"commit": commit(), **measure(), "minutes": (time.monotonic() - begun) / 60}
-        except RunError as error:
-            raise self._failures.setdefault(key, RunError(f"{key}: {error}")) from error
-        self._save({key: result})
-        loss = f"loss {result['curve'][-1][1]:.4f}, " if "curve" in result else ""
-        print(f"{key}: {loss}{result['minutes']:.1f} min", flush=True)
-        return result
-
-    def forget(self, *methods: str) -> None:
-        self.results = {key: one for key, one in self.results.items() if key.split()[0] not in methods}
-        self._save({})
-
-    def _save(self, more: dict[str, Result]) -> None:
-        with self._lock:
-            self.results |= more
-            if self._path:
-                draft = self._path.with_name(f"{self._path.name}.{os.getpid()}")
-                draft.write_text(json.dumps({"settings": self._settings, "results": self.results}))
-                draft.replace(self._path)
 
 
 def descend(ladder: Sequence[float], start: float, cost: Callable[[float], float]) -> dict[float, float]:
@@ -138,23 +69,27 @@ class Study:
     def base(self) -> Job:
         return self.runs.base
 
-    def alone(self, fraction: float = 1.0) -> Row:
+    def alone(self, optimizer: str = ADAMW, fraction: float = 1.0) -> Row:
         """Return a whole run of one machine, on this fraction of the fleet's tokens."""
-        job = replace(self.base, method="pooled", learners=1, steps=self.base.learners * self.base.steps)
-        job = self._tuned("one machine", job)
-        return self.runs.row(job if fraction == 1 else replace(job, steps=round(fraction * job.steps), points=1))
+        steps = round(fraction * self.base.learners * self.base.steps)
+        job = replace(self._job(optimizer, fraction), method="pooled", learners=1, steps=steps)
+        return self.runs.row(self._tuned(_name_of("one machine", job), job, self.runs.row))
 
-    def data_parallel(self, repeat: int = 0) -> Row:
-        return self._repeated(self._tuned("data parallel", replace(self.base, method="pooled")), repeat)
+    def data_parallel(self, optimizer: str = ADAMW, fraction: float = 1.0, repeat: int = 0) -> Row:
+        job = replace(self._job(optimizer, fraction), method="pooled")
+        return self._repeated(self._tuned(_name_of("data parallel", job), job, self.runs.row), repeat)
 
-    def isles_job(self, preset: str = "") -> Job:
-        return self._tuned(f"isles {preset}".strip(), replace(self.base, preset=preset))
+    def isles_job(self, optimizer: str = ADAMW, fraction: float = 1.0) -> Job:
+        job = self._job(optimizer, fraction)
+        job = self._tuned(_name_of("isles", job), job, self._simulated)
+        return replace(job, slowdown=MUON_SLOWDOWN) if optimizer == MUON else job
 
-    def isles(self, repeat: int = 0) -> Row:
-        return self._repeated(self.isles_job(), repeat)
+    def isles(self, optimizer: str = ADAMW, fraction: float = 1.0, repeat: int = 0) -> Row:
+        return self._repeated(self.isles_job(optimizer, fraction), repeat)
 
     def preset(self) -> Row:
-        return self.runs.row(self.isles_job(PRESET))
+        name = f"isles {PRESET}, {self.search_steps} steps"
+        return self.runs.row(self._tuned(name, replace(self.base, preset=PRESET), self._miniature))
 
     def rough(self) -> Row:
         return self.runs.row(replace(self.isles_job(), is_rough=True))
@@ -162,14 +97,38 @@ class Study:
     def plan(self) -> Result:
         return self.runs.get("plan", partial(ask_plan, *self.isles()))
 
-    def torchft(self, link_factor: int = 1) -> Row:
+    def torchft(self, link_factor: int = 1, rate_factor: float = 1.0) -> Row:
+        key = f"torchft-search link_factor={link_factor} steps={self.search_steps}"
+        best = self.runs.get(key, partial(self._search_torchft, link_factor))
+        return self.runs.row(replace(self.base, method=best["method"], rate=rate_factor * best["rate"]))
+
+    def speed_up(self, row: Row, optimizer: str) -> tuple[float, str]:
+        """Return the time of one machine with `optimizer` for the row's loss, over the row's. See `steps_alone`."""
+        steps, bound = self.steps_alone(row.loss, optimizer)
+        return steps * self.base.pace_seconds / row.seconds, bound
+
+    def steps_alone(self, loss: float, optimizer: str = ADAMW, fraction: float = 1.0) -> tuple[float, str]:
+        """Return one machine's steps for a loss, between two whole runs. Halve or double from `fraction` to find them.
+
+        The second value is "over " or "under " if the first is only a bound.
+        """
+        row = self.alone(optimizer, fraction)
+        factor = 0.5 if row.loss <= loss else 2.0
+        while factor * row.job.steps >= 1 and (fraction := factor * fraction) <= LONGEST_FACTOR:
+            before, row = row, self.alone(optimizer, fraction)
+            if steps := steps_to_reach(loss, sorted((one.job.steps, one.loss) for one in (before, row))):
+                return steps, ""
+        return row.job.steps, "under " if factor < 1 else "over "
+
+    def _search_torchft(self, link_factor: int) -> Result:
         """Search the inner rate, the outer step and H in turn, and then the inner rate again."""
         name, parts = f"torchft, {link_factor} x link", self.base.layers
         setting = Streaming(parts, **FIRST_OUTER, link_factor=link_factor)
         one_round = replace(self.base, method=setting.method, steps=parts, points=1)
         round_seconds = self.runs.row(one_round).seconds  # with a step for each part, which no transfer can overlap
         turn_steps = math.ceil(round_seconds / parts / self.base.pace_seconds)
-        job = self._tuned(name, _with(replace(self.base, method=setting.method), "interval_steps", parts * turn_steps))
+        job = _with(replace(self.base, method=setting.method), "interval_steps", parts * turn_steps)
+        job = self._tuned(name, job, self._miniature)
 
         def loss(key: str, value: float) -> float:
             return self._miniature(_with(job, key, value)).loss
@@ -177,7 +136,7 @@ class Study:
         def time_ratio(interval: float) -> float:
             """Return its time over one machine's. A shorter H than the link allows stalls the steps."""
             stall = max(1.0, parts * turn_steps / interval)
-            steps, _ = self.steps_alone(loss("interval_steps", interval), self.search_steps / self.base.steps)
+            steps, _ = self.steps_alone(loss("interval_steps", interval), fraction=self.search_steps / self.base.steps)
             return stall * self.search_steps / steps
 
         for key, ladder in OUTER_LADDERS.items():
@@ -185,28 +144,21 @@ class Study:
             job = _with(job, key, best)
         intervals = sorted({parts * math.ceil(factor * turn_steps) for factor in INTERVAL_FACTORS})
         best = self._search(f"{name}: time over one machine's by H", intervals, parts * turn_steps, time_ratio)
-        return self.runs.row(self._tuned(name, _with(job, "interval_steps", best)))
+        job = self._tuned(name, _with(job, "interval_steps", best), self._miniature)
+        return {"method": job.method, "rate": job.rate}
 
-    def steps_alone(self, loss: float, fraction: float = 1.0) -> tuple[float, str]:
-        """Return one machine's steps for a loss, between two whole runs. Halve or double from `fraction` to find them.
-
-        The second value is "over " or "under " if the first is only a bound.
-        """
-        row = self.alone(fraction)
-        factor = 0.5 if row.loss <= loss else 2.0
-        while factor * row.job.steps >= 1 and (fraction := factor * fraction) <= LONGEST_FACTOR:
-            before, row = row, self.alone(fraction)
-            if steps := steps_to_reach(loss, sorted((one.job.steps, one.loss) for one in (before, row))):
-                return steps, ""
-        return row.job.steps, "under " if factor < 1 else "over "
+    def _job(self, optimizer: str, fraction: float) -> Job:
+        rate = self.base.rate * (MUON_RATE_FACTOR if optimizer == MUON else 1)
+        job = replace(self.base, optimizer=optimizer, rate=rate)
+        return job if fraction == 1 else replace(job, steps=math.ceil(fraction * job.steps), points=1)
 
     def _repeated(self, job: Job, repeat: int) -> Row:
         return self.runs.row(replace(job, seed=job.seed + repeat, points=1) if repeat else job)
 
-    def _tuned(self, name: str, job: Job) -> Job:
+    def _tuned(self, name: str, job: Job, trial: Callable[[Job], Row]) -> Job:
         ladder = [factor * self.base.rate for factor in RATE_FACTORS]
         rate = self._search(
-            f"{name}: loss by inner rate", ladder, job.rate, lambda rate: self._miniature(replace(job, rate=rate)).loss
+            f"{name}: loss by inner rate", ladder, job.rate, lambda rate: trial(replace(job, rate=rate)).loss
         )
         if rate in (ladder[0], ladder[-1]):
             raise RunError(f"{name} has no best inner rate between {ladder[0]:g} and {ladder[-1]:g}")
@@ -218,17 +170,23 @@ class Study:
         self.searches[name] = descend(ladder, start, cost)
         return best_of(self.searches[name])
 
+    def _simulated(self, job: Job) -> Row:
+        return self.runs.row(replace(job, method="simulated", points=1))
+
     def _miniature(self, job: Job) -> Row:
         scale = self.search_steps / self.base.steps
-        job = replace(job, steps=round(scale * job.steps), points=1)
-        if job.method == "isles":
-            interval = math.ceil(scale * SyncSettings().interval_steps) if job.preset else 0
-            job = replace(job, method="simulated", pace_seconds=job.pace_seconds / scale, interval_steps=interval)
-        elif not job.is_one_process:  # the loss of torchft does not depend on time
-            turn_steps = max(1, round(scale * Streaming.parse(job.method).interval_steps / job.layers))
-            job = _with(job, "interval_steps", job.layers * turn_steps)
-            job = replace(job, pace_seconds=0.0, megabits=0.0, milliseconds=0.0)
-        return self.runs.row(job)
+        job = replace(job, steps=self.search_steps, points=1)
+        if job.preset:
+            interval = math.ceil(scale * SyncSettings().interval_steps)
+            return self._simulated(replace(job, pace_seconds=job.pace_seconds / scale, interval_steps=interval))
+        turn_steps = max(1, round(scale * Streaming.parse(job.method).interval_steps / job.layers))
+        job = _with(job, "interval_steps", job.layers * turn_steps)
+        # The loss of torchft does not depend on time.
+        return self.runs.row(replace(job, pace_seconds=0.0, megabits=0.0, milliseconds=0.0))
+
+
+def _name_of(method: str, job: Job) -> str:
+    return f"{method}, {job.optimizer}, {job.steps} steps"
 
 
 def _with(job: Job, key: str, value: Any) -> Job:
@@ -240,18 +198,33 @@ class Kind(NamedTuple):
     label: str
     group: str
     measure: Callable[[Study], Row]
+    untimed: Callable[[Study], object] | None = None
+    """The part of the row that may share the cores with other runs."""
 
 
+def _methods(suffix: str, label: str, **variant: Any) -> dict[str, Kind]:
+    """Return the rows of one machine, data parallel and isles, for one optimizer and length."""
+    alone, parallel = partial(Study.alone, **variant), partial(Study.data_parallel, **variant)
+    isles, search = partial(Study.isles, **variant), partial(Study.isles_job, **variant)
+    return {
+        f"alone{suffix}": Kind(f"One machine{label}", "baselines", alone, alone),
+        f"data-parallel{suffix}": Kind(f"Data parallel{label}", "baselines", parallel, parallel),
+        f"isles{suffix}": Kind(f"isles{label}", "ours", isles, search),
+    }
+
+
+_torchft_fast = partial(Study.torchft, link_factor=CONTROL_FACTOR)
 ROWS: Final = {
-    "alone": Kind("one machine", "baselines", Study.alone),
-    "data-parallel": Kind("data parallel, free network", "baselines", Study.data_parallel),
-    "data-parallel-2": Kind("data parallel, second seed", "baselines", partial(Study.data_parallel, repeat=1)),
-    "torchft": Kind("torchft", "peers", Study.torchft),
-    "torchft-fast": Kind(
-        f"torchft, {CONTROL_FACTOR} x link", "peers", partial(Study.torchft, link_factor=CONTROL_FACTOR)
-    ),
-    "isles": Kind("isles", "ours", Study.isles),
+    **_methods("", ""),
+    "data-parallel-2": Kind("Data parallel, second seed", "baselines", partial(Study.data_parallel, repeat=1)),
     "isles-2": Kind("isles, second seed", "ours", partial(Study.isles, repeat=1)),
     "rough": Kind("isles, rough fleet", "ours", Study.rough),
-    "preset": Kind(f"isles, preset {PRESET}", "ours", Study.preset),
+    "preset": Kind(f"isles, `--preset {PRESET}`", "ours", Study.preset),
+    "torchft": Kind("torchft", "peers", Study.torchft),
+    "torchft-fast": Kind("torchft, faster link", "peers", _torchft_fast),
+    "torchft-half": Kind("torchft, faster link, half the rate", "peers", partial(_torchft_fast, rate_factor=0.5)),
+    **_methods("-muon", ", Muon", optimizer=MUON),
+    **_methods("-shorter", ", shorter run", fraction=SHORTER),
 }
+FLEETS: Final = {"isles": ADAMW, "isles-muon": MUON}
+"""The rows that are also compared with the best single machine, and their optimizers."""

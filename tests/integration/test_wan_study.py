@@ -2,6 +2,7 @@
 
 import json
 import math
+import os
 import subprocess
 import sys
 from dataclasses import replace
@@ -16,7 +17,7 @@ ROOT = Path(__file__).resolve().parents[2]
 @pytest.fixture(autouse=True)
 def _importable(monkeypatch):
     monkeypatch.syspath_prepend(str(ROOT))
-    monkeypatch.setattr("benchmarks.wan.loss_study.commit", lambda: "unknown")  # saves a call of git for each run
+    monkeypatch.setattr("benchmarks.wan.loss_runs.commit", lambda: "unknown")  # saves a call of git for each run
 
 
 def modelled(job):
@@ -31,15 +32,26 @@ def modelled(job):
         best_rate, worth = 0.002, 2.0
         excess = abs(one.rate - 0.4) + abs(one.momentum - 0.9) + one.alpha + 1e-6 * one.interval_steps
         seconds = max(seconds, job.steps / one.interval_steps * 100 / one.link_factor)
+    if job.optimizer == "muon":
+        best_rate, worth = 2 * best_rate, 1.5 * worth
+    if job.learners * job.steps <= 1600 and not job.method.startswith("torchft"):
+        best_rate *= 2  # so a search on shorter runs would choose the wrong rate
     loss = 10 * (worth * job.steps) ** -0.2 + abs(math.log(job.rate / best_rate)) + excess
     figures = dict.fromkeys(("rounds", "megabytes", "busy_seconds", "speed", "fragments", "round_seconds"), 1)
-    others = {"late_fraction": 0, "final_losses": {}, "steps_each": [], "intervals": [(20, "link")]}
-    return {"curve": [(seconds, loss)], **figures, **others}
+    others = {
+        "late_fraction": 0,
+        "final_losses": {},
+        "steps_each": [],
+        "intervals": [(20, "link")],
+        "parameters": 10**4,
+    }
+    return {"curve": [(job.slowdown * seconds, loss)], **figures, **others}
 
 
 def make_study(path=None, train=modelled):
     from benchmarks.wan.loss_job import Job
-    from benchmarks.wan.loss_study import Runs, Study
+    from benchmarks.wan.loss_runs import Runs
+    from benchmarks.wan.loss_study import Study
 
     return Study(Runs(Job(), path, train), search_steps=400)
 
@@ -62,13 +74,54 @@ def test_the_searches_find_each_methods_best_settings_and_speed_ups_come_from_wh
     assert measure(study, list(ROWS))
     study.runs.deadline = -math.inf
     rows = saved_rows(study)
-    assert [row.job.rate for row in rows.values()] == [0.00025, 0.001, 0.001, 0.002, 0.002, *4 * [0.004]]
+    rates = {"alone": 0.00025, "data-parallel": 0.001, "isles": 0.004}
+    rates |= {f"{name}-{variant}": 2 * rate for name, rate in rates.items() for variant in ("muon", "shorter")}
+    rates |= {"data-parallel-2": 0.001, "isles-2": 0.004, "rough": 0.004, "preset": 0.008}
+    rates |= {"torchft": 0.002, "torchft-fast": 0.002, "torchft-half": 0.001}
+    assert {name: row.job.rate for name, row in rows.items()} == rates
+    assert replace(rows["isles-shorter"].job, steps=1600, rate=0.004, points=16) == rows["isles"].job
     assert rows["torchft"].job.method == "torchft:200,0.4,0.9,0,1"
     assert rows["torchft-fast"].job.method == "torchft:50,0.4,0.9,0,4"
-    assert list(study.searches["isles: loss by inner rate"]) == [0.001, 0.0005, 0.002, 0.004, 0.008]
+    assert list(study.searches["isles, adamw, 1600 steps: loss by inner rate"]) == [1e-3, 5e-4, 2e-3, 4e-3, 8e-3]
     lines = list(report(study, rows))
     assert "| isles | 0.004 | 1.835 | +5.9 % | 800 | 3.00 | 1 | 1 |" in lines
     assert "| Median H | 10 | 20 | 2.00 |" in lines
+    assert "| isles, Muon | 0.008 | 1.693 | +5.9 % | 800 | 3.00 | 1 | 1 |" in lines
+    assert "| isles, shorter run | 0.008 | 2.422 | +5.9 % | 200 | 3.00 | 1 | 1 |" in lines
+    assert "- isles: a speed-up of 2.00 over the best single machine" in lines
+    assert "- isles, Muon: a speed-up of 3.00 over the best single machine" in lines
+
+
+def test_a_slowdown_keeps_the_steps_that_a_transfer_takes():
+    from benchmarks.wan.loss_job import Job
+
+    slowed, same = Job(slowdown=2), Job(pace_seconds=1, megabits=1, milliseconds=160)
+    assert (slowed.shape, slowed.pace_at(0)) == (same.shape, same.pace_at(0))
+
+
+@pytest.mark.parametrize(
+    ("change", "failure"),
+    [
+        ({}, None),
+        ({"curve": [(800, 1.79)]}, "the loss over data parallel's is 1.033, and must be below 1.03"),
+        ({"curve": [(3200, 1.75)]}, "the speed-up is 0.95"),
+        ({"megabytes": 2}, "data parallel's traffic over its own is 64, and must be above 100"),
+        ({"intervals": [(20, "link"), (20, "overhead")]}, "the share of rounds whose H the link set is 0.5"),
+    ],
+)
+def test_the_command_judges_a_file_of_any_python_without_changing_it(tmp_path, monkeypatch, capsys, change, failure):
+    from benchmarks.wan import loss
+
+    path, ours = tmp_path / "runs.json", {"curve": [(800, 1.75)], **change}
+    study = make_study(path, lambda job: modelled(job) | (ours if job.method == "isles" else {}))
+    assert loss.measure(study, ["data-parallel-2", "isles-2"])
+    saved = path.read_bytes()
+    monkeypatch.setattr("platform.python_version", lambda: "3.99.0")
+    monkeypatch.setattr("signal.signal", lambda *_: None)
+    monkeypatch.setattr(sys, "argv", ["loss.py", f"--json={path}", "--minutes=0"])
+    assert loss.main() == (1 if failure else 0)
+    assert (failure or "Limits met: 4 of 4") in capsys.readouterr().out
+    assert path.read_bytes() == saved
 
 
 def test_a_loss_that_one_machine_does_not_reach_gives_a_bound():
@@ -111,7 +164,7 @@ def test_an_unknown_row_is_refused(monkeypatch, capsys):
 
 def test_a_file_with_other_settings_is_refused(tmp_path):
     from benchmarks.wan.loss_job import Job
-    from benchmarks.wan.loss_study import Runs
+    from benchmarks.wan.loss_runs import Runs
 
     Runs(Job(), tmp_path / "runs.json")
     with pytest.raises(SystemExit, match="use another file"):
@@ -149,7 +202,7 @@ def test_the_full_size_gets_the_fragments_of_a_large_model_and_has_enough_text()
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("fixed", [{}, {"preset": "decoupled", "interval_steps": 3}])
+@pytest.mark.parametrize("fixed", [{"optimizer": "muon"}, {"preset": "decoupled", "interval_steps": 3}])
 def test_a_miniature_of_isles_learns(fixed):
     from benchmarks.wan.loss_job import Job
     from benchmarks.wan.loss_sites import run_job
@@ -177,11 +230,15 @@ def test_a_tiny_study_survives_both_kills_and_is_not_run_twice(tmp_path):
 
 
 @pytest.mark.soak
-def test_torchft_counts_with_the_best_of_its_local_global_and_averaged_parameters():
-    pytest.importorskip("torchft")
+def test_torchft_counts_with_the_best_of_its_local_global_and_averaged_parameters(tmp_path, monkeypatch):
     from benchmarks.wan.loss import SHORT
     from benchmarks.wan.loss_sites import run_job
 
+    # Its dependencies conflict with those of `make setup`, so only the learners get them.
+    install = [sys.executable, "-m", "pip", "install", "--target", tmp_path]
+    subprocess.run([*install, "--no-deps", "torchft==0.2.0"], check=True)
+    subprocess.run([*install, "opentelemetry-sdk<1.43", "opentelemetry-exporter-otlp-proto-http<1.43"], check=True)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     result = run_job(replace(SHORT, method="torchft:8,1,0.5,0.5", steps=18))
     losses = result["final_losses"]
     assert losses["mean"] == pytest.approx(losses["local"], rel=0.05)
@@ -198,20 +255,3 @@ def test_a_rough_run_ends_even_if_its_killed_worker_returns_too_late(monkeypatch
     result = loss_sites.run_job(replace(SHORT, learners=4, steps=20, is_rough=True))
     assert sum(result["steps_each"]) >= 4 * 20
     assert result["steps_each"][0] > result["steps_each"][3]
-
-
-@pytest.mark.soak
-@pytest.mark.timeout(8 * 3600)
-def test_at_the_full_size_the_link_sets_h_and_four_workers_beat_one_machine(tmp_path):
-    run(tmp_path)
-    study = make_study(tmp_path / "results.json")
-    study.runs.deadline = -math.inf
-    limits = [limit for _, limit in study.isles().result["intervals"]]
-    assert 2 * limits.count("link") > len(limits)
-    for row in (study.isles(), study.isles(repeat=1), study.rough()):
-        assert study.steps_alone(row.loss)[0] * row.job.pace_seconds > row.seconds
-    for repeat in (0, 1):
-        row = study.isles(repeat)
-        assert row.loss < 1.03 * study.data_parallel(repeat).loss
-        gradient_bytes = 2 * 4 * row.result["parameters"] * row.job.steps  # fp32, up and down at every step
-        assert 1e6 * row.result["megabytes"] < gradient_bytes / 100
