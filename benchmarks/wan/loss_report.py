@@ -45,9 +45,8 @@ def report(study: Study, rows: dict[str, Row]) -> Iterator[str]:
                 yield f"- {ROWS[name].label}: a speed-up of {bound}{speed_up:.2f} over the best single machine"
     for name, row in rows.items():
         yield from (f"- {ROWS[name].label}: {note}" for note in _notes(row))
-    for name, costs in sorted(study.searches.items()):
-        tried = ", ".join(f"{value:g}: {cost:.3f}" for value, cost in sorted(costs.items()))
-        yield f"- {name}: {tried}; best {best_of(costs):g}"
+    yield ""
+    yield from search_table(study)
     with suppress(PendingError, RunError):
         yield from _plan_table(study.plan(), rows["isles"])
     if missing := [name for name in ROWS if name not in rows]:
@@ -102,6 +101,16 @@ def table(study: Study, rows: dict[str, Row]) -> Iterator[str]:
         traffic = ["", ""] if job.is_one_process else [str(result["rounds"]), f"{result['megabytes']:,.0f}"]
         cells = [ROWS[name].label, f"{job.rate:g}", f"{row.loss:.3f}", gap, f"{row.seconds:,.0f}", speed_up, *traffic]
         yield f"| {' | '.join(cells)} |"
+
+
+def search_table(study: Study) -> Iterator[str]:
+    """Yield the complete searches that the rows so far have needed. The best values are bold."""
+    yield "| Search | Value: result |"
+    yield "|---|---|"
+    for name, costs in study.searches.items():
+        cells = {value: f"{value:g}: {cost:.3f}" for value, cost in sorted(costs.items())}
+        cells[best_of(costs)] = f"**{cells[best_of(costs)]}**"
+        yield f"| {name} | {', '.join(cells.values())} |"
 
 
 def _notes(row: Row) -> Iterator[str]:
