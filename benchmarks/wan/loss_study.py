@@ -19,6 +19,7 @@ from benchmarks.wan.loss_sites import ask_plan
 from isles.proto.run_record import SyncSettings
 
 PRESET: Final = "decoupled"
+BY_RATE: Final = ": loss by inner rate"
 CONTROL_FACTOR: Final = 4
 SHORTER: Final = 0.25
 """The shorter rows have this fraction of the steps, with the same pace and link."""
@@ -27,6 +28,8 @@ MUON_RATE_FACTOR: Final = 2
 MUON_SLOWDOWN: Final = 2
 """A step with Muon takes about 0.3 CPU seconds, so two cores cannot keep the usual pace."""
 RATE_FACTORS: Final = tuple(2.0**power for power in range(-10, 11))
+TIE_RATIO: Final = 1.01
+"""If the two best rates have losses this close, a better one probably lies between them."""
 OUTER_LADDERS: Final = {
     "rate": (0.1, 0.2, 0.4, 0.7, 1.0, 1.4, 2.0, 2.8, 4.0),
     "momentum": (0.0, 0.3, 0.5, 0.7, 0.9, 0.95, 0.98),
@@ -73,15 +76,15 @@ class Study:
         """Return a whole run of one machine, on this fraction of the fleet's tokens."""
         steps = round(fraction * self.base.learners * self.base.steps)
         job = replace(self._job(optimizer, fraction), method="pooled", learners=1, steps=steps)
-        return self.runs.row(self._tuned(_name_of("one machine", job), job, self.runs.row))
+        return self.runs.row(self._finely_tuned("one machine", job, self.runs.row))
 
     def data_parallel(self, optimizer: str = ADAMW, fraction: float = 1.0, repeat: int = 0) -> Row:
         job = replace(self._job(optimizer, fraction), method="pooled")
-        return self._repeated(self._tuned(_name_of("data parallel", job), job, self.runs.row), repeat)
+        return self._repeated(self._finely_tuned("data parallel", job, self.runs.row), repeat)
 
     def isles_job(self, optimizer: str = ADAMW, fraction: float = 1.0) -> Job:
         job = self._job(optimizer, fraction)
-        job = self._tuned(_name_of("isles", job), job, self._simulated)
+        job = self._finely_tuned("isles", job, self._simulated)
         return replace(job, slowdown=MUON_SLOWDOWN) if optimizer == MUON else job
 
     def isles(self, optimizer: str = ADAMW, fraction: float = 1.0, repeat: int = 0) -> Row:
@@ -155,11 +158,21 @@ class Study:
     def _repeated(self, job: Job, repeat: int) -> Row:
         return self.runs.row(replace(job, seed=job.seed + repeat, points=1) if repeat else job)
 
+    def _finely_tuned(self, method: str, job: Job, trial: Callable[[Job], Row]) -> Job:
+        """Search the rate in factors of two. If the two best are tied, also try their geometric mean."""
+        name = f"{method}, {job.optimizer}, {job.steps} steps"
+        job = self._tuned(name, job, trial)
+        if not (losses := self.searches.get(name + BY_RATE)):
+            return job
+        best, second, *_ = sorted(losses, key=losses.__getitem__)
+        if losses[second] < TIE_RATIO * losses[best]:
+            between = float(f"{math.sqrt(best * second):.2g}")
+            losses[between] = trial(replace(job, rate=between)).loss
+        return replace(job, rate=best_of(losses))
+
     def _tuned(self, name: str, job: Job, trial: Callable[[Job], Row]) -> Job:
         ladder = [factor * self.base.rate for factor in RATE_FACTORS]
-        rate = self._search(
-            f"{name}: loss by inner rate", ladder, job.rate, lambda rate: trial(replace(job, rate=rate)).loss
-        )
+        rate = self._search(name + BY_RATE, ladder, job.rate, lambda rate: trial(replace(job, rate=rate)).loss)
         if rate in (ladder[0], ladder[-1]):
             raise RunError(f"{name} has no best inner rate between {ladder[0]:g} and {ladder[-1]:g}")
         return replace(job, rate=rate)
@@ -183,10 +196,6 @@ class Study:
         job = _with(job, "interval_steps", job.layers * turn_steps)
         # The loss of torchft does not depend on time.
         return self.runs.row(replace(job, pace_seconds=0.0, megabits=0.0, milliseconds=0.0))
-
-
-def _name_of(method: str, job: Job) -> str:
-    return f"{method}, {job.optimizer}, {job.steps} steps"
 
 
 def _with(job: Job, key: str, value: Any) -> Job:

@@ -92,6 +92,14 @@ def test_the_searches_find_each_methods_best_settings_and_speed_ups_come_from_wh
     assert "- isles, Muon: a speed-up of 3.00 over the best single machine" in lines
 
 
+@pytest.mark.parametrize("name", ["alone", "data-parallel", "isles"])
+def test_a_best_rate_between_two_tied_ones_is_found(name):
+    from benchmarks.wan.loss_study import ROWS
+
+    study = make_study(train=lambda job: {"curve": [(1, 1 + 0.1 * math.log(job.rate / 0.0007) ** 2)]})
+    assert ROWS[name].measure(study).job.rate == 0.00071
+
+
 def test_a_slowdown_keeps_the_steps_that_a_transfer_takes():
     from benchmarks.wan.loss_job import Job
 
