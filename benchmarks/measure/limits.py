@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from typing import Final, NamedTuple
-
-SPEED_UP_SHARE: Final = 0.85
-"""The part of a published speed-up that a repeat must reach. Rounding alone moves one by about 6 %."""
+from typing import NamedTuple
 
 
 class Limit(NamedTuple):

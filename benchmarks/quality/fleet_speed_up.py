@@ -30,7 +30,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is 
 from benchmarks.convergence.measurement import configure_process
 from benchmarks.convergence.results import Results, Run
 from benchmarks.convergence.simulator import Machine, Simulator
-from benchmarks.measure.limits import SPEED_UP_SHARE, Limit, exit_code
+from benchmarks.measure.limits import Limit, exit_code
 from benchmarks.quality import fleets
 from benchmarks.quality.adapters import FineTuningTask
 from benchmarks.quality.cases import ISLES
@@ -52,6 +52,8 @@ MODEL_SEED: Final = 4
 FLEETS: Final = range(2000, 2024)
 SPEED_UPS: Final = {"gpt": (1.81, 0.82), "mlp": (1.08, 0.44)}
 """Workload -> the published median and worst speed-up of `FLEETS`."""
+SPEED_UP_SHARE: Final = 0.85
+"""The part of a published speed-up that a repeat must reach. Rounding alone moves one by about 6 %."""
 
 
 class Figures(NamedTuple):

@@ -5,7 +5,7 @@
 The method is that of `speed_up.py`, and data parallel also gets the best of three rates. The two models are tiny. They
 stand in for larger ones, so they have enough layers for 16 fragments.
 
-Exits with 1 if eight workers lose over 15 % of their speed-up on the GPT, at the default length and seed.
+Exits with 1 if eight workers miss their speed-up in `SPEED_UPS_MIN`, at the default length and seed.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is 
 from benchmarks.convergence.measurement import configure_process
 from benchmarks.convergence.results import Results
 from benchmarks.convergence.simulator import RoundTime
-from benchmarks.measure.limits import SPEED_UP_SHARE, Limit, exit_code
+from benchmarks.measure.limits import Limit, exit_code
 from benchmarks.quality.speed_up import DEEP_RATES, IMAGES, LENGTHS, Cell, Study
 
 FAST: Final = RoundTime(step_seconds=0.1, model_steps=1, overhead_steps=2)
@@ -31,8 +31,8 @@ LINKS: Final = {"fast": FAST, "slow": replace(FAST, model_steps=48, overhead_ste
 """The slow link is like 40 Mbit/s for 135 M parameters. On the fast one, the overhead sets H."""
 STEPS: Final = 3200
 SEEDS: Final = [4]
-SPEED_UPS: Final = {("deep-gpt", 8, "fast"): 6.2, ("deep-gpt", 8, "slow"): 4.0}
-"""Workload, workers and link -> the speed-up from which the limit is derived."""
+SPEED_UPS_MIN: Final = {("deep-gpt", 8, "fast"): 5.27, ("deep-gpt", 8, "slow"): 3.4}
+"""Workload, workers and link -> the speed-up to exceed."""
 
 
 def table(study: Study, workloads: Sequence[str], workers: Sequence[int], num_steps: int) -> Iterator[str]:
@@ -46,11 +46,11 @@ def table(study: Study, workloads: Sequence[str], workers: Sequence[int], num_st
 
 
 def limits(study: Study, workloads: Sequence[str], workers: Sequence[int]) -> Iterator[Limit]:
-    for (workload, count, link), expected in SPEED_UPS.items():
+    for (workload, count, link), lowest in SPEED_UPS_MIN.items():
         if workload in workloads and count in workers:
             found = study.measure(Cell(workload, count, STEPS, LINKS[link])).speed_up
             name = f"{workload}, {count} workers, {link} link: the speed-up"
-            yield Limit(name, found, above=SPEED_UP_SHARE * expected)
+            yield Limit(name, found, above=lowest)
 
 
 def main() -> int:

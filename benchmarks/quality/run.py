@@ -43,6 +43,7 @@ from benchmarks.measure.limits import exit_code
 from benchmarks.quality.cases import (
     ALONE,
     DATA_PARALLEL,
+    ISLES,
     WORKLOADS,
     Sources,
     Trial,
@@ -180,7 +181,11 @@ def main() -> int:
         print(*rows(workload, results), sep="\n")
     print("", *worths(workloads, results), sep="\n")
     print(f"\n{len(results.runs)} runs took {sum(run.cpu_seconds for run in results.runs) / 60:.0f} CPU minutes")
-    return exit_code(limit for one in workloads if has_ceiling(one, sources) for limit in compare(one, results))
+    limits = {one: list(compare(one, results)) for one in workloads if has_ceiling(one, sources)}
+    unchecked = [one.name for one in WORKLOADS if ISLES in one.methods and not limits.get(one)]
+    if limits and unchecked:
+        print(f"Ceilings not checked: {', '.join(unchecked)}")
+    return exit_code(limit for each in limits.values() for limit in each)
 
 
 if __name__ == "__main__":

@@ -105,7 +105,7 @@ def _print_table(header: str, rows: Sequence[Sequence[object]]) -> None:
 def limits(results: Sequence[dict[str, Any]]) -> Iterator[Limit]:
     runs = {(one["settings"]["system"], one["settings"]["kill_seconds"]): one for one in results}
     for (system, seconds), ours in runs.items():
-        if system == "isles" and seconds and (theirs := runs.get(("torchrun", seconds))):
+        if system == "isles" and (theirs := runs.get(("torchrun", seconds))) and theirs["account"]["num_kills"]:
             name = f"isles with a kill every {seconds:g} s"
             yield Limit(f"{name}: the goodput", ours["account"]["goodput"], above=theirs["account"]["goodput"])
             yield Limit(f"{name}: the loss", ours["curve"][-1][1], below=LOSS_RATIO_MAX * theirs["curve"][-1][1])

@@ -17,7 +17,7 @@ These use AdamW. Add `-muon` to `alone`, `data-parallel` or `isles` for Muon, or
 These three search their inner rate at the row's length, and torchft and the preset in shorter runs. A speed-up is the
 time that one machine with the same optimizer needs for the row's final loss, over the row's time.
 
-It takes about ten hours on two idle cores. Each run is saved as it ends, and the same command resumes. Exits with 1 if
+Allow about ten hours on two idle cores. Each run is saved as it ends, and the same command resumes. Exits with 1 if
 a run failed, or if the full size misses a limit of `loss_report.py`. Training requires Linux and root, and for torchft
 the environment of `benchmarks/peers/README.md`. `--json benchmarks/wan/wan.json --minutes 0` shows the published runs.
 """
@@ -129,7 +129,7 @@ def show(study: Study, plot: Path | None) -> int:
     print("", *report(study, rows), sep="\n")
     if plot:
         draw(rows, plot)
-    return exit_code(limits(study, rows) if study.base == Job() else ())
+    return exit_code(limits(study, rows) if study.base == Job() and study.search_steps else ())
 
 
 def main() -> int:
@@ -144,7 +144,10 @@ def main() -> int:
     if arguments.plot:
         check_plot(arguments.plot)
     if not arguments.minutes and not arguments.forget_isles:
-        return show(make_study(Runs.read(arguments.json), arguments.search_steps), arguments.plot)
+        study = make_study(Runs.read(arguments.json), arguments.search_steps)
+        if study.base != arguments.base or not saved_rows(study):
+            raise SystemExit(f"{arguments.json} has no complete row for these settings: pass the flags that made it")
+        return show(study, arguments.plot)
     announce()
     if not Path(isles.__file__).resolve().is_relative_to(FOLDER):
         raise SystemExit(f"this Python would measure {isles.__file__}: run `pip install --no-deps -e .` in {FOLDER}")

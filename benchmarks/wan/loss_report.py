@@ -21,7 +21,8 @@ EXCESS_MAX: Final = 0.03
 TRAFFIC_SAVING_MIN: Final = 100
 LINES: Final = {
     "isles": ("isles", COLOURS[0], "-"),
-    "torchft": ("torchft's Streaming DiLoCo", COLOURS[1], "-"),
+    "torchft": ("torchft", COLOURS[1], "-"),
+    "torchft-fast": ("torchft on a link four times as fast", COLOURS[3], "-"),
     "data-parallel": ("data parallel on a free network", COLOURS[2], "--"),
     "alone": ("one machine", GREY, "-"),
 }
@@ -50,7 +51,7 @@ def report(study: Study, rows: dict[str, Row]) -> Iterator[str]:
     with suppress(PendingError, RunError):
         yield from _plan_table(study.plan(), rows["isles"])
     if missing := [name for name in ROWS if name not in rows]:
-        yield f"\nNot measured yet: {', '.join(missing)}"
+        yield f"\nNot measured, so not checked: {', '.join(missing)}"
 
 
 def _rounds_text(result: Result) -> str:
@@ -145,17 +146,21 @@ def _plan_table(plan: Result, row: Row) -> Iterator[str]:
         yield f"| {name} | {planned:.0f} | {measured:.0f} | {measured / planned:.2f} |"
 
 
+def legend_of(name: str, row: Row) -> str:
+    return f"{LINES[name][0]}: {row.loss:.2f} after {row.seconds / 60:.1f} min"
+
+
 def draw(rows: dict[str, Row], path: Path) -> None:
     shown = {name: rows[name] for name in LINES if name in rows}
     if not shown:
         return
     figure, [axes] = new_figure(1, width=8.4, height=3.8)
     for name, row in shown.items():
-        label, colour, style = LINES[name]
+        _, colour, style = LINES[name]
         minutes, losses = zip(*((seconds / 60, loss) for seconds, loss in row.curve), strict=True)
-        text = f"{label}: {row.loss:.2f} after {minutes[-1]:.1f} min"
+        text, style = legend_of(name, row), style if len(losses) > 1 else " "
         width = 2.6 if name == "isles" else 1.5
-        axes.plot(minutes, losses, style, color=colour, linewidth=width, label=text, marker="o", markevery=[-1])
+        axes.plot(minutes, losses, ls=style, color=colour, linewidth=width, label=text, marker="o", markevery=[-1])
     job, result = next(iter(shown.values()))
     finals = [row.loss for row in shown.values()]
     axes.set_title(f"A GPT of {result['parameters'] / 1e6:.2g} M parameters on {job.learners} machines at {job.shape}")

@@ -399,6 +399,7 @@ def test_a_short_sweep_prints_its_table_and_saved_runs_are_skipped(tmp_path):
     ("flags", "ratio", "code", "text"),
     [
         (["--only=gpt-muon"], 1.06, 0, "Limits met: 1 of 1"),
+        (["--only=gpt-muon"], 1.06, 0, "Ceilings not checked: gpt-adamw"),
         (["--only=gpt-muon"], 1.08, 1, "gpt-muon-4, isles: the loss over data parallel's is 1.08, and must be below"),
         (["--only=sine"], 1, 1, "sine-adamw-4: the loss is 1, and must be below 0.0135"),
         (["--only=lora", f"--fine-tuning-text={find_spec('pydoc_data.topics').origin}"], 1.04, 1, "lora-adamw-4"),

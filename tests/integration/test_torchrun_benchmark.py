@@ -159,14 +159,14 @@ def test_a_short_run_learns_through_a_kill(tmp_path, system):
 
 
 @pytest.mark.parametrize(
-    ("kill_seconds", "goodput", "loss", "code"),
+    ("kills", "goodput", "loss", "code"),
     [(20, 0.8, 2.09, 0), (20, 0.7, 2, 1), (20, 0.8, 2.11, 1), (20, 0.8, math.nan, 1), (0, 0.6, 2, 0)],
 )
-def test_with_kills_isles_must_have_more_goodput_and_a_similar_loss(kill_seconds, goodput, loss, code):
+def test_with_kills_isles_must_have_more_goodput_and_a_similar_loss(kills, goodput, loss, code):
     from benchmarks.torchrun.run import exit_code, limits
 
     def result(system, goodput, loss):
-        settings = {"system": system, "kill_seconds": kill_seconds}
-        return {"settings": settings, "account": {"goodput": goodput}, "curve": [(60, loss)]}
+        settings = {"system": system, "kill_seconds": 20}
+        return {"settings": settings, "account": {"goodput": goodput, "num_kills": kills}, "curve": [(60, loss)]}
 
     assert exit_code(limits([result("isles", goodput, loss), result("torchrun", 0.7, 2)])) == code

@@ -132,6 +132,17 @@ def test_the_command_judges_a_file_of_any_python_without_changing_it(tmp_path, m
     assert path.read_bytes() == saved
 
 
+@pytest.mark.parametrize("flag", ["--seed=5", "--search-steps=0"])
+def test_a_report_for_other_flags_than_the_files_is_refused(tmp_path, monkeypatch, flag):
+    from benchmarks.wan import loss
+
+    make_study(tmp_path / "runs.json").isles()
+    monkeypatch.setattr("signal.signal", lambda *_: None)
+    monkeypatch.setattr(sys, "argv", ["loss.py", f"--json={tmp_path}/runs.json", "--minutes=0", flag])
+    with pytest.raises(SystemExit, match="pass the flags that made it"):
+        loss.main()
+
+
 def test_a_loss_that_one_machine_does_not_reach_gives_a_bound():
     assert make_study().steps_alone(0.1) == (12_800, "over ")
 
