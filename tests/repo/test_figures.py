@@ -1,0 +1,129 @@
+"""Check the figures in the README and the manual against the committed results."""
+
+import json
+import re
+from pathlib import Path
+from statistics import fmean, median_low
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+README, MANUAL = "README.md", "docs/benchmarks.md"
+METHOD, QUALITY = "benchmarks/wan/README.md", "benchmarks/quality/README.md"
+
+
+def plain(text):
+    """Drop emphasis, line breaks and the targets of links."""
+    return " ".join(re.sub(r"\[([^]]*)]\([^)]*\)", r"\1", text).replace("**", "").split())
+
+
+def read(page):
+    return (ROOT / page).read_text(encoding="utf-8")
+
+
+def absent(page, *phrases):
+    return [phrase for phrase in phrases if phrase not in plain(read(page))]
+
+
+def percent(fraction):
+    return f"{100 * fraction:.0f} %"
+
+
+@pytest.fixture
+def study(monkeypatch):
+    monkeypatch.syspath_prepend(str(ROOT))
+    from benchmarks.wan.loss import Runs, make_study
+
+    return make_study(Runs.read(ROOT / "benchmarks/wan/wan.json"))
+
+
+@pytest.fixture
+def rows(study):
+    from benchmarks.wan.loss_report import saved_rows
+
+    return saved_rows(study)
+
+
+def test_the_tables_of_the_slow_link_are_the_commands_output(study, rows):
+    from benchmarks.wan.loss_report import search_table, table
+
+    for page, lines in ((MANUAL, table(study, rows)), (METHOD, search_table(study))):
+        assert "\n".join(lines) + "\n\n" in read(page)
+
+
+def test_the_published_runs_have_the_full_size_and_meet_their_limits(study, rows):
+    from benchmarks.wan.loss_job import Job
+    from benchmarks.wan.loss_report import limits
+
+    assert study.base == Job()
+    assert [one.holds for one in limits(study, rows)] == 5 * [True]
+
+
+def test_the_pages_state_how_far_the_cores_were_a_limit(rows):
+    late = {name: row.result.get("late_fraction", 0) for name, row in rows.items()}
+    for page, fraction in ((MANUAL, late["isles"]), (METHOD, max(late.values()))):
+        assert not absent(page, f"{percent(fraction)} of a worker's steps outlasted their padding")
+
+
+def test_the_claims_about_the_slow_link_follow_from_its_runs(study, rows):
+    gain = {name: f"{study.speed_up(row, row.job.optimizer)[0]:.1f}" for name, row in rows.items()}
+    ours, plan = rows["isles"], study.plan()
+
+    def gap(baseline, variant=""):
+        return percent(rows[f"isles{variant}"].loss / rows[baseline + variant].loss - 1)
+
+    for page in (README, MANUAL):
+        assert not absent(
+            page,
+            f"{gain['isles']} times sooner than one machine",
+            f"{gap('data-parallel')} above data parallel's, with 1/{ours.traffic_saving:.0f} of its traffic",
+        )
+    assert not absent(
+        README,
+        f"the speed-up was {gain['rough']}",
+        f"a quarter as long, it was {gain['isles-shorter']}",
+        f"the paper's method had a speed-up of {gain['preset']}",
+        f"torchft {gain['torchft-fast']} on a faster link",
+        f"{gap('alone')} more loss than one machine; {gap('alone', '-shorter')} at a quarter",
+    )
+    assert not absent(
+        MANUAL,
+        f"{gap('data-parallel', '-shorter')} above data parallel and {gap('alone', '-shorter')} above one machine",
+        f"a median of {median_low(steps for steps, _ in ours.result['intervals'])} steps",
+        f"predicted {plan['interval_steps']} steps, {plan['rounds']:.0f} rounds and {plan['seconds']:.0f} s",
+    )
+
+
+def test_the_plot_shows_the_published_runs(rows):
+    from benchmarks.wan.loss_report import LINES, legend_of
+
+    assert not absent("docs/loss-against-time.svg", *(legend_of(name, rows[name]) for name in LINES))
+
+
+def test_the_claims_about_the_scorecard_follow_from_its_record():
+    runs = json.loads(read("benchmarks/quality/scorecard.json"))["runs"]
+    loss = {run["key"]: fmean(one["loss"] for one in runs if one["key"] == run["key"]) for run in runs}
+    assert not absent(
+        QUALITY,
+        f"on {len(loss)} workloads",
+        f"{loss['slow-link-small-batch']:.2g} with small batches and {loss['slow-link-regression']:.2g} with large",
+        f"`added-workers` ends {percent(loss['added-workers'] / loss['replaced-workers'] - 1)} above",
+        f"| {loss['quick-regression']:.3g} |",
+    )
+    baseline = float(re.search(r"where data parallel has ([\d.]+\d)", read(QUALITY))[1])
+    for page in (README, MANUAL):
+        stated = int(re.search(r"(\d+) times (?:data parallel's|that) error", plain(read(page)))[1])
+        assert stated == pytest.approx(loss["slow-link-regression"] / baseline, rel=0.05)  # both have two digits
+
+
+def test_each_linked_cost_in_the_readme_stands_in_the_section_that_it_links():
+    links = re.findall(r"\[([\d.]+(?: %| times)?)]\(([^#)]+)#([^)]+)\)", read(README))
+    assert len(links) >= 5
+    for figure, page, anchor in links:
+        sections = re.split(r"^#+ ", read(page), flags=re.MULTILINE)
+        [section] = (one for one in sections if one.lower().replace(" ", "-").startswith(f"{anchor}\n"))
+        assert re.search(rf"(?<![\d.]){re.escape(figure)}(?!\d)", plain(section)), (figure, anchor)
+
+
+def test_the_readme_has_under_800_words():
+    assert len(read(README).split()) < 800
