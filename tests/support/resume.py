@@ -17,27 +17,30 @@ def pytest_addoption(parser):
 
 def pytest_configure(config):
     if path := config.getoption("resume"):
-        config.pluginmanager.register(Record(path.resolve()))
+        config.pluginmanager.register(Record(path.resolve(), is_writer=not hasattr(config, "workerinput")))
 
 
 class Record:
-    def __init__(self, path):
+    def __init__(self, path, is_writer):
         path.parent.mkdir(parents=True, exist_ok=True)
         path.touch()
         lines = (line.split(" ", 2) for line in path.read_text(encoding="utf-8").splitlines())
         self.path, self.outcomes = path, {words[-1]: words[0] for words in lines}
-        self.reports, self.passed = {}, []
+        self.reports = {}
+        self.is_writer = is_writer  # with `-n`, the main process gets every report too
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)
     def pytest_collection_modifyitems(self, config, items):
         declared = {item: timeout_seconds(item) for item in items if item.get_closest_marker("timeout")}
         yield
-        self.passed = [item for item in items if self.outcomes.get(item.nodeid) == "passed"]
-        config.hook.pytest_deselected(items=self.passed)
+        passed = [item for item in items if self.outcomes.get(item.nodeid) == "passed"]
+        config.hook.pytest_deselected(items=passed)
         rest = (item for item in items if self.outcomes.get(item.nodeid) != "passed")
         items[:] = sorted(rest, key=lambda item: (item.nodeid in self.outcomes, declared.get(item, 0), item.path))
 
     def pytest_runtest_logreport(self, report):
+        if not self.is_writer:
+            return
         self.reports.setdefault(report.nodeid, []).append(report)
         if report.when == "teardown":
             reports = self.reports.pop(report.nodeid)
@@ -46,5 +49,5 @@ class Record:
                 file.write(f"{outcome} {sum(one.duration for one in reports):.0f} {report.nodeid}\n")
 
     def pytest_sessionfinish(self, session):
-        if self.passed and session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
+        if "passed" in self.outcomes.values() and session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
             session.exitstatus = pytest.ExitCode.OK
