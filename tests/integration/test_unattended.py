@@ -36,6 +36,7 @@ pytestmark = [needs_linux, pytest.mark.long, pytest.mark.timeout(1800)]
 ISLES = Path(sys.executable).with_name("isles")
 MANIFEST = make_manifest(1024, 4)
 STALL_SECONDS = 12 * TIME_SCALE
+FULL_SIZE = pytest.param(20_000, 500, marks=[pytest.mark.soak, pytest.mark.timeout(5400)])
 MEASURED = """
 import sys
 from isles.ops.cli.main import run
@@ -125,7 +126,7 @@ def detached(tmp_path):
 
 
 @pytest.mark.cold_start
-@pytest.mark.parametrize(("num_rounds", "num_learners"), [(48, 6), pytest.param(20_000, 500, marks=pytest.mark.soak)])
+@pytest.mark.parametrize(("num_rounds", "num_learners"), [(48, 6), FULL_SIZE])
 def test_a_detached_run_outlasts_its_learners_in_flat_memory(detached, tmp_path, num_rounds, num_learners):
     folder, pid = detached
     assert os.getsid(pid) == pid
