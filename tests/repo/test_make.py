@@ -216,7 +216,7 @@ def test_an_old_driver_stops_make_before_the_download_and_its_advice_works(insta
     nvidia_smi("550.54.15", "8.0")
     calls, errors = install()
     assert calls == ["--python .venv/bin/python install pip"]
-    calls, errors = install(re.search(r"export (.*)", errors)[1])
+    calls, errors = install(re.search(r"export (TORCH_SOURCE=.*)", errors)[1])  # 3.15 also gets `export PYTHON`
     assert not errors
     assert "/cu126 --no-compile -e " in calls[-1]
 
