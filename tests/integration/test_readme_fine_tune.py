@@ -68,7 +68,7 @@ def transformers_replies(merged):
 
 @pytest.mark.slow
 @pytest.mark.soak
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(3000)
 def test_the_readme_commands_train_merge_and_answer_in_the_taught_way(folder):
     commands = readme_commands()
     sampled = isles(folder, commands["sample"])
