@@ -11,6 +11,8 @@ Result = dict[str, Any]
 
 ADAMW: Final = "adamw"
 MUON: Final = "muon"
+MUON_SLOWDOWN: Final = 3
+"""A step with Muon takes about this many times the CPU time of one with AdamW."""
 TORCHFT: Final = "torchft:"
 ROUGH_SPEEDS: Final = (1.0, 1.0, 0.5, 0.25)
 MARKS: Final = (1 / 3, 1 / 2, 2 / 3)
@@ -91,7 +93,8 @@ class Job:
     @property
     def timeout_seconds(self) -> float:
         """The time of all learners' steps in sequence, at no less than the full size's pace, and ten minutes."""
-        return self.slowdown * self.learners * self.steps * max(self.pace_seconds, Job.pace_seconds) + 600
+        slowdown = max(self.slowdown, MUON_SLOWDOWN if self.optimizer == MUON else 1)
+        return slowdown * self.learners * self.steps * max(self.pace_seconds, Job.pace_seconds) + 600
 
     def pace_at(self, site: int) -> float:
         speed = ROUGH_SPEEDS[site % len(ROUGH_SPEEDS)] if self.is_rough else 1

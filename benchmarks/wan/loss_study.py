@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from benchmarks.quality.cases import steps_to_reach
-from benchmarks.wan.loss_job import ADAMW, MUON, Job, Result, RunError, Streaming
+from benchmarks.wan.loss_job import ADAMW, MUON, MUON_SLOWDOWN, Job, Result, RunError, Streaming
 from benchmarks.wan.loss_runs import Row, Runs
 from benchmarks.wan.loss_sites import ask_plan
 from isles.proto.run_record import SyncSettings
@@ -25,8 +25,6 @@ SHORTER: Final = 0.25
 """The shorter rows have this fraction of the steps, with the same pace and link."""
 MUON_RATE_FACTOR: Final = 2
 """Muon's searches start at this multiple of AdamW's first rate."""
-MUON_SLOWDOWN: Final = 2
-"""A step with Muon takes about 0.3 CPU seconds, so two cores cannot keep the usual pace."""
 RATE_FACTORS: Final = tuple(2.0**power for power in range(-10, 11))
 TIE_RATIO: Final = 1.01
 """If the two best rates have losses this close, a better one probably lies between them."""
@@ -107,7 +105,8 @@ class Study:
 
     def speed_up(self, row: Row, optimizer: str) -> tuple[float, str]:
         """Return the time of one machine with `optimizer` for the row's loss, over the row's. See `steps_alone`."""
-        steps, bound = self.steps_alone(row.loss, optimizer)
+        fraction = 1.0 if optimizer == row.job.optimizer else SHORTER  # a better optimizer may need no full run
+        steps, bound = self.steps_alone(row.loss, optimizer, fraction)
         return steps * self.base.pace_seconds / row.seconds, bound
 
     def steps_alone(self, loss: float, optimizer: str = ADAMW, fraction: float = 1.0) -> tuple[float, str]:

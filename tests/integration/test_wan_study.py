@@ -143,6 +143,13 @@ def test_a_report_for_other_flags_than_the_files_is_refused(tmp_path, monkeypatc
         loss.main()
 
 
+def test_a_comparison_with_a_better_optimizer_trains_only_the_two_lengths_around_its_loss():
+    jobs = []
+    study = make_study(train=lambda job: jobs.append(job) or modelled(job))
+    assert study.speed_up(study.torchft(), "muon")[0] == pytest.approx(2 / 1.5, rel=0.01)
+    assert {job.steps for job in jobs if job.optimizer == "muon"} == {1600, 3200}
+
+
 def test_a_loss_that_one_machine_does_not_reach_gives_a_bound():
     assert make_study().steps_alone(0.1) == (12_800, "over ")
 
