@@ -30,6 +30,11 @@ UPDATE_RMS: Final = 0.2
 """Typical root mean square of an AdamW update at a learning rate of 1."""
 NORM_MIN: Final = 1e-7
 """Smallest divisor in normalisation, so that a vanishing momentum gives a vanishing update."""
+VALUE_MIN: Final = 1e-15
+"""On a CPU, smaller values of a normalised matrix become zero.
+
+The momentum of a dead unit decays into subnormal numbers, which slow matrix products severalfold on Intel CPUs.
+"""
 ADAMW_EPSILON: Final = 1e-8
 GRAM_ASPECT_MIN: Final = 1.5
 """For n x m, the direct iteration takes 10 n^2 m + 5 n^3 multiplications, and the Gram form 2 n^2 m + 17 n^3."""
@@ -158,6 +163,8 @@ def orthogonalise(matrices: Tensor) -> Tensor:
     """Return a batch of matrices with their singular values moved towards 1. May overwrite `matrices`."""
     x = matrices.float()
     x.div_(torch.linalg.vector_norm(x, dim=(1, 2), keepdim=True).clamp_min_(NORM_MIN))
+    if x.is_cpu:
+        torch.hardshrink(x, VALUE_MIN, out=x)
     if x.is_cuda and torch.cuda.is_bf16_supported(including_emulation=False):
         x = x.bfloat16()
     short, long = sorted(x.shape[1:])

@@ -214,3 +214,15 @@ def test_the_hidden_matrices_of_transformers_models_are_found(tiny_model, kind, 
     rules = hidden(task.build_model(1))
     assert {name.removesuffix(".default").rpartition(".")[2] for name in rules} == expected
     assert all((rule == "stack") == ("experts" in name) for name, rule in rules.items())
+
+
+@pytest.mark.parametrize("shape", [(8, 8), (8, 32), (32, 8)])
+@pytest.mark.parametrize("decayed", [1e-20, 1e-39])
+def test_the_momentum_of_a_dead_unit_brings_no_subnormal_number_into_a_product(monkeypatch, shape, decayed):
+    matrices, operands, bmm = torch.randn(2, *shape), [], torch.bmm
+    matrices[0, 1] *= decayed
+    matrices[1, :, 1] *= decayed
+    monkeypatch.setattr(torch, "bmm", lambda *pair: operands.extend(pair) or bmm(*pair))
+    torch.testing.assert_close(orthogonalise(matrices.clone()), by_svd(matrices), atol=1e-4, rtol=0)
+    smallest = min(one[one != 0].abs().min().item() for one in operands)
+    assert smallest**2 > torch.finfo(torch.float32).smallest_normal
