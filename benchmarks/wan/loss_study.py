@@ -105,7 +105,8 @@ class Study:
 
     def speed_up(self, row: Row, optimizer: str) -> tuple[float, str]:
         """Return the time of one machine with `optimizer` for the row's loss, over the row's. See `steps_alone`."""
-        fraction = 1.0 if optimizer == row.job.optimizer else SHORTER  # a better optimizer may need no full run
+        # A better optimizer may need no run of the full length.
+        fraction = 1.0 if optimizer == row.job.optimizer else SHORTER * row.job.steps / self.base.steps
         steps, bound = self.steps_alone(row.loss, optimizer, fraction)
         return steps * self.base.pace_seconds / row.seconds, bound
 
@@ -234,5 +235,5 @@ ROWS: Final = {
     **_methods("-muon", ", Muon", optimizer=MUON),
     **_methods("-shorter", ", shorter run", fraction=SHORTER),
 }
-FLEETS: Final = {"isles": ADAMW, "isles-muon": MUON}
+FLEETS: Final = {"isles": ADAMW, "rough": ADAMW, "isles-shorter": ADAMW, "isles-muon": MUON}
 """The rows that are also compared with the best single machine, and their optimizers."""

@@ -89,6 +89,7 @@ def test_the_searches_find_each_methods_best_settings_and_speed_ups_come_from_wh
     assert "| isles, Muon | 0.008 | 1.693 | +5.9 % | 800 | 3.00 | 1 | 1 |" in lines
     assert "| isles, shorter run | 0.008 | 2.422 | +5.9 % | 200 | 3.00 | 1 | 1 |" in lines
     assert "- isles: a speed-up of 2.00 over the best single machine" in lines
+    assert "- isles, shorter run: a speed-up of 2.00 over the best single machine" in lines
     assert "- isles, Muon: a speed-up of 3.00 over the best single machine" in lines
 
 
