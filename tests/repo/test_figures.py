@@ -45,8 +45,9 @@ def rows(study):
 
 
 def test_the_tables_of_the_slow_link_are_the_commands_output(study, rows):
-    from benchmarks.wan.loss_report import search_table, table
+    from benchmarks.wan.loss_report import report, search_table, table
 
+    list(report(study, rows))  # its comparisons add searches
     for page, lines in ((MANUAL, table(study, rows)), (METHOD, search_table(study))):
         assert "\n".join(lines) + "\n\n" in read(page)
 
@@ -92,6 +93,21 @@ def test_the_claims_about_the_slow_link_follow_from_its_runs(study, rows):
         f"a median of {median_low(steps for steps, _ in ours.result['intervals'])} steps",
         f"predicted {plan['interval_steps']} steps, {plan['rounds']:.0f} rounds and {plan['seconds']:.0f} s",
     )
+
+
+def test_the_claims_about_muon_follow_from_its_runs(study, rows):
+    from benchmarks.wan.loss_study import BY_RATE
+
+    gains = [study.speed_up(rows[name], "muon") for name in ("isles", "rough", "isles-shorter")]
+    equal, rough, shorter = (f"{bound}{ratio:.1f}" for ratio, bound in gains)
+    for page in (README, MANUAL):
+        assert not absent(page, f"with Muon, the speed-up is {equal}")
+    assert not absent(README, f"or {rough} against Muon", f"or {shorter} against Muon")
+    assert not absent(MANUAL, f"rough fleet has a speed-up of {rough}, and the shorter run {shorter}")
+    muon, adamw = (min(study.searches[f"isles, {one}, 1600 steps{BY_RATE}"].values()) for one in ("muon", "adamw"))
+    assert not absent(MANUAL, f"ends at {muon:.3f}, which is {percent(1 - muon / adamw)} below")
+    alone = study.alone("muon", 0.5)
+    assert not absent(MANUAL, f"has {alone.loss:.3f} after {alone.seconds:,.0f} s")
 
 
 def test_the_plot_shows_the_published_runs(rows):
