@@ -130,6 +130,11 @@ def test_variables_that_no_import_needs_may_differ(python):
     assert subprocess.check_output(python(""), env=bare, text=True) == f"{IS_AVAILABLE}\n"
 
 
+def test_the_makefiles_choice_of_python_is_no_setting_of_the_interpreter(python):
+    environment = os.environ | {"PYTHON": "another"}  # CI exports it, and the tests of deployments drop it
+    assert subprocess.check_output(python(""), env=environment, text=True) == f"{IS_AVAILABLE}\n"
+
+
 def test_a_check_on_imports_gets_a_cold_start():
     assert subprocess.check_output([sys.executable, "-c", IS_FORKED]) == b"False\n"
 

@@ -2,6 +2,7 @@
 
 With `TEST_CPU_REPORT=FILE`, each test appends a line with three numbers and its ID: the CPU seconds in all, the part
 of the children that have ended, and the wall seconds. A shared fixture or an import counts for its first user.
+Lines that begin with `#` say why the fork server refused a process.
 """
 
 import os
@@ -10,6 +11,8 @@ from pathlib import Path
 import pytest
 
 REPORT = os.environ.get("TEST_CPU_REPORT") and Path(os.environ["TEST_CPU_REPORT"]).resolve()
+if REPORT:
+    os.environ["TEST_CPU_REPORT"] = str(REPORT)  # the fork server may start in another folder
 
 
 @pytest.hookimpl(wrapper=True)

@@ -37,7 +37,9 @@ def serve(link, libraries):
         if not message:
             os._exit(0)
         request = json.loads(message)
-        if not libraries.conflicts(request["environment"], import_folders(request)):
+        if conflicts := libraries.conflicts(request["environment"], import_folders(request)):
+            report_cold_start(request, conflicts)
+        else:
             if not (parent := os.fork()):
                 if os.fork():
                     os._exit(0)  # the client adopts the orphan
@@ -45,6 +47,13 @@ def serve(link, libraries):
                 return request, descriptors
             os.waitpid(parent, 0)
         close_all(descriptors)
+
+
+def report_cold_start(request, conflicts):
+    """Add the reason to the report of `support.cpu_time`. Otherwise, a needless cold start only shows as lost time."""
+    if path := os.environ.get("TEST_CPU_REPORT"):
+        with open(path, "a", encoding="utf-8") as file:
+            file.write(f"# cold start because of {', '.join(sorted(conflicts))}: {request['program'][:2]}\n")
 
 
 def close_all(descriptors):
