@@ -35,8 +35,6 @@ OUTER_LADDERS: Final = {
 }
 FIRST_OUTER: Final = {"rate": 1.0, "momentum": 0.7, "alpha": 0.5}
 INTERVAL_FACTORS: Final = (0.125, 0.25, 0.5, 1.0, 2.0, 4.0)
-LONGEST_FACTOR: Final = 2
-"""One machine trains on at most this many times the tokens of the fleet."""
 
 
 def descend(ladder: Sequence[float], start: float, cost: Callable[[float], float]) -> dict[float, float]:
@@ -78,6 +76,8 @@ class Study:
 
     def data_parallel(self, optimizer: str = ADAMW, fraction: float = 1.0, repeat: int = 0) -> Row:
         job = replace(self._job(optimizer, fraction), method="pooled")
+        if optimizer == MUON:
+            job = replace(job, rate=2 * job.rate)  # the joint batch prefers a higher rate, so this start saves a run
         return self._repeated(self._finely_tuned("data parallel", job, self.runs.row), repeat)
 
     def isles_job(self, optimizer: str = ADAMW, fraction: float = 1.0) -> Job:
@@ -113,11 +113,11 @@ class Study:
     def steps_alone(self, loss: float, optimizer: str = ADAMW, fraction: float = 1.0) -> tuple[float, str]:
         """Return one machine's steps for a loss, between two whole runs. Halve or double from `fraction` to find them.
 
-        The second value is "over " or "under " if the first is only a bound.
+        It trains on at most the fleet's tokens. The second value is "over " or "under " if the first is only a bound.
         """
         row = self.alone(optimizer, fraction)
         factor = 0.5 if row.loss <= loss else 2.0
-        while factor * row.job.steps >= 1 and (fraction := factor * fraction) <= LONGEST_FACTOR:
+        while factor * row.job.steps >= 1 and (fraction := factor * fraction) <= 1:
             before, row = row, self.alone(optimizer, fraction)
             if steps := steps_to_reach(loss, sorted((one.job.steps, one.loss) for one in (before, row))):
                 return steps, ""

@@ -152,7 +152,7 @@ def test_a_comparison_with_a_better_optimizer_trains_only_the_two_lengths_around
 
 
 def test_a_loss_that_one_machine_does_not_reach_gives_a_bound():
-    assert make_study().steps_alone(0.1) == (12_800, "over ")
+    assert make_study().steps_alone(0.1) == (6_400, "over ")
 
 
 def test_a_search_that_starts_in_divergence_goes_down():
