@@ -251,7 +251,7 @@ class Client:
     def forget(self, is_unwanted: Callable[[Message], bool]) -> None:
         """Cancel the pending requests that match `is_unwanted`, and their uploads."""
         self._asked = {number: asked for number, asked in self._asked.items() if not is_unwanted(asked.message)}
-        self._uploads.end_all(but=frozenset(asked.transfer for asked in self._asked.values()))
+        self._end_unused_uploads()
 
     def supersede(self, kind: type[Message]) -> None:
         """Stop retrying the pending requests of this type. Replies that are on their way are still delivered."""
@@ -476,7 +476,12 @@ class Client:
         self._upload_moved_at = self._upload_moved_at if is_again else now
         self._uploads.begin(grant, asked.payload, self.limits.chunk_bytes, is_again=is_again and not is_expected)
         asked.transfer = grant.transfer
+        self._end_unused_uploads()
         return []
+
+    def _end_unused_uploads(self) -> None:
+        """End the uploads of no request. They never time out, so their lost chunks would fill the window."""
+        self._uploads.end_all(but=frozenset(asked.transfer for asked in self._asked.values()))
 
     def _end_upload(self, transfer: int) -> list[Instruction]:
         """Release an upload that the broker has ended, and retry the requests still waiting for it."""

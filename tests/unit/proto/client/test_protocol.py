@@ -298,6 +298,32 @@ def test_an_unknown_upload_is_retried_without_blocking_others() -> None:
     assert client.handle(forgotten, 0.3) == [], "repeated errors for its other chunks are ignored"
 
 
+@pytest.mark.parametrize("num_requests", [1, 2])
+def test_a_grant_for_another_transfer_frees_the_window_once_no_request_needs_the_old_one(num_requests) -> None:
+    client = joined(make_client())
+    data = bytes(CHUNK_BYTES)
+    asks = [sent(client.ask(Upload(blob=blob_of(data)), 0.0, data))[0] for _ in range(num_requests)]
+
+    def grant_all(transfer, now):
+        grants = [Grant(request=ask.request, transfer=transfer, offset=0, credit_chunks=1) for ask in asks]
+        return [[chunk.transfer for chunk in sent(client.handle(grant, now))] for grant in grants]
+
+    others = (num_requests - 1) * [[]]
+    assert grant_all(5, 0.1) == [[5], *others]  # this chunk is lost
+    assert grant_all(6, 0.2) == [*others, [6]]
+
+
+def test_a_late_grant_for_a_dropped_transfer_does_not_stop_the_upload() -> None:
+    client = joined(make_client())
+    data = bytes(2 * CHUNK_BYTES)
+    [ask] = sent(client.ask(Upload(blob=blob_of(data)), 0.0, data))
+    client.handle(Grant(request=ask.request, transfer=6, offset=0, credit_chunks=1), 0.1)
+    client.handle(Grant(request=ask.request, transfer=5, offset=0, credit_chunks=1), 0.2)
+    assert sent(client.handle(Error(request=5, code="unknown-upload", text="there is no open upload 5"), 0.3)) == [ask]
+    resumed = client.handle(Grant(request=ask.request, transfer=6, offset=CHUNK_BYTES, credit_chunks=1), 0.4)
+    assert pieces(resumed) == [(CHUNK_BYTES, data[CHUNK_BYTES:])]
+
+
 def test_a_grant_beyond_the_end_sends_nothing() -> None:
     client = joined(make_client())
     [ask] = sent(client.ask(Upload(blob=blob_of(b"abc")), 0.0, b"abc"))
