@@ -25,6 +25,9 @@ LINES: Final = {
     "torchft-fast": ("torchft on a link four times as fast", COLOURS[3], "-"),
     "data-parallel": ("data parallel on a free network", COLOURS[2], "--"),
     "alone": ("one machine", GREY, "-"),
+    "isles-muon": ("isles with Muon", COLOURS[0], ":"),
+    "data-parallel-muon": ("data parallel with Muon", COLOURS[2], ":"),
+    "alone-muon": ("one machine with Muon", GREY, ":"),
 }
 
 
@@ -94,7 +97,7 @@ def table(study: Study, rows: dict[str, Row]) -> Iterator[str]:
     yield "|---" + "|--:" * 7 + "|"
     for name, row in rows.items():
         job, result = row
-        gap = "" if (found := excess(row, rows)) is None else f"{100 * found:+.1f} %"
+        gap = "" if (found := excess(row, rows)) is None else f"{100 * found:+z.1f} %"
         speed_up = "pending"
         with suppress(PendingError, RunError):
             ratio, bound = study.speed_up(row, job.optimizer)
@@ -159,7 +162,7 @@ def draw(rows: dict[str, Row], path: Path) -> None:
         _, colour, style = LINES[name]
         minutes, losses = zip(*((seconds / 60, loss) for seconds, loss in row.curve), strict=True)
         text, style = legend_of(name, row), style if len(losses) > 1 else " "
-        width = 2.6 if name == "isles" else 1.5
+        width = 2.6 if row.job.method == "isles" else 1.5
         axes.plot(minutes, losses, ls=style, color=colour, linewidth=width, label=text, marker="o", markevery=[-1])
     job, result = next(iter(shown.values()))
     finals = [row.loss for row in shown.values()]

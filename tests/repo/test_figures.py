@@ -57,7 +57,7 @@ def test_the_published_runs_have_the_full_size_and_meet_their_limits(study, rows
     from benchmarks.wan.loss_report import limits
 
     assert study.base == Job()
-    assert [one.holds for one in limits(study, rows)] == 5 * [True]
+    assert [one.holds for one in limits(study, rows)] == 8 * [True]
 
 
 def test_the_pages_state_how_far_the_cores_were_a_limit(rows):
@@ -96,18 +96,25 @@ def test_the_claims_about_the_slow_link_follow_from_its_runs(study, rows):
 
 
 def test_the_claims_about_muon_follow_from_its_runs(study, rows):
-    from benchmarks.wan.loss_study import BY_RATE
-
     gains = [study.speed_up(rows[name], "muon") for name in ("isles", "rough", "isles-shorter")]
     equal, rough, shorter = (f"{bound}{ratio:.1f}" for ratio, bound in gains)
     for page in (README, MANUAL):
         assert not absent(page, f"with Muon, the speed-up is {equal}")
     assert not absent(README, f"or {rough} against Muon", f"or {shorter} against Muon")
     assert not absent(MANUAL, f"rough fleet has a speed-up of {rough}, and the shorter run {shorter}")
-    muon, adamw = (min(study.searches[f"isles, {one}, 1600 steps{BY_RATE}"].values()) for one in ("muon", "adamw"))
-    assert not absent(MANUAL, f"ends at {muon:.3f}, which is {percent(1 - muon / adamw)} below")
-    alone = study.alone("muon", 0.5)
-    assert not absent(MANUAL, f"has {alone.loss:.3f} after {alone.seconds:,.0f} s")
+    assert not absent(MANUAL, f"the fleet's loss by {percent(1 - rows['isles-muon'].loss / rows['isles'].loss)}")
+
+
+def test_the_best_fleet_is_compared_with_the_best_single_machine(study, rows):
+    from benchmarks.wan.loss_study import FLEETS
+
+    ratio, bound = max(min(study.speed_up(rows[name], one) for one in FLEETS.values()) for name in FLEETS)
+    assert (ratio, bound) == study.speed_up(rows["isles-muon"], "muon")
+    gap = percent(rows["isles-muon"].loss / rows["data-parallel-muon"].loss - 1)
+    for page in (README, MANUAL):
+        assert not absent(
+            page, f"{bound}{ratio:.1f} times as fast as the best single machine", f"{gap} above data parallel with Muon"
+        )
 
 
 def test_the_plot_shows_the_published_runs(rows):
@@ -130,6 +137,13 @@ def test_the_claims_about_the_scorecard_follow_from_its_record():
     for page in (README, MANUAL):
         stated = int(re.search(r"(\d+) times (?:data parallel's|that) error", plain(read(page)))[1])
         assert stated == pytest.approx(loss["slow-link-regression"] / baseline, rel=0.05)  # both have two digits
+
+
+def test_the_worst_long_run_follows_from_its_record():
+    runs = [run for run in json.loads(read("benchmarks/quality/long_runs.json"))["runs"] if "workers=8" in run["key"]]
+    ours = max(run["loss"] for run in runs if run["num_rounds"])
+    parallel = min(run["loss"] for run in runs if not run["num_rounds"])
+    assert not absent(MANUAL, f"end at {ours:.3f}, which is {100 * (ours / parallel - 1):.1f} % above data parallel")
 
 
 def test_each_linked_cost_in_the_readme_stands_in_the_section_that_it_links():
