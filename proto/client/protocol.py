@@ -480,7 +480,7 @@ class Client:
         return []
 
     def _end_unused_uploads(self) -> None:
-        """End the uploads of no request. They never time out, so their lost chunks would fill the window."""
+        """End uploads that no pending request uses. Their lost chunks would otherwise fill the window forever."""
         self._uploads.end_all(but=frozenset(asked.transfer for asked in self._asked.values()))
 
     def _end_upload(self, transfer: int) -> list[Instruction]:
