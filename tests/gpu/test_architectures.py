@@ -68,7 +68,8 @@ def check(kind, mode, folder):
         on_host = task.validation_loss(copy_to_host(task, model).eval())
         assert next_token_loss(exported, batch) == pytest.approx(on_host, rel=1e-5)
         exported, batch = exported.to(device), {name: values.to(device) for name, values in batch.items()}
-    with autocast(precision, device):  # it leaves a model on the CPU in fp32
+    # Nemotron's norms follow the GPU's autocast even on the CPU, so a model there runs without it.
+    with autocast(precision if mode == "full" else "fp32", device):
         assert next_token_loss(exported, batch) == pytest.approx(loss, rel=TOLERANCE)
 
 
