@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Final, Literal
 
 from isles.brokers.transfer.uploads import OUTER_RESERVE_FRACTION
-from isles.ops.doctor.link import BLOB_BYTES_WANTED, LinkMeasurements
+from isles.ops.doctor.link import BLOB_BYTES_WANTED, FETCH_SECONDS_MAX, LinkMeasurements
 from isles.ops.doctor.ports import PortProbe, Resolved
 from isles.ops.doctor.tcp_buffers import TcpBuffers, sysctl_command, window_bytes
 from isles.ops.format import amount, brief, bytes_text, counted, seconds_text
@@ -37,6 +37,8 @@ FAST_LINK_BYTES_PER_SECOND: Final = 125e6
 """1 Gbit/s. TCP buffers that allow less are a warning. The test download is too short to show the link's own rate."""
 SLOW_LINK_ROUND_TRIPS: Final = 20
 """Length of a test download after which slow start no longer explains a low rate."""
+PAUSE_SECONDS: Final = 1.0
+"""A shorter test download may have spent most of its time waiting for a busy machine."""
 LONG_ROUND_TRIP_SECONDS: Final = 0.005
 """A shorter round trip is mostly the broker's own time, and says nothing about the link."""
 
@@ -212,8 +214,11 @@ def judge_bandwidth(measured: LinkMeasurements, limits: Limits) -> list[Finding]
     is_short = measured.bytes_moved < BLOB_BYTES_WANTED
     text = (
         f"{'at least ' if is_short else ''}{bytes_text(per_second)}/s to here ({bytes_text(measured.bytes_moved)} in "
-        f"{brief(measured.seconds_moving)}); a chunk of {bytes_text(limits.chunk_bytes)} takes {brief(chunk_seconds)}"
+        f"{brief(measured.seconds_moving)})"
     )
+    if chunk_seconds > CHUNK_SECONDS_WANTED and _is_mostly_latency(measured):
+        return [Finding("bandwidth", "ok", f"{text}; the run has too little data for a longer test")]
+    text += f"; a chunk of {bytes_text(limits.chunk_bytes)} takes {brief(chunk_seconds)}"
     fitting = max(CHUNK_BYTES_MIN, 1 << max(0, int(per_second * CHUNK_SECONDS_WANTED).bit_length() - 1))
     advice = f"lower broker.chunk_bytes to {fitting}, or use a faster link"
     if chunk_seconds > HEARTBEAT_TIMEOUT_SECONDS:
@@ -222,6 +227,14 @@ def judge_bandwidth(measured: LinkMeasurements, limits: Limits) -> list[Finding]
     if chunk_seconds > CHUNK_SECONDS_WANTED:
         return [Finding("bandwidth", "warning", text, advice)]
     return [Finding("bandwidth", "ok", text), *_judge_model(measured, per_second)]
+
+
+def _is_mostly_latency(measured: LinkMeasurements) -> bool:
+    """Return whether the test download ended so soon that even a fast link could have given its rate."""
+    if measured.fetch_fault or measured.seconds_moving >= FETCH_SECONDS_MAX:
+        return False
+    latency = max(PAUSE_SECONDS, SLOW_LINK_ROUND_TRIPS * min(measured.round_trips, default=0.0))
+    return measured.bytes_moved < BLOB_BYTES_WANTED and measured.seconds_moving < latency
 
 
 def judge_congestion_control(measured: LinkMeasurements, name: str | None) -> list[Finding]:

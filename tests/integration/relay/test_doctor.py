@@ -20,12 +20,14 @@ def examine(capsys: pytest.CaptureFixture[str], region: Any, *more: str) -> tupl
 
 
 @pytest.mark.long
-def test_all_checks_pass_through_a_relay(make_region: Any, initialise: Any, capsys: pytest.CaptureFixture[str]) -> None:
+def test_all_checks_pass_through_a_relay(make_region, initialise, capsys, monkeypatch):
+    # On a busy machine, loopback would count as a long link, for which the verdict depends on the host's TCP buffers.
+    monkeypatch.setattr("isles.ops.doctor.findings.LONG_ROUND_TRIP_SECONDS", float("inf"))
     region = make_region(has_keys=True)
     initialise(region.worker())
     region.keys.name_relays("me", ["relay"])
     code, found = examine(capsys, region, "--key", str(client_file(region.keys.path, "me")))
-    assert (code, {one["verdict"] for one in found.values()}) == (0, {"ok"})
+    assert (code, [one for one in found.values() if one["verdict"] != "ok"]) == (0, [])
     assert "run trial" in found["answer"]["text"]
 
 

@@ -144,6 +144,23 @@ def test_a_small_transfer_gives_a_lower_bound() -> None:
     assert one(judge_bandwidth(measured(bytes_moved=1000, seconds_moving=0.001), LIMITS)).text.startswith("at least")
 
 
+@pytest.mark.parametrize(
+    ("round_trip", "seconds", "fault", "verdict"),
+    [
+        pytest.param(0.001, 0.2, "", "ok", id="busy machine"),
+        pytest.param(0.15, 0.16, "", "ok", id="far link"),
+        pytest.param(0.6, 1.3, "", "ok", id="satellite"),
+        pytest.param(0.15, 4.0, "", "wrong", id="narrow link"),
+        pytest.param(0.6, 10.0, "", "wrong", id="unfinished"),
+        pytest.param(0.15, 0.5, "the blob is gone", "wrong", id="failed"),
+    ],
+)
+def test_the_latency_of_a_small_download_is_not_taken_for_a_narrow_link(round_trip, seconds, fault, verdict):
+    small = measured(bytes_moved=11_000, seconds_moving=seconds, round_trips=[round_trip], fetch_fault=fault)
+    found = one(judge_bandwidth(small, LIMITS))
+    assert (found.verdict, "broker.chunk_bytes" in found.advice) == (verdict, verdict != "ok")
+
+
 def test_a_failed_fetch_is_an_error_but_a_missing_run_is_not() -> None:
     assert one(judge_bandwidth(measured(fetch_fault="none came"), LIMITS)).verdict == "wrong"
     assert one(judge_bandwidth(measured(welcome=None), LIMITS)).verdict == "ok"
