@@ -1,7 +1,19 @@
 """The emulated GPU refuses what a GPU refuses, so that the other tests here can fail."""
 
+import subprocess
+import sys
+
 import pytest
 import torch
+
+from support.fork_server.plugin import IS_AVAILABLE
+
+CHILD = """
+import sys
+is_forked = "torch" in sys.modules
+import torch
+print(is_forked, torch.cuda.device_count(), torch.cuda.mem_get_info()[1], torch.ones(4, device="cuda").sum().item())
+"""
 
 
 def test_devices_cannot_be_mixed():
@@ -31,6 +43,15 @@ def test_a_full_card_runs_out_of_memory(emulator):
     assert torch.cuda.get_device_capability() == (7, 5)
     with pytest.raises(torch.OutOfMemoryError):
         torch.empty(10_000_000, device="cuda")
+
+
+def test_a_child_is_forked_only_if_it_has_the_same_cards(emulator, monkeypatch, tmp_path):
+    (script := tmp_path / "child.py").write_text(CHILD)
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    emulator.configure()
+    assert subprocess.check_output([sys.executable, script], text=True) == f"{IS_AVAILABLE} 2 {24 << 30} 4.0\n"
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "1")
+    assert subprocess.check_output([sys.executable, script], text=True) == f"False 1 {24 << 30} 4.0\n"
 
 
 def test_transfers_and_waits_are_counted(emulator):

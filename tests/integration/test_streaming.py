@@ -63,7 +63,7 @@ def web(s3):
 
 
 @pytest.fixture
-def hub(tmp_path, monkeypatch):
+def hub(tmp_path, monkeypatch, new_fork_server):
     (tmp_path / "served/data").mkdir(parents=True)
     for number in range(CODE_FILES):
         pq.write_table(pa.Table.from_pylist(rows("c", number, CODE_ROWS)), file := io.BytesIO(), row_group_size=5)
@@ -71,6 +71,7 @@ def hub(tmp_path, monkeypatch):
     with DataServer(tmp_path / "served", page_size=2) as server:
         for name, value in server.hub_variables(tmp_path / "hf").items():
             monkeypatch.setenv(name, value)
+        new_fork_server()
         yield server
 
 

@@ -125,6 +125,13 @@ def test_an_environment_that_changes_the_imports_gets_a_cold_start(python, varia
     assert subprocess.check_output(python(""), env=os.environ | variables) == b"False\n"
 
 
+def test_a_new_server_imports_with_the_present_environment(python, monkeypatch, new_fork_server):
+    monkeypatch.setenv("HF_ENDPOINT", endpoint := "http://127.0.0.1:1")
+    new_fork_server()
+    command = python("from huggingface_hub import hf_api; print(hf_api.api.endpoint)")
+    assert subprocess.check_output(command, text=True).split() == [str(IS_AVAILABLE), endpoint]
+
+
 def test_variables_that_no_import_needs_may_differ(python):
     bare = {name: value for name, value in os.environ.items() if name not in ("HOME", "PATH", "PWD", "SHELL")}
     assert subprocess.check_output(python(""), env=bare, text=True) == f"{IS_AVAILABLE}\n"

@@ -33,6 +33,8 @@ from support.emulated_gpu.card import cudnn_plans
 
 __all__ = ["configure", "counting", "cudnn_plans", "on_sync", "start"]
 
+STARTUP = Path(__file__).with_name("startup")
+
 
 def start(num_gpus=2):
     """Emulate GPUs in this process and in the Python processes that it starts. Call it before torch is imported."""
@@ -40,10 +42,11 @@ def start(num_gpus=2):
         return
     if "torch" in sys.modules:
         raise RuntimeError("The emulated GPU must start before torch is imported. Run `pytest tests/gpu` on its own.")
-    folder = Path(__file__).parent
-    paths = [str(folder / "startup"), str(folder.parents[1]), os.environ.get("PYTHONPATH")]
+    paths = [str(STARTUP), str(STARTUP.parents[2]), os.environ.get("PYTHONPATH")]
     os.environ[library.PATH_VARIABLE] = str(library.build())
     os.environ[card.COUNT_VARIABLE] = str(num_gpus)
+    os.environ.setdefault(card.MEMORY_VARIABLE, str(card.MEMORY_BYTES))  # the fork server compares it as text
+    os.environ.setdefault(card.CAPABILITY_VARIABLE, card.CAPABILITY)
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
     imports.install()
 

@@ -13,6 +13,8 @@ import threading
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from support import emulated_gpu
+
 ENTRY = "from isles.ops.main import main; main()"
 """The only program of `python -c` that is forked. The checks on imports use other ones."""
 BIN = Path(sys.executable).parent
@@ -124,7 +126,8 @@ class Client:
     def _start_server(self):
         self._link, their_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
         command = [sys.executable, "-P", "-m", "support.fork_server.server", " " * COMMAND_BYTES_MAX]
-        paths = os.pathsep.join(map(str, (TESTS, TESTS / "support" / "startup")))
+        emulator = [emulated_gpu.STARTUP] if emulated_gpu.imports.is_installed() else []
+        paths = os.pathsep.join(map(str, (*emulator, TESTS, TESTS / "support" / "startup")))
         environment = self._environment | {"PYTHONPATH": paths, "OMP_NUM_THREADS": "1"}
         with their_end:  # not through Popen: the server is no leak of the present test
             as_stdin = (os.POSIX_SPAWN_DUP2, their_end.fileno(), 0)
