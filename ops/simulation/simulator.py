@@ -495,16 +495,18 @@ class Simulator:
     def run(self) -> Report:
         """Run all phases. Failures are returned in the report instead of raised."""
         fault = ""
-        seconds_max = SECONDS_MAX * round_slowdown(self.scenario.seed, self.scenario.record.sync)
+        slowdown = round_slowdown(self.scenario.seed, self.scenario.record.sync)
         try:
-            self._run_until(self._is_fault_phase_done, seconds_max, f"fewer than {VERSIONS_MIN} versions")
+            self._run_until(self._is_fault_phase_done, slowdown * SECONDS_MAX, f"fewer than {VERSIONS_MIN} versions")
             self._heal()
             self.invariants.merged_by.clear()
             self._run_until(
                 lambda: all_learners_merged(self), FAULT_FREE_SECONDS_MAX, "a learner had no contribution merged"
             )
             self._run_until(
-                lambda: is_over(self) or _only_slow_learners_remain(self), DRAIN_SECONDS_MAX, "the drain did not finish"
+                lambda: is_over(self) or _only_slow_learners_remain(self),
+                slowdown * DRAIN_SECONDS_MAX,
+                "the drain did not finish",
             )
             self._run_until(lambda: not _training(self), SECONDS_MAX, "the last drain did not begin")
             self._run_until(lambda: is_over(self), DRAIN_SECONDS_MAX, "the drain did not finish")

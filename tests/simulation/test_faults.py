@@ -100,6 +100,12 @@ def test_random_faults_lose_no_work_soak(block: int) -> None:
 
 
 @pytest.mark.long
+def test_a_drain_finishes_although_each_round_waits_for_a_slow_learner():
+    """The seed has a quorum of three and no sync requests, so each of the last rounds takes over a minute."""
+    check([run_seed(1117)])
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, FEW_SEEDS), marks=pytest.mark.soak)], ids=str)
 def test_commits_are_safe_without_leases(monkeypatch, seeds):
     """Leases only avoid duplicate work. The check of a commit's base version provides the safety."""
