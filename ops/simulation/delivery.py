@@ -38,6 +38,14 @@ class Machine(Protocol):
 
 
 @dataclass
+class Link:
+    """An upstream connection of a relay. Unlike other clients, a relay needs the channel of each message."""
+
+    deliver: Callable[[Channel, Message, Any], None]
+    outbox: list[Send] = field(default_factory=list)
+
+
+@dataclass
 class Delivery:
     """Carries messages between one broker or relay and its clients over the simulated network."""
 
@@ -95,28 +103,31 @@ class Delivery:
             process = self.processes.get(connection)
             if process is not None:
                 for time in transmit(connection, process.name, process.region, "down", send.channel, timeline.now):
-                    timeline.plan(time, self._arrive, process, message, send.payload)
+                    timeline.plan(time, self._arrive, process, send.channel, message, send.payload)
 
     def _flush_notifications(self, notifications: list[Hint]) -> None:
         timeline, transmit = self.timeline, self.network.send
         for hint in notifications:
             for connection, process in self.processes.items():
                 for time in transmit(connection, process.name, process.region, "down", Channel.EVENTS, timeline.now):
-                    timeline.plan(time, self._arrive, process, hint, None)
+                    timeline.plan(time, self._arrive, process, Channel.EVENTS, hint, None)
 
-    def _arrive(self, process: Process[Any], message: Message, payload: Any) -> None:
+    def _arrive(self, process: Process[Any], channel: Channel, message: Message, payload: Any) -> None:
         if self.processes.get(process.connection) is not process:
             return  # the process exited or switched to another route
         timeline = self.timeline
         if process.frozen_until > timeline.now:
-            process.backlog.append(lambda: self._arrive(process, message, payload))
+            process.backlog.append(lambda: self._arrive(process, channel, message, payload))
             return
         self.num_deliveries += 1
         timeline.trace_delivery(process.name, self.name, message)
         if type(message) in CREDIT_MESSAGES:
             self.credit.on_receive(process.connection, message, is_at_broker=False)
         actor = process.actor
-        actor.receive(message, payload, process.clock.at(timeline.now))
+        if isinstance(actor, Link):
+            actor.deliver(channel, message, payload)
+        else:
+            actor.receive(message, payload, process.clock.at(timeline.now))
         if actor.outbox:
             self.flush(process)
 

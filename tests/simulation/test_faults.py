@@ -106,6 +106,12 @@ def test_a_drain_finishes_although_each_round_waits_for_a_slow_learner():
 
 
 @pytest.mark.long
+def test_a_relay_offers_again_after_the_broker_has_dropped_its_upload():
+    """On the control channel, the relay would take the broker's error for the reply to a proxied request."""
+    check([run_seed(1362)])
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, FEW_SEEDS), marks=pytest.mark.soak)], ids=str)
 def test_commits_are_safe_without_leases(monkeypatch, seeds):
     """Leases only avoid duplicate work. The check of a commit's base version provides the safety."""

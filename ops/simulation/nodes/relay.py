@@ -27,12 +27,12 @@ from isles.brokers.relay.events import (
 )
 from isles.brokers.relay.store import DIGEST_LENGTH, RelayFolder
 from isles.brokers.store.blobs import FolderBlobs
-from isles.ops.simulation.delivery import Delivery
+from isles.ops.simulation.delivery import Delivery, Link
 from isles.ops.simulation.disk import FOLDER, PowerLostError, SimulatedFiles
 from isles.ops.simulation.invariants import CreditChecker
 from isles.ops.simulation.nodes.process import Clock, Process
 from isles.proto.client.protocol import Send
-from isles.proto.messages import BlobRef, Channel, Chunk, Credit, Hint, Message
+from isles.proto.messages import BlobRef, Channel, Hint, Message
 
 TICK_SECONDS: Final = 0.5
 DOWN_SECONDS: Final = (0.1, 6.0)
@@ -40,25 +40,6 @@ DOWN_SECONDS: Final = (0.1, 6.0)
 DISK_SECONDS: Final = 0.002
 """Duration of one disk operation."""
 RELAY_FOLDER: Final = Path()
-
-
-class Link:
-    """An upstream connection of a relay, acting as a client of the home broker."""
-
-    def __init__(self, deliver: Callable[[Channel, Message, Any], None]) -> None:
-        self.outbox: list[Send] = []
-        self._deliver = deliver
-
-    def receive(self, message: Message, payload: Any, now: float) -> None:
-        """Pass a message from the home broker to the relay on the appropriate channel."""
-        match message:
-            case Hint():
-                channel = Channel.EVENTS
-            case Chunk() | Credit():
-                channel = Channel.BULK
-            case _:
-                channel = Channel.CONTROL
-        self._deliver(channel, message, payload)
 
 
 class RelayMachine:
