@@ -112,6 +112,12 @@ def test_a_relay_offers_again_after_the_broker_has_dropped_its_upload():
 
 
 @pytest.mark.long
+def test_waiting_learners_complete_a_quorum_whose_contributions_were_lost():
+    """Each fragment keeps two of its three contributions, and the third learner has no work left to send."""
+    check([run_seed(2716)])
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, FEW_SEEDS), marks=pytest.mark.soak)], ids=str)
 def test_commits_are_safe_without_leases(monkeypatch, seeds):
     """Leases only avoid duplicate work. The check of a commit's base version provides the safety."""

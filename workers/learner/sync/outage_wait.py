@@ -35,6 +35,7 @@ class OutageWait:
         self._caught: set[int] = set()
         """The fragments that have met an outage. For them, it lasts until they can be submitted again."""
         self._waits_since = 0.0
+        self._waits_since_step = 0
         self._explained = ""
 
     def limit(self, steps_max: int | None, outage: str) -> None:
@@ -56,8 +57,12 @@ class OutageWait:
         caught = [one for one in states if not one.can_contribute and self._is_caught(one, now, overdue_seconds)]
         self._caught = {one.fragment for one in caught}
         if not self.is_waiting:
-            self._waits_since, self._explained = now, ""
+            self._waits_since, self._waits_since_step, self._explained = now, num_steps, ""
         self.is_waiting = self.steps_left(caught, num_steps) <= 0
+
+    def has_spare_step(self, num_steps: int, num_fragments: int) -> bool:
+        """Return whether the learner waits, and has taken less than a step for each fragment since it began to."""
+        return self.is_waiting and num_steps - self._waits_since_step < num_fragments
 
     def _is_caught(self, state: FragmentSyncState, now: float, overdue_seconds: float) -> bool:
         if state.base is None:  # the learner is still joining

@@ -433,9 +433,12 @@ class SyncStateMachine:
 
     def _owes_step(self, state: FragmentSyncState) -> bool:
         """Return whether a round asks for work that only another step gives. Its quorum may depend on that work."""
-        if self._waits_first and self.sync.quorum == 1 and not self.sync.bounded_influence:
+        needs_others = self.sync.quorum > 1 or self.sync.bounded_influence
+        if self._waits_first and not needs_others:
             return False  # the round waits for a whole interval, and can end without it
-        is_requested = self._pending[state.fragment].sync_request is not None
+        # An outage may have lost the request, or the contribution that answered it.
+        may_be_requested = needs_others and self._outage.has_spare_step(self._num_steps, len(self._trained))
+        is_requested = may_be_requested or self._pending[state.fragment].sync_request is not None
         return is_requested and state.can_contribute and not self._has_work(state)
 
     def _complete_rollback(self) -> list[Instruction]:

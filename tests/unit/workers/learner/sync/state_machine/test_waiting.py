@@ -265,6 +265,18 @@ def test_a_learner_submits_every_fragment_before_it_waits_in_an_outage(kit):
     assert work_of(run_ahead(kit, machine)) == {0: 10, 1: 12, 2: 12}
 
 
+@pytest.mark.parametrize(("quorum", "num_spare"), [(1, 0), (2, 2)])
+def test_a_quorum_gets_a_step_for_each_fragment_in_an_outage_and_no_more(kit, quorum, num_spare):
+    machine = kit.make_started(num_fragments=2, quorum=quorum)
+    machine.handle(LeadLimited(0, outage_steps=20, outage="outer"), 0.0)
+    _, *deltas = run_ahead(kit, machine)
+    before = machine.num_steps
+    while deltas and machine.num_steps < before + 10:  # only the second fragment gets its rounds
+        deltas = [one for one in merge(kit, machine, deltas[-1]) if isinstance(one, SubmitDelta)]
+        deltas += run_ahead(kit, machine)
+    assert (machine.num_steps - before, machine.wait_until) == (num_spare, float("inf"))
+
+
 def test_the_first_lead_leaves_the_interval_alone(kit):
     machine = kit.make_started()
     machine.handle(LeadLimited(1, is_first=True), 0.0)
