@@ -265,9 +265,9 @@ def test_a_learner_submits_every_fragment_before_it_waits_in_an_outage(kit):
     assert work_of(run_ahead(kit, machine)) == {0: 10, 1: 12, 2: 12}
 
 
-@pytest.mark.parametrize(("quorum", "num_spare"), [(1, 0), (2, 2)])
-def test_a_quorum_gets_a_step_for_each_fragment_in_an_outage_and_no_more(kit, quorum, num_spare):
-    machine = kit.make_started(num_fragments=2, quorum=quorum)
+@pytest.mark.parametrize(("settings", "num_spare"), [({}, 0), ({"quorum": 2}, 2), ({"bounded_influence": True}, 2)])
+def test_a_quorum_gets_a_step_for_each_fragment_in_an_outage_and_no_more(kit, settings, num_spare):
+    machine = kit.make_started(num_fragments=2, **settings)
     machine.handle(LeadLimited(0, outage_steps=20, outage="outer"), 0.0)
     _, *deltas = run_ahead(kit, machine)
     before = machine.num_steps
