@@ -2,6 +2,7 @@
 
 import json
 import re
+from argparse import Namespace
 from pathlib import Path
 from statistics import fmean, median_low
 
@@ -144,6 +145,50 @@ def test_the_worst_long_run_follows_from_its_record():
     ours = max(run["loss"] for run in runs if run["num_rounds"])
     parallel = min(run["loss"] for run in runs if not run["num_rounds"])
     assert not absent(MANUAL, f"end at {ours:.3f}, which is {100 * (ours / parallel - 1):.1f} % above data parallel")
+
+
+@pytest.fixture
+def record(monkeypatch):
+    """Return a function that loads the committed results of a quality study."""
+    monkeypatch.syspath_prepend(str(ROOT))
+    from benchmarks.convergence.results import Results
+
+    return lambda name, **size: Results.load(ROOT / f"benchmarks/quality/{name}.json", size)
+
+
+def test_the_tables_of_long_and_short_runs_are_the_commands_output(record, monkeypatch):
+    from benchmarks.quality import long_runs, speed_up
+
+    monkeypatch.setattr(speed_up.Study, "_train", lambda _, cell, _seed: pytest.fail(f"the record lacks {cell}"))
+    study = speed_up.Study(None, record("long_runs"), long_runs.SEEDS)
+    _, *lines = long_runs.table(study, ["deep-gpt"], [4, 8], long_runs.STEPS)
+    assert "\n".join(lines).replace("deep-gpt", "GPT") + "\n\n" in read(MANUAL)
+
+    study = speed_up.Study(None, record("speed_up", text="tinyshakespeare.txt"), [4])
+    sizes = {"workloads": speed_up.RATES, "steps": [100, 400], "workers": [2, 4, 8], "round_steps": [1.0, 32.0]}
+    lines = speed_up.table(study, Namespace(**sizes, slow="outer", step_seconds=0.04, min_rounds=None))
+    assert "\n".join(lines) + "\n\n" in read(MANUAL)
+
+
+def test_the_costs_of_skewed_labels_and_muon_follow_from_the_sweep(record):
+    from benchmarks.convergence.results import difference
+    from benchmarks.quality.cases import DATA_PARALLEL, ISLES, SITES, WORKLOADS, Trial, sweep
+
+    results = record("sweep")
+
+    def gaps(name, method):
+        """Return the percent above data parallel, at the method's best rate and at data parallel's."""
+        [workload] = (one for one in WORKLOADS if one.name == name)
+        _, best = sweep(workload, results)
+        losses = results.losses(Trial(workload, DATA_PARALLEL, best[DATA_PARALLEL]).key)
+        baseline = {seed: losses[seed] for seed in workload.seeds}
+        trials = (Trial(workload, method, best[one]) for one in (method, DATA_PARALLEL))
+        return [difference(results.losses(trial.key), baseline).percent for trial in trials]
+
+    skewed, weighted, muon = gaps("skewed-adamw-4", ISLES), gaps("skewed-adamw-4", SITES), gaps("gpt-muon-4", ISLES)
+    assert not absent(QUALITY, *(f"| {own:+.1f} % | {same:+.1f} % |" for own, same in (skewed, weighted, muon)))
+    assert not absent(README, f"{skewed[1]:.0f} % more loss than data parallel")
+    assert not absent(MANUAL, f"cut that to {weighted[1]:.0f} %, and a lower rate to {skewed[0]:.0f} %")
 
 
 def test_each_linked_cost_in_the_readme_stands_in_the_section_that_it_links():
