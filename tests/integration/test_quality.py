@@ -170,7 +170,7 @@ def test_whitening_beats_rda_in_fifteen_rounds(monkeypatch):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("optimizer", ["sgd", "adamw"])
+@pytest.mark.parametrize("optimizer", [pytest.param("sgd", marks=pytest.mark.soak), "adamw"])
 def test_wide_whitening_does_no_harm_to_a_regression_of_low_rank(optimizer):
     from benchmarks.quality.cases import ISLES, NARROW, WORKLOADS, Trial
     from benchmarks.quality.training import train

@@ -36,8 +36,12 @@ def test_the_benchmark_names_its_worst_fleet(fleets, capsys):
 
 @pytest.mark.parametrize(
     ("others", "rate", "ceiling"),
-    [((25, 0.5), "low", 1.03), ((1, 48), "low", 1.03), ((25, 0.5), "tuned", 1.07), ((1, 48), "tuned", 1.2)],
-    ids=["slow, low rate", "far, low rate", "slow, tuned rate", "far, tuned rate"],
+    [
+        pytest.param((25, 0.5), "low", 1.03, id="slow, low rate", marks=pytest.mark.soak),
+        pytest.param((1, 48), "low", 1.03, id="far, low rate"),
+        pytest.param((25, 0.5), "tuned", 1.07, id="slow, tuned rate"),
+        pytest.param((1, 48), "tuned", 1.2, id="far, tuned rate", marks=pytest.mark.soak),
+    ],
 )
 def test_the_harm_of_a_majority_of_stragglers_is_bounded(fleets, others, rate, ceiling):
     machines = fleets.Machine(1, 0.5), *[fleets.Machine(*others)] * 5
