@@ -55,7 +55,8 @@ def broker(store):
 def test_a_released_learner_is_refused_only_for_a_feature_that_it_lacks(commit, is_refused, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     release, pipes = check_out(commit, tmp_path / "old"), {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen([sys.executable, "-Pc", JOIN], env=release, text=True, **pipes) as old:
+    (script := tmp_path / "join.py").write_text(JOIN)
+    with subprocess.Popen([sys.executable, "-P", script], env=release, text=True, **pipes) as old:
 
         def join(address):
             print(address, file=old.stdin, flush=True)

@@ -86,7 +86,7 @@ def check(reports: Iterable[Report]) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("block", range(BLOCKS))
+@pytest.mark.parametrize("block", [0, 1, *(pytest.param(one, marks=pytest.mark.soak) for one in range(2, BLOCKS))])
 def test_random_faults_lose_no_work(block: int) -> None:
     check(map(run_seed, range(block * SEEDS_PER_BLOCK, (block + 1) * SEEDS_PER_BLOCK)))
 
