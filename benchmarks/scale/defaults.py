@@ -5,7 +5,7 @@
 A real broker and a real outer serve two learners with synthetic, padded steps, over links with a round trip of 80 ms.
 The second learner joins late. Then the outer is killed, and its successor is stopped in order. The outer is pinned to
 half of the cores, and the other processes to the rest. The plan gets this machine's rates, and the numbers of
-versions that were really caught up on. It needs Linux, and about 20 GiB of memory at the full size.
+versions that were really caught up on or merged meanwhile. It needs Linux, and about 20 GiB of memory at the full size.
 
 Exits with 0 if every prediction is within a factor of 1.5, otherwise 1. A version and H may also reach the plan's slow
 case. A short run is not judged.
@@ -161,8 +161,13 @@ class Experiment:
         num_versions = statistics.mean(line["num_versions"] for line in lines)
         num_parts = statistics.mean(STATE_PARTS if line["checkpoint"] else 1 for line in lines)
         seconds = _unix(lines[-1]) - min(_unix(line) - line["seconds"] for line in lines)
+        # New rounds of the recovered fragments take turns with the other fragments' recoveries.
+        num_merged = sum(_unix(line) <= _unix(lines[-1]) for line in self._events(name, "round.merged"))
+        num_new = num_merged / self._plan.num_fragments
         print(f"{name}: loaded {num_parts:.1f} vectors and replayed {num_versions:.1f} versions per fragment")
-        return planning.restart_seconds(self._plan, num_versions, num_parts), seconds
+        alone = planning.restart_seconds(self._plan, num_versions, num_parts)
+        print(f"  meanwhile it merged {num_new:.2f} new versions per fragment; planned without them: {alone:.1f} s")
+        return planning.restart_seconds(self._plan, num_versions + num_new, num_parts), seconds
 
     def _add_site(self, name: str) -> float:
         self._network.shape(name, LinkShape(delay_seconds=ROUND_TRIP_SECONDS / 2))
