@@ -3,6 +3,8 @@
 import json
 import re
 from argparse import Namespace
+from dataclasses import replace
+from itertools import product
 from pathlib import Path
 from statistics import fmean, median_low
 
@@ -170,7 +172,7 @@ def test_the_tables_of_long_and_short_runs_are_the_commands_output(record, monke
     assert "\n".join(lines) + "\n\n" in read(MANUAL)
 
 
-def test_the_costs_of_skewed_labels_and_muon_follow_from_the_sweep(record):
+def test_the_costs_of_skewed_labels_muon_and_lora_follow_from_the_sweep(record):
     from benchmarks.convergence.results import difference
     from benchmarks.quality.cases import DATA_PARALLEL, ISLES, SITES, WORKLOADS, Trial, sweep
 
@@ -186,9 +188,43 @@ def test_the_costs_of_skewed_labels_and_muon_follow_from_the_sweep(record):
         return [difference(results.losses(trial.key), baseline).percent for trial in trials]
 
     skewed, weighted, muon = gaps("skewed-adamw-4", ISLES), gaps("skewed-adamw-4", SITES), gaps("gpt-muon-4", ISLES)
-    assert not absent(QUALITY, *(f"| {own:+.1f} % | {same:+.1f} % |" for own, same in (skewed, weighted, muon)))
+    fine_tunes = [gaps(f"{data}-adamw-4", ISLES) for data in ("lora", "adapters")]
+    published = (skewed, weighted, muon, *fine_tunes)
+    assert not absent(QUALITY, *(f"| {own:+.1f} % | {same:+.1f} % |" for own, same in published))
+    assert not absent(MANUAL, f"Fine-tunes end at most {max(map(max, fine_tunes)):.1f} % higher")
     assert not absent(README, f"{skewed[1]:.0f} % more loss than data parallel")
     assert not absent(MANUAL, f"cut that to {weighted[1]:.0f} %, and a lower rate to {skewed[0]:.0f} %")
+
+
+def test_the_comparison_with_data_parallel_follows_from_its_record(record):
+    from benchmarks.quality.cases import ALONE, DATA_PARALLEL, FOR_CHOOSING, ISLES, WORKLOADS, Trial
+    from benchmarks.quality.run import rows
+
+    results, expected = record("no_sweep"), []
+    for workload in (replace(one, is_swept=False) for one in WORKLOADS if one not in ALONE):
+        cells = {row[1]: row for row in (line.split(" | ") for line in rows(workload, results))}
+        if cells:
+            _, _, rate, seeds, _, gap, traffic, *_ = cells[ISLES]
+            is_tuned = workload.name in (one.name for one in FOR_CHOOSING)
+            losses = (results.losses(Trial(workload, one, workload.rate).key) for one in (DATA_PARALLEL, ISLES))
+            parallel, ours = (fmean(one.values()) for one in losses)
+            expected.append(
+                f"| {workload.num_learners} | {'Yes' if is_tuned else 'No'} | {rate} | {seeds} "
+                f"| {parallel:.3f} | {ours:.3f} | {float(gap.split()[0]):+.1f} % | {traffic} |"
+            )
+    assert len(expected) == 13
+    assert not absent(MANUAL, *expected)
+
+
+def test_the_worth_of_many_learners_follows_from_its_record(record):
+    from benchmarks.quality.cases import WORKLOADS
+    from benchmarks.quality.run import worths
+
+    worth = dict(re.findall(r"(.+): worth ([\d.]+)", "\n".join(worths(WORKLOADS, record("no_sweep")))))
+    for method, beta1 in product(("data parallel", "isles"), ("", "0.6")):
+        names = (f"code-adamw-{count}{beta1 and f'-beta{beta1}'}, {method}" for count in (16, 32))
+        cells = " | ".join(worth.get(name, "over 20") for name in names)
+        assert f"| {method}{beta1 and f', beta1 {beta1}'} | {cells} |" in read(QUALITY).lower()
 
 
 def test_each_linked_cost_in_the_readme_stands_in_the_section_that_it_links():
