@@ -126,6 +126,7 @@ def test_live_run_follows_a_raised_budget_and_replays(small_run: Any) -> None:
     os.kill(worker, signal.SIGSTOP)
     change = ("change", "--run-dir", small_run.run_dir, "--rounds=140")
     try:
+        small_run.wait_for(process, lambda: small_run.count("up", "model.described"), "`up` to see the first budget")
         assert "Only the budget and learning rate can" in small_run.isles(*change, "--sync.quorum=2").stderr
         assert (
             "has the role worker"

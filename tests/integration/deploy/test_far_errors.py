@@ -49,7 +49,12 @@ def test_home_learns_of_every_error_but_gets_no_private_row(start, tmp_path, is_
     broker.expect("checkpoint.failing")
     (tmp_path / "crash").touch()
     assert f"early {MARKER}" in worker.finish(2)
-    tail = start("isles", "tail", f"--broker={HOST}:{port}", "--no-follow", folder=home).finish()
+
+    def complete_tail():  # the broker serves an event only once its next tick has stored it
+        text = start("isles", "tail", f"--broker={HOST}:{port}", "--no-follow", folder=home).finish()
+        return "remote.crashed" in text and "child.abandoned" in text and text
+
+    tail = broker.until(complete_tail)
     broker.close()
 
     [crash] = [line for line in tail.splitlines() if "remote.crashed" in line]
