@@ -485,6 +485,8 @@ class LearnerInfo(Part):
     """Rounds do not wait for it, and its times do not count. Set in LISTING only."""
     is_drained: bool = False
     """Training is over, and it has nothing left to send for this fragment. Set in LISTING only."""
+    tokens_per_step: NotNegative | None = None
+    """Of this incarnation. 0 if unknown, or if its last contribution was rejected. Set in LISTING only."""
 
 
 class ReportInfo(Part):

@@ -409,11 +409,13 @@ class Membership(LearnerRegistry):
         return tuple(self._for_round(info, unproductive) for info in infos)
 
     def _for_round(self, info: LearnerInfo, unproductive: Collection[str]) -> LearnerInfo:
+        known = self._learners[info.learner]
+        is_credible = known.steps and self.work.has_reported(info.learner) and not self.work.is_rejected(info.learner)
+        info = info.changed(tokens_per_step=known.tokens / known.steps if is_credible else 0.0)
         if info.learner in unproductive:
             return info.changed(is_live=False)
         if (straggler := self.stragglers.get(info.learner)) is not None and not straggler.needed_by:
             return info.changed(is_straggler=True)
-        known = self._learners[info.learner]
         if known.timing.trained_seconds:  # the moving average remembers a compilation for dozens of steps
             # 0 means unknown. The lower bound in `delay` would make a new learner the fastest, and lengthen H.
             info = info.changed(step_seconds=known.timing.step_seconds)

@@ -184,11 +184,12 @@ class RoundInputs:
     def _tokens_per_fastest_step(self) -> float:
         """The tokens of all learners in one step of the fastest. Absent ones count, so the choices do not alternate."""
         listed = [one for one in self.learners if one.learner in self._active and one.steps]
-        batches = {one.learner: one.tokens / one.steps for one in listed}
+        batches = {one.learner: _batch_tokens(one) for one in listed}
         batches.update((one.id.learner, one.tokens / one.steps) for one in self.contributions if one.steps)
         typical = max(1.0, median_of_known(batches.values()))
-        trusted = batches if self._step_rates else {}  # without its speed, a large batch would count too often
-        return math.fsum((trusted.get(name) or typical) * self._step_rates.get(name, 1.0) for name in self._active)
+        timed = {name: (batches.get(name) or typical) * rate for name, rate in self._step_rates.items()}
+        untimed = median_of_known(timed.values()) or typical  # without its speed, a large batch would count too often
+        return math.fsum(timed.get(name, untimed) for name in self._active)
 
     @property
     def _counts_by_speed(self) -> bool:
@@ -386,6 +387,11 @@ class RoundInputs:
         if self.head.version >= EARLY_ROUNDS_MAX or self._was_whitened:
             return False
         return (self.head.version + 1) * self.delta_rms < WHITENING_DISTANCE
+
+
+def _batch_tokens(info: LearnerInfo) -> float:
+    """Return a learner's tokens per step, or 0 if unknown. An older broker lists only its totals."""
+    return info.tokens / info.steps if info.tokens_per_step is None else info.tokens_per_step
 
 
 def _mean_scheduled(run_steps: float) -> float:

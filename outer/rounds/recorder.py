@@ -78,7 +78,9 @@ class RoundRecorder:
         stragglers = {info.learner for info in closed.learners if info.is_straggler}
         typical = [one for one in closed.contributions if one.id.learner not in stragglers] or closed.contributions
         # Rejected tokens do not spend the budget, so a false count must not shorten the run.
-        learners = [info.changed(tokens=0) if info.learner in closed.dismissed else info for info in closed.learners]
+        learners = [
+            info.changed(tokens_per_step=0.0) if info.learner in closed.dismissed else info for info in closed.learners
+        ]
         return automatic.RoundInputs(
             self.sync,
             closed.budget,

@@ -130,6 +130,11 @@ def test_the_length_of_a_run_counts_the_batch_of_each_learner(run_steps, fleet, 
     assert run_steps(fleet, tokens, site_weight) == 400
 
 
+@pytest.mark.parametrize("fleet", [[FAST], [FAST, FAST], [FAST, ACCUMULATING]], ids=["one", "two", "unequal"])
+def test_a_learner_without_a_step_time_counts_as_a_typical_one(run_steps, fleet):
+    assert run_steps([*fleet, (0, 8)], (len(fleet) + 1) * 400 * 100) == 400
+
+
 def test_a_dynamic_interval_does_not_count_a_slow_large_batch_at_full_speed(run_steps):
     assert run_steps([FAST] * 3 + [ACCUMULATING], 4 * 400 * 100, has_dynamic_interval=True) == 400
 
