@@ -80,6 +80,7 @@ nav:
       - reference/events.md
       - reference/errors.md
       - reference/messages.md
+      - reference/features.md
   - Develop:
       - repository/CONTRIBUTING.md
       - testing.md

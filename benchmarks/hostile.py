@@ -70,9 +70,10 @@ from isles.proto.codec import decode, encode
 from isles.proto.codec.frame import pack
 from isles.proto.codec.registry import BlockCodec, StepCodec, codec_named
 from isles.proto.errors import NonFiniteError, RangeError
+from isles.proto.features import FIXED_ORDER_SUMS
 from isles.proto.ids import ContributionId
 from isles.proto.messages import LearnerInfo, VersionInfo
-from isles.proto.run_record import FIXED_ORDER_SUMS, SyncSettings
+from isles.proto.run_record import SyncSettings
 from isles.workers.trainer.tasks.base import Task
 from isles.workers.trainer.tasks.discovery import load_task
 

@@ -37,10 +37,11 @@ from isles.outer.merge.nesterov import FragmentState
 from isles.proto.codec import decode, encode, torch_codec
 from isles.proto.codec.dispatch import encode_contribution
 from isles.proto.digests import digest_of
+from isles.proto.features import FEATURES
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import TensorSlice
 from isles.proto.messages import BlobRef, Contribution, MergeInput, MergeRecord
-from isles.proto.run_record import FEATURES, SyncSettings
+from isles.proto.run_record import SyncSettings
 
 NUM_TENSORS: Final = 16
 SYNC: Final = SyncSettings(preset="decoupled")

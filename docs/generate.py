@@ -33,7 +33,7 @@ from isles.ops.cli.help import SHORT_HELP, option_groups
 from isles.ops.cli.main import COMMANDS, GROUPS, isles
 from isles.ops.cli.spellings import RENAMED
 from isles.ops.settings import SECTIONS, section_models
-from isles.proto import errors, ids, messages, run_record
+from isles.proto import errors, features, ids, messages, run_record
 from isles.proto.config.loader import RENAMED_SETTINGS, allowed_values, may_be_auto, public_key, variable_name
 from isles.proto.exit_codes import HOPELESS_CODES
 from isles.proto.observability import events
@@ -564,9 +564,31 @@ def python_page() -> str:
     return page("Python API", PYTHON_TEXT, [*lines, *table(("released path", "current location"), rows)])
 
 
+FEATURES_TEXT: Final = """
+A *feature* is an addition to the protocol that an older process would get wrong without an error. The broker refuses a process
+that lacks one that it needs, and names the feature. "All" includes operator commands. A run that is created through an older
+worker, relay or broker may lack newer features. [Fixing a setting](../guides/tuning.md#fix-values) switches off the automatic
+parts that it belongs to.
+"""
+
+
+def features_page() -> str:
+    def used_by(row: features.Feature) -> str:
+        fixed = ", ".join(code(public_key(f"sync.{name}")) for name in row.fixed_by)
+        required = ", ".join(map(code, row.requires))
+        return ". ".join(filter(None, [row.used_by, required and f"Needs {required}", fixed and f"Off with {fixed}"]))
+
+    rows = [
+        (code(row.name), row.effect, used_by(row), row.release, ", ".join(f"{one}s" for one in row.roles) or "all")
+        for row in sorted(features.TABLE.values(), key=lambda row: [int(part) for part in row.release.split(".")])
+    ]
+    return page("Features", FEATURES_TEXT, table(("feature", "effect", "used by", "since", "needed by"), rows))
+
+
 PAGES: Final[dict[str, Callable[[], str]]] = {
     "settings.md": settings_page,
     "messages.md": messages_page,
+    "features.md": features_page,
     "events.md": events_page,
     "errors.md": errors_page,
     "commands.md": commands_page,

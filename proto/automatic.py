@@ -1,4 +1,4 @@
-"""Automatic synchronisation: which parts of it a run uses, and which settings switch each part off.
+"""Automatic synchronisation: which parts of it a run uses, and the constants that its rules share.
 
 Each part is a feature of the run record, added when the run is created. The record's `sync` section holds the fixed
 values that apply without it.
@@ -10,70 +10,14 @@ from collections.abc import Collection, Iterable, Mapping
 from types import MappingProxyType
 from typing import Final
 
-AUTO_INTERVAL: Final = "auto-interval"
-"""Feature: the outer chooses the sync interval H, and learners read it from each version."""
-AUTO_OUTER_STEP: Final = "auto-outer-step"
-"""Feature: the outer chooses its merge rule, learning rate and momentum for each version."""
-AUTO_GRACE: Final = "auto-grace"
-"""Feature: the grace window covers the measured latency."""
-AUTO_CODEC: Final = "auto-codec"
-"""Feature: the outer chooses one of CODECS for both directions, and learners read it from each version."""
-ADAPTIVE_WHITENING: Final = "adaptive-whitening"
-"""Feature: the deltas, not the tensors' names, decide how far the automatic outer step whitens."""
-WIDE_WHITENING: Final = "wide-whitening"
-"""Feature: whitening levels a wide matrix's leading directions, and widens its tiles."""
-STEP_SCALING: Final = "step-scaling"
-"""Feature: learners multiply a low inner learning rate by their number. An older worker trains without the factor."""
-SHARED_SCALING: Final = "shared-scaling"
-"""Feature: the broker keeps the peak rate and counts learners by their work, and the outer allows for the factor."""
-TIMELY_WHITENING: Final = "timely-whitening"
-"""Feature: the outer does not whiten if the run has too few rounds for it, or would have because of it."""
-HALF_RESIDUAL: Final = "half-residual"
-"""Feature: a whitened version applies only half of the downlink residual, if its merge record lists this feature."""
+from isles.proto.features import AUTO_GRACE, AUTO_INTERVAL, LISTINGS, TABLE
 
 FIXED_BY: Final[Mapping[str, frozenset[str]]] = MappingProxyType(
-    {
-        AUTO_INTERVAL: frozenset({"preset", "interval_steps"}),
-        AUTO_OUTER_STEP: frozenset(
-            {
-                "preset",
-                "merge_rule",
-                "outer_learning_rate",
-                "outer_momentum",
-                "outer_schedule",
-                "outer_warmup_share",
-                "outer_final_share",
-                "has_fractional_steps",
-                "apply_rule",
-            }
-        ),
-        AUTO_GRACE: frozenset({"preset", "overlap_steps", "grace_share", "grace_max_seconds"}),
-        AUTO_CODEC: frozenset({"preset", "codec_up", "codec_down"}),
-    }
+    {name: frozenset(row.fixed_by) for name, row in TABLE.items() if row.fixed_by}
 )
-"""Feature -> the sync settings that switch it off. The values of an outer step only work together."""
-REQUIRES: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
-    {
-        AUTO_CODEC: (AUTO_INTERVAL,),
-        ADAPTIVE_WHITENING: (AUTO_OUTER_STEP,),
-        WIDE_WHITENING: (AUTO_OUTER_STEP,),
-        STEP_SCALING: (AUTO_OUTER_STEP,),
-        SHARED_SCALING: (AUTO_OUTER_STEP,),
-        TIMELY_WHITENING: (AUTO_OUTER_STEP,),
-        HALF_RESIDUAL: (AUTO_OUTER_STEP, AUTO_INTERVAL, AUTO_CODEC),
-    }
-)
-"""Feature -> the features that it needs. It is switched off with any of them."""
-AUTOMATIC: Final = (
-    *FIXED_BY,
-    ADAPTIVE_WHITENING,
-    STEP_SCALING,
-    WIDE_WHITENING,
-    SHARED_SCALING,
-    TIMELY_WHITENING,
-    HALF_RESIDUAL,
-)
-"""The features of a new run without sync settings."""
+"""Feature -> the sync settings that switch it off."""
+AUTOMATIC: Final = tuple(name for name in LISTINGS if TABLE[name].fixed_by or TABLE[name].requires)
+"""The automatic features that the record of a new run without sync settings lists."""
 
 AUTO: Final = "auto"
 """The value of a setting that is left to isles. Giving it is the same as giving none."""
@@ -139,7 +83,7 @@ def without_fixed(
     """Return the features that remain if the sync settings named in `explicit` are given."""
     timed = (AUTO_INTERVAL, AUTO_GRACE) if is_deterministic else ()
     kept = [one for one in features if one not in timed and FIXED_BY.get(one, frozenset()).isdisjoint(explicit)]
-    return tuple(one for one in kept if all(needed in kept for needed in REQUIRES.get(one, ())))
+    return tuple(one for one in kept if one not in TABLE or set(TABLE[one].requires).issubset(kept))
 
 
 def automatic_names(features: Iterable[str]) -> set[str]:

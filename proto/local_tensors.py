@@ -11,8 +11,6 @@ from typing import Any, Final
 
 from isles.proto.errors import ConfigError
 
-LOCAL_TENSORS: Final = "local-tensors"
-"""Feature: the run has local tensors. It is not in the record's `features`, for which an outer would need it too."""
 PATTERNS_SETTING: Final = "isles_local_tensors"
 """The task setting with the sorted patterns, one per line. A run without local tensors lacks it."""
 PATTERNS_CHARACTERS_MAX: Final = 4096

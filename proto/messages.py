@@ -8,10 +8,10 @@ tag needs a higher minor protocol version. Golden byte vectors in `tests/conform
 
     client -> broker, control     HELLO INIT PROGRESS OFFER UPLOAD ASK_VERSION ASK_HEADS LEASE LIST SETTLE COMMIT
                                   CHECKPOINT ASK_HISTORY SHARDS REPORT ASK_STATUS LEAVE PARDON RAISE_BUDGET
-                                  RELAY_BEAT
+                                  LOWER_BUDGET CHANGE_RATE FINISH RELAY_BEAT
     broker -> client, control     WELCOME INITIALISED ALIVE GRANT ACCEPTED STORED EXPIRED MERGED REJECTED FENCED
                                   RETRY_AFTER VERSION HEADS LEASED LISTING SETTLED COMMITTED STALE HISTORY
-                                  SHARDS_LEASED DONE STATUS BUDGET_RAISED RELAY_ALIVE ERROR
+                                  SHARDS_LEASED DONE STATUS BUDGET_RAISED FINISHED RELAY_ALIVE ERROR
     relay -> client, control          RECEIPT, and all broker replies
     both directions, bulk         CHUNK CREDIT; client -> broker also FETCH, broker -> client also ERROR
     broker -> all clients, events HINT: a lost one costs latency, never correctness
@@ -29,11 +29,10 @@ from isles.proto.auth.keys import ALLOWED_MAX, BROKER_KEYS_MAX, KEY_LENGTH, KeyR
 from isles.proto.budget_cuts import BudgetCuts
 from isles.proto.digests import digest_of
 from isles.proto.errors import MessageError, place_of
+from isles.proto.features import FEATURES, LISTED_FEATURES_MAX
 from isles.proto.ids import ContributionId, Digest, FragmentId, Name, NameOrNone, Token, Version
 from isles.proto.run_record import (
-    FEATURES,
     INTERVAL_STEPS_MAX,
-    LISTED_FEATURES_MAX,
     Budget,
     FeatureName,
     Features,
@@ -51,16 +50,8 @@ PROTOCOL_MAJOR: Final = 3
 PROTOCOL_MINOR: Final = 9
 BUDGET_PROTOCOL: Final = (3, 2)
 """The first protocol version in which the budget can be raised while the broker runs."""
-CODEC_PROTOCOL: Final = (3, 2)
-"""The first protocol version in which a broker keeps the codec of a merge record."""
-SITES_PROTOCOL: Final = (3, 3)
-"""The first protocol version in which a broker knows sites."""
 RATE_PROTOCOL: Final = (3, 4)
 """The first protocol version in which the learning rate can be changed."""
-SCALING_PROTOCOL: Final = (3, 4)
-"""The first protocol whose brokers keep the inputs of step scaling."""
-PACING_PROTOCOL: Final = (3, 4)
-"""The first protocol version in which a broker paces sites."""
 EARLY_END_PROTOCOL: Final = (3, 5)
 """The first protocol version in which workers obey `RunState.is_stopped_early`, and relays pass it on."""
 FINISH_PROTOCOL: Final = (3, 7)

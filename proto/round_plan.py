@@ -14,10 +14,11 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final, Literal, NamedTuple
 
-from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP, TRANSFER_ROUND_TRIPS
+from isles.proto.automatic import TRANSFER_ROUND_TRIPS
+from isles.proto.features import AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP, PRIVATE_SITES
 from isles.proto.lead import WaitOrder, allowed_lead, rounds_wanted
 from isles.proto.messages import COUNT_MAX, Straggler, SyncCosts, Timing
-from isles.proto.run_record import PRIVATE_SITES, SyncSettings
+from isles.proto.run_record import SyncSettings
 from isles.proto.stragglers import Delay, RunLength, StragglerWatch
 
 Mode = Literal["free", "overlap", "wait_first"]

@@ -27,12 +27,8 @@ from pydantic import (
 
 from isles.proto.automatic import (
     AUTO,
-    AUTO_INTERVAL,
     AUTO_SETTINGS,
     AUTOMATIC,
-    HALF_RESIDUAL,
-    SHARED_SCALING,
-    STEP_SCALING,
     automatic_keys,
     automatic_names,
     is_auto,
@@ -52,8 +48,17 @@ from isles.proto.config.renamed import with_field_names
 from isles.proto.config.traits import Flag
 from isles.proto.digests import digest_of
 from isles.proto.errors import ConfigError
+from isles.proto.features import (
+    AUTO_INTERVAL,
+    BOUNDED_INFLUENCE,
+    FEATURES,
+    LISTED_FEATURES_MAX,
+    PRIVATE_SITES,
+    SHARED_SCALING,
+    STEP_SCALING,
+    derived_features,
+)
 from isles.proto.ids import Digest, Name, Version
-from isles.proto.local_tensors import LOCAL_TENSORS, recorded_patterns
 from isles.proto.presets import PRESETS, QUORUM_MAX, Preset
 
 ApplyRule = Literal["rebase", "overwrite", "blend", "hybrid"]
@@ -115,81 +120,8 @@ behaviour, must never change, and must not be overridden by a preset.
 KEPT_ELSEWHERE: Final = ("bandwidth_mbit", "min_rounds", "step_scaling")
 """Sync settings that a run record holds outside `sync`, where an older process would refuse them."""
 
-FIXED_ORDER_SUMS: Final = "fixed-order-sums"
-"""Feature: the outer's arithmetic does not depend on the processor."""
-ABSOLUTE_BUFFERS: Final = "absolute-buffers"
-"""Feature: contributions carry the values of averaged buffers instead of their deltas."""
-SIMULTANEOUS_FRAGMENTS: Final = "simultaneous-fragments"
-"""Feature: a preset's single fragment was split for its size, so learners submit all fragments at the same step."""
-BOUNDED_INFLUENCE: Final = "bounded-influence"
-"""Feature: the run has or had `sync.bounded_influence`. Without it, a process cannot read those settings."""
-DATA_SOURCES: Final = "data-sources"
-"""Feature: the built-in trainer streams or has several sources, or a script interleaves streams. Leases use groups."""
-LR_SCHEDULER: Final = "lr-scheduler"
-"""Feature: the task has an `lr_scheduler_type` other than cosine, which an older worker could ignore."""
-DATA_VERSION_3: Final = "data-version-3"
-"""Feature: the task reads its data by the rules of `data_version` 3."""
-PRIVATE_SITES: Final = "private-sites"
-"""Feature: each site has its own data and declares its size. Merge records may scale deltas."""
-TEXT_CLASSIFICATION: Final = "text-classification"
-"""Feature: the built-in trainer trains a text classifier, which an older worker could take for a language model."""
-DATA_VERSION_4: Final = "data-version-4"
-"""Feature: the task reads its data by the rules of `data_version` 4."""
-PACED_SITES: Final = "paced-sites"
-"""Feature: a site that is too fast for its share of the steps waits, and retired sites affect no weight."""
-SEQ2SEQ: Final = "seq2seq"
-"""Feature: the built-in trainer trains an encoder-decoder model, which an older worker would take for another kind."""
-ROLLBACK: Final = "rollback"
-"""Feature: the run was rolled back. An older process would keep its unmerged work and misjudge the progress."""
-RATE_CHANGES: Final = "rate-changes"
-"""Feature: the operator has changed the built-in trainer's learning rate, which an older worker would ignore."""
-EARLY_STOPPING: Final = "early-stopping"
-"""Feature: the broker may end the run short of its budget, after which an older worker would train on for ever."""
-DATA_VERSION_5: Final = "data-version-5"
-"""Feature: the task reads its data by the rules of `data_version` 5."""
-DATA_VERSION_6: Final = "data-version-6"
-"""Feature: the task reads its data by the rules of `data_version` 6."""
-DATA_VERSION_7: Final = "data-version-7"
-"""Feature: the task reads its data by the rules of `data_version` 7."""
-DATA_VERSION_8: Final = "data-version-8"
-"""Feature: the task reads its data by the rules of `data_version` 8."""
-DATA_VERSION_9: Final = "data-version-9"
-"""Feature: the task reads its data by the rules of `data_version` 9."""
-BUDGET_CUTS: Final = "budget-cuts"
-"""Feature: the budget was lowered. An older process would keep the larger one, or jump in its schedule."""
-MODEL_KIND: Final = "meta_model_kind"
-"""The task setting that names this kind of model."""
 STREAM_SOURCES: Final = "script_stream_sources"
 """The task setting that counts the streams that a script interleaves, if there are several."""
-FEATURES: Final = (
-    FIXED_ORDER_SUMS,
-    ABSOLUTE_BUFFERS,
-    SIMULTANEOUS_FRAGMENTS,
-    BOUNDED_INFLUENCE,
-    DATA_SOURCES,
-    LR_SCHEDULER,
-    DATA_VERSION_3,
-    PRIVATE_SITES,
-    TEXT_CLASSIFICATION,
-    LOCAL_TENSORS,
-    DATA_VERSION_4,
-    PACED_SITES,
-    SEQ2SEQ,
-    ROLLBACK,
-    RATE_CHANGES,
-    *AUTOMATIC[: AUTOMATIC.index(HALF_RESIDUAL)],
-    EARLY_STOPPING,
-    DATA_VERSION_5,
-    DATA_VERSION_6,
-    DATA_VERSION_7,
-    DATA_VERSION_8,
-    BUDGET_CUTS,
-    DATA_VERSION_9,
-    HALF_RESIDUAL,
-)
-"""The features that this release implements. Add new ones at the end. Protocol 3.0 has none."""
-LISTED_FEATURES_MAX: Final = 32
-"""Longest `features` of a message or record that protocols 3.1 to 3.4 accept. Never raise it."""
 
 
 def _listable(features: tuple[str, ...]) -> tuple[str, ...]:
@@ -198,7 +130,7 @@ def _listable(features: tuple[str, ...]) -> tuple[str, ...]:
         if feature in features:
             raise ValueError(
                 f"The feature {feature} is not among the first {LISTED_FEATURES_MAX}, so it cannot be listed. "
-                "Derive it in RunRecord.needed_features."
+                "Declare it as derived, so that RunRecord.needed_features has it."
             )
     return features
 
@@ -844,13 +776,7 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
     @property
     def needed_features(self) -> tuple[str, ...]:
         """`features`, and those that follow from the rest of the record."""
-        derived = {
-            LOCAL_TENSORS: recorded_patterns(self.task_settings),
-            ROLLBACK: self.rollbacks,
-            RATE_CHANGES: self.rate_changes,
-            BUDGET_CUTS: self.budget_cuts,
-        }
-        return (*self.features, *(feature for feature, is_used in derived.items() if is_used))
+        return (*self.features, *derived_features(self))
 
     @property
     def every_sync(self) -> tuple[SyncSettings, ...]:

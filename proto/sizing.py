@@ -11,8 +11,9 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
-from isles.proto.automatic import AUTO_CODEC, AUTO_OUTER_STEP, CODECS
+from isles.proto.automatic import CODECS
 from isles.proto.codec_names import step_hundredths
+from isles.proto.features import AUTO_CODEC, AUTO_OUTER_STEP
 from isles.proto.manifest import Manifest
 from isles.proto.quantities import bytes_text as bytes_text  # noqa: PLC0414
 from isles.proto.run_record import SyncSettings

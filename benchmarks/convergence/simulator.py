@@ -35,15 +35,9 @@ from isles.outer.rounds.quorum import awaits_members, has_everyone, has_quorum, 
 from isles.outer.rounds.recorder import ClosedRound, RoundRecorder
 from isles.outer.screening.outliers import Candidate, Limits, OutlierDecision, detect_round_outliers
 from isles.outer.weights import token_weight
-from isles.proto.automatic import (
-    AUTO_GRACE,
-    AUTO_INTERVAL,
-    STEP_SCALING,
-    TRANSFER_ROUND_TRIPS,
-    WHITENED,
-    effective_learners,
-)
+from isles.proto.automatic import TRANSFER_ROUND_TRIPS, WHITENED, effective_learners
 from isles.proto.codec import decode, encode
+from isles.proto.features import AUTO_GRACE, AUTO_INTERVAL, STEP_SCALING
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import (

@@ -24,8 +24,9 @@ from benchmarks.convergence.simulator import SHARDS_EACH, Learner, Simulator
 from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core.pacing import plan_paces
 from isles.proto.automatic import AUTOMATIC
+from isles.proto.features import FIXED_ORDER_SUMS, PRIVATE_SITES
 from isles.proto.messages import LearnerInfo
-from isles.proto.run_record import FIXED_ORDER_SUMS, PRIVATE_SITES, SyncSettings
+from isles.proto.run_record import SyncSettings
 from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 from isles.workers.trainer.tasks.base import Task
 

@@ -42,9 +42,10 @@ from benchmarks.quality.images import SKEW, ImageTask
 from benchmarks.quality.problems import BATCH_SIZE, PROBLEMS, ProblemTask
 from benchmarks.quality.weighted_sites import WeightedSimulator
 from isles.outer.screening.outliers import Limits
-from isles.proto.automatic import AUTOMATIC, STEP_SCALING, WIDE_WHITENING, without_fixed
+from isles.proto.automatic import AUTOMATIC, without_fixed
 from isles.proto.errors import NonFiniteError, RangeError
-from isles.proto.run_record import FIXED_ORDER_SUMS, PRIVATE_SITES, SyncSettings
+from isles.proto.features import FIXED_ORDER_SUMS, PRIVATE_SITES, STEP_SCALING, WIDE_WHITENING
+from isles.proto.run_record import SyncSettings
 from isles.workers.sampling.shards import NUM_SHARDS
 from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 from isles.workers.trainer.tasks.base import Task

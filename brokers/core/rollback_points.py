@@ -16,7 +16,7 @@ from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core.retention import newest_checkpoint, state_blobs
 from isles.brokers.store.index import Index
 from isles.brokers.store.sql.encoding import decode, encode
-from isles.proto.local_tensors import LOCAL_TENSORS
+from isles.proto.features import LOCAL_TENSORS
 from isles.proto.messages import BestValidation, BlobRef, Checkpoint, Part, VersionInfo
 from isles.proto.quantities import bytes_text
 from isles.proto.run_record import RunRecord

@@ -21,8 +21,9 @@ from isles.brokers.core.ending import ABSENT_HEARTBEATS
 from isles.brokers.core.membership import Membership
 from isles.brokers.core.pacing import plan_paces
 from isles.brokers.store.index import Index
+from isles.proto.features import PACED_SITES
 from isles.proto.messages import LEARNERS_MAX, Hello, LearnerInfo, MergeRecord, Pace, SiteInfo
-from isles.proto.run_record import PACED_SITES, RunRecord
+from isles.proto.run_record import RunRecord
 from isles.proto.sites import AWAY, EQUAL, REVOKED, STEP_EXPONENT, parse_site_weights
 
 SITES: Final = "sites"

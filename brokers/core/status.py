@@ -11,7 +11,8 @@ from isles.brokers.core.lineage import Lineage
 from isles.brokers.core.undone import marked
 from isles.brokers.store.condition import SharedCondition
 from isles.brokers.store.index import Index
-from isles.proto.automatic import FIXED_BY, HALF_RESIDUAL, RECENT_CHOICES
+from isles.proto.automatic import FIXED_BY, RECENT_CHOICES
+from isles.proto.features import HALF_RESIDUAL
 from isles.proto.messages import (
     COUNT_MAX,
     HEADER_BYTES_MAX,

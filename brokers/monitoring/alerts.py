@@ -19,8 +19,8 @@ from isles.brokers.core.sites import Sites
 from isles.brokers.monitoring import slow_rounds
 from isles.brokers.monitoring.site_alerts import SITE_ALERTS, site_alerts
 from isles.brokers.store.condition import SharedCondition, Standbys
-from isles.proto.automatic import AUTO_GRACE, AUTO_INTERVAL
 from isles.proto.client.protocol import STALL_SECONDS
+from isles.proto.features import AUTO_GRACE, AUTO_INTERVAL
 from isles.proto.ids import NAME_LENGTH_MAX, ContributionId
 from isles.proto.messages import Straggler, SyncCosts, Timing, VersionInfo, WarningInfo
 from isles.proto.observability.alert import Alert

@@ -6,9 +6,10 @@ from typing import Final
 
 from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core.sites import Sites
+from isles.proto.features import PRIVATE_SITES
 from isles.proto.messages import SiteInfo
 from isles.proto.observability.alert import Alert
-from isles.proto.run_record import PRIVATE_SITES, RunRecord
+from isles.proto.run_record import RunRecord
 from isles.proto.sites import BY_EXAMPLES
 
 SHARE_FACTOR: Final = 2.0

@@ -19,20 +19,12 @@ from isles.brokers.routing.budget import count_reported_work
 from isles.brokers.routing.fleet import renew_plan, review_fleet
 from isles.brokers.routing.quarantine import quarantine_error
 from isles.brokers.routing.state import State
-from isles.proto.automatic import (
-    ADAPTIVE_WHITENING,
-    AUTO_CODEC,
-    AUTO_GRACE,
-    AUTO_INTERVAL,
-    AUTO_OUTER_STEP,
-    HALF_RESIDUAL,
-    SHARED_SCALING,
-    STEP_SCALING,
-    TIMELY_WHITENING,
-    WIDE_WHITENING,
-)
 from isles.proto.errors import EXPORT_FIRST, KEEP_LEDGER
-from isles.proto.local_tensors import LOCAL_TENSORS
+from isles.proto.features import (
+    EARLY_STOPPING,
+    SHARED_SCALING,
+    is_needed_by,
+)
 from isles.proto.messages import (
     PROTOCOL_MAJOR,
     PROTOCOL_MINOR,
@@ -52,63 +44,11 @@ from isles.proto.messages import (
 )
 from isles.proto.observability.alert import Alert
 from isles.proto.round_plan import FIRST_LEAD_PROTOCOL, Lead
-from isles.proto.run_record import (
-    ABSOLUTE_BUFFERS,
-    BUDGET_CUTS,
-    DATA_SOURCES,
-    DATA_VERSION_3,
-    DATA_VERSION_4,
-    DATA_VERSION_5,
-    DATA_VERSION_6,
-    DATA_VERSION_7,
-    DATA_VERSION_8,
-    DATA_VERSION_9,
-    EARLY_STOPPING,
-    FIXED_ORDER_SUMS,
-    LR_SCHEDULER,
-    PACED_SITES,
-    PRIVATE_SITES,
-    RATE_CHANGES,
-    SEQ2SEQ,
-    TEXT_CLASSIFICATION,
-    RunRecord,
-)
+from isles.proto.run_record import RunRecord
 from isles.proto.sites import site_name
 
 PROTOCOL_MIN: Final = (PROTOCOL_MAJOR, 0)
 PROTOCOL_MAX: Final = (PROTOCOL_MAJOR, PROTOCOL_MINOR)
-FEATURE_ROLES: Final = {
-    FIXED_ORDER_SUMS: ("outer",),
-    ABSOLUTE_BUFFERS: ("outer", "worker", "relay"),
-    AUTO_INTERVAL: ("outer",),  # older workers follow through sync requests, and the outer enforces the cap
-    AUTO_OUTER_STEP: ("outer",),
-    AUTO_GRACE: ("outer",),
-    AUTO_CODEC: ("outer",),  # older workers keep sending the coarsest codec, and decode any
-    ADAPTIVE_WHITENING: ("outer",),
-    STEP_SCALING: ("outer",),
-    SHARED_SCALING: ("outer",),  # an older worker scales by its own peak and the number of learners
-    WIDE_WHITENING: ("outer",),
-    TIMELY_WHITENING: ("outer",),
-    HALF_RESIDUAL: ("outer",),
-    LOCAL_TENSORS: ("outer", "worker", "evaluator"),
-    LR_SCHEDULER: ("outer", "worker"),  # an outer refuses merge records with a feature that it does not know
-    DATA_SOURCES: ("outer", "worker", "evaluator", "relay"),  # an older relay would drop the groups of SHARDS
-    TEXT_CLASSIFICATION: ("outer", "worker", "evaluator"),
-    SEQ2SEQ: ("outer", "worker", "evaluator"),
-    DATA_VERSION_3: ("outer", "worker", "evaluator"),
-    DATA_VERSION_4: ("outer", "worker", "evaluator"),
-    DATA_VERSION_5: ("outer", "worker", "evaluator"),
-    DATA_VERSION_6: ("outer", "worker", "evaluator"),
-    DATA_VERSION_7: ("outer", "worker", "evaluator"),
-    DATA_VERSION_8: ("outer", "worker", "evaluator"),
-    DATA_VERSION_9: ("outer", "worker", "evaluator"),
-    PRIVATE_SITES: ("outer", "worker", "relay"),  # an older relay would drop the sizes in HELLO
-    RATE_CHANGES: ("worker", "relay"),  # an older relay would drop the rate in WELCOME and ALIVE
-    PACED_SITES: ("outer", "worker", "relay"),  # an older relay would drop the pace in ALIVE
-    EARLY_STOPPING: ("worker", "relay"),  # an older relay would drop the end in ALIVE
-    BUDGET_CUTS: ("outer", "worker", "evaluator", "relay"),
-}
-"""Run feature -> the roles that must implement it. All roles need a feature that is not listed."""
 STARTS_COUNTER: Final = "starts"
 """Counts the incarnations stored in the index, per key name."""
 
@@ -444,7 +384,7 @@ def _hello_fault(hello: Hello, record: RunRecord | None) -> Error | None:
 def _feature_fault(hello: Hello, needed: tuple[str, ...], subject: str) -> Error | None:
     implemented = {*hello.features, *hello.more_features}
     for feature in needed:
-        if feature not in implemented and hello.role in FEATURE_ROLES.get(feature, (hello.role,)):
+        if feature not in implemented and is_needed_by(feature, hello.role):
             return Error(
                 code="protocol",
                 text=f"{subject} uses the feature {feature}, which {hello.role} {hello.id} lacks. Upgrade isles "

@@ -14,8 +14,9 @@ from isles.brokers.core.ending import RUN_END
 from isles.brokers.core.rollback_points import Point, newest_point, put_points, stored_points, with_point
 from isles.brokers.monitoring.recorder import forget_learner_reports
 from isles.brokers.store.index import CommitStats, Index
+from isles.proto.features import ROLLBACK
 from isles.proto.messages import LEARNERS_MAX, ROLLBACK_REASON, VersionInfo
-from isles.proto.run_record import ROLLBACK, Rollback, RunRecord
+from isles.proto.run_record import Rollback, RunRecord
 
 
 def mean_tokens(record: RunRecord, versions: Sequence[VersionInfo]) -> float:

@@ -16,12 +16,10 @@ ALLOW_LIST: Final = "allow_list"
 """Key of the value that holds the allow-list of a shared store."""
 FORMAT_WITH_ENDS: Final = 10
 """The store format of a run that began under protocol 3.7, or that an operator has ended. An older broker would drop
-fields of its record, or reopen it. The formats that features imply are in `sql/schema.py`.
+fields of its record, or reopen it. The formats that features imply are in `isles.proto.features`.
 """
 FORMAT_WITH_FAST_STEPS: Final = 11
 """The format of a run that began under protocol 3.8. An older broker would drop fields of its record."""
-FORMAT_WITH_BUDGET_CUTS: Final = 12
-"""The format of a run whose budget was lowered. A broker before protocol 3.9 would drop its compressed schedule."""
 
 
 class DamagedEntryError(StoreError):

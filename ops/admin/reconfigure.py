@@ -16,21 +16,13 @@ from typing import Any, Final
 from isles.brokers.core.ledger import put_run_record, run_record
 from isles.brokers.store.places import Place, lock_store
 from isles.brokers.store.store import INCOMPLETE, INDEX_NAME
-from isles.proto.automatic import (
-    AUTO,
-    AUTO_CODEC,
-    AUTO_INTERVAL,
-    CHOSEN_KEYS,
-    FIXED_BY,
-    STEP_SCALING,
-    automatic_keys,
-    without_fixed,
-)
+from isles.proto.automatic import AUTO, CHOSEN_KEYS, FIXED_BY, automatic_keys, without_fixed
 from isles.proto.client.connection import Connection
 from isles.proto.client.protocol import as_error
 from isles.proto.config.loader import Config, Override
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError, StoreError, UsageError
+from isles.proto.features import AUTO_CODEC, AUTO_INTERVAL, STEP_SCALING
 from isles.proto.messages import (
     BUDGET_PROTOCOL,
     CUT_PROTOCOL,

@@ -33,7 +33,7 @@ from isles.brokers.store.urls import IndexUrl
 from isles.ops.monitor.history_reader import NO_RUN, index_snapshot
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import IslesError, PayloadError, RemoteDataError, StoreError, StoreLockedError, UsageError
-from isles.proto.local_tensors import LOCAL_TENSORS
+from isles.proto.features import LOCAL_TENSORS
 from isles.proto.messages import LOSS_METRIC, BestValidation
 from isles.proto.observability.site_mean import mean_loss, site_weights
 from isles.proto.observability.validation import EVALUATOR, losses_in

@@ -47,8 +47,9 @@ from isles.proto.automatic import automatic_keys
 from isles.proto.config.loader import Config
 from isles.proto.config.settings import RunSettings
 from isles.proto.config.timeouts import check_times
+from isles.proto.features import PRIVATE_SITES
 from isles.proto.observability.logs import Logger, identify, make_logger
-from isles.proto.run_record import PRIVATE_SITES, Budget, RunRecord, SyncSettings
+from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address, is_loopback
 from isles.workers.learner.settings import (

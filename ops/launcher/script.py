@@ -17,7 +17,8 @@ from isles.proto.auth.key_files import client_file
 from isles.proto.automatic import automatic_keys
 from isles.proto.config.loader import Config, variable_name
 from isles.proto.errors import ConfigError
-from isles.proto.run_record import PRIVATE_SITES, RunRecord
+from isles.proto.features import PRIVATE_SITES
+from isles.proto.run_record import RunRecord
 from isles.workers.trainer.training.run_task import RECORD_KEYS
 
 RUN_KEYS: Final = ("run.id", "run.seed", "run.tokens", "run.rounds")

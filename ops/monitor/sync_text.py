@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from isles.brokers.monitoring.slow_rounds import cause_text
 from isles.ops.format import brief, counted, percent
 from isles.ops.monitor.view import RoundsView, WorkerShare
-from isles.proto.automatic import AUTO_CODEC, AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP
+from isles.proto.features import AUTO_CODEC, AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP
 from isles.proto.messages import SyncInfo
 from isles.proto.round_plan import MODE_TEXTS
 

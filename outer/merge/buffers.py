@@ -13,9 +13,9 @@ import numpy as np
 
 from isles.outer.weights import normalise_weights
 from isles.proto.codec.chunks import Vector
+from isles.proto.features import ABSOLUTE_BUFFERS
 from isles.proto.manifest import TensorSlice
 from isles.proto.messages import MergeRecord
-from isles.proto.run_record import ABSOLUTE_BUFFERS
 
 
 def is_absolute(one: TensorSlice, recipe: MergeRecord) -> bool:

@@ -18,13 +18,14 @@ from isles.outer.merge.buffers import is_absolute, step_share, update_toward
 from isles.outer.merge.rules import CHUNK_VALUES, spans, start_merge
 from isles.outer.merge.whitening.adaptive import AdaptBands, limit_lengthening, whiten_adaptively
 from isles.outer.merge.whitening.tiles import whiten
-from isles.proto.automatic import ADAPTIVE_WHITENING, HALF_RESIDUAL, WHITENED, WIDE_WHITENING
+from isles.proto.automatic import WHITENED
 from isles.proto.codec import decode, encode
 from isles.proto.codec.parallel import vector_digest
 from isles.proto.errors import NonFiniteError
+from isles.proto.features import ADAPTIVE_WHITENING, FIXED_ORDER_SUMS, HALF_RESIDUAL, WIDE_WHITENING
 from isles.proto.manifest import TensorSlice, codecs_of
 from isles.proto.messages import MergeRecord
-from isles.proto.run_record import FIXED_ORDER_SUMS, SyncSettings
+from isles.proto.run_record import SyncSettings
 
 Vector = npt.NDArray[np.float32]
 

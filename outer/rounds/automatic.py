@@ -18,21 +18,23 @@ from isles.outer.rounds.outer_step import GAIN_MAX, OuterStep, RunFacts, outer_s
 from isles.outer.rounds.schedule import fragment_progress
 from isles.outer.weights import median_of_known
 from isles.proto.automatic import (
-    ADAPTIVE_WHITENING,
-    AUTO_CODEC,
-    AUTO_INTERVAL,
-    AUTO_OUTER_STEP,
     CODECS,
     COSTLY_INTERVAL_MAX,
-    HALF_RESIDUAL,
     INTERVAL_MIN,
     ROUNDS_MIN,
-    SHARED_SCALING,
-    TIMELY_WHITENING,
     TRANSFER_ROUND_TRIPS,
     WHITENED,
     WHITENING_COST,
     effective_learners,
+)
+from isles.proto.features import (
+    ADAPTIVE_WHITENING,
+    AUTO_CODEC,
+    AUTO_INTERVAL,
+    AUTO_OUTER_STEP,
+    HALF_RESIDUAL,
+    SHARED_SCALING,
+    TIMELY_WHITENING,
 )
 from isles.proto.messages import Averages, Contribution, LearnerInfo, MergeRecord, SyncCosts, VersionInfo
 from isles.proto.run_record import INTERVAL_STEPS_MAX, Budget, SyncSettings

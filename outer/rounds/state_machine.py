@@ -60,8 +60,8 @@ from isles.outer.rounds.recorder import ClosedRound, RoundRecorder
 from isles.outer.screening.influence import LEARNERS_MIN, bound_influence, majority, required_learners
 from isles.outer.screening.outliers import DEFAULT_LIMITS, Candidate, Limits, OutlierDecision, detect_round_outliers
 from isles.outer.weights import by_name, token_weight
-from isles.proto.automatic import AUTO_GRACE
 from isles.proto.budget_cuts import BudgetCuts
+from isles.proto.features import AUTO_GRACE
 from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     Averages,

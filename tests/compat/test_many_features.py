@@ -11,9 +11,10 @@ from pydantic import ValidationError
 from isles.brokers.routing import join
 from isles.proto import messages, run_record
 from isles.proto.client.route import Route
+from isles.proto.features import FEATURES
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import Hello, Init, MergeRecord, Stored, Upload, VersionInfo, pack, unpack
-from isles.proto.run_record import FEATURES, Budget, RunRecord, SyncSettings
+from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from support.broker_harness import blob_of
 from support.ports import free_address
 from support.releases import ISLES, check_out

@@ -22,9 +22,9 @@ from torch import nn
 from torch.distributed import ProcessGroup
 from torch.optim import Optimizer
 
-from isles.proto.automatic import SHARED_SCALING, STEP_SCALING
 from isles.proto.client.route import Route
 from isles.proto.errors import BrokerLostError, NonFiniteError, UsageError
+from isles.proto.features import SHARED_SCALING, STEP_SCALING
 from isles.proto.local_tensors import as_settings, parse_patterns
 from isles.proto.manifest import Manifest
 from isles.proto.messages import Hello, ShardGroup, Workload

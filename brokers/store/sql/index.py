@@ -8,8 +8,9 @@ from typing import Any
 from isles.brokers.store.index import CommitStats, RunTotals, StoredLease, StoredRow
 from isles.brokers.store.sql.encoding import BLOBS, blob_ref, decode, decode_version, encode, encode_version
 from isles.brokers.store.sql.learners import LearnerTables
-from isles.brokers.store.sql.schema import format_for, tables
+from isles.brokers.store.sql.schema import tables
 from isles.brokers.store.sql.transactions import Database, Transactions
+from isles.proto.features import store_format_for
 from isles.proto.messages import BlobRef, Contribution, ReportInfo, VersionInfo
 from isles.proto.run_record import Features
 
@@ -23,7 +24,7 @@ class SqlIndex(LearnerTables):
         """Cache of incarnations known to be current, since every message is checked."""
 
     def require_features(self, features: Features) -> None:
-        self.require_format(format_for(features))
+        self.require_format(store_format_for(features))
 
     def require_format(self, number: int) -> None:
         self.put_value("format", str(max(number, int(self.value("format") or 0))).encode())

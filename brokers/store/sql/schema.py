@@ -7,36 +7,16 @@ from contextlib import closing
 from functools import cache
 from typing import Final, NamedTuple
 
-from isles.brokers.store.index import FORMAT_WITH_BUDGET_CUTS
-from isles.proto.automatic import AUTO_CODEC
 from isles.proto.errors import StoreError
-from isles.proto.run_record import BOUNDED_INFLUENCE, BUDGET_CUTS, PRIVATE_SITES, RATE_CHANGES, ROLLBACK, Features
+from isles.proto.features import (
+    FEATURES,
+    store_format_for,
+)
 
 FORMAT: Final = 5
 """Schema version. Use a new number for every change that an older broker cannot read."""
-FORMAT_WITH_FEATURES: Final = 6
-"""The same schema, for a run with features. Releases that would ignore them refuse this format."""
-FORMAT_WITH_NEW_FIELDS: Final = 7
-"""The same schema, for a run with one of NEW_FIELD_FEATURES."""
-NEW_FIELD_FEATURES: Final = frozenset({AUTO_CODEC, BOUNDED_INFLUENCE})
-"""Features that add fields to merge records or settings, which a broker of protocol 3.1 would drop."""
-FORMAT_WITH_SITES: Final = 8
-"""The same schema, for a run with private sites. A broker of protocol 3.2 would drop the scales in merge records."""
-FORMAT_WITH_ROLLBACKS: Final = 9
-"""The same schema, for a run with a rollback or a changed learning rate. A broker of protocol 3.3 would ignore them."""
-FORMATS: Final = tuple(range(FORMAT, FORMAT_WITH_BUDGET_CUTS + 1))
-
-
-def format_for(features: Features) -> int:
-    """Return the oldest format whose releases can store a run with these features."""
-    if BUDGET_CUTS in features:
-        return FORMAT_WITH_BUDGET_CUTS
-    if ROLLBACK in features or RATE_CHANGES in features:
-        return FORMAT_WITH_ROLLBACKS
-    if PRIVATE_SITES in features:
-        return FORMAT_WITH_SITES
-    return FORMAT_WITH_FEATURES if NEW_FIELD_FEATURES.isdisjoint(features) else FORMAT_WITH_NEW_FIELDS
-
+FORMATS: Final = tuple(range(FORMAT, store_format_for(FEATURES) + 1))
+"""The later ones have the same schema. They keep out brokers that would drop what a run's features store."""
 
 META: Final = "CREATE TABLE IF NOT EXISTS meta (key TEXT PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID;"
 SCHEMA: Final = """

@@ -20,10 +20,11 @@ from isles.proto.codec import add_decoded, decode
 from isles.proto.codec.dispatch import encode_contribution
 from isles.proto.codec.parallel import vector_digest
 from isles.proto.digests import digest_of
+from isles.proto.features import FIXED_ORDER_SUMS
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import BlobRef, Contribution, MergeInput, MergeRecord
-from isles.proto.run_record import FIXED_ORDER_SUMS, SyncSettings
+from isles.proto.run_record import SyncSettings
 
 VALUES_MIN: Final = 1 << 16
 VALUES_MAX: Final = 1 << 24

@@ -20,6 +20,7 @@ from isles.ops.cli.main import run
 from isles.ops.monitor.stored_run import view_of_index
 from isles.ops.monitor.view_builder import ViewBuilder
 from isles.proto.errors import StoreError, StoreLockedError
+from isles.proto.features import EARLY_STOPPING, FEATURES, ROLLBACK
 from isles.proto.messages import (
     ROLLBACK_REASON,
     Alive,
@@ -36,7 +37,7 @@ from isles.proto.messages import (
     SiteInfo,
     Status,
 )
-from isles.proto.run_record import EARLY_STOPPING, FEATURES, ROLLBACK, Budget, SyncSettings
+from isles.proto.run_record import Budget, SyncSettings
 from support.wait import WAIT_SECONDS
 
 pytestmark = pytest.mark.long

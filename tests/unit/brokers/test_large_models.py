@@ -13,6 +13,7 @@ from isles.brokers.base.relay_limits import RelayingSettings
 from isles.brokers.relay.state import RelayState
 from isles.proto.codec import bound_bytes
 from isles.proto.codec.dispatch import LARGE_VALUES
+from isles.proto.features import FEATURES
 from isles.proto.messages import (
     BlobRef,
     Channel,
@@ -29,7 +30,7 @@ from isles.proto.messages import (
     unpack,
 )
 from isles.proto.presets import PRESETS
-from isles.proto.run_record import FEATURES, Budget, SyncSettings
+from isles.proto.run_record import Budget, SyncSettings
 from isles.proto.sizing import ModelSize, blob_bytes_bound, choose_num_fragments
 from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.comm.preflight import check_limits

@@ -6,21 +6,21 @@ from isles.ops.admin.reconfigure import changed, differences, record_overrides
 from isles.ops.launcher.script import plan_script
 from isles.ops.run_dir import RunFolder, State
 from isles.ops.settings import section_models
-from isles.proto.automatic import (
+from isles.proto.automatic import FIXED_BY
+from isles.proto.config.loader import resolve
+from isles.proto.errors import ConfigError
+from isles.proto.features import (
     ADAPTIVE_WHITENING,
     AUTO_CODEC,
     AUTO_GRACE,
     AUTO_INTERVAL,
     AUTO_OUTER_STEP,
-    FIXED_BY,
     HALF_RESIDUAL,
     SHARED_SCALING,
     STEP_SCALING,
     TIMELY_WHITENING,
     WIDE_WHITENING,
 )
-from isles.proto.config.loader import resolve
-from isles.proto.errors import ConfigError
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.run_record import SETTINGS_ALWAYS_IN_DIGEST, Budget, RunRecord, SyncSettings
 from isles.workers.learner.comm.new_run import NewRun

@@ -5,7 +5,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from isles.proto.automatic import AUTO_INTERVAL, AUTOMATIC
+from isles.proto.automatic import AUTOMATIC
+from isles.proto.features import AUTO_INTERVAL
 from isles.proto.lead import allowed_lead
 from isles.proto.messages import SyncCosts, Timing
 from isles.proto.round_plan import Review, RoundPlan, RunShape, Speed, plan_rounds

@@ -1,6 +1,6 @@
 """Estimates of a store's size."""
 
-from isles.proto.automatic import AUTO_OUTER_STEP
+from isles.proto.features import AUTO_OUTER_STEP
 from isles.proto.run_record import SyncSettings
 from isles.proto.sizing import ModelSize
 

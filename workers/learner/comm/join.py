@@ -30,6 +30,7 @@ from isles.proto.errors import (
     RefusedError,
     UnreachableError,
 )
+from isles.proto.features import PRIVATE_SITES, SIMULTANEOUS_FRAGMENTS
 from isles.proto.local_tensors import recorded_patterns
 from isles.proto.manifest import FLOAT_DTYPES, Manifest, TensorSpec
 from isles.proto.messages import (
@@ -48,12 +49,7 @@ from isles.proto.messages import (
 )
 from isles.proto.observability.logs import Logger
 from isles.proto.quantities import counted
-from isles.proto.run_record import (
-    PRIVATE_SITES,
-    SIMULTANEOUS_FRAGMENTS,
-    RunRecord,
-    SyncSettings,
-)
+from isles.proto.run_record import RunRecord, SyncSettings
 from isles.proto.runtime.clock import Clock
 from isles.proto.script_differences import script_alert
 from isles.proto.sizing import ModelSize

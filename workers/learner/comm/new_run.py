@@ -5,55 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
-from isles.proto.automatic import (
-    ADAPTIVE_WHITENING,
-    AUTO,
-    AUTO_CODEC,
-    AUTO_GRACE,
-    AUTO_INTERVAL,
-    AUTO_OUTER_STEP,
-    HALF_RESIDUAL,
-    SHARED_SCALING,
-    STEP_SCALING,
-    TIMELY_WHITENING,
-    WIDE_WHITENING,
-    without_fixed,
-)
-from isles.proto.errors import (
-    ConfigError,
-)
+from isles.proto.automatic import AUTO, without_fixed
+from isles.proto.errors import ConfigError
+from isles.proto.features import RunStart, listed_features
 from isles.proto.manifest import Manifest
-from isles.proto.messages import (
-    CODEC_PROTOCOL,
-    PACING_PROTOCOL,
-    SCALING_PROTOCOL,
-    SITES_PROTOCOL,
-    SKETCH_PROTOCOL,
-)
-from isles.proto.run_record import (
-    ABSOLUTE_BUFFERS,
-    DATA_SOURCES,
-    DATA_VERSION_3,
-    DATA_VERSION_4,
-    DATA_VERSION_5,
-    DATA_VERSION_6,
-    DATA_VERSION_7,
-    DATA_VERSION_8,
-    DATA_VERSION_9,
-    FIXED_ORDER_SUMS,
-    LR_SCHEDULER,
-    MODEL_KIND,
-    PACED_SITES,
-    PRIVATE_SITES,
-    SEQ2SEQ,
-    SIMULTANEOUS_FRAGMENTS,
-    STREAM_SOURCES,
-    TEXT_CLASSIFICATION,
-    Budget,
-    RunRecord,
-    Scalar,
-    SyncSettings,
-)
+from isles.proto.messages import SKETCH_PROTOCOL
+from isles.proto.run_record import STREAM_SOURCES, Budget, RunRecord, Scalar, SyncSettings
 from isles.proto.sizing import choose_num_fragments
 from isles.workers.learner.task_names import BUILT_IN_TASKS
 
@@ -77,7 +34,7 @@ class NewRun:
     task: str = ""
     task_settings: dict[str, Scalar] = field(default_factory=dict)
     corpus_digest: str = ""
-    broker_protocol: tuple[int, int] = PACING_PROTOCOL
+    broker_protocol: tuple[int, int] = (3, 4)
     """The protocol version of the broker that will store the run."""
     private_data: bool = False
     epochs: float | None = None
@@ -122,35 +79,16 @@ class NewRun:
             )
         has_averages = any(spec.is_merged_buffer and spec.role == "buffer_average" for spec in manifest.tensors)
         count = manifest.num_parameter_fragments
-        is_used = {
-            FIXED_ORDER_SUMS: True,
-            ABSOLUTE_BUFFERS: has_averages,
-            SIMULTANEOUS_FRAGMENTS: self.sync.num_fragments == 1 < count,
-            AUTO_INTERVAL: self.budget.rounds is None,  # otherwise H decides how long the training is
-            AUTO_OUTER_STEP: True,
-            AUTO_GRACE: True,
-            AUTO_CODEC: self.broker_protocol >= CODEC_PROTOCOL,
-            ADAPTIVE_WHITENING: True,
-            STEP_SCALING: True,
-            WIDE_WHITENING: True,
-            SHARED_SCALING: self.broker_protocol >= SCALING_PROTOCOL,
-            TIMELY_WHITENING: True,
-            HALF_RESIDUAL: True,
-            DATA_SOURCES: has_sources,
-            LR_SCHEDULER: bool(self.task) and self.task_settings.get("lr_scheduler_type", "cosine") != "cosine",
-            DATA_VERSION_3: bool(self.task) and self.task_settings.get("data_version") == 3,
-            DATA_VERSION_4: bool(self.task) and self.task_settings.get("data_version") == 4,
-            DATA_VERSION_5: bool(self.task) and self.task_settings.get("data_version") == 5,
-            DATA_VERSION_6: bool(self.task) and self.task_settings.get("data_version") == 6,
-            DATA_VERSION_7: bool(self.task) and self.task_settings.get("data_version") == 7,
-            DATA_VERSION_8: bool(self.task) and self.task_settings.get("data_version") == 8,
-            DATA_VERSION_9: bool(self.task) and self.task_settings.get("data_version") == 9,
-            PRIVATE_SITES: self.private_data and self.broker_protocol >= SITES_PROTOCOL,
-            PACED_SITES: self.private_data and self.broker_protocol >= PACING_PROTOCOL,
-            TEXT_CLASSIFICATION: self.task_settings.get(MODEL_KIND) == TEXT_CLASSIFICATION,
-            SEQ2SEQ: self.task_settings.get(MODEL_KIND) == SEQ2SEQ,
-        }
-        used = (feature for feature in is_used if is_used[feature])
+        start = RunStart(
+            self.task,
+            self.task_settings,
+            has_token_budget=self.budget.rounds is None,
+            has_averaged_buffers=has_averages,
+            has_split_fragment=self.sync.num_fragments == 1 < count,
+            has_sources=has_sources,
+            has_private_data=self.private_data,
+        )
+        used = listed_features(start, self.broker_protocol)
         return RunRecord(
             run=self.run,
             seed=self.seed,

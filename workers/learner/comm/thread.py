@@ -21,7 +21,7 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Final, TypeVar
 
-from isles.proto.automatic import AUTO_CODEC, CODECS
+from isles.proto.automatic import CODECS
 from isles.proto.client.connection import ClientEvent, Connection
 from isles.proto.client.protocol import Answered, Notified, Refused, Welcomed
 from isles.proto.errors import (
@@ -33,6 +33,7 @@ from isles.proto.errors import (
     RefusedError,
     refusal_error,
 )
+from isles.proto.features import AUTO_CODEC
 from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     Accepted,

@@ -8,9 +8,10 @@ from functools import partial
 from typing import Final, SupportsInt
 
 from isles.proto.errors import UsageError
+from isles.proto.features import PACED_SITES
 from isles.proto.messages import Pace, ShardGroup
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import PACED_SITES, RunRecord
+from isles.proto.run_record import RunRecord
 from isles.workers.learner.comm.join_progress import drain_timer
 from isles.workers.learner.comm.queues import RequestShards
 from isles.workers.learner.comm.run_end import RunEnd

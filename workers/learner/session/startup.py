@@ -6,10 +6,10 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from isles.proto.auth.key_files import read_client_key
-from isles.proto.automatic import AUTO_INTERVAL
 from isles.proto.client.blob_cache import BlobCache
 from isles.proto.client.connection import Connection
 from isles.proto.client.link_warnings import LinkWarnings
+from isles.proto.features import AUTO_INTERVAL
 from isles.proto.manifest import summarize_roles
 from isles.proto.observability.declaration import declare
 from isles.proto.observability.disclosure import DataUse

@@ -9,7 +9,8 @@ from itertools import chain, repeat
 from typing import Final
 
 from isles.proto.config.traits import Trait, names_with
-from isles.proto.run_record import MODEL_KIND, SEQ2SEQ, RunRecord, Scalar
+from isles.proto.features import MODEL_KIND, SEQ2SEQ
+from isles.proto.run_record import RunRecord, Scalar
 from isles.workers.trainer.data.settings import split_sources
 from isles.workers.trainer.tasks.base import EXPORTS_FOLDER
 from isles.workers.trainer.tasks.settings import TaskSettings

@@ -9,7 +9,7 @@ from typing import Any, Final
 from transformers.models.auto import modeling_auto
 
 from isles.proto.errors import UsageError
-from isles.proto.run_record import SEQ2SEQ
+from isles.proto.features import SEQ2SEQ
 from isles.workers.trainer.data.settings import CLASSIFICATION, split_sources
 from isles.workers.trainer.models.adapter_source import AdaptedSource
 from isles.workers.trainer.models.pretrained import (

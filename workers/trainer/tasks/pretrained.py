@@ -6,7 +6,8 @@ from collections.abc import Mapping
 from typing import Final
 
 from isles.proto.errors import ConfigError
-from isles.proto.run_record import MODEL_KIND, Scalar
+from isles.proto.features import MODEL_KIND
+from isles.proto.run_record import Scalar
 from isles.workers.trainer.models.adapter_source import AdaptedSource, Adapter, open_model
 from isles.workers.trainer.models.pretrained import ModelSource
 from isles.workers.trainer.models.quantisation import is_4bit

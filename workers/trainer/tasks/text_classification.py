@@ -14,7 +14,8 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from isles.proto.errors import ConfigError, shown
-from isles.proto.run_record import MODEL_KIND, Scalar
+from isles.proto.features import MODEL_KIND
+from isles.proto.run_record import Scalar
 from isles.workers.learner.tensors.uploads import upload
 from isles.workers.trainer.data.dataset import PreparedData, load_labelled_text
 from isles.workers.trainer.models.pretrained import ModelSource, classifier_heads

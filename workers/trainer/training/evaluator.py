@@ -20,6 +20,7 @@ from isles.proto.client.protocol import Notified
 from isles.proto.config.loader import Config
 from isles.proto.config.timeouts import broker_timeouts, check_times, times_of
 from isles.proto.errors import PayloadError, UnreachableError
+from isles.proto.features import PRIVATE_SITES
 from isles.proto.ids import FRAGMENTS_MAX, FragmentId, Version
 from isles.proto.manifest import Manifest
 from isles.proto.messages import (
@@ -45,7 +46,7 @@ from isles.proto.observability.validation import (
     LossTrend,
 )
 from isles.proto.observability.validation_marks import QUARTER, stretches_done
-from isles.proto.run_record import PRIVATE_SITES, RunRecord
+from isles.proto.run_record import RunRecord
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.workers.learner.comm.global_parameters import (
     ASK_SECONDS,

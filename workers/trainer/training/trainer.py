@@ -21,7 +21,7 @@ from typing import Any, Final
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from isles.proto.automatic import SHARED_SCALING
+from isles.proto.features import SHARED_SCALING
 from isles.proto.observability.logs import Logger
 from isles.proto.run_record import Budget
 from isles.proto.runtime.clock import Clock, SystemClock

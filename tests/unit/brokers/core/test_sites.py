@@ -8,6 +8,7 @@ from pydantic import ValidationError
 from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core import ledger
 from isles.brokers.monitoring.site_alerts import CYCLES_MIN
+from isles.proto.features import FEATURES, PACED_SITES, PRIVATE_SITES
 from isles.proto.messages import (
     AskStatus,
     Committed,
@@ -20,7 +21,7 @@ from isles.proto.messages import (
     Upload,
     Welcome,
 )
-from isles.proto.run_record import FEATURES, PACED_SITES, PRIVATE_SITES, Budget
+from isles.proto.run_record import Budget
 from isles.proto.sites import site_name
 from support.broker_harness import BrokerHarness, blob_of
 

@@ -19,7 +19,8 @@ from isles.brokers.monitoring.alerts import (
     WARNINGS_MAX,
     Alerts,
 )
-from isles.proto.automatic import AUTO_GRACE, AUTO_OUTER_STEP, FIXED_BY, automatic_keys
+from isles.proto.automatic import FIXED_BY, automatic_keys
+from isles.proto.features import AUTO_GRACE, AUTO_OUTER_STEP
 from isles.proto.ids import ContributionId
 from isles.proto.messages import AskStatus, Contribution, Error, Lease, Offer, Progress, Status, Upload, Welcome
 from isles.proto.observability.events import EVENTS

@@ -24,7 +24,8 @@ from isles.ops.monitor.stored_run import read_stored_run
 from isles.ops.monitor.view_builder import ViewBuilder
 from isles.ops.terminal.history import sync_lines
 from isles.ops.terminal.status import render_line, render_screen
-from isles.proto.automatic import AUTO_GRACE, FIXED_BY
+from isles.proto.automatic import FIXED_BY
+from isles.proto.features import AUTO_GRACE
 from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     LearnerActivity,

@@ -20,10 +20,10 @@ from isles.outer.merge.nesterov import (
     parameters_digest,
 )
 from isles.outer.merge.rules import CHUNK_VALUES
-from isles.proto.automatic import HALF_RESIDUAL
 from isles.proto.codec import decode
 from isles.proto.digests import digest_of
 from isles.proto.errors import NonFiniteError, RangeError
+from isles.proto.features import HALF_RESIDUAL
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import TensorSlice
 from isles.proto.messages import MergeInput, MergeRecord

@@ -11,8 +11,7 @@ from isles.ops.monitor.data_sources import data_sources
 from isles.ops.monitor.view import LearnerView, Point, SourceView
 from isles.proto.config.credentials import redact, redact_sources
 from isles.proto.errors import ConfigError
-from isles.proto.observability.data_metrics import source_metrics
-from isles.proto.run_record import (
+from isles.proto.features import (
     DATA_SOURCES,
     DATA_VERSION_3,
     DATA_VERSION_4,
@@ -21,9 +20,9 @@ from isles.proto.run_record import (
     DATA_VERSION_7,
     DATA_VERSION_8,
     DATA_VERSION_9,
-    Budget,
-    SyncSettings,
 )
+from isles.proto.observability.data_metrics import source_metrics
+from isles.proto.run_record import Budget, SyncSettings
 from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.tensors.inspection import describe
 from isles.workers.trainer.tasks.discovery import load_task

@@ -10,7 +10,8 @@ import transformers
 from tokenizers import processors
 
 from isles.proto.errors import UsageError
-from isles.proto.run_record import SEQ2SEQ, Budget, SyncSettings
+from isles.proto.features import SEQ2SEQ
+from isles.proto.run_record import Budget, SyncSettings
 from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.settings import WorkerSettings
 from isles.workers.learner.tensors.inspection import describe

@@ -11,7 +11,8 @@ import torch
 import transformers
 
 from isles.proto.errors import ConfigError, UsageError
-from isles.proto.run_record import TEXT_CLASSIFICATION, Budget, SyncSettings
+from isles.proto.features import TEXT_CLASSIFICATION
+from isles.proto.run_record import Budget, SyncSettings
 from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.settings import WorkerSettings
 from isles.workers.learner.tensors.inspection import describe
