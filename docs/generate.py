@@ -565,10 +565,10 @@ def python_page() -> str:
 
 
 FEATURES_TEXT: Final = """
-A *feature* is an addition to the protocol that an older process would get wrong without an error. The broker refuses a process
-that lacks one that it needs, and names the feature. "All" includes operator commands. A run that is created through an older
-worker, relay or broker may lack newer features. [Fixing a setting](../guides/tuning.md#fix-values) switches off the automatic
-parts that it belongs to.
+A *feature* is an addition to the protocol that an older process would get wrong without an error. The broker refuses
+a process that lacks one that it needs, and names the feature. "All" includes operator commands. A run that is created
+through an older worker, relay or broker may lack newer features. [Fixing a setting](../guides/tuning.md#fix-values)
+switches off the automatic parts that it belongs to.
 """
 
 

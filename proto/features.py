@@ -375,8 +375,11 @@ HALF_RESIDUAL: Final = _declare(
 )
 
 TABLE: Final[Mapping[str, Feature]] = MappingProxyType(_rows)
-FEATURES: Final = tuple(TABLE)
 """The features that this release implements. Protocol 3.0 has none."""
+FEATURES: Final = tuple(TABLE)[:LISTED_FEATURES_MAX]
+"""Those that the `features` of a message or record can hold."""
+MORE_FEATURES: Final = tuple(TABLE)[LISTED_FEATURES_MAX:]
+"""The others, which only `Hello.more_features` holds."""
 LISTINGS: Final[Mapping[str, Listing]] = MappingProxyType(
     dict(sorted(((name, row.listed) for name, row in TABLE.items() if row.listed), key=lambda pair: pair[1].place))
 )

@@ -29,7 +29,7 @@ from isles.proto.auth.keys import ALLOWED_MAX, BROKER_KEYS_MAX, KEY_LENGTH, KeyR
 from isles.proto.budget_cuts import BudgetCuts
 from isles.proto.digests import digest_of
 from isles.proto.errors import MessageError, place_of
-from isles.proto.features import FEATURES, LISTED_FEATURES_MAX
+from isles.proto.features import FEATURES, MORE_FEATURES
 from isles.proto.ids import ContributionId, Digest, FragmentId, Name, NameOrNone, Token, Version
 from isles.proto.run_record import (
     INTERVAL_STEPS_MAX,
@@ -959,7 +959,7 @@ class Hello(Message):
         """Fill in this release's protocol version and features, unless set. The defaults describe a 3.0 client."""
         own: dict[str, object] = {"protocol_max": (PROTOCOL_MAJOR, PROTOCOL_MINOR)}
         if "features" not in self.model_fields_set:
-            own |= {"features": FEATURES[:LISTED_FEATURES_MAX], "more_features": FEATURES[LISTED_FEATURES_MAX:]}
+            own |= {"features": FEATURES, "more_features": MORE_FEATURES}
         return self.changed(**{name: value for name, value in own.items() if name not in self.model_fields_set})
 
 

@@ -51,8 +51,8 @@ from isles.proto.errors import ConfigError
 from isles.proto.features import (
     AUTO_INTERVAL,
     BOUNDED_INFLUENCE,
-    FEATURES,
     LISTED_FEATURES_MAX,
+    MORE_FEATURES,
     PRIVATE_SITES,
     SHARED_SCALING,
     STEP_SCALING,
@@ -125,8 +125,8 @@ STREAM_SOURCES: Final = "script_stream_sources"
 
 
 def _listable(features: tuple[str, ...]) -> tuple[str, ...]:
-    """Admit only the first of FEATURES to a list, so that no combination of them outgrows it."""
-    for feature in FEATURES[LISTED_FEATURES_MAX:]:
+    """Admit only the first features of the table to a list, so that no combination of them outgrows it."""
+    for feature in MORE_FEATURES:
         if feature in features:
             raise ValueError(
                 f"The feature {feature} is not among the first {LISTED_FEATURES_MAX}, so it cannot be listed. "

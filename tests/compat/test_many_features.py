@@ -11,7 +11,7 @@ from pydantic import ValidationError
 from isles.brokers.routing import join
 from isles.proto import messages, run_record
 from isles.proto.client.route import Route
-from isles.proto.features import FEATURES
+from isles.proto.features import TABLE
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import Hello, Init, MergeRecord, Stored, Upload, VersionInfo, pack, unpack
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
@@ -20,15 +20,15 @@ from support.ports import free_address
 from support.releases import ISLES, check_out
 from support.wait import WAIT_SECONDS
 
-FORTY = (*FEATURES, *(f"later-{number}" for number in range(len(FEATURES), 40)))
+FORTY = (*TABLE, *(f"later-{number}" for number in range(len(TABLE), 40)))
 LISTED = FORTY[:32]
 PARAMETERS = bytes(16)
 
 
 @pytest.fixture(autouse=True)
 def forty_features(monkeypatch):
-    monkeypatch.setattr(run_record, "FEATURES", FORTY)
-    monkeypatch.setattr(messages, "FEATURES", FORTY)
+    monkeypatch.setattr(run_record, "MORE_FEATURES", FORTY[32:])
+    monkeypatch.setattr(messages, "MORE_FEATURES", FORTY[32:])
 
 
 @pytest.fixture(

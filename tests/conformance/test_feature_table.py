@@ -3,7 +3,7 @@
 import pytest
 
 from isles.proto import features
-from isles.proto.features import FEATURES, LISTED_FEATURES_MAX, LISTINGS, TABLE
+from isles.proto.features import FEATURES, LISTINGS, MORE_FEATURES, TABLE
 
 HELLO_ORDER = """
     fixed-order-sums absolute-buffers simultaneous-fragments bounded-influence data-sources lr-scheduler data-version-3
@@ -21,7 +21,7 @@ STORED_ORDER = """
 
 
 def test_hello_lists_the_released_features_in_their_order():
-    assert list(FEATURES[:LISTED_FEATURES_MAX]) == HELLO_ORDER.split()
+    assert list(FEATURES) == HELLO_ORDER.split()
 
 
 def test_a_record_lists_the_released_features_in_their_order():
@@ -29,7 +29,7 @@ def test_a_record_lists_the_released_features_in_their_order():
 
 
 def test_each_feature_beyond_the_longest_list_is_derived():
-    assert [name for name in FEATURES[LISTED_FEATURES_MAX:] if not TABLE[name].derived] == []
+    assert [name for name in MORE_FEATURES if not TABLE[name].derived] == []
 
 
 def test_an_outer_needs_each_feature_that_its_merge_records_can_list():

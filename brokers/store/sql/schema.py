@@ -9,13 +9,13 @@ from typing import Final, NamedTuple
 
 from isles.proto.errors import StoreError
 from isles.proto.features import (
-    FEATURES,
+    TABLE,
     store_format_for,
 )
 
 FORMAT: Final = 5
 """Schema version. Use a new number for every change that an older broker cannot read."""
-FORMATS: Final = tuple(range(FORMAT, store_format_for(FEATURES) + 1))
+FORMATS: Final = tuple(range(FORMAT, store_format_for(TABLE) + 1))
 """The later ones have the same schema. They keep out brokers that would drop what a run's features store."""
 
 META: Final = "CREATE TABLE IF NOT EXISTS meta (key TEXT PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID;"
