@@ -10,7 +10,6 @@ import torch
 
 from isles.workers.trainer.models.quantisation import FORMAT
 from isles.workers.trainer.tasks.discovery import load_task
-from support.speed import STARTUP
 from support.wait import WAIT_SECONDS, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(900)]
@@ -18,7 +17,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(900)]
 FAULTS = """
 import os, sys
 
-if "worker" in sys.argv:
+if "worker" in sys.orig_argv:
     from isles.proto import sizing
     from isles.workers.trainer.tasks.causal_language import CausalLanguageTask
     from torch._subclasses.fake_tensor import is_fake
@@ -107,9 +106,8 @@ def test_qlora_workers_with_unequal_memory_survive_a_kill(small_run, tiny_model,
 def test_a_worker_that_runs_out_of_memory_splits_further(
     small_run, tiny_model, chat_file, tmp_path, monkeypatch, ranks
 ):
-    (tmp_path / "faults").mkdir()
-    (tmp_path / "faults" / "sitecustomize.py").write_text((STARTUP / "sitecustomize.py").read_text() + FAULTS)
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path / "faults"))
+    (tmp_path / "faults.py").write_text(FAULTS)
+    monkeypatch.setenv("TEST_PRELUDE", str(tmp_path / "faults.py"))
     model, data = tiny_model(), chat_file()
     flags = (f"--model={model}", f"--data={data}", "--workers=us=1", "--batch-size=3", "--no-evaluator", "--device=cpu")
     summary = small_run.finish(small_run.start(*flags, *(["--ranks=2", "--parallel=fsdp"] if ranks > 1 else [])))

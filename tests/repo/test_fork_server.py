@@ -116,7 +116,13 @@ def test_a_child_forks_its_own_children_and_leaves_no_server(python):
 
 @pytest.mark.parametrize(
     "variables",
-    [{"TRANSFORMERS_VERBOSITY": "debug"}, {"OMP_NUM_THREADS": "2"}, {"PYTHONHASHSEED": "3"}, {"PYTHONPATH": "own"}],
+    [
+        {"TRANSFORMERS_VERBOSITY": "debug"},
+        {"OMP_NUM_THREADS": "2"},
+        {"OPENBLAS_L2_SIZE": "320"},
+        {"PYTHONHASHSEED": "3"},
+        {"PYTHONPATH": "own"},
+    ],
     ids=str,
 )
 def test_an_environment_that_changes_the_imports_gets_a_cold_start(python, variables):
@@ -133,7 +139,8 @@ def test_a_new_server_imports_with_the_present_environment(python, monkeypatch, 
 
 
 def test_variables_that_no_import_needs_may_differ(python):
-    bare = {name: value for name, value in os.environ.items() if name not in ("HOME", "PATH", "PWD", "SHELL")}
+    dropped = ("HOME", "PATH", "PWD", "SHELL", "OPENBLAS_CORETYPE", "OPENBLAS_L2_SIZE")
+    bare = {name: value for name, value in os.environ.items() if name not in dropped}
     assert subprocess.check_output(python(""), env=bare, text=True) == f"{IS_AVAILABLE}\n"
 
 

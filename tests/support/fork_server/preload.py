@@ -12,6 +12,9 @@ isles.ops.main isles.ops.cli.services isles.ops.cli.up isles.ops.cli.export isle
 isles.ops.launcher.start isles.ops.launcher.launch isles.brokers.service isles.outer.service
 isles.workers.trainer.training.worker isles.workers.trainer.training.evaluator isles.workers.trainer.tasks.gpt
 isles.workers.trainer.tasks.pretrained_base torch._dynamo torch._inductor.compile_fx torch.distributed.run
+isles.workers.trainer.tasks.pretrained isles.ops.cli.check isles.ops.cli.replay isles.ops.audit.collect
+isles.outer.merge.backends isles.outer.merge.numpy_backend isles.proto.transport.zmq_transport
+isles.proto.transport.broker_group structlog rich.progress nacl.bindings torch._inductor.compiler_bisector
 transformers.modeling_utils transformers.models.auto.tokenization_auto transformers.models.llama.modeling_llama peft
 """
 """None of these starts a thread or opens a device. pyarrow and bitsandbytes would."""
@@ -27,6 +30,8 @@ CI COLUMNS LINES LANG LOGNAME PYTHON USER TORCH_CPP_LOG_LEVEL TORCH_NCCL_ASYNC_E
 PYTORCH_NVML_BASED_CUDA_CHECK
 """
 """Variables whose effect on the imports does not matter to a test on the CPU."""
+MACHINE_TUNING = {"OPENBLAS_CORETYPE", "OPENBLAS_L2_SIZE"}
+"""Some machines set these for all processes. A test with a bare environment may drop them, but not change them."""
 ONE_THREAD = {"MKL_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
 """Implied by the server's OMP_NUM_THREADS."""
 HUB_HOME = "/HF_HOME_OF_THE_FORKED_PROCESS"
@@ -81,7 +86,7 @@ class Libraries:
         `folders` come first on the process's `sys.path`.
         """
         changed = {name for name, _ in (ONE_THREAD | environment).items() ^ self._environment.items()}
-        changed -= {*APPLIED_LATER.split(), *HARMLESS.split()}
+        changed -= {*APPLIED_LATER.split(), *HARMLESS.split(), *(MACHINE_TUNING - environment.keys())}
         fixed = {name for name in changed if name in self._read or name.startswith(NATIVE_PREFIXES)}
         return fixed | (self._shadowed(folders) - {"isles"})
 
@@ -102,6 +107,7 @@ class Libraries:
             namespace[name] = namespace[name].replace(HUB_HOME, home)
         sys.modules["numpy"].random.seed()
         sys.modules["torch"].default_generator.seed()
+        sys.modules["sitecustomize"].run_prelude()
 
     def _shadowed(self, folders):
         others = [folder for folder in folders if folder not in self._own_folders]

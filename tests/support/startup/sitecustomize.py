@@ -1,4 +1,4 @@
-"""Give each Python process that has this folder on its PYTHONPATH a quick start and exit, and the start barrier."""
+"""Give each Python process that has this folder on its PYTHONPATH a quick start and exit, and the tests' hooks."""
 
 import atexit
 import gc
@@ -77,6 +77,14 @@ def add_start_barrier(module):
         module.Learner.step = first_step
 
 
+def run_prelude():
+    """Run the script in TEST_PRELUDE, with which a test injects a fault. Its own sitecustomize would prevent a fork."""
+    if path := os.environ.get("TEST_PRELUDE"):
+        import runpy
+
+        runpy.run_path(path)
+
+
 AFTER_IMPORT = {
     "transformers.utils.import_utils": speed_up_transformers,
     "isles.workers.learner.learner": add_start_barrier,
@@ -99,3 +107,4 @@ class Finder:
 gc.set_threshold(*gc.get_threshold()[:2], YOUNG_COLLECTIONS)
 atexit.register(skip_last_collection, os.getpid())
 sys.meta_path.insert(0, Finder())
+run_prelude()
