@@ -13,25 +13,20 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
-  check: # reports lint errors and failing unit tests long before `ci` ends
-    runs-on: ubuntu-24.04
-    timeout-minutes: 25
-    container:
-      image: python:3.11-bookworm
-      options: --init --shm-size 2g
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          fetch-depth: 0 # some tests run the released commits
-          persist-credentials: false
-      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: make check
-        env:
-          TORCH_SOURCE: https://download.pytorch.org/whl/cpu
-
   ci:
+    name: ${{ matrix.part }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 75
+    timeout-minutes: ${{ matrix.minutes }}
+    strategy:
+      fail-fast: false
+      matrix:
+        include: # each limit is at least twice what the part needs on two slow cores
+          - part: test
+            minutes: 30
+          - part: lint
+            minutes: 30
+          - part: long
+            minutes: 90
     container:
       image: python:3.11-bookworm # .ci/install-programs needs Debian
       options: --privileged --init --shm-size 2g # tests create network namespaces, and count leftover processes
@@ -44,7 +39,7 @@ jobs:
         with:
           init-shell: none
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: .ci/run
+      - run: .ci/run ${{ matrix.part }}
         env:
           TORCH_SOURCE: https://download.pytorch.org/whl/cpu
 
