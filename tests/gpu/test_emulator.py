@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from functools import partial
 
 import pytest
 import torch
@@ -23,6 +24,16 @@ def test_devices_cannot_be_mixed():
         values + torch.ones(4)
     with pytest.raises(TypeError, match="cuda"):
         values.numpy()
+
+
+@pytest.mark.parametrize("kind", [torch.optim.AdamW, partial(torch.optim.SGD, momentum=0.9)], ids=["AdamW", "SGD"])
+def test_a_fused_optimizer_refuses_moments_with_other_strides(kind):
+    weight = torch.ones(2, 3, device="cuda").T.requires_grad_()
+    weight.grad, optimizer = torch.ones_like(weight), kind([weight], fused=True)
+    optimizer.step()
+    optimizer.state[weight] = {key: value.contiguous() for key, value in optimizer.state[weight].items()}
+    with pytest.raises(RuntimeError, match="strides"):
+        optimizer.step()
 
 
 def test_autocast_follows_the_rules_of_cuda():

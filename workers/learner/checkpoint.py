@@ -468,8 +468,8 @@ def _flatten(tree: object, path: str, tensors: dict[str, torch.Tensor]) -> Any:
         case np.generic():
             return tree.item()
         case torch.Tensor():
-            tensors[path] = tree
-            return {"tensor": path}
+            tensors[path] = tree.contiguous()
+            return {"tensor": path} if tree.is_contiguous() else {"strided": [path, list(tree.stride())]}
         case dict():
             for key in tree:
                 if not isinstance(key, int | str):
@@ -490,6 +490,9 @@ def _unflatten(tree: Any, tensors: Mapping[str, torch.Tensor]) -> Any:
     ((kind, value),) = tree.items()
     if kind == "tensor":
         return tensors[value]
+    if kind == "strided":
+        saved, strides = tensors[value[0]], value[1]
+        return saved.new_empty_strided(saved.shape, strides).copy_(saved)
     if kind == "dict":
         return {key: _unflatten(one, tensors) for key, one in value}
     values = [_unflatten(one, tensors) for one in value]

@@ -89,6 +89,27 @@ def test_restart_does_not_change_the_next_step(make, name):
         torch.testing.assert_close(again.values, first.values, rtol=0, atol=1e-6 if name == "SparseMomentum" else 0)
 
 
+def test_a_channels_last_model_resumes_with_a_fused_optimizer(make):
+    kind = partial(optim.AdamW, fused=True)
+
+    def convolution():
+        return nn.Conv2d(4, 4, 3).to(memory_format=torch.channels_last)
+
+    def train(toy):
+        toy.model.zero_grad()
+        toy.model(torch.arange(36.0).view(1, 4, 3, 3)).square().mean().backward()
+        toy.optimizer.step()
+
+    with make(model=convolution(), optimizer=kind) as first:
+        for _ in range(3):
+            train(first)
+            first.learner.step(10)
+    train(first)
+    with make(model=convolution(), optimizer=kind) as again:
+        train(again)
+        torch.testing.assert_close(again.model.weight, first.model.weight, rtol=0, atol=0)
+
+
 def test_a_restart_fills_the_existing_rate_group_and_state(make):
     first = make(optimizer=optim.Adagrad)
     first.optimizer.param_groups[0]["lr"] = torch.tensor(0.5)

@@ -13,8 +13,9 @@ Any other program calls `start()` before it imports torch. The first call compil
 
 Tensors are plain tensors whose device type is `cuda`, so all `device.type == "cuda"` branches run, in libraries too.
 These are torch's own: CUDA's autocast rules, GradScaler, the backward thread of each device, DDP and FSDP2. Mixing the
-host with a GPU, or two GPUs, is an error, as is `.numpy()`. New memory holds NaN, and exceeding the size raises
-torch.OutOfMemoryError. Each thread has its own current device. CUDA_VISIBLE_DEVICES is honoured.
+host with a GPU, or two GPUs, is an error, as are `.numpy()` and unequal strides in a fused optimizer. New memory holds
+NaN, and exceeding the size raises torch.OutOfMemoryError. Each thread has its own current device.
+CUDA_VISIBLE_DEVICES is honoured.
 
 Limits: values and type checks are those of CPU kernels. Streams and events do nothing, so races are not found; the
 fake device finds those. There is no caching allocator, so no fragmentation, and each process has the whole GPU.

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from isles.workers.learner.tensors.optimizer_state import load_state, write_into
+from isles.workers.learner.tensors.optimizer_state import load_state, match_fused_strides, write_into
 
 DECLARED: Final = "__isles_declared__"
 """The key of `DeclaredSettings.groups` in a saved state. Checkpoints before 0.11.0 lack it."""
@@ -55,6 +55,7 @@ class DeclaredSettings:
             if differences := _differences(keys, own, restored):
                 texts.append(f"The script's new optimizer settings apply: {differences}. The moments are kept.")
             texts += _note_undecided(now, _settings(group), before.get("undecided", {}))
+        match_fused_strides(self._optimizer)
         return texts
 
     def _complete_state(self, group: dict[str, Any], enabled: Sequence[str]) -> None:

@@ -56,6 +56,19 @@ def load_state(optimizer: Optimizer, packed: dict[str, Any]) -> None:
             found[key] = write_into(before.get(key), _uncast(kept[key], found[key]), written)
 
 
+def match_fused_strides(optimizer: Optimizer) -> None:
+    """Give the moments of fused groups the strides of their parameters, as torch's kernels require.
+
+    They differ if the script has changed its memory format, or if a release before 0.12.0 saved them.
+    """
+    for parameter in (one for group in optimizer.param_groups if group.get("fused") for one in group["params"]):
+        state = getattr(optimizer, "state", {}).get(parameter, {})
+        for key, value in state.items():
+            is_moment = type(value) is Tensor and has_memory(value) and value.shape == parameter.shape
+            if is_moment and has_memory(parameter) and value.stride() != parameter.stride():
+                state[key] = torch.empty_like(parameter, dtype=value.dtype, device=value.device).copy_(value)
+
+
 def _uncast(saved: Any, loaded: Any) -> Any:
     """Undo the damage of `load_state_dict`, which casts tensors to the parameter's dtype and garbles strings."""
     if isinstance(saved, Tensor) and isinstance(loaded, Tensor) and saved.dtype != loaded.dtype:
@@ -102,7 +115,7 @@ def pack(value: Any, path: str) -> Any:
         case Tensor() if (parts := _decompose(value)) is not None:
             return pack(parts, path)
         case Tensor() if has_memory(copy := value.detach().to("cpu", copy=True)):
-            return copy.contiguous()
+            return copy  # with its strides, since fused and 8-bit kernels read it as flat memory
     raise ConfigError(
         f"The optimizer state {path}, a {type(value).__name__}, cannot be checkpointed. Use an optimizer whose state "
         "is tensors and numbers, or start this learner without a checkpoint folder."

@@ -22,6 +22,7 @@ from isles.proto.runtime.clock import ManualClock
 from isles.workers.learner import checkpoint
 from isles.workers.learner.checkpoint import Checkpoint, CheckpointWriter, read_checkpoint, write_checkpoint
 from isles.workers.learner.sync.fragment_state import FragmentSyncState, OpenContribution
+from isles.workers.learner.tensors.optimizers import InnerOptimizers
 
 OPEN = ContributionId("us-0", 0, "aaaaaaaa", 3)
 LAST = ContributionId("us-0", 1, "bbbbbbbb", 9)
@@ -97,6 +98,28 @@ def test_the_state_of_an_optimizer_survives(tmp_path: Path, kind: Any) -> None:
     other = kind(parameters, lr=0.5)
     other.load_state_dict(found.optimizer_state)
     assert same(dict(optimizer.state_dict()), dict(other.state_dict()))
+
+
+@pytest.mark.parametrize("is_fused", [False, True])
+@pytest.mark.parametrize("saved_format", [torch.channels_last, torch.contiguous_format], ids=str)
+def test_moments_keep_their_strides_unless_a_fused_kernel_needs_those_of_the_weight(tmp_path, saved_format, is_fused):
+    def step(optimizer, scale):
+        (weight,) = optimizer.param_groups[0]["params"]
+        weight.detach().zero_()
+        weight.grad = torch.empty_like(weight).copy_(torch.arange(24.0).view(2, 3, 2, 2) ** scale)
+        optimizer.step()
+        return weight, optimizer.state[weight]["exp_avg"].stride()
+
+    first, again = (
+        torch.optim.AdamW([torch.nn.Parameter(torch.zeros(2, 3, 2, 2).to(memory_format=one))], fused=is_fused)
+        for one in (saved_format, torch.channels_last)
+    )
+    step(first, 2)
+    write_checkpoint(tmp_path, make_checkpoint(optimizer_state=InnerOptimizers(first).save()))
+    InnerOptimizers(again).load(read(tmp_path).optimizer_state, {})
+    (expected, saved_strides), (found, strides) = step(first, 1), step(again, 1)
+    torch.testing.assert_close(found, expected, rtol=1e-5, atol=0)
+    assert strides == (found.stride() if is_fused else saved_strides)
 
 
 def test_new_checkpoint_removes_the_old_files(tmp_path: Path) -> None:
