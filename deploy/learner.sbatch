@@ -25,21 +25,25 @@ export WORLD_SIZE=$SLURM_NTASKS LOCAL_WORLD_SIZE=$SLURM_NTASKS_PER_NODE
 export ISLES_WORKER__BROKER_TIMEOUT_SECONDS=${ISLES_WORKER__BROKER_TIMEOUT_SECONDS:-1800}
 
 # A worker exits with 0 both when the run is finished and after SIGTERM, which a preemption may send to the ranks
-# alone. So each rank runs in a shell that records the signal.
-export SIGNALLED=$folder/signalled
+# alone. And srun reports only its own kill of the ranks that wait in NCCL for a failed one. So each rank runs in a
+# shell that records the signal and the exit code.
+export SIGNALLED=$folder/signalled EXITED=$folder/exited
 rank='
   stop() { touch "$SIGNALLED"; kill $! 2>/dev/null; }
   trap stop TERM
   RANK=$SLURM_PROCID LOCAL_RANK=$SLURM_LOCALID "$@" &
   while kill -0 $! 2>/dev/null; do wait $!; done
-  wait $!'
+  wait $!
+  code=$?
+  touch "$EXITED-$code"
+  exit "$code"'
 
 reason=exit
 trap 'reason=time; scancel --signal=TERM "$SLURM_JOB_ID"' USR1 # reaches the ranks, not this script
 trap 'reason=slurm' TERM # cancelled, or preempted and requeued by SLURM
 
 while :; do
-  rm -f "$SIGNALLED"
+  rm -f "$SIGNALLED" "$EXITED"-*
   # srun starts the ranks itself, because torchrun would hide their exit codes.
   srun --kill-on-bad-exit --cpus-per-task="$SLURM_CPUS_PER_TASK" bash -c "$rank" rank \
     isles worker --device cuda --parallel fsdp --checkpoint-dir "$folder" "$@" &
@@ -47,6 +51,9 @@ while :; do
   while kill -0 "$step" 2>/dev/null; do wait "$step"; done # a trap interrupts `wait`
   wait "$step"
   code=$?
+  for file in "$EXITED"-*; do # these codes are causes, never the result of another rank's exit
+    [[ " $hopeless 11 12 " == *" ${file##*-} "* ]] && code=${file##*-}
+  done
   [[ $reason:$code == exit:11 ]] || break # the ranks saved a leaner memory plan, and start again in this job
 done
 [[ $reason:$code == exit:0 && -e $SIGNALLED ]] && reason=signal

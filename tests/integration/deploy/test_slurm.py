@@ -25,6 +25,14 @@ STAND_INS = {
     """,
     "scancel": '[[ $* == "--signal=TERM 42" ]] && kill -TERM $(<tasks)',
 }
+KILLING_SRUN = """
+    while [[ $1 == --* ]]; do shift; done
+    set -m
+    SLURM_PROCID=1 SLURM_LOCALID=1 "$@" &
+    SLURM_PROCID=0 SLURM_LOCALID=0 "$@" || { kill -KILL -- -$!; touch killed; exit 137; }
+    wait $!
+"""
+"""Kills a rank that waits in NCCL for a failed one. A signal outranks every exit code."""
 JOB = {"JOB_ID": "42", "JOB_NODELIST": "node[1-2]", "NTASKS": "2", "NTASKS_PER_NODE": "1", "CPUS_PER_TASK": "1"}
 REQUEUE = "scontrol requeue 42"
 
@@ -59,6 +67,13 @@ def test_a_requested_restart_stays_in_the_job_and_is_no_failure(sbatch, tmp_path
     output = sbatch(isles='echo >> "starts-$RANK"; (($(wc -l < "starts-$RANK") > 6)) || exit 11').finish()
     assert REQUEUE not in output
     assert (tmp_path / "starts-0").read_text() == 7 * "\n"
+
+
+@pytest.mark.parametrize(("code", "starts", "result"), [(11, 2, 0), (10, 1, 10), (12, 1, 12)])
+def test_the_exit_code_of_one_rank_counts_although_srun_kills_the_other(sbatch, tmp_path, code, starts, result):
+    worker = f"echo >> starts-$RANK; [[ -e killed ]] && exit 0; ((RANK)) && exec tail -f /dev/null; exit {code}"
+    assert REQUEUE not in sbatch(isles=worker, srun=KILLING_SRUN).finish(result)
+    assert (tmp_path / "starts-0").read_text() == starts * "\n"
 
 
 def test_a_cancelled_job_is_not_requeued(sbatch):
