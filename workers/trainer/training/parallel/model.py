@@ -70,6 +70,7 @@ class ReplicatedModel(LocalModel):
 
     def __init__(self, module: nn.Module, ranks: Ranks) -> None:
         super().__init__(module, ranks)
+        ranks.gather(0)  # wait here for a rank that loads slowly, since DDP's collectives time out
         self._root = DistributedDataParallel(self._root, find_unused_parameters=True, gradient_as_bucket_view=True)
 
     def accumulating(self) -> AbstractContextManager[Any]:

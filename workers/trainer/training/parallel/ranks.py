@@ -11,6 +11,7 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from datetime import timedelta
 from typing import Any, Final, TypeVar
 
 import torch
@@ -119,7 +120,8 @@ def join_ranks(size: int, device: torch.device) -> Iterator[Ranks]:
         store, rank, _ = next(dist.rendezvous("env://", timeout=default_pg_timeout))  # type: ignore[attr-defined]
         store = dist.PrefixStore(store_prefix(), store)  # type: ignore[attr-defined]
         if device.type == "cuda":
-            dist.init_process_group("nccl", store=store, rank=rank, world_size=size, device_id=device)
+            timeout = timedelta(seconds=RANK_SECONDS)  # NCCL's 10 minutes are too short for a rank that compiles
+            dist.init_process_group("nccl", timeout=timeout, store=store, rank=rank, world_size=size, device_id=device)
         else:
             dist.init_process_group("gloo", store=store, rank=rank, world_size=size)
         yield Ranks(rank, size, Calls(Channel(range(size), RANK_SECONDS)))
