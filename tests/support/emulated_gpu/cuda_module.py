@@ -53,7 +53,7 @@ class Stream(torch.Stream):
 
 
 def _properties(device=None):
-    identity = {"name": "Emulated GPU", "uuid": f"e0-{_index(device)}"}
+    identity = {"name": "Emulated GPU", "uuid": f"e0-{_index(device)}", "is_integrated": 0}
     major, minor = card.capability()
     return SimpleNamespace(**identity, total_memory=card.total_bytes(), major=major, minor=minor, **A100_CHIP)
 

@@ -36,6 +36,7 @@ class DeviceMemory:
         has_evaluator: Whether an evaluator may need room on it.
         is_busy: Whether another process uses it, or will.
         is_spare: Whether it is idle and no worker is expected on it, so that an evaluator may fill it.
+        is_integrated: Whether it is a GPU whose memory is the host's.
     """
 
     kind: str
@@ -45,6 +46,7 @@ class DeviceMemory:
     has_evaluator: bool = False
     is_busy: bool = False
     is_spare: bool = False
+    is_integrated: bool = False
 
     @classmethod
     def of_gpu(cls, total: int, *, num_workers: int = 1, has_evaluator: bool = True) -> DeviceMemory:
@@ -73,11 +75,15 @@ def measure_device(device: torch.device, environment: Mapping[str, str] = os.env
     num_workers = max(1, num_listed)
     if device.type == "cuda":
         free, total = torch.cuda.mem_get_info(device)
+        idle_bytes = 3 * CONTEXT_BYTES  # what this process and a desktop take
+        if is_integrated := bool(torch.cuda.get_device_properties(device).is_integrated):
+            free = max(free, min(total, free_memory().available))  # CUDA counts the page cache as used
+            idle_bytes = total // 2  # all of the host's programs count as well
         free += torch.cuda.memory_reserved(device)
-        is_busy = num_listed > 0 or total - free > 3 * CONTEXT_BYTES  # more than this process and a desktop take
+        is_busy = num_listed > 0 or total - free > idle_bytes
         is_spare = not is_busy and bool(device.index or environment.get(WORKER_DEVICES_VARIABLE))
         has_evaluator = has_evaluator and not admits_one_process(device)
-        return DeviceMemory("cuda", total, free, num_workers, has_evaluator, is_busy, is_spare)
+        return DeviceMemory("cuda", total, free, num_workers, has_evaluator, is_busy, is_spare, is_integrated)
     if device.type == "mps":
         total = torch.mps.recommended_max_memory()
         return DeviceMemory("mps", total, total, num_workers, has_evaluator)

@@ -10,6 +10,8 @@ from typing import Any, Final
 from isles.proto.errors import ConfigError, IslesError, OutOfMemoryError
 from isles.proto.quantities import gibibytes as gibibytes  # noqa: PLC0414
 from isles.proto.run_record import Scalar
+from isles.proto.sizing import VALUE_BYTES
+from isles.workers.learner.comm.preflight import CHECKPOINT_BYTES_PER_VALUE
 from isles.workers.trainer.models.casting import HALF_DTYPES
 from isles.workers.trainer.tasks.base import BUILT_IN, PRETRAINED
 from isles.workers.trainer.tasks.configured import VALIDATION_LIMIT, MicroBatchTask
@@ -163,10 +165,17 @@ class MemoryPlanner:
     @cached_property
     def budget(self) -> int:
         """The bytes to plan with: the limit, or this worker's share after the other processes and a margin."""
-        share = self._device.share(self.evaluator_bytes)
-        if self._memory_limit:
-            share = self._memory_limit if self._device.kind == "cpu" else min(self._memory_limit, self._device.free)
-        return round(share * self._device.usable_fraction)
+        device = self._device
+        share = device.share(self.evaluator_bytes) - self._host_bytes
+        if limit := self._memory_limit:
+            share = limit if device.kind == "cpu" else min(limit, device.free - self._host_bytes)
+        return max(0, round(share * device.usable_fraction))
+
+    @property
+    def _host_bytes(self) -> int:
+        """What the learner's host copy of the weights and a checkpoint take of an integrated GPU."""
+        num_values = sum(one.numel() for one in self._estimator.model.parameters() if one.requires_grad)
+        return (VALUE_BYTES + CHECKPOINT_BYTES_PER_VALUE) * num_values if self._device.is_integrated else 0
 
     @property
     def copy_bytes(self) -> int:

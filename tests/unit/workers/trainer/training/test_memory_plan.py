@@ -4,6 +4,7 @@ import json
 import weakref
 from dataclasses import replace
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -16,7 +17,7 @@ from isles.proto.observability.logs import make_logger
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from isles.workers.learner.settings import EvaluatorSettings, WorkerSettings
 from isles.workers.trainer.tasks.discovery import load_task
-from isles.workers.trainer.training import evaluator_model
+from isles.workers.trainer.training import device_memory, evaluator_model
 from isles.workers.trainer.training.device_memory import CONTEXT_BYTES, DeviceMemory, neighbours
 from isles.workers.trainer.training.memory_estimate import MemoryEstimator, StepShape
 from isles.workers.trainer.training.memory_fit import MemoryFit, make_planner
@@ -148,6 +149,27 @@ def test_a_card_that_fits_only_the_worker_goes_to_the_worker(llama_8b, monkeypat
     monkeypatch.setattr(evaluator_model, "measure_device", lambda _: replace(gpu, is_busy=True))
     with pytest.raises(OutOfMemoryError, match=r"needs this GPU for itself.*--load-in-4bit"):
         evaluator_model.should_offload(task, EvaluatorSettings(), torch.device("cuda"))
+
+
+@pytest.mark.parametrize(("is_integrated", "free", "is_busy"), [(1, 100 * GIB, False), (0, GIB, True)])
+def test_the_page_cache_counts_as_free_only_on_an_integrated_gpu(monkeypatch, is_integrated, free, is_busy):
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: Mock(is_integrated=is_integrated))
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (GIB, 120 * GIB))
+    monkeypatch.setattr(torch.cuda, "memory_reserved", lambda _: 0)
+    monkeypatch.setattr(device_memory, "free_memory", lambda: Mock(available=100 * GIB))
+    memory = device_memory.measure_device(torch.device("cuda", 1), {})
+    assert (memory.free, memory.is_busy, memory.is_integrated) == (free, is_busy, is_integrated)
+
+
+@pytest.mark.parametrize("limit", [0, 2 * GIB])
+def test_a_plan_for_an_integrated_gpu_leaves_room_for_the_host_copies(tiny_model, limit):
+    task, gpu = load_task("hf", {"model": str(tiny_model())}), DeviceMemory.of_gpu(GIB, has_evaluator=False)
+    discrete, integrated = (
+        MemoryPlanner(task, StepShape("bf16"), replace(gpu, is_integrated=one), memory_limit=limit).budget
+        for one in (False, True)
+    )
+    num_values = sum(one.numel() for one in task.build_meta_model().parameters())
+    assert discrete - integrated == pytest.approx(20 * num_values * gpu.usable_fraction, abs=1)
 
 
 @pytest.mark.parametrize("settings", [{"lora_rank": 16, "load_in_4bit": True}, {}])
