@@ -1059,6 +1059,10 @@ class Progress(Message):
     """The bulk and events endpoints that the sender cannot connect to."""
     is_bulk_blocked: bool = False
     """Its bulk port is closed, or its uploads stand still. Behind a relay, the home broker sees no other sign."""
+    cut_number: Count | None = None
+    """The newest budget cut that the learner has heard of, or 0. None from a worker or relay before 0.12.0."""
+    tokens_before_cut: Count = 0
+    """`tokens` when it heard of that cut."""
 
 
 class Alive(Message):

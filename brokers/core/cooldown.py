@@ -1,7 +1,7 @@
 """Keep work that predates a cooldown from spending it. Pure.
 
-A learner that is away when a cooldown begins may train on at the full rate. The cooldown never waits for it, but moves
-back as that work becomes known: with each contribution that a relay forwards, and for the rest with its first report.
+A learner trains on at the full rate until it hears of a cooldown, which an outage may delay for long. The cooldown
+never waits for it, but moves back as that work becomes known: with each contribution and each report.
 """
 
 from __future__ import annotations
@@ -18,14 +18,18 @@ COOLDOWN: Final = "cooldown"
 
 
 class Cooldown(BaseModel):
-    """The stored state of the current cooldown: its limits, and the learners that were away when it began."""
+    """The stored state of the current cooldown: its limits, and the learners that may not have heard of it."""
 
     cut_number: int = 0
+    first_cut_number: int = 0
+    """Each move makes a new cut. A learner that knows this one lowers its rate."""
     fraction: float = 0.0
     """The length that the operator asked for, as a share of the work before it."""
     budget_max: int = 0
     absent: dict[str, str] = {}
-    """Learner whose unmerged work is not counted yet -> its incarnation at the cut."""
+    """Learner that has not confirmed the cooldown -> its incarnation at the cut."""
+    counted: dict[str, int] = {}
+    """Such a learner -> the tokens that it may still contribute without a move, as a sum over fragments."""
 
     @classmethod
     def read(cls, index: Index) -> Cooldown:

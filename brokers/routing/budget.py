@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from typing import Final
 
@@ -85,15 +86,11 @@ def handle_lower_budget(
 
 
 def _lowered(state: State, record: RunRecord, message: LowerBudget) -> RunRecord:
-    """Return the record with the cut. Unmerged work counts as done, as in the workers' schedules."""
-    done, notice = work_merged(record, state.ending.heads), 0.0
-    if record.budget.tokens:
-        num_fragments, membership = record.sync.num_fragments, state.membership
-        present = _present(state)
-        pending = (membership.work.pending(name, num_fragments) for name in state.index.pending_learners() - present)
-        done += (membership.work.unmerged(present) + sum(pending)) // num_fragments
-        throughput = sum(speed.tokens_per_second for speed in membership.speeds.values())
-        notice = 0.0 if state.ending.is_finished else NOTICE_HEARTBEATS * state.settings.heartbeat_seconds * throughput
+    """Return the record with the cut."""
+    done, notice = _work_done(state, record), 0.0
+    if record.budget.tokens and not state.ending.is_finished:
+        throughput = sum(speed.tokens_per_second for speed in state.membership.speeds.values())
+        notice = NOTICE_HEARTBEATS * state.settings.heartbeat_seconds * throughput
     if done >= record.budget.amount or state.ending.reason not in (None, "operator"):
         raise ConfigError(f"The run {record.run} has finished training already.")
     amount = message.amount
@@ -105,8 +102,18 @@ def _lowered(state: State, record: RunRecord, message: LowerBudget) -> RunRecord
     return record.with_lower_budget(amount, start, is_cooldown=bool(message.cooldown))
 
 
+def _work_done(state: State, record: RunRecord) -> int:
+    """Return the spent part of the budget. Unmerged work counts, as in the workers' schedules."""
+    done = work_merged(record, state.ending.heads)
+    if not record.budget.tokens:
+        return done
+    num_fragments, work, present = record.sync.num_fragments, state.membership.work, _present(state)
+    pending = (work.pending(name, num_fragments) for name in state.index.pending_learners() - present)
+    return done + (work.unmerged(present) + sum(pending)) // num_fragments
+
+
 def _present(state: State) -> set[str]:
-    """Return the learners whose unmerged work is known and expected, and who will hear of a cut in time."""
+    """Return the learners whose unmerged work is known and expected, and who should hear of a cut in time."""
     membership, recently = state.membership, state.now - NOTICE_HEARTBEATS * state.settings.heartbeat_seconds
     return {
         name
@@ -118,37 +125,71 @@ def _present(state: State) -> set[str]:
 
 
 def _note_absent(state: State, old: RunRecord, new: RunRecord, fraction: float) -> None:
-    """Store who may return with work that the new cut has not counted. A budget given as a number never grows."""
-    cut, present = new.budget_cuts[-1], _present(state)
+    """Store what the new cut has counted of each learner. A budget given as a number never grows."""
+    cut = new.budget_cuts[-1]
     old_budget = state.cooldown.budget_max if state.cooldown.applies_to(old) else old.budget.amount
     state.cooldown = Cooldown(
         cut_number=cut.number,
+        first_cut_number=cut.number,
         fraction=fraction,
         budget_max=min(old_budget, cut.before) if fraction else cut.after,
-        absent={one.learner: one.incarnation for one in state.index.learners() if one.learner not in present},
+        absent={one.learner: one.incarnation for one in state.index.learners()},
+        counted=_counted(state, old.sync.num_fragments, notice=cut.start - _work_done(state, old)),
     )
     state.cooldown.save(state.index)
 
 
+def _counted(state: State, num_fragments: int, notice: int) -> dict[str, int]:
+    """Return each present learner's unsubmitted work, plus its share of the notice or else a step."""
+    counted = {name: max(0, _unsubmitted(state, name, num_fragments)) for name in sorted(_present(state))}
+    speeds = state.membership.speeds
+    seconds = notice / (sum(speed.tokens_per_second for speed in speeds.values()) or math.inf)
+    for name, speed in speeds.items():
+        if name in counted:
+            counted[name] += num_fragments * round(max(seconds * speed.tokens_per_second, speed.tokens_per_step))
+    return counted
+
+
+def _unsubmitted(state: State, learner: str, num_fragments: int) -> int:
+    """Return the reported tokens that are in no accepted contribution, as a sum over fragments."""
+    return state.membership.work.unmerged([learner]) - state.membership.work.pending(learner, num_fragments)
+
+
 def count_accepted_work(state: State, contribution: Contribution) -> list[Log]:
-    """Move the cooldown past a new contribution, if its learner has not reported since the cut."""
+    """Move the cooldown past the uncounted part of a new contribution, unless its learner has confirmed the cut."""
     assert state.record is not None
-    name = contribution.id
-    if name.learner not in state.cooldown.absent or name.fragment >= state.record.sync.num_fragments:
+    name, cooldown = contribution.id, state.cooldown
+    if name.learner not in cooldown.absent or name.fragment >= state.record.sync.num_fragments:
         return []
-    return _move_cooldown(state, name.learner, contribution.tokens)
+    if counted := cooldown.counted.get(name.learner, 0):
+        cooldown.counted[name.learner] = max(0, counted - contribution.tokens)
+        cooldown.save(state.index)
+    return _move_cooldown(state, name.learner, contribution.tokens - counted)
 
 
 def count_reported_work(state: State, session: Session, report: Progress) -> list[Log]:
-    """Move the cooldown past the work in a learner's first report since the cut. Call it before the reply is built."""
-    learner, work, num_fragments = session.id, state.membership.work, len(report.unmerged)
-    if learner not in state.cooldown.absent or learner in state.membership.blocked:
+    """Move the cooldown past the work that a learner did before it heard of it. Call it before the reply is built.
+
+    A worker before 0.12.0 confirms nothing, so it is taken to hear the answer to its first report.
+    """
+    learner, cooldown, num_fragments = session.id, state.cooldown, len(report.unmerged)
+    if learner not in cooldown.absent or learner in state.membership.blocked:
         return []
-    tokens = work.unmerged([learner]) - work.pending(learner, num_fragments)
-    if state.cooldown.absent.pop(learner) != session.incarnation:  # only its checkpoint predates the cut
+    tokens, counted = _unsubmitted(state, learner, num_fragments), cooldown.counted.get(learner, 0)
+    has_restarted = cooldown.absent[learner] != session.incarnation
+    if has_restarted:  # only its checkpoint predates the cut
         tokens -= report.tokens * num_fragments
-    state.cooldown.save(state.index)
-    return _move_cooldown(state, learner, tokens)
+    elif learner in cooldown.counted and (report.cut_number or 0) >= cooldown.first_cut_number:
+        tokens -= (report.tokens - report.tokens_before_cut) * num_fragments
+    if has_restarted or report.cut_number is None or report.cut_number >= cooldown.first_cut_number:
+        del cooldown.absent[learner]
+        cooldown.counted.pop(learner, None)
+    elif tokens > counted:
+        cooldown.counted[learner] = tokens
+    else:
+        return []
+    cooldown.save(state.index)
+    return _move_cooldown(state, learner, tokens - counted)
 
 
 def _move_cooldown(state: State, learner: str, tokens: int) -> list[Log]:

@@ -129,7 +129,7 @@ class LearnerActor:
         """Fragments whose update chain from the cached version failed. The next chain starts from a checkpoint."""
         self._notified: set[int] = set()
         """Fragments to request at the next poll. Several notifications result in one request."""
-        self._budget_order = 0, 0
+        self._budget_order, self._tokens_before_cut = (0, 0), 0
         self._num_steps = self._num_turns = 0
         self._step_seconds = self.turns_per_step * self.turn_seconds
         self._is_admitted = False
@@ -177,6 +177,8 @@ class LearnerActor:
             is_draining=session.is_draining,
             is_drained=self.is_paused and session.is_drained,
             unmerged=session.unmerged,
+            cut_number=self._budget_order[0],
+            tokens_before_cut=self._tokens_before_cut,
             costs=draw_costs(self.incarnation, session.num_steps, self.turn_seconds) if self.is_automatic else None,
             timing=Timing(
                 can_wait=True,
@@ -362,6 +364,8 @@ class LearnerActor:
             return
         if (order := budget_order(state.budget.amount, state.budget_cuts)) < self._budget_order:
             return
+        if order[0] > self._budget_order[0]:
+            self._tokens_before_cut = self._num_steps
         is_changed, self._budget_order = order > self._budget_order, order
         if state.is_finished and not self.session.is_draining and self._num_steps >= UNAWARE_STEPS:
             self.is_paused = True

@@ -53,6 +53,23 @@ def test_a_loop_that_returns_with_more_work_than_the_cooldown_still_trains_all_o
 
 
 @pytest.mark.long
+def test_a_loop_whose_broker_fails_as_the_cooldown_begins_still_trains_it(make_cluster, monkeypatch):
+    cluster = make_cluster()
+    with cluster.make(budget=Budget(tokens=10_000)) as toy:
+        toy.train(10)
+        flush_until(toy.learner, lambda: toy.learner.merged_progress == 0.01)
+        with monkeypatch.context() as deaf:
+            deaf.setattr(toy.learner._running.comm_thread.watch, "see_budget", lambda *_: None)
+            cluster.ask(LowerBudget(cooldown=0.5))
+            cluster.kill_broker()
+            toy.train(10)
+        cluster.start_broker()
+        flush_until(toy.learner, lambda: toy.learner.flush(0.02))
+        state = cluster.status().run_state
+        assert 180 < state.budget_cuts[0].start <= state.budget.tokens - 50, "about one step is tolerated"
+
+
+@pytest.mark.long
 def test_only_a_flag_lowers_the_budget_of_a_stopped_run_or_restores_it(make_cluster):
     def run(*flags, **variables):
         result = CliRunner().invoke(change.build("change"), ["--store", str(cluster.folder), *flags], env=variables)

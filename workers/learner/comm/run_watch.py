@@ -44,6 +44,10 @@ class RunWatch:
     def is_cooling(self) -> bool:
         return self.budget is not None and cooldown_position(self.budget[0].amount, self.budget[1]) is not None
 
+    @property
+    def cut_number(self) -> int:
+        return 0 if self.budget is None else budget_order(self.budget[0].amount, self.budget[1])[0]
+
     def see_budget(self, budget: Budget, cuts: BudgetCuts) -> None:
         known = self.budget
         if known is None or budget_order(budget.amount, cuts) > budget_order(known[0].amount, known[1]):

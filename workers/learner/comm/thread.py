@@ -163,6 +163,8 @@ class CommThread:
         self._codecs: dict[int, str] = {}
         """Fragment -> the automatic codec of its newest version."""
         self._timed_report: tuple[Progress, float] | None = None
+        self._cut_number = self._tokens_before_cut = 0
+        """As in PROGRESS."""
         self._work_seconds = 0.0
         """CPU time of the worker thread that no sample in `costs` includes yet."""
         self._counted_seconds = 0.0
@@ -381,6 +383,7 @@ class CommThread:
                 self._handle_reply(ask, reply)
             case Refused(code=code, text=text):
                 raise refusal_error(code)(f"the broker at {self._address} refused this worker ({code}): {text}")
+        self._confirm_cut()
 
     def _deliver(self, built: BuiltVersion) -> None:
         """Advance the anchor, subtract this learner's contribution if it was merged, and post the version."""
@@ -559,8 +562,15 @@ class CommThread:
         if self._unanswered_since is None:
             self._unanswered_since = self._clock.now()
         report = self._progress().changed(costs=self.costs.report(), is_validating=self.is_validating)
+        report = report.changed(cut_number=self._cut_number, tokens_before_cut=self._tokens_before_cut)
         self._connection.ask(report)
         return report
+
+    def _confirm_cut(self) -> None:
+        """Report a new budget cut at once. Until then, the broker takes all work for work at the old rate."""
+        if self.watch.cut_number != self._cut_number:
+            self._cut_number, self._tokens_before_cut = self.watch.cut_number, self._progress().tokens
+            self._report()
 
     def _heartbeat(self) -> None:
         now = self._clock.now()

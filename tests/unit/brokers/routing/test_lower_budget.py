@@ -134,11 +134,63 @@ def test_returning_work_moves_the_cooldown_once_also_across_restarts(run):
     assert end_text(run, 0.1) == "an operator ended the run with a cooldown"
 
 
-def test_the_work_of_a_learner_that_was_present_does_not_move_the_cooldown(run):
+def test_one_more_step_of_a_learner_that_was_present_does_not_move_the_cooldown(run):
     report(run, run.anna, 100)
     lower(run, cooldown=0.1)
     restart(run)
     assert report(run, run.anna, 120) == [(300, 330)]
+
+
+def beat(run, tokens, **heard):
+    """Report `tokens` since the 200 merged ones, in steps of one, and return the cooldown in the answer."""
+    held = tuple((version, tokens) for version in run.versions)
+    state = run.anna.ask(Progress(steps=tokens, tokens=tokens, unmerged=held, **heard)).run_state
+    return [(cut.start, state.budget.tokens) for cut in state.budget_cuts]
+
+
+@pytest.fixture
+def cooling(run):
+    """A cooldown from 300 to 330 tokens, of which a present learner has not heard yet. One more step is tolerated."""
+    beat(run, 100)
+    lower(run, cooldown=0.1)
+    return run
+
+
+@pytest.mark.parametrize("fails", [restart, lambda run: run.wait(5)], ids=["broker", "link"])
+@pytest.mark.parametrize(
+    "heard",
+    [{"cut_number": 0}, {"cut_number": 1, "tokens_before_cut": 201}, {}],
+    ids=["not told", "told at the join", "released worker"],
+)
+def test_a_failure_as_the_cooldown_begins_does_not_spend_it(cooling, fails, heard):
+    fails(cooling)
+    assert [beat(cooling, 201, **heard) for _ in range(2)] == [[(400, 440)]] * 2
+
+
+def test_work_moves_the_cooldown_until_a_report_shows_that_the_answer_arrived(cooling):
+    assert beat(cooling, 101, cut_number=0) == [(300, 330)]
+    assert beat(cooling, 151, cut_number=0) == [(350, 385)]
+    restart(cooling)
+    assert beat(cooling, 215, cut_number=2, tokens_before_cut=201) == [(400, 440)]
+    assert beat(cooling, 230, cut_number=3, tokens_before_cut=220) == [(400, 440)]
+
+
+def test_work_at_a_falling_rate_does_not_move_the_cooldown(cooling):
+    restart(cooling)
+    assert beat(cooling, 125, cut_number=1, tokens_before_cut=101) == [(300, 330)]
+
+
+def test_a_relay_that_forwards_the_work_before_the_report_moves_the_cooldown_once(cooling):
+    for fragment in (0, 1):
+        cooling.offer(cooling.anna, fragment, 201)
+    assert cooling.state.budget.tokens == 440
+    assert beat(cooling, 201, cut_number=0) == [(400, 440)]
+
+
+def test_the_work_until_a_timely_answer_does_not_move_the_cooldown(run):
+    beat(run, 100, step_seconds=0.1)
+    lower(run, cooldown=0.5)
+    assert beat(run, 110, cut_number=0) == beat(run, 120, cut_number=1, tokens_before_cut=112) == [(320, 450)]
 
 
 def test_a_learner_that_has_just_gone_silent_counts_as_absent(run):

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
 import torch
 
+from isles.proto.budget_cuts import BudgetCut
 from isles.proto.client.connection import Connection
 from isles.proto.client.protocol import Answered, Fetched, Refused
 from isles.proto.client.protocol import Welcomed as ClientWelcomed
@@ -33,6 +35,7 @@ from isles.proto.messages import (
     Progress,
     Rejected,
     Row,
+    RunState,
     Shards,
     ShardsLeased,
     SyncCosts,
@@ -255,7 +258,18 @@ def test_contribution_dropped_during_a_build_is_not_subtracted(make_harness: Any
 def test_progress_is_sent_each_heartbeat_and_only_the_newest_is_repeated(harness: Any) -> None:
     for _ in range(3):
         harness.pass_time(Limits().heartbeat_seconds)
-        assert harness.connection.take(Progress) == [Progress(steps=7, costs=SyncCosts())]
+        assert harness.connection.take(Progress) == [Progress(steps=7, costs=SyncCosts(), cut_number=0)]
+
+
+def test_a_budget_cut_is_confirmed_at_once_with_the_tokens_before_it(harness):
+    cut = BudgetCut(number=3, before=1000, after=330, start=300, position=0.3, cooldown_from=0.3)
+    answer = Alive(run_state=RunState(budget=Budget(tokens=330), budget_cuts=(cut,)))
+    for tokens in (70, 80):
+        harness.comm_thread._progress = partial(Progress, tokens=tokens)
+        harness.answer(Progress(), answer)
+    harness.pass_time(1.0)
+    reports = harness.connection.take(Progress)
+    assert [(one.tokens, one.cut_number, one.tokens_before_cut) for one in reports] == [(70, 3, 70), (80, 3, 70)]
 
 
 def test_progress_reports_the_measured_link_times(harness):
