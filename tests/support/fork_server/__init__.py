@@ -4,7 +4,7 @@
 which makes it a real child: exit codes, signals, process groups and CPU time work as usual. Each forked process gets a
 server of its own, so the workers of `isles up` and the ranks of torchrun are forked too.
 
-- `client` chooses the commands, and asks the server.
+- `client` chooses the commands, also behind `ip netns exec`, and asks the server.
 - `preload` imports the libraries, and refuses an environment in which they would have been imported differently.
 - `server` forks, and turns the copy into the requested process.
 

@@ -21,6 +21,8 @@ BIN = Path(sys.executable).parent
 TESTS = Path(__file__).parents[2]
 COMMAND_BYTES_MAX = 8000
 """A process can only overwrite its command line, so the server's is padded to this length."""
+NAMESPACES = Path("/run/netns")
+"""Where `ip netns` keeps its network namespaces. A forked process enters one by itself."""
 PR_SET_CHILD_SUBREAPER = 36
 UNSUPPORTED = ("executable", "preexec_fn", "pass_fds", "shell", "uid", "gid", "gids")
 PIPES = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")
@@ -40,7 +42,7 @@ def parse(words, environment):
     match program:
         case ["-c", text, *_] if text == ENTRY:
             return options, program
-        case ["-m", module, *_] if module.startswith(("isles.", "torch.")):
+        case ["-m", module, *_] if module.startswith(("isles.", "support.", "torch.")):
             return options, program
         case [script, *_] if not script.startswith("-"):
             return options, program
@@ -54,6 +56,9 @@ def make_request(call):
     if not isinstance(call["args"], list | tuple) or not os.path.isdir(folder := call["cwd"] or "."):
         return None
     words = list(map(os.fsdecode, call["args"]))
+    namespace = None
+    if words[:3] == ["ip", "netns", "exec"] and len(words) > 4 and (NAMESPACES / words[3]).exists():
+        namespace, words = str(NAMESPACES / words[3]), words[4:]
     given = os.environ if call["env"] is None else call["env"]
     environment = {os.fsdecode(name): os.fsdecode(value) for name, value in given.items()}
     if len(os.fsencode(" ".join(words))) > COMMAND_BYTES_MAX or not (command := parse(words, environment)):
@@ -63,6 +68,7 @@ def make_request(call):
         "program": command[1],
         "environment": environment,
         "folder": os.path.abspath(folder),
+        "namespace": namespace,
         "is_new_session": call["start_new_session"],
         "umask": int(Path("/proc/self/status").read_bytes().partition(b"Umask:")[2].split()[0], 8),
         "blocked": list(signal.pthread_sigmask(signal.SIG_BLOCK, [])),

@@ -1,6 +1,7 @@
 """The fork server. It reads requests from standard input, and ends when its client closes that."""
 
 import atexit
+import ctypes
 import gc
 import io
 import json
@@ -19,6 +20,7 @@ from support.fork_server.client import Client
 from support.fork_server.preload import Libraries
 
 REQUEST_BYTES_MAX = 1 << 18
+CLONE_NEWNET = 0x40000000
 
 
 def import_folders(request):
@@ -80,6 +82,11 @@ def set_command_line(words):
     with open("/proc/self/mem", "r+b", buffering=0) as memory:
         memory.seek(start)
         memory.write(os.fsencode("\0".join(words))[: end - start - 1].ljust(end - start, b"\0"))
+
+
+def enter_namespace(path):
+    with open(path, "rb") as file:
+        assert ctypes.CDLL(None).setns(file.fileno(), CLONE_NEWNET) == 0
 
 
 def inherit(request, streams):
@@ -150,6 +157,8 @@ def main():
         request, descriptors = serve(link, libraries)
         if request["is_new_session"]:
             os.setsid()
+        if request["namespace"]:
+            enter_namespace(request["namespace"])
         # A process can adopt only its descendants. So it forks a server of its own, before it changes anything.
         client_end, link = socket.socketpair(type=socket.SOCK_SEQPACKET)
         if os.fork():
