@@ -1,4 +1,8 @@
-"""Programs written for a release keep working, and what it stored still opens. See `support.releases`."""
+"""Programs written for a release keep working, and what it stored still opens. See `support.releases`.
+
+CI opens and replays every stored run. Replay reads neither data nor workers' checkpoints, so CI also resumes the oldest
+and the newest release, and one run of each data version and kind of checkpoint. The soak resumes the others.
+"""
 
 import json
 import os
@@ -18,6 +22,7 @@ from isles.brokers.core import ledger
 from isles.brokers.core.lineage import Lineage
 from isles.brokers.store.places import read_store
 from isles.ops.cli.main import isles as top_command
+from isles.ops.cli.main import run as run_command
 from isles.ops.compose.region import Region
 from isles.ops.settings import section_models
 from isles.proto.auth.key_files import read_allow_list
@@ -31,8 +36,10 @@ from support.releases import (
     LOWERED,
     NUM_PRIVATE_STEPS,
     ROLLED_BACK,
+    RUNS,
     STOPPED_EARLY,
     UNEQUAL,
+    WHITENED,
     check_out,
     parameter_names,
     train_private_site,
@@ -43,8 +50,8 @@ from support.wait import until
 
 pytestmark = pytest.mark.timeout(400)
 FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = "2d94610", "a192928", "f0f8e32c", "94fe3828", "c59699b6", "2b818bff"
-SEVENTH, EIGHTH, NINTH, TENTH = "de1ead89", "77651d4e", "1f5edb56", "407b2f13"
-RELEASES = FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH
+SEVENTH, EIGHTH, NINTH, TENTH, ELEVENTH = "de1ead89", "77651d4e", "1f5edb56", "407b2f13", "37463dd6"
+RELEASES = FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH, ELEVENTH
 
 
 def of_releases(*commits):
@@ -106,6 +113,18 @@ def test_released_settings_and_events_keep_their_fields(interface):
         assert set(fields) <= set(EVENTS[event]), event
 
 
+@of_releases(*RELEASES)
+def test_every_stored_run_opens_and_replays(release, tmp_path, capsys):
+    for name in RUNS[release]:
+        summary = json.loads((tmp_path / name / "summary.json").read_text())
+        is_finished = name in (ENDED, STOPPED_EARLY)
+        assert run_command(["status", name, "--json"]) == (0 if is_finished else 2)
+        assert json.loads(capsys.readouterr().out)["progress"] > 0
+        assert run_command(["replay", name, "--json"]) == 0
+        fragments = json.loads(capsys.readouterr().out)["fragments"]
+        assert sum(one["num_versions"] for one in fragments) >= summary["rounds_committed"] > 0, name
+
+
 def resume(folder):
     """Finish a stored run, check it, and return its summary and the steps that each learner took in all."""
     before = json.loads((folder / "summary.json").read_text())
@@ -126,12 +145,12 @@ def resume(folder):
 
 
 @pytest.mark.long
-@of_releases(FIRST, soak(SECOND), soak(THIRD))  # the tests below resume other runs of the later two
+@of_releases(FIRST, soak(SECOND), soak(THIRD))
 def test_a_stored_run_resumes_with_its_settings_and_replays(release, tmp_path):
     resume(tmp_path / "run")
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @of_releases(SEVENTH, EIGHTH)
 def test_a_stored_run_that_waits_for_rounds_keeps_its_rules(release, tmp_path):
     def record():
@@ -144,7 +163,7 @@ def test_a_stored_run_that_waits_for_rounds_keeps_its_rules(release, tmp_path):
     assert record() == before
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @of_releases(NINTH)
 def test_a_stored_run_with_a_straggler_keeps_its_rules_and_replays(release, tmp_path):
     with read_store(tmp_path / UNEQUAL) as store:
@@ -168,6 +187,30 @@ def test_a_stored_run_keeps_its_lowered_budget_and_the_order_of_its_private_data
     [order] = (tmp_path / LOWERED).rglob("data-order.json")
     assert json.loads(order.read_text())["seed"] == learner_seed(record.seed, "us-0", 0)
     assert "optimizer.differs" not in (tmp_path / LOWERED / "logs/us-0.jsonl").read_text()
+
+
+@pytest.mark.long
+@of_releases(ELEVENTH)
+def test_a_stored_run_that_drops_half_of_its_residual_keeps_its_rules_and_replays(release, tmp_path):
+    def record_and_halved_rounds():
+        with read_store(tmp_path / WHITENED) as store:
+            recipes = [one.recipe for one in store.index.versions(0, 1, 1000, HEADER_BYTES_MAX)]
+            halved = sum(one.merge_rule == "whitened" and "half-residual" in one.features for one in recipes)
+            return ledger.run_record(store.index), halved
+
+    before, num_halved = record_and_halved_rounds()
+    assert num_halved >= 2
+    resume(tmp_path / WHITENED)
+    assert record_and_halved_rounds()[0] == before
+
+
+@of_releases(ELEVENTH)
+def test_a_stored_checkpoint_exports_the_weights_of_its_run_without_the_store(release, tmp_path):
+    shutil.copytree(tmp_path / WHITENED / "workers", "saved")
+    stopped = (tmp_path / WHITENED).rename("moved")
+    (tmp_path / "export").mkdir()
+    assert run_command(["export", "saved", "--output=export/model.safetensors"]) == 0
+    assert np.array_equal(flat_weights(tmp_path / "export"), flat_weights(stopped))
 
 
 @pytest.mark.long
@@ -212,7 +255,7 @@ def test_a_stored_lora_run_trains_on_exactly_the_rest_of_its_epoch(release, tmp_
     assert all((after[name] != before[name]).any() for name in before)
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @of_releases(FOURTH)
 def test_a_stored_run_of_private_sites_keeps_its_budget_and_replays(release, tmp_path):
     summary, steps = resume(tmp_path / "sites")
@@ -238,16 +281,17 @@ def flat_weights(folder):
 @pytest.mark.parametrize(
     ("release", "name"),
     [
+        # One run of each data version from 2 on. Version 1 is that of the second release's LoRA run.
         (THIRD, "streamed"),
+        (FOURTH, "classifier"),
+        (FIFTH, "t5"),
+        (SIXTH, "classifier"),
         (SEVENTH, "classifier"),
-        (EIGHTH, "lora"),
         (NINTH, "classifier"),
         (TENTH, "lora"),
-        # Other tests in CI resume a run of each of these releases.
+        (ELEVENTH, "lora"),
         soak(THIRD, "qlora"),
-        soak(FOURTH, "classifier"),
-        soak(FIFTH, "t5"),
-        soak(SIXTH, "classifier"),
+        soak(EIGHTH, "lora"),
         soak(NINTH, "lora"),
     ],
     indirect=["release"],
@@ -265,8 +309,8 @@ def test_a_stored_run_ends_with_the_weights_that_its_release_reached(release, tm
 
 @pytest.mark.long
 @of_releases(FIFTH)
-def test_a_stored_rollback_keeps_its_points_can_be_undone_and_ends_as_in_its_release(release, tmp_path):
-    folder, finished = tmp_path / ROLLED_BACK, tmp_path / "finished" / ROLLED_BACK
+def test_a_stored_rollback_keeps_its_points_and_can_be_undone(release, tmp_path):
+    folder = tmp_path / ROLLED_BACK
     stored, before_rollback = json.loads((tmp_path / "points.json").read_text()), flat_weights(folder)
     listed = json.loads(isles("rollback", ROLLED_BACK, "--json"))
     assert any(point["is_undone"] for point in stored["points"])
@@ -279,6 +323,12 @@ def test_a_stored_rollback_keeps_its_points_can_be_undone_and_ends_as_in_its_rel
     isles("export", "undone", "--output=export/model.safetensors")
     assert np.array_equal(flat_weights(tmp_path / "export"), before_rollback)
 
+
+@pytest.mark.soak
+@of_releases(FIFTH)
+def test_a_stored_rollback_ends_as_in_its_release(release, tmp_path):
+    folder, finished = tmp_path / ROLLED_BACK, tmp_path / "finished" / ROLLED_BACK
+    before_rollback = flat_weights(folder)
     summary = json.loads(isles("up", f"--run-dir={ROLLED_BACK}", "--json"))
     expected = json.loads((finished / "summary.json").read_text())
     assert expected["tokens_undone"] > 0
@@ -292,7 +342,7 @@ def test_a_stored_rollback_keeps_its_points_can_be_undone_and_ends_as_in_its_rel
 
 @pytest.mark.long
 @of_releases(SIXTH)
-def test_a_stored_early_stop_holds_with_its_best_model_until_the_patience_is_raised(release, tmp_path):
+def test_a_stored_early_stop_holds_with_its_best_model(release, tmp_path):
     folder = tmp_path / STOPPED_EARLY
     stored, last = json.loads((folder / "summary.json").read_text()), flat_weights(folder)
     best = flat_weights(folder / "models/best")
@@ -305,6 +355,11 @@ def test_a_stored_early_stop_holds_with_its_best_model_until_the_patience_is_rai
     assert np.array_equal(flat_weights(tmp_path / "export"), last)
     assert np.array_equal(flat_weights(folder / "models/best"), best)
 
+
+@pytest.mark.soak
+@of_releases(SIXTH)
+def test_a_stored_early_stop_ends_when_the_patience_is_raised(release, tmp_path):
+    stored = json.loads((tmp_path / STOPPED_EARLY / "summary.json").read_text())
     summary = json.loads(isles("up", STOPPED_EARLY, "--early-stopping-patience=4", "--json"))
     assert (summary["status"], summary["early_stop"]["patience"]) == ("finished", 4)
     assert summary["tokens_merged"] > stored["tokens_merged"]
@@ -345,7 +400,7 @@ def test_the_released_minimal_task_trains(release, start_together):
 @pytest.mark.parametrize(
     ("script", "loss_max"),
     [
-        long("accelerate_loop.py", 0.1),
+        soak("accelerate_loop.py", 0.1),
         soak("lightning_module.py", 0.1),
         soak("transformers_trainer.py", 1.0),
         soak("trl_sft.py", 2.0),

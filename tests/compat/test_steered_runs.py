@@ -47,9 +47,10 @@ def broker(store):
         ("c59699b6", False),
         pytest.param("2b818bff", False, marks=pytest.mark.soak),
         pytest.param("de1ead89", False, marks=pytest.mark.soak),
-        ("77651d4e", False),
-        ("1f5edb56", False),
-        ("407b2f13", False),
+        pytest.param("77651d4e", False, marks=pytest.mark.soak),
+        pytest.param("1f5edb56", False, marks=pytest.mark.soak),
+        pytest.param("407b2f13", False, marks=pytest.mark.soak),
+        ("37463dd6", False),
     ],
 )
 def test_a_released_learner_is_refused_only_for_a_feature_that_it_lacks(commit, is_refused, tmp_path, monkeypatch):

@@ -58,6 +58,7 @@ PUBLIC = {
     "77651d4e": f"{FIRST_MODULES} {SECOND_MODULES} {FOURTH_MODULES} {SEVENTH_MODULES}",
     "1f5edb56": f"{FIRST_MODULES} {SECOND_MODULES} {FOURTH_MODULES} {SEVENTH_MODULES}",
     "407b2f13": f"{FIRST_MODULES} {SECOND_MODULES} {FOURTH_MODULES} {SEVENTH_MODULES}",
+    "37463dd6": f"{FIRST_MODULES} {SECOND_MODULES} {FOURTH_MODULES} {SEVENTH_MODULES}",
 }
 EVENT_MODULES = {
     "2d94610": "isles.proto.events",
@@ -70,6 +71,7 @@ EVENT_MODULES = {
     "77651d4e": "isles.proto.observability.events",
     "1f5edb56": "isles.proto.observability.events",
     "407b2f13": "isles.proto.observability.events",
+    "37463dd6": "isles.proto.observability.events",
 }
 
 GPT = "--tokens=6000 --task.corpus=corpus --task.layers=1 --task.width=8 --task.heads=1 --task.context=8"
@@ -85,6 +87,8 @@ UNEQUAL = "unequal"
 """The run with a straggler. It gets five times the rounds, because few have work of both workers."""
 LOWERED = "lowered"
 """The run whose budget is lowered to 6,000 tokens after its stop. Its data is private."""
+WHITENED = "whitened"
+"""The run with enough rounds, and a high enough rate, for its outer to whiten and to drop half of the residual."""
 NEXT_RUN = """
 from functools import partial
 from pathlib import Path
@@ -146,6 +150,10 @@ RUNS = {
     "407b2f13": {
         LOWERED: f"--workers=us=1 --no-evaluator --private-data {GPT} --tokens=12000 {FIXED}",
         "lora": f"{REPEATABLE} --lora-rank=2 --epochs=1 --learning-rate=0.003",
+    },
+    "37463dd6": {
+        WHITENED: f"--workers=us=2 --no-evaluator {GPT} --tokens=40000 --learning-rate=0.01 --sync.num-fragments=2",
+        "lora": f"{REPEATABLE.replace('chats', 'tasks')} --lora-rank=2 --epochs=1 --learning-rate=0.003",
     },
 }
 """Release -> run folder -> flags of `isles up`."""
@@ -230,11 +238,13 @@ def write_inputs(folder):
     (folder / "corpus" / "lines.txt").write_text("".join(f"line {number} of the corpus\n" for number in range(600)))
 
     words = [f"w{number}" for number in range(40)]
-    with (folder / "chats.jsonl").open("w") as file:
-        for number in range(400):
-            turns = {"user": words[number % 40], "assistant": " ".join(words[number % 7 : 8 + number % 31])}
-            messages = [{"role": role, "content": text} for role, text in turns.items()]
-            print(json.dumps({"messages": messages}), file=file)
+    for name, num_prompts in (("chats", 40), ("tasks", 16)):  # data version 9 divides the larger groups
+        with (folder / f"{name}.jsonl").open("w") as file:
+            for number in range(400):
+                reply = " ".join(words[number % 7 : 8 + number % 31])
+                turns = {"user": words[number % num_prompts], "assistant": reply}
+                messages = [{"role": role, "content": text} for role, text in turns.items()]
+                print(json.dumps({"messages": messages}), file=file)
 
     vocabulary = {word: number for number, word in enumerate(["<unk>", "<eos>", "User", "Assistant", ":", *words])}
     backend = tokenizers.Tokenizer(tokenizers.models.WordLevel(vocabulary, "<unk>"))
@@ -269,7 +279,7 @@ def count_rounds(log):
 def run_half_way(folder, name, flags, environment):
     command = [*ISLES, "up", f"--run-dir={name}", "--keep-tape", "--step-seconds=0.05", *flags.split()]
     log = folder / name / "logs" / "broker.jsonl"
-    num_rounds = count_rounds(log) + NUM_ROUNDS * (5 if name == UNEQUAL else 1)
+    num_rounds = count_rounds(log) + NUM_ROUNDS * (5 if name in (UNEQUAL, WHITENED) else 1)
     with subprocess.Popen(command, cwd=folder, env=environment) as process:
         try:
             if name == STOPPED_EARLY:
