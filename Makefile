@@ -24,6 +24,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 RUN_DIR ?= runs/demo
 SOAK_RECORD := .pytest_cache/soak.txt
+CPU_REPORT := build/cpu-report.txt
 CANDIDATES := python3 python3.11 python3.12 python3.13 python3.14 python3.15
 PACKAGES := brokers ops outer proto workers
 BENCHMARKS = $(sort $(filter-out %/__init__.py,$(wildcard benchmarks/*.py benchmarks/*/run.py)))
@@ -41,12 +42,12 @@ PIP_INSTALL = $(BIN)/python -m pip install --only-binary :all: --disable-pip-ver
 PIP_INSTALL_FROM_SOURCE = PIP_EXTRA_INDEX_URL=" " PIP_FIND_LINKS=" " $(PIP_INSTALL) $(ONLY_SOURCE) --no-deps
 
 PYTEST = OMP_NUM_THREADS=$${OMP_NUM_THREADS:-1} $(BIN)/pytest
-# Each file goes to one process, which makes its shared fixtures once, in the order of tests/support/speed.py.
+# Each file goes to one process, which makes its shared fixtures once, in the order of tests/cpu_seconds.txt.
 PARALLEL := --dist loadfile --no-loadscope-reorder
 # tests/gpu needs a pytest of its own. TEST_FLAGS may select nothing in one of the two, which then exits with 5.
 NONE_SELECTED = $(if $(TEST_FLAGS),[ $$? = 5 ],false)
 
-.PHONY: help install install-test setup demo test long long-cpu long-gpu gpu lint check types docs site soak bench clean switch-torch
+.PHONY: help install install-test setup demo test long long-cpu long-gpu test-costs gpu lint check types docs site soak bench clean switch-torch
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-12s %s\n", $$1, $$2}' Makefile
@@ -78,6 +79,12 @@ long-cpu:
 long-gpu:
 	@report=$$($(PYTEST) tests/gpu --durations=10 $(TEST_FLAGS) 2>&1 || $(NONE_SELECTED)); status=$$?; \
 	printf '\n%s\n' "$$report"; exit $$status
+
+test-costs: setup ## run test and long, and record each file's CPU time in tests/cpu_seconds.txt
+	@mkdir -p $(dir $(CPU_REPORT)) && rm -f $(CPU_REPORT)
+	@TEST_CPU_REPORT=$(CPU_REPORT) $(MAKE) --jobs=1 test long TEST_FLAGS=
+	@PYTHONPATH=tests $(BIN)/python -P -m support.cpu_time $(CPU_REPORT)
+	@head -n 2 tests/cpu_seconds.txt; echo "$(CPU_REPORT) has the time of each test."
 
 gpu: setup ## the tests of tests/gpu on this machine's real GPUs
 	@$(BIN)/pytest tests/gpu --real-gpu $(TEST_FLAGS)

@@ -52,10 +52,9 @@ def pytest_ignore_collect(collection_path, config):
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(items):
-    """Order the selected tests, and scale each one's timeout like the limit of its waits."""
+    """Scale each selected test's timeout like the limit of its waits."""
     speed.check_long_marks(items)
     yield
-    speed.start_with_slow_files(items)
     if TIME_SCALE != 1:
         for item in items:
             item.add_marker(pytest.mark.timeout(TIME_SCALE * speed.timeout_seconds(item)), append=False)

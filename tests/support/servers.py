@@ -227,16 +227,23 @@ class _Forwarder(BaseHTTPRequestHandler):
     do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = forward  # noqa: N815
 
 
+def for_the_session(server):
+    from support.cpu_time import reporting  # pytest must be the first to import a plugin
+
+    with server:
+        yield server
+        with reporting("long", f"tests/support/servers.py::{type(server).__name__}"):  # or the last test would pay
+            server.stop()
+
+
 @pytest.fixture(scope="session")
 def postgres_server():
-    with Postgres() as server:
-        yield server
+    yield from for_the_session(Postgres())
 
 
 @pytest.fixture(scope="session")
 def s3_server():
-    with S3() as server:
-        yield server
+    yield from for_the_session(S3())
 
 
 @pytest.fixture

@@ -1,10 +1,9 @@
-"""Hooks and a fixture that shorten a run of many tests: which files run when, and work that is done only once."""
+"""Hooks and a fixture that shorten a run of many tests: which files are imported, and work that is done only once."""
 
 import gc
 import os
 import re
 import sys
-from collections import Counter
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -16,8 +15,6 @@ STARTUP = Path(__file__).with_name("startup")
 LAST_FILE = pytest.StashKey[Path]()
 PROCESSES_MAX = 4
 """Each process repeats the imports and the collection, and takes up to 2 GB."""
-UNDECLARED_SECONDS = 10
-"""The timeout assumed, when files are sorted, for a test that declares none. Most of those take about a second."""
 QUICK_SELECTIONS = ("not soak and not long", "not slow and not long and not soak")
 """The `-m` of `make test` and of `make check`."""
 COSTLY_FILE = re.compile(r"^pytestmark = (\[[\s\w.,]*)?pytest\.mark\.(long|soak)\b", re.MULTILINE)
@@ -74,15 +71,6 @@ def check_long_marks(items):
     for item in items:
         if item.get_closest_marker("long") and not names_long_mark(item.path):
             raise pytest.UsageError(f"{item.nodeid} is long, so its file must contain `pytest.mark.long`")
-
-
-def start_with_slow_files(items):
-    """Sort files by the summed timeouts of their slow tests, so that no core idles while the last file runs."""
-    seconds = Counter()
-    for item in items:
-        if is_slow(item):
-            seconds[item.path] += timeout_seconds(item) if item.get_closest_marker("timeout") else UNDECLARED_SECONDS
-    items.sort(key=lambda item: -seconds[item.path])
 
 
 def freeze_before_a_new_file(item):
