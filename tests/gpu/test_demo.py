@@ -8,6 +8,7 @@ from isles.ops.launcher.demo import DEMO_VARIABLE
 WORKERS = {"us-0", "us-1", "eu-0", "eu-1"}
 
 
+@pytest.mark.soak
 @pytest.mark.timeout(300)
 def test_four_workers_share_a_gpu_of_4_gb(emulator, monkeypatch, start_together, small_run, new_fork_server):  # noqa: F811
     emulator.configure(memory_bytes=4e9)

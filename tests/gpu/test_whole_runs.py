@@ -10,6 +10,7 @@ from integration.conftest import small_run, small_runs  # noqa: F401 - fixtures
 from transformers import AutoModelForCausalLM, AutoModelForSeq2SeqLM, AutoTokenizer
 
 from isles.ops.cli.main import run as run_command
+from isles.ops.doctor import training
 from support.model_sweep import publish
 
 pytestmark = pytest.mark.timeout(900)
@@ -102,13 +103,23 @@ def test_a_model_that_overflows_in_fp16_trains_in_fp32_on_a_gpu_without_bf16(emu
     assert small_run.count("us-0", "step.skipped") == 0
 
 
-def test_the_doctor_finds_nothing_wrong(is_emulated, monkeypatch, capsys):
-    """Its checks train in bf16, fp16, fp32 and 4 bits beside the CPU, and run `isles up` with DDP and FSDP2."""
+@pytest.mark.parametrize("has_runs", [False, pytest.param(True, marks=pytest.mark.soak)])
+def test_the_doctor_finds_nothing_wrong(is_emulated, monkeypatch, capsys, has_runs):
+    """Its checks train in bf16, fp16, fp32 and 4 bits beside the CPU, and run `isles up` with DDP and FSDP2.
+
+    CI leaves those runs to `integration/test_doctor_training.py`, where they cost less.
+    """
     if is_emulated:
         monkeypatch.setattr("isles.ops.doctor.device._check_capture", lambda device: [])
         monkeypatch.setattr("isles.ops.doctor.device.BUSY_KERNELS", 1)  # they only keep a real GPU busy
         monkeypatch.setattr("isles.ops.doctor.device.WIDTH", 1024)
     checks = {"float32 async", "forked loader", "fp16 autocast", "fp32", "4-bit", "restart", "ddp", "fsdp"}
+    if is_emulated and not has_runs:
+        runs, all_checks = {"forked loader", "restart", "ddp", "fsdp"}, training._checks
+        monkeypatch.setattr(
+            training, "_checks", lambda *given: (one for one in all_checks(*given) if one[0] not in runs)
+        )
+        checks -= runs
     code = run_command(["doctor", "--device", "cuda", "--json"])
     findings = json.loads(capsys.readouterr().out)["findings"]
     assert [finding for finding in findings if finding["verdict"] != "ok"] == []

@@ -75,6 +75,7 @@ def test_frozen_worker_expires_and_contributes_again(small_run: SmallRun) -> Non
     assert report["restarts"] == []
 
 
+@pytest.mark.soak
 def test_run_survives_an_outer_frozen_beyond_its_lease(small_run: SmallRun) -> None:
     report = run_with_fault(small_run, "freeze", role="outer", seconds=BEYOND_THE_LEASE)
     assert report["restarts"] == []
@@ -110,6 +111,7 @@ def test_network_fault_causes_no_restart_or_reset(small_run: SmallRun, kind: str
     assert small_run.count("us-0", "learner.reset") == small_run.count("eu-0", "learner.reset") == 0
 
 
+@pytest.mark.soak
 def test_full_disk_defers_uploads_and_loses_nothing(small_run: SmallRun) -> None:
     run_with_fault(small_run, "disk-full", seconds=20.0)  # the broker starts again first, which takes a while
     refused = [one.get("code") for one in small_run.events("broker") if one["event"] == "message.refused"]

@@ -5,7 +5,7 @@ import json
 import pytest
 import torch
 
-from isles.ops.doctor import steps
+from isles.ops.doctor import steps, training
 from isles.ops.doctor.tiny_run import write_tiny_run
 
 CHECKS = ["forked loader", "bf16 autocast", "fp16 autocast", "fp32", "4-bit", "restart", "ddp", "fsdp"]
@@ -14,7 +14,6 @@ CHECKS = ["forked loader", "bf16 autocast", "fp16 autocast", "fp32", "4-bit", "r
 @pytest.mark.timeout(900)
 @pytest.mark.soak
 def test_all_checks_pass_on_the_cpu(capsys):
-    """`make long` runs all but DDP on emulated GPUs."""
     from isles.ops.cli.main import run
 
     code = run(["doctor", "--device", "cpu", "--json"])
@@ -22,6 +21,14 @@ def test_all_checks_pass_on_the_cpu(capsys):
     expected = [(name, "ok") for name in CHECKS]
     assert [(one["check"], one["verdict"]) for one in findings] == expected, findings
     assert code == 0
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["forked loader", "restart", "fsdp"])
+def test_a_check_with_a_whole_run_passes_on_the_cpu(tmp_path, monkeypatch, name):
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "hf-home"))
+    finding = dict(training._checks(tmp_path, torch.device("cpu")))[name]()
+    assert (finding.check, finding.verdict) == (name, "ok"), finding
 
 
 @pytest.mark.long

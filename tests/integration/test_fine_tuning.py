@@ -102,7 +102,7 @@ def test_a_mixture_of_experts_survives_kills_and_trains_further_epochs(
     assert chat_loss(small_run.run_dir / "model", held_out) == pytest.approx(second["val_loss_last"], abs=1e-4)
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_an_image_classifier_survives_kills_and_reports_its_accuracy(
     small_run, tiny_model, image_folder, start_together
 ):
@@ -148,7 +148,7 @@ def test_private_sites_train_on_their_own_data_without_leases(small_run, tiny_mo
     assert (other.returncode, "content digest" in other.stderr) == (2, True)
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_a_task_with_only_model_data_and_loss_trains(small_run, start_together):
     start_together(2)
     shutil.copy(Path(__file__).parents[2] / "examples" / "minimal_task.py", small_run.run_dir.parent)

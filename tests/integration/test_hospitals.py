@@ -41,7 +41,7 @@ def test_a_wait_for_other_sites_does_not_shorten_the_next_steps(monkeypatch):
     assert sleeps == pytest.approx([0.004, 0.036] * 3)
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_isles_learns_like_pooled_training_with_a_fast_site_and_a_killed_one(tmp_path):
     write_patients(tmp_path)
     path = tmp_path / "results.json"

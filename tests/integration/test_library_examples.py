@@ -54,7 +54,9 @@ assert DDPMPipeline.from_pretrained(folder)(num_inference_steps=2).images[0].siz
 @pytest.mark.parametrize(
     "num_workers", [pytest.param(1, marks=pytest.mark.long), pytest.param(2, marks=pytest.mark.soak)]
 )
-@pytest.mark.parametrize("example", USES)
+@pytest.mark.parametrize(
+    "example", [one if one == "whisper_seq2seq" else pytest.param(one, marks=pytest.mark.soak) for one in USES]
+)
 def test_an_example_survives_a_kill_and_its_result_loads_without_isles(tmp_path, example, num_workers, start_together):
     start_together(num_workers)
 

@@ -121,7 +121,7 @@ def test_the_steps_for_a_loss_are_interpolated_but_never_extrapolated():
         "low-rank",
         "converged",
         "table",
-        "experts",
+        pytest.param("experts", marks=pytest.mark.soak),
         *(pytest.param(one, marks=pytest.mark.soak) for one in ("full-rank", "masked", "sine", "factorisation")),
     ],
 )
@@ -169,8 +169,8 @@ def test_whitening_beats_rda_in_fifteen_rounds(monkeypatch):
     )
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("optimizer", [pytest.param("sgd", marks=pytest.mark.soak), "adamw"])
+@pytest.mark.soak
+@pytest.mark.parametrize("optimizer", ["sgd", "adamw"])
 def test_wide_whitening_does_no_harm_to_a_regression_of_low_rank(optimizer):
     from benchmarks.quality.cases import ISLES, NARROW, WORKLOADS, Trial
     from benchmarks.quality.training import train

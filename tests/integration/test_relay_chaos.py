@@ -36,6 +36,7 @@ def write_plan(run: SmallRun, *faults: dict[str, Any]) -> Path:
     return plan
 
 
+@pytest.mark.soak
 def test_relay_faults_lose_no_work(small_run: SmallRun) -> None:
     cut = write_plan(small_run, {"kind": "cut", "region": "us", "seconds": CUT_SECONDS})
     process = small_run.begin(*FLAGS, f"--chaos={cut}")

@@ -15,6 +15,7 @@ import pytest
 pytestmark = [pytest.mark.long, pytest.mark.timeout(480)]
 
 
+@pytest.mark.soak
 def test_replay_is_bit_equal_after_kills_and_names_damage(small_run: Any) -> None:
     process = small_run.begin("--workers=us=1,eu=1", "--no-evaluator", "--rounds=100000", "--keep-tape")
     small_run.wait_for_rounds(process, "us-0", "eu-0")

@@ -12,8 +12,6 @@ from isles.ops.planning.capacity.forecast import forecast
 ROOT = Path(__file__).resolve().parents[2]
 LONG, SOAK = pytest.mark.long, pytest.mark.soak
 
-pytestmark = pytest.mark.cold_start  # they measure memory
-
 
 def output_of(program, *arguments):
     command = [sys.executable, "-P", ROOT / "benchmarks" / program, *arguments]

@@ -34,13 +34,14 @@ def test_the_benchmark_names_its_worst_fleet(fleets, capsys):
     assert "late:\n1.700  seed 7, long, tuned rate" in capsys.readouterr().out
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("others", "rate", "ceiling"),
     [
-        pytest.param((25, 0.5), "low", 1.03, id="slow, low rate", marks=pytest.mark.soak),
+        pytest.param((25, 0.5), "low", 1.03, id="slow, low rate"),
         pytest.param((1, 48), "low", 1.03, id="far, low rate"),
         pytest.param((25, 0.5), "tuned", 1.07, id="slow, tuned rate"),
-        pytest.param((1, 48), "tuned", 1.2, id="far, tuned rate", marks=pytest.mark.soak),
+        pytest.param((1, 48), "tuned", 1.2, id="far, tuned rate"),
     ],
 )
 def test_the_harm_of_a_majority_of_stragglers_is_bounded(fleets, others, rate, ceiling):
@@ -64,11 +65,20 @@ def speed_up(fleets):
     return fleet_speed_up
 
 
+@pytest.mark.soak
 @pytest.mark.timeout(400)
 def test_a_slow_majority_speeds_up_a_long_run(fleets, speed_up):
     study = speed_up.FleetStudy(None, speed_up.Results.load(None, {}), rate_factors=(1.0,))
     figures = study.measure("gpt", fleets.draw(3015).machines)
     assert figures.speed_up > 0.8 * figures.summed_speed > 2
+
+
+def test_a_second_worker_speeds_up_a_short_run(fleets, speed_up, monkeypatch):
+    monkeypatch.setattr(speed_up, "BUDGET", fleets.LENGTHS["short"])
+    study = speed_up.FleetStudy(None, speed_up.Results.load(None, {}), rate_factors=(1.0,))
+    figures = study.measure("mlp", (fleets.Machine(1, 0.5),) * 2)
+    assert figures.summed_speed == 2
+    assert figures.speed_up > 1
 
 
 @pytest.mark.parametrize(("median", "worst", "code"), [(1.6, 0.7, 0), (1.5, 0.7, 1), (1.6, 0.69, 1)])

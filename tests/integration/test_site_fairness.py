@@ -30,7 +30,7 @@ def test_a_slow_site_is_served_about_as_well_as_at_equal_speeds(losses, speed, f
     assert unequal[1] <= 1.15 * equal[1] < by_tokens[1]
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_a_large_slow_site_loses_only_by_its_fewer_steps(losses):
     """It takes a ninth of the steps instead of half, and is compared with equal speeds at that number of its steps."""
     unequal = losses((1, 8), (3, 1))
@@ -51,6 +51,6 @@ def test_pacing_keeps_the_loss_near_that_of_pooled_training(losses, case):
     assert SitesSimulator(task, num_steps=STEPS, seed=1, is_weighted=True, is_paced=True).run() <= 1.15 * pooled
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_equal_sites_are_no_worse_than_with_token_weights(losses):
     assert sum(losses((1, 1), (1, 1))) <= 1.02 * sum(losses((1, 1), (1, 1), is_weighted=False))

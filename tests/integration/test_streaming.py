@@ -130,8 +130,8 @@ def test_one_reader_fetches_its_sample_its_documents_and_a_few_parts_ahead(s3, w
     assert trained_bytes < sum(proxy.sizes) < 1.1 * (trained_bytes + ahead_bytes)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("outage_seconds", [2, pytest.param(60, marks=pytest.mark.soak)])
+@pytest.mark.soak
+@pytest.mark.parametrize("outage_seconds", [2, 60])
 def test_three_workers_stream_a_mixture_through_a_kill_a_joiner_and_server_errors(
     s3,
     web,
@@ -222,7 +222,8 @@ def test_three_workers_stream_a_mixture_through_a_kill_a_joiner_and_server_error
 
 
 @pytest.mark.long
-def test_up_pre_trains_on_a_mixture_with_two_ranks_and_keeps_signatures_secret(web, hub, small_run, tmp_path):
+@pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.soak)])
+def test_up_pre_trains_on_a_mixture_and_keeps_signatures_secret(web, hub, small_run, tmp_path, ranks):
     shape = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
     transformers.LlamaConfig(vocab_size=272, max_position_embeddings=32, **shape).save_pretrained(tmp_path / "config")
     byte_tokenizer().save_pretrained(tmp_path / "config")
@@ -231,7 +232,7 @@ def test_up_pre_trains_on_a_mixture_with_two_ranks_and_keeps_signatures_secret(w
     signed = f"{hub.endpoint}/files/notes.txt?{hub.signature}"
     flags = ("--data", web, "--data", DATASET, "--data", signed, "--data-weights=0.6,0.2,0.2", "--streaming")
     summary = small_run.finish(
-        small_run.start("--model=config", "--from-scratch", "--tokens=20k", "--workers=1", "--ranks=2", *flags)
+        small_run.start("--model=config", "--from-scratch", "--tokens=20k", "--workers=1", f"--ranks={ranks}", *flags)
     )
     assert summary["status"] == "finished"
     assert summary["val_loss_last"] < 5.6

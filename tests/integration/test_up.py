@@ -110,7 +110,6 @@ def parameters_of(run_dir: Path) -> bytes:
 
 
 @pytest.mark.long
-@pytest.mark.cold_start
 def test_run_finishes_and_can_be_extended_sampled_and_exported(up: Up, tmp_path: Path, start_together) -> None:
     start_together(2)
     run_dir = tmp_path / "run"
@@ -176,9 +175,10 @@ def test_run_finishes_and_can_be_extended_sampled_and_exported(up: Up, tmp_path:
 
 
 @pytest.mark.long
-@pytest.mark.cold_start  # forked runs would share their hash seed
-def test_two_deterministic_runs_of_one_seed_have_equal_parameters(up: Up, tmp_path: Path) -> None:
+def test_two_deterministic_runs_of_one_seed_have_equal_parameters(up: Up, tmp_path: Path, new_fork_server) -> None:
     for folder in ("first", "second"):
+        if folder == "second":
+            new_fork_server()  # the runs of one server share their hash seed
         arguments = ("--deterministic", "--workers=1", "--no-evaluator", "--rounds=8", "--step-seconds=0", "--seed=7")
         code, _, err = finish(up(*arguments, folder=folder))
         assert code == 0, err
@@ -337,7 +337,6 @@ def test_each_process_may_be_killed_and_the_run_completes(small_run):
 
 
 @pytest.mark.long
-@pytest.mark.cold_start
 def test_a_relay_for_each_region_carries_the_run_and_may_be_killed(up: Up, tmp_path: Path, start_together) -> None:
     start_together(2)
     run_dir = tmp_path / "run"

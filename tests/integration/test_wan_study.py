@@ -238,7 +238,7 @@ def test_a_miniature_of_isles_learns(fixed):
     assert run_job(job)["curve"][-1][1] < math.log(256) - 0.3
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.timeout(900)
 def test_a_tiny_study_survives_both_kills_and_is_not_run_twice(tmp_path):
     rows = ("--only=isles", "--only=rough", "--only=data-parallel")

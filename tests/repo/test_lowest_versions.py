@@ -25,6 +25,7 @@ make_logger("worker", "us-0").info("process.loaded", seconds=1)
 @pytest.mark.long
 @pytest.mark.timeout(600)
 def test_the_lowest_declared_versions_train(project, tmp_path):
+    """Other versions cannot be forked, so this is also the run in which each role starts as a user's does."""
     extras = project["project"]["optional-dependencies"]
     lowest = dict(line.split(">=") for line in project["project"]["dependencies"] + extras["relay"] + extras["train"])
     del lowest["torch"]
@@ -41,24 +42,19 @@ def test_the_lowest_declared_versions_train(project, tmp_path):
     assert [*map(Version, found)] == [*map(Version, lowest.values())]
     run(sys.executable, "-c", LOG_TO_A_TERMINAL)
     run(sys.executable, "-c", "from isles.ops.cli.main import *; assert not any(run([c, '--help']) for c in COMMANDS)")
-    flags = ("--workers=us=1", "--relays", "--tokens=5k", "--task.layers=1", "--task.width=16", "--no-evaluator")
+    flags = ("--workers=us=1", "--relays", "--tokens=5k", "--task.layers=1", "--task.width=16")
     run(isles, "up", "--run-dir=run", *flags, FORCE_COLOR="1", TERM="xterm")  # with the live display
     summary = json.loads((tmp_path / "run" / "summary.json").read_text())
     assert (summary["status"], summary["restarts"]) == ("finished", 0)
     assert summary["tokens_merged"] >= 5000
     assert list((tmp_path / "run" / "workers").rglob("checkpoint.json"))
     run(isles, "check", "run")
+    assert run(isles, "sample", "run", "--prompt=def", "--num-tokens=3").startswith("def")
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(
-    "cases",
-    [
-        pytest.param("steps_and_rates or logged_values or a_restart or trl_sft", marks=pytest.mark.long, id="main"),
-        pytest.param("test_", marks=pytest.mark.soak, id="all"),
-    ],
-)
-def test_the_callback_trains_with_the_lowest_declared_versions(project, root, tmp_path, cases):
+@pytest.mark.soak
+def test_the_callback_trains_with_the_lowest_declared_versions(project, root, tmp_path):
     extras = project["project"]["optional-dependencies"]
     lowest = dict(line.split(">=") for line in extras["transformers"] + extras["trl"] if not line.startswith("isles"))
     venv.create(tmp_path / "env", symlinks=True)
@@ -74,7 +70,7 @@ def test_the_callback_trains_with_the_lowest_declared_versions(project, root, tm
     assert [*map(Version, found)] == [*map(Version, lowest.values())]
 
     files = ("tests/integration/learner/test_callbacks.py", "tests/repo/test_docs_own_loop.py")
-    chosen = ("-m", "long", "-k", f"((transformers and not transformers_trainer) or trl_sft) and ({cases})")
+    chosen = ("-m", "long", "-k", "(transformers and not transformers_trainer) or trl_sft")
     options = ("-q", "-p", "pytest_timeout", "-p", "no:cacheprovider", f"--basetemp={tmp_path / 'tests'}")
     options += ("-o", "addopts=--import-mode=importlib")  # the other options need plugins
     environment = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "TEST_COLD_START": "1"}

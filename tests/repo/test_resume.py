@@ -32,7 +32,7 @@ def run(folder, *flags):
     return subprocess.run(command, cwd=folder, env=environment, timeout=WAIT_SECONDS, check=False).returncode
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_parallel_processes_record_each_test_once(tmp_path):
     (tmp_path / "test_some.py").write_text(TESTS)
     assert [run(tmp_path, "-n=2"), run(tmp_path, "-n=2")] == [0, 0]

@@ -86,7 +86,7 @@ def check(reports: Iterable[Report]) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("block", [0, 1, *(pytest.param(one, marks=pytest.mark.soak) for one in range(2, BLOCKS))])
+@pytest.mark.parametrize("block", [0, *(pytest.param(one, marks=pytest.mark.soak) for one in range(1, BLOCKS))])
 def test_random_faults_lose_no_work(block: int) -> None:
     check(map(run_seed, range(block * SEEDS_PER_BLOCK, (block + 1) * SEEDS_PER_BLOCK)))
 
@@ -99,7 +99,7 @@ def test_random_faults_lose_no_work_soak(block: int) -> None:
     check(map(run_seed, range(first, first + 100)))
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_a_drain_finishes_although_each_round_waits_for_a_slow_learner():
     """The seed has a quorum of three and no sync requests, so each of the last rounds takes over a minute."""
     check([run_seed(1117)])
@@ -118,7 +118,7 @@ def test_waiting_learners_complete_a_quorum_whose_contributions_were_lost():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, FEW_SEEDS), marks=pytest.mark.soak)], ids=str)
+@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, FEW_SEEDS), marks=pytest.mark.soak)], ids=str)
 def test_commits_are_safe_without_leases(monkeypatch, seeds):
     """Leases only avoid duplicate work. The check of a commit's base version provides the safety."""
     without_leases(monkeypatch.setattr)
@@ -126,16 +126,24 @@ def test_commits_are_safe_without_leases(monkeypatch, seeds):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("max_staleness", [1, pytest.param(2, marks=pytest.mark.soak)])
-def test_work_is_conserved_when_most_late_contributions_expire(max_staleness, monkeypatch):
+@pytest.mark.parametrize(
+    ("max_staleness", "seeds"),
+    [
+        (1, range(2)),
+        pytest.param(1, range(2, FEW_SEEDS // 2), marks=pytest.mark.soak),
+        pytest.param(2, range(FEW_SEEDS // 2), marks=pytest.mark.soak),
+    ],
+    ids=str,
+)
+def test_work_is_conserved_when_most_late_contributions_expire(max_staleness, seeds, monkeypatch):
     draw = scenario._draw_sync
     monkeypatch.setattr(
         scenario, "_draw_sync", lambda *args: draw(*args).model_copy(update={"horizon_versions": max_staleness})
     )
-    check(map(run_seed, range(FEW_SEEDS // 2)))
+    check(map(run_seed, seeds))
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_crashed_outers_recover_from_checkpoints_and_merge_records(monkeypatch: pytest.MonkeyPatch) -> None:
     recomputed = []
 
@@ -150,7 +158,7 @@ def test_crashed_outers_recover_from_checkpoints_and_merge_records(monkeypatch: 
     assert sum(recomputed) > 5
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_seed_is_reproducible_across_processes() -> None:
     command = [sys.executable, "-P", "-c", "from isles.ops.simulation.seeds import run_seed as r; print(r(5))"]
     printed = {

@@ -234,6 +234,7 @@ class Pod:
             self.process.until(lambda probe=probe: self.get(**probe))
 
 
+@pytest.mark.soak
 @pytest.mark.timeout(900)
 def test_the_rendered_pods_train_through_a_failover(postgres, s3, helm, start, tmp_path):
     keys = "outer=outer operator=operator worker-us=worker relay-eu=relay worker-eu=worker@relay-eu"

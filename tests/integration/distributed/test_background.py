@@ -51,7 +51,7 @@ def train_and_count(folder, form, options, mode):
         pytest.param("fsdp", 2, {"optimizer": "copies"}, "background", marks=pytest.mark.soak),
         ("fsdp", 2, {}, "followers without hooks"),
         pytest.param("tp", 2, {}, "background", marks=pytest.mark.soak),
-        ("pipeline", 2, {"is_tied": False}, "background"),
+        pytest.param("pipeline", 2, {"is_tied": False}, "background", marks=pytest.mark.soak),
     ],
 )
 def test_background_transfers_give_the_values_of_blocking_ones(ranks, tmp_path, form, size, options, mode):

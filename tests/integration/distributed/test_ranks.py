@@ -93,10 +93,10 @@ def assert_match(results, expected):
         ("tp", [0, 0], {}),
         ("pipeline", [0, 0], {"is_tied": False}),
         ("hsdp", [0, 1, 2, 3], {}),
-        ("fsdp_tp", [0, 0, 1, 1], {}),
-        ("pipeline_fsdp", [0, 1, 0, 1], {"is_tied": False}),
+        pytest.param("fsdp_tp", [0, 0, 1, 1], {}, marks=pytest.mark.soak),
+        pytest.param("pipeline_fsdp", [0, 1, 0, 1], {"is_tied": False}, marks=pytest.mark.soak),
         pytest.param("ddp", [0, 1], {"rule": "blend"}, marks=pytest.mark.soak),
-        ("fsdp", [0, 1], {"rule": "blend"}),
+        pytest.param("fsdp", [0, 1], {"rule": "blend"}, marks=pytest.mark.soak),
         pytest.param("ddp", [0, 1], {"optimizer": "copies"}, marks=pytest.mark.soak),
         ("fsdp", [0, 1], {"optimizer": "copies"}),
     ],
@@ -117,7 +117,9 @@ def test_each_form_matches_a_single_process(ranks, tmp_path, form, data_ranks, o
         ([("plain", 2), ("fsdp", 2), ("fsdp", 4), ("fsdp_tp", 4), ("ddp", 2), ("plain", 2)], {}),
         ([("tp", 2), ("pipeline", 2), ("hsdp", 4), ("pipeline_fsdp", 4), ("plain", 2)], {"is_tied": False}),
         pytest.param([("fsdp", 2), ("ddp", 2), ("fsdp", 4)], {"optimizer": "copies"}, marks=pytest.mark.soak),
-        ([("plain", 2), ("fsdp", 2), ("ddp", 2), ("plain", 2)], {"optimizer": "two"}),
+        pytest.param(
+            [("plain", 2), ("fsdp", 2), ("ddp", 2), ("plain", 2)], {"optimizer": "two"}, marks=pytest.mark.soak
+        ),
     ],
 )
 def test_a_checkpoint_resumes_in_another_form(ranks, tmp_path, lives, options):
@@ -166,7 +168,7 @@ def test_a_failed_shard_keeps_the_old_checkpoint(ranks, tmp_path):
     assert set((tmp_path / "checkpoint").iterdir()) == files
 
 
-@pytest.mark.parametrize("form", ["ddp", "fsdp"])
+@pytest.mark.parametrize("form", [pytest.param("ddp", marks=pytest.mark.soak), "fsdp"])
 def test_batch_norm_statistics_end_equal_on_all_ranks(ranks, tmp_path, form):
     first, second = (result["values"] for result in ranks().run(train, tmp_path, form, {"has_norm": True}))
     assert first == second
@@ -187,7 +189,7 @@ def poison_one_rank(folder, form):
             return job.values()
 
 
-@pytest.mark.parametrize("form", ["ddp", "fsdp"])
+@pytest.mark.parametrize("form", ["ddp", pytest.param("fsdp", marks=pytest.mark.soak)])
 def test_nan_on_one_rank_resets_all(ranks, tmp_path, form):
     first, second = ranks().run(poison_one_rank, tmp_path, form)
     assert first == second
@@ -552,7 +554,7 @@ def follow_the_operator(folder, form):
             return learner.num_steps
 
 
-@pytest.mark.parametrize("form", ["ddp", "fsdp"])
+@pytest.mark.parametrize("form", ["ddp", pytest.param("fsdp", marks=pytest.mark.soak)])
 def test_all_ranks_follow_a_rollback_and_a_new_rate_and_budget(ranks, tmp_path, form):
     assert ranks().run(follow_the_operator, tmp_path, form) == [12, 12]
 

@@ -63,7 +63,6 @@ def assert_nothing_is_left(site, *hosts):
         assert list(host.home.rglob("*.key")) == []
 
 
-@pytest.mark.cold_start
 def test_the_readmes_fine_tune_finishes_on_a_host_and_can_be_rolled_back(
     site, small_runs, tiny_model, tmp_path, monkeypatch, capsys
 ):

@@ -93,7 +93,7 @@ def test_a_rank_allocates_only_its_shard_and_one_layer(
     assert math.isclose(found["std"], std, rel_tol=0.01)
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.timeout(300)
 def test_drawing_many_small_tensors_takes_the_memory_of_one(tmp_path, monkeypatch, chat_file):
     monkeypatch.setenv("HF_HOME", str(tmp_path / "hf-home"))

@@ -138,6 +138,7 @@ def test_a_sharded_worker_survives_a_dead_rank_and_resumes_with_other_ranks(smal
     assert run.isles("check", run.run_dir).returncode == 0
 
 
+@pytest.mark.soak
 def test_lora_under_fsdp_leaves_the_model_that_was_validated(small_run, tiny_model, chat_file):
     from transformers import AutoModelForCausalLM
 

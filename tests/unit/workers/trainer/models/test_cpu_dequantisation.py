@@ -26,7 +26,7 @@ def exact_matrix(shape, dtype):
     return (signs * 2.0 ** (torch.arange(size) // BLOCK_SIZE % 7)).reshape(shape).to(dtype)
 
 
-@pytest.mark.parametrize("code", ["nf4", "fp4"])
+@pytest.mark.parametrize("code", ["nf4", pytest.param("fp4", marks=pytest.mark.soak)])  # isles uses only nf4
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
 def test_a_matrix_of_any_width_is_restored(bitsandbytes, code, dtype):
     for shape in [(16, 16), (7, 32), (5, 33), (3, 50), (8, 64), (9, 96), (8, 128), (6, 4304)]:

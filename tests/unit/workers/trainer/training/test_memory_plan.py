@@ -85,11 +85,11 @@ def measured_peak(task, plan, precision):
     [
         pytest.param("llama", {"lora_rank": 8}, 4, False, "fp32", marks=pytest.mark.soak),
         pytest.param("llama", {"lora_rank": 8}, 1, True, "fp32", marks=pytest.mark.soak),
-        ("llama", {"lora_rank": 8}, 1, False, "bf16"),
+        pytest.param("llama", {"lora_rank": 8}, 1, False, "bf16", marks=pytest.mark.soak),
         ("llama", {"lora_rank": 8, "load_in_4bit": True}, 1, True, "fp32"),
         pytest.param("llama", {"lora_rank": 8, "load_in_4bit": True}, 4, False, "fp32", marks=pytest.mark.soak),
         pytest.param("llama", {}, 4, False, "fp32", marks=pytest.mark.soak),
-        ("gpt2", {}, 2, True, "fp32"),
+        pytest.param("gpt2", {}, 2, True, "fp32", marks=pytest.mark.soak),
         ("mixtral", {}, 4, False, "fp32"),
     ],
 )
@@ -101,10 +101,8 @@ def test_the_estimate_is_close_to_a_real_step(tiny_model, text_file, kind, setti
     assert estimate.peak == pytest.approx(measured_peak(task, plan, precision), rel=0.15)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize(
-    ("gibibytes", "flags"), [pytest.param(24, [], marks=pytest.mark.soak), (12, ["--load-in-4bit"])]
-)
+@pytest.mark.soak
+@pytest.mark.parametrize(("gibibytes", "flags"), [(24, []), (12, ["--load-in-4bit"])])
 def test_an_8b_lora_run_fits_beside_its_evaluator(llama_8b, capsys, gibibytes, flags):
     assert run(["plan", "--model", llama_8b, "--lora-rank=16", f"--gpu-memory={gibibytes}GiB", "--json", *flags]) == 0
     found = json.loads(capsys.readouterr().out)
