@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
@@ -22,11 +22,11 @@ from isles.proto.errors import UsageError, shown
 from isles.workers.trainer.data import labelled_text, seq2seq, tables, text
 from isles.workers.trainer.data.chats.template import read_chat_template
 from isles.workers.trainer.data.classes import Classes, missing_classes, stored_classes
-from isles.workers.trainer.data.encoder import tokenizer_fingerprint
+from isles.workers.trainer.data.encoder import Encoder, tokenizer_fingerprint
 from isles.workers.trainer.data.formats.readers import image_columns, reading, table_batches
 from isles.workers.trainer.data.formats.table import format_of
 from isles.workers.trainer.data.mixing.mixture import combine
-from isles.workers.trainer.data.notes import Notes, counted
+from isles.workers.trainer.data.notes import PLACES_MAX, Notes, counted
 from isles.workers.trainer.data.prepared import PreparedData as PreparedData  # noqa: PLC0414 - part of this module's API
 from isles.workers.trainer.data.records.layouts import Layouts
 from isles.workers.trainer.data.settings import CLASSIFICATION, DataSettings, split_sources
@@ -37,10 +37,13 @@ from isles.workers.trainer.data.sources import (
     find_sources,
     suggest_streaming_files,
 )
-from isles.workers.trainer.data.splits import LARGE_GROUP_MIN, REPEATED_SHARE, Split, StoredSource, split_stored
+from isles.workers.trainer.data.splits import REPEATED_SHARE, Split, StoredSource, split_stored
 from isles.workers.trainer.data.storage.cache import cached, fingerprint
 from isles.workers.trainer.data.storage.preparation import Builder, write_splits
 from isles.workers.trainer.data.storage.store import Examples
+
+PROMPT_CHARS_SHOWN: Final = 120
+"""Enough of a prompt to find it in its file."""
 
 
 def load_text(
@@ -102,7 +105,8 @@ def load_text(
             own_key, make_builder = key, builder(source)
         entries.append(_prepare(source, files, own_notes, own_key, make_builder))
     splits = split_stored([entry.stored for entry in entries], settings.data_version)
-    parts = [_open(*pair, text.decode_example, counts_examples=False) for pair in zip(entries, splits, strict=True)]
+    pairs = zip(entries, splits, strict=True)
+    parts = [_open(*pair, text.decode_example, tokenizer, counts_examples=False) for pair in pairs]
     if len(parts) == 1:
         return parts[0]
     names = [source.data for source in each]
@@ -141,7 +145,7 @@ def load_labelled_text(
     key = [CLASSIFICATION, tokenizer_fingerprint(tokenizer), context, vocab_size]
     builder = partial(labelled_text.LabelledTextBuilder, settings, tokenizer, context, vocab_size)
     entry = _prepare(settings, sources, notes, key, builder, labelled_text.label_of)
-    return _open_rows(entry, labelled_text.decode_example)
+    return _open_rows(entry, labelled_text.decode_example, tokenizer)
 
 
 def load_records(settings: DataSettings) -> PreparedData:
@@ -190,10 +194,10 @@ class _Entry(NamedTuple):
     """For a classifier, those of each stored split."""
 
 
-def _open_rows(entry: _Entry, decode: Callable[[bytes], Any]) -> PreparedData:
+def _open_rows(entry: _Entry, decode: Callable[[bytes], Any], tokenizer: Any = None) -> PreparedData:
     """Open the only source of a task that counts examples."""
     [split] = split_stored([entry.stored], entry.settings.data_version)
-    return _open(entry, split, decode, counts_examples=True)
+    return _open(entry, split, decode, tokenizer, counts_examples=True)
 
 
 def _prepare(
@@ -226,7 +230,25 @@ def _prepare(
     return _Entry(settings, sources, notes, stored, metadata, classes)
 
 
-def _open(entry: _Entry, split: Split, decode: Callable[[bytes], Any], *, counts_examples: bool) -> PreparedData:
+def _name_groups(split: Split, decode: Callable[[bytes], Any], tokenizer: Any, system_prompt: str) -> str:
+    """Quote the first prompt of each large group, or both its ends, without the system prompt that all rows have."""
+    examples, encoder, names = Examples(split.train, decode), Encoder(tokenizer), []
+    for row, size in split.large_groups[:PLACES_MAX]:
+        inputs, labels = examples[row]
+        if isinstance(inputs, np.ndarray):
+            ids = inputs[: np.argmax(labels >= 0)]
+        else:  # a classifier's text, or an image
+            ids = np.array(inputs["input_ids"] if isinstance(inputs, dict) else [], np.int64)
+        words = encoder.decode(ids[~np.isin(ids, [*encoder.special_ids.values()])]).replace(system_prompt, "", 1)
+        prompt, half = " ".join(words.split()), PROMPT_CHARS_SHOWN // 2
+        prompt = prompt if len(prompt) <= PROMPT_CHARS_SHOWN else f"{prompt[:half]} ... {prompt[-half:]}"
+        names.append(f"{prompt!r} ({counted(size, 'row')})")
+    return "; ".join(names) + "; and more" * (len(split.large_groups) > PLACES_MAX)
+
+
+def _open(
+    entry: _Entry, split: Split, decode: Callable[[bytes], Any], tokenizer: Any, *, counts_examples: bool
+) -> PreparedData:
     settings, sources, notes, _, metadata, classes = entry
     warnings = [*notes.sentences(), *metadata["warnings"]]
     labels = metadata["labels"]
@@ -261,10 +283,11 @@ def _open(entry: _Entry, split: Split, decode: Callable[[bytes], Any], *, counts
             "reply that is also trained on. The validation loss rewards memorising it. Pass --eval-data with unseen "
             "replies."
         )
-    if split.num_large_groups:
+    if split.large_groups:
+        names = _name_groups(split, decode, tokenizer, metadata.get("system_prompt", ""))
         warnings.append(
-            f"Validation takes all rows of {counted(split.num_large_groups, 'prompt')} of {settings.data}, each with "
-            f"{LARGE_GROUP_MIN} rows or more. If such a prompt is a task that the model must learn, pass --eval-data."
+            f"Validation takes all rows of {counted(len(split.large_groups), 'prompt')} of {settings.data}: {names}. "
+            "If such a prompt is a task that the model must learn, pass --eval-data."
         )
     used = labels
     if classes:

@@ -73,13 +73,13 @@ class Split(NamedTuple):
     """The share of its validation rows whose question any source trains on, from data version 8 on."""
     reply_share: float
     """The same for the rows whose last reply is long, and is also that of a training row."""
-    num_large_groups: int
-    """The held-out groups that may be whole tasks."""
+    large_groups: list[tuple[int, int]]
+    """The held-out groups that may be whole tasks, largest first: one row of `train`, and the number of rows."""
 
 
 def split_stored(sources: Sequence[StoredSource], data_version: int) -> list[Split]:
     """Split the sources of one run. The result is cached, since finding it reads every example."""
-    key = ["checked splits", data_version, [source.folder.name for source in sources]]
+    key = ["splits with large groups", data_version, [source.folder.name for source in sources]]
     folder, metadata = cached(key, partial(_build, sources, DataRules(data_version)))
     splits = []
     for number, source in enumerate(sources):
@@ -193,7 +193,7 @@ def _build(sources: Sequence[StoredSource], rules: DataRules, folder: Path) -> d
         "repeated_share": shares,
         "related_share": _related_shares(records),
         "reply_share": [0.0] * len(sources) if is_classifier else _reply_shares(records),
-        "num_large_groups": [_count_large_groups(train, is_classifier=is_classifier) for train, *_ in records],
+        "large_groups": [_large_groups(train, source) for source, (train, *_) in zip(sources, records, strict=True)],
     }
     return {"splits": found}
 
@@ -272,11 +272,14 @@ def _reply_keys(items: _Items, is_chosen: NDArray[np.bool_]) -> Keys:
     return keys[is_chosen]
 
 
-def _count_large_groups(items: _Items, *, is_classifier: bool) -> int:
-    """Count the large groups of which nothing is trained. A reranker that has many queries can spare some."""
-    groups, size_min = items.groups, max(LARGE_GROUP_MIN, TASK_SHARE * len(items.keys) if is_classifier else 0)
-    held_out = groups.keys[(items.validated > 0) & (groups.conversations >= size_min)]
-    return len(np.setdiff1d(held_out, groups.keys[items.validated < 1]))
+def _large_groups(items: _Items, source: StoredSource) -> list[tuple[int, int]]:
+    """Find the large groups of which nothing is trained. A reranker that has many queries can spare some."""
+    groups, size_min = items.groups, max(LARGE_GROUP_MIN, 0 if source.classes is None else TASK_SHARE * len(items.keys))
+    is_untrained = ~np.isin(groups.keys, groups.keys[items.validated < 1])
+    members = np.flatnonzero(is_untrained & (groups.conversations >= size_min))
+    _, firsts, sizes = np.unique(groups.keys[members], return_index=True, return_counts=True)
+    rows = record_starts(source.folder / "train")[members[firsts]]
+    return sorted(zip(rows.tolist(), sizes.tolist(), strict=True), key=lambda group: (-group[1], group[0]))
 
 
 def _packs_apart(documents: _Items, *, has_copies: bool) -> bool:

@@ -102,6 +102,24 @@ def test_small_tasks_that_are_held_out_are_warned_of(write, load):
     assert warning.startswith("Validation takes all rows of 5 prompts of a.jsonl")
 
 
+@pytest.mark.parametrize("kind", ["answers", "topic in the system prompt", "token IDs"])
+def test_the_warning_names_the_task_that_is_held_out(write, load, tokenizer, kind):
+    extra = {"system": "Be kind. " * 20} if kind == "answers" else {}
+    tokenizer = None if kind == "token IDs" else tokenizer
+    data = load(write("a.jsonl", [row | extra for row in rows(kind, 10, 50)]), tokenizer, data_version=8)
+    ids = data.validation[0][0].tolist()
+    topic = re.search(r"topic\d+x", tokenizer.decode(ids) if tokenizer else bytes(ids).decode())[0]
+    assert re.search(rf"1 prompt of a.jsonl: '[^']*{topic}[^']*' \(50 rows\)\. If", data.warnings[-1])
+    assert "kind" not in data.warnings[-1]
+
+
+def test_the_warning_names_a_classifiers_query(write):
+    pairs = [{"text": f"query {n // 50}", "text_pair": f"passage {n}", "label": n % 2} for n in range(500)]
+    data = load_labelled_text(DataSettings(data=write("a.jsonl", pairs)), None, 99)
+    query = bytes(data.validation[0][0]["input_ids"][:7]).decode()
+    assert f"1 prompt of a.jsonl: '{query} passage" in str(data.warnings)
+
+
 @pytest.mark.parametrize(("reply", "warns"), [("SELECT name FROM ships WHERE deck =", True), ("Deck", False)])
 def test_long_replies_on_both_sides_are_warned_of(write, load, reply, warns):
     data = load(write("a.jsonl", [chat(f"Wording {n}", f"{reply} {n % 20}") for n in range(80)]))
