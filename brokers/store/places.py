@@ -25,13 +25,20 @@ def parse_place(text: str) -> Place:
     return IndexUrl.parse(text) if is_url(text) else Path(text)
 
 
-def store_of(run: Path) -> Path:
-    """Return the store of a run folder, or `run` itself if it is a store. Raises UsageError if it is neither."""
+def find_store(run: Path) -> Path | None:
+    """Like `store_of`, but return None if there is no store. Raises UsageError for an incomplete copy."""
     for folder in (run / "store", run):
         if (folder / INDEX_NAME).is_file():
             return folder
         if (folder / INCOMPLETE).exists():
             raise incomplete_copy(folder)
+    return None
+
+
+def store_of(run: Path) -> Path:
+    """Return the store of a run folder, or `run` itself if it is a store. Raises UsageError if it is neither."""
+    if store := find_store(run):
+        return store
     raise UsageError(
         f"{run} is not a run folder: it has no store. Pass the --run-dir of `isles up`, or a broker's --store or "
         "--index."

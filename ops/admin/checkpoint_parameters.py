@@ -34,8 +34,8 @@ def checkpoint_folders(root: Path) -> list[Path]:
     return sorted(folder for folder in found if found.isdisjoint(folder.parents))
 
 
-def read_newest(folders: Sequence[Path]) -> tuple[Path, GlobalParameters, list[str]]:
-    """Return the folder and parameters of the newest usable checkpoint, and warnings. Raises UsageError."""
+def read_newest(folders: Sequence[Path]) -> tuple[Path, GlobalParameters, list[str], dict[Path, CheckpointIndex]]:
+    """Return the newest usable checkpoint's folder and parameters, warnings, and all indexes. Raises UsageError."""
     indexes: dict[Path, CheckpointIndex] = {}
     records: list[RunRecord] = []
     faults: dict[Path, DamagedCheckpointError] = {}
@@ -61,7 +61,7 @@ def read_newest(folders: Sequence[Path]) -> tuple[Path, GlobalParameters, list[s
             warnings = _fault_texts(faults)
             if _predates_rollback(record, parameters.versions):
                 warnings.append("This checkpoint predates a rollback, so it may hold work that the run has given up.")
-            return folder, parameters, warnings
+            return folder, parameters, warnings, indexes
     raise UsageError(f"{' '.join(_fault_texts(faults))} Try another worker's folder, or a backup.")
 
 

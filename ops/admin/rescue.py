@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -16,6 +15,7 @@ from isles.proto.run_record import Scalar
 from isles.workers.trainer.tasks.kinds import kind_of
 
 if TYPE_CHECKING:
+    from isles.workers.learner.checkpoint import CheckpointIndex
     from isles.workers.learner.comm.global_parameters import GlobalParameters
 
 LOST: Final = "later work, optimizer states, the positions in the data and schedule, history, the best model and keys"
@@ -28,6 +28,8 @@ class Rescue:
     folder: Path
     parameters: GlobalParameters
     warnings: Sequence[str]
+    indexes: Mapping[Path, CheckpointIndex]
+    """The checkpoints of all workers that were found, by their folders."""
 
     @property
     def remaining(self) -> int:
@@ -57,16 +59,20 @@ class Rescue:
 def find_rescue(path: Path) -> Rescue | None:
     """Read the newest checkpoint in or below a folder. Return None if it has a store or no checkpoint.
 
-    Raises UsageError if no checkpoint is usable, or if they belong to several runs.
+    Raises UsageError if no checkpoint is usable, if they belong to several runs, if a run folder below `path` still
+    has its store, or if the store is an incomplete copy.
     """
-    from isles.brokers.store.places import store_of
+    from isles.brokers.store.places import find_store
 
-    with suppress(UsageError):
-        store_of(path)
-        return None
-    if not os.path.isdir(path):  # before the slow import of torch
+    if find_store(path) or not os.path.isdir(path):  # before the slow import of torch
         return None
     from isles.ops.admin.checkpoint_parameters import checkpoint_folders, read_newest
 
     folders = checkpoint_folders(path)
+    between = {parent for folder in folders for parent in folder.parents if path in parent.parents}
+    if runs := [str(folder) for folder in sorted(between) if find_store(folder)]:
+        raise UsageError(
+            f"{path} holds run folders that still have their stores: {', '.join(runs)}. Name a run folder or, if its "
+            "store is unusable, the folder of its workers."
+        )
     return Rescue(*read_newest(folders)) if folders else None

@@ -187,6 +187,10 @@ def build(name: str) -> click.Command:
                     )
                 )
         if rescue is not None:
+            from isles.ops.admin.site_tensors import write_local_tensors
+
+            for message in write_local_tensors(rescue, path):
+                click.echo(message)
             click.echo(train_the_rest(rescue, path))
         return 0
 

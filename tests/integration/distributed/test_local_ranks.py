@@ -6,8 +6,10 @@ import pytest
 import torch
 from integration.distributed.forms import Job
 from integration.distributed.test_ranks import assert_match, run
+from safetensors.torch import load_file
 from torch import distributed as dist
 
+from isles.ops.cli.main import run as isles
 from isles.proto.manifest import Manifest
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
@@ -32,5 +34,10 @@ def test_local_tensors_resume_in_every_form(ranks, tmp_path):
     for number, form in enumerate(["plain", "fsdp", "fsdp", "pipeline", "ddp", "plain"], 1):
         expected = ranks().run(train, tmp_path / "plain", "plain", 3 * number)[0]
         assert_match(ranks().run(train, tmp_path / "changing", form, 3 * number), expected)
+        assert isles(["export", str(tmp_path / "changing/checkpoint"), f"--output={tmp_path / 'model'}"]) == 0
+        rescued = load_file(next(tmp_path.glob("local-*-model.safetensors")))
+        assert rescued.keys() == expected["values"].keys() - expected["shared"][2]
+        for name, values in rescued.items():
+            torch.testing.assert_close(values.flatten(), torch.tensor(expected["values"][name]).flatten())
     assert expected["shared"][2] == ["down.bias", "down.weight", "embed.weight", "up.weight"]
     assert any(expected["values"]["up.bias"])

@@ -7,6 +7,8 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
+from isles.brokers.store.store import INCOMPLETE
+from isles.brokers.store.store import INDEX_NAME as STORE_INDEX
 from isles.ops.admin.rescue import find_rescue
 from isles.ops.cli.main import run
 from isles.proto.errors import ConfigError, UsageError
@@ -44,6 +46,46 @@ def test_the_export_equals_the_stores_and_has_no_local_tensor(make_cluster, fold
     assert model.state_dict().keys() - found.keys() == {"2.weight", "2.bias"}
     assert f"Budget(tokens={100_000 - toy.num_tokens})" in capsys.readouterr().out
     assert files_in(folder) == before
+
+
+def test_each_learners_local_tensors_get_a_file_outside_the_shared_model(make_cluster, folder, tmp_path, capsys):
+    cluster, models, output = make_cluster(), {}, tmp_path / "rescued"
+    for name in "aabc":
+        if name in models:
+            shutil.copytree(folder / name, folder / "0 older copy")
+        models[name] = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Linear(8, 1))
+        train(cluster, folder / name, model=models[name], local_tensors=["1", "2"])
+    next(folder.glob("b/*.safetensors")).unlink()
+    assert run(["export", str(folder), f"--output={output / 'model'}/"]) == 0
+    printed = capsys.readouterr().out
+    assert load_file(output / "model/model.safetensors").keys() == {"0.weight", "0.bias"}
+    assert f"warning: The checkpoint {folder / 'b' / INDEX_NAME} has the only copy" in printed
+    assert sorted(output.rglob("local-*")) == [output / f"local-{name}-model.safetensors" for name in "ac"]
+    for name in "ac":
+        path = output / f"local-{name}-model.safetensors"
+        own = {key: values for key, values in models[name].state_dict().items() if not key.startswith("0.")}
+        torch.testing.assert_close(load_file(path), own, rtol=0, atol=0)
+        assert f"local tensors of learner {name} to {path}" in printed
+        assert path.stat().st_mode & 0o077 == 0
+
+
+@pytest.mark.parametrize(
+    ("entry", "named", "error"),
+    [
+        (STORE_INDEX, "", "run folders that still have their stores: {}"),
+        (INCOMPLETE, "", "{}/store is an incomplete copy"),
+        (INCOMPLETE, "demo", "{}/store is an incomplete copy"),
+    ],
+)
+def test_a_run_with_a_store_is_not_taken_for_lost(make_cluster, folder, tmp_path, capsys, entry, named, error):
+    train(make_cluster(), folder / "demo/workers/a")
+    (folder / "demo/store").mkdir()
+    (folder / "demo/store" / entry).touch()
+    output = tmp_path / "model.safetensors"
+    assert run(["export", str(folder / named), f"--output={output}"]) == 2
+    assert error.format(folder / "demo") in capsys.readouterr().err
+    assert not output.exists()
+    assert run(["export", str(folder / "demo/workers"), f"--output={output}"]) == 0
 
 
 @pytest.mark.parametrize("rule", ["rebase", "blend"])

@@ -100,6 +100,15 @@ def for_this_rank(checkpoint: Checkpoint, tensors: ModelTensors, optimizers: Seq
     return replace(checkpoint, optimizer_state=state, buffers=buffers)
 
 
+def whole_buffers(checkpoint: Checkpoint) -> dict[str, Tensor]:
+    """Return a checkpoint's buffers and local parameters, whichever ranks wrote them."""
+    parts = defaultdict(list)
+    for kind, _, name, _, value in checkpoint.shards:
+        if kind in ("buffer", "local"):
+            parts[name].append(value)
+    return checkpoint.buffers | {name: _assemble(values, torch.empty(0), name) for name, values in parts.items()}
+
+
 def _names(tensors: ModelTensors) -> Mapping[int, str]:
     """Return tensor ID -> name; empty for a tensor outside the model, which has no state."""
     named = named_tensors(tensors.model, [spec.name for spec in tensors.specs])
