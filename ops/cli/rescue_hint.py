@@ -13,7 +13,7 @@ from isles.proto.config.loader import toml_value
 from isles.proto.config.traits import Trait
 from isles.proto.errors import KEEP_LEDGER
 from isles.proto.run_record import Scalar
-from isles.workers.trainer.models.adapter_files import ADAPTER_CONFIG
+from isles.workers.trainer.models.adapter_files import ADAPTER_CONFIG, ADAPTER_FOLDER
 from isles.workers.trainer.tasks.kinds import kind_of
 from isles.workers.trainer.tasks.settings import TaskSettings
 
@@ -38,6 +38,8 @@ def train_the_rest(rescue: Rescue, output: Path) -> str:
     kind, settings = kind_of(record.task), rescue.next_settings({})
     settings |= dict.fromkeys(missing_paths(record, settings), "PATH")
     if kind.needs_model and output.is_dir():
+        if settings.get("task.load_in_4bit") and not (output / ADAPTER_CONFIG).exists():
+            output /= ADAPTER_FOLDER  # 4 bits would round the merged model's training away
         words = ["up", RUN_DIR, "--model", str(output)]
         is_adapter = (output / ADAPTER_CONFIG).exists()  # a classifier is merged even without --merge
         for name in IN_MODEL + IN_ADAPTER if is_adapter else IN_MODEL:
@@ -50,7 +52,8 @@ def train_the_rest(rescue: Rescue, output: Path) -> str:
         words += _flag(key, value, is_built_in=kind.is_built_in)
     return (
         f"train the rest: isles {shlex.join(words)}\n"
-        "Add the paths of the run's local files, and any flags for workers, evaluation and synchronisation."
+        "Add the paths of the run's local files, such as its --eval-data, and any flags for workers, evaluation and "
+        "synchronisation."
     )
 
 

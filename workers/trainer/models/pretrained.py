@@ -26,7 +26,7 @@ from isles.workers.learner.tensors.memory import is_out_of_memory
 from isles.workers.trainer.data.chats.template import read_chat_template
 from isles.workers.trainer.data.hub_retry import download_error, with_retries
 from isles.workers.trainer.data.settings import HUB_PREFIX
-from isles.workers.trainer.models.adapter_files import ADAPTER_CONFIG
+from isles.workers.trainer.models.adapter_files import ADAPTER_CONFIG, FOLDER_DESCRIPTION
 from isles.workers.trainer.models.heads import beside_largest_child, outside_body, trained_heads
 from isles.workers.trainer.models.hub_kernels import without_hub_kernels
 from isles.workers.trainer.models.published_configs import TOKENIZER_FILES, VOCABULARY_FILES, write_tokenizer
@@ -123,6 +123,14 @@ class ModelSource:
     def revision(self) -> str:
         """The commit on the Hub; empty for a local folder."""
         return "" if self.is_local else self.folder.name
+
+    @cached_property
+    def description(self) -> dict[str, Any]:
+        """The contents of `isles.json`; empty if another tool made the model."""
+        if not self.is_local:
+            self._download((FOLDER_DESCRIPTION, "config.json"), self.revision)  # the Hub warns if nothing matches
+        with self._loading(FOLDER_DESCRIPTION):
+            return dict(json.loads(path.read_bytes())) if (path := self.folder / FOLDER_DESCRIPTION).is_file() else {}
 
     @cached_property
     def config(self) -> Any:

@@ -27,7 +27,9 @@ from isles.workers.trainer.tasks.causal_step import CausalStep, leave_packed_att
 from isles.workers.trainer.tasks.configured import Batch, TextTask
 from isles.workers.trainer.tasks.micro_batches import MicroBatchLimit, WeightedBatch
 from isles.workers.trainer.tasks.pretrained_base import PretrainedTask, in_pieces
+from isles.workers.trainer.tasks.qlora_merges import is_qlora_merge
 from isles.workers.trainer.tasks.settings import TaskSettings
+from isles.workers.trainer.tasks.sharing import FROM_QLORA_MERGE
 
 TEMPLATE_DIGEST: Final = "meta_chat_template_digest"
 STOP_TOKENS: Final = "meta_stop_tokens"
@@ -39,7 +41,6 @@ UNSAMPLED_TOKENS_MAX: Final = 1024
 class CausalLanguageTask(PretrainedTask, TextTask):
     """Next-token prediction with a dense or mixture-of-experts model."""
 
-    can_quantise = True
     takes_system_prompt = True
 
     def __init__(self, settings: TaskSettings, source: ModelSource, metadata: Mapping[str, Scalar]) -> None:
@@ -65,6 +66,16 @@ class CausalLanguageTask(PretrainedTask, TextTask):
     def defaults(cls, settings: TaskSettings, source: ModelSource) -> dict[str, Scalar]:
         return {"context": source.context(settings.context if "context" in settings.model_fields_set else None)}
 
+    @property
+    def can_quantise(self) -> bool:
+        return not self._is_from_qlora_merge
+
+    @property
+    def _is_from_qlora_merge(self) -> bool:
+        if self._metadata:
+            return FROM_QLORA_MERGE in self._metadata
+        return self.is_fine_tuning and is_qlora_merge(self._source)
+
     def _load_data(self) -> PreparedData:
         source = self._source
         return load_text(self._settings, source.tokenizer, self._settings.context, vocab_size=source.vocab_size)
@@ -85,6 +96,7 @@ class CausalLanguageTask(PretrainedTask, TextTask):
             return dict(self._metadata)
         entries: dict[str, Scalar] = {"meta_is_chat": self._is_chat, "meta_has_chats": self._has_chats}
         entries |= in_pieces(STOP_TOKENS, self._stop_tokens) | in_pieces(TRAINED_TOKENS, self._trained_tokens)
+        entries |= {FROM_QLORA_MERGE: True} if self._is_from_qlora_merge else {}
         return entries | ({TEMPLATE_DIGEST: self._template_digest} if self._template else {})
 
     @cached_property

@@ -12,10 +12,12 @@ from isles.proto.config.traits import Trait, names_with
 from isles.proto.features import MODEL_KIND, SEQ2SEQ
 from isles.proto.run_record import RunRecord, Scalar
 from isles.workers.trainer.data.settings import split_sources
+from isles.workers.trainer.models.adapter_files import ADAPTER_FOLDER
 from isles.workers.trainer.tasks.base import EXPORTS_FOLDER
 from isles.workers.trainer.tasks.settings import TaskSettings
 from isles.workers.trainer.tasks.sharing import (
     CONTINUES_ADAPTER,
+    FROM_QLORA_MERGE,
     HUB_PREFIXES,
     SOURCES,
     implied,
@@ -28,6 +30,10 @@ LOADING: Final = (
     " Load it with transformers' `AutoModelForCausalLM`, or `AutoModelForMultimodalLM` for a multimodal base."
 )
 LOADING_SEQ2SEQ: Final = " Load it with transformers' `AutoModelForSeq2SeqLM`."
+NOT_IN_4BIT: Final = (
+    "**Do not load these weights in 4 bits with bitsandbytes.** They come from a merged QLoRA run, and quantising them "
+    "again rounds the training away."
+)
 SHOWN: Final = names_with(TaskSettings, Trait.ON_CARD)
 SHOWN_IF_SET: Final = names_with(TaskSettings, Trait.ON_CARD_IF_SET)
 
@@ -94,7 +100,12 @@ def model_card(
     with_lora = "A LoRA adapter" if is_adapter else "A model with a merged LoRA adapter"
     kind = with_lora if settings.get("lora_rank") else "A new model" if is_new else "A fully fine-tuned model"
     lines = ["---", *(f"{key}: {json.dumps(value)}" for key, value in header.items() if value), "---", ""]
-    lines += ["# Model card", "", f"{kind}, trained with isles.{loading * is_text}", "", "| | |", "|---|---|"]
+    lines += ["# Model card", "", f"{kind}, trained with isles.{loading * is_text}", ""]
+    if not is_adapter and settings.get("load_in_4bit"):
+        lines += [f"{NOT_IN_4BIT} Load the adapter in `{ADAPTER_FOLDER}/` on the 4-bit base model instead.", ""]
+    elif not is_adapter and settings.get(FROM_QLORA_MERGE):
+        lines += [NOT_IN_4BIT, ""]
+    lines += ["| | |", "|---|---|"]
     lines += [f"| {name} | {value} |" for name, value in rows.items()]
     return "\n".join([*lines, *_system_prompt_section(settings), ""])
 

@@ -13,6 +13,7 @@ from isles.workers.trainer.models.pretrained import ModelSource
 from isles.workers.trainer.models.quantisation import is_4bit
 from isles.workers.trainer.tasks.model_kinds import choose_kind
 from isles.workers.trainer.tasks.pretrained_base import DTYPES, PretrainedTask
+from isles.workers.trainer.tasks.qlora_merges import check_quantisable
 from isles.workers.trainer.tasks.settings import TaskSettings, parse_settings
 from isles.workers.trainer.tasks.sharing import GPT_ONLY, LORA_ONLY
 
@@ -68,6 +69,8 @@ def make_pretrained_task(values: Mapping[str, Scalar]) -> PretrainedTask:
         settings.refuse(frozenset({"load_in_4bit", "chat_template"}), reason)
     defaults |= _weight_format(settings, source) if source.head.is_causal else {}
     task = kind.task(parse_settings(defaults | kind.task.defaults(settings, source) | given), source, metadata)
+    if settings.load_in_4bit and not metadata:  # a stored run keeps its model
+        check_quantisable(source)
     if kind.is_recorded:
         task.recorded_kind = kind.name
     return task

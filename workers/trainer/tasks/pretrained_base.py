@@ -452,7 +452,7 @@ class PretrainedTask(DataTask):
         if self._settings.lora_rank and not merge:
             self._save_adapter(model, folder)
         else:
-            if must_merge:
+            if must_merge or self._settings.load_in_4bit:  # only the adapter can be used in 4 bits again
                 self._save_adapter(model, folder / ADAPTER_FOLDER)
             if self._settings.lora_rank:
                 model = merge_adapters(self._dequantised(model) if self._settings.load_in_4bit else model, saved_dtype)

@@ -44,6 +44,8 @@ DEFAULT_BATCH_SIZE: Final = "meta_batch_size"
 """In the record of a custom task: the batch size of workers that are given none."""
 CONTINUES_ADAPTER: Final = "meta_continues_adapter"
 """In the record of a run whose `--model` is a LoRA adapter."""
+FROM_QLORA_MERGE: Final = "meta_from_qlora_merge"
+"""In the record of a run whose `--model` is a merged QLoRA model, or was fine-tuned from one."""
 SYSTEM_PROMPT: Final = "meta_system_prompt"
 """In the record, in pieces: the system prompt that all training examples have. Never with private data."""
 
