@@ -373,6 +373,7 @@ HALF_RESIDUAL: Final = _declare(
         requires=(AUTO_OUTER_STEP, AUTO_INTERVAL, AUTO_CODEC),
     )
 )
+DATA_VERSION_10: Final = _declare(_data_version(10, "0.12.0"))
 
 TABLE: Final[Mapping[str, Feature]] = MappingProxyType(_rows)
 """The features that this release implements. Protocol 3.0 has none."""

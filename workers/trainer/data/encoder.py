@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, pairwise
 from typing import Any, Final, NamedTuple
 
@@ -20,6 +20,10 @@ PIECE_CHARS: Final = 1 << 16
 _LAST_BREAKS: Final = (re.compile(r".*\w(?= \w)", re.DOTALL), re.compile(r".*\S\n(?=\S)", re.DOTALL))
 """Places where a cut does not change the tokens, in order of preference."""
 
+_ANCHORS: Final = ("", "\n", "\ue000")
+"""Texts behind which a reply is tokenised. SentencePiece would put a space before it if it stood alone. A line break
+or a private-use character takes that space, and joins no token of the reply."""
+
 Ids = NDArray[np.int64]
 Mask = NDArray[np.bool_]
 
@@ -29,6 +33,8 @@ class Encoded(NamedTuple):
 
     ids: Ids
     offsets: Ids | None = None
+    prompt: Ids | None = None
+    """The tokens that the prompt of a completion has alone, if they were asked for."""
 
 
 def tokenizer_fingerprint(tokenizer: Any) -> str:
@@ -68,6 +74,24 @@ def _is_plain_backend(tokenizer: Any) -> bool:
     return own == plain
 
 
+def _starts_with(ids: Ids, start: Ids | list[int]) -> bool:
+    return np.array_equal(ids[: len(start)], start)
+
+
+def _with_start(ids: Ids, start: list[int]) -> Ids:
+    return ids if _starts_with(ids, start) else np.concatenate([start, ids])
+
+
+def _finish(ids: Ids, mask: Mask, start: list[int]) -> tuple[Ids, Mask]:
+    ids = _with_start(ids, start)
+    return ids, np.concatenate([np.zeros(len(ids) - len(mask), bool), mask])
+
+
+def _count_through(ends: Ids, place: int) -> int:
+    """Count the tokens up to the last one that has a part of the character before `place`."""
+    return int(max(np.searchsorted(ends, place) + 1, np.searchsorted(ends, place, "right")))
+
+
 class Encoder:
     """Wraps a transformers tokenizer. With None, tokens are UTF-8 bytes and a line break serves as EOS."""
 
@@ -75,9 +99,15 @@ class Encoder:
         self._tokenizer = copy.deepcopy(tokenizer)  # calling a tokenizer resets its padding and truncation
         self.eos: str = getattr(tokenizer, "eos_token", None) or "\n"
         self.special_ids = special_tokens(tokenizer)
+        self._special_texts = {token: text for text, token in self.special_ids.items()}
         self._bos: list[int] = []
         if tokenizer is not None and self._tokenizer("a")["input_ids"][:1] == [tokenizer.bos_token_id]:
             self._bos = [] if self._encode("a")[0] == tokenizer.bos_token_id else [tokenizer.bos_token_id]
+        self._lead = self._bos
+        """All that the tokenizer puts before a prompt. For some, such as XGLM's and GLM's, that is not BOS."""
+        if tokenizer is not None:
+            whole, own = self._tokenizer("a")["input_ids"], self._encode("a").tolist()
+            self._lead = whole[: whole.index(own[0])] if own and own[0] in whole else self._bos
         self.can_batch = _is_plain_backend(tokenizer)
         """Whether `encode_batch` is available."""
         if self.can_batch:
@@ -104,7 +134,11 @@ class Encoder:
         `known`, here and in other methods, is the result of `encode_batch` for the text, if there is one.
         """
         ids = self._encode(text) if known is None else known.ids
-        return self._with_bos(ids) if is_first else ids
+        return _with_start(ids, self._bos) if is_first else ids
+
+    def prompt(self, text: str) -> Ids:
+        """Return the tokens that a completion is trained behind. Unlike some tokenizers, add no EOS."""
+        return _with_start(self._encode(text), self._lead)
 
     def masked(
         self, text: str, spans: list[tuple[int, int]], *, add_bos: bool, known: Encoded | None = None
@@ -114,10 +148,17 @@ class Encoder:
             ids, mask, _ = self._with_offsets(text, spans, known)
         else:
             ids, mask = self._in_parts(text, spans, [""] * len(spans))
-        return self._finish(ids, mask, add_bos)
+        return _finish(ids, mask, self._bos if add_bos else [])
 
     def generated(
-        self, text: str, spans: list[tuple[int, int]], stops: list[str], *, is_chat: bool, known: Encoded | None = None
+        self,
+        text: str,
+        spans: list[tuple[int, int]],
+        stops: list[str],
+        *,
+        is_chat: bool,
+        known: Encoded | None = None,
+        on_mismatch: Callable[[], None] | None = None,
     ) -> tuple[Ids, Mask]:
         """Like `masked`, for ranges that a model must generate.
 
@@ -127,7 +168,10 @@ class Encoder:
             stops: The token that ends each range. It gets its ID even where the tokenizer would spell it out.
             is_chat: Add no BOS, and let no token join the end of a prompt to its reply, as none can at inference.
             known: The result of `encode_batch` for the text, with offsets.
+            on_mismatch: If given, each range follows the tokens that its prompt has alone. It is called where the
+                tokenizer cannot spell the range behind those.
         """
+        lead = [] if is_chat else self._lead if on_mismatch else self._bos
         stops = [
             stop if end <= len(text) and stop in self.special_ids else ""
             for (_, end), stop in zip(spans, stops, strict=True)
@@ -140,10 +184,17 @@ class Encoder:
                 for last, stop in zip(lasts, stops, strict=True)
                 if stop
             ):
-                for start, _ in reversed(spans) if is_chat else ():
-                    ids, mask = self._cut_token(text, start, ids, mask, ends)
-                return self._finish(ids, mask, not is_chat)
-        return self._finish(*self._in_parts(text, spans, stops), not is_chat)
+                for start, end in reversed(spans):
+                    num_later = max(0, len(ids) - _count_through(ends, end))
+                    if is_chat:
+                        ids, mask = self._cut_token(text, start, ids, mask, ends)
+                    if on_mismatch and start < len(text):
+                        own = known.prompt if known else None
+                        if not (restored := self._restore_prompt(text[:end], start, ids, mask, ends, num_later, own)):
+                            on_mismatch()
+                        ids, mask = restored or (ids, mask)
+                return _finish(ids, mask, lead)
+        return _finish(*self._in_parts(text, spans, stops, on_mismatch), lead)
 
     def decode(self, ids: Ids) -> str:
         """Return the text of tokens, special tokens included."""
@@ -166,11 +217,19 @@ class Encoder:
             mask |= (ends > start) & ((starts < end) | (ends == end))  # a space can have an empty offset range
         return ids, mask, ends
 
-    def _in_parts(self, text: str, spans: list[tuple[int, int]], stops: list[str]) -> tuple[Ids, Mask]:
+    def _in_parts(
+        self, text: str, spans: list[tuple[int, int]], stops: list[str], on_mismatch: Callable[[], None] | None = None
+    ) -> tuple[Ids, Mask]:
         texts = [text[start:end] for start, end in pairwise([0, *chain(*spans), len(text)])]
         parts = [self._encode(texts[0])]
-        for trained, stop, following in zip(texts[1::2], stops, texts[2::2], strict=True):
-            ids = self._encode(trained.removesuffix(stop))
+        for prompt, trained, stop, following in zip(texts[:-1:2], texts[1::2], stops, texts[2::2], strict=True):
+            reply = trained.removesuffix(stop)
+            ids = self._encode(reply)
+            if on_mismatch and self._tokenizer is not None:
+                found = self._continuation(parts[-1], reply, prompt + reply, self._encode(prompt + reply))
+                if found is None:
+                    on_mismatch()
+                ids = ids if found is None else found
             parts += [np.append(ids, self.special_ids[stop]) if stop else ids, self._encode(following)]
         return np.concatenate(parts), np.repeat(np.arange(len(parts)) % 2 == 1, [len(part) for part in parts])
 
@@ -189,10 +248,40 @@ class Encoder:
             np.concatenate([mask[:index], sides, mask[index + 1 :]]),
         )
 
-    def _finish(self, ids: Ids, mask: Mask, add_bos: bool) -> tuple[Ids, Mask]:
-        if add_bos:
-            ids = self._with_bos(ids)
-        return ids, np.concatenate([np.zeros(len(ids) - len(mask), bool), mask])
+    def _restore_prompt(
+        self, text: str, start: int, ids: Ids, mask: Mask, ends: Ids, num_later: int, own: Ids | None
+    ) -> tuple[Ids, Mask] | None:
+        """Put the reply `text[start:]` behind its prompt's `own` tokens, or return None if that is impossible.
+
+        `ids` has `num_later` further tokens after the reply, and `ends` need be right only for those before it.
+        """
+        first, begin, inside, last = 0, 0, int(np.searchsorted(ends, start, "right")), len(ids) - num_later
+        if own is None:
+            # Earlier text does not change the tokens after a special token, unless that stands for unknown text.
+            special = (at for at in reversed(range(1, inside)) if ids[at] in self._special_texts)
+            first = next((at for at in special if self._special_texts[ids[at]] in text[ends[at - 1] : ends[at]]), 0)
+            begin = ends[first - 1] if first else 0
+            own = self._encode(text[begin:start])
+        reply: Ids | None = ids[first + len(own) : last]
+        if not _starts_with(ids[first:last], own):
+            reply = self._continuation(own, text[start:], text[begin:], ids[first:last])
+        if reply is None:
+            return None
+        kept = mask[: min(inside, first + len(own))]
+        sides = np.repeat([False, True], [first + len(own) - len(kept), len(reply)])
+        return np.concatenate([ids[:first], own, reply, ids[last:]]), np.concatenate([kept, sides, mask[last:]])
+
+    def _continuation(self, prompt: Ids, reply: str, text: str, joined: Ids) -> Ids | None:
+        """Return tokens of a reply that decode, behind `prompt`, to `text` or as its tokens `joined` do."""
+        if _starts_with(joined, prompt):
+            return joined[len(prompt) :]
+        for anchor in _ANCHORS:
+            before, ids = self._encode(anchor), self._encode(anchor + reply)
+            if _starts_with(ids, before):
+                decoded = self.decode(np.concatenate([prompt, ids[len(before) :]]))
+                if decoded == text or decoded == self.decode(joined):
+                    return ids[len(before) :]
+        return None
 
     def pieces(self, blocks: Iterable[str]) -> Iterator[tuple[str, bool]]:
         """Cut a document into texts that are tokenised separately, and mark the last. Blank text yields none."""
@@ -206,9 +295,6 @@ class Encoder:
                 pending, is_long = pending[cut:], True
         if is_long or pending.strip():
             yield pending, True
-
-    def _with_bos(self, ids: Ids) -> Ids:
-        return np.concatenate([self._bos, ids]) if self._bos and ids[:1].tolist() != self._bos else ids
 
     def _encode(self, text: str) -> Ids:
         if self._tokenizer is None:

@@ -48,6 +48,7 @@ class Step:
         position: The position after this step.
         key: The `row_key` of the record, or of this piece of a document; 0 if it has none.
         prefixes: The record's `prefix_keys`.
+        prompt: The start of `text`, if `run` also needs the tokens that it has alone.
     """
 
     run: Callable[[Encoded | None], Iterable[bytes]]
@@ -59,6 +60,7 @@ class Step:
     position: Position = START
     key: int = 0
     prefixes: Sequence[int] = ()
+    prompt: str = ""
 
 
 _Ready = tuple[Step, Encoded | None]
@@ -106,6 +108,9 @@ def _encode(batch: list[Step], encoder: Encoder) -> list[_Ready]:
             chosen = [at for at, step in enumerate(batch) if step.text and step.with_offsets == with_offsets]
             encoded = encoder.encode_batch([batch[at].text for at in chosen], with_offsets=with_offsets)
             found.update(zip(chosen, encoded, strict=True))
+        chosen = [at for at in found if batch[at].prompt]
+        for at, prompt in zip(chosen, encoder.encode_batch([batch[at].prompt for at in chosen]), strict=True):
+            found[at] = found[at]._replace(prompt=prompt.ids)
     except Exception:  # noqa: BLE001 - each step now tokenises its own text, and raises the error with its record
         found.clear()
     return [(step, found.get(at)) for at, step in enumerate(batch)]

@@ -39,6 +39,10 @@ PREVIEW_RECORDS: Final = 20
 PREVIEW_DOCUMENT_TOKENS: Final = 1 << 14
 TOKEN_CHARS_MAX: Final = 32
 """Text beyond this many characters per token of context is truncated without being tokenised."""
+OTHER_TOKENS: Final = "the tokenizer cannot spell it behind the prompt's own tokens"
+OTHER_TOKENS_REMEDY: Final = (
+    "The model may answer badly. End the prompt with a word, and begin the answer with a space."
+)
 
 
 def decode_example(stored: bytes) -> tuple[Ids, Ids]:
@@ -293,7 +297,9 @@ class TextBuilder:
             return self._truncate([self._tokenise(example, known, place, is_chat=False)], place)
 
         store = partial(self._store, make, content.details, layout, place)
-        return Step(store, self._start(example), with_offsets=True, size=len(text))
+        start = self._start(example)
+        prompt = start[: len(content.prompt)] if self._rules.keeps_prompt_tokens else ""
+        return Step(store, start, with_offsets=True, size=len(text), prompt=prompt)
 
     def _plan_chat(self, chat: Chat, layout: str, place: str) -> Step:
         """Render only the first example ahead. The others can be many, and may not be needed."""
@@ -390,7 +396,11 @@ class TextBuilder:
         if not self._rules.trains_replies_as_generated:
             ids, mask = self._encoder.masked(text, example.spans, add_bos=not is_chat, known=known)
         else:
-            ids, mask = self._encoder.generated(text, example.spans, example.stops, is_chat=is_chat, known=known)
+            warn = partial(self._notes.add, "Kept", "answer", OTHER_TOKENS, place, OTHER_TOKENS_REMEDY)
+            on_mismatch = warn if self._rules.keeps_prompt_tokens else None
+            ids, mask = self._encoder.generated(
+                text, example.spans, example.stops, is_chat=is_chat, known=known, on_mismatch=on_mismatch
+            )
         self._checks.note_lost_text(text.removesuffix(self._encoder.eos), ids, place)
         return ids, mask, len(text) < len(example.text)
 

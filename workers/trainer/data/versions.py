@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-DATA_VERSION: Final = 9
+DATA_VERSION: Final = 10
 """The rules of new runs. A change to the examples, their order or the validation sample needs a new version."""
 MODEL_VERSION: Final = 3
 """The same for a change to the model's class, adapters or arithmetic."""
@@ -82,6 +82,8 @@ class DataRules:
     """The run's layout and columns are the defaults of a site with private data."""
     divides_tasks = _Since(9)
     """An assistant's greeting is no question, and nor is a prompt with which many conversations begin."""
+    keeps_prompt_tokens = _Since(10)
+    """Every completion and reply follows the tokens that its prompt has alone, whatever the prompt ends with."""
 
 
 @dataclass(frozen=True)

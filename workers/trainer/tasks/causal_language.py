@@ -18,6 +18,7 @@ from isles.proto.run_record import Scalar
 from isles.workers.trainer.data.chats.renderer import CHAT_LAYOUTS, DEFAULT_CHAT_TEMPLATE, ChatExamples, ChatRenderer
 from isles.workers.trainer.data.chats.template import read_chat_template
 from isles.workers.trainer.data.dataset import PreparedData, load_text
+from isles.workers.trainer.data.encoder import Encoder
 from isles.workers.trainer.data.notes import Notes
 from isles.workers.trainer.models.casting import cast_on_use
 from isles.workers.trainer.models.causal_loss import CausalLoss, MicroBatch, router_weight, stated_router_weight
@@ -294,7 +295,7 @@ class CausalLanguageTask(PretrainedTask, TextTask):
                 turns = ChatExamples(tokenizer).with_system_prompt(self.system_prompt, turns)
             ids = tokenizer.apply_chat_template(turns, add_generation_prompt=True, return_dict=True)["input_ids"]
         else:
-            ids = tokenizer(self._joined_prompt(prompt))["input_ids"] or [tokenizer.eos_token_id]
+            ids = Encoder(tokenizer).prompt(self._joined_prompt(prompt)).tolist() or [tokenizer.eos_token_id]
         limit = self._source.positions_max
         if len(ids) >= limit:
             raise UsageError(f"The prompt has {len(ids)} tokens, but the model takes {limit}. Shorten --prompt.")

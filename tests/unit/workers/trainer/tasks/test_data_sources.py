@@ -13,13 +13,6 @@ from isles.proto.config.credentials import redact, redact_sources
 from isles.proto.errors import ConfigError
 from isles.proto.features import (
     DATA_SOURCES,
-    DATA_VERSION_3,
-    DATA_VERSION_4,
-    DATA_VERSION_5,
-    DATA_VERSION_6,
-    DATA_VERSION_7,
-    DATA_VERSION_8,
-    DATA_VERSION_9,
 )
 from isles.proto.observability.data_metrics import source_metrics
 from isles.proto.run_record import Budget, SyncSettings
@@ -146,21 +139,12 @@ def test_only_a_run_that_streams_or_mixes_has_the_feature(sources):
             record_of(settings, broker_protocol=(3, 1))
 
 
-def test_a_new_run_has_data_version_9_and_a_stored_run_keeps_its_own(sources):
+def test_a_new_run_has_data_version_10_and_a_stored_run_keeps_its_own(sources):
     own = {"data": sources[0]}
-    records = [record_of(own), *(record_of(own | {"data_version": version}) for version in (8, 7, 6, 5, 4, 3, 2))]
-    versions = {
-        DATA_VERSION_3,
-        DATA_VERSION_4,
-        DATA_VERSION_5,
-        DATA_VERSION_6,
-        DATA_VERSION_7,
-        DATA_VERSION_8,
-        DATA_VERSION_9,
-    }
-    features = [versions.intersection(record.features) for record in records]
-    assert features == [*({version} for version in sorted(versions, reverse=True)), set()]
-    assert [make_task(record, "gpt", own).settings["data_version"] for record in records] == [9, 8, 7, 6, 5, 4, 3, 2]
+    records = [record_of(own), *(record_of(own | {"data_version": version}) for version in (9, 8, 7, 6, 5, 4, 3, 2))]
+    features = [[name for name in record.needed_features if name.startswith("data-version")] for record in records]
+    assert features == [*([f"data-version-{version}"] for version in range(10, 2, -1)), []]
+    assert [make_task(record, "gpt", own).settings["data_version"] for record in records] == [*range(10, 1, -1)]
 
 
 def test_a_joining_worker_needs_the_same_listing(sources):
