@@ -9,12 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from isles.proto.local_tensors import recorded_patterns
-
-if TYPE_CHECKING:
-    from isles.proto.run_record import RunRecord, Scalar
 
 LISTED_FEATURES_MAX: Final = 32
 """Longest `features` of a message or record that protocols 3.1 to 3.4 accept. Never raise it."""
@@ -30,7 +27,7 @@ class RunStart(NamedTuple):
     """What decides the features that a new run's record lists."""
 
     task: str
-    task_settings: Mapping[str, Scalar]
+    task_settings: Mapping[str, object]
     has_token_budget: bool
     has_averaged_buffers: bool
     has_split_fragment: bool
@@ -63,8 +60,8 @@ class Feature:
     roles: tuple[str, ...] = ()
     """The roles that must implement it. Empty means all, even operator commands."""
     listed: Listing | None = None
-    derived: Callable[[RunRecord], object] | None = None
-    """Whether a run has it, if that follows from other fields of the record."""
+    derived: Callable[[Any], object] | None = None
+    """Whether a run has it, if that follows from other fields of its `RunRecord`, whose module imports this one."""
     store_format: int = 6
     """The first store format whose brokers keep the fields that it adds."""
     fixed_by: tuple[str, ...] = ()
@@ -84,7 +81,7 @@ def _declare(feature: Feature) -> str:
 def _data_version(number: int, release: str, place: int | None = None) -> Feature:
     """Return the row of a data version. Give `place` only for those that released records list."""
 
-    def is_used(run: RunStart | RunRecord) -> bool:
+    def is_used(run: Any) -> bool:
         return bool(run.task) and run.task_settings.get("data_version") == number
 
     effect = f"The task reads its data by the rules of data version {number}."
@@ -374,6 +371,17 @@ HALF_RESIDUAL: Final = _declare(
     )
 )
 DATA_VERSION_10: Final = _declare(_data_version(10, "0.12.0"))
+SEPARATE_DECAY: Final = _declare(
+    Feature(
+        "separate-decay",
+        "0.12.0",
+        "The outer takes the learners' weight decay out of their deltas, and applies it once.",
+        used_by="New runs with `auto-outer-step`",
+        roles=_OUTERS,  # the delta of an older worker or relay has no report, and is merged whole
+        derived=lambda record: record.separates_decay,
+        store_format=13,
+    )
+)
 
 TABLE: Final[Mapping[str, Feature]] = MappingProxyType(_rows)
 """The features that this release implements. Protocol 3.0 has none."""
@@ -392,8 +400,8 @@ def listed_features(run: RunStart, broker_protocol: tuple[int, int]) -> list[str
     return [name for name, one in LISTINGS.items() if broker_protocol >= one.protocol and one.condition(run)]
 
 
-def derived_features(record: RunRecord) -> list[str]:
-    """Return the features that follow from the fields of a record."""
+def derived_features(record: object) -> list[str]:
+    """Return the features that follow from the fields of a `RunRecord`."""
     return [name for name, row in TABLE.items() if row.derived and row.derived(record)]
 
 

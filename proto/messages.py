@@ -27,6 +27,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from isles.proto.auth.keys import ALLOWED_MAX, BROKER_KEYS_MAX, KEY_LENGTH, KeyRole
 from isles.proto.budget_cuts import BudgetCuts
+from isles.proto.decay import DECAY_CHARACTERS_MAX
 from isles.proto.digests import digest_of
 from isles.proto.errors import MessageError, place_of
 from isles.proto.features import FEATURES, MORE_FEATURES
@@ -47,7 +48,7 @@ from isles.proto.run_record import (
 )
 
 PROTOCOL_MAJOR: Final = 3
-PROTOCOL_MINOR: Final = 9
+PROTOCOL_MINOR: Final = 10
 BUDGET_PROTOCOL: Final = (3, 2)
 """The first protocol version in which the budget can be raised while the broker runs."""
 RATE_PROTOCOL: Final = (3, 4)
@@ -60,6 +61,8 @@ CUT_PROTOCOL: Final = (3, 9)
 """The first protocol version in which the budget can be lowered."""
 SKETCH_PROTOCOL: Final = (3, 9)
 """The first protocol whose brokers keep `RunRecord.frozen_sketches`."""
+DECAY_PROTOCOL: Final = (3, 10)
+"""The first protocol whose brokers keep the weight decay in contributions and merge records."""
 REPLACED_STORES_MAX: Final = 1024
 """Earlier runs that a store names. A machine that has missed more must empty its checkpoint folder."""
 PACE_SECONDS_MAX: Final = 86_400.0
@@ -126,6 +129,8 @@ COST_SECONDS_MAX: Final = 3600.0
 CostSeconds = Annotated[float, Field(ge=0, le=COST_SECONDS_MAX)]
 Seconds = Annotated[float, Field(ge=0, le=COUNT_MAX)]
 Text = Annotated[str, Field(max_length=2000)]
+DecayReport = Annotated[str, Field(max_length=DECAY_CHARACTERS_MAX)]
+"""The share of each tensor that weight decay took, in the format of `isles.proto.decay`."""
 Endpoints = Annotated[tuple[Text, ...], Field(max_length=2, fail_fast=True)]
 Cursor = Annotated[dict[Annotated[int, Field(ge=0, lt=SHARDS_MAX)], Count], Field(max_length=SHARDS_MAX)]
 """Maps each data shard to the number of items consumed from it since the run began."""
@@ -199,6 +204,8 @@ class Contribution(Part):
     """Version on which the oldest included work was done, far behind the base after a long absence. None means the base
     version.
     """
+    decay: DecayReport = ""
+    """The weight decay in the delta, where it is known. Before protocol 3.10, relays drop it."""
 
     @property
     def first_version(self) -> int:
@@ -213,6 +220,8 @@ class Proof(Part):
     """The sender's public key (z85)."""
     tags: Annotated[tuple[Digest, ...], Field(min_length=1, max_length=BROKER_KEYS_MAX)]
     """One HMAC tag per home broker key known to the sender. One of those keys is current."""
+    decay_tags: Annotated[tuple[Digest, ...], Field(max_length=BROKER_KEYS_MAX)] = ()
+    """The same for `Contribution.decay`. A relay that drops that field drops these too, and `tags` still hold."""
 
 
 class KeyInfo(Part):
@@ -254,6 +263,8 @@ class MergeInput(Part):
     """Payload size, needed to fetch it when recomputing the version."""
     scale: NotNegative = 1.0
     """Factor that makes up for the learner's speed, or for stragglers in the mean. It is applied with `clip`."""
+    decay: DecayReport = ""
+    """The contribution's weight decay, if this version keeps it out of the outer step."""
 
     @property
     def factor(self) -> float:

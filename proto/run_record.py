@@ -567,6 +567,8 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
     """Whether merges keep slow learners from shortening the others' steps. False in runs from before 0.9.0."""
     bounds_outages: bool = False
     """Whether learners limit the work that cannot be merged. False in runs from before 0.9.0."""
+    separates_decay: bool = False
+    """Whether the automatic outer step keeps the weight decay out of the merge. False in runs from before 0.12.0."""
     past_budgets: Annotated[tuple[Budget, ...], Field(max_length=PAST_BUDGETS_MAX, fail_fast=True)] = ()
     """Budgets that the run had before, oldest first. A process that still states one of them may join."""
     epochs: Positive | None = None

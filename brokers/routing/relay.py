@@ -16,7 +16,7 @@ from isles.brokers.base.replies import reply
 from isles.brokers.base.sessions import Session
 from isles.brokers.routing.quarantine import quarantine_error
 from isles.brokers.routing.state import State
-from isles.proto.auth.proofs import offer_words
+from isles.proto.auth.proofs import decay_words, offer_words
 from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     AskHeads,
@@ -54,6 +54,9 @@ def offer_error(state: State, offer: Offer) -> Error | None:
         return Error(code="broken-rule", text=text)
     if state.access.allowed is not None:
         signer = state.access.signer(offer.proof, "worker", offer_words(offer, state.store))
+        if offer.proof is not None and offer.contribution.decay and not isinstance(signer, str):
+            proof = offer.proof.changed(tags=offer.proof.decay_tags)
+            signer = state.access.signer(proof, "worker", decay_words(offer, state.store))
         if isinstance(signer, str):
             return Error(code="broken-rule", text=f"Contribution {name} was relayed, but {signer}.")
         if signer.name != holder.key_name:

@@ -89,6 +89,7 @@ class FragmentDriver:
             num_required=settings.require_learners,
             limits=settings.limits_for(record),
             keeps_fast_steps=record.keeps_fast_steps,
+            separates_decay=record.separates_decay,
             is_buffers=manifest.fragments[fragment].is_buffers,
             features=record.features,
             bandwidth_mbit=record.bandwidth_mbit,

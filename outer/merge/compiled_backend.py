@@ -12,7 +12,8 @@ from contextlib import suppress
 from functools import partial
 
 from isles.outer.merge.compiled_nesterov import finish_version
-from isles.outer.merge.compiled_rules import CompiledAccumulator, PackedDelta, rescaled
+from isles.outer.merge.compiled_rules import CompiledAccumulator, PackedDelta, rescaled, tensor_norms
+from isles.outer.merge.decay import find_decay, subtract_shares
 from isles.outer.merge.interface import Merge, Screening, Unreadable
 from isles.outer.merge.nesterov import FragmentState, NewVersion, Vector, outer_gradient
 from isles.outer.merge.numpy_backend import DeltaDecoder, NumpyBackend
@@ -94,13 +95,15 @@ class CompiledMerge:
         self._flush()
         self._pool.give_back(*self._decoder.take_memory())
         total, rescales = self._sum.unscaled_result()
-        if self._recipe.merge_rule == WHITENED or ADAPTIVE_WHITENING in self._recipe.features:
-            total, adapt = rescaled(total, rescales), partial(adapt_bands, pool=self._pool)
+        contained, decay = find_decay(self._sum, start.parameters, self._recipe, self._slices, tensor_norms)
+        if contained or self._recipe.merge_rule == WHITENED or ADAPTIVE_WHITENING in self._recipe.features:
+            total = subtract_shares(rescaled(total, rescales), start.parameters, contained)
+            adapt = partial(adapt_bands, pool=self._pool)
             total = outer_gradient(total, self._sum.agreements, start, self._recipe, self._slices, adapt)
             rescales = dict.fromkeys(rescales, 1.0)
         try:
             return finish_version(
-                start, total, rescales, self._recipe, self._sync, self._slices, self._pool, update=update
+                start, total, rescales, self._recipe, self._sync, self._slices, self._pool, update=update, decay=decay
             )
         except (NonFiniteError, PayloadError, RangeError) as error:
             return str(error)

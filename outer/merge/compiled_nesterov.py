@@ -10,6 +10,7 @@ import numpy as np
 
 from isles.outer.merge import nesterov
 from isles.outer.merge.compiled_rules import Range, pieces, rescaled
+from isles.outer.merge.decay import NO_DECAY, Shares, subtract_shares
 from isles.outer.merge.nesterov import FragmentState, NewVersion, Vector
 from isles.outer.merge.rules import spans
 from isles.outer.merge.vector_pool import VectorPool
@@ -32,6 +33,7 @@ def finish_version(
     pool: VectorPool,
     *,
     update: bytes | None,
+    decay: Shares = NO_DECAY,
 ) -> NewVersion:
     """Compute `nesterov.finish_version` for the gradient `total` times `rescales`. The parameters reuse `total`."""
     for part in (state.parameters, state.momentum, state.remainder):
@@ -40,8 +42,9 @@ def finish_version(
     mu = nesterov.momentum_of(recipe, sync)
     momentum, wanted = pool.take(total.size) if mu else None, pool.take(total.size)
     if not _take_step(state, total, rescales, nesterov.step_factors(mu, recipe, sync), momentum, wanted):
-        total = rescaled(total, rescales)
-        return nesterov.finish_version(state, total, recipe, sync, slices, [wanted], update=update)  # names the value
+        total = rescaled(total, rescales)  # numpy names the value
+        return nesterov.finish_version(state, total, recipe, sync, slices, [wanted], update=update, decay=decay)
+    subtract_shares(wanted, state.parameters, decay)
     new = FragmentState(total, momentum, wanted)
 
     def advance(levels: Levels | None) -> tuple[str, str]:

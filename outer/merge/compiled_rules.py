@@ -70,11 +70,7 @@ class CompiledAccumulator(rules.NumpyAccumulator):
         """End the merge. Return the sum, and the factor for each range that turns it into the outer gradient."""
         self._check_complete()
         total = self._vector
-        norms = _norms(
-            self.rda_tensors,
-            lambda first, last, sums: kernels.add_squares(total[first:last], sums),
-            lambda first, last: total[first:last],
-        )
+        norms = tensor_norms(total, self.rda_tensors)
         factors = {(start, stop): 1.0 for start, stop, _ in self._regions}
         for index, (start, stop, rule) in enumerate(self._regions):
             if rule in rules.NORMALISED:
@@ -96,6 +92,15 @@ def rescaled(total: Vector, factors: Mapping[Range, float]) -> Vector:
 
     run_all(partial(task, *piece, factor) for tensor, factor in factors.items() for piece in pieces(*tensor))
     return total
+
+
+def tensor_norms(vector: Vector, tensors: Sequence[Range]) -> dict[Range, float]:
+    """Return `fixed_order_norm` of each range of a vector."""
+    return _norms(
+        tensors,
+        lambda first, last, sums: kernels.add_squares(vector[first:last], sums),
+        lambda first, last: vector[first:last],
+    )
 
 
 def pieces(start: int, stop: int) -> Iterator[Range]:

@@ -15,7 +15,8 @@ import numpy as np
 import numpy.typing as npt
 
 from isles.outer.merge.buffers import is_absolute, step_share, update_toward
-from isles.outer.merge.rules import CHUNK_VALUES, spans, start_merge
+from isles.outer.merge.decay import NO_DECAY, Shares, find_decay, subtract_shares
+from isles.outer.merge.rules import CHUNK_VALUES, Accumulator, spans, start_merge
 from isles.outer.merge.whitening.adaptive import AdaptBands, limit_lengthening, whiten_adaptively
 from isles.outer.merge.whitening.tiles import whiten
 from isles.proto.automatic import WHITENED
@@ -66,8 +67,18 @@ def make_version(
     merge = start_merge(recipe, slices, sync)
     for delta in deltas:
         merge.add(delta)
-    gradient = outer_gradient(merge.result(), merge.agreements, state, recipe, slices)
-    return finish_version(state, gradient, recipe, sync, slices)
+    gradient, decay = gradient_and_decay(merge, state, recipe, slices)
+    return finish_version(state, gradient, recipe, sync, slices, decay=decay)
+
+
+def gradient_and_decay(
+    merge: Accumulator, state: FragmentState, recipe: MergeRecord, slices: Sequence[TensorSlice]
+) -> tuple[Vector, Shares]:
+    """End a merge. Return the outer gradient, and the weight decay that was taken out of it."""
+    merged = merge.result()
+    contained, decay = find_decay(merge, state.parameters, recipe, slices)
+    subtract_shares(merged, state.parameters, contained)
+    return outer_gradient(merged, merge.agreements, state, recipe, slices), decay
 
 
 def outer_gradient(
@@ -99,6 +110,7 @@ def finish_version(
     spares: Sequence[Vector] = (),
     *,
     update: bytes | None = None,
+    decay: Shares = NO_DECAY,
 ) -> NewVersion:
     """Compute version v + 1 from the state of version v and the outer gradient D.
 
@@ -107,7 +119,7 @@ def finish_version(
 
         buf       <- mu^f buf + f D
         step       = lr f (D + mu buf)
-        exact      = parameters + k remainder - step, with k from `residual_share`
+        exact      = parameters + k remainder - step - decay parameters, with k from `residual_share`
         update     = Q(exact - parameters)
         parameters <- parameters + dec(update)
         remainder <- exact - parameters
@@ -124,6 +136,7 @@ def finish_version(
     share = step_share(recipe) if absolute else 0.0
     moves = [update_toward(state.parameters[span], gradient[span], share) for span in absolute]
     momentum, wanted = take_step(state, gradient, recipe, sync, slices, for_wanted)
+    subtract_shares(wanted, state.parameters, decay)
     for span, move in zip(absolute, moves, strict=True):
         wanted[span] = move  # without the downlink residual, which could carry a value out of its range
     if update is None:

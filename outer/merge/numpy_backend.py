@@ -14,8 +14,8 @@ from isles.outer.merge.nesterov import (
     FragmentState,
     NewVersion,
     finish_version,
+    gradient_and_decay,
     optimizer_digest,
-    outer_gradient,
     parameters_digest,
 )
 from isles.outer.merge.rules import DeltaSink, Peaks, Vector, fixed_order_norm, start_merge
@@ -136,10 +136,10 @@ class TensorMerge(DeltaDecoder):
 
     def finish(self, start: FragmentState, update: bytes | None = None) -> NewVersion | str:
         """Apply the outer step to `start`, or return the failure reason. The new version reuses the buffers."""
-        gradient = outer_gradient(self._merge.result(), self._merge.agreements, start, self._recipe, self._slices)
+        gradient, decay = gradient_and_decay(self._merge, start, self._recipe, self._slices)
         try:
             return finish_version(
-                start, gradient, self._recipe, self._sync, self._slices, self.take_memory(), update=update
+                start, gradient, self._recipe, self._sync, self._slices, self.take_memory(), update=update, decay=decay
             )
         except (NonFiniteError, PayloadError, RangeError) as error:
             return str(error)

@@ -72,6 +72,13 @@ A thousand uncorrelated directions still give 0.03.
 """
 
 
+class Term(NamedTuple):
+    """One delta's part in a tensor under `rda`."""
+
+    factor: float
+    norm: float
+
+
 class DeltaSink(Protocol):
     """Consumes deltas in order."""
 
@@ -92,6 +99,9 @@ class Accumulator(DeltaSink, Protocol):
     @property
     def agreements(self) -> Mapping[int, float]:
         """After `result`, each `rda` tensor's offset -> the norm of the mean direction of its nonzero deltas."""
+
+    def terms(self, offset: int) -> Sequence[Term]:
+        """After `result`, return the deltas of an `rda` tensor, whose sum is the result times the agreement."""
 
     def result(self) -> Vector:
         """Return the [n] float32 outer gradient, which is non-finite where a sum overflowed.
@@ -163,6 +173,10 @@ class NumpyAccumulator:
         self._keeps_direction = recipe.is_by_sites and not sync.bounded_influence
         self._shares = [0.0] * len(regions)
         """Running sum of s_m over the nonzero deltas, per region."""
+        self._terms: dict[int, tuple[int, list[Term]]] = {
+            region.start: (index, []) for index, region in enumerate(regions) if region.rule == "rda"
+        }
+        """A tensor's offset -> its region, and the terms of u."""
         self.agreements: dict[int, float] = {}
 
     def add(self, *deltas: Vector) -> None:
@@ -212,12 +226,20 @@ class NumpyAccumulator:
         if region.rule == "mean":
             return weight * clip
         self._radii[index] += weight * clip * norm
-        if self._keeps_direction:
-            return weight * clip
         self._shares[index] += weight if norm else 0.0
         if self._is_bounded:
             self._norms[index].append(clip * norm)
-        return weight / norm if norm else 0.0
+        factor = weight * clip if self._keeps_direction else weight / norm if norm else 0.0
+        if region.rule == "rda":
+            self._terms[region.start][1].append(Term(factor, norm))
+        return factor
+
+    def terms(self, offset: int) -> Sequence[Term]:
+        index, terms = self._terms.get(offset, (0, []))
+        if self._keeps_direction or not self._shares[index]:
+            return terms
+        scale = self._radius(index) / self._shares[index]
+        return [Term(scale * one.factor, one.norm) for one in terms]
 
     def _radius(self, index: int) -> float:
         """Return the norm that a unit vector in region `index` stands for, or 1 if the sum has its own scale."""

@@ -15,6 +15,7 @@ from isles.outer.rounds.quorum import members_of
 from isles.outer.rounds.schedule import BUFFER_RATE, fragment_progress, net_head, outer_rate
 from isles.outer.screening.outliers import OutlierDecision
 from isles.proto.budget_cuts import BudgetCuts, schedule_position
+from isles.proto.features import AUTO_OUTER_STEP
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Averages, Contribution, LearnerInfo, MergeRecord, VersionInfo
 from isles.proto.run_record import Budget, Features, Rollback, SyncSettings
@@ -53,6 +54,7 @@ class RoundRecorder:
     is_buffers: bool = False
     bandwidth_mbit: float | None = None
     rollback: Rollback | None = None
+    separates_decay: bool = False
 
     def record(self, closed: ClosedRound) -> MergeRecord:
         """Return the merge record of the version that follows `closed.head`."""
@@ -81,7 +83,7 @@ class RoundRecorder:
         learners = [
             info.changed(tokens_per_step=0.0) if info.learner in closed.dismissed else info for info in closed.learners
         ]
-        return automatic.RoundInputs(
+        recipe = automatic.RoundInputs(
             self.sync,
             closed.budget,
             scheduled_head,
@@ -98,3 +100,8 @@ class RoundRecorder:
             keeps_fast_steps=self.keeps_fast_steps,
             versions_undone=closed.head.version - scheduled_head.version,
         ).complete(recipe)
+        # The plain mean hardly lengthens the deltas, and one learner's run must follow its loop.
+        if not self.separates_decay or AUTO_OUTER_STEP not in self.features or recipe.merge_rule == "mean":
+            return recipe
+        reports = {one.id: one.decay for one in closed.contributions}
+        return recipe.changed(ingredients=tuple(one.changed(decay=reports[one.id]) for one in recipe.ingredients))

@@ -10,6 +10,7 @@ from typing import Final
 
 from isles.outer.screening.outliers import reason_of
 from isles.proto.automatic import CODECS
+from isles.proto.decay import unpack_decay
 from isles.proto.manifest import TensorSlice, codecs_of
 from isles.proto.messages import Contribution
 from isles.proto.run_record import SyncSettings
@@ -31,6 +32,10 @@ def screen_metadata(
     The run's `past` settings are accepted because a contribution restored from a learner checkpoint may use them.
     """
     fault = codec_error("it", contribution.codec, slices, sync, past)
+    try:
+        unpack_decay(contribution.decay, len(slices))
+    except ValueError as error:
+        fault = f"its report of the weight decay is invalid: {error}"
     if contribution.base_version > head_version:
         fault = f"its base version {contribution.base_version} is newer than the head {head_version}"
     return reason_of(contribution.id, fault) if fault else ""

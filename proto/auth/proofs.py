@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 HELLO_PREFIX: Final = "isles hello 1"
 OFFER_PREFIX: Final = "isles offer 1"
+DECAY_PREFIX: Final = "isles decay 1"
 """Domain separation prefixes: message type and format version."""
 
 
@@ -56,6 +57,12 @@ def offer_words(offer: Offer, store: str) -> bytes:
     return packed
 
 
+def decay_words(offer: Offer, store: str) -> bytes:
+    """Serialise an OFFER's report of the weight decay, bound to its other fields."""
+    packed: bytes = msgpack.packb((DECAY_PREFIX, offer_words(offer, store), offer.contribution.decay))
+    return packed
+
+
 class Prover:
     """Attaches proofs to a client's HELLO and OFFER messages."""
 
@@ -77,12 +84,15 @@ class Prover:
         `store` is the ID of the store that the client's state belongs to.
         """
         if isinstance(message, Hello):
-            words = hello_words(message)
-        elif isinstance(message, Offer):
-            words = offer_words(message, store)
-        else:
+            return message.changed(proof=Proof(public=self._public, tags=self._tags(hello_words(message))))
+        if not isinstance(message, Offer):
             return message
-        return message.changed(proof=Proof(public=self._public, tags=tuple(_tag(key, words) for key in self._shared)))
+        tags = self._tags(offer_words(message, store))
+        decay_tags = self._tags(decay_words(message, store)) if message.contribution.decay else ()
+        return message.changed(proof=Proof(public=self._public, tags=tags, decay_tags=decay_tags))
+
+    def _tags(self, words: bytes) -> tuple[str, ...]:
+        return tuple(_tag(key, words) for key in self._shared)
 
 
 class Verifier:

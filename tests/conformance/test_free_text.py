@@ -21,6 +21,7 @@ CLASSES = {
     "keys, tokens and digests": """
         AskStatus.store_id Hello.manifest_digest Hello.rejoin Hello.store Proof.public RelayBeat.keys_digest""",
     "numbers and digests, with fixed words": "Hello.fingerprints",
+    "packed rates times decays": "Contribution.decay MergeInput.decay",
     "maps of numbers": "Contribution.cursor Leave.untrained Report.versions Shards.returned",
     "never sent by a private site's worker": "SavedModel.path Shards.data_sample",
 }

@@ -9,6 +9,7 @@ import sys
 import sysconfig
 import venv
 from collections import Counter
+from contextlib import closing
 from importlib.machinery import ModuleSpec
 from importlib.metadata import version
 from importlib.util import module_from_spec
@@ -19,6 +20,10 @@ import torch
 from safetensors.torch import load_file
 
 from isles import torchtitan as entry_point
+from isles.brokers.core import ledger
+from isles.brokers.store.store import Store
+from isles.proto.decay import unpack_decay
+from isles.proto.manifest import Manifest
 from support.ports import free_address, free_ports
 from support.wait import WAIT_SECONDS
 
@@ -87,6 +92,14 @@ class Jobs:
             found += [tuple(tokens[at + 1 : at + 3]) for at, token in enumerate(tokens[:-2]) if token == START]
         return found
 
+    def check_decay(self, worker):
+        """The worker's last contributions report a weight decay for every tensor."""
+        with closing(Store.open(self.run.run_dir / "store")) as store:
+            manifest = Manifest.from_text(ledger.run_record(store.index).manifest)
+            for fragment in range(manifest.num_parameter_fragments):
+                report = store.index.row(worker, fragment).contribution.decay
+                assert all(unpack_decay(report, len(manifest.slices(fragment))))
+
     def check_last_checkpoints(self, *workers):
         """Compare torchtitan's last checkpoints with the global model, bit for bit."""
         from torch.distributed import checkpoint
@@ -123,6 +136,7 @@ def test_a_sharded_job_learns_and_saves_the_global_model(jobs):
     assert summary["tokens_merged"] == 20 * 16 * 32
     first, *_, last = validation_losses(jobs.log("us-0"))
     assert last < first - 0.2
+    jobs.check_decay("us-0")
     jobs.check_last_checkpoints("us-0")
 
 
@@ -158,6 +172,7 @@ def test_ranks_that_share_a_batch_read_the_same_text_and_count_it_once(jobs, kin
     summary = jobs.run.finish(jobs.up("us=1", *flags))
     assert summary["tokens_merged"] == 6 * 16 * 32
     assert jobs.documents("us-0", 0) == jobs.documents("us-0", 1)
+    jobs.check_decay("us-0")
     jobs.check_last_checkpoints("us-0")
 
 

@@ -6,6 +6,7 @@ import pytest
 
 from isles.ops.simulation.scenario import RULES, Scenario, is_stored_seed
 from isles.proto.automatic import AUTOMATIC
+from isles.proto.features import AUTO_OUTER_STEP
 from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import PROTOCOL_MAJOR, PROTOCOL_MINOR
 from isles.proto.run_record import Budget, SyncSettings
@@ -25,7 +26,8 @@ def test_seeds_have_the_switches_of_a_new_run_and_most_have_its_features(records
     manifest = Manifest.build([TensorSpec("t", (1,), "float32", "parameter")], {}, 1)
     protocol = PROTOCOL_MAJOR, PROTOCOL_MINOR
     default = NewRun("main", SyncSettings(), Budget(tokens=1), broker_protocol=protocol).record(manifest)
-    assert {switches(one) for one in records if not is_stored_seed(one.seed)} == {switches(default)}
+    new = {(switches(one), AUTO_OUTER_STEP in one.features) for one in records if not is_stored_seed(one.seed)}
+    assert new == {(switches(default), True), (switches(default) - {"separates_decay"}, False)}
     assert sum(set(one.features) >= set(default.features) for one in records) > len(records) / 2
 
 

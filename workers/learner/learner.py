@@ -284,7 +284,7 @@ class Learner:
         try:
             self._choose_session()
             self._session.start(self._wanted_budget)
-            self._start_scaling()
+            self._start_hooks()
         except BaseException:
             self.close()
             raise
@@ -303,7 +303,7 @@ class Learner:
             checkpoint.
         """
         self._check_not_validating()
-        self._scaler.close()
+        self._stop_hooks()
         return self._session.drain(timeout_seconds)
 
     def load_final_weights(self, timeout_seconds: float | None = None) -> bool:
@@ -329,13 +329,13 @@ class Learner:
                     f"Learner {session.label} has already left the run. Call load_final_weights inside the `with` "
                     "block, instead of drain."
                 )
-            self._scaler.close()
+            self._stop_hooks()
             session.drain(timeout_seconds, is_final_wanted=True)
         return bool(session.holds_final)
 
     def close(self) -> None:
         """Stop the background threads without submitting work. Idempotent; call `drain` first to keep the work."""
-        self._scaler.close()
+        self._stop_hooks()
         self._session.close()
         if not self._session.is_started:  # another `start` connects the ranks again
             self._session = self._local
@@ -738,14 +738,20 @@ class Learner:
                 raise UsageError("A learner with a privacy budget cannot have several ranks. Use one process.")
             self._session = RankSession(self._options, self._local, topology)
 
-    def _start_scaling(self) -> None:
-        """Scale the learning rate if the run has that feature. All ranks see the same record and count."""
+    def _start_hooks(self) -> None:
+        """Watch the weight decay and scale the rate, if the run has these features. All ranks see the same record."""
         record = self._session.record
+        if record.separates_decay:
+            self._local.decay.start(Manifest.from_text(record.manifest), self._session.parameters)
         if STEP_SCALING in record.features:
             unscaled = find_local_tensors(self._options.model, self._options.local_tensors)
             limit = rate_limit(Manifest.from_text(record.manifest))
             self._scaler.start(limit, unscaled, is_legacy=SHARED_SCALING not in record.features)
             self._scaler.follow(*self._session.view.scaling)
+
+    def _stop_hooks(self) -> None:
+        self._local.decay.close()
+        self._scaler.close()
 
     def _check_not_started(self, remedy: str) -> None:
         if self._session.is_started:

@@ -56,7 +56,7 @@ class MetricWindow:
         self._num_steps = 0
         self._steps_min = 1
         self._due_at = -math.inf
-        self._copy: _HostCopy | None = None
+        self._copy: HostCopy | None = None
         self._rate_scale: float | None = None
 
     def note_rate_scale(self, factor: float) -> None:
@@ -91,13 +91,13 @@ class MetricWindow:
         copy, self._copy = self._copy, None
         return copy.means(), self._problems
 
-    def _close(self) -> _HostCopy:
+    def _close(self) -> HostCopy:
         rate = next((group.get("lr") for group in self._optimizer.param_groups), None)
         if rate is not None and LEARNING_RATE_METRIC not in self._sums:
             self._add_one(LEARNING_RATE_METRIC, rate)
         if self._rate_scale is not None and len(self._sums) < METRICS_MAX:
             self._sums[SCALE_METRIC], self._counts[SCALE_METRIC] = self._rate_scale, 1
-        self._copy = _HostCopy(self._sums, self._counts)
+        self._copy = HostCopy(self._sums, self._counts)
         self._sums, self._counts, self._num_steps = {}, Counter(), 0
         self._steps_min = BLOCKING_STEPS if self._copy.has_blocked else 1
         return self._copy
@@ -177,7 +177,7 @@ def _scalar(value: Any) -> Tensor | float:
     return float(tensor) if tensor.is_cpu else tensor.reshape(()).float()
 
 
-class _HostCopy:
+class HostCopy:
     """A window's sums on their way to the host, with one transfer per device."""
 
     def __init__(self, sums: Mapping[str, Tensor | float], counts: Mapping[str, int]) -> None:

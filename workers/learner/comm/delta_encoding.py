@@ -13,6 +13,7 @@ from isles.proto.digests import digest_of
 from isles.proto.manifest import codecs_of
 from isles.proto.messages import BlobRef, Contribution
 from isles.proto.run_record import SyncSettings
+from isles.workers.learner.sync.decay import report_of
 from isles.workers.learner.sync.delta import PendingDelta
 from isles.workers.learner.sync.events import SubmitDelta
 from isles.workers.learner.tensors.flat import FlatModel
@@ -74,4 +75,5 @@ def _contribution(take: SubmitDelta, codec: CodecName, payload: bytes) -> Contri
         seconds=take.seconds,
         cursor=dict(take.cursor),
         since_version=take.since_version,
+        decay=report_of(take.decay),
     )

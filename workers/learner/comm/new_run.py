@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Final
 
 from isles.proto.automatic import AUTO, without_fixed
 from isles.proto.errors import ConfigError
-from isles.proto.features import RunStart, listed_features
+from isles.proto.features import AUTO_OUTER_STEP, RunStart, listed_features
 from isles.proto.manifest import Manifest
-from isles.proto.messages import SKETCH_PROTOCOL
+from isles.proto.messages import DECAY_PROTOCOL, SKETCH_PROTOCOL
 from isles.proto.run_record import STREAM_SOURCES, Budget, RunRecord, Scalar, SyncSettings
 from isles.proto.sizing import choose_num_fragments
 from isles.workers.learner.task_names import BUILT_IN_TASKS
@@ -88,7 +88,8 @@ class NewRun:
             has_sources=has_sources,
             has_private_data=self.private_data,
         )
-        used = listed_features(start, self.broker_protocol)
+        listed = listed_features(start, self.broker_protocol)
+        used = without_fixed(listed, self.sync.model_fields_set, is_deterministic=self.sync.is_deterministic)
         return RunRecord(
             run=self.run,
             seed=self.seed,
@@ -103,6 +104,7 @@ class NewRun:
             may_wait_first=True,
             keeps_fast_steps=True,
             bounds_outages=True,
+            separates_decay=AUTO_OUTER_STEP in used and self.broker_protocol >= DECAY_PROTOCOL,
             epochs=self.epochs,
             tokens_per_epoch=self.tokens_per_epoch,
             stretch_tokens=self.stretch_tokens,
@@ -110,5 +112,5 @@ class NewRun:
             fingerprints=self.fingerprints,
             frozen_sketches=self.frozen_sketches,
             has_random_validation=bool(self.task) and self.task not in BUILT_IN_TASKS,
-            features=without_fixed(used, self.sync.model_fields_set, is_deterministic=self.sync.is_deterministic),
+            features=used,
         ).with_sync(self.sync.model_copy(update={"num_fragments": count}))

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
+
+from torch import nn
 
 from isles.workers.learner.comm.queues import RequestShards
 from isles.workers.learner.comm.run_progress import RunProgress
@@ -23,6 +26,7 @@ class Components:
     store: str
     """The name of the run's store."""
     data_seed: int
+    parameters: Mapping[str, nn.Parameter]
     machine: SyncStateMachine
     executor: SyncExecutor
     comm_thread: CommThread

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol, SupportsInt
 
+from torch import nn
+
 from isles.proto.errors import UsageError
 from isles.proto.messages import ShardGroup
 from isles.proto.run_record import RunRecord
@@ -39,6 +41,10 @@ class LearnerSession(Protocol):
     @property
     def data_place(self) -> tuple[int, int]:
         """The data rank and the number of data ranks."""
+
+    @property
+    def parameters(self) -> Mapping[str, nn.Parameter]:
+        """The synchronised parameters that this process holds, by their names in the manifest. Needs `start`."""
 
     def set_tokens(self, tokens: int) -> None: ...
 

@@ -7,6 +7,8 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Final, SupportsInt
 
+from torch import nn
+
 from isles.proto.errors import UsageError
 from isles.proto.features import PACED_SITES
 from isles.proto.messages import Pace, ShardGroup
@@ -19,6 +21,7 @@ from isles.workers.learner.comm.run_record import SLICE_SECONDS
 from isles.workers.learner.distributed.topology import Topology, find_topology
 from isles.workers.learner.identity import IdentityLock
 from isles.workers.learner.session.components import Components
+from isles.workers.learner.session.decay_watch import DecayWatch
 from isles.workers.learner.session.interface import LearnerSession, already_left, not_started
 from isles.workers.learner.session.last_work import await_last_work
 from isles.workers.learner.session.model_access import LocalAccess, ModelAccess
@@ -29,6 +32,7 @@ from isles.workers.learner.session.signal_watch import watch_signals
 from isles.workers.learner.session.startup import Startup, WantedBudget, lock_identity
 from isles.workers.learner.session.view import View
 from isles.workers.learner.sync.counters import parse_step
+from isles.workers.learner.sync.decay import StepDecay
 from isles.workers.learner.sync.events import DrainRequested
 from isles.workers.learner.telemetry import MetricWindow, Reading
 from isles.workers.learner.tensors.step_scaling import StepScaler
@@ -49,6 +53,7 @@ class LocalSession(LearnerSession):
         self.loaded: SavedState | None = None
         """The state from `Learner.load_state_dict`."""
         self.metrics = MetricWindow(options.optimizers[0])
+        self.decay = DecayWatch(options.optimizers)
         self._options = options
         self._identity: IdentityLock | None = None
         self._parts: Components | None = None
@@ -88,6 +93,10 @@ class LocalSession(LearnerSession):
     @property
     def record(self) -> RunRecord:
         return self.parts.run_progress.record
+
+    @property
+    def parameters(self) -> Mapping[str, nn.Parameter]:
+        return self.parts.parameters
 
     @property
     def tokens(self) -> int:
@@ -158,9 +167,11 @@ class LocalSession(LearnerSession):
                 f"The model was wrapped for ranks {topology.ranks} after learner {self.label} started, so they would "
                 "drift apart. Start the Learner after DistributedDataParallel, fully_shard or accelerator.prepare."
             )
-        self.take_step(*parse_step(tokens, cursor), (reading,))
+        self.take_step(*parse_step(tokens, cursor), (reading,), self.decay.take())
 
-    def take_step(self, tokens: int, cursor: Mapping[int, int], readings: Sequence[Reading | None]) -> None:
+    def take_step(
+        self, tokens: int, cursor: Mapping[int, int], readings: Sequence[Reading | None], decay: StepDecay
+    ) -> None:
         """Record one inner step of the whole learner, with valid arguments and the metrics of each rank."""
         parts = self._active_parts
         own_progress, begun = parts.own_progress, self._options.clock.now()
@@ -174,7 +185,7 @@ class LocalSession(LearnerSession):
             parts.machine.assume_outage_steps(parts.run_progress.guess_outage_steps(tokens))
         seconds = own_progress.count_step(tokens, begun)
         parts.checkpoints.has_unsaved_steps = True
-        parts.executor.take_step(tokens, seconds, cursor)  # applies new versions, and submits the deltas that are due
+        parts.executor.take_step(tokens, seconds, cursor, decay)  # applies new versions, and submits what is due
         own_progress.checkpoint_error = parts.checkpoints.error
         if own_progress.is_report_due:
             own_progress.report(parts.comm_thread, parts.run_progress)

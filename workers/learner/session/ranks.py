@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, SupportsInt
 
+from torch import nn
+
 from isles.proto.budget_cuts import BudgetCut
 from isles.proto.messages import ShardGroup
 from isles.proto.run_record import Budget, RateChange, Rollback, RunRecord
@@ -22,6 +24,7 @@ from isles.workers.learner.session.options import Options
 from isles.workers.learner.session.startup import WantedBudget
 from isles.workers.learner.session.view import View, pack_view, unpack_view
 from isles.workers.learner.sync.counters import parse_step
+from isles.workers.learner.sync.decay import join_ranks
 from isles.workers.learner.telemetry import Reading
 
 Lead = Callable[[list[Any]], Any]
@@ -78,6 +81,10 @@ class RankSession(LearnerSession):
     def data_place(self) -> tuple[int, int]:
         return self._group.rank.data_place or self._local.data_place
 
+    @property
+    def parameters(self) -> Mapping[str, nn.Parameter]:
+        return self._group.rank.tensors.parameters
+
     def set_tokens(self, tokens: int) -> None:
         self._local.set_tokens(tokens)
         if self._view is not None:
@@ -102,11 +109,16 @@ class RankSession(LearnerSession):
 
     def step(self, tokens: SupportsInt, cursor: Mapping[int, int] | None, reading: Reading | None) -> None:
         def lead(steps: list[Any]) -> None:
-            counts, cursors, readings = zip(*steps, strict=True)
-            self._local.take_step(self._group.layout.count_tokens(counts), cursors[0], readings)
+            counts, cursors, readings, decays = zip(*steps, strict=True)
+            decay = join_ranks({int(bits, 16): amount for bits, amount in own.items()} for own in decays)
+            self._local.take_step(self._group.layout.count_tokens(counts), cursors[0], readings, decay)
+
+        def prepare() -> tuple[Any, ...]:
+            decay = {f"{bits:x}": amount for bits, amount in self._local.decay.take().items()}  # msgpack has 64 bits
+            return (*parse_step(tokens, cursor), reading, decay)
 
         self._group.rank.note_step()
-        self._call_on_model("step", lead, lambda: (*parse_step(tokens, cursor), reading))
+        self._call_on_model("step", lead, prepare)
 
     def ends_loop(self) -> bool:
         if self._local.is_started:

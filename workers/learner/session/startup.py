@@ -273,6 +273,7 @@ class Startup:
         executor.execute(instructions)
         return Components(
             store=joined.welcome.store,
+            parameters=joined.tensors.parameters,
             data_seed=worker_seed(record, self._name, machine.num_steps, is_private=True),
             machine=machine,
             executor=executor,

@@ -10,6 +10,7 @@ from isles.proto.errors import EXPORT_FIRST, KEEP_LEDGER
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Expired, Fenced, Head, Merged, Rejected, Row
 from isles.proto.runtime.dataclass import value
+from isles.workers.learner.sync.decay import Decay
 
 # -------------------------------------------------------------------------------------------------------------- events
 
@@ -157,6 +158,7 @@ class SubmitDelta:
     cursor: Mapping[int, int]
     since_version: int | None = None
     """The version on which the oldest of this work was done, if it is not the base."""
+    decay: Decay = ()
 
 
 @value

@@ -6,13 +6,14 @@ Contribution IDs are compared whole, never by number: two incarnations of a lear
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from math import ceil
 from typing import Literal
 
 from isles.proto.ids import ContributionId
 from isles.proto.messages import Merged, Row
 from isles.proto.runtime.dataclass import value
+from isles.workers.learner.sync.decay import Decay, StepDecay, add_steps, subtract
 from isles.workers.learner.sync.events import (
     Event,
     PayloadEncoded,
@@ -38,6 +39,7 @@ class OpenContribution:
     """The learner's step number when it was taken."""
     base: int | None = None
     """The base version at that step; None if unknown."""
+    decay: Decay = ()
 
 
 @dataclass(slots=True)
@@ -62,21 +64,24 @@ class FragmentSyncState:
     """Inner steps since the last contribution."""
     since: int | None = None
     """The version on which the oldest unmerged work was done; None = there is none."""
+    decay: Decay = ()
+    """The weight decay in the unmerged work."""
 
     def open_contribution(self, new_id: ContributionId, *, taken_at: int, cursor: Mapping[int, int]) -> SubmitDelta:
         """Open a contribution of all unmerged work under the given ID."""
         assert self.base is not None, "a fragment without a version has nothing to contribute"
         work = self.tokens, self.steps, self.seconds
-        self.open = OpenContribution(new_id, *work, taken_at=taken_at, base=self.base)
+        self.open = OpenContribution(new_id, *work, taken_at=taken_at, base=self.base, decay=self.decay)
         self.clock = 0
         since = None if self.since == self.base else self.since
-        return SubmitDelta(self.fragment, new_id, self.base, *work, cursor, since)
+        return SubmitDelta(self.fragment, new_id, self.base, *work, cursor, since, self.decay)
 
     def subtract(self, closed: OpenContribution) -> None:
         """Subtract a contribution that the applied version contains."""
         self.tokens -= closed.tokens
         self.steps -= closed.steps
         self.seconds = max(0.0, self.seconds - closed.seconds)
+        self.decay = subtract(self.decay, closed.decay)
         if closed.has_payload:  # the remaining work was done after it; without a payload it was never counted
             self.since = closed.base if self.steps else None
         self.last = closed.id
@@ -84,6 +89,7 @@ class FragmentSyncState:
     def forget_work(self) -> None:
         """Zero the counters of unmerged work."""
         self.tokens, self.steps, self.seconds, self.since = 0, 0, 0.0, None
+        self.decay = ()
 
     def start_over(self) -> None:
         """Drop the base version and unmerged work, so that the head is adopted unchanged."""
@@ -131,17 +137,25 @@ class Uncounted:
     tokens: int = 0
     steps: int = 0
     seconds: float = 0.0
+    decay: dict[int, float] = field(default_factory=dict)
 
-    def note(self, tokens: int, seconds: float) -> None:
+    def note(self, tokens: int, seconds: float, decay: StepDecay) -> None:
         """Record one step."""
+        for tensors, amount in decay.items():
+            self.decay[tensors] = self.decay.get(tensors, 0.0) + amount
         self.tokens += tokens
         self.steps += 1
         self.seconds += seconds
 
-    def move_to(self, states: Iterable[FragmentSyncState], pending: Iterable[PendingEvents]) -> None:
+    def move_to(self, states: Sequence[FragmentSyncState], pending: Iterable[PendingEvents], num_trained: int) -> None:
         """Add the recorded steps to every fragment and clear them here."""
         if not self.steps:
             return
+        if self.decay:
+            trained = states[:num_trained]
+            for state, decay in zip(trained, add_steps([one.decay for one in trained], self.decay), strict=True):
+                state.decay = decay
+            self.decay.clear()
         for state in states:
             state.tokens += self.tokens
             state.seconds += self.seconds

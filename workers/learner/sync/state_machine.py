@@ -22,6 +22,7 @@ from typing import Final
 from isles.proto.ids import ContributionId
 from isles.proto.messages import UNUSED_REASON, Expired, Fenced, Merged, Rejected, Row
 from isles.proto.run_record import SyncSettings
+from isles.workers.learner.sync.decay import NO_DECAY, StepDecay
 from isles.workers.learner.sync.due import due_fragments, steps_until_turn
 from isles.workers.learner.sync.dynamic_interval import SyncInterval
 from isles.workers.learner.sync.events import (
@@ -191,7 +192,7 @@ class SyncStateMachine:
     @property
     def fragments(self) -> tuple[FragmentSyncState, ...]:
         """The state of each fragment. Do not modify it, and read it again after every event."""
-        self._uncounted.move_to(self._states, self._pending)
+        self._uncounted.move_to(self._states, self._pending, self.sync.num_fragments)
         return self._states
 
     @property
@@ -246,11 +247,11 @@ class SyncStateMachine:
 
     # ---------------------------------------------------------------------------------------------------------- events
 
-    def count_step(self, tokens: int, seconds: float, cursor: Mapping[int, int]) -> bool:
+    def count_step(self, tokens: int, seconds: float, cursor: Mapping[int, int], decay: StepDecay = NO_DECAY) -> bool:
         """Count an inner step. If the result is False, the caller must send Boundary."""
         self._num_steps += 1
         self._tokens_counted += tokens
-        self._uncounted.note(tokens, seconds)
+        self._uncounted.note(tokens, seconds, decay)
         if cursor:
             self._cursor.update(cursor)
         self._num_quiet -= 1
@@ -567,7 +568,7 @@ class SyncStateMachine:
             if self._unused_at is None:
                 logs, self._unused_at = [log_unused(self.learner)], self._num_steps
         if state.open is not None:
-            state.open = replace(state.open, tokens=0, steps=0, seconds=0.0, has_payload=False)
+            state.open = replace(state.open, tokens=0, steps=0, seconds=0.0, has_payload=False, decay=())
         state.forget_work()
         arrival, version = pending.arrived, None
         if arrival is not None and (state.base is None or arrival.version > state.base):

@@ -9,7 +9,7 @@ import pytest
 
 from isles.brokers.base.relay_limits import RelayingSettings
 from isles.proto.auth.keys import AllowedKey, AllowList, KeyRole
-from isles.proto.auth.proofs import hello_words, offer_words
+from isles.proto.auth.proofs import decay_words, hello_words, offer_words
 from isles.proto.client.protocol import Refused, Welcomed
 from isles.proto.digests import digest_of
 from isles.proto.messages import Accepted, AskHeads, Error, Hello, Init, Message, Offer, Proof, RelayBeat
@@ -145,6 +145,19 @@ def test_an_offer_needs_its_own_learners_proof(keyed: Any, offer_of: Any) -> Non
     impostor.ask(*offer_of("us-1"))
     [error] = impostor.answers(Error)
     assert error.code == "broken-rule"
+
+
+@pytest.mark.parametrize(("signed", "is_accepted"), [("abc", True), ("abd", False), (None, False)])
+def test_a_report_of_the_decay_needs_its_own_proof(keyed, offer_of, signed, is_accepted):
+    def prove(offer, store):
+        words = decay_words(offer.changed(contribution=offer.contribution.changed(decay=signed)), store)
+        proof = prover("us-2")(offer, store).proof
+        return offer.changed(proof=proof.changed(decay_tags=(tag(KEYS["us-2"], words),) if signed else ()))
+
+    worker, (offer, *rest) = join_as(keyed, "us-2"), offer_of("us-2")
+    worker.client.prove = prove
+    worker.ask(offer.changed(contribution=offer.contribution.changed(decay="abc")), *rest)
+    assert (bool(worker.answers(Accepted)), bool(worker.answers(Error))) == (is_accepted, not is_accepted)
 
 
 def test_the_proof_survives_a_crash(keyed: Any, offer_of: Any) -> None:

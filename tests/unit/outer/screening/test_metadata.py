@@ -12,6 +12,7 @@ from isles.outer.merge.numpy_backend import screen_payload
 from isles.outer.screening.metadata import codec_error, screen_metadata
 from isles.proto.automatic import CODECS
 from isles.proto.codec import encode
+from isles.proto.decay import pack_decay
 from isles.proto.manifest import TensorSlice
 from isles.proto.messages import Contribution
 from isles.proto.run_record import SyncSettings
@@ -125,3 +126,12 @@ def test_automatic_codecs_stay_accepted_after_one_is_fixed(codec):
     assert codec_error("it", codec, SLICES, automatic, ()) == ""
     assert codec_error("it", codec, SLICES, fixed, [automatic]) == ""
     assert f"uses codec {codec}" in codec_error("it", codec, SLICES, fixed, ())
+
+
+@pytest.mark.parametrize("report", ["words", pack_decay([2.0]), pack_decay([0.5] * 3)])
+def test_a_malformed_report_of_the_decay_is_rejected(contribution, report):
+    def reason(decay):
+        return screen_metadata(contribution.changed(decay=decay), head_version=3, slices=SLICES, sync=SYNC)
+
+    assert "learner eu-1, fragment 0: its report of the weight decay is invalid" in reason(report)
+    assert reason(pack_decay([1.0, 0.5])) == ""

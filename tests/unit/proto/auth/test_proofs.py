@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from isles.proto.auth.key_files import generate_pair
 from isles.proto.auth.keys import KEY_LENGTH, ClientKey, KeyPair, is_key, key_bytes
-from isles.proto.auth.proofs import Prover, Verifier, hello_words, offer_words
+from isles.proto.auth.proofs import Prover, Verifier, decay_words, hello_words, offer_words
 from isles.proto.errors import ConfigError
 from isles.proto.ids import ContributionId
 from isles.proto.messages import BlobRef, Contribution, Hello, Leave, Message, Offer, pack, unpack
@@ -113,7 +113,7 @@ def test_no_field_of_a_contribution_can_be_changed(other: Offer) -> None:
 
 def test_every_contribution_field_is_signed() -> None:
     tried = {"id", "base_version", "blob", "codec", "tokens", "steps", "seconds", "cursor", "since_version"}
-    assert set(Contribution.model_fields) == tried, "sign a new field, or omit it on purpose"
+    assert set(Contribution.model_fields) == tried | {"decay"}, "sign a new field, or omit it on purpose"
 
 
 def test_an_offer_proof_is_bound_to_its_store() -> None:
@@ -212,3 +212,15 @@ def test_missing_pynacl_says_what_to_install() -> None:
             "Run `pip install '.[relay]'` in the isles checkout."
         ),
     ]
+
+
+def test_the_decay_has_tags_of_its_own_so_that_an_older_relay_may_drop_both():
+    offer = Offer(contribution=CONTRIBUTION.changed(decay="abc"))
+    proof = prove(KEY, offer, STORE).proof
+    assert proof.changed(decay_tags=()) == prove(KEY, OFFER, STORE).proof
+    own = proof.changed(tags=proof.decay_tags)
+    assert Verifier(HOME).verify(own, decay_words(offer, STORE))
+    for fields in ({"decay": "abd"}, {"base_version": 6}):
+        assert not Verifier(HOME).verify(
+            own, decay_words(Offer(contribution=offer.contribution.changed(**fields)), STORE)
+        )
