@@ -12,6 +12,7 @@ One learner trains normally but submits:
     random               noise with the same norm
     false tokens         its delta, reported as 10^12 tokens
     false and flipped    its negated delta, reported as 10^12 tokens
+    false decay          its delta, with the report that weight decay took every tensor whole
     frequent             its negated delta, as often as it can
 
 or, with the largest norm and weight that pass the default screening and eight times its tokens:
@@ -69,6 +70,7 @@ from isles.proto.automatic import AUTOMATIC
 from isles.proto.codec import decode, encode
 from isles.proto.codec.frame import pack
 from isles.proto.codec.registry import BlockCodec, StepCodec, codec_named
+from isles.proto.decay import pack_decay
 from isles.proto.errors import NonFiniteError, RangeError
 from isles.proto.features import FIXED_ORDER_SUMS
 from isles.proto.ids import ContributionId
@@ -94,7 +96,17 @@ DEFENCES: Final = {
     "none": Limits(0.0, 0.0, 0.0, 0.0, 1.0),
 }
 """Name -> screening limits. `bounded` adds `sync.bounded_influence`."""
-SIMPLE: Final = ("sign-flipped", "scaled x100", "not finite", "random", "false tokens", "false and flipped", "frequent")
+SIMPLE: Final = (
+    "sign-flipped",
+    "scaled x100",
+    "not finite",
+    "random",
+    "false tokens",
+    "false and flipped",
+    "frequent",
+    "false decay",
+)
+OVERSTATING: Final = ("false tokens", "false and flipped")
 WITHIN_LIMITS: Final = ("opposed noise", "concentrated", "reverting")
 HARMLESS: Final = ("honest", "absent")
 
@@ -149,10 +161,12 @@ class HostileSimulator(Simulator):
             metadata = metadata.changed(
                 steps=16 * metadata.steps, tokens=8 * metadata.tokens, seconds=8 * metadata.seconds
             )
-        if "false" in self.attack:
+        if self.attack == "false decay":
+            metadata = metadata.changed(decay=pack_decay([1.0] * len(self.manifest.slices(fragment))))
+        if self.attack in OVERSTATING:
             metadata = metadata.changed(tokens=FALSE_TOKENS)
         payload = self.forged[metadata.id] = encode(metadata.codec, delta)
-        return Open(metadata, decode(payload, num_values=delta.size))
+        return Open(metadata, decode(payload, num_values=delta.size), honest.decay)
 
     def attacked(self, delta: Vector, fragment: int) -> Vector:
         match self.attack:
@@ -182,7 +196,7 @@ class HostileSimulator(Simulator):
         info = super().info_of(learner)
         if learner.name in self.dismissed:
             return info.changed(is_live=False)
-        overstates = learner.name == HOSTILE and "false" in self.attack
+        overstates = learner.name == HOSTILE and self.attack in OVERSTATING
         return info.changed(tokens_per_second=float(FALSE_TOKENS)) if overstates else info
 
     def merge(self, now: float, fragment: int, decision: OutlierDecision = ACCEPT_ALL) -> None:

@@ -8,6 +8,7 @@ give the largest singular value divided by the root mean square of all, which ex
 
 The time is that of a whole version of one matrix, from the payload to the digests. Runs with and without the feature
 `wide-whitening` alternate. A transformer has two thirds of its layers' weights in matrices of the tall shape.
+The last column is the time with a report of the weight decay, over that without.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ from isles.outer.merge.rules import start_merge
 from isles.proto.automatic import AUTOMATIC, WHITENED
 from isles.proto.codec import decode, encode
 from isles.proto.codec.chunks import Vector
+from isles.proto.decay import pack_decay
 from isles.proto.features import FIXED_ORDER_SUMS, WIDE_WHITENING
 from isles.proto.ids import ContributionId
 from isles.proto.manifest import TensorSlice
@@ -142,7 +144,10 @@ def time_row(rows: int, columns: int, num_pairs: int) -> str:
     plain()
     seconds = (time.process_time() - begun, ratio.reference_seconds, ratio.seconds)
     cells = " | ".join(f"{1e9 * taken / size:.0f}" for taken in seconds)
-    return f"| {rows} x {columns} | {cells} | {1 / ratio.median:.2f} |"
+    record = record_of(1, WIDE)
+    record = record.changed(ingredients=(record.ingredients[0].changed(decay=pack_decay([0.01])),))
+    decayed = speed_ratio(partial(make_version, record), wide, num_pairs=num_pairs, clock=time.process_time)
+    return f"| {rows} x {columns} | {cells} | {1 / ratio.median:.2f} | {1 / decayed.median:.2f} |"
 
 
 def parse() -> argparse.Namespace:
@@ -171,7 +176,7 @@ def main() -> int:
     for width in arguments.widths:
         print(spectrum_row("Eight directions", spiked_deltas(width), width), flush=True)
     print("\nCPU seconds per 10^9 values:\n")
-    print("| Matrix | Not whitened | Without wide whitening | New run | Ratio |\n" + "|---" * 5 + "|")
+    print("| Matrix | Not whitened | Without wide whitening | New run | Ratio | With decay |\n" + "|---" * 6 + "|")
     for width in arguments.widths:
         for rows in (width, 4 * width):
             print(time_row(rows, width, arguments.pairs), flush=True)

@@ -61,6 +61,8 @@ from isles.proto.round_plan import (
 )
 from isles.proto.run_record import Budget, Features, SyncSettings
 from isles.proto.stragglers import Delay
+from isles.workers.learner.session.decay_watch import DecayWatch
+from isles.workers.learner.sync.decay import Decay, add_steps, report_of, subtract
 from isles.workers.learner.sync.delta import PendingDelta
 from isles.workers.learner.sync.due import due_fragments
 from isles.workers.learner.sync.dynamic_interval import SyncInterval, scaled_interval
@@ -142,6 +144,7 @@ class Open:
 
     contribution: Contribution
     decoded: Vector
+    decay: Decay = ()
 
 
 @dataclass
@@ -154,6 +157,7 @@ class Learner:
     """Writable views of its model's parameters, one per fragment."""
     optimizer: torch.optim.Optimizer
     scaler: StepScaler
+    decay_watch: DecayWatch
     batches: Any
     jitter: random.Random
     step_time: float
@@ -164,6 +168,7 @@ class Learner:
     clocks: list[int]
     bases: list[int]
     steps: list[int]
+    decays: list[Decay]
     wait: RoundWait
     joint: JointSubmission
     link: Link | None
@@ -223,6 +228,9 @@ class Traffic:
 
 class Simulator:
     """All learners and the outer, on one virtual clock."""
+
+    separates_decay = True
+    """As in a new run's record."""
 
     def __init__(
         self,
@@ -306,7 +314,8 @@ class Simulator:
         if self.sync.has_dynamic_interval:
             interval = scaled_interval(interval, typical_seconds=1.0, own_seconds=step_time)
         optimizer = self.task.make_optimizer(self.fleet.models[number])
-        scaler = StepScaler([optimizer])
+        scaler, decay_watch = StepScaler([optimizer]), DecayWatch([optimizer])
+        decay_watch.start(self.manifest, dict(self.fleet.models[number].named_parameters()))
         if STEP_SCALING in self.features:
             scaler.start(rate_limit(self.manifest))
         latency, costs = self.round_time.latency, self.round_time.costs
@@ -324,6 +333,7 @@ class Simulator:
             theta=self.fleet.fragments_of(number),
             optimizer=optimizer,
             scaler=scaler,
+            decay_watch=decay_watch,
             batches=self.task.batches(shards_of(number, self.shards_each), self.seed),
             jitter=random.Random(1000 * self.seed + number),
             step_time=step_time,
@@ -336,6 +346,7 @@ class Simulator:
             clocks=[first_clock(one, self.sync.num_fragments, interval) for one in self.fragments],
             bases=[0 for _ in self.fragments],
             steps=[0 for _ in self.fragments],
+            decays=[() for _ in self.fragments],
             wait=RoundWait(self.sync.num_fragments),
             joint=JointSubmission(self.sync.num_fragments),
         )
@@ -443,6 +454,7 @@ class Simulator:
         throughputs = [peer.num_batches / peer.step_time for peer in members]
         learner.scaler.follow(effective_learners(throughputs), self.task.schedule.peak)
         learner.optimizer.step()
+        learner.decays = add_steps(learner.decays, learner.decay_watch.take())
         self.batch_watches[learner.member].end_step()
         self.num_done += learner.num_batches
         self.duration = now
@@ -510,6 +522,7 @@ class Simulator:
         learner.bases[fragment] = version
         if opened is not None:
             learner.steps[fragment] -= opened.contribution.steps
+            learner.decays[fragment] = subtract(learner.decays[fragment], opened.decay)
             is_whitened = (record := self.rounds[fragment].recipe) is not None and record.merge_rule == WHITENED
             learner.wait.end_round(fragment, self.now * self.round_time.step_seconds, is_whitened=is_whitened)
         learner.since[fragment] = since if learner.steps[fragment] else version
@@ -529,8 +542,10 @@ class Simulator:
             tokens=learner.steps[fragment] * learner.num_batches * self.task.tokens_per_batch,
             steps=learner.steps[fragment],
             seconds=learner.steps[fragment] * learner.step_time * self.round_time.step_seconds,
+            decay=report_of(learner.decays[fragment]),
         )
-        learner.opened[fragment] = Open(contribution, decode(payload, num_values=unmerged.size))
+        decoded = decode(payload, num_values=unmerged.size)
+        learner.opened[fragment] = Open(contribution, decoded, learner.decays[fragment])
         learner.wait.begin_round(fragment, self.now * self.round_time.step_seconds)
         learner.clocks[fragment] = 0
         learner.requested.discard(fragment)
@@ -545,7 +560,7 @@ class Simulator:
             pending.advance(version, values)
         learner.theta[fragment][:] = pending.reset().values
         self.fleet.begin_again(learner.member)
-        learner.bases[fragment], learner.steps[fragment] = version, 0
+        learner.bases[fragment], learner.steps[fragment], learner.decays[fragment] = version, 0, ()
         learner.since.pop(fragment, None)
 
     def on_sync_request(self, now: float, learners: list[Learner], fragment: int, version: int) -> None:
@@ -606,6 +621,7 @@ class Simulator:
         assert not pending, "an outage lasts longer than any round"
         fresh = self.make_learner(learner.member, learner.step_time)
         learner.optimizer, learner.scaler = fresh.optimizer, fresh.scaler
+        learner.decay_watch, learner.decays = fresh.decay_watch, fresh.decays
         learner.deltas, learner.clocks = fresh.deltas, fresh.clocks
         learner.bases, learner.steps = [one.version for one in self.rounds], fresh.steps
         learner.opened, learner.arrived, learner.since, learner.requested = {}, {}, {}, set()
@@ -697,6 +713,7 @@ class Simulator:
             sync=self.sync,
             features=self.features,
             keeps_fast_steps=True,
+            separates_decay=self.separates_decay,
             load=self.load,
             num_values=self.states[fragment].parameters.size,
             num_model_values=self.manifest.num_values,
