@@ -14,7 +14,6 @@ sums such a report by file, and writes `RECORD`, by which the files are ordered.
 import os
 import sys
 from collections import Counter, defaultdict
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -27,7 +26,6 @@ IS_NESTED = "PYTEST_CURRENT_TEST" in os.environ
 RECORD = Path(__file__).parents[1] / "cpu_seconds.txt"
 TIERS = ("quick", "long")
 HEADER = "# CPU seconds of each file's tests in `make test` and in `make long`. `make test-costs` writes this file.\n"
-reported_times = [0.0] * len(os.times())
 
 
 def file_of(test_id):
@@ -40,27 +38,15 @@ def tier_of(item):
     return "long" if item.get_closest_marker("long") or item.nodeid.startswith("tests/gpu/") else "quick"
 
 
-def unreported_times():
-    return [now - reported for now, reported in zip(os.times(), reported_times, strict=True)]
-
-
-@contextmanager
-def reporting(tier, name):
-    """Report the time of the block, except that of such blocks inside it."""
-    before = unreported_times()
-    yield
-    spent = [end - start for start, end in zip(before, unreported_times(), strict=True)]
-    reported_times[:] = map(sum, zip(reported_times, spent, strict=True))
-    if REPORT and not IS_NESTED:
-        *cpu, wall = spent
-        with REPORT.open("a", encoding="utf-8") as file:
-            file.write(f"{sum(cpu):z.2f} {sum(cpu[2:]):z.2f} {wall:z.2f} {tier} {name}\n")
-
-
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item):
-    with reporting(tier_of(item), item.nodeid):
-        return (yield)
+    before = os.times()
+    result = yield
+    if REPORT and not IS_NESTED:
+        *cpu, wall = (end - start for start, end in zip(before, os.times(), strict=True))
+        with REPORT.open("a", encoding="utf-8") as file:
+            file.write(f"{sum(cpu):.2f} {sum(cpu[2:]):.2f} {wall:.2f} {tier_of(item)} {item.nodeid}\n")
+    return result
 
 
 @pytest.hookimpl(wrapper=True)

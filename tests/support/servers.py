@@ -227,23 +227,16 @@ class _Forwarder(BaseHTTPRequestHandler):
     do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = forward  # noqa: N815
 
 
-def for_the_session(server):
-    from support.cpu_time import reporting  # pytest must be the first to import a plugin
-
-    with server:
-        yield server
-        with reporting("long", f"tests/support/servers.py::{type(server).__name__}"):  # or the last test would pay
-            server.stop()
-
-
 @pytest.fixture(scope="session")
 def postgres_server():
-    yield from for_the_session(Postgres())
+    with Postgres() as server:
+        yield server
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")  # a start costs less CPU time than an idle minute
 def s3_server():
-    yield from for_the_session(S3())
+    with S3() as server:
+        yield server
 
 
 @pytest.fixture
@@ -257,7 +250,7 @@ def postgres(postgres_server, monkeypatch):
 
 @pytest.fixture
 def s3(s3_server, monkeypatch):
-    """This process's S3 server. Its endpoint and credentials replace all AWS variables."""
+    """This file's S3 server. Its endpoint and credentials replace all AWS variables."""
     for name in [name for name in os.environ if name.startswith("AWS_")]:
         monkeypatch.delenv(name)
     for name, value in s3_server.environment.items():
