@@ -33,7 +33,7 @@ def forty_features(monkeypatch):
 
 @pytest.fixture(
     scope="module",
-    params=[*(pytest.param(one, marks=pytest.mark.long) for one in ("a192928", "f0f8e32c", "94fe3828")), "c59699b6"],
+    params=["a192928", *(pytest.param(one, marks=pytest.mark.soak) for one in ("f0f8e32c", "94fe3828")), "c59699b6"],
 )
 def release(request, tmp_path_factory):
     """The environment of a release that knows features."""

@@ -432,8 +432,8 @@ def test_a_released_example_script_learns_and_finishes_its_run(release, script, 
     assert float(result.stdout.split()[-1]) <= loss_max
 
 
-@pytest.mark.long
-@of_releases(FIRST, soak(SECOND), soak(THIRD))  # test_run_end.py has learners of the second one
+@pytest.mark.soak  # in CI, test_run_end.py has learners of a release
+@of_releases(FIRST, SECOND, THIRD)
 def test_the_released_example_loop_trains_beside_a_learner_of_the_release(release, tmp_path):
     address, old = free_address(), check_out(release, tmp_path / "old")
     services = [

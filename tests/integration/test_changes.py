@@ -119,6 +119,7 @@ def test_change_command_updates_a_stopped_store(small_run: Any, tmp_path: Path) 
     assert "interval_steps = 24" in (small_run.run_dir / "config.toml").read_text(encoding="utf-8")
 
 
+@pytest.mark.soak
 def test_live_run_follows_a_raised_budget_and_replays(small_run: Any) -> None:
     process = small_run.begin("--workers=us=1", "--rounds=100", "--sync.outer-schedule=linear", "--keep-history")
     small_run.wait_for(process, lambda: small_run.count("broker", "round.committed") >= 8, "round 8")

@@ -76,6 +76,7 @@ def speed_ups(workload, workers, steps, **options):
     return [float(row.split("|")[-2]) for row in rows]
 
 
+@pytest.mark.soak
 def test_a_slow_link_makes_a_tiny_run_slower_than_one_machine():
     fast, slow = speed_ups("deep-gpt", 2, 40, rate_factors=[1])
     assert 0 < slow < min(1, fast)

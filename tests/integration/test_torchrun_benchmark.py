@@ -142,9 +142,8 @@ def run(path, *flags):
     }
 
 
-@pytest.mark.parametrize(
-    "system", [pytest.param("torchrun", marks=pytest.mark.long), pytest.param("isles", marks=pytest.mark.soak)]
-)
+@pytest.mark.soak
+@pytest.mark.parametrize("system", ["torchrun", "isles"])
 def test_a_short_run_learns_through_a_kill(tmp_path, system):
     _, results = run(tmp_path / "runs.json", "--short", f"--only={system}")
     result = results[system, 9]

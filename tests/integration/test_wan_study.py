@@ -229,7 +229,9 @@ def test_the_full_size_gets_the_fragments_of_a_large_model_and_has_enough_text()
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("fixed", [{"optimizer": "muon"}, {"preset": "decoupled", "interval_steps": 3}])
+@pytest.mark.parametrize(
+    "fixed", [pytest.param({"optimizer": "muon"}, marks=pytest.mark.soak), {"preset": "decoupled", "interval_steps": 3}]
+)
 def test_a_miniature_of_isles_learns(fixed):
     from benchmarks.wan.loss_job import Job
     from benchmarks.wan.loss_sites import run_job

@@ -13,6 +13,7 @@ SETTINGS = "--task.layers=1 --task.width=32 --task.heads=1 --seed=7 --sync.inter
 FETCH = "import sys, urllib.request as u; print(u.urlopen(sys.argv[1]).read().decode())"
 
 
+@pytest.mark.soak
 def test_a_worker_joins_with_the_invite_alone_and_survives_a_resume(machines, start, tmp_path):
     home, away = machines
     flags = "--bind=0.0.0.0 --workers=1 --no-evaluator --tokens=1B --step-seconds=0.2 --dashboard"

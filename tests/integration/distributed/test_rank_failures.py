@@ -109,6 +109,7 @@ def test_learners_of_three_shapes_survive_the_death_of_ranks(tmp_path, address):
     assert checked.returncode == 0, checked.stdout + checked.stderr
 
 
+@pytest.mark.soak
 def test_the_example_runs_under_torchrun(tmp_path, address, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo0" if sys.platform == "darwin" else "lo")
     monkeypatch.setenv("ISLES_WORKER__BROKER", address)

@@ -69,7 +69,7 @@ def script(request, scripts, tmp_path):
     return partial(scripts.LightningScript if request.param == "lightning" else scripts.TransformersScript, tmp_path)
 
 
-@pytest.mark.parametrize("is_deterministic", [False, True])
+@pytest.mark.parametrize("is_deterministic", [False, pytest.param(True, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("limits", [{"epochs": 2, "accumulation": 3, "workers": 1}, {"steps": 17}], ids=str)
 def test_one_learner_takes_the_steps_and_rates_of_the_script(script, make_cluster, limits, is_deterministic):
     cluster = make_cluster(**DETERMINISTIC) if is_deterministic else make_cluster()
@@ -248,7 +248,7 @@ def final_weight(cluster, script):
     return next(value for name, value in tensors.items() if name.endswith("layers.0.weight"))
 
 
-@pytest.mark.parametrize("waits", [False, True])
+@pytest.mark.parametrize("waits", [False, pytest.param(True, marks=pytest.mark.soak)])
 def test_two_learners_at_once_read_different_examples(script, make_cluster, waits):
     cluster, both_train = make_cluster(), threading.Barrier(2, timeout=WAIT_SECONDS)
     if waits:

@@ -87,7 +87,14 @@ def flush_until(learner, is_reached):
         (40, 3, {"quorum": 2}, {}, {}),
         (200, 1, {}, {"gradient_accumulation": 8}, {"batch_size": 3}),
         (5000, 1, {"interval_steps": 16}, {"batch_size": 32}, {"batch_size": 7, "step_seconds": 0.02}),
-        (5000, 3, {"interval_steps": 16}, {"batch_size": 64}, {"batch_size": 23, "step_seconds": 0.02}),
+        pytest.param(
+            5000,
+            3,
+            {"interval_steps": 16},
+            {"batch_size": 64},
+            {"batch_size": 23, "step_seconds": 0.02},
+            marks=pytest.mark.soak,
+        ),
     ],
 )
 def test_two_workers_train_each_example_once_per_epoch(make_cluster, size, epochs, sync, first, second):

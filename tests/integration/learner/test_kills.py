@@ -11,7 +11,7 @@ import torch
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [*range(2), *(pytest.param(one, marks=pytest.mark.soak) for one in range(2, 4))])
 def test_totals_stay_consistent_under_random_kills(cluster: Any, tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     cluster.start_outer()

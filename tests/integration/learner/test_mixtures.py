@@ -152,7 +152,7 @@ def test_sources_without_weights_form_one_epoch(make_cluster, load):
     assert worker.batches.metrics() == pytest.approx({"data_share/1 a.jsonl": 1 / 3, "data_share/2 b.jsonl": 2 / 3})
 
 
-@pytest.mark.parametrize("suffix", [".jsonl", ".jsonl.gz"])
+@pytest.mark.parametrize("suffix", [".jsonl", pytest.param(".jsonl.gz", marks=pytest.mark.soak)])
 def test_clean_stops_lose_and_repeat_nothing(make_cluster, load, suffix):
     cluster, data, seen = make_cluster(interval_steps=1000), load({"a": 600}, suffix=suffix, streaming=True), Counter()
     size = 600 - len(data.validation)

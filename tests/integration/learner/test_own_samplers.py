@@ -76,7 +76,9 @@ class Reader:
 
 
 @pytest.mark.parametrize("make", [by_length, no_duplicates])
-@pytest.mark.parametrize(("size", "counts"), [(1001, (4, 8)), (3333, (8, 12))], ids=str)
+@pytest.mark.parametrize(
+    ("size", "counts"), [(1001, (4, 8)), pytest.param(3333, (8, 12), marks=pytest.mark.soak)], ids=str
+)
 def test_two_learners_keep_the_property_and_train_each_example_once_per_epoch(make_cluster, make, size, counts):
     """Either learner may get most examples, so a window holds enough batches of both sizes to sort them."""
     cluster = make_cluster()

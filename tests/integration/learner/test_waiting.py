@@ -46,7 +46,7 @@ def test_steps_that_outrun_rounds_still_leave_the_run_its_rounds(cluster):
         assert timing.round_seconds > 0
 
 
-@pytest.mark.parametrize("role", ["none", "outer", "broker"])
+@pytest.mark.parametrize("role", [pytest.param("none", marks=pytest.mark.soak), "outer", "broker"])
 def test_learners_that_wait_first_get_whitened_versions_and_survive_a_restart(cluster, monkeypatch, role):
     monkeypatch.setattr(lead, "WAIT_FIRST_RATIO", 0.0)
     monkeypatch.setattr(lead, "OVERLAP_RATIO", 0.0)

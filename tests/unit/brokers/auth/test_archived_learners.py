@@ -181,7 +181,7 @@ def without_archiving(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(one, marks=pytest.mark.soak) for one in range(4, 12))])
 def test_archiving_is_not_observable(
     seed: int,
     settings: RoutingSettings,

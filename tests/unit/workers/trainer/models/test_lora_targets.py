@@ -112,7 +112,7 @@ def test_an_update_below_the_resolution_of_bf16_weights_still_acts(task_of, kind
     ("config", "millions"),
     [
         (transformers.GptOssConfig(num_hidden_layers=24, num_local_experts=32), 52.2),
-        (transformers.Qwen3MoeConfig(num_hidden_layers=48, head_dim=128), 92.0),
+        pytest.param(transformers.Qwen3MoeConfig(num_hidden_layers=48, head_dim=128), 92.0, marks=pytest.mark.soak),
     ],
     ids=["gpt-oss-20b", "Qwen3-30B-A3B"],
 )

@@ -187,7 +187,7 @@ def test_the_other_built_in_tasks_split_too(tiny_model, chat_file, image_folder,
     assert_same_step(step_gradient(task, model, batch, micro_batch_size=2), step_gradient(task, model, batch))
 
 
-@pytest.mark.parametrize("kind", ["llama", "gpt2", "mixtral"])
+@pytest.mark.parametrize("kind", ["llama", pytest.param("gpt2", marks=pytest.mark.soak), "mixtral"])
 @pytest.mark.parametrize("checkpointing", [False, True])
 def test_16_bit_weights_compute_as_their_fp32_copy(tiny_model, chat_file, small_chunks, kind, checkpointing):
     folder, data = tiny_model(kind, dtype=torch.bfloat16, **FAMILIES[kind][0]), chat_file()
