@@ -19,7 +19,7 @@ def write_corpus(folder):
     return folder
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_two_sites_wait_for_each_other_survive_a_kill_and_validate_the_final_model(small_run, tmp_path):
     run = small_run
