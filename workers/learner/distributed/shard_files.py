@@ -106,7 +106,8 @@ def whole_buffers(checkpoint: Checkpoint) -> dict[str, Tensor]:
     for kind, _, name, _, value in checkpoint.shards:
         if kind in ("buffer", "local"):
             parts[name].append(value)
-    return checkpoint.buffers | {name: _assemble(values, torch.empty(0), name) for name, values in parts.items()}
+    whole = {name: _assemble(values, torch.empty(0), name).contiguous() for name, values in parts.items()}
+    return checkpoint.buffers | whole
 
 
 def _names(tensors: ModelTensors) -> Mapping[int, str]:

@@ -21,6 +21,7 @@ from isles.proto.observability.logs import ListLogger
 from isles.proto.runtime.clock import ManualClock
 from isles.workers.learner import checkpoint
 from isles.workers.learner.checkpoint import Checkpoint, CheckpointWriter, read_checkpoint, write_checkpoint
+from isles.workers.learner.distributed.shard_files import whole_buffers
 from isles.workers.learner.sync.fragment_state import FragmentSyncState, OpenContribution
 from isles.workers.learner.tensors.optimizers import InnerOptimizers
 
@@ -120,6 +121,12 @@ def test_moments_keep_their_strides_unless_a_fused_kernel_needs_those_of_the_wei
     (expected, saved_strides), (found, strides) = step(first, 1), step(again, 1)
     torch.testing.assert_close(found, expected, rtol=1e-5, atol=0)
     assert strides == (found.stride() if is_fused else saved_strides)
+
+
+def test_a_local_tensor_of_a_rank_can_be_exported_whatever_its_strides() -> None:
+    values = torch.arange(6.0).view(2, 3).T
+    found = whole_buffers(make_checkpoint(shards=[("local", 0, "head", "", values)]))["head"]
+    assert (found.is_contiguous(), found.tolist()) == (True, values.tolist())
 
 
 def test_new_checkpoint_removes_the_old_files(tmp_path: Path) -> None:
