@@ -285,7 +285,7 @@ def test_documented_kill_patterns_match_one_demo_process() -> None:
 
 def test_documented_make_targets_exist() -> None:
     makefile = (ROOT / "Makefile").read_text(encoding="utf-8")
-    targets = set(re.findall(r"^([a-z]+):.*## ", makefile, re.MULTILINE))
+    targets = set(re.findall(r"^([a-z-]+):.*## ", makefile, re.MULTILINE))
     variables = set(re.findall(r"\b([A-Z]+_?[A-Z]+)\b", makefile))
     for place, words in commands("sh"):
         if words[0] == "make":
