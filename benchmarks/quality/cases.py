@@ -66,6 +66,8 @@ class Workload:
     `scavenging`: more learners take part in the middle of the run. `replacement`: each is replaced several times."""
     beta1: float = BETA1
     """Setting of the GPT's optimizer."""
+    weight_decay: float | None = None
+    """The same. None for the trainer's default."""
     batch_size: int = 0
     """Rows in a step of a small GPT or a synthetic problem; 0 for its usual number."""
     round_time: RoundTime | None = None
@@ -76,7 +78,7 @@ class Workload:
     sync: tuple[tuple[str, int], ...] = ()
     """Sync settings besides the method's."""
     label: str = ""
-    """Replaces the derived name, which omits the five fields above."""
+    """Replaces the derived name, which omits the six fields above."""
 
     @property
     def is_fine_tuning(self) -> bool:

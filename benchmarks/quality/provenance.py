@@ -75,6 +75,7 @@ def identity_of(trial: Trial, sources: Sources) -> dict[str, str]:
     data = settings["data"] + settings.get("pretraining", {}).get("data", "")
     inputs = [settings[part] for part in ("method", "workload", "model", "schedule")]
     inputs += [settings["optimizer"]["name"], trial.workload.beta1, trial.workload.disturbance, trial.workload.sync]
+    inputs += [] if trial.workload.weight_decay is None else [trial.workload.weight_decay]
     return {"data": _digest(data), "workload": _digest(json.dumps(inputs))}
 
 

@@ -23,7 +23,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is 
 
 from benchmarks.convergence.results import Results, Run
 from benchmarks.measure.host import announce
-from benchmarks.quality.cases import Sources, Trial, Workload
+from benchmarks.quality.cases import DATA_PARALLEL, Sources, Trial, Workload
 from benchmarks.quality.provenance import differences, identity_of
 from benchmarks.quality.run import train_missing
 from benchmarks.quality.scorecard_cases import WORKLOADS
@@ -74,6 +74,15 @@ def report(results: Results, record: Results) -> list[str]:
     return worse
 
 
+def report_data_parallel(results: Results, record: Results) -> None:
+    """Print each workload's recorded loss beside that of data parallel with the same recipe and seeds."""
+    print("\n| Workload | Data parallel | isles | Difference |\n|---" + "|--:" * 3 + "|")
+    for name in dict.fromkeys(run.key for run in results.runs):
+        loss = change(results.of(name), record.of(name), lambda run: run.loss)
+        own = loss.mean / (1 + loss.rise)
+        print(f"| {name} | {loss.mean:.4g} | {own:.4g} | {100 * (own / loss.mean - 1):+.1f} % |")
+
+
 def trial_of(workload: Workload) -> Trial:
     return Trial(workload, workload.methods[0], workload.rate)
 
@@ -106,7 +115,12 @@ def parse() -> tuple[argparse.Namespace, list[Workload]]:
     seeds = parser.add_mutually_exclusive_group()
     seeds.add_argument("--seeds", type=int, nargs="+", choices=SEEDS, default=SEEDS[:1], help="by default the first")
     seeds.add_argument("--record", action="store_true", help="train all seeds, and replace their recorded results")
+    parser.add_argument(
+        "--data-parallel", action="store_true", help="train that instead, and compare the record with it"
+    )
     arguments = parser.parse_args()
+    if arguments.data_parallel and arguments.record:
+        parser.error("the record holds only runs of isles")
     for part in arguments.only:
         if not any(part in one.name for one in WORKLOADS):
             parser.error(f"no workload matches {part}: choose from {', '.join(one.name for one in WORKLOADS)}")
@@ -132,6 +146,10 @@ def main() -> int:
     if incomparable and not arguments.record:
         print("\nRun this command without your change, adding --record --json PATH. Then compare with that file.")
         return 2
+    if arguments.data_parallel:
+        results = measure([replace(one, methods=(DATA_PARALLEL,)) for one in workloads], sources, arguments.jobs)
+        report_data_parallel(results, record)
+        return 0
     results = measure(workloads, sources, arguments.jobs)
     compared = [run for run in results.runs if run.key not in incomparable]
     worse = report(Results({}, compared), record) if compared else []

@@ -60,6 +60,19 @@ WORKLOADS: Final = (
     case("skewed-sites", "skewed", 0.004, SITES),
     case("replaced-workers", "code", 0.008, disturbance=REPLACEMENT),
     case("added-workers", "code", 0.008, disturbance=SCAVENGING),
+    # Long runs, for which a higher decay stands in. Rate x decay x steps is 5.4, with SGD's over 1 - momentum.
+    case("long-adamw", "tiny", 0.006, num_steps=3000, weight_decay=0.3),
+    case("long-16-workers", "tiny", 0.006, num_learners=16, num_steps=1000, weight_decay=0.9),
+    case("long-muon", "tiny", 0.006, optimizer="muon", num_steps=1500, weight_decay=0.6),
+    case("long-sgd", "tiny", 0.2, optimizer="sgd", num_steps=1500, weight_decay=0.0018),
+    case(
+        "long-unequal-outage",
+        "tiny",
+        0.006,
+        weight_decay=0.6,
+        outer_away=(750, 1250),
+        **fleet(6000, NEAR, NEAR, Machine(2, 0.5), Machine(5, 0.5)),
+    ),
     # Short runs
     case("short-pre-training", "tiny", 0.003, num_steps=40),
     case("short-low-rate", "tiny", 0.001, num_steps=200),

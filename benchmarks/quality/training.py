@@ -39,6 +39,7 @@ from benchmarks.quality.cases import (
 )
 from benchmarks.quality.elastic import ElasticSimulator, ReplacingSimulator, Window
 from benchmarks.quality.images import SKEW, ImageTask
+from benchmarks.quality.momentum import MomentumTask
 from benchmarks.quality.problems import BATCH_SIZE, PROBLEMS, ProblemTask
 from benchmarks.quality.weighted_sites import WeightedSimulator
 from isles.outer.screening.outliers import Limits
@@ -103,12 +104,17 @@ def pretrained_gpt() -> torch.nn.Module:
 def make_task(trial: Trial, sources: Sources) -> Task:
     workload = trial.workload
     changes = {} if workload.beta1 == BETA1 else {"beta1": workload.beta1}
+    if workload.weight_decay is not None:
+        changes["weight_decay"] = workload.weight_decay
     if workload.batch_size:
         changes["batch_size"] = workload.batch_size
     if trial.method == SMALL_BATCH:
         changes["batch_size"] = TASK["batch_size"] // 4
     if workload.data == "gpt":
         return gpt_task(sources.text, trial.rate, workload.optimizer, **changes)
+    if workload.data in SHAPES and workload.optimizer == "sgd":
+        task = gpt_task(None, trial.rate, "adamw", **(SHAPES[workload.data] | changes))
+        return cast("Task", MomentumTask(task))
     if workload.data in SHAPES:
         return gpt_task(None, trial.rate, workload.optimizer, **(SHAPES[workload.data] | changes))
     if workload.data in ("adapters", "weights"):

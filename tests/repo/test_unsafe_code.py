@@ -43,6 +43,7 @@ NAMES_BY_VALUE = {
     "benchmarks/hospitals/with_isles.py": "its table of modules to preload",
     "benchmarks/libraries/run.py": "the modules of its own cases",
     "benchmarks/quality/adapters.py": "the attributes of the task that it wraps",
+    "benchmarks/quality/momentum.py": "the attributes of the task that it wraps",
     "benchmarks/scale/learners.py": "columns of its own table",
     "benchmarks/device_copies.py": "two fixed dtypes",
     "ops/doctor/device.py": "two fixed dtypes",
