@@ -1,0 +1,29 @@
+"""On a GPU, the learner counts the weight decay without waiting for the device, and omits skipped steps."""
+
+import math
+
+import pytest
+import torch
+
+from isles.proto.manifest import Manifest, TensorSpec
+from isles.workers.learner.session.decay_watch import DecayWatch
+
+
+def test_a_fused_step_that_a_grad_scaler_skips_has_no_decay(emulator):
+    weight = torch.nn.Parameter(torch.ones(4, 4, device="cuda"))
+    optimizer, scaler = torch.optim.AdamW([weight], lr=0.01, weight_decay=0.1, fused=True), torch.amp.GradScaler("cuda")
+    watch = DecayWatch([optimizer])
+    watch.start(Manifest.build([TensorSpec("a", (4, 4), "float32", "parameter")], {}, 1), {"a": weight})
+    reported, waits = 0.0, []
+    emulator.on_sync(lambda *arguments: waits.append(arguments))
+    for factor in (0.0, math.inf, 0.0):
+        optimizer.zero_grad()
+        scaler.scale(factor * weight.sum()).backward()
+        scaler.step(optimizer)
+        scaler.update()
+        reported += sum(watch.take().values())
+    assert waits == []
+    torch.cuda.synchronize()
+    reported += sum(watch.take().values())
+    assert reported == pytest.approx(-math.log(weight[0, 0].item()), rel=1e-3)
+    assert reported == pytest.approx(0.002, rel=1e-3)
