@@ -42,6 +42,8 @@ SEEDS_PER_MUTATION = 100
 """Every mutation is detected within this many seeds, except those of STORED_RULES."""
 STORED_RULES = {"wait-bound", "wait-for-outer"}
 """Only waiting seeds of stored runs detect these, since a new run's learners may wait through an outage."""
+COSTLY_RULES = {"live-quorum", "reset", "settle", "way-to-head"}
+"""Even their quickest seed takes seconds to fail."""
 QUICK_SEEDS = {
     "fence": 2,
     "ids-at-restart": 5,
@@ -246,7 +248,9 @@ def test_learners_that_are_cut_off_from_the_head_get_a_checkpoint(monkeypatch: p
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("rule", MUTATIONS)
+@pytest.mark.parametrize(
+    "rule", [pytest.param(one, marks=pytest.mark.soak) if one in COSTLY_RULES else one for one in MUTATIONS]
+)
 def test_mutation_violates_an_invariant(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if rule == "way-to-head":
         cut_all_learners_off(monkeypatch)

@@ -177,7 +177,7 @@ def contribution_of(instruction: events.SubmitDelta) -> Contribution:
     )
 
 
-SEEDS = pytest.mark.parametrize("seed", range(3))
+SEEDS = pytest.mark.parametrize("seed", [0, *(pytest.param(one, marks=pytest.mark.soak) for one in (1, 2))])
 STORMY: Final[tuple[dict[str, Any], ...]] = (
     {"overlap_steps": 1.0},
     {"overlap_steps": 1.0, "interval_steps": 24},

@@ -68,6 +68,7 @@ def run(start, tmp_path):
     return HandStarted(start, tmp_path)
 
 
+@pytest.mark.soak
 def test_a_run_ends_with_its_model_through_a_broken_worker_and_kills(run):
     broker, follower, waiting = run.broker(), run.follow(), run.wait()
     run.start("isles", "outer", run.address)
