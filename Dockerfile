@@ -61,6 +61,8 @@ ENTRYPOINT ["isles"]
 
 FROM process AS broker
 COPY --from=build-broker /srv/isles /srv/isles
+# The volume of Compose's service `progress` takes its owner from this folder.
+COPY --from=process --chown=isles:isles /saved /progress
 COPY --from=package /srv/isles /srv/isles
 # Port 7700 takes control messages, 7701 chunks, 7702 events.
 EXPOSE 7700 7701 7702

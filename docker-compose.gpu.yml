@@ -3,6 +3,7 @@
 #   docker compose -f docker-compose.yml -f docker-compose.gpu.yml up --build
 #
 # Compose gives all replicas of a service the same devices. So each container sees every GPU, and worker N uses GPU N.
+# A process takes its share of a GPU's memory at its start, so REPLICAS makes Compose replace all when a count changes.
 x-gpus: &gpus
   resources:
     reservations:
@@ -11,16 +12,20 @@ x-gpus: &gpus
 
 x-gpu-worker: &gpu-worker
   deploy: *gpus
-  environment: &device
+  environment:
     ISLES_WORKER__DEVICE: cuda # fail instead of falling back to the CPU
+    REPLICAS: &replicas ${US:-1} ${EU:-1} ${ASIA:-0} ${AU:-0}
 
 services:
   keys:
-    environment: *device # so that --device in FLAGS replaces it
+    environment: {ISLES_WORKER__DEVICE: cuda} # so that --device in FLAGS replaces it
   worker-us: *gpu-worker
   worker-eu: *gpu-worker
   worker-asia: *gpu-worker
   worker-au: *gpu-worker
-  worker: *gpu-worker # of docker-compose.region.yml
+  worker: # of docker-compose.region.yml
+    deploy: *gpus
+    environment: {ISLES_WORKER__DEVICE: cuda, REPLICAS: "${WORKERS:-1}"}
   evaluator:
     deploy: *gpus
+    environment: {REPLICAS: *replicas}

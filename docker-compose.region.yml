@@ -27,6 +27,7 @@ services:
     deploy: {replicas: 1}
     depends_on:
       keys: {condition: service_completed_successfully}
+      progress: {condition: service_started}
     environment:
       ISLES_BROKER__UPSTREAM_KEY: /keys/relay.key # `keys` adds the invite's address and region
     volumes: ["relay:/data", "keys-relay:/keys:ro"]
@@ -38,10 +39,12 @@ services:
       replicas: ${WORKERS:-1}
     depends_on: [relay]
     environment:
-      REPLICAS: ${WORKERS:-1}
       ISLES_WORKER__RELAY: tcp://relay:7700 # the invite's broker is the fallback
       ISLES_WORKER__AWAIT_RUN: "true" # home defines the run
     volumes: ["keys-worker:/keys:ro", "/dev/null:/masks/invite:ro"] # which hides the invite, like .env
+
+  progress:
+    extends: {file: docker-compose.yml, service: progress}
 
   tail:
     extends: {file: docker-compose.yml, service: tail}
@@ -63,3 +66,4 @@ volumes:
   keys-relay:
   keys-worker:
   masks:
+  progress:

@@ -1,9 +1,11 @@
 # One broker, one outer, up to four regions of workers behind their relays, an evaluator, a follower and the dashboard:
 #
-#   docker compose up --build                                     the demo
+#   docker compose up --build --attach progress                   the demo, with its progress in plain text
+#   docker compose logs --no-log-prefix                           every event, as JSON
 #   MODEL=distilbert/distilgpt2 DATA=./my-data docker compose up  fine-tune a model; see docs/guides/compose.md
 #   FLAGS="--seed 3 --save-best" docker compose up                any training flag of `isles up`
-#   echo US=3 >> .env; docker compose up --no-recreate            workers per region: US, EU, ASIA and AU
+#   echo US=3 >> .env; docker compose up --detach                 workers per region: US, EU, ASIA and AU
+#                                                                 (before Compose 2.30, add --no-recreate)
 #   docker compose up --scale worker-us=3 --scale worker-eu=2     the same, but only until the next `up`
 #   docker compose run --rm wait                                  wait until the model and summary are in ./results
 #   docker compose logs dashboard                                 the dashboard's address, with its token
@@ -14,7 +16,7 @@
 # Two services run once at each start. `keys` checks FLAGS, and gives each service its own key and its share of FLAGS.
 # `prepare` checks the inputs, and applies changed settings to a stored run. If `up` fails, `docker compose logs keys
 # prepare` says why. No variable must be set. TORCH_SOURCE and PYTHON_IMAGE are the Dockerfile's build arguments. This
-# file needs Docker Compose 2.13 or newer.
+# file needs Docker Compose 2.20 or newer.
 name: isles
 
 x-build-args: &build-args
@@ -63,7 +65,6 @@ x-relay: &relay
 x-task-environment: &task-environment
   HF_TOKEN: ${HF_TOKEN:-}
   HOST_INPUT_DIR: ${INPUT_DIR:-.} # an adapter names its base model as the host does
-  REPLICAS: ${US:-1} ${EU:-1} ${ASIA:-0} ${AU:-0}
   ISLES_RUN__TASK: ${TASK:-}
   ISLES_TASK__MODEL: ${MODEL:-}
   ISLES_TASK__REVISION: ${REVISION:-}
@@ -111,6 +112,9 @@ x-input: &input
 # These two hide a .env in INPUT_DIR, to which `keys` points the link /masks/env.
 x-masks: &masks masks:/masks
 x-mask: &mask /dev/null:/masks/env:ro
+
+# The socket of the service `progress`.
+x-progress: &progress progress:/progress:ro
 
 x-results: &results
   type: bind
@@ -180,6 +184,7 @@ services:
       <<: *keys-environment
       COMPOSE_PROJECT_NAME: ${COMPOSE_PROJECT_NAME:-}
       RESULT_DIR: ${RESULT_DIR:-./results}
+      REPLICAS: ${US:-1} ${EU:-1} ${ASIA:-0} ${AU:-0} # only here, so that a new count replaces no running worker
       REGIONS: us=${US:-1} eu=${EU:-1} asia=${ASIA:-} au=${AU:-}
       ISLES_BROKER__HEALTH_PORT: &health-port "7799" # here too, so that FLAGS may override it
       ISLES_EVALUATOR__DEVICE: ${EVAL_DEVICE:-}
@@ -203,6 +208,7 @@ services:
       - *project
       - *input
       - *masks
+      - *progress
       - *results
 
   prepare:
@@ -213,10 +219,12 @@ services:
       COMPOSE_PROJECT_NAME: ${COMPOSE_PROJECT_NAME:-}
       NEXT_RUN: ${NEXT_RUN:-}
     volumes: ["store:/data", "checkpoints:/checkpoints", "keys-prepare:/keys:ro", "cache:/cache", "results:/saved",
-              *results, *input, *masks, *mask]
+              *progress, *results, *input, *masks, *mask]
     depends_on:
       keys:
         condition: service_completed_successfully
+      progress: # so that it is the first to start, and the last to stop
+        condition: service_started
     mem_limit: ${WORKER_MEMORY:-0}
     restart: "no"
 
@@ -238,7 +246,7 @@ services:
       ISLES_BROKER__HEALTH_PORT: *health-port
       ISLES_BROKER__KEYS: /keys
       ISLES_OPERATOR__KEY: /keys/operator.key # for `docker compose exec broker isles status`
-    volumes: ["store:/data", "keys-broker:/keys"]
+    volumes: ["store:/data", "keys-broker:/keys", *progress]
     networks: [isles]
     depends_on:
       prepare:
@@ -276,7 +284,7 @@ services:
       ISLES_OUTER__BROKER: tcp://broker:7700
       ISLES_OUTER__KEY: /keys/outer.key
       ISLES_OPERATOR__KEY: /keys/operator.key # for `docker compose exec outer isles check`
-    volumes: ["keys-outer:/keys:ro"]
+    volumes: ["keys-outer:/keys:ro", *progress]
     mem_limit: ${OUTER_MEMORY:-0} # 0 = no limit; under a limit, it shrinks its caches and spills to disk
     restart: unless-stopped
 
@@ -286,7 +294,7 @@ services:
       ISLES_BROKER__UPSTREAM: tcp://broker:7700
       ISLES_BROKER__UPSTREAM_KEY: /keys/relay-us.key
       ISLES_BROKER__REGION: us
-    volumes: ["relay-us:/data", "keys-relay-us:/keys:ro"]
+    volumes: ["relay-us:/data", "keys-relay-us:/keys:ro", *progress]
 
   relay-eu:
     <<: *relay
@@ -294,7 +302,7 @@ services:
       ISLES_BROKER__UPSTREAM: tcp://broker:7700
       ISLES_BROKER__UPSTREAM_KEY: /keys/relay-eu.key
       ISLES_BROKER__REGION: eu
-    volumes: ["relay-eu:/data", "keys-relay-eu:/keys:ro"]
+    volumes: ["relay-eu:/data", "keys-relay-eu:/keys:ro", *progress]
 
   relay-asia:
     <<: *relay
@@ -304,7 +312,7 @@ services:
       ISLES_BROKER__UPSTREAM: tcp://broker:7700
       ISLES_BROKER__UPSTREAM_KEY: /keys/relay-asia.key
       ISLES_BROKER__REGION: asia
-    volumes: ["relay-asia:/data", "keys-relay-asia:/keys:ro"]
+    volumes: ["relay-asia:/data", "keys-relay-asia:/keys:ro", *progress]
 
   relay-au:
     <<: *relay
@@ -314,7 +322,7 @@ services:
       ISLES_BROKER__UPSTREAM: tcp://broker:7700
       ISLES_BROKER__UPSTREAM_KEY: /keys/relay-au.key
       ISLES_BROKER__REGION: au
-    volumes: ["relay-au:/data", "keys-relay-au:/keys:ro"]
+    volumes: ["relay-au:/data", "keys-relay-au:/keys:ro", *progress]
 
   worker-us:
     <<: *worker
@@ -328,7 +336,7 @@ services:
       ISLES_WORKER__CHECKPOINT_DIR: /data
       ISLES_WORKER__KEY: /keys/worker-us.key
       ISLES_WORKER__REGION: us
-    volumes: ["checkpoints:/data", "keys-worker-us:/keys:ro", "cache:/cache", *input, *masks, *mask]
+    volumes: ["checkpoints:/data", "keys-worker-us:/keys:ro", "cache:/cache", *progress, *input, *masks, *mask]
 
   worker-eu:
     <<: *worker
@@ -342,7 +350,7 @@ services:
       ISLES_WORKER__CHECKPOINT_DIR: /data
       ISLES_WORKER__KEY: /keys/worker-eu.key
       ISLES_WORKER__REGION: eu
-    volumes: ["checkpoints:/data", "keys-worker-eu:/keys:ro", "cache:/cache", *input, *masks, *mask]
+    volumes: ["checkpoints:/data", "keys-worker-eu:/keys:ro", "cache:/cache", *progress, *input, *masks, *mask]
 
   worker-asia:
     <<: *worker
@@ -356,7 +364,7 @@ services:
       ISLES_WORKER__CHECKPOINT_DIR: /data
       ISLES_WORKER__KEY: /keys/worker-asia.key
       ISLES_WORKER__REGION: asia
-    volumes: ["checkpoints:/data", "keys-worker-asia:/keys:ro", "cache:/cache", *input, *masks, *mask]
+    volumes: ["checkpoints:/data", "keys-worker-asia:/keys:ro", "cache:/cache", *progress, *input, *masks, *mask]
 
   worker-au:
     <<: *worker
@@ -370,7 +378,7 @@ services:
       ISLES_WORKER__CHECKPOINT_DIR: /data
       ISLES_WORKER__KEY: /keys/worker-au.key
       ISLES_WORKER__REGION: au
-    volumes: ["checkpoints:/data", "keys-worker-au:/keys:ro", "cache:/cache", *input, *masks, *mask]
+    volumes: ["checkpoints:/data", "keys-worker-au:/keys:ro", "cache:/cache", *progress, *input, *masks, *mask]
 
   evaluator:
     <<: *compute
@@ -383,7 +391,7 @@ services:
       ISLES_EVALUATOR__SAVE_EVERY: ${SAVE_EVERY:-}
       ISLES_EVALUATOR__SAVE_DIR: /data/models
       ISLES_OPERATOR__KEY: /keys/evaluator.key # for `docker compose run evaluator export`
-    volumes: ["results:/data", "keys-evaluator:/keys:ro", "cache:/cache", *input, *masks, *mask]
+    volumes: ["results:/data", "keys-evaluator:/keys:ro", "cache:/cache", *progress, *input, *masks, *mask]
     mem_limit: ${WORKER_MEMORY:-0}
     restart: unless-stopped
 
@@ -392,9 +400,25 @@ services:
     command: [follow, --stay, --output, /results, --broker, "tcp://broker:7700"]
     environment:
       <<: [*task-environment, *result-environment]
-    volumes: ["results:/data:ro", "keys-follower:/keys:ro", "cache:/cache", *results, *input, *masks, *mask]
+    volumes: ["results:/data:ro", "keys-follower:/keys:ro", "cache:/cache", *progress, *results, *input, *masks, *mask]
     mem_limit: ${WORKER_MEMORY:-0} # the export loads the model
     restart: unless-stopped # it stays after the end, since a larger budget or a rollback reopens the run
+
+  # Plain text for `up --attach progress`. The others cannot have `attach: false`, which would hide them from `logs` too.
+  progress:
+    <<: *process
+    image: isles-broker
+    attach: false
+    command: [progress]
+    labels: {}
+    networks: []
+    network_mode: none
+    logging: {driver: none} # its text must stay out of the JSON of `docker compose logs`
+    volumes: ["progress:/progress"]
+    depends_on: []
+    healthcheck: {disable: true}
+    mem_limit: 256m
+    restart: unless-stopped
 
   wait:
     <<: *process
@@ -440,9 +464,10 @@ services:
     command: [dashboard, --host, 0.0.0.0, --port, "7780", --broker, "tcp://broker:7700"]
     environment:
       ISLES_OPERATOR__KEY: /keys/dashboard.key
-      ISLES_DASHBOARD__TOKEN: ${DASHBOARD_TOKEN:-} # if empty, a random one is logged
+      ISLES_DASHBOARD__TOKEN: ${DASHBOARD_TOKEN:-} # if empty, one is made and logged
+      DASHBOARD_ADDRESS: ${DASHBOARD_ADDRESS:-127.0.0.1:7780}
     ports: ["${DASHBOARD_ADDRESS:-127.0.0.1:7780}:7780"]
-    volumes: ["keys-dashboard:/keys:ro"]
+    volumes: ["keys-dashboard:/keys:ro", *progress]
     mem_limit: 512m
     restart: unless-stopped
     healthcheck:
@@ -455,12 +480,13 @@ services:
     deploy: &elsewhere {replicas: 0}
     cap_add: [CHOWN, DAC_OVERRIDE, FOWNER, SETGID, SETUID] # it tries the inputs as the workers' user
     environment: *keys-environment
-    volumes: [*project, *input, *masks]
+    volumes: [*project, *progress, *input, *masks]
 
   relay:
     <<: *relay
     deploy: *elsewhere
     depends_on: []
+    volumes: [*progress]
 
   worker:
     <<: *worker
@@ -469,7 +495,7 @@ services:
     environment:
       <<: *worker-environment
       ISLES_WORKER__INVITE: /keys/worker.key
-    volumes: ["checkpoints:/data", "cache:/cache", *input, *masks, *mask]
+    volumes: ["checkpoints:/data", "cache:/cache", *progress, *input, *masks, *mask]
 
 networks:
   isles:
@@ -498,3 +524,4 @@ volumes:
   keys-dashboard:
   keys-prepare:
   masks:
+  progress:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import time
 from collections.abc import Callable, Mapping
@@ -26,6 +27,8 @@ WAIT_SECONDS: Final = 1.0
 OUTAGE_SECONDS: Final = 30.0
 """The page shows a silent broker at once. On a busy host that is common, so only a longer silence is logged."""
 ANSWERS_AGAIN: Final = "The broker answers again."
+URL_VARIABLE: Final = "COMPOSE_DASHBOARD_URL"
+"""Under Compose, the address at which the host reaches the page."""
 
 
 def build(name: str) -> click.Command:
@@ -78,7 +81,7 @@ def build(name: str) -> click.Command:
             server = stack.enter_context(closing(Dashboard(lambda: source.view, host=host, port=port, token=token)))
             for sink in _sinks(tensorboard, wandb, source):
                 stack.enter_context(closing(SinkWriter(sink, lambda: source.view, _warn)))
-            if not container_log.logged("info", "dashboard.started", url=server.url):
+            if not container_log.logged("info", "dashboard.started", url=os.environ.get(URL_VARIABLE, server.url)):
                 click.echo(f"Dashboard: {server.url}")
             _follow(source)
         return 0

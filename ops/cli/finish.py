@@ -12,6 +12,7 @@ from typing import Final
 import click
 
 from isles.ops.admin.reconfigure import RunningBroker
+from isles.ops.advice import reworded
 from isles.ops.cli.run_source import source_parameters
 from isles.ops.launcher.temporary_broker import POLL_SECONDS, broker_of
 from isles.ops.monitor.client import BrokerEndpoint, find_endpoint
@@ -83,12 +84,13 @@ def _request_end(endpoint: BrokerEndpoint, source: str, cooldown: float | None) 
         outdated = broker.finish().outdated
     click.echo(f"Run {broker.record.run} has ended. Its workers submit their remaining work and stop.")
     budget = broker.record.budget
-    click.echo(
+    advice = (
         "Any remaining decay of the learning rate is skipped. "
         f"To train on, use `isles change {source} --{budget.unit} {budget.amount}`. "
         f"To add only a decay, use `isles finish {source} --cooldown 10%`. "
         "After either, start again the processes that have exited."
     )
+    click.echo(reworded(advice))
     if outdated:
         click.echo(f"warning: these run an older isles, and must be stopped by hand: {', '.join(outdated)}", err=True)
 
@@ -100,4 +102,4 @@ def _cool_down(broker: RunningBroker, source: str, fraction: float) -> None:
     if not record.task:
         click.echo(SCRIPT_NOTE)
     earlier = max(cut.before, cut.after + 1)  # any raise ends the cooldown
-    click.echo(f"To train on instead, use `isles change {source} --{record.budget.unit} {earlier}`.")
+    click.echo(reworded(f"To train on instead, use `isles change {source} --{record.budget.unit} {earlier}`."))

@@ -33,6 +33,7 @@ from typing import Final, NamedTuple
 import click
 
 from isles import __version__
+from isles.ops.advice import reworded
 from isles.ops.cli.help import add_help
 from isles.ops.cli.spellings import add_spellings, current_command
 from isles.ops.processes import container_log
@@ -200,7 +201,7 @@ def main() -> None:
 def _report_error(text: str, code: int) -> int:
     from isles.proto.config.credentials import redact
 
-    text = redact(" ".join(text.split()))
+    text = reworded(redact(" ".join(text.split())))
     if not container_log.logged("error", "process.failed", error=type(sys.exception()).__name__, text=text):
         with suppress(OSError):  # the exit code still reports the failure
             click.echo(f"isles: {text}", err=True)

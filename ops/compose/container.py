@@ -22,11 +22,12 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from isles.ops import advice
 from isles.ops.cli.main import CONTAINER_ENTRY, EXIT_USAGE, RESULT_VARIABLE, run
 from isles.ops.compose.inputs import PATH_SETTINGS, PLACE, SELINUX_REMEDY, USER, as_user, check_local, inputs_of
 from isles.ops.compose.owner import Clone, compose_command, project_name
 from isles.ops.compose.share import FILE_NAME, Setting, Share
-from isles.ops.processes import container_log
+from isles.ops.processes import container_log, foreground
 from isles.proto.auth.key_files import read_client_key
 from isles.proto.config.credentials import redact
 from isles.proto.config.loader import variable_name
@@ -48,8 +49,7 @@ from isles.workers.learner.settings import (
 if TYPE_CHECKING:
     from isles.ops.compose.region import Region
 
-ROOT: Final = Path(os.environ.get("CONTAINER_ROOT", "/"))
-"""The folder with the mount points. Tests set it to run the services as local processes."""
+ROOT: Final = advice.CONTAINER_ROOT
 KEYS_DIR: Final = ROOT / "keys"
 """A service's private volume. The service `keys` has all of them below it, each under its service's name."""
 PROJECT_DIR: Final = ROOT / "project"
@@ -80,7 +80,7 @@ FINISHED_FILE: Final = ROOT / "tmp/run-finished"
 SUPERVISED_VARIABLE: Final = "SUPERVISED"
 """Set for the child in which a worker, the evaluator or an outer runs."""
 
-SERVICES: Final = frozenset({"broker", "dashboard", "evaluate", "follow", "outer", "worker"})
+SERVICES: Final = frozenset({"broker", "dashboard", "evaluate", "follow", "outer", "progress", "worker"})
 """Commands that succeed if they are stopped. Any other has then not done its work."""
 EXIT_TERMINATED: Final = 128 + signal.SIGTERM
 
@@ -127,6 +127,15 @@ def main(arguments: Sequence[str]) -> int:
         return _check_start("keys", lambda: _logging_errors("keys", _deliver_region), is_region=True)
     if command == "prepare":
         return _check_start("prepare", lambda: _logging_errors("prepare", _prepare))
+    if command == "progress":
+        from isles.ops.compose.progress import serve
+
+        serve(foreground.SOCKET)
+    return _run_with_share(command, arguments)
+
+
+def _run_with_share(command: str, arguments: Sequence[str]) -> int:
+    """Run a command with this service's part of FLAGS."""
     is_supervised = command in ("worker", "evaluate", "outer") and {"-h", "--help", "--help-all"}.isdisjoint(arguments)
     computes = is_supervised and command != "outer"
     if (share := Share.read(KEYS_DIR)).is_home:
@@ -136,6 +145,14 @@ def main(arguments: Sequence[str]) -> int:
     if kept := share.apply(os.environ):
         text = "This service's own variables take precedence over FLAGS."
         make_logger("container", command).warning("settings.ignored", keys=kept, text=text)
+    _set_default("REPLICAS", share.replicas)
+    if command == "dashboard" and "DASHBOARD_ADDRESS" in os.environ:
+        from isles.ops.compose.dashboard import publish
+
+        with suppress(ConfigError):  # the command reports a bad key
+            publish(os.environ, KEYS_DIR / "dashboard.key")
+    if command == "follow" and foreground.SOCKET.parent.is_dir():
+        sys.stdout = foreground.CopiedOutput()
     if command in ("export", "sample") and RESULT_DIR.is_dir():
         _use_earlier_inputs(arguments)
     if RESULT_VARIABLE in os.environ:
@@ -245,12 +262,13 @@ def _deliver_region(logger: Logger) -> None:
 
 def _deliver_flags(logger: Logger, own_region: Region | None = None) -> None:
     """Check `.env` and FLAGS before any other service starts, and write each service's share."""
-    from isles.ops.compose.env import ENV_FILE, dropped_text, hide_file, unused_variables
+    from isles.ops.compose.env import ENV_FILE, dropped_text, given_variables, hide_file, unused_variables
     from isles.ops.compose.flags import parse_flags
     from isles.ops.compose.results import share_folder
+    from isles.ops.compose.wordings import variable_wordings, wordings_of
     from isles.workers.trainer.training.run_task import task_kind
 
-    clone = Clone.at(PROJECT_DIR)
+    clone, given, compose = Clone.at(PROJECT_DIR), given_variables(PROJECT_DIR), compose_command(project_name())
     clone.check_owns(OWNER_FILE)
     hide_file(INPUT_DIR / ENV_FILE, ENV_MASK)
     for name, text in dropped_text(PROJECT_DIR):
@@ -258,7 +276,10 @@ def _deliver_flags(logger: Logger, own_region: Region | None = None) -> None:
     for name, remedy in unused_variables(PROJECT_DIR).items():
         logger.warning("settings.ignored", keys=[name], text=f"{name} in .env has no effect. {remedy}.")
     counts = dict(entry.split("=") for entry in os.environ["REGIONS"].split())
-    flags = parse_flags(os.environ.get("FLAGS", ""), {region: int(count or 0) for region, count in counts.items()})
+    try:
+        flags = parse_flags(os.environ.get("FLAGS", ""), {region: int(count or 0) for region, count in counts.items()})
+    except ConfigError as error:  # this service has no share to take the wordings from
+        raise ConfigError(advice.reworded(str(error), variable_wordings(given))) from error
     if own_region is not None:  # which has no service `prepare`
         variables = dict(os.environ)
         flags.share_of(f"worker-{own_region.invite.region}").apply(variables)
@@ -275,6 +296,8 @@ def _deliver_flags(logger: Logger, own_region: Region | None = None) -> None:
             own_region.complete(folder, share)
         elif folder.name.startswith("worker-"):
             share.settings.append(Setting("worker.follow_any_run", "true", "the machine that defines the run"))
+        share.replicas = os.environ.get("REPLICAS", "")
+        share.wordings = wordings_of(folder.name, share, given, compose)
         share.write(folder)
     if os.geteuid() == 0 and RESULT_DIR.is_dir():
         share_folder(RESULT_DIR, PROJECT_DIR, USER, os.environ.get("RESULT_DIR", "RESULT_DIR"))
@@ -384,5 +407,7 @@ def _set_default(variable: str, value: int | str | Path) -> None:
 if __name__ == "__main__":
     # The command installs its own handler only later. Without an init, this is PID 1 and would ignore the signal.
     signal.signal(signal.SIGTERM, lambda *_: os._exit(0 if SERVICES.intersection(sys.argv[2:3]) else EXIT_TERMINATED))
-    container_log.start(sys.argv[2:], is_entry_point=True)
+    # A supervised child's lines pass through its supervisor.
+    is_child = SUPERVISED_VARIABLE in os.environ
+    container_log.start(sys.argv[2:], is_entry_point=True, observe=None if is_child else foreground.send_event)
     sys.exit(main(sys.argv[2:]))  # `isles` stays on the command line, where `ps` and `isles chaos` look for it

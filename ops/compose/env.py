@@ -22,6 +22,7 @@ _ASSIGNMENT: Final = re.compile(
 _REFERENCE: Final = re.compile(r"\$\{?(\w+)")
 _PASSED_ON: Final = re.compile(r"^[ \t]*(?:- +)?([A-Z_]+):?[ \t]*$", re.MULTILINE)
 """An entry of `environment` without a value, which Compose takes from `.env`."""
+_FILLED: Final = re.compile(rf"^[ \t]*({VARIABLE_PREFIX}\w+): \$\{{(\w+):-\}}", re.MULTILINE)
 
 
 def unused_variables(project: Path) -> dict[str, str]:
@@ -45,6 +46,11 @@ def unused_variables(project: Path) -> dict[str, str]:
         elif close := get_close_matches(plain, [*offered, *flags], n=1, cutoff=TYPO_SIMILARITY):
             remedies[name] = f"Name it {close[0]}" if close[0] in offered else f"Give {flags[close[0]]} in FLAGS"
     return remedies
+
+
+def given_variables(project: Path) -> dict[str, str]:
+    """Return each variable of isles that the compose file fills from `.env`, with its name there."""
+    return dict(_FILLED.findall(_read(project / "docker-compose.yml")))
 
 
 def dropped_text(project: Path) -> list[tuple[str, str]]:

@@ -8,11 +8,12 @@ from typing import Final, NamedTuple
 
 from pydantic import BaseModel
 
+from isles.ops.advice import SHARE_NAME
 from isles.ops.compose.owner import Clone
 from isles.proto.config.loader import variable_name
 from isles.proto.runtime.atomic_files import atomic_write
 
-FILE_NAME: Final = "flags.json"
+FILE_NAME: Final = SHARE_NAME
 
 
 class Setting(NamedTuple):
@@ -43,6 +44,10 @@ class Share(BaseModel):
     """The service is in the broker's own project."""
     is_unused: bool = False
     """For a relay: its region is set to have no workers."""
+    replicas: str = ""
+    """The variable REPLICAS of the service `keys`. If the workers had it, Compose would replace them all to add one."""
+    wordings: dict[str, str] = {}
+    """The phrases in this service's advice that Compose needs otherwise, and their replacements."""
     worker_devices: list[str] = []
     """The device setting of each region on this machine, in the order of the variable REPLICAS."""
     evaluator_device: str = "auto"

@@ -3,12 +3,22 @@
 from __future__ import annotations
 
 import math
+import time
 from typing import Final
 
-from isles.ops.follow.live import ProgressView, progress_line
+from isles.ops.follow.live import LineDisplay, ProgressView, progress_line
+from isles.ops.format import make_console
+from isles.ops.processes import foreground
 from isles.proto.observability.logs import Logger
 
 PROGRESS_SECONDS: Final = 30.0
+
+
+class ForegroundDisplay(LineDisplay):
+    """Sends the lines of `isles up` to Compose's service `progress`, with the time of day."""
+
+    def _print(self, seconds: float, text: str) -> None:
+        foreground.send(f"{time.strftime('%X')}  {text}")
 
 
 class LogDisplay:
@@ -19,6 +29,7 @@ class LogDisplay:
         self._alerts: set[tuple[str, tuple[str, ...]]] = set()
         self._line = ""
         self._logged_at = -math.inf
+        self._foreground = ForegroundDisplay(make_console()) if foreground.SOCKET.parent.is_dir() else None
 
     def update(self, view: ProgressView, now: float) -> None:
         if view.run is None:
@@ -28,6 +39,8 @@ class LogDisplay:
             if key not in self._alerts:
                 self._logger.warning("run.alerted", name=finding.name, text=finding.text, remedy=finding.remedy)
         self._alerts = set(findings)
+        if self._foreground is not None and view.phase != "finished":
+            self._foreground.update(view, now)
         # Just after a run is created, the line would name processes that are missing for a moment.
         is_settling = view.status is not None and not view.status.sites_awaited and view.run.health.verdict == "waiting"
         is_due = now - self._logged_at >= PROGRESS_SECONDS and view.phase != "finished" and not is_settling

@@ -16,11 +16,13 @@ import stat
 import sys
 import threading
 import traceback
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, BinaryIO, Final, cast
+
+from isles.ops.advice import reworded
 
 SERVICES: Final = {
     "broker": "broker",
@@ -41,17 +43,23 @@ PENDING_BYTES_MAX: Final = 1 << 16
 TERMINAL_CODES: Final = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 REDRAWN: Final = re.compile(rb"(?m)^.*\r(?=[^\r\n])")
 """The earlier states of a line that a progress bar draws again."""
+ADVICE_FIELDS: Final = ("text", "remedy")
+
+Observer = Callable[[dict[str, Any]], None]
 
 
-def start(arguments: Sequence[str], *, is_entry_point: bool = False) -> None:
-    """Replace the standard streams, if the command is a service and they are a container's log."""
+def start(arguments: Sequence[str], *, is_entry_point: bool = False, observe: Observer | None = None) -> None:
+    """Replace the standard streams, if the command is a service and they are a container's log.
+
+    `observe` is called with each event after it is logged.
+    """
     role = SERVICES.get(" ".join(arguments[:1])) or SERVICES.get(" ".join(arguments[:2]))
     if role is None or not {"-h", "--help", "--help-all"}.isdisjoint(arguments) or os.isatty(2):
         return
     is_pod_command = os.getppid() == 0 and "POD" in os.environ  # in the chart, the pod's sandbox is the first process
     if not (is_entry_point or is_pod_command or os.getpid() == 1 or _shares_first_stderr()):
         return
-    log = _Log(role)
+    log = _Log(role, observe)
     sys.stderr = _PrintedLines(log, 2).as_text()
     if role != "follower":  # whose output is the summary
         sys.stdout = _PrintedLines(log, 1).as_text()
@@ -89,16 +97,22 @@ class _Log:
 
     current: _Log | None = None
 
-    def __init__(self, role: str) -> None:
+    def __init__(self, role: str, observe: Observer | None = None) -> None:
+        self._observe = observe
         source = {"name": role, "region": None, "run": None, "host": os.uname().nodename}
         self._last = json.dumps({"process": role, "event": "", "source": source}).encode()
         _Log.current = self
 
     def write(self, line: bytes) -> None:
-        self._last = line
+        self._last, event = line, json.loads(line)
+        advice = {key: reworded(event[key]) for key in ADVICE_FIELDS if isinstance(event.get(key), str)}
+        if any(event[key] != text for key, text in advice.items()):
+            line = json.dumps(event := event | advice).encode() + b"\n"
         with suppress(OSError):  # logging must not crash the process
             while line:
                 line = line[os.write(2, line) :]
+        if self._observe is not None:
+            self._observe(event)
 
     def add(self, level: str, event: str, **fields: Any) -> None:
         last = json.loads(self._last)

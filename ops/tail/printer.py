@@ -94,7 +94,7 @@ class Printer:
             click.style(level.ljust(5), fg=colour),
             click.style(name.ljust(NAME_WIDTH), fg="cyan"),
             click.style(_escaped(record.event).ljust(EVENT_WIDTH), fg=colour, dim=None if name else True),
-            _escaped(_details(record, name)),
+            _escaped(details(record, name)),
         )
         click.echo(" ".join(columns).rstrip())
         for line in str(record.fields.get("exception") or record.fields.get("traceback") or "").splitlines():
@@ -105,7 +105,8 @@ def _short(name: str) -> str:
     return f"outer-{found[1]}" if (found := GENERATED_OUTER.fullmatch(name)) else name
 
 
-def _details(record: Record, writer: str) -> str:
+def details(record: Record, writer: str) -> str:
+    """Format the text and the fields of a record."""
     pairs = [
         f"{key}={_value_text(key, value)}"
         for key, value in record.fields.items()

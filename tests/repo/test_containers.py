@@ -77,7 +77,7 @@ def test_stop_grace_period_exceeds_shutdown_timeouts(compose: str) -> None:
 
 
 def test_every_service_states_its_memory_limit_and_restart_policy(compose: str) -> None:
-    assert compose.count("mem_limit:") == compose.count("restart:") == 12  # the regions share theirs
+    assert compose.count("mem_limit:") == compose.count("restart:") == 13  # the regions share theirs
 
 
 def test_each_service_mounts_only_its_own_key_read_only(compose: str) -> None:

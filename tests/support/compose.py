@@ -9,6 +9,8 @@ import os
 import re
 import shutil
 from graphlib import TopologicalSorter
+from pathlib import Path
+from tempfile import mkdtemp
 
 from support.ports import HOST, free_ports
 
@@ -30,6 +32,7 @@ class LocalProject:
         self.folder = base / "project"
         self.folder.mkdir()
         self.running = {}
+        self._sockets = None
         self.use(source)
 
     def use(self, source, python_path=None):
@@ -76,10 +79,16 @@ class LocalProject:
         for process in reversed(self.running.values()):
             process.close()
         self.running.clear()
+        if self._sockets:
+            shutil.rmtree(self._sockets)
+            self._sockets = None
         for folder in self._base.glob("containers/*/tmp"):  # in no volume, so it goes with its container
             shutil.rmtree(folder)
 
     def volume(self, name):
+        if name == "progress":  # a socket's path has about 100 characters at most
+            self._sockets = self._sockets or Path(mkdtemp(dir="/tmp"))
+            return self._sockets
         (path := self._base / "volumes" / name).mkdir(parents=True, exist_ok=True)
         return path
 
@@ -97,6 +106,7 @@ class LocalProject:
                 os.makedirs(source, exist_ok=True)
             if os.path.isdir(source) and not link.exists():
                 link.parent.mkdir(parents=True, exist_ok=True)
+                link.unlink(missing_ok=True)  # its folder has gone
                 link.symlink_to(source)
         mount_points = "|".join(path.name for path in root.iterdir() if path.is_dir())
 

@@ -39,7 +39,7 @@ def test_cluster_clients_know_both_brokers_and_cannot_reach_storage(merged):
     assert services["broker"]["environment"] == services["broker-2"]["environment"]
     assert services["outer"]["deploy"]["replicas"] == 2
     assert {port["host_ip"] for one in services.values() for port in one.get("ports", ())} == {"127.0.0.1"}
-    for name in services.keys() - {"broker", "broker-2", "keys", "postgres", "prepare", "s3"}:
+    for name in services.keys() - {"broker", "broker-2", "keys", "postgres", "prepare", "progress", "s3"}:
         assert "tcp://broker:7700,tcp://broker-2:7700" in json.dumps(services[name]), name
         assert list(services[name]["networks"]) == ["isles"]
 
@@ -70,6 +70,7 @@ def test_secrets_reach_only_the_services_that_need_them(merged):
 
 def test_a_region_gets_gpus_opens_no_port_and_keeps_its_keys_apart(merged):
     services = merged("gpu", ".region", WORKERS="3", HF_TOKEN="secret-token")
+    assert services.pop("progress")["network_mode"] == "none"
     assert {name: one["deploy"]["replicas"] for name, one in services.items()} == {"keys": 1, "relay": 1, "worker": 3}
     assert services["worker"]["deploy"]["resources"]["reservations"]["devices"][0]["capabilities"] == ["gpu"]
     assert services["worker"]["environment"]["ISLES_WORKER__DEVICE"] == "cuda"
@@ -90,3 +91,17 @@ def test_selinux_relabels_the_clone_and_the_results_but_no_other_input_folder(me
     binds = [mount for mount in merged("public")["keys"]["volumes"] if mount["type"] == "bind"]
     labels = {mount["target"]: mount.get("bind", {}).get("selinux") for mount in binds}
     assert labels == {"/project": "z", "/results": "z", "/input": None}
+
+
+@pytest.mark.parametrize(("name", "base", "count"), [("public", "", "US"), ("region", ".region", "WORKERS")])
+def test_another_count_of_workers_replaces_no_lasting_container(merged, name, base, count):
+    before, after = (merged(name, base, **{count: number}) for number in "13")
+    assert [key for key in before if before[key] | {"deploy": None} != after[key] | {"deploy": None}] == ["keys"]
+
+
+def test_only_the_plain_text_is_hidden_from_the_logs_and_all_services_can_send_some(merged):
+    services = merged("public")
+    assert {name for name, one in services.items() if not one.get("attach", True)} == {"progress"}
+    assert services["progress"]["logging"] == {"driver": "none"}
+    for name in services.keys() - {"progress"}:
+        assert [mount["read_only"] for mount in services[name]["volumes"] if mount["source"] == "progress"] == [True]

@@ -62,7 +62,13 @@ def test_flags_reach_every_service_a_region_joins_live_and_the_run_is_extended(p
     assert (
         project.run("follower", project.services()["follower"], [*hint, "--num-tokens=3"]).finish().startswith("def ")
     )
-    for name, process in project.running.items():
+    project.running["progress"].expect("start over")  # the end of the summary
+    shown = project.running["progress"].output
+    for text in ("broker: started", "/?token=", "worker-asia-1 joined", "\nFinished after"):
+        assert text in shown
+    assert not re.search(r"^\{", shown, re.MULTILINE)
+    for name in project.running.keys() - {"progress"}:
+        process = project.running[name]
         lines = process.output.partition("\nFinished after")[0].splitlines()
         assert not [line for line in map(json.loads, lines) if line["event"] == "messages.dropped"], name
     project.down()
@@ -72,7 +78,7 @@ def test_flags_reach_every_service_a_region_joins_live_and_the_run_is_extended(p
 
     refused = project.up(EPOCHS="2", FLAGS=f"{flags} --seed 4")
     assert "seed is 3 in this run and 4 here" in refused.output
-    assert (list(project.running), read_record(project.volume("store"))) == (["keys", "prepare"], first)
+    assert (list(project.running), read_record(project.volume("store"))) == (["keys", "progress", "prepare"], first)
 
     assert project.up("worker-us", EPOCHS="2", FLAGS=f"{flags} --lr 0.001 --require-learners 0") is None
     project.running["worker-us"].expect("child.held")

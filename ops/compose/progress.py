@@ -1,0 +1,76 @@
+"""The Compose service `progress`: print as plain text what the other services send for a person."""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections import defaultdict
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, NoReturn
+
+import click
+
+from isles.ops.format import printable
+from isles.ops.processes.foreground import REGION_SENTENCES, SENTENCES
+from isles.ops.tail.printer import Printer, details
+from isles.ops.tail.records import Record, parse_record
+
+WAIT_SECONDS: Final = 1.0
+"""Longest wait for a sender, and so the longest delay of a summary of repeats."""
+MESSAGE_BYTES_MAX: Final = 1 << 16
+ECHO_SECONDS: Final = 30.0
+"""A warning that another role repeats within this time is not printed, as when the follower reports a broker's."""
+
+
+class PlainPrinter(Printer):
+    """Prints sentences. Like the tail, it folds repeated warnings and a region's steps."""
+
+    def __init__(self) -> None:
+        super().__init__(should_fold=True)
+        self._warned: dict[str, Record] = {}
+
+    def show(self, message: str) -> None:
+        record = parse_record(message)
+        if record is None:
+            for line in message.splitlines():
+                click.echo(printable(line))
+        elif record.level == "info" and record.event != "learner.progressed":
+            self._print(record)
+        elif not self._is_echo(record):
+            self.add(record)
+
+    def _is_echo(self, record: Record) -> bool:
+        kind = str(record.fields.get("name")) if record.event == "run.alerted" else record.event
+        first = self._warned.get(kind)
+        if first is not None and first.process != record.process and record.unix - first.unix < ECHO_SECONDS:
+            return True
+        self._warned[kind] = record
+        return False
+
+    def _print(self, record: Record) -> None:
+        name = f"a worker of region {record.region}" if record.is_unnamed and record.region else record.name
+        name = "outer" if record.process == "outer" else name  # whose own name is random
+        sentence = (SENTENCES | REGION_SENTENCES).get(record.event, "").format_map(defaultdict(str, record.fields))
+        text = " ".join(str(record.fields[key]) for key in ("text", "remedy") if record.fields.get(key)) or sentence
+        if record.level != "info":
+            writer = "" if record.event == "run.alerted" else f" of {name}"
+            text = f"{record.level}{writer}: {text or f'{record.event} {details(record, name)}'}"
+        elif sentence:
+            text = f"{name}: {sentence}"
+        click.echo(f"{time.strftime('%X')}  {printable(' '.join(text.split()))}")
+
+
+def serve(path: Path) -> NoReturn:
+    """Print the messages that arrive at the socket `path`, until the container is stopped."""
+    printer = PlainPrinter()
+    with socket.socket(socket.AF_UNIX) as listener:
+        path.unlink(missing_ok=True)
+        listener.bind(str(path.resolve()))
+        listener.listen(socket.SOMAXCONN)
+        listener.settimeout(WAIT_SECONDS)
+        while True:
+            with suppress(TimeoutError), listener.accept()[0] as connection, connection.makefile("rb") as stream:
+                connection.settimeout(WAIT_SECONDS)
+                printer.show(stream.read(MESSAGE_BYTES_MAX).decode(errors="replace"))
+            printer.pass_time(time.time())
