@@ -681,6 +681,8 @@ class RelayInfo(Part):
     facts: RelayFacts = RelayFacts()
     incarnation: Annotated[str, Field(max_length=64)] = ""
     """Changes when the relay restarts."""
+    has_left: bool = False
+    """It was stopped or revoked, and not lost."""
 
 
 class Workload(Part):
@@ -748,6 +750,10 @@ class RunState(Part):
         return self.is_privacy_spent or self.is_stopped_early
 
 
+HOST_MAX: Final = 64
+"""The longest host name on Linux."""
+
+
 class LearnerReport(Part):
     """A learner's monitoring report. Training never depends on it."""
 
@@ -758,6 +764,8 @@ class LearnerReport(Part):
     """The same as a share of recent wall time."""
     metrics: Annotated[dict[MetricName, MetricValue | None], Field(max_length=METRICS_MAX)] = {}
     """Latest value of each metric. None stands for NaN or infinity."""
+    host: Annotated[str, Field(max_length=HOST_MAX)] = ""
+    """Its host name, which under Docker is the container's ID. Empty before protocol 3.10."""
 
 
 class Straggler(Part):

@@ -82,6 +82,7 @@ class RelayRegistry:
                 last_seen_unix=max(0.0, one.unix),
                 facts=one.stats.changed(**one.totals),
                 incarnation=one.incarnation,
+                has_left=one.has_left,
             )
             for name, one in sorted(self._relays.items())
         )

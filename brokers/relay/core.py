@@ -106,6 +106,19 @@ class Relay:
             instructions += state.links.split(link, client.start(state.now))[0]
         return [*instructions, *forwarding.forward(state)]
 
+    def leave(self, now: float) -> list[Instruction]:
+        """Tell the home broker that this relay stops on purpose, unless the link is lost. No heartbeat follows."""
+        link = self.state.links.clients[0]
+        self.heartbeats.has_left = True
+        if not link.session or self.heartbeats.lost_at is not None:
+            return []
+        return self.state.links.split(0, link.ask(Leave(), now))[0]
+
+    @property
+    def is_leaving(self) -> bool:
+        """Whether the answer to `leave` is awaited."""
+        return self.state.links.clients[0].is_asking(Leave)
+
     def _restore(self, kept: StoredState) -> list[Instruction]:
         state = self.state
         present = {blob.digest: blob for blob in kept.blobs}
@@ -265,6 +278,8 @@ class Relay:
                 return [logged, *forwarding.forward(state), *fetch_handlers.fetch_next(state)]
             case Answered(ask) if isinstance(ask, RelayBeat):
                 return heartbeat.beat_answered(state, self.heartbeats, event)
+            case Answered(Leave()):
+                return []
             case Answered():
                 return forwarding.home_answered(state, event)
             case Fetched():

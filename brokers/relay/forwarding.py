@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from isles.brokers.base.events import DeleteBlob
 from isles.brokers.base.replies import log, named
 from isles.brokers.relay.events import BlobMapped, BlobUnmappable, DropOffer, Instruction, MapBlob
@@ -9,6 +11,8 @@ from isles.brokers.relay.outbox import SENT_MAX, OutboxEntry
 from isles.brokers.relay.state import RelayState
 from isles.proto.client.protocol import Answered
 from isles.proto.messages import Error, Fenced, Message, Offer, Upload
+
+DROPPED: Final = "The relay drops it. That is expected if it is left over from a run that home no longer has."
 
 
 def forward(state: RelayState) -> list[Instruction]:
@@ -73,7 +77,7 @@ def _forwarded_log(offer: Offer, reply: Message) -> Instruction:
     answer = reply.code if isinstance(reply, Error) else type(reply).__name__.lower()
     fields = {**named(offer.contribution.id), "answer": answer, "bytes": offer.contribution.blob.size_bytes}
     if isinstance(reply, Error) and not reply.is_harmless:
-        return log("warning", "contribution.forwarded", **fields, text=reply.text)
+        return log("warning", "contribution.forwarded", **fields, text=f"{reply.text} {DROPPED}")
     return log("debug", "contribution.forwarded", **fields)
 
 

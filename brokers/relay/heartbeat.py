@@ -31,6 +31,8 @@ class HeartbeatState:
     round_trip_seconds: float = 0.0
     lost_at: float | None = None
     """Start of the current outage, once it has been logged."""
+    has_left: bool = False
+    """A further heartbeat would make the relay live again."""
     logs: LogOutbox = field(default_factory=LogOutbox)
 
 
@@ -39,7 +41,7 @@ def beat(state: RelayState, heartbeats: HeartbeatState) -> list[Instruction]:
     link = state.links.clients[0]
     instructions: list[Instruction] = []
     is_due = heartbeats.asked_at is None or state.now - heartbeats.asked_at >= link.limits.heartbeat_seconds
-    if link.session and is_due and not link.is_asking(RelayBeat):
+    if link.session and is_due and not heartbeats.has_left and not link.is_asking(RelayBeat):
         heartbeats.asked_at = state.now
         facts, logs = collect_stats(state, heartbeats), heartbeats.logs.batch(state.now)
         asked = link.ask(RelayBeat(facts=facts, keys_digest=state.keys_digest, logs=logs), state.now)

@@ -50,6 +50,8 @@ LINK_POLL_SECONDS: Final = 1.0
 """Poll timeout of a link thread. It is woken early when there is something to send."""
 LINK_STOP_SECONDS: Final = 10.0
 """Shutdown timeout for a link thread, which only moves messages."""
+LEAVE_SECONDS: Final = 2.0
+"""Longest wait for the answer to LEAVE: a few round trips to the far side of the world."""
 
 
 class LinkThread:
@@ -179,11 +181,19 @@ class RelayProcess:
             self._perform_all(self._core.start())
             while not stop.is_set():
                 self.work(self._settings.tick_seconds)
+            self._leave()
         finally:
             for link in self._links:
                 link.close()
             self._disk.close()
             self._folder.close()
+
+    def _leave(self) -> None:
+        deadline = self._clock.now() + LEAVE_SECONDS
+        self._perform_all(self._core.leave(self._clock.now()))
+        self._links[0].flush()
+        while self._core.is_leaving and self._clock.now() < deadline:
+            self.work(self._settings.tick_seconds)
 
     def work(self, timeout_seconds: float) -> None:
         """Run one loop iteration: collect events, handle them and execute the instructions."""

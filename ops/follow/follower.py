@@ -19,6 +19,7 @@ from isles.ops.follow.live import Display, ProgressView
 from isles.ops.follow.outcome import End, Finalized
 from isles.ops.follow.summary import Summary, summarise
 from isles.ops.monitor.client import BrokerEndpoint
+from isles.ops.monitor.health import place_text
 from isles.ops.monitor.status_poller import StatusPoller
 from isles.ops.run_dir import RunFolder, atomic_write
 from isles.proto.errors import UsageError
@@ -233,8 +234,8 @@ class Follower:
         if is_over or (child is not None and child.is_done and child.host != "removed"):
             return "has finished"
         learners = self.poller.view.learners if self.poller.view else ()
-        state = next((shown.state for shown in learners if shown.learner == learner), "gone")
-        return "has left" if state == "left" else f"is {state}"
+        state, host = next(((one.state, one.host) for one in learners if one.learner == learner), ("gone", ""))
+        return "has left" if state == "left" else f"is {state}" + (f", {place_text(host)}" if host else "")
 
     def _is_live(self, learner: LearnerInfo) -> bool:
         """Return whether a learner is live, ignoring leases left over from an earlier start."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import statistics
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -40,6 +41,8 @@ DATA_WAIT_STEPS_MIN: Final = 100
 LEVELS: Final = ("critical", "warning", "info")
 BLOCKING_ALERTS: Final = frozenset({"store.unavailable"})
 """Broker alerts during which no round can be committed."""
+CONTAINER_ID: Final = re.compile(r"[0-9a-f]{12}")
+"""The host name that Docker gives a container."""
 
 
 def assess(view: RunView, status: Status, trends: Trends, losses: LossTrend) -> Health:
@@ -80,12 +83,24 @@ def assess(view: RunView, status: Status, trends: Trends, losses: LossTrend) -> 
     if blockers and not is_troubled and not outages and not has_merged and age < START_SECONDS:
         return Health("waiting", f"The run is starting. {blockers[0].text}", tuple(problems))
     blockers = [*outages, *blockers, *_full_store(status)] or list(_overdue_rounds(status, trends))
-    findings = tuple(sorted([*blockers, *problems], key=lambda one: LEVELS.index(one.level)))
+    located = (_with_hosts(one, view) for one in (*blockers, *problems))
+    findings = tuple(sorted(located, key=lambda one: LEVELS.index(one.level)))
     if findings and findings[0].level != "info":
         return Health("critical" if blockers else "warning", findings[0].text, findings)
     working = [region.num_working for region in view.regions if region.num_working]
     where = f"{counted(sum(working), 'learner')} in {counted(len(working), 'region')}"
     return Health("healthy", f"Training on {where}.", findings)
+
+
+def _with_hosts(finding: Finding, view: RunView) -> Finding:
+    """Say where the affected learners run. Their IDs need not match the numbers of their containers."""
+    hosts = {one.learner: one.host for one in view.learners if one.host} if finding.subjects else {}
+    places = [f"{name} is {place_text(hosts[name])}." for name in finding.subjects[:3] if name in hosts]
+    return replace(finding, remedy=" ".join([finding.remedy, *places]).strip()) if places else finding
+
+
+def place_text(host: str) -> str:
+    return f"in the container {host}" if CONTAINER_ID.fullmatch(host) else f"on the host {host}"
 
 
 def _end_text(status: Status) -> str:

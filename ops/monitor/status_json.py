@@ -75,6 +75,7 @@ def as_json(status: Status, unix: float) -> dict[str, Any]:
             {
                 "relay": one.relay,
                 "is_live": one.is_live,
+                "has_left": one.has_left,
                 "last_seen_seconds": round(max(0.0, unix - one.last_seen_unix), 3),
                 **one.facts.model_dump(mode="json"),
             }

@@ -73,6 +73,8 @@ class LearnerView:
     merged_share: float | None = None
     waiting_fraction: float | None = None
     """Both as in `WorkerShare`."""
+    host: str = ""
+    """Under Docker, the container's ID."""
 
 
 @dataclass(frozen=True)

@@ -179,7 +179,7 @@ def _regions(status: Status, events: Sequence[TimelineEvent], *, is_live: bool) 
     alerts = {(one.name, one.subject) for one in status.warnings}
     shares = {one.learner: one for one in worker_shares(status)}
     resuming = _resuming(status, events)
-    members: dict[str, list[LearnerView]] = {relay.facts.region: [] for relay in status.relays}
+    members: dict[str, list[LearnerView]] = {relay.facts.region: [] for relay in status.relays if not relay.has_left}
     for info in sorted(status.learners, key=lambda one: (len(one.learner), one.learner)):
         known = activity.get(info.learner)
         presence = known.presence if known else ""
@@ -187,10 +187,14 @@ def _regions(status: Status, events: Sequence[TimelineEvent], *, is_live: bool) 
         if is_live:
             state = _state(info, presence, alerts, resuming, status)
         members.setdefault(info.region, []).append(_learner(info, known, shares.get(info.learner), state, status))
-    return tuple(
-        RegionView(name, tuple(learners), tuple(relay for relay in status.relays if relay.facts.region == name))
-        for name, learners in sorted(members.items())
-    )
+    return tuple(_region(name, learners, status) for name, learners in sorted(members.items()))
+
+
+def _region(name: str, learners: Sequence[LearnerView], status: Status) -> RegionView:
+    """Leave out a relay that was stopped, unless the region's workers train on without one."""
+    relays = [relay for relay in status.relays if relay.facts.region == name]
+    is_missed = any(one.state in ("starting", "training") for one in learners) and not any(r.is_live for r in relays)
+    return RegionView(name, tuple(learners), tuple(relay for relay in relays if is_missed or not relay.has_left))
 
 
 def _resuming(status: Status, events: Sequence[TimelineEvent]) -> set[str]:
@@ -248,6 +252,7 @@ def _learner(
         tokens_per_second=info.tokens_per_second if state == "training" else 0.0,
         step_seconds=info.step_seconds,
         num_shards=info.num_shards,
+        host=report.host if report else "",
         device=report.device if report else "",
         loss=finite.pop(LOSS_METRIC, None),
         learning_rate=finite.pop(LEARNING_RATE_METRIC, None),

@@ -11,6 +11,7 @@ from rich.console import Console, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from isles.ops.advice import reworded
 from isles.ops.format import (
     amount,
     brief,
@@ -29,7 +30,7 @@ from isles.ops.monitor.wire_bits import bits_down, bits_up
 from isles.ops.terminal.alerts import finding_label
 from isles.ops.terminal.sites import mean_text, render_sites
 from isles.proto.automatic import SCALE_METRIC
-from isles.proto.messages import LOSS_METRIC, Status
+from isles.proto.messages import LOSS_METRIC, RelayInfo, Status
 from isles.proto.observability.data_metrics import SOURCE_METRIC
 from isles.proto.observability.validation import NOT_FINITE_NAME, coverage_text, examples_of
 
@@ -53,6 +54,7 @@ COLUMNS: Final[dict[str, Callable[[LearnerView], str]]] = {
     "region": lambda one: one.region,
     "learner": lambda one: one.learner,
     "state": lambda one: one.state,
+    "host": lambda one: one.host,
     "device": lambda one: one.device,
     "steps": lambda one: amount(one.steps),
     "tokens": lambda one: amount(one.tokens),
@@ -76,6 +78,7 @@ SCREEN_COLUMNS: Final = (
     "waiting",
     "steps",
     "blocked",
+    "host",
     "device",
     "lr",
     "s/step",
@@ -99,10 +102,12 @@ def render(view: RunView) -> list[RenderableType]:
     if reporting := [learner for learner in learners if learner.device]:
         figures = ("loss", "lr", "merged", "waiting", "blocked", "contributed")
         parts.append(_learner_table(reporting, ("learner", "device"), figures))
+    if located := [learner for learner in learners if learner.host]:  # at 80 columns, no other table has room
+        parts.append(_learner_table(located, ("learner", "host"), ()))
     shares = describe_shares(view.workers, shown={one.learner for one in reporting})
     parts += [_plain(_part_text(part)) for part in shares]
-    if status.relays:
-        parts.append(_relay_table(status, view.unix))
+    if relays := [relay for region in view.regions for relay in region.relays]:
+        parts.append(_relay_table(relays, view.unix))
     parts.append(_fragment_table(status, view.unix))
     for report in [one for one in status.reports if one.name != NOT_FINITE_NAME and not one.site][-METRICS_SHOWN:]:
         age = f", {seconds_text(max(0.0, view.unix - report.unix))} ago" if view.is_live else ""
@@ -217,7 +222,7 @@ def _totals(view: RunView, status: Status) -> Text:
 
 def _settings_line(epoch: int) -> str:
     times = "once" if epoch == 1 else f"{epoch} times"
-    return f"settings were changed {times}; `isles history` says how\n" if epoch else ""
+    return reworded(f"settings were changed {times}; `isles history` says how\n") if epoch else ""
 
 
 def _metric_lines(view: RunView) -> list[Text]:
@@ -261,7 +266,7 @@ def _finding(finding: Finding, view: RunView) -> Text:
 
 
 def _event(event: TimelineEvent) -> Text:
-    return Text.assemble((_clock_text(event.unix), "dim"), " ", _plain(event.text, event.level))
+    return Text.assemble((_clock_text(event.unix), "dim"), " ", _plain(reworded(event.text), event.level))
 
 
 def _learner_table(learners: Iterable[LearnerView], left: Sequence[str], right: Sequence[str]) -> Table:
@@ -273,9 +278,9 @@ def _learner_table(learners: Iterable[LearnerView], left: Sequence[str], right: 
     return table
 
 
-def _relay_table(status: Status, unix: float) -> Table:
+def _relay_table(relays: Sequence[RelayInfo], unix: float) -> Table:
     table = make_table(("region", "relay", "state"), ("clients", "round trip", "holds", "cache", "last seen"))
-    for one in sorted(status.relays, key=lambda one: (one.facts.region, one.relay)):
+    for one in relays:
         stats = one.facts
         table.add_row(
             stats.region,

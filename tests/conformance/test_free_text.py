@@ -11,9 +11,9 @@ CLASSES = {
         MergeRecord.interval_limit MergeRecord.merge_rule Report.name RunRecord.features SyncSettings.codec_down
         SyncSettings.codec_up""",
     "names, addresses and settings that the site has configured": """
-        ContributionId Hello.id Hello.region Hello.run Hello.stated LearnerReport.device LearnerStats.learner
-        ProcessReport.learner ProcessReport.region Progress.closed_ports RelayBeat.closed_ports RelayFacts.region
-        Upload.closed_ports""",
+        ContributionId Hello.id Hello.region Hello.run Hello.stated LearnerReport.device LearnerReport.host
+        LearnerStats.learner ProcessReport.learner ProcessReport.region Progress.closed_ports RelayBeat.closed_ports
+        RelayFacts.region Upload.closed_ports""",
     "names of metrics, which the site's code chooses": "LearnerReport.metrics Report.metrics",
     "the definition of the run, from the site that starts it": """
         RunRecord.corpus_digest RunRecord.fingerprints RunRecord.labels RunRecord.manifest RunRecord.run RunRecord.task

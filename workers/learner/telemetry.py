@@ -7,6 +7,7 @@ the leader:  Reporter, the mean over ranks -> LearnerReport -> the communication
 from __future__ import annotations
 
 import math
+import socket
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final
@@ -16,7 +17,9 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from isles.proto.automatic import SCALE_METRIC
+from isles.proto.errors import printable
 from isles.proto.messages import (
+    HOST_MAX,
     LEARNING_RATE_METRIC,
     LOSS_METRIC,
     METRIC_NAME_MAX,
@@ -228,7 +231,7 @@ class Reporter:
         self._num_ranks = 1
         self._updated_at = now
         self._recent_blocked = self._recent_seconds = 0.0
-        self.report = LearnerReport(device=self._device)
+        self.report = LearnerReport(device=self._device, host=printable(socket.gethostname())[:HOST_MAX])
 
     def update(self, readings: Sequence[Reading | None], blocked_seconds: float, now: float) -> None:
         """Take new readings, in rank order. A metric keeps its value until it is reported again."""
@@ -244,6 +247,7 @@ class Reporter:
                     self._log.warning("metric.dropped", learner=self._learner, text=text)
         means = {name: sum(ranks.values()) / len(ranks) for name, ranks in self._values.items() if ranks}
         self.report = LearnerReport(
+            host=self.report.host,
             device=self._device if self._num_ranks == 1 else f"{self._num_ranks} x {self._device}",
             blocked_seconds=max(0.0, blocked_seconds),
             blocked_fraction=self._blocked_fraction(blocked_seconds, now),

@@ -136,3 +136,11 @@ def test_no_autograd_graph_is_kept(window, device):
     del leaf
     assert reference() is None
     assert window.finish()[0]["loss"] == 3
+
+
+@pytest.mark.parametrize(
+    ("name", "host"), [("3f2a9c01b7de", "3f2a9c01b7de"), ("\udcff" + "n" * 99, "\\udcff" + "n" * 58)]
+)
+def test_the_report_names_the_host_as_far_as_the_wire_allows(name, host, monkeypatch):
+    monkeypatch.setattr(telemetry.socket, "gethostname", lambda: name)
+    assert sent()[0].host == host
