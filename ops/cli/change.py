@@ -33,6 +33,7 @@ from isles.ops.settings import LogSettings
 from isles.proto.config.loader import Config, Override, from_assignment
 from isles.proto.config.settings import RunSettings
 from isles.proto.run_record import RunRecord
+from isles.proto.transport.address import DEFAULT_BROKER
 
 SECTIONS: Final = ("run", "sync", "log")
 NAMES_SHOWN: Final = 10
@@ -48,13 +49,14 @@ For sync settings, stop all processes first and restart them afterwards. Every o
 fragments. Pending contributions are still merged, workers resume from their checkpoints, and earlier versions can still
 be replayed.
 """
+BROKER_HELP: Final = f"Address of the running home broker.  [default with a key: {DEFAULT_BROKER}]"
 TOKENS_HELP: Final = "New total budget in merged tokens, also for a run that was started with --epochs."
 ROUNDS_HELP: Final = "New total budget in committed rounds, for a run that was started with --rounds."
 
 
 def build(name: str) -> click.Command:
     parameters: list[click.Parameter] = [
-        click.Option(["--broker"], metavar="ADDRESS", help="Address of the running home broker."),
+        click.Option(["--broker"], metavar="ADDRESS", help=BROKER_HELP),
         key_option(),
         click.Option(
             ["--run-dir"],
@@ -101,7 +103,7 @@ def _change(
     learning_rate: str | None,
 ) -> int:
     is_running = broker is not None or run_dir is not None
-    if store is None and not is_running:
+    if store is None and not is_running and key is None:  # with a key, as under Compose, the default broker is meant
         raise click.UsageError(
             "Missing option '--store' for a stopped run, or '--broker' or '--run-dir' for a running one."
         )

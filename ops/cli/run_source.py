@@ -25,6 +25,14 @@ def source_parameters() -> list[click.Parameter]:
     ]
 
 
+def default_run() -> Path | None:
+    """Return the folder of a bare `isles up`, if it exists here."""
+    from isles.ops.settings import UpSettings
+
+    folder: Path = UpSettings.model_fields["run_dir"].default
+    return folder if folder.is_dir() else None
+
+
 def open_source(run: Path | None, broker: str | None, key: Path | None, *, wants_newest: bool = False) -> RunSource:
     """Create a source for these parameters. Start it with `with`."""
     from isles.ops.monitor.source import RunSource

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from isles.ops.cli.options import Timeout
-from isles.ops.cli.run_source import open_source, source_parameters
+from isles.ops.cli.run_source import default_run, open_source, source_parameters
 from isles.ops.format import make_console, show
 from isles.ops.monitor.status_json import view_as_json
-from isles.proto.errors import RefusedError
+from isles.proto.errors import RefusedError, UnreachableError
 
 if TYPE_CHECKING:
     from isles.ops.monitor.source import RunSource
@@ -48,15 +48,25 @@ def build(name: str) -> click.Command:
     ) -> int:
         """Show a snapshot of a run's health, progress and learners.
 
-        RUN is a run folder or store, running or finished. Also lists alerts, relays, fragments and metrics.
+        RUN is a run folder or store, running or finished. The default is runs/demo while `isles up` trains there.
+        Also lists alerts, relays, fragments and metrics.
         For the full logs, use `isles tail`.
         Exits with 2 if the run is stopped before its end, with 5 if the broker does not reply, and otherwise with 0.
         With --check, a critical verdict gives 1, and also ends --watch.
         """
+        from isles.ops.run_dir import RunFolder
         from isles.ops.terminal.status import render
 
+        default = default_run() if run is None and broker is None and key is None else None
+        if default is not None and RunFolder(default).is_locked():
+            run = default
         with open_source(run, broker, key, wants_newest=not is_watching) as source:
-            view = source.first(timeout)
+            try:
+                view = source.first(timeout)
+            except UnreachableError as error:
+                if run is not None or default is None:
+                    raise
+                raise UnreachableError(f"{error} For the stopped run here, use `isles status {default}`.") from error
             if is_watching:
                 with suppress(KeyboardInterrupt):
                     view = _watch(source, ("finished", "critical") if is_checking else ("finished",), is_json=is_json)

@@ -20,7 +20,7 @@ from isles.ops.monitor.view_builder import ViewBuilder
 from isles.ops.run_dir import RunFolder, State
 from isles.ops.terminal.status import render, render_screen
 from isles.proto.client.protocol import Answered
-from isles.proto.errors import UsageError
+from isles.proto.errors import UnreachableError, UsageError
 from isles.proto.messages import (
     LearnerActivity,
     LearnerInfo,
@@ -78,6 +78,19 @@ def text_of(status: Status, width: int = 80) -> str:
         console.print(part)
     assert isinstance(console.file, io.StringIO)
     return console.file.getvalue()
+
+
+@pytest.mark.parametrize(("flags", "is_running"), [((), True), ((), False), (("--key", "k"), True)])
+def test_the_bare_command_shows_or_names_the_default_run(flags, is_running, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    Path("runs/demo").mkdir(parents=True)
+    monkeypatch.setattr(RunFolder, "is_locked", lambda _: is_running)
+    with mock.patch("isles.ops.cli.status.open_source") as opened:
+        opened.return_value.__enter__.return_value.first.side_effect = UnreachableError("No answer.")
+        opened.return_value.__exit__.return_value = False
+        assert main.run(["status", *flags]) == 5
+    assert opened.call_args.args[0] == (Path("runs/demo") if is_running and not flags else None)
+    assert ("`isles status runs/demo`" in capsys.readouterr().err) == (not is_running)
 
 
 def test_tables_list_every_learner_fragment_lease_and_metric(status: Status) -> None:
@@ -331,3 +344,10 @@ def test_a_diverged_validation_loss_is_a_finding(healthy, progress, losses, find
     view = view_of(healthy.changed(reports=reports, progress=progress))
     assert [one.name for one in view.health.findings] == findings
     assert not view.history.evaluations
+
+
+def test_with_the_key_of_a_container_a_change_needs_no_address_either(monkeypatch):
+    monkeypatch.setenv("ISLES_OPERATOR__KEY", "operator.key")
+    with mock.patch("isles.ops.cli.change.change_running", return_value=(mock.Mock(), {}, ())) as change:
+        assert main.run(["change", "--tokens", "5"]) == 0
+    assert change.call_args.args[0].flags == ["--broker", "tcp://127.0.0.1:7700", "--key", "operator.key"]
