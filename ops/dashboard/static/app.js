@@ -3,6 +3,7 @@
 import { loadLibrary, redrawCharts, showCharts } from "./charts.js";
 import { byId } from "./dom.js";
 import { showLearners } from "./learners.js";
+import { setMarks } from "./marks.js";
 import { showOverview } from "./overview.js";
 import { showSites } from "./sites.js";
 import { showTimeline } from "./timeline.js";
@@ -48,7 +49,11 @@ function loader(path, show) {
   };
 }
 
-const loadTimeline = loader("api/events", showTimeline);
+const loadTimeline = loader("api/events", (events) => {
+  showTimeline(events);
+  setMarks(events);
+  redrawCharts();
+});
 const loadHistory = loader("api/history", showCharts);
 
 function showDetails() {

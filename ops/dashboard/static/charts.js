@@ -1,10 +1,13 @@
 // The charts. Plotly interprets tags in its labels, so it gets only numbers and fixed labels; titles are text nodes.
 
 import { byId, h, update } from "./dom.js";
-import { number } from "./format.js";
+import { counted, number } from "./format.js";
+import { marksBetween, marksLayout, SYMBOLS } from "./marks.js";
 
 const MARKERS_MAX = 40; // more markers than this hide the line
 const SITE_CHARTS_MAX = 3; // one row
+const EARLY = 0.25; // the share of the tokens so far in which a loss may lie above its chart
+const SQUEEZE = 1.5; // only if it would make the scale this many times longer
 const FROM_ZERO = { rangemode: "tozero" };
 const SHARE = { ...FROM_ZERO, tickformat: ".2~%", hoverformat: ".1%" };
 const RATE = { ...FROM_ZERO, tickformat: "~s", hoverformat: ".3~s" };
@@ -13,6 +16,7 @@ const charts = new Map();
 const range = byId("range");
 let library;
 let newestUnix = 0;
+let showsStart = false;
 let outages = []; // the middle of each, since a validation may come before the first sample after it
 
 range.addEventListener("change", redrawCharts);
@@ -88,7 +92,7 @@ export function loadLibrary() {
 /** Resolve the theme's CSS variables to colours that Plotly can parse. */
 function palette() {
   const probe = document.body.appendChild(h("i", { hidden: "" }));
-  const entries = ["card", "line", "text", "muted", "first", "second"].map((name) => {
+  const entries = ["card", "line", "text", "muted", "first", "second", ...Object.keys(SYMBOLS)].map((name) => {
     probe.style.color = `var(--${name})`;
     return [name, getComputedStyle(probe).color];
   });
@@ -100,6 +104,18 @@ function inRange({ unix, tokens, value }) {
   const since = newestUnix - Number(range.value);
   const first = unix.findLastIndex((time) => time < since) + 1;
   return { unix: unix.slice(first), tokens: tokens.slice(first), value: value.slice(first) };
+}
+
+/** Return the top of a loss chart's scale, and how many first values lie above it. Once a curve is in the scale, it stays. */
+function ceiling(curves) {
+  const points = curves.flatMap(({ tokens, value }) => value.map((y, index) => ({ x: tokens[index], y })));
+  const end = Math.max(...points.map(({ x }) => x));
+  const level = Math.max(...points.filter(({ x }) => x > EARLY * end).map(({ y }) => y));
+  const later = curves.flatMap(({ value }) => (value.some((y) => y <= level) ? value.slice(value.findIndex((y) => y <= level)) : []));
+  const [low, high] = [Math.min(...points.map(({ y }) => y)), Math.max(...points.map(({ y }) => y))];
+  const top = low + 1.05 * (Math.max(...later) - low); // with room for the highest marker
+  const isSqueezed = later.length > 2 && top > low && high - low > SQUEEZE * (top - low);
+  return { top, numAbove: isSqueezed ? points.filter(({ y }) => y > top).length : 0 };
 }
 
 /** Return a curve's points over time, with a null in each outage, at which Plotly breaks the line. */
@@ -120,9 +136,9 @@ class Chart {
     this.isLog = false;
     this.heading.addEventListener("click", ({ target }) => {
       if (!target.matches("button")) return;
-      this.isLog = !this.isLog;
-      target.setAttribute("aria-pressed", this.isLog);
-      this.invalidate();
+      if (target.matches(".start")) showsStart = !showsStart;
+      else this.isLog = !this.isLog;
+      redrawCharts();
     });
     const onScroll = (entries) => {
       this.isVisible = entries.at(-1).isIntersecting;
@@ -136,17 +152,31 @@ class Chart {
     this.spec = spec;
     this.hasData = Object.values(spec.lines).some((curve) => curve.value.length);
     this.plot.setAttribute("aria-label", `Chart: ${spec.title}`);
-    const labels = Object.keys(spec.lines);
     update(this.empty, !this.hasData && (spec.empty ?? "No data yet."));
+  }
+
+  /** Choose the points, the scale and the marks, and name them in the heading. */
+  select() {
+    const { spec } = this;
+    const labels = Object.keys(spec.lines);
+    this.lines = Object.entries(spec.lines).map(([name, curve]) => [name, inRange(curve)]);
+    const curves = this.lines.map(([, curve]) => curve);
+    const { top, numAbove } = spec.isLoss ? ceiling(curves) : {};
+    this.top = numAbove && !showsStart ? top : undefined;
+    this.marks = spec.byTokens ? [] : marksBetween(Math.min(...curves.map(({ unix }) => unix[0] ?? Infinity)), newestUnix);
+    const kinds = Object.keys(SYMBOLS).filter((kind) => spec.isLoss && this.marks.some((one) => one.kind === kind));
     update(this.heading,
       h("h2", {}, spec.title),
       spec.note && h("span", { class: "muted" }, spec.note),
       labels.length > 1 && labels.map((label) => h("span", { class: "key" }, label)),
+      kinds.map((kind) => h("span", { style: `color: var(--${kind})` }, `${SYMBOLS[kind]} worker ${kind}`)),
+      numAbove && h("button", { class: "start" }, showsStart ? "Hide first values" : `Show ${counted(numAbove, "hidden first value")}`),
       spec.isLoss && h("button", { "aria-pressed": this.isLog, title: "Logarithmic scale" }, "log"));
   }
 
   invalidate() {
     this.isDrawn = false;
+    this.select();
     // One task per chart keeps the page responsive. Charts off screen are drawn when the browser is idle, once.
     if (this.isVisible) setTimeout(() => this.draw());
     else if (!this.plot.data) window.requestIdleCallback?.(() => this.draw(true));
@@ -157,8 +187,7 @@ class Chart {
     this.isDrawn = true;
     if (!this.hasData) return void Plotly.purge(this.plot);
     const colours = palette();
-    const lines = Object.entries(this.spec.lines).map(([name, curve]) => [name, inRange(curve)]);
-    const traces = lines.map(([name, curve], index) => ({
+    const traces = this.lines.map(([name, curve], index) => ({
       name,
       ...(this.spec.byTokens ? { x: curve.tokens, y: curve.value } : overTime(curve)),
       mode: curve.value.length <= (this.spec.isLoss && index ? MARKERS_MAX : 1) ? "lines+markers" : "lines",
@@ -185,7 +214,8 @@ class Chart {
     return {
       width,
       height: this.plot.clientHeight,
-      margin: { l: this.spec.isLoss ? 36 : 58, r: 10, t: 6, b: 24 },
+      margin: { l: this.spec.isLoss ? 36 : 58, r: 10, t: 14, b: 24 },
+      ...marksLayout(this.marks, colours),
       paper_bgcolor: colours.card,
       plot_bgcolor: colours.card,
       font: { family: getComputedStyle(this.card).fontFamily, size: 11, color: colours.muted },
@@ -193,11 +223,11 @@ class Chart {
       dragmode: isTouch ? false : "zoom",
       hovermode: "x unified",
       hoverlabel: { bgcolor: colours.card, bordercolor: colours.line, font: { color: colours.text } },
-      uirevision: `${this.isLog} ${range.value}`, // keeps the zoom when new points arrive
+      uirevision: `${this.isLog} ${showsStart} ${range.value}`, // keeps the zoom when new points arrive
       xaxis: { ...axis, ...x, showgrid: false, nticks: Math.round(width / 80), tickangle: 0, spikecolor: colours.muted, spikethickness: 1 },
       yaxis: {
         ...axis, type: this.isLog ? "log" : "linear", showline: false, automargin: true, nticks: 6,
-        exponentformat: "e", minorloglabels: "complete", hoverformat: ".5~g", ...this.spec.y,
+        exponentformat: "e", minorloglabels: "complete", hoverformat: ".5~g", autorangeoptions: { clipmax: this.top }, ...this.spec.y,
       },
     };
   }

@@ -17,10 +17,11 @@ function tone(learner) {
   return learner.state === "training" && hasDiverged(learner) ? "warn" : (TONES[learner.state] ?? "idle");
 }
 
-// Heading, classes and text. Narrow screens hide the `wide` and then the `medium` columns.
+// Heading, classes and text. Narrow screens hide the `wide` and then the `medium` columns, and show what is `narrow`.
 const COLUMNS = [
-  ["Learner", "name", (one) => one.learner],
+  ["Learner", "name", (one) => [one.learner, h("small", { class: "narrow muted" }, one.host)]],
   ["State", "state", (one) => (one.state === "silent" ? `silent ${duration(one.last_seen_seconds)}` : one.state)],
+  ["Host", "name medium", (one) => one.host || "–"],
   ["Device", "name wide", (one) => one.device || "–"],
   ["Tokens/s", "number", (one) => rate(one.tokens_per_second || null)],
   ["Tokens", "number wide", (one) => amount(one.tokens)],
@@ -63,7 +64,7 @@ const fullRow = (content) => h("tr", {}, h("td", { colspan: COLUMNS.length }, co
 
 function regionBody(region, state) {
   const all = region.learners.toSorted((a, b) => byName(a.learner, b.learner));
-  const found = all.filter((one) => matches(filter, one.learner, one.region, one.state, one.device));
+  const found = all.filter((one) => matches(filter, one.learner, one.region, one.state, one.host, one.device));
   if (filter.value && !found.length) return null;
   const live = found.filter((learner) => !hasVanished(learner)).sort((a, b) => RANKS[tone(a)] - RANKS[tone(b)]);
   const vanished = found.filter(hasVanished).sort((a, b) => a.last_seen_seconds - b.last_seen_seconds);

@@ -66,6 +66,7 @@ function tiles(state) {
   const working = regions.reduce((sum, region) => sum + region.num_working, 0);
   const learners = regions.flatMap((region) => region.learners);
   const present = learners.filter((learner) => learner.is_expected).length;
+  const isInUse = (region) => region.learners.some((learner) => learner.is_expected);
   const isActive = is_live && state.health.verdict !== "finished";
   const siteLoss = state.site_mean?.metrics.loss;
   const validation = siteLoss == null ? `validation ${number(state.validation_loss)}` : `validation ${number(siteLoss)} at the sites`;
@@ -77,7 +78,7 @@ function tiles(state) {
       ? tile("speed", "Tokens per second", rate(state.tokens_per_second), `${amount(totals.tokens_produced)} trained`)
       : tile("speed", "Tokens trained", amount(totals.tokens_produced), "by all learners"),
     isActive
-      ? tile("working", "Learners working", `${working} of ${present}`, `in ${counted(regions.length, "region")}`)
+      ? tile("working", "Learners working", `${working} of ${present}`, `in ${counted(regions.filter(isInUse).length, "region")}`)
       : tile("working", "Learners", amount(learners.length), `in ${counted(regions.length, "region")}`),
     tile("participation", "Learners per round", rate(state.participation),
       isActive ? `last round ${ago(state.last_round_seconds)}` : counted(totals.merged, "contribution")),
