@@ -19,6 +19,7 @@ from isles.brokers.store.local.lock import StoreLock
 from isles.brokers.store.store import INCOMPLETE, Store
 from isles.brokers.store.urls import BlobsUrl, IndexUrl
 from isles.proto.errors import ConfigError, IslesError, StoreError, StoreLockedError, UsageError
+from isles.proto.runtime.extras import install_text
 
 try:
     from isles.brokers.store.cluster import schema
@@ -32,8 +33,7 @@ try:
     from isles.brokers.store.cluster.upkeep import Upkeep
 except ModuleNotFoundError as missing:
     raise ConfigError(
-        f"A store in PostgreSQL and S3 needs {missing.name}, which is not installed. Run `pip install '.[cluster]'` "
-        "in the isles checkout."
+        f"A store in PostgreSQL and S3 needs {missing.name}, which is not installed. Run {install_text('cluster')}."
     ) from missing
 
 COMMAND_LEASE_SECONDS: Final = 10.0

@@ -6,6 +6,7 @@ from importlib.util import find_spec
 from typing import Final
 
 from isles.proto.errors import UsageError
+from isles.proto.runtime.extras import install_text
 
 EXTRAS: Final = {
     **dict.fromkeys(("aiohttp", "plotly", "prometheus_client"), "dashboard"),
@@ -33,7 +34,4 @@ def missing_library(error: BaseException) -> UsageError | None:
 
 
 def _not_installed(name: str) -> UsageError:
-    return UsageError(
-        f"this command needs {name}, which is not installed here: run `pip install '.[{EXTRAS[name]}]'` in the isles "
-        "checkout"
-    )
+    return UsageError(f"this command needs {name}, which is not installed here: run {install_text(EXTRAS[name])}")

@@ -9,6 +9,7 @@ from isles.proto.auth.key_files import client_file
 from isles.proto.auth.proofs import is_available
 from isles.proto.config.loader import Config
 from isles.proto.errors import ConfigError
+from isles.proto.runtime.extras import install_text
 from isles.proto.transport.address import Address
 
 
@@ -16,7 +17,7 @@ def check_relays(settings: UpSettings) -> None:
     """Raise ConfigError if relays are enabled but PyNaCl is missing."""
     if settings.relays and not is_available():
         raise ConfigError(
-            "up.relays needs PyNaCl, which is not installed. Run `pip install '.[relay]'` in the isles checkout, or "
+            f"up.relays needs PyNaCl, which is not installed. Run {install_text('relay')}, or "
             "start the run without relays."
         )
 

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from isles.proto.errors import UsageError
+from isles.proto.runtime.extras import install_text
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -47,8 +48,7 @@ def check_plot(path: Path) -> None:
         raise UsageError(f"--plot {path}: there is no folder {path.parent}. Create it first.")
     if find_spec("matplotlib") is None:
         raise UsageError(
-            "--plot needs matplotlib, which is not installed. Run `pip install '.[plot]'` in the isles checkout, or "
-            "omit --plot."
+            f"--plot needs matplotlib, which is not installed. Run {install_text('plot')}, or omit --plot."
         )
 
 

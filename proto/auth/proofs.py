@@ -17,6 +17,7 @@ import msgpack
 from isles.proto.auth.keys import ALLOWED_MAX, ClientKey, KeyPair, key_bytes
 from isles.proto.errors import ConfigError
 from isles.proto.messages import Hello, Message, Offer, Proof
+from isles.proto.runtime.extras import install_text
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -137,7 +138,7 @@ def _load() -> Callable[[bytes, bytes], bytes | None]:
         from nacl.exceptions import CryptoError
     except ImportError:
         raise ConfigError(
-            "Relays with keys need PyNaCl, which is not installed. Run `pip install '.[relay]'` in the isles checkout."
+            f"Relays with keys need PyNaCl, which is not installed. Run {install_text('relay')}."
         ) from None
 
     def common(public: bytes, secret: bytes) -> bytes | None:

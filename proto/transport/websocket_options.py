@@ -15,6 +15,7 @@ from typing import Final, Self
 from urllib.parse import unquote, urlsplit
 
 from isles.proto.errors import ConfigError
+from isles.proto.runtime.extras import install_text
 from isles.proto.transport.address import WebSocketAddress
 
 CA_VARIABLE: Final = "SSL_CERT_FILE"
@@ -27,7 +28,7 @@ WEBSOCKETS_MIN: Final = (17, 4)
 
 def require_websockets(purpose: str, library: str = "websockets") -> None:
     """Raise ConfigError if a library of the extra `websocket` is missing or too old."""
-    remedy = "Run `pip install '.[websocket]'` in the isles checkout."
+    remedy = f"Run {install_text('websocket')}."
     if find_spec(library) is None:
         raise ConfigError(f"{purpose} needs {library}, which is not installed. {remedy}")
     with suppress(metadata.PackageNotFoundError):  # a bundled copy has no metadata

@@ -27,5 +27,7 @@ def test_an_installed_copy_trains(root, tmp_path, source):
     (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
     assert (packages / "isles" / "py.typed").exists()
     assert run(python, "-c", "import inspect, isles; print(inspect.getfile(isles.Budget))").startswith(str(packages))
+    advice = run(python, "-c", "from isles.proto.runtime.extras import install_text; print(install_text('train'))")
+    assert advice.endswith(" -m pip install 'isles[train]'`\n")
     flags = ("--workers=1", "--tokens=5k", "--task.layers=1", "--task.width=16", "--no-evaluator", "--json")
     assert json.loads(run(python.with_name("isles"), "up", *flags))["status"] == "finished"

@@ -8,6 +8,7 @@ from importlib.metadata import PackageNotFoundError, requires, version
 from typing import Final
 
 from isles.proto.errors import UsageError
+from isles.proto.runtime.extras import install_text
 
 HF_REQUIREMENT: Final = re.compile(r"""([\w-]+)(?:<[\d.]+,)?>=([\d.]+)(?:,<[\d.]+)? *; *extra == ["']hf["']""")
 """A lower bound of the `hf` extra in the package's metadata. Only pip enforces the upper ones."""
@@ -23,7 +24,7 @@ def check_hf_versions() -> None:
                 outdated.append(f"{name} {lowest} (found {installed})")
     if outdated:
         raise UsageError(
-            f"--model needs at least {', '.join(outdated)}. Run `pip install '.[hf]'` in the isles checkout, in "
+            f"--model needs at least {', '.join(outdated)}. Run {install_text('hf')}, in "
             "another environment if a trainer here needs the older versions."
         )
 
