@@ -13,7 +13,7 @@ from functools import partial
 
 from isles.outer.merge.compiled_nesterov import finish_version
 from isles.outer.merge.compiled_rules import CompiledAccumulator, PackedDelta, rescaled, tensor_norms
-from isles.outer.merge.decay import find_decay, subtract_shares
+from isles.outer.merge.decay import find_decay, remove_decay
 from isles.outer.merge.interface import Merge, Screening, Unreadable
 from isles.outer.merge.nesterov import FragmentState, NewVersion, Vector, outer_gradient
 from isles.outer.merge.numpy_backend import DeltaDecoder, NumpyBackend
@@ -97,7 +97,7 @@ class CompiledMerge:
         total, rescales = self._sum.unscaled_result()
         contained, decay = find_decay(self._sum, start.parameters, self._recipe, self._slices, tensor_norms)
         if contained or self._recipe.merge_rule == WHITENED or ADAPTIVE_WHITENING in self._recipe.features:
-            total = subtract_shares(rescaled(total, rescales), start.parameters, contained)
+            total = remove_decay(rescaled(total, rescales), start.parameters, contained, self._slices)
             adapt = partial(adapt_bands, pool=self._pool)
             total = outer_gradient(total, self._sum.agreements, start, self._recipe, self._slices, adapt)
             rescales = dict.fromkeys(rescales, 1.0)

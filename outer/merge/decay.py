@@ -8,6 +8,10 @@ outer's gain would multiply that. Tensor by tensor, where the result of `rda` is
 
 The target of the update then gets -f r P. The weights, clips and scales are all in a_m.
 
+Whitening gives no share to a value that every learner's codec rounded to zero, which lowers the error on a slow link.
+So if a row's other values hold most of its squared parameters, they give up all of its decay, and the zeros stay. In
+any other row, as of a rare token, the zeros hide decay that arrives later, and every value gives up its own.
+
 Stored versions depend on this arithmetic: never change it.
 """
 
@@ -21,9 +25,10 @@ from typing import Final
 
 import numpy as np
 
-from isles.outer.merge.rules import Accumulator, Vector, add_scaled, fixed_order_norm
+from isles.outer.merge.rules import CHUNK_VALUES, Accumulator, Vector, add_scaled, fixed_order_norm
 from isles.proto.codec.chunks import spans
 from isles.proto.codec.parallel import TASK_VALUES, run_all
+from isles.proto.codec.sums import row_sums
 from isles.proto.decay import unpack_decay
 from isles.proto.manifest import TensorSlice
 from isles.proto.messages import MergeRecord
@@ -32,6 +37,8 @@ Range = tuple[int, int]
 Shares = Mapping[Range, float]
 """A tensor -> a multiple of its parameters."""
 NO_DECAY: Final[Shares] = MappingProxyType({})
+SAMPLE_VALUES: Final = 64
+"""A row is judged by a strided sample of this many values, or up to twice as many."""
 Norms = Callable[[Vector, Sequence[Range]], Mapping[Range, float]]
 
 
@@ -56,6 +63,36 @@ def find_decay(
             contained[tensor] = share / max(merge.agreements[tensor[0]], 1 / len(terms))
             applied[tensor] = recipe.fraction * share
     return contained, applied
+
+
+def remove_decay(merged: Vector, parameters: Vector, shares: Shares, slices: Sequence[TensorSlice]) -> Vector:
+    """Subtract the decay that a merge's result contains, in place and on all cores."""
+
+    def task(first: int, last: int, width: int, share: float) -> None:
+        values, weights = (vector[first:last].reshape(-1, width) for vector in (merged, parameters))
+        for top, bottom in spans(len(values), math.ceil(CHUNK_VALUES / width)):
+            with np.errstate(all="ignore"):  # the outer step reports non-finite values
+                _remove_from_rows(values[top:bottom], weights[top:bottom], share)
+
+    tasks = []
+    for one in slices:
+        if share := shares.get((one.start, one.stop)):
+            width = math.prod(one.shape[1:])  # each value of a vector is a row
+            pieces = spans(one.stop - one.start, width * math.ceil(TASK_VALUES / width))
+            tasks += [partial(task, one.start + first, one.start + last, width, share) for first, last in pieces]
+    run_all(tasks)
+    return merged
+
+
+def _remove_from_rows(values: Vector, weights: Vector, share: float) -> None:
+    has_moved, stride = values != 0, max(1, values.shape[1] // SAMPLE_VALUES)
+    squares = np.square(weights[:, ::stride])
+    whole, moved = row_sums(squares), row_sums(squares * has_moved[:, ::stride])
+    keeps_zeros = 2 * moved > whole
+    has_moved[~keeps_zeros] = True
+    removed = weights * np.where(keeps_zeros, share * whole / moved, share).astype(np.float32)[:, None]
+    removed *= has_moved
+    values -= removed
 
 
 def subtract_shares(vector: Vector, parameters: Vector, shares: Shares) -> Vector:

@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from isles.outer.merge.buffers import is_absolute, step_share, update_toward
-from isles.outer.merge.decay import NO_DECAY, Shares, find_decay, subtract_shares
+from isles.outer.merge.decay import NO_DECAY, Shares, find_decay, remove_decay, subtract_shares
 from isles.outer.merge.rules import CHUNK_VALUES, Accumulator, spans, start_merge
 from isles.outer.merge.whitening.adaptive import AdaptBands, limit_lengthening, whiten_adaptively
 from isles.outer.merge.whitening.tiles import whiten
@@ -77,7 +77,7 @@ def gradient_and_decay(
     """End a merge. Return the outer gradient, and the weight decay that was taken out of it."""
     merged = merge.result()
     contained, decay = find_decay(merge, state.parameters, recipe, slices)
-    subtract_shares(merged, state.parameters, contained)
+    remove_decay(merged, state.parameters, contained, slices)
     return outer_gradient(merged, merge.agreements, state, recipe, slices), decay
 
 

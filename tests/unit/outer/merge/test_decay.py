@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 
 from isles.outer.merge.backends import open_backend
+from isles.outer.merge.decay import remove_decay
 from isles.outer.merge.nesterov import FragmentState, make_version
 from isles.outer.merge.numpy_backend import NumpyBackend
 from isles.proto.automatic import WHITENED
@@ -62,6 +63,16 @@ def test_weights_clips_and_scales_apply_to_the_decay_as_to_the_delta():
     assert distance(change, -(0.75 * 0.5 + 0.25 * 1.5) * DECAYED) < 1e-3 * np.linalg.norm(DECAYED)
 
 
+def test_a_row_keeps_the_few_zeros_of_a_coarse_codec_and_still_gives_up_all_its_decay():
+    shape, generator = (4, 4096), np.random.default_rng(1)
+    parameters = generator.standard_normal(shape, np.float32)
+    before = generator.standard_normal(shape, np.float32) * (generator.random(shape) < [[0.9], [0.7], [0.2], [0]])
+    after = remove_decay(before.flatten(), parameters.ravel(), {(0, before.size): 0.1}, matrix_slices(shape))
+    after = after.reshape(shape)
+    assert np.array_equal(after[:2] == 0, before[:2] == 0)
+    assert ((before - after) * parameters).sum(1) / (parameters**2).sum(1) == pytest.approx([0.1] * 4, rel=0.2)
+
+
 def test_a_learner_without_a_report_is_merged_whole():
     change = change_of([DECAYED] * 2, record_of([SHARES, ()], "rda"))
     assert distance(change, -(0.5 + 0.5 * 0.6 * 1.7) * DECAYED) < 1e-3 * np.linalg.norm(DECAYED)
@@ -87,10 +98,11 @@ def test_directions_that_cancel_and_tensors_of_zeros_stay_small():
 def test_the_bits_of_a_stored_version_never_change():
     whole = np.arange(5 * SIZE, dtype=np.int64) ** 2 * 7919 % 200_003 - 100_001
     parameters, *deltas = (whole / 2**20).astype(np.float32).reshape(5, SIZE)
+    deltas = [delta * (abs(deltas[0]) > 0.03) for delta in deltas]
     sync, reports = SyncSettings(), [SHARES, [1, 0.5, 0], (), SHARES]
     record = record_of(reports, sync=sync, fraction=0.7)
     version = make_version(FragmentState(4 * parameters), deltas, record, sync, SLICES)
-    assert (version.parameters_digest[:16], version.optimizer_digest[:16]) == ("0c9a75eea69b65f4", "162b3714a260898b")
+    assert (version.parameters_digest[:16], version.optimizer_digest[:16]) == ("c63a789b4e6df4ff", "e1ce0f64434fd4b0")
 
 
 @pytest.mark.long
