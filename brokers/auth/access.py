@@ -25,6 +25,7 @@ from isles.proto.digests import digest_of
 from isles.proto.errors import EXPORT_FIRST, KEEP_LEDGER
 from isles.proto.ids import assigned_id_base
 from isles.proto.messages import LEARNERS_MAX, Error, Hello, Proof, Role
+from isles.proto.runtime.extras import install_text
 
 PERMITTED_ROLES: Final[Mapping[KeyRole, frozenset[Role]]] = {
     "worker": frozenset({"worker"}),
@@ -99,7 +100,7 @@ class AccessControl:
             text = f"Key {key.name} has the role {key.role}, which permits {what}, not {hello.role}"
             return Error(code="denied", text=f"{text}. Give this process a key of its own.")
         if hello.role == "relay" and self.verify is None:
-            text = "This broker cannot verify relayed messages. Run `pip install '.[relay]'` in its checkout."
+            text = f"This broker cannot verify relayed messages. On its machine, run {install_text('relay')}."
             return Error(code="denied", text=text)
         if holder is not None and holder.key_name != key.name:
             text = f"{hello.role} {hello.id} is already connected with a key other than {key.name}. Choose another id."

@@ -22,6 +22,7 @@ from transformers.models.auto import modeling_auto
 
 from isles.proto.digests import begin_digest
 from isles.proto.errors import IslesError, UsageError
+from isles.proto.runtime.extras import install_text
 from isles.workers.learner.tensors.memory import is_out_of_memory
 from isles.workers.trainer.data.chats.template import read_chat_template
 from isles.workers.trainer.data.hub_retry import download_error, with_retries
@@ -355,7 +356,7 @@ class ModelSource:
                 ) from error
             text = f"Cannot load the {part} of --model {self.name}: {_first_line(error)}"
             if "tokenizer" in part and find_spec("sentencepiece") is None:
-                text += " It may need sentencepiece, which is not installed. Run pip install '.[hf]' in the checkout."
+                text += f" It may need sentencepiece, which is not installed. Run {install_text('hf')}."
             raise UsageError(text) from error
 
 
