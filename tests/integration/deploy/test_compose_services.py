@@ -30,7 +30,6 @@ def started_with(project, container):
     return project.events(container, "process.started")[0]["settings"]
 
 
-@pytest.mark.cold_start
 def test_flags_reach_every_service_a_region_joins_live_and_the_run_is_extended(project, start_together):
     start_together(2)
     flags = (
