@@ -6,7 +6,7 @@ A report that is too large makes the weights grow, so whatever is uncertain coun
 from __future__ import annotations
 
 import math
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Any, Final
@@ -19,7 +19,7 @@ from torch.utils.hooks import RemovableHandle
 from isles.proto.manifest import Manifest
 from isles.workers.learner.sync.decay import StepDecay, tensor_bit
 from isles.workers.learner.telemetry import HostCopy
-from isles.workers.learner.tensors.decay_probe import DecayRule, find_decay_rule
+from isles.workers.learner.tensors.decay_probe import DecayRule, find_decay_rule, kind_of
 from isles.workers.learner.tensors.optimizer_copies import nested_optimizers, with_step_hooks
 
 PRECISE_DTYPES: Final = (torch.float32, torch.float64)
@@ -37,8 +37,9 @@ class DecayWatch:
         """The ID of a parameter -> its rule and its `tensor_bit`."""
         self._bits_by_rule = lru_cache(SETS_CACHED)(self._find_bits)
         self._decay: defaultdict[int, float] = defaultdict(float)
-        self._unconfirmed: deque[tuple[HostCopy, StepDecay]] = deque()
+        self._unconfirmed: list[tuple[HostCopy, StepDecay]] = []
         """Steps that a fused kernel may have skipped, each with the flag of its GradScaler."""
+        self._unconfirmed_before: list[tuple[HostCopy, StepDecay]] = []
         self._is_in_step = False
         self._hooks: list[RemovableHandle] = []
 
@@ -60,9 +61,9 @@ class DecayWatch:
                 continue
             for group in optimizer.param_groups:
                 tensors = [one for one in group["params"] if id(one) in bits and group.keys() >= {"lr", "weight_decay"}]
-                by_dim = {one.dim(): one for one in tensors}  # some optimizers spare vectors by themselves
-                rules = {dim: find_decay_rule(optimizer, group, one) for dim, one in by_dim.items()}
-                self._known |= {id(one): (rules[one.dim()], bits[id(one)]) for one in tensors}
+                kinds = {kind_of(one): one for one in tensors}
+                rules = {kind: find_decay_rule(optimizer, group, one) for kind, one in kinds.items()}
+                self._known |= {id(one): (rules[kind_of(one)], bits[id(one)]) for one in tensors}
             self._hooks.append(optimizer.register_step_pre_hook(self._before_step))
             self._hooks.append(optimizer.register_step_post_hook(self._after_step))
 
@@ -72,11 +73,14 @@ class DecayWatch:
             self._hooks.pop().remove()
 
     def take(self) -> StepDecay:
-        """Return the decay since the last call. It never waits for a device, so a step may be counted late."""
-        while self._unconfirmed and self._unconfirmed[0][0].is_done():
-            flag, step = self._unconfirmed.popleft()
+        """Return the decay since the last call.
+
+        A step with a flag on the device counts one call later, when the flag has arrived. All ranks lag alike.
+        """
+        for flag, step in self._unconfirmed_before:
             if not flag.means()["found_inf"]:
                 self._add(step)
+        self._unconfirmed_before, self._unconfirmed = self._unconfirmed, []
         taken, self._decay = self._decay, defaultdict(float)
         return taken
 

@@ -28,7 +28,7 @@ class Lion(optim.Optimizer):
     def step(self, closure=None):
         for group in self.param_groups:
             for one in (one for one in group["params"] if one.grad is not None):
-                mask = one * one.grad > 0 if self.is_cautious else 1
+                mask = one * one.grad > 0 if self.is_cautious else getattr(one, "decay_multiplier", 1)
                 one.sub_(group["lr"] * (one.grad.sign() + group["weight_decay"] * one * mask))
 
 
@@ -40,6 +40,17 @@ class UnscaledDecay(Lion):
         for group in self.param_groups:
             for one in group["params"]:
                 one.mul_(1 - group["weight_decay"])
+
+
+class Projected(Lion):
+    """Like AdamP, it weakens the decay where the gradient is orthogonal to the weights. It draws random numbers."""
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        for group in self.param_groups:
+            for one in group["params"]:
+                ratio = 1 if (one * one.grad).sum().abs() > 1e-6 * torch.rand(()) else 0.1
+                one.mul_(1 - group["lr"] * group["weight_decay"] * ratio)
 
 
 class Subclass(optim.AdamW):
@@ -118,12 +129,30 @@ def test_the_trainers_8_bit_adamw_is_known():
 
 @pytest.mark.parametrize(
     "make",
-    [optim.Adam, partial(optim.RMSprop, momentum=0.9), optim.Adagrad, partial(Lion, is_cautious=True), UnscaledDecay],
+    [
+        optim.Adam,
+        partial(optim.RMSprop, momentum=0.9),
+        optim.Adagrad,
+        partial(Lion, is_cautious=True),
+        UnscaledDecay,
+        Projected,
+    ],
 )
 def test_a_decay_without_a_formula_is_not_reported(make):
     run = Watched(make)
     run.train(3)
     assert run.reported() == [0, 0, 0]
+
+
+def test_a_tensor_with_a_multiplier_of_its_own_is_not_reported():
+    def groups(weights):
+        *others, last = weights
+        last.decay_multiplier = 0
+        return [*others, last]
+
+    run = Watched(Lion, groups=groups)
+    run.train(20)
+    run.check([20 * RATE * DECAY] * 2 + [0])
 
 
 def test_a_decay_that_16_bits_round_away_is_not_reported():
@@ -172,7 +201,7 @@ def test_finding_the_rule_changes_neither_the_optimizer_nor_the_random_numbers()
     optimizer.register_step_post_hook(lambda *_: calls.append(1))
     before, generator = copy.deepcopy(optimizer.state_dict()), torch.get_rng_state()
     manifest = Manifest.build([TensorSpec("a", (4, 4), "float32", "parameter")], {}, 1)
-    DecayWatch([optimizer]).start(manifest, {"a": weight})
+    DecayWatch([optimizer, Projected([weight], RATE, DECAY)]).start(manifest, {"a": weight})
     assert (optimizer.state_dict(), calls, weight.sum()) == (before, [], 16)
     assert torch.equal(torch.get_rng_state(), generator)
 
