@@ -18,6 +18,10 @@ AT_HOME: Final[Mapping[str, str]] = {
     "export`": "exec follower isles export --broker broker:7700 --output /results/now`",
     "export --merge": "exec follower isles export --broker broker:7700 --output /results/merged --merge",
     "export --best": "exec -T follower tar -C /data -cf - models/best | tar -xf -",
+    "export CHECKPOINT_FOLDER --output PATH": (
+        'run --rm --no-deps --volume "$PWD/rescued:/results" worker-us export /data --output /results/model'
+    ),
+    "init`": "run --rm --no-deps evaluator init --broker broker:7700 --from PATH`",
     "outer`": "start outer`",
     "stop`": "stop`",
     "store": "run --rm --no-deps broker store",

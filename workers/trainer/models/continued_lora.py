@@ -70,7 +70,7 @@ def _load(wrapped: Any, adapter: Adapter, base: str, heads: list[str], *, has_ne
     if missing and (lost := unloadable_layers(wrapped)):
         raise UsageError(
             f"--model {adapter.name} cannot train further: peft cannot load adapters of layers such as {lost[0]}. "
-            "Pass the merged model that `isles export` writes."
+            "Pass the merged model that an export of its run writes."
         )
     if missing or result.unexpected_keys:
         reason = f"lacks the tensor {missing[0]!r}" if missing else f"has the tensor {result.unexpected_keys[0]!r}"

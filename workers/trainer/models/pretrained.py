@@ -113,7 +113,7 @@ class ModelSource:
         """The folder with the config and the tokenizer."""
         folder = self.published_folder
         if (folder / ADAPTER_CONFIG).exists():
-            raise UsageError(f"--model {self.name} is a LoRA adapter. Merge it first with `isles export --merge`.")
+            raise UsageError(f"--model {self.name} is a LoRA adapter. Merge it first: export its run with --merge.")
         if not (folder / "config.json").is_file():
             has_result = any((folder / "model" / name).is_file() for name in ("config.json", ADAPTER_CONFIG))
             other = Path(self.name, "model") if has_result else "a folder written by save_pretrained()"

@@ -31,9 +31,7 @@ def check_quantisable(source: ModelSource) -> None:
     remedy = "Leave out --load-in-4bit"
     if not isinstance(source, AdaptedSource) and source.description["task_settings"].get("load_in_4bit"):
         has_adapter = source.is_local and (source.folder / ADAPTER_FOLDER / ADAPTER_CONFIG).is_file()
-        adapter = (
-            Path(source.name, ADAPTER_FOLDER) if has_adapter else "ADAPTER, which `isles export` writes without --merge"
-        )
+        adapter = Path(source.name, ADAPTER_FOLDER) if has_adapter else "ADAPTER, exported from its run without --merge"
         remedy += f", or continue its adapter with --model {adapter}"
     raise ConfigError(
         f"{source.name} comes from a merged QLoRA run, and --load-in-4bit would round its training away. {remedy}."
