@@ -28,21 +28,27 @@ WHITENED_ROUND_FACTOR: Final = (1 + WHITENING_COST) / 2
 """Time of a whitened round, relative to one without whitening, of which the outer typically takes half."""
 
 
-def rounds_wanted(min_rounds: int | Literal["auto"], round_seconds: float, *, waits_to_whiten: bool = False) -> int:
+def rounds_wanted(
+    min_rounds: int | Literal["auto"],
+    round_seconds: float,
+    *,
+    waits_to_whiten: bool = False,
+    link_rounds: float = math.inf,
+) -> int:
     """Return the rounds per fragment that the learners wait for, or 0 if they never wait.
 
     Args:
         min_rounds: The run's `sync.min_rounds`.
         round_seconds: Time from taking a delta to applying its version; 0 if unmeasured.
         waits_to_whiten: Whether the learners wait first for whitened versions. More of those cost more than they gain.
+        link_rounds: The rounds that the slowest link has room for during the run's steps. More would only queue.
     """
     if min_rounds != "auto":
         return min_rounds
     if waits_to_whiten:
         return ROUNDS_MIN
-    if round_seconds * ROUNDS_PREFERRED <= QUICK_SECONDS:
-        return ROUNDS_PREFERRED
-    return max(ROUNDS_MIN, int(QUICK_SECONDS / round_seconds))
+    quick_rounds = QUICK_SECONDS / round_seconds if round_seconds else math.inf
+    return max(ROUNDS_MIN, int(min(ROUNDS_PREFERRED, quick_rounds, link_rounds)))
 
 
 def allowed_lead(run_steps: float, rounds: float) -> int:

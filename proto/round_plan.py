@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final, Literal, NamedTuple
 
-from isles.proto.automatic import TRANSFER_ROUND_TRIPS
+from isles.proto.automatic import HEADROOM, TRANSFER_ROUND_TRIPS
 from isles.proto.features import AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP, PRIVATE_SITES
 from isles.proto.lead import WaitOrder, allowed_lead, rounds_wanted
 from isles.proto.messages import COUNT_MAX, Straggler, SyncCosts, Timing
@@ -210,7 +210,7 @@ def _next_order(run: RunShape, members: Mapping[str, Speed], last: WaitOrder) ->
     order = copy(last)
     if 2 * sum(one.timing.waits_to_whiten for one in members.values()) > len(members):  # not just a former straggler
         order.resume()
-    order.review(run.min_rounds, statistics.median(measured), run.tokens / math.fsum(_rates(run, members).values()))
+    order.review(run.min_rounds, statistics.median(measured), _training_seconds(run, members))
     return order
 
 
@@ -226,7 +226,19 @@ def _rounds(run: RunShape, speeds: Mapping[str, Speed], mode: Mode) -> int:
         return 0
     measured = [one.timing.round_seconds for one in speeds.values() if one.timing.round_seconds]
     whitens = mode == "wait_first" and any(one.timing.waits_to_whiten for one in speeds.values())
-    return rounds_wanted(run.min_rounds, statistics.median(measured or [0.0]), waits_to_whiten=whitens)
+    link_rounds = _link_rounds(run, speeds) if mode == "overlap" else math.inf  # rounds in turn cannot queue
+    seconds = statistics.median(measured or [0.0])
+    return rounds_wanted(run.min_rounds, seconds, waits_to_whiten=whitens, link_rounds=link_rounds)
+
+
+def _link_rounds(run: RunShape, speeds: Mapping[str, Speed]) -> float:
+    """Return the rounds that fit into the time of the run's steps, at the link's limit of the interval."""
+    busiest = max(one.costs.link_seconds or 0.0 for one in speeds.values())
+    return _training_seconds(run, speeds) / (HEADROOM * busiest) if busiest else math.inf
+
+
+def _training_seconds(run: RunShape, speeds: Mapping[str, Speed]) -> float:
+    return run.tokens / math.fsum(_rates(run, speeds).values())
 
 
 def _lead_steps(run: RunShape, speeds: Mapping[str, Speed], rounds: float) -> dict[str, int]:

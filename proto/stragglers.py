@@ -16,7 +16,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from isles.proto.automatic import TRANSFER_ROUND_TRIPS
 from isles.proto.lead import WAIT_FIRST_RATIO, run_seconds
+from isles.proto.messages import SyncCosts
 
 TOLERANCE: Final = 1.1
 """Factor by which full rounds may lengthen a run. They give the better model."""
@@ -58,6 +60,19 @@ class RunLength(NamedTuple):
     may_wait_first: bool = False
     is_bounded: bool = False
     """Whether no learner's work counts for more than the median's."""
+
+
+def link_delay(costs: SyncCosts) -> float:
+    """Return the seconds of a learner's upload and download, or of its whole model in one direction if that is more.
+
+    Time in a queue behind other fragments does not count. It shows that H is too short for the link, as it is when a
+    far learner joins, and ends once H has followed.
+    """
+    round_trips = 2 * TRANSFER_ROUND_TRIPS * costs.round_trip_seconds
+    transfers = costs.upload_seconds + costs.download_seconds
+    if costs.link_seconds is not None:
+        transfers = min(transfers, round_trips + costs.payload_seconds)
+    return max(transfers, costs.link_seconds or 0.0, round_trips)
 
 
 def find_stragglers(delays: Mapping[str, Delay], run: RunLength) -> dict[str, str]:

@@ -64,7 +64,7 @@ from isles.proto.stragglers import Delay
 from isles.workers.learner.session.decay_watch import DecayWatch
 from isles.workers.learner.sync.decay import Decay, add_steps, report_of, subtract
 from isles.workers.learner.sync.delta import PendingDelta
-from isles.workers.learner.sync.due import due_fragments
+from isles.workers.learner.sync.due import due_fragments, room_for_rounds
 from isles.workers.learner.sync.dynamic_interval import SyncInterval, scaled_interval
 from isles.workers.learner.sync.fragment_state import first_clock
 from isles.workers.learner.sync.joint_submission import JointSubmission
@@ -392,8 +392,7 @@ class Simulator:
             rate = one.num_batches * tokens / one.step_time / unit
             costs = one.costs if self.machines or one.link else SyncCosts()
             speeds[one.name] = Speed(rate, one.num_batches * tokens, timing, costs)
-            link_seconds = max(2 * one.latency * unit, one.costs.link_seconds or 0.0)
-            delays[one.name] = Delay(rate, one.step_time * unit, link_seconds, bool(timing.round_seconds))
+            delays[one.name] = Delay(rate, one.step_time * unit, self.link_seconds(one), bool(timing.round_seconds))
         run = RunShape(
             self.sync,
             self.features,
@@ -407,6 +406,10 @@ class Simulator:
         if self.now >= self.review_at:
             review, self.review_at = Review(self.now * unit, delays), self.now + REVIEW_SECONDS / unit
         self.plan = plan_rounds(run, speeds, self.plan, review)
+
+    def link_seconds(self, learner: Learner) -> float:
+        """Return the link's part of a learner's delay."""
+        return max(2 * learner.latency * self.round_time.step_seconds, learner.costs.link_seconds or 0.0)
 
     @property
     def finished_at(self) -> float:
@@ -488,6 +491,8 @@ class Simulator:
         if waits_first:
             is_waiting = bool(learner.opened)
             return learner.joint.due(clocks, int(lead), able=set(able), requested=requested, is_waiting=is_waiting)
+        num_versions, num_open = sum(learner.bases), len(learner.opened)
+        room = room_for_rounds(clocks, num_versions=num_versions, num_open=num_open, lead=learner.wait.lead_steps)
         return due_fragments(
             clocks,
             int(min(learner.interval_steps, lead)),
@@ -495,6 +500,7 @@ class Simulator:
             urgent=requested,
             num_trained=len(clocks),
             is_automatic=self.interval.is_automatic,
+            room=room if self.interval.is_automatic else None,
         )
 
     def upload(self, now: float, learner: Learner, opened: Open) -> None:
@@ -657,7 +663,11 @@ class Simulator:
             seconds = self.grace_seconds(members)
             if self.waits_first:
                 seconds += automatic.interval_seconds(members, self.budget, self.plan.rounds, self.load.cycle_seconds)
-            one.merge_at = now + seconds / self.round_time.step_seconds
+            unit = self.round_time.step_seconds
+            if not one.version and AUTO_GRACE in self.features:
+                end = now * unit + seconds
+                seconds += self.load.first_rounds.deadline(members, one.pending, self.budget, now * unit, end) - end
+            one.merge_at = now + seconds / unit
             self.at(one.merge_at, self.on_grace_end, fragment, one.version)
 
     def grace_seconds(self, members: Sequence[LearnerInfo]) -> float:

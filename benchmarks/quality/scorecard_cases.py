@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from benchmarks.convergence.simulator import Machine, RoundTime
 from benchmarks.quality import fleet_speed_up, fleets
-from benchmarks.quality.cases import ISLES, REPLACEMENT, SCAVENGING, SITES, Workload
+from benchmarks.quality.cases import ISLES, REPLACEMENT, SCAVENGING, SHARED_LINK, SITES, Workload
 from benchmarks.quality.long_runs import LINKS
 from benchmarks.quality.speed_up import round_time
 
@@ -35,7 +35,7 @@ def random_fleet(number: int) -> dict[str, Any]:
 
 
 WORKLOADS: Final = (
-    # Slow links. All but the last two have 512 tokens or examples in a step.
+    # Slow links. All but the last three have 512 tokens or examples in a step.
     case("slow-link-adamw", "code", 0.008, num_steps=1280, batch_size=8, **slow_link()),
     case("slow-link-muon", "code", 0.012, optimizer="muon", num_steps=1280, batch_size=8, **slow_link()),
     case("slow-link-lora", "adapters", 0.008, num_steps=400, batch_size=8, **slow_link()),
@@ -50,6 +50,15 @@ WORKLOADS: Final = (
         num_steps=1600,
         round_time=LINKS["slow"],
         sync=(("num_fragments", 16),),
+    ),
+    case(
+        "slow-link-shared",
+        "code",
+        0.008,
+        num_steps=400,
+        disturbance=SHARED_LINK,
+        round_time=RoundTime(0.64, 1, 0.5, 6.5),
+        sync=(("num_fragments", 10),),
     ),
     # Quick rounds
     case("many-workers", "tiny", 0.006, num_learners=32, num_steps=300),

@@ -16,6 +16,7 @@ import torch
 
 from benchmarks.convergence.cases import EVEN, OUTAGE, TASK, WIDE
 from benchmarks.convergence.results import Run
+from benchmarks.convergence.shared_link import SharedLinkSimulator
 from benchmarks.convergence.simulator import Outage, Simulator, shards_of
 from benchmarks.convergence.stacked import StackedFleet
 from benchmarks.quality.adapters import AdapterTask, FineTuningTask
@@ -29,6 +30,7 @@ from benchmarks.quality.cases import (
     NARROW,
     REPLACEMENT,
     SCAVENGING,
+    SHARED_LINK,
     SITES,
     SMALL_BATCH,
     UNSCALED,
@@ -158,7 +160,11 @@ def timing_of(workload: Workload) -> dict[str, Any]:
 
 def make_simulator(trial: Trial, task: Task, **options: Any) -> Simulator:
     workload, sync = trial.workload, sync_of(trial)
-    kinds: dict[str, type[Simulator]] = {SCAVENGING: ElasticSimulator, REPLACEMENT: ReplacingSimulator}
+    kinds: dict[str, type[Simulator]] = {
+        SCAVENGING: ElasticSimulator,
+        REPLACEMENT: ReplacingSimulator,
+        SHARED_LINK: SharedLinkSimulator,
+    }
     kind = kinds.get(workload.disturbance, WeightedSimulator if trial.method == SITES else Simulator)
     if workload.machines:
         options["limits"] = Limits(credits_speed=True)

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from isles.brokers.store.index import StoredLearner
-from isles.proto.automatic import INTERVAL_MIN, TRANSFER_ROUND_TRIPS
+from isles.proto.automatic import INTERVAL_MIN
 from isles.proto.messages import (
     COUNT_MAX,
     LearnerInfo,
@@ -20,7 +20,7 @@ from isles.proto.messages import (
     Timing,
 )
 from isles.proto.round_plan import Speed
-from isles.proto.stragglers import Delay
+from isles.proto.stragglers import Delay, link_delay
 
 RATE_SECONDS: Final = 10.0
 """Time constant of the moving average of throughput: a few heartbeats or rounds."""
@@ -190,12 +190,9 @@ class LearnerState:
         # A first step may compile, so it counts only as far as the second is known to last.
         step_seconds = self.step_seconds if self.steps > 1 else min(self.step_seconds, self.stepless_seconds)
         step_seconds = self.timing.step_seconds or step_seconds
-        costs = self.costs or SyncCosts()
-        round_trips = 2 * TRANSFER_ROUND_TRIPS * costs.round_trip_seconds
-        link_seconds = max(costs.upload_seconds + costs.download_seconds, costs.link_seconds or 0.0, round_trips)
         rate = self._rate_at(self.timing.step_seconds or self.step_seconds)
         is_measured = bool(rate and self.timing.step_seconds and self.timing.round_seconds)
-        return Delay(rate, step_seconds, link_seconds, is_measured)
+        return Delay(rate, step_seconds, link_delay(self.costs or SyncCosts()), is_measured)
 
     def info(self, learner: str, num_shards: int) -> LearnerInfo:
         """Build a LearnerInfo, reusing the cached one: usually only the last-seen time has changed."""

@@ -20,6 +20,7 @@ from isles.outer.weights import median_of_known
 from isles.proto.automatic import (
     CODECS,
     COSTLY_INTERVAL_MAX,
+    HEADROOM,
     INTERVAL_MIN,
     ROUNDS_MIN,
     TRANSFER_ROUND_TRIPS,
@@ -46,8 +47,6 @@ OVERHEAD_MAX: Final = 0.03
 """Fraction of a learner's time that synchronisation may take, on average over the run."""
 WIDE_HEADROOM: Final = 2.0
 """Allowed time over measured time, for round trips, a single upload, a finer codec and a learner that catches up."""
-HEADROOM: Final = 1.25
-"""The same for the link or the outer that limits H, which is then 80 % busy."""
 CAP_HEADROOM: Final = 1.1
 """The same for the bandwidth cap, so that rounds rarely have to wait for it."""
 SLOW_LINK_FACTOR: Final = 4.0
@@ -359,7 +358,7 @@ class RoundInputs:
             momentum_min=MOMENTUM_MIN if is_adaptive else 0.0,
             has_barely_moved=self._has_barely_moved(),
             lacks_rounds_to_whiten=is_timely and (self._has_too_few_rounds() or self._would_cost_rounds()),
-            is_first_of_few_rounds=is_adaptive and self.head.version == 0 and num_rounds <= SHORT_RUN_ROUNDS,
+            is_first_of_few_rounds=is_adaptive and self._is_first_of_few_rounds(num_rounds, features),
         )
         return outer_step(facts)
 
@@ -369,6 +368,12 @@ class RoundInputs:
         Dropping part of the residual would shorten it further, and the learners could not make up for that.
         """
         return self._scale_max > 1 or 1 / (1 - momentum) < GAIN_MAX
+
+    def _is_first_of_few_rounds(self, num_rounds: float, features: Collection[str]) -> bool:
+        """A run whose link sets H does not count. Its first rounds are mostly short, and whitening them pays."""
+        if self.head.version or num_rounds > SHORT_RUN_ROUNDS:
+            return False
+        return AUTO_INTERVAL not in features or self.interval()[1] != "link"
 
     def _has_too_few_rounds(self) -> bool:
         """Whether this round holds so much of the run that too few others could correct it."""

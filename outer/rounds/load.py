@@ -6,6 +6,7 @@ import math
 from collections.abc import Sequence
 from typing import Final
 
+from isles.outer.rounds.first_rounds import FirstRounds
 from isles.proto.work_meter import WorkMeter
 
 CORES_PER_MERGE: Final = 4
@@ -24,6 +25,7 @@ class OuterLoad:
         """`sizes` are the values in each fragment of the run, and `num_merges` merges compute at once."""
         self.merges = WorkMeter(sizes, num_merges)
         self.leased: set[int] = set()
+        self.first_rounds = FirstRounds()
         self.outage_at = -math.inf
         """When the broker was last seen to be lost, or to accept no upload."""
 

@@ -416,7 +416,7 @@ class RoundStateMachine:
             return out
         awaited = live_learners(members_of([info for info in self._learners if info.is_live and not info.is_drained]))
         is_complete = has_everyone(contributors, awaited) and not self._results.are_awaited
-        capped_until, grace_end = self._capped_until(contributors), self._quorum_at + self._grace(contributors)
+        capped_until, grace_end = self._capped_until(contributors), self._grace_end(contributors)
         self._close_at = max(capped_until, self._not_before, grace_end)
         if is_complete and now < capped_until:
             self._close_at = max(capped_until, self._not_before)
@@ -429,6 +429,15 @@ class RoundStateMachine:
         if self._is_draining(contributors):
             return -math.inf
         return self._merged_at + automatic.capped_period_seconds(self._learners, self._bandwidth_mbit)
+
+    def _grace_end(self, contributors: set[str]) -> float:
+        """Return the end of the window, or that of a first round's longer wait."""
+        assert self._head is not None
+        end = self._quorum_at + self._grace(contributors)
+        if self._head.version or AUTO_GRACE not in self._features or self._is_draining(contributors):
+            return end
+        answered = contributors | self._dismissed
+        return self._load.first_rounds.deadline(self._members, answered, self.budget, self._quorum_at, end)
 
     def _grace(self, contributors: set[str]) -> float:
         """Return the window. An automatic one is bounded only for a learner that is leaving, whose wait times out."""

@@ -74,3 +74,27 @@ def test_a_straggler_that_cannot_wait_first_does_not_keep_another_from_it():
     for now in (0, CONFIRM_SECONDS):
         plan = plan_rounds(RUN, fleet, plan, Review(now, delays("ab", "cd")))
     assert [plan.lead(name).waits_first for name in "cd"] == [True, False]
+
+
+@pytest.mark.parametrize(
+    ("min_rounds", "link_seconds", "round_seconds", "rounds"),
+    [
+        ("auto", None, 1, 20),
+        ("auto", 4.8, 1, 20),
+        ("auto", 6.0, 1, 16),
+        ("auto", 6.0, 10, 12),
+        ("auto", 60.0, 1, 10),
+        (30, 6.0, 1, 30),
+    ],
+)
+def test_rounds_beyond_the_tenth_must_fit_the_slowest_link(min_rounds, link_seconds, round_seconds, rounds):
+    fleet = speeds("ab", round_seconds)  # whose steps take 120 s
+    fleet["b"] = fleet["b"]._replace(costs=SyncCosts(link_seconds=link_seconds))
+    plan = plan_rounds(RUN._replace(min_rounds=min_rounds), fleet, RoundPlan())
+    assert (plan.mode, plan.rounds, plan.lead("a").steps) == ("overlap", rounds, 1200 // rounds)
+
+
+def test_the_link_does_not_cut_the_rounds_of_learners_that_wait_first():
+    fleet = {name: one._replace(costs=SyncCosts(link_seconds=4.0)) for name, one in speeds("ab", 5).items()}
+    plan = plan_rounds(RUN._replace(tokens=400, min_rounds="auto"), fleet, RoundPlan())
+    assert (plan.mode, plan.rounds) == ("wait_first", 20)

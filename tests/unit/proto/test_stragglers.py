@@ -2,7 +2,8 @@
 
 import pytest
 
-from isles.proto.stragglers import RECOVERY_SECONDS, Delay, RunLength, StragglerWatch, find_stragglers
+from isles.proto.messages import SyncCosts
+from isles.proto.stragglers import RECOVERY_SECONDS, Delay, RunLength, StragglerWatch, find_stragglers, link_delay
 
 
 def learner(step_seconds=0.1, link_seconds=0.02, **fields):
@@ -78,3 +79,16 @@ def test_stragglers_become_members_at_once_when_the_fast_learner_leaves():
     assert watch.causes.keys() == {"b", "c"}
     watch.update({"b": SLOW, "c": SLOW}, SHORT, 2)
     assert watch.causes == {}
+
+
+@pytest.mark.parametrize(
+    ("costs", "seconds"),
+    [
+        ({"link_seconds": 8.0, "payload_seconds": 1.5}, 8),  # the transfers queued behind other fragments
+        ({"link_seconds": 10.0, "payload_seconds": 30.0}, 20),  # one fragment holds the model
+        ({}, 20),  # an older worker cannot tell
+        ({"link_seconds": 0.0, "round_trip_seconds": 6.0}, 24),
+    ],
+)
+def test_a_queue_is_no_part_of_a_links_delay(costs, seconds):
+    assert link_delay(SyncCosts(upload_seconds=10.0, download_seconds=10.0, **costs)) == seconds

@@ -7,8 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from math import ceil
+from typing import Final
 
 from isles.proto.automatic import RECENT_CHOICES
+
+FIRST_OPEN_ROUNDS: Final = 4
+FIRST_OPEN_SHARE: Final = 0.25
+"""A run begins with this many rounds at once, or with this share of its fragments if that is more."""
 
 
 def due_fragments(
@@ -20,6 +25,7 @@ def due_fragments(
     num_trained: int,
     is_automatic: bool,
     is_staggered: bool = True,
+    room: int | None = None,
 ) -> list[int]:
     """Return all urgent fragments, and then just enough others to keep up with the interval.
 
@@ -31,6 +37,7 @@ def due_fragments(
         num_trained: The number of fragments without that of the buffers, which is last.
         is_automatic: Whether H can change.
         is_staggered: Whether the fragments are spread over the interval.
+        room: The result of `room_for_rounds`. Urgent fragments use it up, but never wait for it.
     """
     first = [one for one in able if one in urgent]
     due = [one for one in able if one not in urgent and clocks[one] >= interval_steps]
@@ -42,7 +49,25 @@ def due_fragments(
     if not first and not due and steps_until_turn(clocks[:num_trained], interval_steps, is_automatic=is_automatic) <= 0:
         oldest = max(range(num_trained), key=clocks.__getitem__)
         due = [oldest] if oldest in able else []
-    return [*first, *due]
+    return [*first, *(due if room is None else due[: max(0, room - len(first))])]
+
+
+def room_for_rounds(trained_clocks: Sequence[int], *, num_versions: int, num_open: int, lead: int) -> int | None:
+    """Return how many more rounds a learner may open under an automatic interval, or None for no limit.
+
+    The first H is chosen before any link is measured, and could queue the whole model on a slow one. So few rounds are
+    open until the run has made as many versions as it has fragments, and each that ends lets the next begin.
+
+    Args:
+        trained_clocks: Each trained fragment's steps since its last contribution.
+        num_versions: The sum of the versions that the learner holds of them.
+        num_open: Its open contributions to them.
+        lead: Its allowed lead, or 0. No fragment is held back for longer, so that a short run gets its rounds.
+    """
+    count = len(trained_clocks)
+    if count <= FIRST_OPEN_ROUNDS or num_versions >= count or 0 < lead <= max(trained_clocks):
+        return None
+    return max(FIRST_OPEN_ROUNDS, ceil(FIRST_OPEN_SHARE * count)) - num_open
 
 
 def steps_until_turn(trained_clocks: Sequence[int], interval_steps: int, *, is_automatic: bool) -> int:

@@ -24,7 +24,8 @@ class SyncInterval:
         self.steps = self._initial = min(INTERVAL_MIN, sync.interval_steps) if is_automatic else sync.interval_steps
         self._chosen: dict[int, int] = {}
         self._typical_seconds = self._own_seconds = 0.0
-        self._steps_max = 0
+        self.steps_max = 0
+        """The allowed lead, or 0 if none limits the interval."""
 
     def follow(self, fragment: int, interval_steps: int, *, is_new: bool = True) -> None:
         """Take the choice that came with a version, if any. The longest of the newest choices applies."""
@@ -45,13 +46,13 @@ class SyncInterval:
 
     def limit(self, steps_max: int) -> None:
         """Keep the interval within the allowed lead. 0 lifts the limit."""
-        self._steps_max = steps_max
+        self.steps_max = steps_max
         self._update()
 
     def _update(self) -> None:
         shared = max(list(self._chosen.values())[-RECENT_CHOICES:], default=self._initial)
         scaled = scaled_interval(shared, typical_seconds=self._typical_seconds, own_seconds=self._own_seconds)
-        self.steps = min(scaled, self._steps_max or scaled)
+        self.steps = min(scaled, self.steps_max or scaled)
 
 
 def scaled_interval(interval_steps: int, *, typical_seconds: float, own_seconds: float) -> int:

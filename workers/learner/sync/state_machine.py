@@ -23,7 +23,7 @@ from isles.proto.ids import ContributionId
 from isles.proto.messages import UNUSED_REASON, Expired, Fenced, Merged, Rejected, Row
 from isles.proto.run_record import SyncSettings
 from isles.workers.learner.sync.decay import NO_DECAY, StepDecay
-from isles.workers.learner.sync.due import due_fragments, steps_until_turn
+from isles.workers.learner.sync.due import due_fragments, room_for_rounds, steps_until_turn
 from isles.workers.learner.sync.dynamic_interval import SyncInterval
 from isles.workers.learner.sync.events import (
     Answer,
@@ -604,8 +604,17 @@ class SyncStateMachine:
             num_trained=len(self._trained),
             is_automatic=self._interval.is_automatic,
             is_staggered=self._is_staggered,
+            room=self._room_for_rounds() if self._interval.is_automatic and self._is_staggered else None,
         )
         return [self._submit_delta(self._states[fragment]) for fragment in due]
+
+    def _room_for_rounds(self) -> int | None:
+        return room_for_rounds(
+            [state.clock for state in self._trained],
+            num_versions=self.rounds_committed,
+            num_open=sum(state.open is not None for state in self._trained),
+            lead=self._interval.steps_max,
+        )
 
     def _contribute_jointly(self) -> list[Instruction]:
         """Submit the next due fragment once the last is encoded. All at once would take another copy of the model."""
