@@ -18,7 +18,7 @@ from isles.brokers.base.events import Instruction, ReadChunk
 from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.base.sessions import Session
 from isles.brokers.transfer.quotas import DiskQueue, MemoryQuota
-from isles.proto.client.window import Piece, Window
+from isles.proto.client.window import Piece, Window, precedence
 from isles.proto.messages import BlobRef, Channel, Credit, Error, Fetch, Message, RetryAfter
 
 
@@ -41,6 +41,8 @@ class Download:
     credit_bytes: int
     """Bytes in flight that the client allows."""
     touched_at: float
+    served_at: float
+    """When its last chunk was scheduled, or it began to wait for the first."""
     is_suspect: bool
     key_name: str
     connection: bytes | None
@@ -58,7 +60,7 @@ class DownloadWindow:
     ordered: int = 0
     """Bytes scheduled for reading but not yet acknowledged."""
     waiting: dict[int, None] = field(default_factory=dict)
-    """Downloads waiting for window space, in round-robin order."""
+    """Downloads waiting for window space."""
 
 
 @dataclass
@@ -112,6 +114,7 @@ class Downloads:
             window_bytes=min(credit_bytes, self.settings.base_credit_bytes, window_bytes_free),
             credit_bytes=credit_bytes,
             touched_at=now,
+            served_at=now,
             is_suspect=earlier > 0 and message.offset == 0,
             key_name=session.key_name,
             connection=connection,
@@ -158,10 +161,12 @@ class Downloads:
         return self._serve(download.key_name)
 
     def _release(self, download: Download) -> None:
-        """Requeue the downloads that were waiting for space in this session's window."""
+        """Requeue the downloads that were waiting for space in this session's window, by `precedence`."""
         flow = self._windows[download.session]
         if flow.waiting:
-            self._waiting.setdefault(download.key_name, {}).update(flow.waiting)
+            waiting = [self._open[number] for number in sorted(flow.waiting)]
+            waiting.sort(key=lambda one: precedence(one.blob.size_bytes - one.ordered, one.served_at, flow.touched_at))
+            self._waiting.setdefault(download.key_name, {}).update((one.number, None) for one in waiting)
             flow.waiting.clear()
 
     def serve(self) -> list[Instruction]:
@@ -182,7 +187,9 @@ class Downloads:
                 self._reads.put(number, key_name, instruction.num_bytes)
                 download = self._open[number]
                 download.ordered += instruction.num_bytes
-                self._windows[download.session].ordered += instruction.num_bytes
+                flow = self._windows[download.session]
+                flow.ordered += instruction.num_bytes
+                download.served_at = flow.touched_at
                 instructions.append(instruction)
                 if download.ordered < download.blob.size_bytes:
                     waiting[number] = None

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from isles.proto.client.window import Piece, Window
+from isles.proto.client.window import Piece, Window, precedence
 from isles.proto.digests import Digesting, begin_digest
 from isles.proto.errors import PayloadError
 from isles.proto.messages import BlobRef, Chunk, Credit, Fetch, Grant
@@ -26,8 +27,8 @@ class Upload:
     credit_chunks: int
     offset_sent: int
     offset_taken: int
-    turn: int = 0
-    """Client-wide sequence number of this upload's last chunk, for round-robin scheduling."""
+    served_at: float = math.inf
+    """When its last chunk was sent, or it began to wait for the first."""
     _pieces: deque[Piece] = field(default_factory=deque)
 
     def credit(self, offset: int) -> Piece | None:
@@ -59,7 +60,7 @@ class Upload:
             return None
         piece = self.payload[self.offset_sent : end]
         chunk = Chunk(transfer=self.transfer, offset=self.offset_sent)
-        self.offset_sent = end
+        self.offset_sent, self.served_at = end, now
         self._pieces.append(Piece(end, len(piece), now, in_flight + len(piece)))
         return chunk, piece
 
@@ -104,7 +105,7 @@ class Uploads:
         self._open = {transfer: upload for transfer, upload in self._open.items() if transfer in but}
 
     def next_chunks(self, now: float) -> Iterator[tuple[Chunk, memoryview]]:
-        """Yield chunks round-robin, keeping the total in flight within the congestion window and one upload's credit.
+        """Yield chunks by `precedence`, keeping the total in flight within the window and one upload's credit.
 
         More data would only queue in the sockets and on the link, delaying later requests and making acknowledgements
         time out.
@@ -112,16 +113,15 @@ class Uploads:
         waiting = list(self._open.values())
         credit = max((upload.window_bytes for upload in waiting), default=0)
         in_flight = sum(upload.bytes_in_flight for upload in waiting)
-        turn = max((upload.turn for upload in waiting), default=0)
+        for upload in waiting:
+            upload.served_at = min(upload.served_at, now)
         while waiting and in_flight < credit and self._window.room(in_flight):
-            upload = min(waiting, key=lambda one: one.turn)
+            upload = min(waiting, key=lambda one: precedence(len(one.payload) - one.offset_sent, one.served_at, now))
             found = upload.next_chunk(min(upload.chunk_bytes, self._window.piece_bytes), in_flight, now)
             if found is None:
                 waiting.remove(upload)
                 continue
             in_flight += len(found[1])
-            turn += 1
-            upload.turn = turn
             yield found
 
 

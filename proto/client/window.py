@@ -48,6 +48,18 @@ BURST_SPEEDUP: Final = 10
 """A chunk that arrives at this multiple of the transfer's rate was released with the one before."""
 BURST_BYTES_PER_SECOND_MIN: Final = 50e6
 """Lowest rate of such a release. On a shared link, chunks also come in bursts, but at the whole link's rate."""
+PASSED_SECONDS_MAX: Final = 3.0
+"""Time after which a waiting transfer gets a chunk out of turn. Either end would take a long silence for a stall."""
+
+
+def precedence(bytes_left: int, served_at: float, now: float) -> tuple[float, int]:
+    """Return the sort key of a transfer that shares a window. The one that is nearest to its end goes first.
+
+    Equal payloads then end one after the other, so the first is merged while the next is sent. Interleaved, each would
+    end as late as the last. Unlike the oldest first, this order lets no embedding hold up the smaller fragments.
+    Sizes count in powers of two, and callers break ties by age, so that all learners send similar ones in one order.
+    """
+    return served_at if now - served_at > PASSED_SECONDS_MAX else math.inf, bytes_left.bit_length()
 
 
 class Piece(NamedTuple):

@@ -9,6 +9,7 @@ import pytest
 
 from isles.brokers.base.events import Send
 from isles.brokers.base.limits import RoutingSettings
+from isles.proto.client.protocol import STALL_SECONDS
 from isles.proto.client.window import FIRST_BYTES, PIECE_BYTES_MIN
 from isles.proto.messages import Channel, Chunk, Credit, Fetch, Initialised, Stored, Upload
 from support.broker_harness import BrokerHarness, FakeClient, blob_of
@@ -60,17 +61,29 @@ def _joined(broker: BrokerHarness, name: str) -> FakeClient:
     return client
 
 
-def test_fetches_of_a_client_share_one_window_fairly(downloader: Downloader) -> None:
+def test_fetches_of_a_client_share_one_window_and_none_stalls(downloader: Downloader) -> None:
     for transfer in range(len(DATA)):
         downloader.fetch(transfer)
     assert sum(downloader.received.values()) <= FIRST_BYTES
+    broker = downloader.client.broker
+    moved_at = dict.fromkeys(downloader.received, broker.now)
     while downloader.in_flight:
-        downloader.client.broker.now += 0.5  # as on a link of 1 Mbit/s
+        broker.now += 0.5  # as on a link of 1 Mbit/s
+        moved_at[downloader.in_flight[0][0]] = broker.now
         downloader.take()
         assert len(downloader.in_flight) * PIECE_BYTES_MIN <= FIRST_BYTES + PIECE_BYTES_MIN
-        unfinished = [num for num, data in zip(downloader.received.values(), DATA, strict=True) if num < len(data)]
-        assert not unfinished or max(unfinished) - min(unfinished) <= FIRST_BYTES + PIECE_BYTES_MIN
+        unfinished = [transfer for transfer, num in downloader.received.items() if num < len(DATA[transfer])]
+        assert all(broker.now - moved_at[transfer] < STALL_SECONDS / 2 for transfer in unfinished)
     assert list(downloader.received.values()) == [len(data) for data in DATA]
+
+
+def test_equal_fetches_end_one_after_the_other(downloader: Downloader) -> None:
+    for transfer in range(3):
+        downloader.fetch(transfer)
+    while downloader.received[0] < len(DATA[0]):
+        downloader.client.broker.now += 0.15
+        downloader.take()
+    assert downloader.received[1] + downloader.received[2] <= FIRST_BYTES
 
 
 def test_an_idle_fetch_blocks_others_only_until_it_expires(downloader: Downloader) -> None:

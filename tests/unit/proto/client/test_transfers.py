@@ -110,14 +110,25 @@ def test_concurrent_uploads_share_one_window() -> None:
     assert len(uploader.stored) == 24
 
 
-def test_uploads_that_began_together_advance_together() -> None:
+def test_similar_uploads_end_in_the_order_of_their_age() -> None:
     uploader = Uploader()
     for transfer in range(3):
-        uploader.begin(transfer, 50 * CHUNK_BYTES)
-    for step in range(1, 121):
-        uploader.take(0.001 * step)
-        sizes = [len(data) for data in uploader.arrived.values()]
-        assert max(sizes) - min(sizes) <= WINDOW_BYTES, "the first one had the window to itself"
+        uploader.begin(transfer, 50 * CHUNK_BYTES - transfer)
+    order = [transfer for step in range(150) for transfer in uploader.take(0.001 * step)]
+    assert order == sorted(order)
+    assert len(uploader.stored) == 3
+
+
+def test_an_upload_that_waits_for_its_turn_does_not_stall() -> None:
+    uploader = Uploader()
+    for transfer in range(3):
+        uploader.begin(transfer, 200 * CHUNK_BYTES)
+    now = 0.0
+    while uploader.in_flight:
+        now += STALL_SECONDS / 50
+        assert uploader.client.tick(now) == []
+        uploader.take(now)
+    assert uploader.arrived == uploader.data
 
 
 def test_a_short_upload_does_not_wait_for_the_end_of_a_long_one() -> None:
