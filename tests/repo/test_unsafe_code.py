@@ -34,10 +34,12 @@ UNSAFE_TEXT = re.compile(
 
 FORK_SERVER = {
     ("tests/support/fork_server/client.py", "ctypes"),
+    ("tests/support/fork_server/server.py", "ctypes"),
     ("tests/support/fork_server/server.py", "runpy"),
     ("tests/support/fork_server/server.py", "exec"),
+    ("tests/support/startup/sitecustomize.py", "runpy"),
 }
-"""The only exceptions: it calls `prctl`, and runs a test's command in place of the interpreter. It has no address."""
+"""The only exceptions: it calls `prctl` and `setns`, and runs a test's own prelude and command. It has no address."""
 
 NAMES_BY_VALUE = {
     "benchmarks/hospitals/with_isles.py": "its table of modules to preload",

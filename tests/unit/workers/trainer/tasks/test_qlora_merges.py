@@ -62,7 +62,7 @@ def test_a_merged_qlora_run_continues_from_its_adapter(task_of):
     torch.testing.assert_close(continued.build_model(2).eval()(input_ids=IDS).logits, model(input_ids=IDS).logits)
 
     shutil.rmtree("merged/adapter")  # as up to 0.11.0
-    with pytest.raises(ConfigError, match="`isles export` writes without --merge"):
+    with pytest.raises(ConfigError, match="exported from its run without --merge"):
         task_of("merged", **QLORA)
 
 
