@@ -182,8 +182,9 @@ class SyncSettings(BaseModel):
     min_rounds: MinRounds | None = Field(
         default=None,
         description="Rounds per fragment that a run with several learners should get. A learner waits if its steps "
-        "would leave fewer. 0 never waits. If unset, a new run gets 10, and up to 20 if they take two minutes at most, "
-        "unless its learners wait first for whitened rounds. Needs the automatic interval, without a bandwidth cap.",
+        "would leave fewer. 0 never waits. If unset, a new run gets 10, and up to 20 if they fit the slowest link "
+        "and take two minutes at most, unless its learners wait first for whitened rounds. Needs the automatic "
+        "interval, without a bandwidth cap.",
     )
     has_dynamic_interval: bool = Field(
         default=False,
