@@ -8,9 +8,9 @@ outer's gain would multiply that. Tensor by tensor, where the result of `rda` is
 
 The target of the update then gets -f r P. The weights, clips and scales are all in a_m.
 
-Whitening gives no share to a value that every learner's codec rounded to zero, which lowers the error on a slow link.
-So if a row's other values hold most of its squared parameters, they give up all of its decay, and the zeros stay. In
-any other row, as of a rare token, the zeros hide decay that arrives later, and every value gives up its own.
+Whitening gives no share to a value that every learner's codec rounded to zero, and a slight decay must not undo that.
+In such a tensor, a row keeps its zeros if its other values hold most of its squared parameters, and those give up all
+of its decay. In any other row, as of a rare token, the zeros hide decay that arrives later.
 
 Stored versions depend on this arithmetic: never change it.
 """
@@ -21,7 +21,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from types import MappingProxyType
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -37,9 +37,18 @@ Range = tuple[int, int]
 Shares = Mapping[Range, float]
 """A tensor -> a multiple of its parameters."""
 NO_DECAY: Final[Shares] = MappingProxyType({})
+SLIGHT_MAX: Final = 0.04
+"""A slight decay is under this part of D's norm. A low-rank regression has half of that, and needs its zeros."""
 SAMPLE_VALUES: Final = 64
 """A row is judged by a strided sample of this many values, or up to twice as many."""
 Norms = Callable[[Vector, Sequence[Range]], Mapping[Range, float]]
+
+
+class Contained(NamedTuple):
+    """The multiple of a tensor's parameters that the result of a merge holds."""
+
+    share: float
+    is_slight: bool
 
 
 def _norms(vector: Vector, tensors: Sequence[Range]) -> dict[Range, float]:
@@ -48,10 +57,10 @@ def _norms(vector: Vector, tensors: Sequence[Range]) -> dict[Range, float]:
 
 def find_decay(
     merge: Accumulator, parameters: Vector, recipe: MergeRecord, slices: Sequence[TensorSlice], norms_of: Norms = _norms
-) -> tuple[Shares, Shares]:
+) -> tuple[Mapping[Range, Contained], Shares]:
     """Return the decay in a finished merge's result, and that which the version applies instead."""
     if not any(one.decay for one in recipe.ingredients):
-        return NO_DECAY, NO_DECAY
+        return {}, NO_DECAY
     by_tensor = zip(*(unpack_decay(one.decay, len(slices)) for one in recipe.ingredients), strict=True)
     reports = {(one.start, one.stop): shares for one, shares in zip(slices, by_tensor, strict=True) if any(shares)}
     contained, applied = {}, {}
@@ -60,12 +69,16 @@ def find_decay(
             pairs = zip(terms, reports[tensor], strict=True)
             share = min(1.0, math.fsum(one.factor * min(report, one.norm / norm) for one, report in pairs))
             # Directions that cancel would divide by almost 0. Unrelated ones agree by 1 / sqrt(M).
-            contained[tensor] = share / max(merge.agreements[tensor[0]], 1 / len(terms))
+            lengthened = share / max(merge.agreements[tensor[0]], 1 / len(terms))
+            whole = math.fsum(one.factor * one.norm for one in terms)
+            contained[tensor] = Contained(lengthened, is_slight=lengthened * norm < SLIGHT_MAX * whole)
             applied[tensor] = recipe.fraction * share
     return contained, applied
 
 
-def remove_decay(merged: Vector, parameters: Vector, shares: Shares, slices: Sequence[TensorSlice]) -> Vector:
+def remove_decay(
+    merged: Vector, parameters: Vector, contained: Mapping[Range, Contained], slices: Sequence[TensorSlice]
+) -> Vector:
     """Subtract the decay that a merge's result contains, in place and on all cores."""
 
     def task(first: int, last: int, width: int, share: float) -> None:
@@ -76,12 +89,14 @@ def remove_decay(merged: Vector, parameters: Vector, shares: Shares, slices: Seq
 
     tasks = []
     for one in slices:
-        if share := shares.get((one.start, one.stop)):
+        share, is_slight = contained.get((one.start, one.stop), (0.0, False))
+        if is_slight:
             width = math.prod(one.shape[1:])  # each value of a vector is a row
             pieces = spans(one.stop - one.start, width * math.ceil(TASK_VALUES / width))
             tasks += [partial(task, one.start + first, one.start + last, width, share) for first, last in pieces]
     run_all(tasks)
-    return merged
+    others = {tensor: one.share for tensor, one in contained.items() if not one.is_slight}
+    return subtract_shares(merged, parameters, others)
 
 
 def _remove_from_rows(values: Vector, weights: Vector, share: float) -> None:

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from isles.outer.merge.backends import open_backend
-from isles.outer.merge.decay import remove_decay
+from isles.outer.merge.decay import Contained, remove_decay
 from isles.outer.merge.nesterov import FragmentState, make_version
 from isles.outer.merge.numpy_backend import NumpyBackend
 from isles.proto.automatic import WHITENED
@@ -67,10 +67,19 @@ def test_a_row_keeps_the_few_zeros_of_a_coarse_codec_and_still_gives_up_all_its_
     shape, generator = (4, 4096), np.random.default_rng(1)
     parameters = generator.standard_normal(shape, np.float32)
     before = generator.standard_normal(shape, np.float32) * (generator.random(shape) < [[0.9], [0.7], [0.2], [0]])
-    after = remove_decay(before.flatten(), parameters.ravel(), {(0, before.size): 0.1}, matrix_slices(shape))
+    slight = {(0, before.size): Contained(0.1, is_slight=True)}
+    after = remove_decay(before.flatten(), parameters.ravel(), slight, matrix_slices(shape))
     after = after.reshape(shape)
     assert np.array_equal(after[:2] == 0, before[:2] == 0)
     assert ((before - after) * parameters).sum(1) / (parameters**2).sum(1) == pytest.approx([0.1] * 4, rel=0.2)
+
+
+@pytest.mark.parametrize(("share", "keeps_zeros"), [(1e-5, True), (1e-2, False)])
+def test_only_a_slight_decay_leaves_the_zeros_out_of_the_step(share, keeps_zeros):
+    delta = draw("gaussian", SIZE) * (np.arange(SIZE) % 5 > 0)
+    record = record_of([[share] * 3] * 2)
+    momentum = make_version(FragmentState(PARAMETERS), [delta] * 2, record, EXACT, SLICES).state.momentum
+    assert (np.mean(momentum[delta == 0] == 0) > 0.9) == keeps_zeros
 
 
 def test_a_learner_without_a_report_is_merged_whole():
@@ -102,7 +111,7 @@ def test_the_bits_of_a_stored_version_never_change():
     sync, reports = SyncSettings(), [SHARES, [1, 0.5, 0], (), SHARES]
     record = record_of(reports, sync=sync, fraction=0.7)
     version = make_version(FragmentState(4 * parameters), deltas, record, sync, SLICES)
-    assert (version.parameters_digest[:16], version.optimizer_digest[:16]) == ("c63a789b4e6df4ff", "e1ce0f64434fd4b0")
+    assert (version.parameters_digest[:16], version.optimizer_digest[:16]) == ("e5d35959879b78c5", "0163e6e0031b55d0")
 
 
 @pytest.mark.long
@@ -120,7 +129,7 @@ def test_both_backends_and_a_recovery_give_the_same_bits(rule, count):
         version = merge.finish(state, update)
         return version.update, version.parameters_digest, version.optimizer_digest
 
-    reports = [[0.01 * number, 0, 0.9] for number in range(count)]
+    reports = [[0.0001 * number, 0, 0.9] for number in range(count)]
     expected = merged(NumpyBackend(slices, sync), reports)
     assert expected != merged(NumpyBackend(slices, sync), [()] * count)
     with compiled():
