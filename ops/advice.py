@@ -11,17 +11,20 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
-CONTAINER_ROOT: Final = Path(os.environ.get("CONTAINER_ROOT", "/"))
-"""The folder with a Compose service's mount points. Tests set it to run the services as local processes."""
 SHARE_NAME: Final = "flags.json"
 """What the service `keys` has written for a service, in its folder `keys`."""
+
+
+def container_root() -> Path:
+    """Return the folder with a Compose service's mount points. Tests set it to run the services as local processes."""
+    return Path(os.environ.get("CONTAINER_ROOT", "/"))
 
 
 @cache
 def wordings() -> dict[str, str]:
     """Return this process's table of phrases and their replacements. It is empty outside Compose."""
     with suppress(OSError, ValueError, LookupError, TypeError):
-        return dict(json.loads((CONTAINER_ROOT / "keys" / SHARE_NAME).read_bytes())["wordings"])
+        return dict(json.loads((container_root() / "keys" / SHARE_NAME).read_bytes())["wordings"])
     return {}
 
 

@@ -49,7 +49,7 @@ from isles.workers.learner.settings import (
 if TYPE_CHECKING:
     from isles.ops.compose.region import Region
 
-ROOT: Final = advice.CONTAINER_ROOT
+ROOT: Final = advice.container_root()
 KEYS_DIR: Final = ROOT / "keys"
 """A service's private volume. The service `keys` has all of them below it, each under its service's name."""
 PROJECT_DIR: Final = ROOT / "project"
@@ -130,7 +130,7 @@ def main(arguments: Sequence[str]) -> int:
     if command == "progress":
         from isles.ops.compose.progress import serve
 
-        serve(foreground.SOCKET)
+        serve(foreground.socket_path())
     return _run_with_share(command, arguments)
 
 
@@ -151,7 +151,7 @@ def _run_with_share(command: str, arguments: Sequence[str]) -> int:
 
         with suppress(ConfigError):  # the command reports a bad key
             publish(os.environ, KEYS_DIR / "dashboard.key")
-    if command == "follow" and foreground.SOCKET.parent.is_dir():
+    if command == "follow" and foreground.socket_path().parent.is_dir():
         sys.stdout = foreground.CopiedOutput()
     if command in ("export", "sample") and RESULT_DIR.is_dir():
         _use_earlier_inputs(arguments)

@@ -29,7 +29,7 @@ class LogDisplay:
         self._alerts: set[tuple[str, tuple[str, ...]]] = set()
         self._line = ""
         self._logged_at = -math.inf
-        self._foreground = ForegroundDisplay(make_console()) if foreground.SOCKET.parent.is_dir() else None
+        self._foreground = ForegroundDisplay(make_console()) if foreground.socket_path().parent.is_dir() else None
 
     def update(self, view: ProgressView, now: float) -> None:
         if view.run is None:

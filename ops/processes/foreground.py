@@ -14,12 +14,12 @@ import sys
 import time
 from collections.abc import Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final
 
-from isles.ops.advice import CONTAINER_ROOT
+from isles.ops.advice import container_root
 from isles.proto.observability.forwarding import HOME_VARIABLE
 
-SOCKET: Final = CONTAINER_ROOT / "progress/socket"
 SENTENCES: Final = {
     "process.started": "started",
     "process.stopped": "stopped",
@@ -45,13 +45,17 @@ CHECK_SECONDS: Final = 5.0
 RETRY_SECONDS: Final = 0.1
 
 
+def socket_path() -> Path:
+    return container_root() / "progress/socket"
+
+
 def send(text: str, wait_seconds: float = 0.0) -> None:
     """Send a message. Wait up to `wait_seconds` for a listener, and as long again until it has printed the message."""
     deadline = time.monotonic() + wait_seconds
     with suppress(OSError), socket.socket(socket.AF_UNIX) as connection:
         connection.settimeout(wait_seconds)
-        while connection.connect_ex(str(SOCKET.resolve())):
-            if time.monotonic() >= deadline or not SOCKET.parent.is_dir():
+        while connection.connect_ex(str(socket_path().resolve())):
+            if time.monotonic() >= deadline or not socket_path().parent.is_dir():
                 return
             time.sleep(RETRY_SECONDS)
         connection.sendall(text.encode(errors="replace"))

@@ -73,7 +73,7 @@ def test_every_command_names_a_service_and_flags_that_exist(service, file):
 def test_a_service_logs_its_advice_in_the_wording_of_its_share(tmp_path, monkeypatch, capfd):
     (tmp_path / "keys").mkdir()
     Share(wordings=table("prepare")).write(tmp_path / "keys")
-    monkeypatch.setattr(advice, "CONTAINER_ROOT", tmp_path)
+    monkeypatch.setenv("CONTAINER_ROOT", str(tmp_path))
     monkeypatch.setattr(advice, "wordings", advice.wordings.__wrapped__)
     monkeypatch.setattr(_Log, "current", None)
     _Log("prepare").add("error", "process.failed", text=LOWER, path=LOWER)
