@@ -37,6 +37,7 @@ def train(folder, form, waits_first):
         stack.enter_context(patch.object(RoundPlan, "lead", lambda *of: lead(*of)._replace(waits_first=waits_first)))
         # On a busy machine the peer's only step can be so slow that no round would wait for it.
         stack.enter_context(patch("isles.proto.stragglers.find_stragglers", return_value={}))
+        stack.enter_context(patch("isles.outer.rounds.first_rounds.SECONDS_MAX", 0))  # or the first lasts a minute
         stack.callback(cluster.close)
         if dist.get_rank() == 0:
             cluster.lease_seconds = 100.0
