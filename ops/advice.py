@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 SHARE_NAME: Final = "flags.json"
-"""What the service `keys` has written for a service, in its folder `keys`."""
+"""The file that the service `keys` writes into each service's folder `keys`."""
 
 
 def container_root() -> Path:

@@ -24,7 +24,7 @@ _READERS: Final = ("worker", "evaluator")
 
 
 class RunStart(NamedTuple):
-    """What decides the features that a new run's record lists."""
+    """The properties of a new run that determine which features its record lists."""
 
     task: str
     task_settings: Mapping[str, object]
@@ -386,9 +386,9 @@ SEPARATE_DECAY: Final = _declare(
 TABLE: Final[Mapping[str, Feature]] = MappingProxyType(_rows)
 """The features that this release implements. Protocol 3.0 has none."""
 FEATURES: Final = tuple(TABLE)[:LISTED_FEATURES_MAX]
-"""Those that the `features` of a message or record can hold."""
+"""The feature names that fit in the `features` field of a message or record."""
 MORE_FEATURES: Final = tuple(TABLE)[LISTED_FEATURES_MAX:]
-"""The others, which only `Hello.more_features` holds."""
+"""The remaining feature names, which are sent only in `Hello.more_features`."""
 LISTINGS: Final[Mapping[str, Listing]] = MappingProxyType(
     dict(sorted(((name, row.listed) for name, row in TABLE.items() if row.listed), key=lambda pair: pair[1].place))
 )

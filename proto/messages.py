@@ -488,7 +488,7 @@ class LearnerInfo(Part):
     is_drained: bool = False
     """Training is over, and it has nothing left to send for this fragment. Set in LISTING only."""
     tokens_per_step: NotNegative | None = None
-    """Of this incarnation. 0 if unknown, or if its last contribution was rejected. Set in LISTING only."""
+    """This incarnation's tokens per step. 0 if unknown or its last contribution was rejected. Set in LISTING only."""
 
 
 class ReportInfo(Part):

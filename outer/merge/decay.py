@@ -38,7 +38,7 @@ Shares = Mapping[Range, float]
 """A tensor -> a multiple of its parameters."""
 NO_DECAY: Final[Shares] = MappingProxyType({})
 SLIGHT_MAX: Final = 0.04
-"""A slight decay is under this part of D's norm. A low-rank regression has half of that, and needs its zeros."""
+"""Decay is slight below this fraction of the deltas' weighted norms. Low-rank regression has 0.02, and needs zeros."""
 SAMPLE_VALUES: Final = 64
 """A row is judged by a strided sample of this many values, or up to twice as many."""
 Norms = Callable[[Vector, Sequence[Range]], Mapping[Range, float]]

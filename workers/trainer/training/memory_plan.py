@@ -173,7 +173,7 @@ class MemoryPlanner:
 
     @property
     def _host_bytes(self) -> int:
-        """What the learner's host copy of the weights and a checkpoint take of an integrated GPU."""
+        """Bytes of an integrated GPU's memory used by the learner's host copy of the weights and a checkpoint."""
         num_values = sum(one.numel() for one in self._estimator.model.parameters() if one.requires_grad)
         return (VALUE_BYTES + CHECKPOINT_BYTES_PER_VALUE) * num_values if self._device.is_integrated else 0
 

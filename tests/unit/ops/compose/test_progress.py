@@ -1,4 +1,4 @@
-"""What `docker compose up --attach progress` shows."""
+"""The output of `docker compose up --attach progress`."""
 
 import json
 import os
