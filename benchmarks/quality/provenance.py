@@ -26,6 +26,7 @@ from benchmarks.quality.training import (
     timing_of,
     train,
 )
+from isles.outer.merge import decay
 from isles.outer.rounds import automatic, outer_step
 from isles.proto import lead, round_plan, stragglers
 from isles.proto.digests import digest_of
@@ -59,6 +60,7 @@ def settings_of(trial: Trial, sources: Sources) -> dict[str, Any]:
         settings["features"] = sorted(features_of(trial.method, sync_of(trial)))
         settings["rules"] = {
             **_constants(automatic),
+            **_constants(decay),
             **_constants(outer_step),
             **_constants(lead),
             **_constants(round_plan),
