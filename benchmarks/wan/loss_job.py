@@ -66,6 +66,7 @@ class Job:
     milliseconds: float = 80.0
     optimizer: str = ADAMW
     rate: float = 0.001
+    weight_decay: float = 0.1
     seed: int = 2
     text: str = ""
     layers: int = 5

@@ -44,7 +44,8 @@ POLL_SECONDS: Final = 0.1
 
 def make_task(job: Job) -> GPTTask:
     text = Path(job.text) if job.text else None
-    task = gpt_task(text, job.rate, job.optimizer, job.width, layers=job.layers, heads=job.heads, context=job.context)
+    shape = {"layers": job.layers, "heads": job.heads, "context": job.context}
+    task = gpt_task(text, job.rate, job.optimizer, job.width, weight_decay=job.weight_decay, **shape)
     return cast("GPTTask", task)
 
 

@@ -48,7 +48,7 @@ def report(study: Study, rows: dict[str, Row]) -> Iterator[str]:
                 speed_up, bound = min(study.speed_up(rows[name], one) for one in FLEETS.values())
                 yield f"- {ROWS[name].label}: a speed-up of {bound}{speed_up:.2f} over the best single machine"
     for name, row in rows.items():
-        yield from (f"- {ROWS[name].label}: {note}" for note in _notes(row))
+        yield from (f"- {ROWS[name].label}: {note}" for note in notes(row))
     yield ""
     yield from search_table(study)
     with suppress(PendingError, RunError):
@@ -117,7 +117,8 @@ def search_table(study: Study) -> Iterator[str]:
         yield f"| {name} | {', '.join(cells.values())} |"
 
 
-def _notes(row: Row) -> Iterator[str]:
+def notes(row: Row) -> Iterator[str]:
+    """Describe the rounds, the traffic and the host's load in a run of real processes."""
     job, result = row
     if job.is_one_process:
         return

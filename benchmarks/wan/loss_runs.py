@@ -59,7 +59,7 @@ class Runs:
         self._settings = {**asdict(base), "python": platform.python_version()}  # its library is the text
         if path and path.exists():
             saved = json.loads(path.read_text())
-            if any(saved["settings"].get(name) != value for name, value in self._settings.items()):
+            if asdict(Job()) | saved["settings"] != self._settings:  # a setting that it lacks had its default
                 raise SystemExit(f"{path} has results for {saved['settings']}: use another file or the same settings")
             self.results = saved["results"]
         self._save({})  # a path that cannot be written fails before the first run
