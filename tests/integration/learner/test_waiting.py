@@ -23,7 +23,8 @@ OPTIONS = {"sync": SyncSettings(num_fragments=2), "budget": Budget(tokens=10 * S
 
 
 def has_limit(toy):
-    return toy.learner._running.comm_thread._lead.steps
+    lead = toy.learner._running.comm_thread._lead
+    return 0 if lead.is_first else lead.steps
 
 
 def train_together(toy, together, is_done=lambda: False):
@@ -96,10 +97,14 @@ def test_a_wait_ends_with_a_stop_request_or_in_a_stored_run_when_no_round_can_co
         ThreadPoolExecutor() as pool,
     ):
         try:
+            # Work that has met an outage waits for a merge, so `a` must first hear that there is an outer.
+            comm_thread = a.learner._running.comm_thread
+            until(lambda: comm_thread.outage, "the outage")
             outer = HungOuter(cluster)
+            until(lambda: not comm_thread.outage, "the end of the outage", between=outer.renew)
             b.train()
             training = pool.submit(train_together, a, together, stop.is_set)
-            until(lambda: a.learner.seconds_waited, "a wait", between=outer.renew)
+            until(lambda: a.learner.num_steps > 1 and a.learner.seconds_waited, "a wait", between=outer.renew)
             assert not training.done()
             match ending:  # the outer's lease is no longer renewed, and short only if that is the ending
                 case "stop":
