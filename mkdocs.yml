@@ -73,6 +73,7 @@ nav:
       - reference/storage.md
       - reference/monitoring.md
       - reference/resources.md
+      - reference/compatibility.md
   - Reference:
       - reference/python.md
       - reference/commands.md
