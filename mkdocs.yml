@@ -24,6 +24,7 @@ markdown_extensions:
 nav:
   - Home: README.md
   - Start:
+      - installation.md
       - tutorial.md
       - when-to-use.md
       - platforms.md

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from types import ModuleType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import click
 import pytest
@@ -209,6 +209,11 @@ def test_documented_files_exist() -> None:
     folders = "isles|proto|brokers|outer|workers|ops|tests|docs|benchmarks|examples"
     mentioned = [(page, word) for page, word in code_words() if re.fullmatch(rf"(?:{folders})/[\w./-]*", word)]
     assert [(page, word) for page, word in mentioned if not (ROOT / word).exists()] == []
+
+
+def test_the_installation_page_lists_exactly_the_extras(project: dict[str, Any]) -> None:
+    listed = re.findall(r"^\| `([\w-]+)` \|", prose(ROOT / "docs" / "installation.md"), re.MULTILINE)
+    assert sorted(listed) == sorted(project["project"]["optional-dependencies"])
 
 
 # ------------------------------------------------------------------------------------------------------------ snippets
