@@ -26,6 +26,7 @@ nav:
   - Start:
       - installation.md
       - tutorial.md
+      - repository/examples/README.md
       - when-to-use.md
       - platforms.md
   - Train:

@@ -34,8 +34,15 @@ from isles.proto.observability.events import EVENTS
 from isles.workers.learner import Learner
 
 ROOT = Path(__file__).resolve().parents[2]
+EXAMPLES_INDEX = ROOT / "examples" / "README.md"
 PAGES = sorted(
-    [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("benchmarks/**/*.md")]
+    [
+        ROOT / "README.md",
+        ROOT / "CONTRIBUTING.md",
+        EXAMPLES_INDEX,
+        *ROOT.glob("docs/**/*.md"),
+        *ROOT.glob("benchmarks/**/*.md"),
+    ]
 )
 HANDWRITTEN_PAGES = [path for path in PAGES if "<!-- Written by `make docs`." not in path.read_text(encoding="utf-8")]
 """Pages that are not generated."""
@@ -166,6 +173,11 @@ def test_all_pages_are_reachable_from_readme() -> None:
         seen.add(path)
         todo += [(path.parent / link.partition("#")[0]).resolve() for link in links(path) if not link.startswith("#")]
     assert [str(path.relative_to(ROOT)) for path in PAGES if path not in seen] == []
+
+
+def test_the_index_links_to_every_example() -> None:
+    examples = {path.name for path in EXAMPLES_INDEX.parent.glob("[a-z]*.*")}
+    assert examples - set(links(EXAMPLES_INDEX)) == set()
 
 
 # --------------------------------------------------------------------------------------------------- documented names
