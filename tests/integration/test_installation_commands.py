@@ -144,13 +144,13 @@ JOBS = {
     "make install TORCH_SOURCE=https://download.pytorch.org/whl/cpu": demo,
     "pip install torch==2.13.0 --index-url https://download.pytorch.org/whl/cu126": older_driver,
     f"{PINNED} -e '.[hf]'": fine_tune,
-    f"{PINNED} '.[bitsandbytes]'": four_bits,
-    "pip install '.[trl]'": trl,
-    "pip install '.[opacus]'": opacus,
-    f"{PINNED} '.[dashboard]'": dashboard,
-    f"{PINNED} '.[tensorboard,wandb]'": exporters,
-    f"{PINNED} '.[cluster]'": cluster,
-    "pip install '.[train]' 'torch==2.14.*' 'tokenizers<1' torchtitan==0.3.0": torchtitan,
+    f"{PINNED} -e '.[bitsandbytes]'": four_bits,
+    "pip install -e '.[trl]'": trl,
+    "pip install -e '.[opacus]'": opacus,
+    f"{PINNED} -e '.[dashboard]'": dashboard,
+    f"{PINNED} -e '.[tensorboard,wandb]'": exporters,
+    f"{PINNED} -e '.[cluster]'": cluster,
+    "pip install -e '.[train]' 'torch==2.14.*' 'tokenizers<1' torchtitan==0.3.0": torchtitan,
 }
 
 
