@@ -26,7 +26,7 @@ def draw(rows: Sequence[Row], path: Path) -> None:
     try:
         import matplotlib as mpl
     except ModuleNotFoundError:
-        raise SystemExit("--plot draws with matplotlib, which is not installed: pip install '.[plot]'") from None
+        raise SystemExit("--plot draws with matplotlib, which is not installed: pip install -e '.[plot]'") from None
     mpl.use("svg")
     from matplotlib import pyplot as plt
 

@@ -128,7 +128,7 @@ def test_choices_of_subcommands_ignore_case():
 
 @pytest.mark.parametrize("name", ["transformers", "datasets", "peft", "PIL.Image", "pyarrow", "huggingface_hub"])
 def test_a_missing_model_library_names_the_hf_extra(name):
-    assert "pip install '.[hf]'" in str(missing_library(ModuleNotFoundError(name=name)))
+    assert "pip install -e '.[hf]'" in str(missing_library(ModuleNotFoundError(name=name)))
 
 
 @pytest.mark.parametrize(

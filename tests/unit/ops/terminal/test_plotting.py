@@ -23,7 +23,7 @@ def test_missing_matplotlib_error_names_the_remedy(
     assert printed.err.splitlines() == [
         (
             "isles: --plot needs matplotlib, which is not installed. Run "
-            "`pip install '.[plot]'` in the isles checkout, or omit --plot."
+            "`pip install -e '.[plot]'` in the isles checkout, or omit --plot."
         )
     ]
 

@@ -209,7 +209,7 @@ def test_missing_pynacl_says_what_to_install() -> None:
         "False",
         (
             "ConfigError Relays with keys need PyNaCl, which is not installed. "
-            "Run `pip install '.[relay]'` in the isles checkout."
+            "Run `pip install -e '.[relay]'` in the isles checkout."
         ),
     ]
 

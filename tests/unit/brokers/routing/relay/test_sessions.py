@@ -130,7 +130,7 @@ def test_a_broker_that_cannot_verify_proofs_refuses_relays(broker: BrokerHarness
     broker.verify = None
     broker.restart()
     answer = broker.client("relay", "relay-us", A, key=keys["relay-us"].public).join()
-    assert "pip install '.[relay]'" in refusal(answer, "denied")
+    assert "pip install -e '.[relay]'" in refusal(answer, "denied")
 
 
 def test_a_worker_key_cannot_join_as_a_relay(broker: BrokerHarness, refusal: Refusal, keys: Keys) -> None:

@@ -14,7 +14,7 @@ def test_an_old_transformers_is_named_before_anything_is_loaded(command, monkeyp
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(hf_versions, "version", lambda name: "5.6.2" if name == "transformers" else version(name))
     assert run([command, "--model=./absent", "--data=./absent"]) == 2
-    assert "(found 5.6.2). Run `pip install '.[hf]'`" in capsys.readouterr().err
+    assert "(found 5.6.2). Run `pip install -e '.[hf]'`" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("bounds", ["<5.28,>=5.27", ">=5.27,<5.28"])
