@@ -31,7 +31,7 @@ LINKS: Final = {"fast": FAST, "slow": replace(FAST, model_steps=48, overhead_ste
 """The slow link is like 40 Mbit/s for 135 M parameters. On the fast one, the overhead sets H."""
 STEPS: Final = 3200
 SEEDS: Final = [4]
-SPEED_UPS_MIN: Final = {("deep-gpt", 8, "fast"): 5.27, ("deep-gpt", 8, "slow"): 3.4}
+SPEED_UPS_MIN: Final = {("deep-gpt", 8, "fast"): 11.1, ("deep-gpt", 8, "slow"): 4.7}
 """Workload, workers and link -> the speed-up to exceed."""
 
 
