@@ -284,3 +284,59 @@ def test_a_rough_run_ends_even_if_its_killed_worker_returns_too_late(monkeypatch
     result = loss_sites.run_job(replace(SHORT, learners=4, steps=20, is_rough=True))
     assert sum(result["steps_each"]) >= 4 * 20
     assert result["steps_each"][0] > result["steps_each"][3]
+
+
+def modelled_with_decay(job):
+    """One machine prefers the lower decay, and the others the recipe's."""
+    [(seconds, loss)] = (result := modelled(replace(job, rate=job.rate / 8)))["curve"]
+    return result | {"curve": [(seconds, loss + abs(job.weight_decay - (0.025 if job.learners == 1 else 0.1)))]}
+
+
+def test_the_long_run_tunes_the_rate_and_the_decay_of_each_method_at_its_length():
+    from benchmarks.wan.long_run import RECIPE, LongStudy, table
+    from benchmarks.wan.loss_runs import Runs
+
+    jobs = []
+    study = LongStudy(Runs(RECIPE, None, lambda job: jobs.append(job) or modelled_with_decay(job)), RECIPE.steps)
+    lines = list(table(study))
+    recipes = {
+        name: [(row.job.rate, row.job.weight_decay) for row in rows] for name, rows in study.comparisons().items()
+    }
+    assert recipes == {"one recipe": 3 * [(0.008, 0.1)], "its best": [(0.002, 0.025), (0.008, 0.1), (0.032, 0.1)]}
+    assert "| isles, its best | 0.032 | 0.1 | 1.493 | +5.9 % | 450 | 3.00 |" in lines
+    for method, steps in (("pooled", 18_000), ("pooled", 4500), ("simulated", 4500)):
+        decays = [job.weight_decay for job in jobs if (job.method, job.steps) == (method, steps)]
+        assert min(decays.count(0.1), decays.count(0.025)) >= 3
+    assert [job.rate for job in jobs if job.method == "isles"] == [0.032, 0.008]
+
+
+def test_a_file_from_before_a_setting_existed_resumes(tmp_path):
+    make_study(path := tmp_path / "runs.json").isles()
+    saved = json.loads(path.read_text())
+    del saved["settings"]["weight_decay"]
+    path.write_text(json.dumps(saved))
+    assert make_study(path, lambda job: pytest.fail(f"{job} ran again")).isles().job.rate == 0.004
+
+
+@pytest.mark.long
+def test_the_long_run_has_twenty_tokens_per_parameter_and_a_decay_that_matters():
+    from benchmarks.wan.long_run import RECIPE
+    from benchmarks.wan.loss_learner import make_task
+
+    task = make_task(replace(RECIPE, weight_decay=0.025))
+    model = task.build_model(0)
+    tokens = RECIPE.learners * RECIPE.steps * task.tokens_per_batch
+    assert 20 * sum(one.numel() for one in model.parameters()) <= tokens <= task.tokens_per_epoch / 2
+    assert RECIPE.rate * RECIPE.weight_decay * RECIPE.steps >= 3
+    assert task.make_optimizer(model).param_groups[0]["weight_decay"] == 0.025
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+def test_a_tiny_long_run_trains_both_comparisons_and_reports_them_again(tmp_path):
+    command = [sys.executable, "-P", ROOT / "benchmarks/wan/long_run.py", "--short", f"--json={tmp_path}/runs.json"]
+    trained, shown = (subprocess.check_output([*command, *more], text=True) for more in ([], ["--minutes=0"]))
+    assert shown in trained
+    losses = [float(line.split(" | ")[3]) for line in shown.splitlines() if line.startswith("| isles, ")]
+    assert len(losses) == 2
+    assert max(losses) < 4
