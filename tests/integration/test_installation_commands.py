@@ -88,6 +88,10 @@ def four_bits(clone):
     fine_tune(clone, "--load-in-4bit")
 
 
+def own_loop(clone):
+    clone.train("--workers=2 --tokens=50k -- python examples/own_loop.py")
+
+
 def trl(clone):
     clone.train("--workers=1 -- python examples/trl_sft.py")
 
@@ -145,6 +149,7 @@ JOBS = {
     "pip install torch==2.13.0 --index-url https://download.pytorch.org/whl/cu126": older_driver,
     f"{PINNED} -e '.[hf]'": fine_tune,
     f"{PINNED} -e '.[bitsandbytes]'": four_bits,
+    "pip install -e '.[train]'": own_loop,
     "pip install -e '.[trl]'": trl,
     "pip install -e '.[opacus]'": opacus,
     f"{PINNED} -e '.[dashboard]'": dashboard,
@@ -157,7 +162,7 @@ JOBS = {
 def test_every_installation_command_has_a_job():
     pages = [ROOT / name for name in ("README.md", "docs/README.md", "docs/tutorial.md")]
     text = "\n".join(path.read_text(encoding="utf-8") for path in (*pages, *ROOT.glob("docs/guides/*.md")))
-    assert set(re.findall(r"(?:pip|make) install[^`\n]*", text)) == set(JOBS)
+    assert {one.rstrip() for one in re.findall(r"(?:pip|make) install[^`#\n]*", text)} == set(JOBS)
 
 
 @pytest.mark.soak

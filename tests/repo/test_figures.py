@@ -33,8 +33,8 @@ def absent_figures(page, *figures):
     return [one for one in figures if not re.search(rf"(?<![\d.]){re.escape(one)}(?!\.?\d)", plain(read(page)))]
 
 
-def percent(fraction):
-    return f"{100 * fraction:.0f} %"
+def percent(fraction, digits=0):
+    return f"{100 * fraction:.{digits}f} %"
 
 
 @pytest.fixture
@@ -43,6 +43,14 @@ def study(monkeypatch):
     from benchmarks.wan.loss import Runs, make_study
 
     return make_study(Runs.read(ROOT / "benchmarks/wan/wan.json"))
+
+
+@pytest.fixture
+def long_study(monkeypatch):
+    monkeypatch.syspath_prepend(str(ROOT))
+    from benchmarks.wan.long_run import RECIPE, LongStudy, Runs
+
+    return LongStudy(Runs.read(ROOT / "benchmarks/wan/long_run.json"), RECIPE.steps)
 
 
 @pytest.fixture
@@ -68,42 +76,64 @@ def test_the_published_runs_have_the_full_size_and_meet_their_limits(study, rows
     assert [one.holds for one in limits(study, rows)] == 8 * [True]
 
 
-def test_the_pages_state_how_far_the_cores_were_a_limit(rows):
-    late = {name: row.result.get("late_fraction", 0) for name, row in rows.items()}
-    for page, fraction in ((MANUAL, late["isles"]), (METHOD, max(late.values()))):
-        assert not absent(page, f"{percent(fraction)} of a worker's steps outlasted their padding")
+def test_the_method_states_how_far_the_cores_were_a_limit(rows):
+    late = [(row.job.method, row.result.get("late_fraction", 0)) for row in rows.values()]
+    ours = max(fraction for method, fraction in late if method == "isles")
+    assert not absent_figures(METHOD, percent(ours, 1), percent(max(fraction for _, fraction in late)))
+
+
+def section(page, title):
+    return read(page).split(f"\n## {title}\n")[1].split("\n## ")[0]
+
+
+def gap(row, baseline, digits=1):
+    return percent(row.loss / baseline.loss - 1, digits)
+
+
+def gain(study, row, optimizer):
+    ratio, bound = study.speed_up(row, optimizer)
+    return f"{bound}{ratio:.1f}"
+
+
+def test_the_readmes_table_follows_from_the_runs(study, rows, long_study):
+    def cells(name, baseline):
+        row = rows[name]
+        adamw = gain(study, row, "adamw") if row.job.optimizer == "adamw" else ""
+        return [adamw, gain(study, row, "muon"), gap(row, rows[baseline])]
+
+    expected = [
+        cells("isles", "data-parallel"),
+        cells("isles-muon", "data-parallel-muon"),
+        cells("rough", "data-parallel"),
+        cells("isles-shorter", "data-parallel-shorter"),
+    ]
+    for _, parallel, ours in reversed(long_study.comparisons().values()):
+        expected.append([gain(long_study, ours, "adamw"), "", gap(ours, parallel)])
+    _, _, *lines = (line for line in section(README, "Results").splitlines() if line.startswith("|"))
+    assert [[plain(cell) for cell in line.split("|")[2:-1]] for line in lines] == expected
+    shorter = gap(rows["isles-shorter"], rows["alone-shorter"], 0)
+    assert not absent_figures(README, f"1/{rows['isles'].traffic_saving:.0f}")
+    assert f"[{shorter}]({MANUAL}#four-workers-on-a-slow-link)" in read(README)
 
 
 def test_the_claims_about_the_slow_link_follow_from_its_runs(study, rows):
-    gain = {name: f"{study.speed_up(row, row.job.optimizer)[0]:.1f}" for name, row in rows.items()}
     ours, plan = rows["isles"], study.plan()
-
-    def gap(baseline, variant=""):
-        return percent(rows[f"isles{variant}"].loss / rows[baseline + variant].loss - 1)
-
-    assert not absent_figures(
-        README,
-        *(gain[name] for name in ("isles", "rough", "isles-shorter", "preset", "torchft-fast")),
-        *(gap("data-parallel"), gap("alone"), gap("alone", "-shorter")),
-        f"1/{ours.traffic_saving:.0f}",
-    )
     assert not absent(
         MANUAL,
-        f"{gain['isles']} times sooner than one machine",
-        f"{gap('data-parallel')} above data parallel's, with 1/{ours.traffic_saving:.0f} of its traffic",
-        f"{gap('data-parallel', '-shorter')} above data parallel and {gap('alone', '-shorter')} above one machine",
+        f"{gain(study, ours, 'adamw')} times sooner than one machine",
+        f"{gap(ours, rows['data-parallel'])} above data parallel's, with 1/{ours.traffic_saving:.0f} of its traffic",
+        f"{gap(rows['isles-shorter'], rows['data-parallel-shorter'])} above data parallel",
+        f"{gap(rows['isles-shorter'], rows['alone-shorter'], 0)} above one machine",
         f"a median of {median_low(steps for steps, _ in ours.result['intervals'])} steps",
         f"predicted {plan['interval_steps']} steps, {plan['rounds']:.0f} rounds and {plan['seconds']:.0f} s",
     )
 
 
 def test_the_claims_about_muon_follow_from_its_runs(study, rows):
-    gains = [study.speed_up(rows[name], "muon") for name in ("isles", "rough", "isles-shorter")]
-    equal, rough, shorter = (f"{bound}{ratio:.1f}" for ratio, bound in gains)
-    assert not absent_figures(README, equal, rough, shorter)
+    equal, rough, shorter = (gain(study, rows[name], "muon") for name in ("isles", "rough", "isles-shorter"))
     assert not absent(MANUAL, f"with Muon, the speed-up is {equal}")
     assert not absent(MANUAL, f"rough fleet has a speed-up of {rough}, and the shorter run {shorter}")
-    assert not absent(MANUAL, f"the fleet's loss by {percent(1 - rows['isles-muon'].loss / rows['isles'].loss)}")
+    assert not absent(METHOD, f"the fleet's loss by {percent(1 - rows['isles-muon'].loss / rows['isles'].loss)}")
 
 
 def test_the_best_fleet_is_compared_with_the_best_single_machine(study, rows):
@@ -111,11 +141,24 @@ def test_the_best_fleet_is_compared_with_the_best_single_machine(study, rows):
 
     ratio, bound = max(min(study.speed_up(rows[name], one) for one in FLEETS.values()) for name in FLEETS)
     assert (ratio, bound) == study.speed_up(rows["isles-muon"], "muon")
-    gap = percent(rows["isles-muon"].loss / rows["data-parallel-muon"].loss - 1)
-    assert not absent_figures(README, f"{bound}{ratio:.1f}", gap)
     assert not absent(
-        MANUAL, f"{bound}{ratio:.1f} times as fast as the best single machine", f"{gap} above data parallel with Muon"
+        MANUAL,
+        f"{bound}{ratio:.1f} times as fast as the best single machine",
+        f"{gap(rows['isles-muon'], rows['data-parallel-muon'])} above data parallel with Muon",
     )
+
+
+def test_the_long_runs_tables_and_figures_follow_from_its_runs(long_study):
+    from benchmarks.wan.long_run import RECIPE, table
+    from benchmarks.wan.loss_report import search_table
+
+    assert long_study.base == RECIPE
+    for page, lines in ((MANUAL, table(long_study)), (METHOD, search_table(long_study))):
+        assert "\n".join(lines) + "\n" in read(page)
+    alone, parallel, ours = long_study.with_best()
+    figures = gain(long_study, ours, "adamw"), gap(ours, parallel).lstrip("-"), gap(ours, alone, 0)
+    headline = plain(section(MANUAL, "A long run on a slow link").split("```")[0])
+    assert [one for one in (*figures, f"1/{ours.traffic_saving:.0f}") if f" {one}" not in headline] == []
 
 
 def test_the_plot_shows_the_published_runs(rows):
