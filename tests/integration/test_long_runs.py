@@ -89,7 +89,7 @@ def test_a_loss_that_one_machine_never_reaches_counts_as_its_best_run():
 
 
 @pytest.mark.parametrize(
-    ("speed_up", "flags", "code"), [(5.3, [], 0), (5.2, [], 1), (1, ["--steps=40"], 0), (1, ["--workers=4"], 0)]
+    ("speed_up", "flags", "code"), [(11.2, [], 0), (11.0, [], 1), (1, ["--steps=40"], 0), (1, ["--workers=4"], 0)]
 )
 def test_the_command_fails_if_eight_workers_lose_their_speed_up(monkeypatch, speed_up, flags, code):
     from benchmarks.quality import long_runs
