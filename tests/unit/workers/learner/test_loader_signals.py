@@ -41,7 +41,8 @@ def test_a_worker_survives_a_handled_signal_but_obeys_its_parent(number):
     batches = iter(loader_of(os.getpid))
     pid = next(batches)
     subprocess.run([sys.executable, "-S", "-c", f"import os; os.kill({pid}, {int(number)})"], check=True)
-    assert [next(batches) for _ in range(5)] == [pid] * 5
+    # Take every batch: a worker that is ended while it prefetches may hold a lock which the loader's shutdown needs.
+    assert [next(batches) for _ in range(8)] == [pid] * 8
     [worker] = batches._workers
     worker.terminate()
     worker.join(WAIT_SECONDS)
