@@ -42,9 +42,6 @@ from isles.ops.admin.key_dir import KeyFolder
 from isles.ops.processes.child_process import ChildProcess, child_environment
 from isles.proto.auth.keys import KeyRole
 from isles.proto.client.connection import Connection
-from isles.proto.digests import begin_digest, digest_of
-from isles.proto.ids import ContributionId
-from isles.proto.manifest import Manifest
 from isles.proto.messages import (
     Accepted,
     BlobRef,
@@ -63,8 +60,11 @@ from isles.proto.messages import (
     Upload,
     VersionInfo,
 )
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import SystemClock
+from isles.proto.runtime.digests import begin_digest, digest_of
 from isles.proto.transport.dial import dial
 
 Answer = TypeVar("Answer", bound=Message)

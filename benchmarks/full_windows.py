@@ -31,8 +31,8 @@ from isles.proto.auth.key_files import client_file
 from isles.proto.client.connection import Connection
 from isles.proto.client.route import Route
 from isles.proto.client.window import Window
-from isles.proto.digests import digest_of
 from isles.proto.messages import BlobRef, Hello, Stored, Upload
+from isles.proto.runtime.digests import digest_of
 
 LIMIT_BYTES: Final = 2 << 30
 SERVE: Final = """

@@ -66,16 +66,16 @@ from isles.outer.screening.outliers import (
 )
 from isles.outer.screening.sketch import sketch
 from isles.outer.weights import by_name, token_weight
-from isles.proto.automatic import AUTOMATIC
 from isles.proto.codec import decode, encode
 from isles.proto.codec.frame import pack
 from isles.proto.codec.registry import BlockCodec, StepCodec, codec_named
-from isles.proto.decay import pack_decay
 from isles.proto.errors import NonFiniteError, RangeError
 from isles.proto.features import FIXED_ORDER_SUMS
-from isles.proto.ids import ContributionId
 from isles.proto.messages import LearnerInfo, VersionInfo
-from isles.proto.run_record import SyncSettings
+from isles.proto.rules.automatic import AUTOMATIC
+from isles.proto.run.decay import pack_decay
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.record import SyncSettings
 from isles.workers.trainer.tasks.base import Task
 from isles.workers.trainer.tasks.discovery import load_task
 

@@ -50,13 +50,13 @@ from isles.ops.processes.child_process import child_environment, isles_command
 from isles.ops.run_dir import RunFolder
 from isles.proto.auth.key_files import client_file
 from isles.proto.config.settings import DEFAULT_TOKENS
-from isles.proto.digests import digest_of
 from isles.proto.errors import QuarantinedError
+from isles.proto.runtime.digests import digest_of
 
 if TYPE_CHECKING:
     import torch
 
-    from isles.proto.run_record import SyncSettings
+    from isles.proto.run.record import SyncSettings
     from isles.workers.learner.comm.delta_encoding import Encode, Encoded
     from isles.workers.learner.tensors.flat import FlatModel
 

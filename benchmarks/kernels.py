@@ -36,12 +36,12 @@ from isles.outer.merge.backends import open_backend
 from isles.outer.merge.nesterov import FragmentState
 from isles.proto.codec import decode, encode, torch_codec
 from isles.proto.codec.dispatch import encode_contribution
-from isles.proto.digests import digest_of
 from isles.proto.features import FEATURES
-from isles.proto.ids import ContributionId
-from isles.proto.manifest import TensorSlice
 from isles.proto.messages import BlobRef, Contribution, MergeInput, MergeRecord
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.manifest import TensorSlice
+from isles.proto.run.record import SyncSettings
+from isles.proto.runtime.digests import digest_of
 
 NUM_TENSORS: Final = 16
 SYNC: Final = SyncSettings(preset="decoupled")

@@ -53,7 +53,7 @@ def train(arguments: argparse.Namespace) -> None:
     import torch
     from torch import nn
 
-    from isles.proto.run_record import Budget, SyncSettings
+    from isles.proto.run.record import Budget, SyncSettings
     from isles.workers.learner import Learner
 
     torch.set_num_threads(1)

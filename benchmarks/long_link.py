@@ -29,8 +29,8 @@ from benchmarks.wan.links import Shape, Sites, address, unsupported_reason
 from isles.brokers.base.limits import RoutingSettings
 from isles.ops.admin.key_dir import KeyFolder
 from isles.ops.doctor.tcp_buffers import read_tcp_buffers, sysctl_command
-from isles.proto.digests import digest_of
 from isles.proto.messages import BlobRef, Stored, Upload
+from isles.proto.runtime.digests import digest_of
 
 FLIGHT_BYTES_MIN: Final = 20e6
 """2 Gbit/s at 80 ms."""

@@ -33,15 +33,15 @@ from benchmarks.measure.ratios import speed_ratio
 from isles.outer.merge.backends import open_backend
 from isles.outer.merge.nesterov import FragmentState, outer_gradient
 from isles.outer.merge.rules import start_merge
-from isles.proto.automatic import AUTOMATIC, WHITENED
 from isles.proto.codec import decode, encode
 from isles.proto.codec.chunks import Vector
-from isles.proto.decay import pack_decay
 from isles.proto.features import FIXED_ORDER_SUMS, WIDE_WHITENING
-from isles.proto.ids import ContributionId
-from isles.proto.manifest import TensorSlice
 from isles.proto.messages import MergeInput, MergeRecord
-from isles.proto.run_record import Features, SyncSettings
+from isles.proto.rules.automatic import AUTOMATIC, WHITENED
+from isles.proto.run.decay import pack_decay
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.manifest import TensorSlice
+from isles.proto.run.record import Features, SyncSettings
 
 SYNC: Final = SyncSettings()
 WIDE: Final = (FIXED_ORDER_SUMS, *AUTOMATIC)

@@ -16,7 +16,7 @@
 #SBATCH --open-mode=append
 set -u
 
-hopeless='2 3 4 6 10' # exit codes after which a restart cannot help; `make docs` copies them from proto/exit_codes.py
+hopeless='2 3 4 6 10' # exit codes after which a restart cannot help; `make docs` copies them from ops/exit_codes.py
 folder=checkpoints/slurm-$SLURM_JOB_ID # a requeued job keeps its ID
 mkdir -p "$folder" || exit
 MASTER_ADDR=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)

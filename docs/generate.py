@@ -32,11 +32,13 @@ from isles._moved import MOVED, MOVED_WITH_PACKAGE, successors
 from isles.ops.cli.help import SHORT_HELP, option_groups
 from isles.ops.cli.main import COMMANDS, GROUPS, isles
 from isles.ops.cli.spellings import RENAMED
+from isles.ops.exit_codes import HOPELESS_CODES
 from isles.ops.settings import SECTIONS, section_models
-from isles.proto import errors, features, ids, messages, run_record
+from isles.proto import errors, features, messages
 from isles.proto.config.loader import RENAMED_SETTINGS, allowed_values, may_be_auto, public_key, variable_name
-from isles.proto.exit_codes import HOPELESS_CODES
 from isles.proto.observability import events
+from isles.proto.run import ids
+from isles.proto.run import record as run_record
 
 DOCS: Final = Path(__file__).resolve().parent
 REFERENCE: Final = DOCS / "reference"

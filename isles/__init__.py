@@ -13,7 +13,7 @@ from isles import _moved
 
 if TYPE_CHECKING:
     from isles.proto.errors import IslesError
-    from isles.proto.run_record import Budget, SyncSettings
+    from isles.proto.run.record import Budget, SyncSettings
     from isles.workers.learner import Learner
     from isles.workers.learner.privacy.budget import PrivacyBudget
     from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
@@ -39,12 +39,12 @@ __path__ = pkgutil.extend_path(__path__, __name__)
 
 _MODULES: Final = {
     "BaseTask": "isles.workers.trainer.tasks.base",
-    "Budget": "isles.proto.run_record",
+    "Budget": "isles.proto.run.record",
     "IslesError": "isles.proto.errors",
     "Learner": "isles.workers.learner",
     "LearningRateSchedule": "isles.workers.trainer.optim.lr_schedule",
     "PrivacyBudget": "isles.workers.learner.privacy.budget",
-    "SyncSettings": "isles.proto.run_record",
+    "SyncSettings": "isles.proto.run.record",
     "Task": "isles.workers.trainer.tasks.base",
     "TransformersTask": "isles.workers.trainer.tasks.transformers_task",
 }

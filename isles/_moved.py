@@ -12,7 +12,7 @@ from typing import Any, Final
 MOVED: Final[dict[str, tuple[str, ...]]] = {
     "isles.ops.cli.container": ("isles.ops.compose.container",),  # the entry point of compose files
     "isles.ops.main": ("isles.ops.cli.main",),  # console scripts of existing installations import it
-    "isles.proto.agreement": ("isles.proto.run_record",),
+    "isles.proto.agreement": ("isles.proto.run.record",),
     "isles.proto.clock": ("isles.proto.runtime.clock",),
     "isles.proto.logs": ("isles.proto.observability.logs",),
     "isles.proto.proofs": ("isles.proto.auth.proofs",),

@@ -8,9 +8,9 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from isles.proto.errors import printable as printable  # noqa: PLC0414
-from isles.proto.quantities import amount as amount  # noqa: PLC0414
-from isles.proto.quantities import bytes_text as bytes_text  # noqa: PLC0414
-from isles.proto.quantities import counted as counted  # noqa: PLC0414
+from isles.proto.runtime.quantities import amount as amount  # noqa: PLC0414
+from isles.proto.runtime.quantities import bytes_text as bytes_text  # noqa: PLC0414
+from isles.proto.runtime.quantities import counted as counted  # noqa: PLC0414
 
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType

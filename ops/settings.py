@@ -12,8 +12,8 @@ from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, WithJsonSche
 
 from isles.proto.config.settings import CustomTaskSettings
 from isles.proto.config.traits import Flag, Trait, names_with
-from isles.proto.ids import is_name
-from isles.proto.run_record import NotNegative
+from isles.proto.run.ids import is_name
+from isles.proto.run.record import NotNegative
 
 WORKERS_MAX: Final = 256
 """Most workers on one machine. A larger count is probably a typo."""
@@ -23,7 +23,7 @@ OUTERS_MAX: Final = 16
 
 SECTIONS: Final[Mapping[str, tuple[str, str]]] = {
     "run": ("isles.proto.config.settings", "RunSettings"),
-    "sync": ("isles.proto.run_record", "SyncSettings"),
+    "sync": ("isles.proto.run.record", "SyncSettings"),
     "task": ("isles.workers.trainer.tasks.settings", "TaskSettings"),
     "worker": ("isles.workers.learner.settings", "WorkerSettings"),
     "evaluator": ("isles.workers.learner.settings", "EvaluatorSettings"),

@@ -30,13 +30,13 @@ from isles.proto.client.progress import StallTimer
 from isles.proto.client.protocol import Answered, Fetched, FetchFailed, Notified, Welcomed, as_error
 from isles.proto.config.timeouts import broker_timeouts, check_times, grace_window_warning, times_of
 from isles.proto.errors import RefusedError, unanswered
-from isles.proto.manifest import Manifest
 from isles.proto.messages import BlobRef, Hello, Lease, Leased, Leave, Message, Welcome
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import RunRecord
+from isles.proto.rules.sizing import concurrent_merges
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import RunRecord
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.proto.runtime.cores import available_cores
-from isles.proto.sizing import concurrent_merges
 
 if TYPE_CHECKING:
     from isles.outer.merge.vector_pool import VectorPool

@@ -15,9 +15,9 @@ from isles.outer.screening.outliers import DEFAULT_LIMITS, Limits
 from isles.proto.config.renamed import with_field_names
 from isles.proto.config.timeouts import timeout_errors, times_of
 from isles.proto.config.traits import Flag
-from isles.proto.ids import NAME_LENGTH_MAX, Name, is_name
 from isles.proto.messages import LEARNERS_MAX
-from isles.proto.run_record import NotNegative, Positive, RunRecord, Share
+from isles.proto.run.ids import NAME_LENGTH_MAX, Name, is_name
+from isles.proto.run.record import NotNegative, Positive, RunRecord, Share
 from isles.proto.transport.address import DEFAULT_BROKER, BrokerAddress
 
 CLIPS_MAX: Final = 1000

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-from isles.proto.local_tensors import recorded_patterns
+from isles.proto.run.local_tensors import recorded_patterns
 
 LISTED_FEATURES_MAX: Final = 32
 """Longest `features` of a message or record that protocols 3.1 to 3.4 accept. Never raise it."""

@@ -26,13 +26,12 @@ import msgpack
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from isles.proto.auth.keys import ALLOWED_MAX, BROKER_KEYS_MAX, KEY_LENGTH, KeyRole
-from isles.proto.budget_cuts import BudgetCuts
-from isles.proto.decay import DECAY_CHARACTERS_MAX
-from isles.proto.digests import digest_of
 from isles.proto.errors import MessageError, place_of
 from isles.proto.features import FEATURES, MORE_FEATURES
-from isles.proto.ids import ContributionId, Digest, FragmentId, Name, NameOrNone, Token, Version
-from isles.proto.run_record import (
+from isles.proto.run.budget_cuts import BudgetCuts
+from isles.proto.run.decay import DECAY_CHARACTERS_MAX
+from isles.proto.run.ids import ContributionId, Digest, FragmentId, Name, NameOrNone, Token, Version
+from isles.proto.run.record import (
     INTERVAL_STEPS_MAX,
     Budget,
     FeatureName,
@@ -46,6 +45,7 @@ from isles.proto.run_record import (
     Scalar,
     Share,
 )
+from isles.proto.runtime.digests import digest_of
 
 PROTOCOL_MAJOR: Final = 3
 PROTOCOL_MINOR: Final = 10
@@ -130,7 +130,7 @@ CostSeconds = Annotated[float, Field(ge=0, le=COST_SECONDS_MAX)]
 Seconds = Annotated[float, Field(ge=0, le=COUNT_MAX)]
 Text = Annotated[str, Field(max_length=2000)]
 DecayReport = Annotated[str, Field(max_length=DECAY_CHARACTERS_MAX)]
-"""The share of each tensor that weight decay took, in the format of `isles.proto.decay`."""
+"""The share of each tensor that weight decay took, in the format of `isles.proto.run.decay`."""
 Endpoints = Annotated[tuple[Text, ...], Field(max_length=2, fail_fast=True)]
 Cursor = Annotated[dict[Annotated[int, Field(ge=0, lt=SHARDS_MAX)], Count], Field(max_length=SHARDS_MAX)]
 """Maps each data shard to the number of items consumed from it since the run began."""

@@ -12,7 +12,7 @@ from itertools import product
 from types import MappingProxyType
 from typing import Any, Final
 
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.record import SyncSettings
 
 INTERVAL_STEPS: Final = 24
 """H of every row. It is small because the runs are short."""

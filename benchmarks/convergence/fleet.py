@@ -9,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from isles.proto.manifest import Manifest
+from isles.proto.run.manifest import Manifest
 from isles.workers.trainer.tasks.base import Task
 
 Vector = npt.NDArray[np.float32]

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Literal
 
-from isles.proto.automatic import CODECS, TRANSFER_ROUND_TRIPS
-from isles.proto.sizing import bits_of
+from isles.proto.rules.automatic import CODECS, TRANSFER_ROUND_TRIPS
+from isles.proto.rules.sizing import bits_of
 from isles.workers.learner.sync.costs import CostMeter
 
 Direction = Literal["upload", "download"]

@@ -10,7 +10,7 @@ from typing import Any, Final
 from benchmarks.convergence.link import Direction, Link
 from benchmarks.convergence.simulator import Learner, Open, Simulator
 from isles.proto.messages import SyncCosts
-from isles.proto.stragglers import link_delay
+from isles.proto.rules.stragglers import link_delay
 
 HEARTBEAT_SECONDS: Final = 1.0
 NEAR_SHARE: Final = 0.01

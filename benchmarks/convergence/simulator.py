@@ -35,11 +35,8 @@ from isles.outer.rounds.quorum import awaits_members, has_everyone, has_quorum, 
 from isles.outer.rounds.recorder import ClosedRound, RoundRecorder
 from isles.outer.screening.outliers import Candidate, Limits, OutlierDecision, detect_round_outliers
 from isles.outer.weights import token_weight
-from isles.proto.automatic import TRANSFER_ROUND_TRIPS, WHITENED, effective_learners
 from isles.proto.codec import decode, encode
 from isles.proto.features import AUTO_GRACE, AUTO_INTERVAL, STEP_SCALING
-from isles.proto.ids import ContributionId
-from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import (
     Averages,
     BlobRef,
@@ -50,7 +47,8 @@ from isles.proto.messages import (
     Timing,
     VersionInfo,
 )
-from isles.proto.round_plan import (
+from isles.proto.rules.automatic import TRANSFER_ROUND_TRIPS, WHITENED, effective_learners
+from isles.proto.rules.round_plan import (
     Review,
     RoundPlan,
     RunShape,
@@ -59,8 +57,10 @@ from isles.proto.round_plan import (
     follows_fastest,
     plan_rounds,
 )
-from isles.proto.run_record import Budget, Features, SyncSettings
-from isles.proto.stragglers import Delay
+from isles.proto.rules.stragglers import Delay
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.manifest import Manifest, TensorSpec
+from isles.proto.run.record import Budget, Features, SyncSettings
 from isles.workers.learner.session.decay_watch import DecayWatch
 from isles.workers.learner.sync.decay import Decay, add_steps, report_of, subtract
 from isles.workers.learner.sync.delta import PendingDelta

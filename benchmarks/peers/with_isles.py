@@ -15,7 +15,7 @@ from isles.ops.processes.child_process import ChildProcess, child_environment
 from isles.ops.run_dir import choose_address
 
 if TYPE_CHECKING:
-    from isles.proto.run_record import SyncSettings
+    from isles.proto.run.record import SyncSettings
 
 TOKENS_MAX: Final = 10**12
 """Budget that no comparison reaches."""
@@ -40,7 +40,7 @@ class CountingLogger:
 def learn(plan: Plan, commands: Commands) -> None:
     """Run one learner. Its last line records whether all its work was merged."""
     from benchmarks.peers.training import Loop
-    from isles.proto.run_record import Budget
+    from isles.proto.run.record import Budget
     from isles.workers.learner import Learner
 
     loop, log = Loop(plan), CountingLogger()
@@ -77,7 +77,7 @@ def learn(plan: Plan, commands: Commands) -> None:
 
 def sync_settings(options: Mapping[str, str], **more: Any) -> SyncSettings:
     """Build sync settings from the options `preset`, `codec` (UP/DOWN) and `fragments`."""
-    from isles.proto.run_record import SyncSettings
+    from isles.proto.run.record import SyncSettings
 
     up, _, down = options.get("codec", "").partition("/")
     if up:

@@ -37,7 +37,7 @@ from benchmarks.quality.cases import ISLES
 from benchmarks.quality.speed_up import RATE_FACTORS, steps_alone
 from benchmarks.quality.training import SHAPES, data_parallel, features_of, gpt_task
 from isles.outer.screening.outliers import Limits
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.record import SyncSettings
 from isles.workers.sampling.shards import NUM_SHARDS
 from isles.workers.trainer.tasks.base import Task
 

@@ -27,7 +27,7 @@ from benchmarks.quality.cases import ISLES
 from benchmarks.quality.problems import PROBLEMS, ProblemTask
 from benchmarks.quality.training import data_parallel, features_of
 from isles.outer.screening.outliers import Limits
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.record import SyncSettings
 from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 from isles.workers.trainer.tasks.base import Task
 

@@ -28,8 +28,8 @@ from benchmarks.quality.training import (
 )
 from isles.outer.merge import decay
 from isles.outer.rounds import automatic, outer_step
-from isles.proto import lead, round_plan, stragglers
-from isles.proto.digests import digest_of
+from isles.proto.rules import lead, round_plan, stragglers
+from isles.proto.runtime.digests import digest_of
 from isles.workers.learner.tensors import step_scaling
 
 

@@ -29,8 +29,8 @@ from benchmarks.measure.host import announce
 from benchmarks.quality.images import PerceptronTask
 from benchmarks.quality.training import data_parallel
 from benchmarks.short_runs import ISLES, services
-from isles.proto.automatic import WHITENED
-from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.rules.automatic import WHITENED
+from isles.proto.run.record import Budget, SyncSettings
 from isles.workers.learner import Learner
 from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 from isles.workers.trainer.tasks.base import Task

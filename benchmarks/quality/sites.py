@@ -23,10 +23,10 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is 
 from benchmarks.convergence.simulator import SHARDS_EACH, Learner, Simulator
 from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core.pacing import plan_paces
-from isles.proto.automatic import AUTOMATIC
 from isles.proto.features import FIXED_ORDER_SUMS, PRIVATE_SITES
 from isles.proto.messages import LearnerInfo
-from isles.proto.run_record import SyncSettings
+from isles.proto.rules.automatic import AUTOMATIC
+from isles.proto.run.record import SyncSettings
 from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 from isles.workers.trainer.tasks.base import Task
 

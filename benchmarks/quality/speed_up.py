@@ -34,8 +34,8 @@ from benchmarks.quality.adapters import AdapterTask
 from benchmarks.quality.cases import ISLES, steps_to_reach
 from benchmarks.quality.images import DeepPerceptronTask, ImageTask, PerceptronTask
 from benchmarks.quality.training import SHAPES, data_parallel, features_of, gpt_task, pretrained_gpt
-from isles.proto.run_record import SyncSettings
-from isles.proto.sizing import STREAMED_FRAGMENTS
+from isles.proto.rules.sizing import STREAMED_FRAGMENTS
+from isles.proto.run.record import SyncSettings
 from isles.workers.sampling.shards import NUM_SHARDS
 from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 from isles.workers.trainer.tasks.base import Task

@@ -45,10 +45,10 @@ from benchmarks.quality.momentum import MomentumTask
 from benchmarks.quality.problems import BATCH_SIZE, PROBLEMS, ProblemTask
 from benchmarks.quality.weighted_sites import WeightedSimulator
 from isles.outer.screening.outliers import Limits
-from isles.proto.automatic import AUTOMATIC, without_fixed
 from isles.proto.errors import NonFiniteError, RangeError
 from isles.proto.features import FIXED_ORDER_SUMS, PRIVATE_SITES, STEP_SCALING, WIDE_WHITENING
-from isles.proto.run_record import SyncSettings
+from isles.proto.rules.automatic import AUTOMATIC, without_fixed
+from isles.proto.run.record import SyncSettings
 from isles.workers.sampling.shards import NUM_SHARDS
 from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 from isles.workers.trainer.tasks.base import Task

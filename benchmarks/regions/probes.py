@@ -26,8 +26,6 @@ from benchmarks.scale.synthetic import make_manifest
 from isles.proto.client.connection import Connection
 from isles.proto.client.protocol import Answered, Fetched, FetchFailed, Notified
 from isles.proto.client.route import Route
-from isles.proto.digests import digest_of
-from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     AskHistory,
     BlobRef,
@@ -47,7 +45,9 @@ from isles.proto.messages import (
     Upload,
     VersionInfo,
 )
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
+from isles.proto.runtime.digests import digest_of
 
 WAIT_SECONDS: Final = 300.0
 POLL_SECONDS: Final = 0.05

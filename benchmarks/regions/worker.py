@@ -19,7 +19,7 @@ from torch import nn
 
 from isles.proto.client.route import Route
 from isles.proto.observability.logs import make_logger
-from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.run.record import Budget, SyncSettings
 from isles.workers.learner import Learner
 
 TOKENS: Final = 64

@@ -43,10 +43,10 @@ from isles.ops.planning.capacity.forecast import forecast
 from isles.ops.planning.capacity.measure import measure_rates
 from isles.ops.planning.capacity.settings import PlanSettings
 from isles.ops.processes.child_process import ChildProcess, child_environment, isles_command
-from isles.proto.manifest import Manifest
-from isles.proto.run_record import SyncSettings
+from isles.proto.rules.sizing import STATE_PARTS, ModelSize, choose_num_fragments
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import SyncSettings
 from isles.proto.runtime.cores import available_cores
-from isles.proto.sizing import STATE_PARTS, ModelSize, choose_num_fragments
 from isles.proto.transport.address import Address
 from isles.workers.learner.tensors.inspection import describe
 

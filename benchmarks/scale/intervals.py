@@ -22,10 +22,10 @@ from isles.ops.planning.capacity.forecast import forecast, planned_round
 from isles.ops.planning.capacity.model import GIGA, site_gbit
 from isles.ops.planning.capacity.settings import PlanSettings
 from isles.outer.rounds.load import CORES_PER_MERGE, OuterLoad, unhindered_merges
-from isles.proto.automatic import CODECS, INTERVAL_MIN, TRANSFER_ROUND_TRIPS
-from isles.proto.manifest import Manifest, TensorSpec
-from isles.proto.run_record import SyncSettings
-from isles.proto.sizing import bits_of, choose_num_fragments
+from isles.proto.rules.automatic import CODECS, INTERVAL_MIN, TRANSFER_ROUND_TRIPS
+from isles.proto.rules.sizing import bits_of, choose_num_fragments
+from isles.proto.run.manifest import Manifest, TensorSpec
+from isles.proto.run.record import SyncSettings
 from isles.workers.learner.sync.costs import CostMeter, Measure
 
 NUM_CYCLES: Final = 6

@@ -23,9 +23,9 @@ from benchmarks.scale.processes import Cost, Watch, broker_and_outer, read_cost
 from benchmarks.scale.synthetic import contribution, delta, make_manifest, start_run
 from isles.proto.client.connection import ClientEvent
 from isles.proto.client.protocol import Answered
-from isles.proto.ids import ContributionId
-from isles.proto.manifest import Manifest
 from isles.proto.messages import Accepted, Error, Offer
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.manifest import Manifest
 
 FRAGMENTS: Final = 4
 VALUES_PER_FRAGMENT: Final = 65_536

@@ -18,10 +18,10 @@ import numpy as np
 
 from benchmarks.scale.pool import LearnerPool, SyntheticLearner, expect
 from benchmarks.scale.synthetic import ASK_SECONDS, PARAMETER_SCALE, Vector, block_shapes, contribution, delta, draw
-from isles.proto.ids import ContributionId
-from isles.proto.manifest import Manifest
 from isles.proto.messages import Accepted, AskStatus, Contribution, Leave, Offer, Status
-from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import Budget, SyncSettings
 from isles.proto.runtime.atomic_files import atomic_write
 
 POLL_INTERVAL_SECONDS: Final = 1.0

@@ -13,12 +13,12 @@ import numpy.typing as npt
 
 from benchmarks.scale.pool import LearnerPool, expect
 from isles.proto.codec import encode
-from isles.proto.digests import digest_of
 from isles.proto.features import FIXED_ORDER_SUMS
-from isles.proto.ids import ContributionId
-from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import BlobRef, Contribution, Init, Initialised, Stored, Upload, VersionInfo
-from isles.proto.run_record import Budget, MergeRule, RunRecord, SyncSettings
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.manifest import Manifest, TensorSpec
+from isles.proto.run.record import Budget, MergeRule, RunRecord, SyncSettings
+from isles.proto.runtime.digests import digest_of
 
 Vector = npt.NDArray[np.float32]
 

@@ -24,8 +24,8 @@ from benchmarks.torchrun.training import GLOO_SECONDS, Job, checkpoint_cost, los
 from benchmarks.wan.links import Shape, Sites
 from benchmarks.wan.run import broker_and_outer, end, read_answer
 from isles.ops.processes.child_process import child_environment
-from isles.proto.automatic import AUTOMATIC
-from isles.proto.run_record import SyncSettings
+from isles.proto.rules.automatic import AUTOMATIC
+from isles.proto.run.record import SyncSettings
 
 PROGRAM: Final = Path(__file__).with_name("run.py")
 POLL_SECONDS: Final = 0.25

@@ -25,7 +25,7 @@ from benchmarks.convergence.simulator import shards_of
 from benchmarks.quality.training import gpt_task
 from benchmarks.torchrun.accounting import Journal
 from benchmarks.torchrun.plan import Plan
-from isles.proto.run_record import Budget
+from isles.proto.run.record import Budget
 from isles.workers.learner import Learner
 from isles.workers.sampling.shards import NUM_SHARDS
 from isles.workers.trainer.tasks.base import Task

@@ -27,7 +27,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from benchmarks.wan.links import DEVICE, address
-from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.run.record import Budget, SyncSettings
 from isles.workers.learner import Learner
 
 METHODS: Final = ("alone", "data-parallel", "diloco", "isles")

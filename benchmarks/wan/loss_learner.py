@@ -30,10 +30,10 @@ from benchmarks.wan.learner import Alone, Method
 from benchmarks.wan.loss_job import MARKS, TORCHFT, Job, Result
 from benchmarks.wan.run import BROKER
 from benchmarks.wan.streaming import StreamingDiLoCo
-from isles.proto.automatic import CODECS, TRANSFER_ROUND_TRIPS
 from isles.proto.errors import NonFiniteError, RangeError
-from isles.proto.run_record import Budget, SyncSettings
-from isles.proto.sizing import bits_of, choose_num_fragments
+from isles.proto.rules.automatic import CODECS, TRANSFER_ROUND_TRIPS
+from isles.proto.rules.sizing import bits_of, choose_num_fragments
+from isles.proto.run.record import Budget, SyncSettings
 from isles.workers.learner import Learner
 from isles.workers.learner.sync import costs
 from isles.workers.sampling.shards import NUM_SHARDS

@@ -16,7 +16,7 @@ from benchmarks.quality.cases import steps_to_reach
 from benchmarks.wan.loss_job import ADAMW, MUON, MUON_SLOWDOWN, Job, Result, RunError, Streaming
 from benchmarks.wan.loss_runs import Row, Runs
 from benchmarks.wan.loss_sites import ask_plan
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.record import SyncSettings
 
 PRESET: Final = "decoupled"
 BY_RATE: Final = ": loss by inner rate"

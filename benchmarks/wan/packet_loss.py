@@ -28,8 +28,8 @@ from benchmarks.measure.host import announce
 from benchmarks.wan.links import DEVICE, Shape, Sites, address, unsupported_reason
 from isles.ops.admin.key_dir import KeyFolder
 from isles.ops.processes.child_process import isles_command
-from isles.proto.digests import digest_of
 from isles.proto.messages import BlobRef, Stored, Upload
+from isles.proto.runtime.digests import digest_of
 
 RATIO_MIN: Final = 0.5
 MTU_BYTES: Final = 1500

@@ -21,10 +21,10 @@ from isles.brokers.base.sessions import Session, Sessions
 from isles.brokers.core.learner_registry import ARCHIVE_SECONDS, Holder, LearnerRegistry
 from isles.proto.auth.keys import AllowedKey, AllowList, KeyRole
 from isles.proto.auth.proofs import hello_words
-from isles.proto.digests import digest_of
 from isles.proto.errors import EXPORT_FIRST, KEEP_LEDGER
-from isles.proto.ids import assigned_id_base
 from isles.proto.messages import LEARNERS_MAX, Error, Hello, Proof, Role
+from isles.proto.run.ids import assigned_id_base
+from isles.proto.runtime.digests import digest_of
 from isles.proto.runtime.extras import install_text
 
 PERMITTED_ROLES: Final[Mapping[KeyRole, frozenset[Role]]] = {

@@ -9,8 +9,8 @@ from pydantic import BaseModel, ConfigDict, Field, field_validator, model_valida
 from isles.proto.config.timeouts import timeout_errors, times_of
 from isles.proto.config.traits import Flag
 from isles.proto.messages import COUNT_MAX, LEARNERS_MAX, SHARDS_MAX, Limits, Role
-from isles.proto.sites import BY_EXAMPLES, parse_site_weights
-from isles.proto.sizing import STATE_PARTS, ModelSize, blob_bytes_bound
+from isles.proto.rules.sizing import STATE_PARTS, ModelSize, blob_bytes_bound
+from isles.proto.run.sites import BY_EXAMPLES, parse_site_weights
 
 Seconds = Annotated[float, Field(gt=0, le=86_400, allow_inf_nan=False)]
 Bytes = Annotated[int, Field(ge=1, lt=2**53)]

@@ -7,7 +7,7 @@ from typing import Annotated, Final, Literal
 from pydantic import Field
 
 from isles.brokers.base.limits import Bytes, RoutingSettings
-from isles.proto.ids import Name, NameOrNone
+from isles.proto.run.ids import Name, NameOrNone
 
 OUTBOX_BYTES: Final = 4 << 30
 CACHE_BYTES: Final = 8 << 30

@@ -6,8 +6,8 @@ from typing import Any, Literal
 
 from isles.brokers.base.events import GarbageArrived, Instruction, Log, MessageArrived, Send
 from isles.brokers.base.sessions import Session
-from isles.proto.ids import ContributionId
 from isles.proto.messages import Error, Message
+from isles.proto.run.ids import ContributionId
 
 Level = Literal["debug", "info", "warning", "error"]
 

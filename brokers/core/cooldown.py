@@ -11,7 +11,7 @@ from typing import Final
 from pydantic import BaseModel, ValidationError
 
 from isles.brokers.store.index import Index
-from isles.proto.run_record import PAST_BUDGETS_MAX, Budget, RunRecord
+from isles.proto.run.record import PAST_BUDGETS_MAX, Budget, RunRecord
 
 COOLDOWN: Final = "cooldown"
 """Key of the index value that holds a `Cooldown`."""

@@ -12,7 +12,7 @@ from typing import Final, Literal
 
 from isles.brokers.base.sessions import Session, Sessions
 from isles.brokers.transfer.uploads import Upload
-from isles.proto.ids import ContributionId
+from isles.proto.run.ids import ContributionId
 
 Direction = Literal["uploads", "downloads"]
 

@@ -24,7 +24,7 @@ from isles.brokers.core.membership import Membership, Presence
 from isles.brokers.core.validations import stored_validations
 from isles.brokers.store.index import FORMAT_WITH_ENDS, Index
 from isles.proto.messages import RunState, VersionInfo
-from isles.proto.run_record import Budget, RunRecord
+from isles.proto.run.record import Budget, RunRecord
 
 RUN_END: Final = "run_end"
 """Key of the index value that holds a `StoredEnd`."""

@@ -16,7 +16,7 @@ from isles.proto.messages import (
     LEARNERS_MAX,
     LearnerInfo,
 )
-from isles.proto.sites import site_name
+from isles.proto.run.sites import site_name
 
 ARCHIVE_SECONDS: Final = 3 * 3600.0
 """Silence after which a learner without pending work is archived. Long enough to investigate an outage, and short

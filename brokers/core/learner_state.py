@@ -11,7 +11,6 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from isles.brokers.store.index import StoredLearner
-from isles.proto.automatic import INTERVAL_MIN
 from isles.proto.messages import (
     COUNT_MAX,
     LearnerInfo,
@@ -19,8 +18,9 @@ from isles.proto.messages import (
     SyncCosts,
     Timing,
 )
-from isles.proto.round_plan import Speed
-from isles.proto.stragglers import Delay, link_delay
+from isles.proto.rules.automatic import INTERVAL_MIN
+from isles.proto.rules.round_plan import Speed
+from isles.proto.rules.stragglers import Delay, link_delay
 
 RATE_SECONDS: Final = 10.0
 """Time constant of the moving average of throughput: a few heartbeats or rounds."""

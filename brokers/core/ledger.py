@@ -22,8 +22,6 @@ from isles.brokers.core.retention import (
 from isles.brokers.core.rollback_points import DEFAULT_NUM_POINTS, NUM_POINTS
 from isles.brokers.store.index import FORMAT_WITH_ENDS, FORMAT_WITH_FAST_STEPS, CommitStats, Index, StoredRow
 from isles.proto.errors import MessageError
-from isles.proto.ids import ContributionId
-from isles.proto.manifest import Manifest
 from isles.proto.messages import (
     COUNT_MAX,
     HEADER_BYTES_MAX,
@@ -49,7 +47,9 @@ from isles.proto.messages import (
     Stale,
     VersionInfo,
 )
-from isles.proto.run_record import RunRecord
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import RunRecord
 
 TEXT_MAX: Final = 1000
 """Characters of externally supplied text to quote in a reply."""

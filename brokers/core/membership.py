@@ -22,7 +22,6 @@ from isles.brokers.core.learner_registry import Holder, LearnerRegistry
 from isles.brokers.core.learner_state import LearnerState
 from isles.brokers.core.unmerged import UnmergedWork
 from isles.brokers.store.index import Index
-from isles.proto.automatic import INTERVAL_MIN, effective_learners
 from isles.proto.messages import (
     COUNT_MAX,
     LearnerInfo,
@@ -32,8 +31,9 @@ from isles.proto.messages import (
     Timing,
     Workload,
 )
-from isles.proto.round_plan import RoundPlan, Speed
-from isles.proto.stragglers import Delay, slower_by
+from isles.proto.rules.automatic import INTERVAL_MIN, effective_learners
+from isles.proto.rules.round_plan import RoundPlan, Speed
+from isles.proto.rules.stragglers import Delay, slower_by
 
 STALLED_STEPS: Final = 10.0
 """Step durations without a step after which a learner is stalled. The limit is at least one lease period."""

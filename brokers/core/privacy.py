@@ -15,7 +15,7 @@ from isles.brokers.base.events import Log
 from isles.brokers.core.membership import Membership
 from isles.brokers.store.index import Index
 from isles.proto.messages import Error, Hello, PrivacyReport, Status
-from isles.proto.sites import site_name
+from isles.proto.run.sites import site_name
 
 PRIVACY_BUDGETS: Final = "privacy_budgets"
 """Key of the index value that holds a `_SiteBudget` for each site that has one."""

@@ -18,8 +18,8 @@ from isles.brokers.store.index import Index
 from isles.brokers.store.sql.encoding import decode, encode
 from isles.proto.features import LOCAL_TENSORS
 from isles.proto.messages import BestValidation, BlobRef, Checkpoint, Part, VersionInfo
-from isles.proto.quantities import bytes_text
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
+from isles.proto.runtime.quantities import bytes_text
 
 POINTS: Final = "rollback_points"
 """Key of the index value that holds the points."""

@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 from isles.brokers.core.membership import Membership
 from isles.proto.messages import Hello
-from isles.proto.run_record import BUDGET_MAX, Budget, RunRecord
+from isles.proto.run.record import BUDGET_MAX, Budget, RunRecord
 
 
 class SiteEpoch:

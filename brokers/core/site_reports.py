@@ -11,7 +11,7 @@ from isles.brokers.core.undone import is_undone
 from isles.brokers.store.index import Index
 from isles.proto.messages import HEADER_BYTES_MAX, LOSS_METRIC, Error, Report, ReportInfo, SiteInfo
 from isles.proto.observability.validation import SITE_REPORT_NAME
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
 
 NEWEST_KEY: Final = "site_validation"
 """Prefix of the index values that hold each site's newest report."""

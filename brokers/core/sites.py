@@ -23,8 +23,8 @@ from isles.brokers.core.pacing import plan_paces
 from isles.brokers.store.index import Index
 from isles.proto.features import PACED_SITES
 from isles.proto.messages import LEARNERS_MAX, Hello, LearnerInfo, MergeRecord, Pace, SiteInfo
-from isles.proto.run_record import RunRecord
-from isles.proto.sites import AWAY, EQUAL, REVOKED, STEP_EXPONENT, parse_site_weights
+from isles.proto.run.record import RunRecord
+from isles.proto.run.sites import AWAY, EQUAL, REVOKED, STEP_EXPONENT, parse_site_weights
 
 SITES: Final = "sites"
 SITES_AWAY: Final = "sites_away"

@@ -11,7 +11,6 @@ from isles.brokers.core.lineage import Lineage
 from isles.brokers.core.undone import marked
 from isles.brokers.store.condition import SharedCondition
 from isles.brokers.store.index import Index
-from isles.proto.automatic import FIXED_BY, RECENT_CHOICES
 from isles.proto.features import HALF_RESIDUAL
 from isles.proto.messages import (
     COUNT_MAX,
@@ -32,7 +31,8 @@ from isles.proto.messages import (
     WarningInfo,
 )
 from isles.proto.observability.validation_marks import STRETCHES_MIN, stretches_done
-from isles.proto.run_record import RunRecord
+from isles.proto.rules.automatic import FIXED_BY, RECENT_CHOICES
+from isles.proto.run.record import RunRecord
 
 REPORTS_MAX: Final = 4096
 """Maximum reports in a status message. Clients page through the rest or request the newest."""

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import TypeVar
 
 from isles.proto.messages import ReportInfo, Sample
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
 
 _Result = TypeVar("_Result", ReportInfo, Sample)
 

@@ -23,7 +23,7 @@ from isles.proto.observability.alert import Alert
 from isles.proto.observability.site_mean import is_better, mean_loss, site_weights
 from isles.proto.observability.validation import EVALUATOR, losses_in
 from isles.proto.observability.validation_marks import stretches_done
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
 
 STANDING: Final = "validation_standing"
 """Key of the index value that holds a `Standing`."""

@@ -10,7 +10,6 @@ from typing import Any, Final
 
 from isles.brokers.base.events import Log
 from isles.brokers.base.replies import log
-from isles.proto.ids import NAME_LENGTH_MAX
 from isles.proto.messages import (
     COUNT_MAX,
     LEARNERS_MAX,
@@ -20,6 +19,7 @@ from isles.proto.messages import (
     Progress,
     Straggler,
 )
+from isles.proto.run.ids import NAME_LENGTH_MAX
 
 SILENT_BEATS: Final = 2.0
 """Heartbeat intervals without one after which a learner is silent."""

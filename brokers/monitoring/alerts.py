@@ -21,11 +21,11 @@ from isles.brokers.monitoring.site_alerts import SITE_ALERTS, site_alerts
 from isles.brokers.store.condition import SharedCondition, Standbys
 from isles.proto.client.protocol import STALL_SECONDS
 from isles.proto.features import AUTO_GRACE, AUTO_INTERVAL
-from isles.proto.ids import NAME_LENGTH_MAX, ContributionId
 from isles.proto.messages import Straggler, SyncCosts, Timing, VersionInfo, WarningInfo
 from isles.proto.observability.alert import Alert
-from isles.proto.run_record import RunRecord, SyncSettings
-from isles.proto.script_differences import differing, script_alert
+from isles.proto.run.ids import NAME_LENGTH_MAX, ContributionId
+from isles.proto.run.record import RunRecord, SyncSettings
+from isles.proto.run.script_differences import differing, script_alert
 from isles.proto.transport.link_state import closed_ports_alert
 
 ALONE_CYCLES: Final = 10

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from isles.proto.messages import LEARNING_RATE_METRIC, LOSS_METRIC, METRICS_MAX, Sample
-from isles.proto.run_record import Rollback
+from isles.proto.run.record import Rollback
 
 SAMPLES_MAX: Final = 1000
 """About one per pixel of a wide chart."""

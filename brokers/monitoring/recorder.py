@@ -38,7 +38,7 @@ from isles.proto.messages import (
     TimelineEntry,
     Timing,
 )
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
 
 _Item = TypeVar("_Item", Sample, TimelineEntry)
 

@@ -9,8 +9,8 @@ from isles.brokers.core.sites import Sites
 from isles.proto.features import PRIVATE_SITES
 from isles.proto.messages import SiteInfo
 from isles.proto.observability.alert import Alert
-from isles.proto.run_record import RunRecord
-from isles.proto.sites import BY_EXAMPLES
+from isles.proto.run.record import RunRecord
+from isles.proto.run.sites import BY_EXAMPLES
 
 SHARE_FACTOR: Final = 2.0
 """A site is far off if its actual share is below its intended share divided by this, or above it times this."""

@@ -7,9 +7,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from isles.proto.lead import is_one_machine_quicker
 from isles.proto.messages import Straggler, SyncCosts, Timing
 from isles.proto.observability.alert import Alert
+from isles.proto.rules.lead import is_one_machine_quicker
 
 LARGE_FRACTION: Final = 0.25
 """Share of the learners' time spent waiting at which the alert fires."""

@@ -47,7 +47,6 @@ from isles.brokers.relay.state import FETCHED_FROM, RelayState, StoredState
 from isles.brokers.relay.upstream import LinkEvent
 from isles.proto.auth.keys import AllowList
 from isles.proto.client.protocol import Answered, Fetched, FetchFailed, Notified, Refused, Welcomed
-from isles.proto.ids import Name, Token
 from isles.proto.messages import (
     AskStatus,
     Channel,
@@ -65,6 +64,7 @@ from isles.proto.messages import (
     Upload,
     Welcome,
 )
+from isles.proto.run.ids import Name, Token
 
 SAME_NAME: Final = (
     "; if that is another relay, give each of them an --id or a key of its own (an invite, under Compose)"

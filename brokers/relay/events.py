@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from isles.brokers.base import events
-from isles.proto.ids import ContributionId
 from isles.proto.messages import BlobRef, Channel, Message, Offer, RelayAlive
+from isles.proto.run.ids import ContributionId
 from isles.proto.runtime.dataclass import value
 from isles.proto.transport.link_state import LinkState
 

@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 from typing import Final, Literal
 
 from isles.brokers.base.sessions import Session
-from isles.proto.ids import ContributionId
 from isles.proto.messages import BlobRef, Message, Offer, Role, Upload
+from isles.proto.run.ids import ContributionId
 
 SENT_MAX: Final = 8
 """Entries in flight per link. Overlaps transfers with the home broker's disk writes and bounds the credit windows."""

@@ -20,11 +20,11 @@ from isles.brokers.relay.upstream import Links, make_links
 from isles.brokers.transfer.downloads import Downloads
 from isles.brokers.transfer.quotas import MemoryQuota, OfferRates
 from isles.brokers.transfer.uploads import Upload, Uploads
-from isles.proto.ids import Name, Token
-from isles.proto.manifest import Manifest
 from isles.proto.messages import BlobRef, Channel, Message, Offer, RelayAlive, RetryAfter
-from isles.proto.run_record import RunRecord
-from isles.proto.sizing import ModelSize, blob_bytes_bound
+from isles.proto.rules.sizing import ModelSize, blob_bytes_bound
+from isles.proto.run.ids import Name, Token
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import RunRecord
 
 PROGRESS_SECONDS: Final = 5.0
 """Interval at which a client asks again while its payload is on the link to the home broker."""

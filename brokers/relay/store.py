@@ -34,8 +34,8 @@ from isles.brokers.store.local.files import DiskFiles, Files
 from isles.brokers.store.local.lock import StoreLock
 from isles.brokers.store.store import INDEX_NAME
 from isles.proto.errors import MessageError, PayloadError, StoreError, UsageError
-from isles.proto.ids import ContributionId
 from isles.proto.messages import HEADER_BYTES_MAX, BlobRef, Message, Offer, RelayAlive, pack, unpack
+from isles.proto.run.ids import ContributionId
 
 BLOBS_NAME: Final = "blobs"
 OFFERS_NAME: Final = "offers"

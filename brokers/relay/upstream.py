@@ -14,8 +14,8 @@ from isles.brokers.base.events import Bytes
 from isles.brokers.relay.events import Instruction, SendUp
 from isles.proto.client import protocol
 from isles.proto.client.protocol import Answered, Client, Fetched, FetchFailed, Notified, Refused, Send, Welcomed
-from isles.proto.ids import NAME_LENGTH_MAX, Name, Token
 from isles.proto.messages import BlobRef, Chunk, Hello
+from isles.proto.run.ids import NAME_LENGTH_MAX, Name, Token
 
 LinkEvent = Welcomed | Answered | Fetched | FetchFailed | Notified | Refused
 

@@ -30,7 +30,7 @@ from isles.proto.messages import (
     Progress,
     RaiseBudget,
 )
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
 
 BUDGET_ROLES: Final = ("worker", "relay", "outer", "evaluator")
 NOTICE_HEARTBEATS: Final = 2

@@ -1,7 +1,7 @@
 """Keep the plan of the rounds up to date. Pure.
 
-`isles.proto.round_plan` decides, from the measurements that are gathered here. The plan is kept in `Membership`, from
-which the heartbeats, listings, progress and alerts take it.
+`isles.proto.rules.round_plan` decides, from the measurements that are gathered here. The plan is kept in
+`Membership`, from which the heartbeats, listings, progress and alerts take it.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from isles.brokers.base.replies import log
 from isles.brokers.monitoring.slow_rounds import straggler_text
 from isles.brokers.routing.state import State
 from isles.proto.messages import Straggler
-from isles.proto.round_plan import Review, RunShape, plan_rounds
-from isles.proto.run_record import RunRecord
+from isles.proto.rules.round_plan import Review, RunShape, plan_rounds
+from isles.proto.run.record import RunRecord
 
 REVIEW_SECONDS: Final = 0.5
 """Interval between reviews: half a default heartbeat."""

@@ -43,9 +43,9 @@ from isles.proto.messages import (
     Welcome,
 )
 from isles.proto.observability.alert import Alert
-from isles.proto.round_plan import FIRST_LEAD_PROTOCOL, Lead
-from isles.proto.run_record import RunRecord
-from isles.proto.sites import site_name
+from isles.proto.rules.round_plan import FIRST_LEAD_PROTOCOL, Lead
+from isles.proto.run.record import RunRecord
+from isles.proto.run.sites import site_name
 
 PROTOCOL_MIN: Final = (PROTOCOL_MAJOR, 0)
 PROTOCOL_MAX: Final = (PROTOCOL_MAJOR, PROTOCOL_MINOR)

@@ -27,8 +27,8 @@ from isles.proto.messages import (
     Settled,
     Stale,
 )
-from isles.proto.round_plan import follows_fastest
-from isles.proto.run_record import RunRecord
+from isles.proto.rules.round_plan import follows_fastest
+from isles.proto.run.record import RunRecord
 
 
 def handle_lease(state: State, session: Session, arrival: MessageArrived, message: Lease) -> list[Instruction]:

@@ -17,7 +17,6 @@ from isles.brokers.base.sessions import Session
 from isles.brokers.routing.quarantine import quarantine_error
 from isles.brokers.routing.state import State
 from isles.proto.auth.proofs import decay_words, offer_words
-from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     AskHeads,
     AskHistory,
@@ -36,6 +35,7 @@ from isles.proto.messages import (
     Role,
     Shards,
 )
+from isles.proto.run.ids import ContributionId
 
 PROXIED_MESSAGES: Final[frozenset[type[Message]]] = frozenset(
     {Init, Progress, Leave, Shards, AskVersion, AskHeads, AskHistory, Report}

@@ -16,7 +16,7 @@ from isles.brokers.monitoring.recorder import forget_learner_reports
 from isles.brokers.store.index import CommitStats, Index
 from isles.proto.features import ROLLBACK
 from isles.proto.messages import LEARNERS_MAX, ROLLBACK_REASON, VersionInfo
-from isles.proto.run_record import Rollback, RunRecord
+from isles.proto.run.record import Rollback, RunRecord
 
 
 def mean_tokens(record: RunRecord, versions: Sequence[VersionInfo]) -> float:

@@ -35,9 +35,9 @@ from isles.brokers.transfer.quotas import MemoryQuota, OfferRates, UnusedBlobs, 
 from isles.brokers.transfer.uploads import Uploads
 from isles.proto.auth.keys import AllowList
 from isles.proto.features import PACED_SITES, PRIVATE_SITES
-from isles.proto.manifest import Manifest
 from isles.proto.messages import Channel, Hint, Message, Pace, RunState, SyncCosts
-from isles.proto.run_record import Budget, RunRecord
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import Budget, RunRecord
 
 BYTES_PER_VALUE_MAX: Final = 8
 """Contribution size limit per value. The widest codec takes 4 bytes; headers and failed compression add little."""

@@ -16,7 +16,6 @@ from isles.brokers.routing.budget import count_accepted_work
 from isles.brokers.routing.relay import for_offerer, offer_error
 from isles.brokers.routing.state import State
 from isles.brokers.transfer.uploads import DISK_FULL_RETRY_SECONDS
-from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     ROLLBACK_REASON,
     Accepted,
@@ -31,7 +30,8 @@ from isles.proto.messages import (
     Stored,
     Upload,
 )
-from isles.proto.sizing import ModelSize
+from isles.proto.rules.sizing import ModelSize
+from isles.proto.run.ids import ContributionId
 
 
 def handle_offer(state: State, session: Session, arrival: MessageArrived, message: Offer) -> list[Instruction]:

@@ -16,9 +16,9 @@ from isles.brokers.base.events import Bytes
 from isles.brokers.store.errors import FULL_ERRORS, store_error
 from isles.brokers.store.local.files import DiskFiles, Files
 from isles.brokers.store.local.recycling import RecycledFiles
-from isles.proto.digests import Digesting, begin_digest, digest_of
 from isles.proto.errors import IslesError, PayloadError, StoreError
 from isles.proto.messages import BlobRef
+from isles.proto.runtime.digests import Digesting, begin_digest, digest_of
 
 HASH_BYTES: Final = 1 << 20
 """Read size when verifying a digest."""

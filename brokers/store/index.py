@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from typing import Final, Protocol
 
 from isles.proto.errors import StoreError
-from isles.proto.ids import ContributionId
 from isles.proto.messages import COUNT_MAX, BlobRef, Contribution, ReportInfo, Row, RowState, VersionInfo
-from isles.proto.run_record import Features
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.record import Features
 
 ALLOW_LIST: Final = "allow_list"
 """Key of the value that holds the allow-list of a shared store."""

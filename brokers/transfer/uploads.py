@@ -21,9 +21,9 @@ from isles.brokers.base.events import AbandonUpload, Bytes, FinishUpload, Instru
 from isles.brokers.base.limits import RoutingSettings, SizeLimits
 from isles.brokers.base.sessions import Owner, Session
 from isles.brokers.transfer.quotas import DiskQueue, MemoryQuota
-from isles.proto.ids import ContributionId
 from isles.proto.messages import BlobRef, Channel, Chunk, Contribution, Credit, Error, Grant, RetryAfter
-from isles.proto.sizing import ModelSize
+from isles.proto.rules.sizing import ModelSize
+from isles.proto.run.ids import ContributionId
 
 OUTER_RESERVE_FRACTION: Final = 0.05
 """Fraction of `stored_bytes_max` reserved for outers, whose uploads allow older payloads to be pruned. Outers may

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING
 from isles.ops.admin.export import read_description
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import UsageError
-from isles.proto.manifest import Manifest
 from isles.proto.messages import ReportInfo
 from isles.proto.observability.validation import LOSS_NAME
-from isles.proto.run_record import RunRecord
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import RunRecord
 from isles.workers.trainer.tasks.base import METADATA_KEY
 from isles.workers.trainer.training.saved_models import (
     BEST_FOLDER,

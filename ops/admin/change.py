@@ -29,7 +29,7 @@ from isles.proto.config.loader import Config, Override, from_assignment, resolve
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError, StoreLockedError, UsageError
 from isles.proto.messages import LowerBudget
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 
 BUDGETS: Final = ("run.tokens", "run.rounds")
 BUDGET_KEYS: Final = frozenset({*BUDGETS, "run.epochs"})

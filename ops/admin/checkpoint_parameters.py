@@ -9,9 +9,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from isles.proto.budget_cuts import budget_order
 from isles.proto.errors import UsageError
-from isles.proto.run_record import RunRecord
+from isles.proto.run.budget_cuts import budget_order
+from isles.proto.run.record import RunRecord
 from isles.workers.learner.checkpoint import (
     INDEX_NAME,
     RECORD_NAME,

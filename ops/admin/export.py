@@ -17,9 +17,9 @@ from isles.ops.run_dir import RunFolder
 from isles.ops.settings import section_models
 from isles.proto.config.loader import resolve, variable_name
 from isles.proto.errors import IslesError, UsageError
-from isles.proto.local_tensors import missing_tensors
 from isles.proto.messages import AskStatus, ReportInfo, Status
-from isles.proto.run_record import Scalar
+from isles.proto.run.local_tensors import missing_tensors
+from isles.proto.run.record import Scalar
 from isles.workers.trainer.models.adapter_files import ADAPTER_CONFIG
 from isles.workers.trainer.tasks.discovery import load_task
 from isles.workers.trainer.tasks.kinds import kind_of

@@ -16,7 +16,6 @@ from typing import Any, Final
 from isles.brokers.core.ledger import put_run_record, run_record
 from isles.brokers.store.places import Place, lock_store
 from isles.brokers.store.store import INCOMPLETE, INDEX_NAME
-from isles.proto.automatic import AUTO, CHOSEN_KEYS, FIXED_BY, automatic_keys, without_fixed
 from isles.proto.client.connection import Connection
 from isles.proto.client.protocol import as_error
 from isles.proto.config.loader import Config, Override
@@ -39,7 +38,8 @@ from isles.proto.messages import (
     RaiseBudget,
     RunState,
 )
-from isles.proto.run_record import SETTINGS_EPOCHS_MAX, Budget, RunRecord, SyncSettings
+from isles.proto.rules.automatic import AUTO, CHOSEN_KEYS, FIXED_BY, automatic_keys, without_fixed
+from isles.proto.run.record import SETTINGS_EPOCHS_MAX, Budget, RunRecord, SyncSettings
 
 SOURCE: Final = "the run's record"
 NUM_FRAGMENTS: Final = "sync.num_fragments"

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from isles.ops.admin.reconfigure import SOURCE
 from isles.proto.config.loader import Config, Override, resolve
 from isles.proto.errors import ConfigError
-from isles.proto.run_record import RunRecord, Scalar
+from isles.proto.run.record import RunRecord, Scalar
 from isles.workers.trainer.tasks.kinds import kind_of
 from isles.workers.trainer.tasks.settings import TaskSettings
 from isles.workers.trainer.tasks.sharing import CUSTOM_OWN, LOCAL, adopt, adopt_custom

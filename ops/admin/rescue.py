@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from isles.ops.admin.recorded_config import task_settings
 from isles.ops.format import percent
 from isles.proto.errors import UsageError
-from isles.proto.run_record import Scalar
+from isles.proto.run.record import Scalar
 from isles.workers.trainer.tasks.kinds import kind_of
 
 if TYPE_CHECKING:

@@ -37,8 +37,8 @@ from isles.proto.features import LOCAL_TENSORS
 from isles.proto.messages import LOSS_METRIC, BestValidation
 from isles.proto.observability.site_mean import mean_loss, site_weights
 from isles.proto.observability.validation import EVALUATOR, losses_in
-from isles.proto.quantities import bytes_text
-from isles.proto.run_record import ROLLBACKS_MAX, RunRecord
+from isles.proto.run.record import ROLLBACKS_MAX, RunRecord
+from isles.proto.runtime.quantities import bytes_text
 from isles.workers.trainer.training.saved_models import saved_round, sort_results
 
 BEST: Final = "best"

@@ -13,7 +13,7 @@ from isles.proto.config.credentials import REDACTED, is_secret_name, redact_all,
 from isles.proto.config.loader import resolve, variable_name
 from isles.proto.errors import UsageError
 from isles.proto.messages import RunState
-from isles.proto.run_record import RunRecord, Scalar
+from isles.proto.run.record import RunRecord, Scalar
 from isles.workers.trainer.data.settings import split_sources
 from isles.workers.trainer.tasks.kinds import kind_of
 from isles.workers.trainer.tasks.sharing import INPUT_PATHS

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from isles.ops.admin.export import local_settings, read_description
 from isles.proto.errors import UsageError
-from isles.proto.local_tensors import missing_tensors
+from isles.proto.run.local_tensors import missing_tensors
 from isles.workers.trainer.tasks.kinds import kind_of
 from isles.workers.trainer.tasks.sharing import adopt, adopt_custom
 

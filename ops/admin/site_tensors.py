@@ -11,8 +11,8 @@ from safetensors.torch import save_file
 
 from isles.ops.admin.rescue import Rescue
 from isles.proto.errors import ConfigError, UsageError
-from isles.proto.local_tensors import recorded_patterns
 from isles.proto.observability.logs import SilentLogger
+from isles.proto.run.local_tensors import recorded_patterns
 from isles.proto.runtime.atomic_files import change_mode
 from isles.proto.runtime.staging import staged_file
 from isles.workers.learner.checkpoint import Checkpoint, read_checkpoint

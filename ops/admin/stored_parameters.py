@@ -8,8 +8,8 @@ from isles.brokers.store.blobs import MissingBlobError
 from isles.brokers.store.places import Place, read_store
 from isles.proto.codec.torch_codec import decode
 from isles.proto.errors import PayloadError, UsageError
-from isles.proto.manifest import Manifest
 from isles.proto.messages import VersionReply
+from isles.proto.run.manifest import Manifest
 from isles.workers.learner.comm.global_parameters import (
     FETCHES_MAX,
     FragmentValues,

@@ -26,9 +26,9 @@ from isles.ops.monitor.history_reader import (
 from isles.ops.monitor.logs import Line, LogReader
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import ConfigError, IslesError, StoreError, UsageError
-from isles.proto.ids import ContributionId
 from isles.proto.messages import Row
 from isles.proto.observability.rotation import has_lost_start
+from isles.proto.run.ids import ContributionId
 
 _Entry = TypeVar("_Entry")
 
@@ -116,7 +116,7 @@ def _versions_on(reader: StoreHistoryReader | BrokerHistoryReader) -> dict[int, 
 
 
 def _manifest(reader: StoreHistoryReader | BrokerHistoryReader) -> Any:
-    from isles.proto.manifest import Manifest
+    from isles.proto.run.manifest import Manifest
 
     return Manifest.from_text(reader.record.manifest)
 

@@ -16,7 +16,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple
 
-from isles.proto.ids import ContributionId
+from isles.proto.run.ids import ContributionId
 
 BITS: Final = 1024
 """Contributions per bitmap block. Blocks are dense because a learner numbers its contributions consecutively."""

@@ -12,7 +12,7 @@ from typing import Final
 from isles.brokers.store.store import BLOBS_NAME
 from isles.ops.chaos.plan import RandomSource
 from isles.proto.errors import UsageError
-from isles.proto.ids import DIGEST_PATTERN
+from isles.proto.run.ids import DIGEST_PATTERN
 
 BALLAST_NAME: Final = "chaos.ballast"
 FILE_SYSTEM_BYTES_MAX: Final = 8 << 30

@@ -13,7 +13,7 @@ from typing import Annotated, Any, Final, Literal, Protocol, Self, TypeVar
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
 from isles.proto.errors import ConfigError, place_of, shown
-from isles.proto.ids import NAME_LENGTH_MAX, is_name
+from isles.proto.run.ids import NAME_LENGTH_MAX, is_name
 
 Kind = Literal[
     "kill", "kill-all", "freeze", "delay", "rate", "blackhole", "refuse", "reset", "cut", "disk-full", "disk-lost",

@@ -32,7 +32,7 @@ from isles.ops.run_dir import RunFolder
 from isles.ops.settings import LogSettings
 from isles.proto.config.loader import Config, Override, from_assignment
 from isles.proto.config.settings import RunSettings
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
 from isles.proto.transport.address import DEFAULT_BROKER
 
 SECTIONS: Final = ("run", "sync", "log")

@@ -26,7 +26,7 @@ from isles.proto.config.settings import RunSettings
 from isles.workers.trainer.training.run_task import task_kind
 
 if TYPE_CHECKING:
-    from isles.proto.manifest import Manifest
+    from isles.proto.run.manifest import Manifest
 
 TEXT: Final = """Create a run whose initial parameters (version 0) are existing weights.
 

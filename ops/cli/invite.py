@@ -29,7 +29,7 @@ from isles.proto.auth.keys import CA_BYTES_MAX, Invite
 from isles.proto.auth.secret_files import SECRET_MODE, locate_secret, write_secret
 from isles.proto.config.loader import resolve, variable_name
 from isles.proto.errors import ConfigError, UsageError
-from isles.proto.ids import is_name
+from isles.proto.run.ids import is_name
 from isles.proto.transport.address import Address, WebSocketAddress, is_loopback
 
 TEXT: Final = """Write a secret file with a run's addresses and a new worker key.

@@ -16,7 +16,6 @@ from pydantic_core import PydanticUndefined
 
 from isles.ops.format import UNIT_SECONDS
 from isles.ops.settings import section_models
-from isles.proto.automatic import AUTO
 from isles.proto.config.loader import (
     Config,
     Override,
@@ -33,6 +32,7 @@ from isles.proto.config.loader import (
 from isles.proto.config.settings import RunSettings
 from isles.proto.config.traits import Flag, Trait, marks_of
 from isles.proto.errors import ConfigError
+from isles.proto.rules.automatic import AUTO
 from isles.workers.trainer.data.settings import READING_SETTINGS, DataSettings, split_sources
 from isles.workers.trainer.tasks.kinds import kind_of
 

@@ -16,7 +16,7 @@ from isles.ops.settings import UpSettings, section_models
 from isles.proto.config.loader import Override, parse_count, resolve
 from isles.proto.config.traits import Trait, names_with
 from isles.proto.errors import UsageError
-from isles.proto.run_record import Scalar
+from isles.proto.run.record import Scalar
 from isles.workers.learner.settings import WorkerSettings, parse_memory
 from isles.workers.trainer.tasks.settings import TaskSettings
 

@@ -34,7 +34,7 @@ def build(name: str) -> click.Command:
         consecutive rejections. Fix the cause first: see the worker's last error or the log event `learner.quarantined`.
         """
         from isles.ops.admin.quarantine import end_quarantine
-        from isles.proto.ids import is_name
+        from isles.proto.run.ids import is_name
 
         if not is_name(learner):
             raise UsageError(f"{learner!r:.80} is not a valid learner ID. `isles status` lists the learners.")

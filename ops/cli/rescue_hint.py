@@ -12,7 +12,7 @@ from isles.ops.cli.options import setting_flag
 from isles.proto.config.loader import toml_value
 from isles.proto.config.traits import Trait
 from isles.proto.errors import KEEP_LEDGER
-from isles.proto.run_record import Scalar
+from isles.proto.run.record import Scalar
 from isles.workers.trainer.models.adapter_files import ADAPTER_CONFIG, ADAPTER_FOLDER
 from isles.workers.trainer.tasks.kinds import kind_of
 from isles.workers.trainer.tasks.settings import TaskSettings

@@ -8,7 +8,7 @@ import click
 
 from isles.ops.cli.store_options import PLACE
 from isles.proto.errors import EXPORT_FIRST, KEEP_LEDGER
-from isles.proto.quantities import bytes_text
+from isles.proto.runtime.quantities import bytes_text
 
 if TYPE_CHECKING:
     from isles.brokers.store.places import Place

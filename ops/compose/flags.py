@@ -31,11 +31,11 @@ from isles.ops.launcher.run_config import (
 )
 from isles.ops.launcher.site_validation import with_site_validation
 from isles.ops.settings import HOST_SETTINGS, UpSettings, section_models
-from isles.proto.automatic import AUTO
 from isles.proto.config.loader import Config, Override, property_schema, toml_value, variable_name
 from isles.proto.config.timeouts import check_times
 from isles.proto.errors import ConfigError
-from isles.proto.sites import parse_site_weights
+from isles.proto.rules.automatic import AUTO
+from isles.proto.run.sites import parse_site_weights
 from isles.workers.learner.settings import EvaluatorSettings, WorkerSettings
 from isles.workers.trainer.training.step_count import counts_in_epochs
 

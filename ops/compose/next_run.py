@@ -29,8 +29,8 @@ from isles.ops.compose.replaced_run import write_results
 from isles.ops.follow.result_folder import ResultFolder
 from isles.proto.config.loader import variable_name
 from isles.proto.errors import ConfigError, IslesError, StoreLockedError, UsageError
-from isles.proto.ids import is_name
 from isles.proto.observability.logs import Logger
+from isles.proto.run.ids import is_name
 from isles.proto.runtime.atomic_files import atomic_write
 from isles.workers.trainer.models.adapter_files import local_base_of
 

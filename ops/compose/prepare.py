@@ -33,7 +33,7 @@ from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError, OfflineError, StoreLockedError, UsageError
 from isles.proto.messages import Status
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
 from isles.proto.runtime.atomic_files import atomic_write
 from isles.workers.trainer.tasks.discovery import check_task
 from isles.workers.trainer.tasks.kinds import kind_of

@@ -15,8 +15,8 @@ from prometheus_client import CollectorRegistry, Metric, generate_latest
 from prometheus_client.registry import Collector
 
 from isles.ops.monitor.view import WORKING_STATES, LearnerState, LearnerView, RunView, Verdict
-from isles.proto.automatic import FIXED_BY
 from isles.proto.messages import Status, SyncInfo
+from isles.proto.rules.automatic import FIXED_BY
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 LEARNERS_MAX: Final = 1024

@@ -15,11 +15,11 @@ from torch import nn
 from isles.ops.doctor.findings import Finding
 from isles.ops.format import bytes_text
 from isles.proto.codec.torch_codec import HOST
-from isles.proto.digests import digest_of
 from isles.proto.errors import IslesError
-from isles.proto.manifest import Manifest
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import SyncSettings
 from isles.proto.runtime.clock import SystemClock
+from isles.proto.runtime.digests import digest_of
 from isles.workers.learner.sync.delta_buffers import DeltaBuffers
 from isles.workers.learner.tensors.copier import WAIT_SECONDS, Copier
 from isles.workers.learner.tensors.flat import FlatModel

@@ -18,7 +18,7 @@ from isles.ops.monitor.logs import LogReader
 from isles.ops.processes.child_process import THREAD_VARIABLES, ChildProcess, child_environment
 from isles.ops.run_dir import RunFolder
 from isles.proto.config.loader import flag_name
-from isles.proto.run_record import Scalar
+from isles.proto.run.record import Scalar
 
 RUN_SECONDS: Final = 600.0
 """Limit of one run, which takes under a minute on an idle machine."""

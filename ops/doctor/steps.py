@@ -11,7 +11,7 @@ from torch import nn
 
 from isles.ops.doctor.findings import Finding
 from isles.proto.codec.torch_codec import HOST
-from isles.proto.run_record import Scalar
+from isles.proto.run.record import Scalar
 from isles.workers.learner.settings import Precision, WorkerSettings
 from isles.workers.trainer.models.blocks import offload_blocks
 from isles.workers.trainer.tasks.base import PRETRAINED

@@ -10,7 +10,7 @@ import torch
 import transformers
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
-from isles.proto.run_record import Scalar
+from isles.proto.run.record import Scalar
 
 END: Final = "</s>"
 NUM_CHATS: Final = 64

@@ -14,7 +14,7 @@ from isles.ops.follow.result_folder import LOCK_FILE, ResultFolder
 from isles.ops.follow.summary import Summary
 from isles.ops.format import amount, percent, seconds_text
 from isles.proto.errors import UsageError
-from isles.proto.run_record import Scalar
+from isles.proto.run.record import Scalar
 from isles.workers.trainer.tasks.sharing import INPUT_PATHS
 from isles.workers.trainer.training.saved_models import is_result
 

@@ -14,7 +14,7 @@ from isles.ops.monitor.processes import abandoned, running
 from isles.ops.monitor.view import RunView, TimelineEvent
 from isles.proto.messages import ProcessInfo, Status
 from isles.proto.observability.validation import early_stop_text
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
 from isles.workers.trainer.optim.lr_schedule import warmup_end
 
 SETTLE_SECONDS: Final = 15.0

@@ -23,11 +23,11 @@ from isles.ops.monitor.health import place_text
 from isles.ops.monitor.status_poller import StatusPoller
 from isles.ops.run_dir import RunFolder, atomic_write
 from isles.proto.errors import UsageError
-from isles.proto.manifest import Manifest, summarize_roles
 from isles.proto.messages import LearnerInfo, Status
 from isles.proto.observability.logs import Logger, identify
 from isles.proto.observability.validation import coverage_text, examples_of
-from isles.proto.run_record import Budget
+from isles.proto.run.manifest import Manifest, summarize_roles
+from isles.proto.run.record import Budget
 from isles.proto.runtime.clock import Clock
 
 

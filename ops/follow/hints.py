@@ -14,10 +14,10 @@ from isles.ops.admin.export import read_description
 from isles.ops.monitor.client import BrokerEndpoint
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import UsageError
-from isles.proto.local_tensors import missing_tensors
 from isles.proto.messages import EarlyStop
 from isles.proto.observability.validation_marks import STRETCHES_MIN
-from isles.proto.run_record import Budget
+from isles.proto.run.local_tensors import missing_tensors
+from isles.proto.run.record import Budget
 from isles.workers.trainer.tasks.kinds import kind_of
 from isles.workers.trainer.training.saved_models import BEST_FOLDER, MERGED_BEST, trained_file
 

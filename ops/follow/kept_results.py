@@ -13,7 +13,7 @@ from isles.ops.admin.best_model import KeptBest
 from isles.ops.follow.summary import Summary
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import UsageError
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
 from isles.proto.runtime.staging import staged_folder
 from isles.workers.trainer.training.saved_models import (
     BEST_FOLDER,

@@ -40,7 +40,7 @@ from isles.ops.terminal.alerts import SHOWN_MAX, finding_label, finding_lines
 from isles.ops.terminal.faults import ActiveFault, FaultProgress
 from isles.ops.terminal.status import COLUMNS, STYLES
 from isles.proto.messages import RelayInfo, Status
-from isles.proto.run_record import Budget
+from isles.proto.run.record import Budget
 from isles.workers.trainer.tasks.base import BUILT_IN
 
 REDRAW_SECONDS: Final = 0.25

@@ -18,7 +18,7 @@ from isles.ops.format import make_console
 from isles.ops.monitor.logs import Line, LogReader
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import UsageError
-from isles.proto.run_record import Budget
+from isles.proto.run.record import Budget
 
 START_BYTES_MAX: Final = 1 << 20
 """A worker logs less than this before its first step."""

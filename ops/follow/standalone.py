@@ -28,7 +28,7 @@ from isles.ops.processes.child import Child
 from isles.proto.errors import UsageError
 from isles.proto.messages import Status
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import Budget, Rollback
+from isles.proto.run.record import Budget, Rollback
 from isles.proto.runtime.clock import Clock
 from isles.workers.trainer.training.saved_models import sort_results
 

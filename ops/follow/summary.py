@@ -12,9 +12,9 @@ from isles.ops.monitor.rounds import rounds_view, worker_shares
 from isles.ops.monitor.sites import site_mean, site_views
 from isles.ops.monitor.view import RoundsView, SiteMean, SiteView, WorkerShare
 from isles.ops.monitor.wire_bits import bits_down, bits_up
-from isles.proto.manifest import Manifest
 from isles.proto.messages import LOSS_METRIC, BestValidation, EarlyStop, RelayInfo, Status
-from isles.proto.run_record import RunRecord, Scalar
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import RunRecord, Scalar
 
 LOSSES_MAX: Final = 200
 """Maximum loss points in a summary: enough to plot, and under 20 KB."""

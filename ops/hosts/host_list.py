@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from isles.proto.digests import digest_of
 from isles.proto.errors import ConfigError, shown
-from isles.proto.ids import NAME_LENGTH_MAX, is_name
+from isles.proto.run.ids import NAME_LENGTH_MAX, is_name
+from isles.proto.runtime.digests import digest_of
 from isles.proto.runtime.text_files import decode_text
 from isles.proto.transport.address import PORT_MAX
 

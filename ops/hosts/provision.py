@@ -16,7 +16,7 @@ from isles.ops.hosts.requirements import Line
 from isles.ops.hosts.ssh import LINE_BYTES_MAX, SshConnection
 from isles.ops.hosts.uploads import FileUpload, find_uploads, remote_name, shared_tree
 from isles.ops.hosts.wheel import download_uv
-from isles.proto.digests import digest_of
+from isles.proto.runtime.digests import digest_of
 
 SEND_BYTES: Final = 1 << 20
 REPLY_BYTES_PER_FILE: Final = 48

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from isles.proto.auth.key_files import BROKER_FILE
-from isles.proto.digests import digest_of
+from isles.proto.runtime.digests import digest_of
 from isles.workers.learner.identity import host_name
 from isles.workers.trainer.data.storage.cache import fingerprint
 

@@ -10,7 +10,7 @@ from isles.ops.follow.live import LoggedWarning
 from isles.ops.format import counted, printable
 from isles.ops.monitor.logs import Line, LogReader
 from isles.ops.processes.activities import START_EVENTS
-from isles.proto.run_record import BUDGET_MAX
+from isles.proto.run.record import BUDGET_MAX
 from isles.workers.learner.sync.short_run import Batching
 
 READ_BYTES_MAX: Final = 1 << 20

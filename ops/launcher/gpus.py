@@ -12,7 +12,7 @@ from isles.ops.settings import WORKERS_MAX, UpSettings
 from isles.outer.screening.influence import required_learners
 from isles.outer.settings import OuterSettings
 from isles.proto.config.loader import Config
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.record import SyncSettings
 from isles.workers.learner.settings import WorkerSettings, parse_device
 
 GPU_VARIABLE: Final = "CUDA_VISIBLE_DEVICES"

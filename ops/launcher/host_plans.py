@@ -30,7 +30,7 @@ from isles.proto.auth.key_files import client_file, read_broker_key
 from isles.proto.auth.secret_files import locate_secret
 from isles.proto.config.loader import Config, variable_name
 from isles.proto.config.traits import Trait, names_with
-from isles.proto.digests import digest_of
+from isles.proto.runtime.digests import digest_of
 from isles.workers.learner.settings import EVALUATOR_DEVICE_VARIABLE, WORKER_DEVICES_VARIABLE, WorkerSettings
 from isles.workers.trainer.data.settings import split_sources
 from isles.workers.trainer.data.sources import SPLIT_WORDS

@@ -27,7 +27,7 @@ from isles.workers.trainer.tasks.sharing import ALWAYS_RECORDED
 from isles.workers.trainer.training.run_task import make_task, task_name
 
 if TYPE_CHECKING:
-    from isles.proto.manifest import Manifest
+    from isles.proto.run.manifest import Manifest
 
 
 def init_folder(run_dir: Path, config: Config, weights: Path, timeout: float, *, has_port: bool) -> Manifest:

@@ -43,13 +43,13 @@ from isles.ops.processes.child_process import child_environment
 from isles.ops.run_dir import RunFolder, State, atomic_write
 from isles.ops.settings import LogSettings, UpSettings
 from isles.proto.auth.key_files import client_file
-from isles.proto.automatic import automatic_keys
 from isles.proto.config.loader import Config
 from isles.proto.config.settings import RunSettings
 from isles.proto.config.timeouts import check_times
 from isles.proto.features import PRIVATE_SITES
 from isles.proto.observability.logs import Logger, identify, make_logger
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.rules.automatic import automatic_keys
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address, is_loopback
 from isles.workers.learner.settings import (

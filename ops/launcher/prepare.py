@@ -11,12 +11,12 @@ from typing import Final
 import click
 
 from isles.ops.launcher.defining_site import defining_data
-from isles.proto.automatic import FIXED_BY, automatic_keys
 from isles.proto.config.credentials import without_secrets
 from isles.proto.config.loader import Config
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError
-from isles.proto.run_record import Budget, RunRecord
+from isles.proto.rules.automatic import FIXED_BY, automatic_keys
+from isles.proto.run.record import Budget, RunRecord
 from isles.workers.learner.settings import FOLLOW_THE_RUN
 from isles.workers.trainer.data.settings import split_sources
 from isles.workers.trainer.models.adapter_files import local_base_of

@@ -16,11 +16,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from isles.ops.exit_codes import RESTARTS
 from isles.ops.processes.child import describe_exit
 from isles.ops.processes.child_process import ChildProcess
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import OutOfMemoryError, RestartError, UnreachableError
-from isles.proto.exit_codes import RESTARTS
 from isles.proto.observability.printed_errors import ERROR_PREFIX
 from isles.workers.learner.settings import RANK_VARIABLE
 

@@ -39,7 +39,7 @@ from isles.ops.settings import UpSettings
 from isles.proto.config.loader import Config
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError
-from isles.proto.run_record import Budget, RunRecord
+from isles.proto.run.record import Budget, RunRecord
 from isles.workers.trainer.tasks.sharing import SOURCES
 from isles.workers.trainer.training.step_count import counts_in_epochs
 

@@ -32,7 +32,7 @@ from isles.proto.config.settings import RunSettings
 from isles.proto.config.timeouts import times_of
 from isles.proto.config.traits import Trait, names_with
 from isles.proto.errors import ConfigError
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
 from isles.workers.learner.settings import EvaluatorSettings, WorkerSettings
 from isles.workers.trainer.tasks.kinds import kind_of
 from isles.workers.trainer.tasks.settings import TaskSettings

@@ -14,11 +14,11 @@ from isles.ops.launcher.gpus import GPU_VARIABLE, visible_gpus
 from isles.ops.run_dir import RunFolder, State
 from isles.ops.settings import UpSettings
 from isles.proto.auth.key_files import client_file
-from isles.proto.automatic import automatic_keys
 from isles.proto.config.loader import Config, variable_name
 from isles.proto.errors import ConfigError
 from isles.proto.features import PRIVATE_SITES
-from isles.proto.run_record import RunRecord
+from isles.proto.rules.automatic import automatic_keys
+from isles.proto.run.record import RunRecord
 from isles.workers.trainer.training.run_task import RECORD_KEYS
 
 RUN_KEYS: Final = ("run.id", "run.seed", "run.tokens", "run.rounds")

@@ -12,7 +12,7 @@ from types import MappingProxyType
 
 from isles.ops.format import amount, counted
 from isles.proto.messages import Status
-from isles.proto.run_record import Budget
+from isles.proto.run.record import Budget
 from isles.workers.learner.sync.short_run import MEASURED_STEPS_MIN, Batching, StepCount
 
 

@@ -8,13 +8,13 @@ from itertools import islice
 from textwrap import indent
 from typing import TYPE_CHECKING, Any, Final
 
-from isles.proto.automatic import FIXED_BY
 from isles.proto.features import AUTO_INTERVAL
+from isles.proto.rules.automatic import FIXED_BY
 
 if TYPE_CHECKING:
     from isles.ops.monitor.history_reader import HistoryReader
     from isles.proto.messages import MergeRecord, VersionInfo
-    from isles.proto.run_record import RunRecord
+    from isles.proto.run.record import RunRecord
 
 PAGE_VERSIONS: Final = 64
 

@@ -38,7 +38,7 @@ from isles.proto.messages import (
     Status,
     VersionInfo,
 )
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
 
 PAGE_VERSIONS_MAX: Final = 256
 """Maximum versions per request."""

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
-from isles.proto.exit_codes import HOPELESS_CODES
+from isles.ops.exit_codes import HOPELESS_CODES
 from isles.proto.messages import ProcessInfo, Status
 
 SILENT_SECONDS: Final = 30.0

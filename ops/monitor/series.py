@@ -11,7 +11,7 @@ from typing import Final
 from isles.ops.monitor.view import History, Point, Series
 from isles.proto.messages import LEARNING_RATE_METRIC, LOSS_METRIC, METRICS_MAX, Sample
 from isles.proto.observability.validation import LOSS_NAME
-from isles.proto.run_record import Budget
+from isles.proto.run.record import Budget
 
 POINTS_MAX: Final = 1000
 RATE_SECONDS_MIN: Final = 10.0

@@ -11,7 +11,7 @@ from isles.ops.monitor.view import History, Point, SiteMean, SiteView
 from isles.proto.messages import LOSS_METRIC, METRICS_MAX, ReportInfo, SiteInfo, Status
 from isles.proto.observability.site_mean import counted_sites, site_weights, weighted_means, worst_site
 from isles.proto.observability.validation import EXAMPLES_METRIC
-from isles.proto.quantities import amount
+from isles.proto.runtime.quantities import amount
 
 LOSS_CURVES_MAX: Final = 256
 OTHER_CURVES_MAX: Final = 64

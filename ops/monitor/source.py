@@ -19,7 +19,7 @@ from isles.ops.monitor.stored_run import read_stored_run
 from isles.ops.monitor.view import Health, RunView
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import IslesError, UsageError, unanswered
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
 from isles.proto.runtime.file_locks import is_locked
 
 POLL_SECONDS: Final = 0.5

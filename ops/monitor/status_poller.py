@@ -19,7 +19,7 @@ from isles.proto.client.connection import Connection, raise_if_refused
 from isles.proto.client.protocol import Answered, Notified, Refused, Welcomed, as_error
 from isles.proto.errors import StoreError, unanswered
 from isles.proto.messages import AskStatus, ReportInfo, Status
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.proto.transport.interface import ClientTransport
 

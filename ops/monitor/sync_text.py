@@ -11,7 +11,7 @@ from isles.ops.format import brief, counted, percent
 from isles.ops.monitor.view import RoundsView, WorkerShare
 from isles.proto.features import AUTO_CODEC, AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP
 from isles.proto.messages import SyncInfo
-from isles.proto.round_plan import MODE_TEXTS
+from isles.proto.rules.round_plan import MODE_TEXTS
 
 LIMITS: Final = {
     "schedule": "the run's progress",

@@ -44,7 +44,7 @@ from isles.proto.messages import (
     TimelineEntry,
 )
 from isles.proto.observability.validation import LOSS_NAME, NOT_FINITE_NAME, LossTrend
-from isles.proto.run_record import Rollback
+from isles.proto.run.record import Rollback
 
 GONE_SECONDS: Final = 900.0
 """Silence after which a learner counts as gone for good, like a reclaimed spot instance, and stops being a fault."""

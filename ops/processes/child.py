@@ -10,9 +10,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
+from isles.ops.exit_codes import HOPELESS_CODES, WAIT_CODES
 from isles.ops.processes.repeated_errors import REPEATS_MAX, RepeatedErrors
 from isles.proto.errors import OutOfMemoryError
-from isles.proto.exit_codes import HOPELESS_CODES, WAIT_CODES
 
 HEALTHY_SECONDS: Final = 10.0
 """Uptime after which a child restarts without delay."""

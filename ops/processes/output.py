@@ -13,11 +13,11 @@ from typing import Final
 from isles.ops.monitor.logs import Line, parse
 from isles.ops.processes.activities import START_EVENTS
 from isles.proto import errors
-from isles.proto.ids import is_name
 from isles.proto.observability.disclosure import DataUse
 from isles.proto.observability.forwarding import LogOutbox, Start
 from isles.proto.observability.logs import Logger
 from isles.proto.observability.printed_errors import ERROR_PREFIX, find_error
+from isles.proto.run.ids import is_name
 
 READ_BYTES: Final = 1 << 16
 LINE_BYTES_MAX: Final = 1 << 20

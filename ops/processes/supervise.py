@@ -20,6 +20,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Final
 
+from isles.ops.exit_codes import RESTARTS, WAIT_CODES
 from isles.ops.monitor.client import operator_hello
 from isles.ops.processes.child import Child, describe_exit
 from isles.ops.processes.child_process import GroupGuard, count_oom_kills
@@ -38,7 +39,6 @@ from isles.proto.errors import (
     RefusedError,
     UnreachableError,
 )
-from isles.proto.exit_codes import RESTARTS, WAIT_CODES
 from isles.proto.messages import COUNT_MAX, PROCESS_TEXT_MAX, AskStatus, LogLine, ProcessReport, ProcessRole, Status
 from isles.proto.observability.declaration import MARK_VARIABLE
 from isles.proto.observability.disclosure import OOM_TEXT

@@ -5,9 +5,9 @@ from __future__ import annotations
 import random
 from typing import Final
 
-from isles.proto.automatic import AUTO, AUTO_SETTINGS
 from isles.proto.messages import SyncCosts
-from isles.proto.run_record import SyncSettings
+from isles.proto.rules.automatic import AUTO, AUTO_SETTINGS
+from isles.proto.run.record import SyncSettings
 
 SEED_PERIOD: Final = 5
 """The first of every so many seeds keeps its fixed values. Coprime with the number of apply rules, to cover each."""

@@ -7,9 +7,9 @@ from typing import Final
 
 from isles.ops.simulation.ending_scenario import FINAL_POLLS, SEED_PERIOD, OperatorActor
 from isles.ops.simulation.waiting_scenario import is_waiting_seed
-from isles.proto.budget_cuts import budget_order, cooldown_position
 from isles.proto.messages import Done, Error, LowerBudget, Message, RaiseBudget, RunState
-from isles.proto.run_record import Budget
+from isles.proto.run.budget_cuts import budget_order, cooldown_position
+from isles.proto.run.record import Budget
 
 SEED_OFFSET: Final = 19
 """With SEED_PERIOD, selects the seeds. Some of them also have relays or rollbacks."""

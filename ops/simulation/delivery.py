@@ -12,8 +12,8 @@ from isles.ops.simulation.invariants import CREDIT_MESSAGES, CreditChecker
 from isles.ops.simulation.network import Network
 from isles.ops.simulation.nodes.process import Process
 from isles.proto.client.protocol import Send
-from isles.proto.ids import ContributionId
 from isles.proto.messages import Accepted, Channel, Chunk, Hint, Message
+from isles.proto.run.ids import ContributionId
 
 
 class Machine(Protocol):

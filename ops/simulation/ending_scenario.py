@@ -10,7 +10,6 @@ from typing import Final
 from isles.brokers.base import events as broker
 from isles.brokers.core import ledger
 from isles.brokers.store.index import Index
-from isles.proto.budget_cuts import budget_order
 from isles.proto.client.protocol import Answered, Client, Instruction, Send
 from isles.proto.messages import (
     Alive,
@@ -23,7 +22,8 @@ from isles.proto.messages import (
     RaiseBudget,
     RunState,
 )
-from isles.proto.run_record import Budget, RunRecord
+from isles.proto.run.budget_cuts import budget_order
+from isles.proto.run.record import Budget, RunRecord
 
 SEED_PERIOD: Final = 23
 """With SEED_OFFSET, selects the seeds. Some of them also have relays."""

@@ -8,8 +8,8 @@ from typing import Any
 
 import msgpack
 
-from isles.proto.digests import begin_digest
 from isles.proto.messages import Chunk, Hint, Message
+from isles.proto.runtime.digests import begin_digest
 
 
 class Timeline:

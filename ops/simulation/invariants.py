@@ -40,7 +40,6 @@ from isles.ops.simulation.values import (
     num_counted,
     ref_of,
 )
-from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     HEADER_BYTES_MAX,
     Accepted,
@@ -54,6 +53,7 @@ from isles.proto.messages import (
     Message,
     VersionInfo,
 )
+from isles.proto.run.ids import ContributionId
 from isles.workers.learner.sync.fragment_state import FragmentSyncState
 
 BINDING_REPLIES: Final = frozenset({Accepted, Leased})

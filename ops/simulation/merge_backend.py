@@ -14,7 +14,7 @@ from isles.outer.merge.interface import Screening, Unreadable
 from isles.outer.screening.payload_cache import Payload
 from isles.proto.errors import PayloadError
 from isles.proto.messages import Contribution, MergeRecord
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.record import SyncSettings
 from isles.proto.runtime.dataclass import value
 
 POISON: Final = "poison"

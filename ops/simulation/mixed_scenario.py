@@ -8,7 +8,7 @@ from typing import Final
 
 from isles.ops.simulation.network import FaultWindow
 from isles.ops.simulation.waiting_scenario import SEED_PERIOD, is_waiting_seed
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.record import SyncSettings
 
 LONG_RUN_PERIOD: Final = 13
 """Every second waiting seed is mixed, and one in so many others, whose runs are too long to have stragglers."""

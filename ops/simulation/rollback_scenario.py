@@ -13,7 +13,7 @@ from isles.brokers.routing.rollback import roll_back
 from isles.brokers.store.index import Index
 from isles.ops.simulation.merge_backend import Values
 from isles.ops.simulation.values import ItemId, missing, num_counted, one_hot, ref_of
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
 
 SEED_PERIOD: Final = 7
 """With SEED_OFFSET, selects the seeds. Some of them also have relays, or reach their budget."""

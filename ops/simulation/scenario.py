@@ -19,9 +19,9 @@ from isles.ops.simulation.values import LEARNERS_MAX
 from isles.ops.simulation.waiting_scenario import WAITING_BUDGET, is_waiting_seed, with_waiting
 from isles.outer.settings import OuterSettings
 from isles.proto.features import AUTO_GRACE, AUTO_INTERVAL
-from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import CHUNK_BYTES, PROTOCOL_MAJOR, PROTOCOL_MINOR, Limits
-from isles.proto.run_record import ApplyRule, RunRecord, SyncSettings
+from isles.proto.run.manifest import Manifest, TensorSpec
+from isles.proto.run.record import ApplyRule, RunRecord, SyncSettings
 from isles.workers.learner.comm.new_run import NewRun
 
 RULES: Final[tuple[ApplyRule, ...]] = ("rebase", "overwrite", "blend", "hybrid")

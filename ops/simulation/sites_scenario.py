@@ -14,7 +14,7 @@ from isles.brokers.base.limits import RoutingSettings
 from isles.ops.simulation.network import REGIONS
 from isles.outer.rounds.site_weights import SCALE_MAX
 from isles.proto.messages import Hello, MergeRecord, SiteInfo
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
 
 SEED_PERIOD: Final = 31
 """With SEED_OFFSET, selects the seeds. Some of them also have relays, or are automatic."""

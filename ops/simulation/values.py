@@ -10,10 +10,10 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Final, Self
 
-from isles.proto.digests import digest_of
 from isles.proto.errors import PayloadError
 from isles.proto.messages import BlobRef
 from isles.proto.runtime.dataclass import value
+from isles.proto.runtime.digests import digest_of
 
 ItemId = int
 """Identifies one data item of one learner by the position of its counter."""

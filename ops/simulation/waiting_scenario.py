@@ -9,7 +9,7 @@ from typing import Final
 from isles.ops.simulation.automatic_scenario import NUM_FRAGMENTS
 from isles.ops.simulation.ending_scenario import is_ending_seed
 from isles.ops.simulation.nodes.process import LearnerSlot
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.workers.learner.sync.state_machine import SyncStateMachine
 
 SEED_PERIOD: Final = 19

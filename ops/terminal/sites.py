@@ -13,7 +13,7 @@ from isles.ops.format import amount, make_table, percent, printable
 from isles.ops.monitor.view import SiteMean, SiteView
 from isles.proto.messages import LOSS_METRIC
 from isles.proto.observability.validation import EXAMPLES_METRIC
-from isles.proto.sites import REVOKED
+from isles.proto.run.sites import REVOKED
 
 METRICS_SHOWN: Final = 2
 """Columns of validation metrics, so that the table fits 100 characters. The JSON has all of them."""

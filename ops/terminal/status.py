@@ -29,10 +29,10 @@ from isles.ops.monitor.view import Finding, LearnerView, RunView, TimelineEvent
 from isles.ops.monitor.wire_bits import bits_down, bits_up
 from isles.ops.terminal.alerts import finding_label
 from isles.ops.terminal.sites import mean_text, render_sites
-from isles.proto.automatic import SCALE_METRIC
 from isles.proto.messages import LOSS_METRIC, RelayInfo, Status
 from isles.proto.observability.data_metrics import SOURCE_METRIC
 from isles.proto.observability.validation import NOT_FINITE_NAME, coverage_text, examples_of
+from isles.proto.rules.automatic import SCALE_METRIC
 
 METRICS_SHOWN: Final = 5
 EVENTS_SHOWN: Final = 5

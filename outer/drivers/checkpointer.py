@@ -18,7 +18,7 @@ from isles.outer.merge.interface import PARTS, MergeBackend
 from isles.proto.client.protocol import as_error
 from isles.proto.messages import BlobRef, Checkpoint, Done, Fenced, Message, Stored, Upload
 from isles.proto.observability.logs import Logger
-from isles.proto.sizing import CHECKPOINT_VERSIONS_MIN
+from isles.proto.rules.sizing import CHECKPOINT_VERSIONS_MIN
 
 
 class _Attempt:

@@ -11,9 +11,9 @@ from isles.outer.drivers.context import Slot, StateStore
 from isles.outer.merge.interface import Merge, MergeBackend, Part
 from isles.outer.rounds.recovery import StatePoint
 from isles.outer.screening.payload_cache import Payload
-from isles.proto.digests import digest_of
 from isles.proto.errors import PayloadError
 from isles.proto.messages import BlobRef
+from isles.proto.runtime.digests import digest_of
 
 
 @dataclass(frozen=True)

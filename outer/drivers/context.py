@@ -11,7 +11,7 @@ from isles.outer.merge.interface import Part, State
 from isles.outer.rounds.load import OuterLoad
 from isles.outer.screening.payload_cache import Payload, PayloadCache
 from isles.proto.messages import BlobRef, Message
-from isles.proto.sizing import STATE_BYTES_PER_VALUE
+from isles.proto.rules.sizing import STATE_BYTES_PER_VALUE
 
 _Result = TypeVar("_Result")
 

@@ -28,7 +28,6 @@ from isles.outer.rounds.state_machine import RETRY_SECONDS, RoundStateMachine, S
 from isles.outer.settings import OuterSettings
 from isles.proto.client.protocol import as_error
 from isles.proto.errors import RefusedError, StoreError
-from isles.proto.manifest import Manifest
 from isles.proto.messages import (
     Committed,
     Fenced,
@@ -41,8 +40,9 @@ from isles.proto.messages import (
     VersionInfo,
 )
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import RunRecord
-from isles.proto.sizing import CHECKPOINT_VERSIONS, REPLAY_SECONDS_MIN
+from isles.proto.rules.sizing import CHECKPOINT_VERSIONS, REPLAY_SECONDS_MIN
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import RunRecord
 
 FAILURES_MAX: Final = 10
 """Consecutive merges or recoveries of a fragment that may fail on unavailable blobs before the outer exits.

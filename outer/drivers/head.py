@@ -13,7 +13,7 @@ from isles.outer.merge.interface import MergeBackend
 from isles.outer.rounds.recovery import Recovery
 from isles.proto.messages import VersionInfo
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
 
 
 class HeadState:

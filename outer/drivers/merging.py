@@ -17,7 +17,7 @@ from isles.outer.screening.outliers import reason_of
 from isles.proto.client.protocol import as_error
 from isles.proto.errors import RefusedError
 from isles.proto.messages import Message, Rejection, Stored, Upload
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.record import SyncSettings
 
 
 @dataclass(frozen=True)

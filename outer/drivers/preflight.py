@@ -10,12 +10,12 @@ from typing import Final
 from isles.outer.drivers.context import Capacity
 from isles.outer.settings import OuterSettings
 from isles.proto.errors import ConfigError
-from isles.proto.manifest import Manifest
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import RunRecord
+from isles.proto.rules.sizing import STATE_BYTES_PER_VALUE, STATE_CACHE_BYTES, ModelSize, bytes_text, concurrent_merges
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import RunRecord
 from isles.proto.runtime.cores import available_cores
 from isles.proto.runtime.resources import free_disk_bytes, free_memory, memory_share
-from isles.proto.sizing import STATE_BYTES_PER_VALUE, STATE_CACHE_BYTES, ModelSize, bytes_text, concurrent_merges
 
 USABLE_FRACTION: Final = 0.9
 """Share of the available memory that the outer plans with. The rest covers its libraries and errors of the estimate."""

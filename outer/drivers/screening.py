@@ -12,11 +12,11 @@ from isles.outer.rounds import events
 from isles.outer.screening.metadata import screen_metadata
 from isles.outer.screening.outliers import reason_of
 from isles.outer.screening.payload_cache import Payload
-from isles.proto.ids import ContributionId
-from isles.proto.manifest import TensorSlice
 from isles.proto.messages import Contribution
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import RunRecord
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.manifest import TensorSlice
+from isles.proto.run.record import RunRecord
 
 
 class ScreeningPipeline:

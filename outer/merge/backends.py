@@ -8,8 +8,8 @@ from isles.outer.merge.interface import MergeBackend
 from isles.outer.merge.numpy_backend import NumpyBackend
 from isles.outer.merge.vector_pool import VectorPool
 from isles.proto.codec.dispatch import uses_kernels
-from isles.proto.manifest import TensorSlice
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.manifest import TensorSlice
+from isles.proto.run.record import SyncSettings
 
 
 def open_backend(

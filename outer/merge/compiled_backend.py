@@ -21,17 +21,17 @@ from isles.outer.merge.vector_pool import VectorPool
 from isles.outer.merge.whitening.compiled import adapt_bands
 from isles.outer.screening.metadata import codec_error
 from isles.outer.screening.payload_cache import Payload
-from isles.proto.automatic import WHITENED
 from isles.proto.codec import decode, kernels
 from isles.proto.codec.compiled_codec import Levels, read_levels
 from isles.proto.codec.dispatch import encode_state_view
 from isles.proto.codec.parallel import run_all
 from isles.proto.errors import NonFiniteError, PayloadError, RangeError
 from isles.proto.features import ADAPTIVE_WHITENING, FIXED_ORDER_SUMS
-from isles.proto.manifest import TensorSlice
 from isles.proto.messages import Contribution, MergeRecord
-from isles.proto.run_record import SyncSettings
-from isles.proto.sizing import VALUE_BYTES
+from isles.proto.rules.automatic import WHITENED
+from isles.proto.rules.sizing import VALUE_BYTES
+from isles.proto.run.manifest import TensorSlice
+from isles.proto.run.record import SyncSettings
 
 
 class CompiledBackend(NumpyBackend):

@@ -18,9 +18,9 @@ from isles.proto.codec import decode, encode, kernels
 from isles.proto.codec.compiled_codec import Levels, quantise
 from isles.proto.codec.parallel import TASK_VALUES, run_all, run_spans
 from isles.proto.codec.registry import packed_codec
-from isles.proto.manifest import TensorSlice
 from isles.proto.messages import MergeRecord
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.manifest import TensorSlice
+from isles.proto.run.record import SyncSettings
 
 
 def finish_version(

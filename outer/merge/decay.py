@@ -29,9 +29,9 @@ from isles.outer.merge.rules import CHUNK_VALUES, Accumulator, Vector, add_scale
 from isles.proto.codec.chunks import spans
 from isles.proto.codec.parallel import TASK_VALUES, run_all
 from isles.proto.codec.sums import row_sums
-from isles.proto.decay import unpack_decay
-from isles.proto.manifest import TensorSlice
 from isles.proto.messages import MergeRecord
+from isles.proto.run.decay import unpack_decay
+from isles.proto.run.manifest import TensorSlice
 
 Range = tuple[int, int]
 Shares = Mapping[Range, float]

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from isles.outer.screening.payload_cache import Decoded, Payload
 from isles.proto.messages import Contribution, MergeRecord
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.record import SyncSettings
 
 State = Any
 """The input of an outer step. It has the attributes listed in `PARTS`, where None represents zeros."""

@@ -19,14 +19,14 @@ from isles.outer.merge.decay import NO_DECAY, Shares, find_decay, remove_decay, 
 from isles.outer.merge.rules import CHUNK_VALUES, Accumulator, spans, start_merge
 from isles.outer.merge.whitening.adaptive import AdaptBands, limit_lengthening, whiten_adaptively
 from isles.outer.merge.whitening.tiles import whiten
-from isles.proto.automatic import WHITENED
 from isles.proto.codec import decode, encode
 from isles.proto.codec.parallel import vector_digest
 from isles.proto.errors import NonFiniteError
 from isles.proto.features import ADAPTIVE_WHITENING, FIXED_ORDER_SUMS, HALF_RESIDUAL, WIDE_WHITENING
-from isles.proto.manifest import TensorSlice, codecs_of
 from isles.proto.messages import MergeRecord
-from isles.proto.run_record import SyncSettings
+from isles.proto.rules.automatic import WHITENED
+from isles.proto.run.manifest import TensorSlice, codecs_of
+from isles.proto.run.record import SyncSettings
 
 Vector = npt.NDArray[np.float32]
 

@@ -27,9 +27,9 @@ from isles.outer.screening.sketch import sketch
 from isles.proto.codec import bound_bytes, decode, inspect
 from isles.proto.codec.dispatch import encode_state_view
 from isles.proto.errors import NonFiniteError, PayloadError, RangeError
-from isles.proto.manifest import TensorSlice
 from isles.proto.messages import Contribution, MergeRecord
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.manifest import TensorSlice
+from isles.proto.run.record import SyncSettings
 
 STATE_CODEC: Final = "fp32"
 """Codec for checkpoints of the outer's state, which must be lossless."""

@@ -20,7 +20,7 @@ import numpy as np
 
 from isles.proto.codec.chunks import Vector
 from isles.proto.codec.dispatch import uses_kernels
-from isles.proto.sizing import VALUE_BYTES
+from isles.proto.rules.sizing import VALUE_BYTES
 
 HUGE_PAGE_BYTES: Final = 2 << 20
 """Linux aligns a mapping of whole huge pages, so that it keeps them when it is resized."""

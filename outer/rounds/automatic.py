@@ -17,17 +17,6 @@ from isles.outer.rounds.grace_window import fastest_step_seconds
 from isles.outer.rounds.outer_step import GAIN_MAX, OuterStep, RunFacts, outer_step
 from isles.outer.rounds.schedule import fragment_progress
 from isles.outer.weights import median_of_known
-from isles.proto.automatic import (
-    CODECS,
-    COSTLY_INTERVAL_MAX,
-    HEADROOM,
-    INTERVAL_MIN,
-    ROUNDS_MIN,
-    TRANSFER_ROUND_TRIPS,
-    WHITENED,
-    WHITENING_COST,
-    effective_learners,
-)
 from isles.proto.features import (
     ADAPTIVE_WHITENING,
     AUTO_CODEC,
@@ -38,8 +27,19 @@ from isles.proto.features import (
     TIMELY_WHITENING,
 )
 from isles.proto.messages import Averages, Contribution, LearnerInfo, MergeRecord, SyncCosts, VersionInfo
-from isles.proto.run_record import INTERVAL_STEPS_MAX, Budget, SyncSettings
-from isles.proto.sizing import FRAGMENT_VALUES, UNSPLIT_FRAGMENTS, bits_of
+from isles.proto.rules.automatic import (
+    CODECS,
+    COSTLY_INTERVAL_MAX,
+    HEADROOM,
+    INTERVAL_MIN,
+    ROUNDS_MIN,
+    TRANSFER_ROUND_TRIPS,
+    WHITENED,
+    WHITENING_COST,
+    effective_learners,
+)
+from isles.proto.rules.sizing import FRAGMENT_VALUES, UNSPLIT_FRAGMENTS, bits_of
+from isles.proto.run.record import INTERVAL_STEPS_MAX, Budget, SyncSettings
 
 FREE_INTERVAL_MAX: Final = 48
 """H late in a long run, even if synchronising costs nothing."""

@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from typing import Any, Literal
 
 from isles.proto import messages
-from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     BlobRef,
     Committed,
@@ -19,6 +18,7 @@ from isles.proto.messages import (
     Stale,
     VersionInfo,
 )
+from isles.proto.run.ids import ContributionId
 from isles.proto.runtime.dataclass import value
 
 # -------------------------------------------------------------------------------------------------------- shared values

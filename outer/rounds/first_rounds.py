@@ -11,9 +11,9 @@ from collections.abc import Collection, Sequence
 from typing import Final
 
 from isles.outer.weights import median_of_known
-from isles.proto.lead import ROUNDS_PREFERRED
 from isles.proto.messages import LearnerInfo
-from isles.proto.run_record import Budget
+from isles.proto.rules.lead import ROUNDS_PREFERRED
+from isles.proto.run.record import Budget
 
 RUN_SHARE_MAX: Final = 0.02
 """Part of the run's time by which all first rounds together may outlast their grace windows."""

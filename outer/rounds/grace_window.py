@@ -12,7 +12,7 @@ from typing import Final
 
 from isles.outer.weights import median_of_known
 from isles.proto.messages import Averages, LearnerInfo, LearnerStats
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.record import SyncSettings
 
 AVERAGE_WEIGHT: Final = 0.2
 """Weight of the newest sample. Smooths noise and tracks a lasting change within about ten rounds."""

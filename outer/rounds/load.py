@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from isles.outer.rounds.first_rounds import FirstRounds
-from isles.proto.work_meter import WorkMeter
+from isles.proto.rules.work_meter import WorkMeter
 
 CORES_PER_MERGE: Final = 4
 """Cores that one merge keeps busy on average, given its serial parts."""

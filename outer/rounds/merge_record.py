@@ -20,12 +20,12 @@ from isles.outer.weights import (
     staleness_discount,
     token_weight,
 )
-from isles.proto.automatic import CODECS, WHITENED, effective_learners
 from isles.proto.features import AUTO_CODEC, AUTO_OUTER_STEP, FEATURES, PRIVATE_SITES
-from isles.proto.ids import Name, Version
 from isles.proto.messages import Averages, Contribution, LearnerInfo, MergeInput, MergeRecord
-from isles.proto.round_plan import counts_tokens_equally
-from isles.proto.run_record import Features, SyncSettings
+from isles.proto.rules.automatic import CODECS, WHITENED, effective_learners
+from isles.proto.rules.round_plan import counts_tokens_equally
+from isles.proto.run.ids import Name, Version
+from isles.proto.run.record import Features, SyncSettings
 
 ACCEPT_ALL: Final = OutlierDecision()
 SCALE_MAX: Final = 1000.0

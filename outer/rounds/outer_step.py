@@ -9,7 +9,7 @@ import math
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from isles.proto.automatic import WHITENED
+from isles.proto.rules.automatic import WHITENED
 
 MOMENTUM_MAX: Final = 0.7
 MOMENTUM_ROUNDS_MIN: Final = 9

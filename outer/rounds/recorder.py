@@ -14,11 +14,11 @@ from isles.outer.rounds.merge_record import make_merge_record
 from isles.outer.rounds.quorum import members_of
 from isles.outer.rounds.schedule import BUFFER_RATE, fragment_progress, net_head, outer_rate
 from isles.outer.screening.outliers import OutlierDecision
-from isles.proto.budget_cuts import BudgetCuts, schedule_position
 from isles.proto.features import AUTO_OUTER_STEP
-from isles.proto.ids import ContributionId
 from isles.proto.messages import Averages, Contribution, LearnerInfo, MergeRecord, VersionInfo
-from isles.proto.run_record import Budget, Features, Rollback, SyncSettings
+from isles.proto.run.budget_cuts import BudgetCuts, schedule_position
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.record import Budget, Features, Rollback, SyncSettings
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -17,7 +17,7 @@ from typing import Final
 from isles.outer.rounds.merge_record import merge_record_error
 from isles.proto.errors import RefusedError
 from isles.proto.messages import VersionInfo
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.record import SyncSettings
 from isles.proto.runtime.dataclass import value
 
 HISTORY_PAGE_VERSIONS: Final = 64

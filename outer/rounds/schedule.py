@@ -10,7 +10,7 @@ import math
 from typing import Final
 
 from isles.proto.messages import VersionInfo
-from isles.proto.run_record import Budget, Rollback, SyncSettings
+from isles.proto.run.record import Budget, Rollback, SyncSettings
 
 WARMUP_START_FRACTION: Final = 0.1
 """Initial warm-up rate as a fraction of the peak. Starting at zero would discard the work of the first rounds."""

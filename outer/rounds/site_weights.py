@@ -19,7 +19,7 @@ from typing import Final
 
 from isles.outer.weights import FRACTION_MIN, by_name, median_of_known, token_rate
 from isles.proto.messages import Contribution, LearnerInfo
-from isles.proto.sites import STEP_EXPONENT
+from isles.proto.run.sites import STEP_EXPONENT
 
 SCALE_MAX: Final = 4.0
 """Limit on lengthening a delta. A delta of few steps is noisy, and says little about where more steps would lead."""

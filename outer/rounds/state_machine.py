@@ -60,9 +60,7 @@ from isles.outer.rounds.recorder import ClosedRound, RoundRecorder
 from isles.outer.screening.influence import LEARNERS_MIN, bound_influence, majority, required_learners
 from isles.outer.screening.outliers import DEFAULT_LIMITS, Candidate, Limits, OutlierDecision, detect_round_outliers
 from isles.outer.weights import by_name, token_weight
-from isles.proto.budget_cuts import BudgetCuts
 from isles.proto.features import AUTO_GRACE
-from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     Averages,
     Committed,
@@ -75,8 +73,10 @@ from isles.proto.messages import (
     Stale,
     VersionInfo,
 )
-from isles.proto.round_plan import counts_tokens_equally, follows_fastest
-from isles.proto.run_record import Budget, Features, Rollback, SyncSettings
+from isles.proto.rules.round_plan import counts_tokens_equally, follows_fastest
+from isles.proto.run.budget_cuts import BudgetCuts
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.record import Budget, Features, Rollback, SyncSettings
 
 
 class ScreeningResults:

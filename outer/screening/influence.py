@@ -24,7 +24,7 @@ from typing import Final
 from isles.outer.screening.outliers import PEERS_MIN, Candidate, OutlierDecision
 from isles.outer.weights import FRACTION_MIN, median_of_known
 from isles.proto.messages import VersionInfo
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.record import SyncSettings
 
 LEARNERS_MIN: Final = PEERS_MIN
 """Live learners without which merging pauses. Fewer have no majority that excludes one of them."""

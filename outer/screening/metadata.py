@@ -9,11 +9,11 @@ from collections.abc import Sequence
 from typing import Final
 
 from isles.outer.screening.outliers import reason_of
-from isles.proto.automatic import CODECS
-from isles.proto.decay import unpack_decay
-from isles.proto.manifest import TensorSlice, codecs_of
 from isles.proto.messages import Contribution
-from isles.proto.run_record import SyncSettings
+from isles.proto.rules.automatic import CODECS
+from isles.proto.run.decay import unpack_decay
+from isles.proto.run.manifest import TensorSlice, codecs_of
+from isles.proto.run.record import SyncSettings
 
 NOT_FINITE: Final = "not finite"
 """Marks a rejection reason as caused by NaN or infinity, in which case the learner's optimizer is also suspect."""

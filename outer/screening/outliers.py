@@ -39,7 +39,6 @@ from typing import Final, NamedTuple
 
 from isles.outer.screening.directions import find_opposed
 from isles.outer.weights import median_of_known, paper_weight, tokens_of_paper_weight
-from isles.proto.ids import ContributionId, Version
 from isles.proto.messages import (
     COUNT_MAX,
     Contribution,
@@ -49,6 +48,7 @@ from isles.proto.messages import (
     ScreeningStats,
     VersionInfo,
 )
+from isles.proto.run.ids import ContributionId, Version
 
 GROWTH_MAX: Final = 4.0
 """G: cap on scaling the clip threshold by reported steps.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, Protocol
 
-from isles.proto.ids import ContributionId
+from isles.proto.run.ids import ContributionId
 
 Payload = bytes | bytearray
 

@@ -16,7 +16,7 @@ from isles.proto.auth.secret_files import SECRET_MODE as SECRET_MODE  # noqa: PL
 from isles.proto.auth.secret_files import locate_secret, write_secret
 from isles.proto.config.loader import TOML_ERRORS, toml_value
 from isles.proto.errors import ConfigError
-from isles.proto.ids import NAME_LENGTH_MAX, is_name
+from isles.proto.run.ids import NAME_LENGTH_MAX, is_name
 from isles.proto.runtime.atomic_files import atomic_write
 from isles.proto.runtime.text_files import decode_text
 

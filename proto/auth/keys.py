@@ -16,9 +16,9 @@ from typing import Annotated, Any, Final, Literal, Self, TypeVar
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, PrivateAttr, ValidationError, model_validator
 
-from isles.proto.digests import digest_of
 from isles.proto.errors import ConfigError, place_of
-from isles.proto.ids import Name
+from isles.proto.run.ids import Name
+from isles.proto.runtime.digests import digest_of
 from isles.proto.transport.address import BrokerAddress
 
 KEY_LENGTH: Final = 40

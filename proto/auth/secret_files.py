@@ -15,8 +15,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from isles.proto.digests import digest_of
 from isles.proto.runtime.atomic_files import atomic_write
+from isles.proto.runtime.digests import digest_of
 from isles.proto.runtime.state_folder import state_folder
 
 SECRET_MODE: Final = 0o600

@@ -8,8 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from isles.proto.digests import digest_of
 from isles.proto.messages import BlobRef
+from isles.proto.runtime.digests import digest_of
 
 BLOB_BYTES_MIN: Final = 1 << 20
 """Smaller blobs are cheap to download again."""

@@ -49,7 +49,7 @@ from isles.proto.messages import (
     RetryAfter,
     Welcome,
 )
-from isles.proto.run_record import Rollback
+from isles.proto.run.record import Rollback
 from isles.proto.runtime.dataclass import value
 from isles.proto.transport.link_state import LinkState
 

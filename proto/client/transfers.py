@@ -9,9 +9,9 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from isles.proto.client.window import Piece, Window, precedence
-from isles.proto.digests import Digesting, begin_digest
 from isles.proto.errors import PayloadError
 from isles.proto.messages import BlobRef, Chunk, Credit, Fetch, Grant
+from isles.proto.runtime.digests import Digesting, begin_digest
 
 RESTARTS_MAX: Final = 3
 """Maximum restarts of a corrupted download before it is reported as failed."""

@@ -43,8 +43,8 @@ from isles.proto.codec.registry import (
     codec_named,
     step_codec,
 )
-from isles.proto.codec_names import STEP_HUNDREDTHS_MAX, STEP_HUNDREDTHS_MIN
 from isles.proto.errors import PayloadError
+from isles.proto.run.codec_names import STEP_HUNDREDTHS_MAX, STEP_HUNDREDTHS_MIN
 
 Buffer = bytes | bytearray | memoryview
 

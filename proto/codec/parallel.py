@@ -16,8 +16,8 @@ from typing import Final, TypeVar
 import numpy as np
 
 from isles.proto.codec.chunks import Vector, spans
-from isles.proto.digests import begin_digest
 from isles.proto.runtime.cores import available_cores
+from isles.proto.runtime.digests import begin_digest
 
 _Result = TypeVar("_Result")
 

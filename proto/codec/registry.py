@@ -14,8 +14,14 @@ from functools import lru_cache
 from types import MappingProxyType
 from typing import Final
 
-from isles.proto.codec_names import STEP_HUNDREDTHS_MAX, STEP_HUNDREDTHS_MIN, canonical_name, step_hundredths, step_name
 from isles.proto.errors import ConfigError
+from isles.proto.run.codec_names import (
+    STEP_HUNDREDTHS_MAX,
+    STEP_HUNDREDTHS_MIN,
+    canonical_name,
+    step_hundredths,
+    step_name,
+)
 
 BLOCK_VALUES: Final = 128
 """Values per scale. A 16-bit scale adds 0.125 bits per value, and an outlier affects only 127 others."""

@@ -24,7 +24,6 @@ from typing import Any, Final, TypeVar
 
 from pydantic import BaseModel, ValidationError
 
-from isles.proto.automatic import AUTO, AUTO_SETTINGS, is_auto
 from isles.proto.config.credentials import redact_sources
 from isles.proto.config.renamed import RENAMED_SETTINGS as RENAMED_SETTINGS  # noqa: PLC0414 - part of this module's API
 from isles.proto.config.settings import DEFAULT_RUN as DEFAULT_RUN  # noqa: PLC0414
@@ -32,8 +31,9 @@ from isles.proto.config.settings import DEFAULT_TOKENS as DEFAULT_TOKENS  # noqa
 from isles.proto.config.settings import CustomTaskSettings as CustomTaskSettings  # noqa: PLC0414
 from isles.proto.config.settings import RunSettings as RunSettings  # noqa: PLC0414
 from isles.proto.errors import ConfigError, shown
-from isles.proto.ids import NAME_PATTERN
-from isles.proto.run_record import SyncSettings
+from isles.proto.rules.automatic import AUTO, AUTO_SETTINGS, is_auto
+from isles.proto.run.ids import NAME_PATTERN
+from isles.proto.run.record import SyncSettings
 from isles.proto.runtime.text_files import decode_text
 
 VARIABLE_PREFIX: Final = "ISLES_"

@@ -7,8 +7,8 @@ from typing import Annotated, Final, Self
 from pydantic import BaseModel, ConfigDict, Field, model_validator
 
 from isles.proto.config.traits import Flag
-from isles.proto.ids import Name
-from isles.proto.run_record import BUDGET_MAX, Budget
+from isles.proto.run.ids import Name
+from isles.proto.run.record import BUDGET_MAX, Budget
 
 DEFAULT_RUN: Final = "main"
 DEFAULT_TOKENS: Final = 1_600_000

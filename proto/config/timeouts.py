@@ -15,8 +15,8 @@ from pydantic import BaseModel
 from isles.proto.client import protocol
 from isles.proto.errors import ConfigError
 from isles.proto.messages import Limits
-from isles.proto.presets import QUORUM_MAX
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.presets import QUORUM_MAX
+from isles.proto.run.record import SyncSettings
 
 SUFFIXES: Final = ("_seconds", "_seconds_min", "_seconds_max")
 """Name suffixes of settings that are durations."""

@@ -12,7 +12,7 @@ from typing import Any, Final
 from isles.proto.messages import LOG_LINES_MAX, LOG_TEXT_MAX, LogBatch, LogLine
 from isles.proto.observability.disclosure import DataUse, disclosed
 from isles.proto.observability.events import EVENTS
-from isles.proto.quantities import counted
+from isles.proto.runtime.quantities import counted
 
 HOME_VARIABLE: Final = "LOGS_AT_HOME"
 """Set for a process whose own log is read together with the broker's: by `isles up`, Compose and the chart."""

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any, Final, Protocol, TextIO
 
 from isles.proto.errors import ConfigError
-from isles.proto.ids import is_name
 from isles.proto.observability import rotation
+from isles.proto.run.ids import is_name
 
 RUN_EVENTS: Final = frozenset({"broker.started", "broker.joined", "link.joined", "run.initialised"})
 """Events whose `run` field is the run of the process that logs them."""

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from isles.proto.messages import LOSS_METRIC, EarlyStop, ReportInfo
-from isles.proto.quantities import counted
+from isles.proto.runtime.quantities import counted
 
 LOSS_NAME: Final = "validation_loss"
 """Name of the validation loss in reports."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
 
 STRETCHES_MIN: Final = 10
 """Stretches in the budget, unless it has more epochs."""

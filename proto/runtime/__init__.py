@@ -1,1 +1,1 @@
-"""Clocks, atomic file writes and lightweight dataclasses."""
+"""Plumbing for every process: clocks, files, digests, quantities and the limits of the machine."""

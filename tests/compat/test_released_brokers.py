@@ -26,7 +26,7 @@ import pathlib, sys
 from isles.brokers.store.cluster import blobs
 from isles.brokers.store.shared import SharedStore
 from isles.brokers.store.urls import BlobsUrl, IndexUrl
-from isles.proto.digests import digest_of
+from isles.proto.runtime.digests import digest_of
 from isles.proto.messages import BlobRef
 
 assert hasattr(blobs, "OWN_OBJECT"), "this is not the release"

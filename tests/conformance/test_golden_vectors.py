@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     MESSAGES,
     UNUSED_REASON,
@@ -61,7 +60,8 @@ from isles.proto.messages import (
     pack,
     unpack,
 )
-from isles.proto.run_record import Budget
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.record import Budget
 
 ID = ContributionId("us-0", 3, "0123456789abcdef", 17)
 BLOB = BlobRef(digest="5e" * 32, size_bytes=99)

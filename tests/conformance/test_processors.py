@@ -20,12 +20,12 @@ from isles.outer.rounds.recovery import Recovery
 from isles.outer.screening.payload_cache import PayloadCache
 from isles.proto.codec import encode
 from isles.proto.codec.sums import row_sums, sum_of_squares
-from isles.proto.digests import digest_of
 from isles.proto.features import FEATURES
-from isles.proto.ids import ContributionId
-from isles.proto.manifest import TensorSlice
 from isles.proto.messages import History, MergeInput, MergeRecord, VersionInfo
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.manifest import TensorSlice
+from isles.proto.run.record import SyncSettings
+from isles.proto.runtime.digests import digest_of
 
 GOLDEN = "5be12a08b0652b2e085f40a8dbf34535ca5e9e8efc9608a4c173fe7b3045b5b8"
 """Digest of versions with `fixed-order-sums`. Never changed."""

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from isles.proto.presets import PRESETS
-from isles.proto.run_record import SETTINGS_ALWAYS_IN_DIGEST, RunRecord, SyncSettings
+from isles.proto.run.presets import PRESETS
+from isles.proto.run.record import SETTINGS_ALWAYS_IN_DIGEST, RunRecord, SyncSettings
 
 EVERY_VALUE: dict[str, Any] = {
     "preset": "decoupled",

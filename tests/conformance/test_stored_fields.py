@@ -11,7 +11,7 @@ from isles.brokers.core.lineage import Lineage
 from isles.brokers.core.validations import Standing
 from isles.brokers.store.sql.schema import FORMATS
 from isles.proto.messages import Contribution, ReportInfo, VersionInfo
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
 
 GOLDEN = Path(__file__).parent / "golden_stored_fields.json"
 """The newest store format, and the fields of each model in it. Monitoring data may be dropped, and is left out."""

@@ -7,9 +7,9 @@ import torch
 from torch import nn
 
 from isles import Budget, Learner
-from isles.proto.digests import digest_of
 from isles.proto.errors import ManifestMismatchError
-from isles.proto.manifest import Manifest
+from isles.proto.run.manifest import Manifest
+from isles.proto.runtime.digests import digest_of
 from isles.workers.learner.tensors.inspection import check_frozen, describe
 from isles.workers.learner.tensors.sketches import CHUNK_VALUES, frozen_sketches, matched_specs
 

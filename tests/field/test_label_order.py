@@ -8,7 +8,7 @@ from transformers import BertConfig
 from isles import Budget, Learner
 from isles.proto.errors import ManifestMismatchError
 from isles.proto.observability.logs import ListLogger
-from isles.proto.run_record import LABELS_CHARACTERS_MAX
+from isles.proto.run.record import LABELS_CHARACTERS_MAX
 from isles.workers.learner.comm.labels import stated_labels
 
 LABELS = ["benign", "malignant"]

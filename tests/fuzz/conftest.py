@@ -10,8 +10,6 @@ from typing import Any, Final
 import msgpack
 import pytest
 
-from isles.proto.ids import ContributionId
-from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import (
     MESSAGES,
     Accepted,
@@ -85,7 +83,9 @@ from isles.proto.messages import (
     Welcome,
     pack,
 )
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.manifest import Manifest, TensorSpec
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 
 TOKEN: Final = "ab" * 8
 ID: Final = ContributionId("us-1", 0, TOKEN, 3)

@@ -14,8 +14,8 @@ from isles.brokers.store.sql.encoding import decode, decode_version
 from isles.proto import codec
 from isles.proto.codec import torch_codec
 from isles.proto.errors import MessageError, PayloadError
-from isles.proto.manifest import Manifest
 from isles.proto.messages import Contribution, pack, unpack
+from isles.proto.run.manifest import Manifest
 
 if TYPE_CHECKING:
     from tests.fuzz.conftest import Mutator

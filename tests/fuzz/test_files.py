@@ -27,13 +27,13 @@ from isles.proto.auth.key_files import (
 from isles.proto.auth.keys import AllowedKey, AllowList, ClientKey
 from isles.proto.config.loader import Override, resolve
 from isles.proto.config.settings import CustomTaskSettings
-from isles.proto.digests import digest_of
 from isles.proto.errors import MessageError, UsageError
-from isles.proto.ids import ContributionId
-from isles.proto.manifest import Manifest
 from isles.proto.messages import Contribution, Message, Offer, VersionInfo, VersionReply
 from isles.proto.observability.logs import ListLogger
-from isles.proto.run_record import RunRecord, SyncSettings
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import RunRecord, SyncSettings
+from isles.proto.runtime.digests import digest_of
 from isles.workers.learner.checkpoint import INDEX_NAME, Checkpoint, read_checkpoint, write_checkpoint
 from isles.workers.learner.sync.fragment_state import FragmentSyncState, OpenContribution
 

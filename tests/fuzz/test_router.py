@@ -12,7 +12,6 @@ from isles.brokers.base.events import GarbageArrived, MessageArrived, ReadChunk,
 from isles.brokers.base.limits import RoutingSettings
 from isles.proto.auth.keys import AllowedKey, AllowList, KeyRole
 from isles.proto.errors import MessageError
-from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     Accepted,
     BlobRef,
@@ -41,7 +40,8 @@ from isles.proto.messages import (
     pack,
     unpack,
 )
-from isles.proto.run_record import RunRecord
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.record import RunRecord
 from support.broker_harness import BrokerHarness, FakeClient, blob_of
 
 if TYPE_CHECKING:

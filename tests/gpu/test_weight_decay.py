@@ -5,7 +5,7 @@ import math
 import pytest
 import torch
 
-from isles.proto.manifest import Manifest, TensorSpec
+from isles.proto.run.manifest import Manifest, TensorSpec
 from isles.workers.learner.session.decay_watch import DecayWatch
 
 

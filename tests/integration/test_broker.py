@@ -20,8 +20,6 @@ from isles.brokers.store.store import Store
 from isles.proto.client.connection import Connection
 from isles.proto.client.protocol import Answered, Fetched, FetchFailed
 from isles.proto.errors import RefusedError
-from isles.proto.ids import ContributionId
-from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import (
     Accepted,
     AskHeads,
@@ -43,7 +41,9 @@ from isles.proto.messages import (
     pack,
     unpack,
 )
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.manifest import Manifest, TensorSpec
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address
 from isles.proto.transport.zmq_transport import ZmqClient

@@ -73,7 +73,7 @@ def test_batched_gradients_match_per_learner_gradients() -> None:
     import torch
 
     from benchmarks.convergence.fleet import Fleet
-    from isles.proto.manifest import Manifest, TensorSpec
+    from isles.proto.run.manifest import Manifest, TensorSpec
     from isles.workers.trainer.tasks.discovery import load_task
 
     task = load_task("gpt", {"layers": 1, "width": 16, "heads": 2, "context": 16, "batch_size": 2})

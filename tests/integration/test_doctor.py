@@ -18,10 +18,10 @@ from isles.ops.admin.key_dir import KeyFolder
 from isles.ops.cli import main
 from isles.ops.monitor.client import operator_hello
 from isles.proto.client.connection import Connection
-from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import Init, Initialised, Upload, VersionInfo
 from isles.proto.observability.logs import ListLogger
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.manifest import Manifest, TensorSpec
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address
 from isles.proto.transport.zmq_transport import ZmqClient

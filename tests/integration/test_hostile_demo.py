@@ -13,9 +13,9 @@ import torch
 from torch import nn
 
 from isles.proto.codec.torch_codec import decode
-from isles.proto.ids import ContributionId
-from isles.proto.manifest import Manifest
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import SyncSettings
 from isles.workers.learner.comm.delta_encoding import Encode
 from isles.workers.learner.sync import delta_buffers
 from isles.workers.learner.sync.delta import PendingDelta

@@ -7,8 +7,8 @@ import torch
 
 from isles.ops.planning.capacity.forecast import forecast, planned_round
 from isles.ops.planning.capacity.settings import PlanSettings
-from isles.proto.automatic import AUTOMATIC
-from isles.proto.run_record import SyncSettings
+from isles.proto.rules.automatic import AUTOMATIC
+from isles.proto.run.record import SyncSettings
 
 pytestmark = pytest.mark.long
 

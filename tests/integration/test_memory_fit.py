@@ -18,7 +18,7 @@ FAULTS = """
 import os, sys
 
 if "worker" in sys.orig_argv:
-    from isles.proto import sizing
+    from isles.proto.rules import sizing
     from isles.workers.trainer.tasks.causal_language import CausalLanguageTask
     from torch._subclasses.fake_tensor import is_fake
 

@@ -122,7 +122,7 @@ def test_isles_cost_is_divided_by_the_number_of_syncs() -> None:
 
 def test_a_large_model_has_the_fragments_by_which_its_cost_is_divided() -> None:
     from benchmarks.peers.with_isles import sync_settings
-    from isles.proto.sizing import choose_num_fragments
+    from isles.proto.rules.sizing import choose_num_fragments
 
     sync = sync_settings({})
     assert choose_num_fragments([10**6] * 100, sync) == sync.num_fragments

@@ -248,8 +248,8 @@ def test_the_rules_see_the_round_time_of_the_virtual_clock(outer_steps, step_sec
 @pytest.mark.long
 def test_waiting_first_does_not_keep_itself_on(monkeypatch):
     from benchmarks.convergence.simulator import RoundTime
-    from isles.proto.lead import WaitOrder
-    from isles.proto.round_plan import RoundPlan
+    from isles.proto.rules.lead import WaitOrder
+    from isles.proto.rules.round_plan import RoundPlan
 
     order = WaitOrder()
     order.resume()

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.record import SyncSettings
 
 pytestmark = pytest.mark.long
 

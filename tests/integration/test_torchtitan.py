@@ -22,8 +22,8 @@ from safetensors.torch import load_file
 from isles import torchtitan as entry_point
 from isles.brokers.core import ledger
 from isles.brokers.store.store import Store
-from isles.proto.decay import unpack_decay
-from isles.proto.manifest import Manifest
+from isles.proto.run.decay import unpack_decay
+from isles.proto.run.manifest import Manifest
 from support.ports import free_address, free_ports
 from support.wait import WAIT_SECONDS
 

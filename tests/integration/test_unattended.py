@@ -18,9 +18,9 @@ from isles.ops.launcher.supervisor import STATE_SECONDS
 from isles.ops.monitor.logs import LogReader
 from isles.ops.run_dir import RunFolder
 from isles.proto.client.connection import Connection
-from isles.proto.ids import ContributionId
 from isles.proto.messages import Accepted, AskHeads, Hello, Leave, Offer, Progress
 from isles.proto.observability.rotation import PART_BYTES, PARTS_KEPT, part_numbers
+from isles.proto.run.ids import ContributionId
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.dial import dial
 from support.platforms import needs_linux

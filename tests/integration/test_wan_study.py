@@ -218,7 +218,7 @@ def test_no_text_is_read_twice_by_any_site_or_after_a_restart(tmp_path):
 def test_the_full_size_gets_the_fragments_of_a_large_model_and_has_enough_text():
     from benchmarks.wan.loss_job import Job
     from benchmarks.wan.loss_learner import make_task, sync_of
-    from isles.proto.sizing import STREAMED_FRAGMENTS, choose_num_fragments
+    from isles.proto.rules.sizing import STREAMED_FRAGMENTS, choose_num_fragments
 
     job, task = Job(), make_task(Job())
     sizes = [one.numel() for one in task.build_model(0).parameters()]

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import get_args
 
 from isles.proto.config.loader import RENAMED_SETTINGS
-from isles.proto.presets import PRESETS, QUORUM_MAX, Preset
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.presets import PRESETS, QUORUM_MAX, Preset
+from isles.proto.run.record import SyncSettings
 
 
 def preset_table(page: str) -> list[list[str]]:

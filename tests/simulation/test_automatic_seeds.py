@@ -5,7 +5,7 @@ import pytest
 from isles.ops.simulation.nodes.learner import LearnerActor
 from isles.ops.simulation.simulator import Simulator
 from isles.outer.rounds.automatic import RoundInputs
-from isles.proto.automatic import AUTOMATIC, INTERVAL_MIN
+from isles.proto.rules.automatic import AUTOMATIC, INTERVAL_MIN
 
 WITH_CAP = 24
 

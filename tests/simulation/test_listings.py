@@ -11,8 +11,6 @@ from isles.brokers.core.membership import Membership
 from isles.brokers.store.sqlite.index import IN_MEMORY, SqliteIndex
 from isles.outer.rounds import events
 from isles.outer.rounds.state_machine import RoundStateMachine
-from isles.proto.digests import digest_of
-from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     BlobRef,
     Contribution,
@@ -24,7 +22,9 @@ from isles.proto.messages import (
     ScreeningStats,
     VersionInfo,
 )
-from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.record import Budget, SyncSettings
+from isles.proto.runtime.digests import digest_of
 
 pytestmark = pytest.mark.long
 

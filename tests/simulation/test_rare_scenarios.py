@@ -10,7 +10,7 @@ from isles.ops.simulation.simulator import DRAIN_SECONDS_MAX, SECONDS_MAX, Simul
 from isles.ops.simulation.waiting_scenario import DISK_FULL_SECONDS
 from isles.outer.rounds.load import OuterLoad
 from isles.proto.messages import HEADER_BYTES_MAX
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.record import SyncSettings
 
 AUTOMATIC_SEED = 2
 SLOW_WITH_FIXED_INTERVAL = 25

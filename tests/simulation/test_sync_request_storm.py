@@ -17,8 +17,6 @@ from isles.ops.simulation.event_queue import Timeline
 from isles.outer.rounds import events as outer_events
 from isles.outer.rounds.state_machine import RoundStateMachine
 from isles.proto.config.timeouts import grace_window_warning
-from isles.proto.digests import digest_of
-from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     BlobRef,
     Committed,
@@ -29,8 +27,10 @@ from isles.proto.messages import (
     Row,
     VersionInfo,
 )
-from isles.proto.presets import QUORUM_MAX, Preset
-from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.presets import QUORUM_MAX, Preset
+from isles.proto.run.record import Budget, SyncSettings
+from isles.proto.runtime.digests import digest_of
 from isles.workers.learner.sync import events
 from isles.workers.learner.sync.state_machine import SyncStateMachine
 

@@ -27,7 +27,6 @@ from isles.brokers.store.blobs import BlobStore, MemoryBlobs
 from isles.brokers.store.io_pool import perform
 from isles.brokers.store.sqlite.index import IN_MEMORY, SqliteIndex
 from isles.proto.auth.keys import AllowList
-from isles.proto.digests import digest_of
 from isles.proto.messages import (
     BlobRef,
     Channel,
@@ -42,6 +41,7 @@ from isles.proto.messages import (
     Role,
     Welcome,
 )
+from isles.proto.runtime.digests import digest_of
 
 
 class InlineDisk:

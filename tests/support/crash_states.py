@@ -19,7 +19,7 @@ from typing import IO, Final, Literal
 from isles.brokers.base.events import Bytes
 from isles.brokers.store.local.files import DiskFiles
 from isles.brokers.store.sqlite.index import SqliteIndex
-from isles.proto.digests import digest_of
+from isles.proto.runtime.digests import digest_of
 
 CrashMode = Literal["process crash", "power failure"] | int
 """A process crash, a worst-case power failure, or the seed of a random state in between."""

@@ -9,9 +9,9 @@ import numpy as np
 from isles.proto.codec import dispatch
 from isles.proto.errors import IslesError
 from isles.proto.features import FEATURES
-from isles.proto.ids import ContributionId
-from isles.proto.manifest import TensorSlice
 from isles.proto.messages import MergeInput, MergeRecord
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.manifest import TensorSlice
 
 KINDS = ("gaussian", "sparse", "flat", "ties", "outliers", "binades", "tiny", "huge", "zeros")
 

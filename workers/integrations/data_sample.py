@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader
 
-from isles.proto.run_record import FINGERPRINT_CHARACTERS_MAX, FINGERPRINTS_MAX
+from isles.proto.run.record import FINGERPRINT_CHARACTERS_MAX, FINGERPRINTS_MAX
 from isles.workers.integrations.loaders import dataset_size
 from isles.workers.learner.comm.fingerprints import short_digest
 

@@ -13,7 +13,7 @@ from torch.optim import SGD, Optimizer
 from torch.optim.lr_scheduler import ChainedScheduler, CosineAnnealingWarmRestarts, LRScheduler, ReduceLROnPlateau
 
 from isles.proto.errors import UsageError
-from isles.proto.script_differences import DECAY, WARMUP
+from isles.proto.run.script_differences import DECAY, WARMUP
 
 SCHEDULED_KEYS: Final = ("lr", "momentum", "betas")
 """The entries of a parameter group that torch's schedulers write."""

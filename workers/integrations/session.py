@@ -14,11 +14,11 @@ import torch
 from torch import distributed
 from torch.utils.data import DataLoader
 
-from isles.proto.budget_cuts import budget_fraction
 from isles.proto.errors import UsageError
 from isles.proto.features import PRIVATE_SITES
-from isles.proto.run_record import STREAM_SOURCES, Budget, RunRecord, Scalar
-from isles.proto.script_differences import LENGTH
+from isles.proto.run.budget_cuts import budget_fraction
+from isles.proto.run.record import STREAM_SOURCES, Budget, RunRecord, Scalar
+from isles.proto.run.script_differences import LENGTH
 from isles.workers.integrations.epoch_sampler import EpochSampler
 from isles.workers.integrations.leased_batches import LeasedBatches
 from isles.workers.integrations.leased_stream import LeasedStream

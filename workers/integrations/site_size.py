@@ -6,7 +6,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from isles.proto.sites import InferredSize
+from isles.proto.run.sites import InferredSize
 
 
 def describe_site(loader: Any, batch_size: int | None, *, accumulation: int, num_ranks: int) -> dict[str, int]:

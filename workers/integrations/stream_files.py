@@ -9,9 +9,9 @@ from functools import partial
 from itertools import groupby
 from typing import Any, Final
 
-from isles.proto.digests import digest_of
 from isles.proto.errors import UsageError
 from isles.proto.messages import SHARDS_MAX
+from isles.proto.runtime.digests import digest_of
 from isles.workers.integrations import stream_stages
 from isles.workers.integrations.leased_stream import StreamFiles
 from isles.workers.integrations.stream_shards import SHARDS_MIN, FileExamples, StreamSource

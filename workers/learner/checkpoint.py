@@ -29,14 +29,14 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
 
-from isles.proto.digests import begin_digest, digest_of
 from isles.proto.errors import EXPORT_FIRST, KEEP_LEDGER, ConfigError, place_of
-from isles.proto.ids import ContributionId
 from isles.proto.observability.disclosure import disclosed
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import RunRecord
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.record import RunRecord
 from isles.proto.runtime.atomic_files import atomic_write, replacing, sync_descriptor
 from isles.proto.runtime.clock import Clock
+from isles.proto.runtime.digests import begin_digest, digest_of
 from isles.workers.learner.sync.fragment_state import FragmentSyncState
 
 FORMAT: Final = 2

@@ -18,7 +18,7 @@ from isles.proto.client.route import Route
 from isles.proto.config.loader import public_key, resolve, variable_name
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError
-from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.run.record import Budget, SyncSettings
 from isles.workers.learner.settings import WorkerSettings
 
 _Settings = TypeVar("_Settings", bound=BaseModel)

@@ -23,7 +23,7 @@ from typing import Final, Self, TypeVar
 from pydantic import BaseModel, ConfigDict, TypeAdapter, ValidationError
 
 from isles.proto.errors import EXPORT_FIRST, KEEP_LEDGER, UsageError
-from isles.proto.ids import Name, Token, assigned_id_base, is_name
+from isles.proto.run.ids import Name, Token, assigned_id_base, is_name
 from isles.proto.runtime.atomic_files import atomic_write
 from isles.proto.runtime.file_locks import NO_LOCKS, try_lock
 

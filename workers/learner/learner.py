@@ -25,13 +25,13 @@ from torch.optim import Optimizer
 from isles.proto.client.route import Route
 from isles.proto.errors import BrokerLostError, NonFiniteError, UsageError
 from isles.proto.features import SHARED_SCALING, STEP_SCALING
-from isles.proto.local_tensors import as_settings, parse_patterns
-from isles.proto.manifest import Manifest
 from isles.proto.messages import Hello, ShardGroup, Workload
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import Budget, RunRecord, Scalar, SyncSettings
+from isles.proto.run.local_tensors import as_settings, parse_patterns
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import Budget, RunRecord, Scalar, SyncSettings
+from isles.proto.run.sites import InferredSize
 from isles.proto.runtime.clock import Clock, SystemClock
-from isles.proto.sites import InferredSize
 from isles.proto.transport.interface import ClientTransport
 from isles.workers.learner.environment import (
     FROM_ENV,

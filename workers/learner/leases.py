@@ -17,7 +17,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final, Protocol
 
 from isles.proto.messages import COUNT_MAX, ShardGroup
-from isles.proto.run_record import Budget
+from isles.proto.run.record import Budget
 from isles.workers.learner.learner import Learner
 
 ASK_SHARDS_SECONDS: Final = 1.0

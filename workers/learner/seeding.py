@@ -11,8 +11,8 @@ from typing import Final
 import torch
 from torch import nn
 
-from isles.proto.digests import digest_of
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
+from isles.proto.runtime.digests import digest_of
 from isles.workers.learner.identity import learner_seed
 
 SEED_BITS: Final = 63

@@ -27,9 +27,9 @@ from isles.proto.auth.invites import apply_invite, gives_addresses
 from isles.proto.client.route import RELAY_TIMEOUT_SECONDS, Route
 from isles.proto.config.timeouts import timeout_errors, times_of
 from isles.proto.config.traits import Flag, Trait
-from isles.proto.ids import NAME_LENGTH_MAX, Name, is_name
 from isles.proto.messages import SHARDS_MAX
-from isles.proto.run_record import BUDGET_MAX, NotNegative, Positive
+from isles.proto.run.ids import NAME_LENGTH_MAX, Name, is_name
+from isles.proto.run.record import BUDGET_MAX, NotNegative, Positive
 from isles.proto.transport.address import DEFAULT_BROKER, BrokerAddress
 
 DEVICE_KINDS: Final = ("auto", "cpu", "cuda", "mps")

@@ -16,7 +16,6 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from isles.proto.automatic import SCALE_METRIC
 from isles.proto.errors import printable
 from isles.proto.messages import (
     HOST_MAX,
@@ -28,6 +27,7 @@ from isles.proto.messages import (
     LearnerReport,
 )
 from isles.proto.observability.logs import Logger
+from isles.proto.rules.automatic import SCALE_METRIC
 from isles.workers.learner.tensors.dtensors import is_dtensor, local
 from isles.workers.learner.tensors.fork_safety import keep_after_fork
 

@@ -12,7 +12,7 @@ from isles.brokers.store.sql.schema import tables
 from isles.brokers.store.sql.transactions import Database, Transactions
 from isles.proto.features import store_format_for
 from isles.proto.messages import BlobRef, Contribution, ReportInfo, VersionInfo
-from isles.proto.run_record import Features
+from isles.proto.run.record import Features
 
 
 class SqlIndex(LearnerTables):

@@ -9,13 +9,13 @@ from typing import Final
 from isles.ops.planning.capacity.model import GIGA, merge_seconds, site_gbit
 from isles.ops.planning.capacity.settings import PlanSettings
 from isles.outer.rounds.automatic import RoundInputs
-from isles.proto.automatic import AUTOMATIC, CODECS, TRANSFER_ROUND_TRIPS, WHITENED
-from isles.proto.digests import digest_of
-from isles.proto.lead import run_seconds
 from isles.proto.messages import LearnerInfo, SyncCosts, Timing, VersionInfo
-from isles.proto.round_plan import RoundPlan, RunShape, Speed, plan_rounds
-from isles.proto.run_record import Budget
-from isles.proto.sizing import bits_of
+from isles.proto.rules.automatic import AUTOMATIC, CODECS, TRANSFER_ROUND_TRIPS, WHITENED
+from isles.proto.rules.lead import run_seconds
+from isles.proto.rules.round_plan import RoundPlan, RunShape, Speed, plan_rounds
+from isles.proto.rules.sizing import bits_of
+from isles.proto.run.record import Budget
+from isles.proto.runtime.digests import digest_of
 
 SITE: Final = "site"
 

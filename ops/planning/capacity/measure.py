@@ -15,16 +15,16 @@ from isles.ops.planning.capacity.settings import Rates
 from isles.outer.merge.backends import open_backend
 from isles.outer.merge.interface import PARTS
 from isles.outer.merge.vector_pool import VectorPool
-from isles.proto.automatic import AUTOMATIC, WHITENED
 from isles.proto.codec import add_decoded, decode
 from isles.proto.codec.dispatch import encode_contribution
 from isles.proto.codec.parallel import vector_digest
-from isles.proto.digests import digest_of
 from isles.proto.features import FIXED_ORDER_SUMS
-from isles.proto.ids import ContributionId
-from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import BlobRef, Contribution, MergeInput, MergeRecord
-from isles.proto.run_record import SyncSettings
+from isles.proto.rules.automatic import AUTOMATIC, WHITENED
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.manifest import Manifest, TensorSpec
+from isles.proto.run.record import SyncSettings
+from isles.proto.runtime.digests import digest_of
 
 VALUES_MIN: Final = 1 << 16
 VALUES_MAX: Final = 1 << 24

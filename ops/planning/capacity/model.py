@@ -23,8 +23,8 @@ from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core.rollback_points import NUM_POINTS, SPACE_SHARE
 from isles.ops.planning.capacity.settings import DAY_SECONDS, PUBLISHED_BITS, Direction, PlanSettings
 from isles.outer.rounds.load import CORES_PER_MERGE, unhindered_merges
-from isles.proto.quantities import bytes_text
-from isles.proto.sizing import CHECKPOINT_VERSIONS_MIN, REPLAY_SECONDS_MIN, STATE_PARTS, VALUE_BYTES, bits_of
+from isles.proto.rules.sizing import CHECKPOINT_VERSIONS_MIN, REPLAY_SECONDS_MIN, STATE_PARTS, VALUE_BYTES, bits_of
+from isles.proto.runtime.quantities import bytes_text
 
 GIGA = 1e9
 BROKER_BYTES = 100 << 20

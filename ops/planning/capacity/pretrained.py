@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from isles.ops.planning.capacity.settings import PlanSettings
-from isles.proto.manifest import Manifest
-from isles.proto.run_record import Scalar, SyncSettings
-from isles.proto.sizing import ModelSize, choose_num_fragments
+from isles.proto.rules.sizing import ModelSize, choose_num_fragments
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import Scalar, SyncSettings
 from isles.workers.learner.tensors.inspection import describe
 from isles.workers.learner.tensors.step_scaling import rate_limit
 from isles.workers.trainer.tasks.base import PRETRAINED

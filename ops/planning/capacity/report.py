@@ -30,9 +30,9 @@ from isles.ops.planning.capacity.settings import (
     SLOWDOWN,
     PlanSettings,
 )
-from isles.proto.lead import is_one_machine_quicker
-from isles.proto.round_plan import MODE_TEXTS
-from isles.proto.sizing import bits_of
+from isles.proto.rules.lead import is_one_machine_quicker
+from isles.proto.rules.round_plan import MODE_TEXTS
+from isles.proto.rules.sizing import bits_of
 
 if TYPE_CHECKING:
     from rich.console import RenderableType

@@ -6,9 +6,9 @@ from typing import Annotated, Final, Literal
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from isles.proto.codec_names import CodecName
-from isles.proto.run_record import ApplyRule, NotNegative, Positive, Share, SyncSettings
-from isles.proto.sizing import ModelSize
+from isles.proto.rules.sizing import ModelSize
+from isles.proto.run.codec_names import CodecName
+from isles.proto.run.record import ApplyRule, NotNegative, Positive, Share, SyncSettings
 
 DAY_SECONDS: Final = 86_400.0
 SITES_MAX: Final = 1024

@@ -12,8 +12,8 @@ from typing import Annotated, Final, Literal
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from isles.proto.presets import QUORUM_MAX
-from isles.proto.run_record import NotNegative, Positive, Share, SyncSettings
+from isles.proto.run.presets import QUORUM_MAX
+from isles.proto.run.record import NotNegative, Positive, Share, SyncSettings
 
 YEAR_SECONDS: Final = 365.25 * 86_400
 CHIPS_MAX: Final = 100_000_000

@@ -18,9 +18,9 @@ from isles.brokers.routing.router import Router
 from isles.brokers.store.blobs import BlobStore, MemoryBlobs
 from isles.brokers.store.io_pool import perform
 from isles.brokers.store.sqlite.index import IN_MEMORY, SqliteIndex
-from isles.proto.digests import digest_of
 from isles.proto.messages import BlobRef, Hint, Init, Initialised, VersionInfo
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
+from isles.proto.runtime.digests import digest_of
 
 UNIX_AT_ZERO = 1_700_000_000.0
 

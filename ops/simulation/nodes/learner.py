@@ -8,7 +8,6 @@ from typing import Final
 
 from isles.ops.simulation.automatic_scenario import draw_costs
 from isles.ops.simulation.values import UP_QUANTUM, ZERO, ItemId, Pair, item_id_of, one_hot, ref_of
-from isles.proto.budget_cuts import budget_order
 from isles.proto.client.protocol import (
     Answered,
     Client,
@@ -20,7 +19,6 @@ from isles.proto.client.protocol import (
     Send,
     Welcomed,
 )
-from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     Alive,
     AskVersion,
@@ -41,7 +39,9 @@ from isles.proto.messages import (
     Timing,
     VersionReply,
 )
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.budget_cuts import budget_order
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.record import SyncSettings
 from isles.workers.learner.sync import events
 from isles.workers.learner.sync.delta import PendingDelta
 from isles.workers.learner.sync.fragment_state import FragmentSyncState

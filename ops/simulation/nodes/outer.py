@@ -17,10 +17,10 @@ from isles.outer.settings import OuterSettings
 from isles.proto.client.connection import ClientEvent, Connection
 from isles.proto.client.protocol import Client, Instruction, Send
 from isles.proto.errors import RefusedError, StoreError
-from isles.proto.manifest import Manifest
 from isles.proto.messages import Hello, Message
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import RunRecord
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import RunRecord
 from isles.proto.runtime.clock import Clock
 from isles.proto.transport.memory import MemoryBroker
 

@@ -30,7 +30,7 @@ from isles.outer.merge.whitening.blas_threads import SINGLE_THREADED_BLAS
 from isles.outer.merge.whitening.tiles import TILE_COLUMNS, Matrix, run_tiles, tall_matrices, tiles_of, whiten_tile
 from isles.outer.merge.whitening.wide import Levelling, bands_of, find_levelling, is_wide, tile_columns, whiten_levelled
 from isles.proto.codec.chunks import Vector
-from isles.proto.manifest import TensorSlice
+from isles.proto.run.manifest import TensorSlice
 
 CORRELATION_OFF: Final = -0.35
 CORRELATION_FULL: Final = -0.15

@@ -29,7 +29,7 @@ import numpy.typing as npt
 from isles.proto.codec.chunks import Vector
 from isles.proto.codec.parallel import TASK_VALUES, run_all
 from isles.proto.codec.sums import sum_of_squares
-from isles.proto.manifest import TensorSlice
+from isles.proto.run.manifest import TensorSlice
 
 Matrix = npt.NDArray[np.float64]
 _Result = TypeVar("_Result")

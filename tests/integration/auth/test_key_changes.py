@@ -21,7 +21,7 @@ from isles.proto.client.protocol import Answered, Refused
 from isles.proto.errors import RefusedError
 from isles.proto.messages import AskHeads, Channel, Heads, Hello, Message, Stored, Upload, pack
 from isles.proto.observability.logs import ListLogger, SilentLogger
-from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.run.record import Budget, SyncSettings
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport import zmq_transport
 from isles.proto.transport.dial import dial

@@ -14,9 +14,6 @@ from isles.proto.client.protocol import Answered, Refused
 from isles.proto.codec import encode
 from isles.proto.codec.frame import pack
 from isles.proto.codec.registry import codec_named
-from isles.proto.digests import digest_of
-from isles.proto.ids import ContributionId
-from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import (
     Accepted,
     AskHeads,
@@ -31,7 +28,10 @@ from isles.proto.messages import (
     Upload,
     VersionInfo,
 )
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.manifest import Manifest, TensorSpec
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
+from isles.proto.runtime.digests import digest_of
 from support.broker_harness import blob_of
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from safetensors.torch import load_file
 from torch import distributed as dist
 
 from isles.ops.cli.main import run as isles
-from isles.proto.manifest import Manifest
+from isles.proto.run.manifest import Manifest
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 

@@ -10,7 +10,7 @@ from integration.learner.conftest import Cluster
 from torch import distributed as dist
 
 from isles import Budget
-from isles.proto.manifest import Manifest
+from isles.proto.run.manifest import Manifest
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 

@@ -13,7 +13,7 @@ from integration.learner.conftest import Cluster
 from torch import distributed as dist
 
 from isles import Budget, SyncSettings
-from isles.proto.round_plan import RoundPlan
+from isles.proto.rules.round_plan import RoundPlan
 from support.wait import WAIT_SECONDS, until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
@@ -36,7 +36,7 @@ def train(folder, form, waits_first):
         lead = RoundPlan.lead
         stack.enter_context(patch.object(RoundPlan, "lead", lambda *of: lead(*of)._replace(waits_first=waits_first)))
         # On a busy machine the peer's only step can be so slow that no round would wait for it.
-        stack.enter_context(patch("isles.proto.stragglers.find_stragglers", return_value={}))
+        stack.enter_context(patch("isles.proto.rules.stragglers.find_stragglers", return_value={}))
         stack.enter_context(patch("isles.outer.rounds.first_rounds.SECONDS_MAX", 0))  # or the first lasts a minute
         stack.callback(cluster.close)
         if dist.get_rank() == 0:

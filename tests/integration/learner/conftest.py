@@ -37,7 +37,7 @@ from isles.proto.messages import (
     Status,
 )
 from isles.proto.observability.logs import SilentLogger
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.memory import MemoryBroker
 from isles.workers import Learner

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from isles.ops.cli.main import run
-from isles.proto.manifest import Manifest
+from isles.proto.run.manifest import Manifest
 from isles.proto.runtime.clock import ManualClock
 from isles.workers.learner.tensors import copier
 from isles.workers.learner.tensors.flat import FlatModel

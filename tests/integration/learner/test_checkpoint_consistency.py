@@ -12,7 +12,7 @@ import pytest
 
 from isles.proto.errors import RefusedError
 from isles.proto.observability.logs import ListLogger
-from isles.proto.run_record import Budget
+from isles.proto.run.record import Budget
 from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 from support.wait import WAIT_SECONDS
 

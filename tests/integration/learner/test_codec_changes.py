@@ -4,8 +4,8 @@ import pytest
 
 from isles import SyncSettings
 from isles.outer.rounds.automatic import RoundInputs
-from isles.proto.automatic import CODECS
 from isles.proto.messages import AskHistory
+from isles.proto.rules.automatic import CODECS
 from isles.workers.learner.comm import thread
 from isles.workers.learner.comm.delta_encoding import encode_delta
 

@@ -11,7 +11,7 @@ from isles.proto.client.connection import Connection
 from isles.proto.errors import NonFiniteError
 from isles.proto.messages import Progress, Shards
 from isles.proto.observability.logs import SilentLogger
-from isles.proto.run_record import Budget
+from isles.proto.run.record import Budget
 from isles.workers.learner.comm import thread
 from isles.workers.learner.settings import WorkerSettings
 from isles.workers.learner.sync.non_finite import SKIPPED_MAX

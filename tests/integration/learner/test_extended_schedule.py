@@ -4,7 +4,7 @@ import pytest
 from integration.learner.test_epochs import Worker, flush_until
 
 from isles.proto.messages import BudgetRaised, RaiseBudget
-from isles.proto.run_record import Budget
+from isles.proto.run.record import Budget
 from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 
 pytestmark = pytest.mark.long

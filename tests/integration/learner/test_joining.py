@@ -11,7 +11,7 @@ import torch
 
 from isles.proto.errors import ManifestError, ManifestMismatchError, RefusedError, UnreachableError
 from isles.proto.observability.logs import SilentLogger
-from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.run.record import Budget, SyncSettings
 from isles.proto.runtime.clock import SystemClock
 from isles.workers.learner.comm import join
 from support.wait import WAIT_SECONDS

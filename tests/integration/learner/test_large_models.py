@@ -17,16 +17,16 @@ from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.store import Store
 from isles.ops.cli import export
 from isles.ops.monitor.client import BrokerEndpoint, operator_hello
-from isles.proto import sizing
 from isles.proto.client import blob_cache
 from isles.proto.client.connection import Connection
 from isles.proto.errors import ConfigError, RefusedError, UnreachableError
-from isles.proto.manifest import Manifest
 from isles.proto.messages import Hello
 from isles.proto.observability.logs import SilentLogger
-from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.rules import sizing
+from isles.proto.rules.sizing import ModelSize
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import Budget, SyncSettings
 from isles.proto.runtime.clock import SystemClock
-from isles.proto.sizing import ModelSize
 from isles.workers.learner.comm import version_builder
 from isles.workers.learner.comm.global_parameters import ParameterFetcher
 from isles.workers.learner.comm.new_run import NewRun

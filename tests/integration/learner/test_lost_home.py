@@ -13,7 +13,7 @@ from isles.ops.admin.rescue import find_rescue
 from isles.ops.cli.main import run
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.messages import RaiseBudget
-from isles.proto.run_record import Budget, Rollback
+from isles.proto.run.record import Budget, Rollback
 from isles.workers.learner import checkpoint
 from isles.workers.learner.checkpoint import INDEX_NAME, RECORD_NAME, read_record, write_record
 from isles.workers.learner.comm.global_parameters import parameters_digest

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from isles.proto.errors import ManifestError, ManifestMismatchError
 from isles.proto.observability.logs import ListLogger
-from isles.proto.run_record import Budget
+from isles.proto.run.record import Budget
 
 
 class MixedModel(nn.Module):

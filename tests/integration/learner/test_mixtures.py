@@ -11,7 +11,7 @@ import torch
 
 from isles.proto.errors import UsageError
 from isles.proto.observability.logs import ListLogger
-from isles.proto.run_record import Budget
+from isles.proto.run.record import Budget
 from isles.workers.learner.comm import thread
 from isles.workers.learner.settings import WorkerSettings
 from isles.workers.trainer.data.dataset import load_text

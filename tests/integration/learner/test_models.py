@@ -16,9 +16,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from isles.proto.manifest import Manifest, Role
 from isles.proto.messages import AskHistory, History, MergeRecord
 from isles.proto.observability.logs import ListLogger
+from isles.proto.run.manifest import Manifest, Role
 from isles.workers.learner.comm.global_parameters import GlobalParameters
 
 pytestmark = pytest.mark.long

@@ -12,8 +12,8 @@ from isles import Budget, Learner, SyncSettings
 from isles.ops.monitor.sites import site_views
 from isles.ops.terminal.sites import render_sites
 from isles.proto.errors import ConfigError, RefusedError, UsageError
-from isles.proto.manifest import Manifest
 from isles.proto.messages import AskStatus
+from isles.proto.run.manifest import Manifest
 from support.private_site import (
     BATCH_SIZE,
     DELTA,

@@ -6,7 +6,7 @@ import pytest
 
 from isles.brokers.core import ledger
 from isles.brokers.store.store import Store
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
 from isles.workers.learner.comm import new_run
 
 

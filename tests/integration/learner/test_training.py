@@ -11,7 +11,7 @@ import torch
 
 from isles.proto.errors import FencedError, UsageError
 from isles.proto.observability.logs import ListLogger
-from isles.proto.run_record import Budget
+from isles.proto.run.record import Budget
 
 
 def test_learner_trains_submits_all_work_and_leaves(cluster: Any) -> None:

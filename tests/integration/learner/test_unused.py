@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from isles.proto.run_record import Budget
+from isles.proto.run.record import Budget
 
 pytestmark = pytest.mark.long
 

@@ -7,11 +7,11 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from isles import Budget
-from isles.proto import lead
 from isles.proto.errors import BrokerLostError
 from isles.proto.messages import Finish, Lease
 from isles.proto.observability.logs import ListLogger
-from isles.proto.run_record import RunRecord, SyncSettings
+from isles.proto.rules import lead
+from isles.proto.run.record import RunRecord, SyncSettings
 from isles.workers.learner.comm import new_run, thread
 from isles.workers.learner.sync import outage_wait
 from support.wait import WAIT_SECONDS, until

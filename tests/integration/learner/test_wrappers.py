@@ -8,7 +8,7 @@ from torch.distributed.fsdp import FullyShardedDataParallel, ShardingStrategy
 from torch.nn.parallel import DistributedDataParallel
 
 from isles.proto.errors import ManifestError
-from isles.proto.manifest import Manifest
+from isles.proto.run.manifest import Manifest
 from isles.workers.learner.tensors import inspection
 
 pytestmark = pytest.mark.long

@@ -20,9 +20,6 @@ from isles.outer.settings import OuterSettings
 from isles.proto.client.connection import Connection
 from isles.proto.client.protocol import Answered, Fetched, FetchFailed, Welcomed
 from isles.proto.codec import encode
-from isles.proto.digests import digest_of
-from isles.proto.ids import ContributionId
-from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import (
     AskHeads,
     AskHistory,
@@ -41,8 +38,11 @@ from isles.proto.messages import (
     VersionInfo,
 )
 from isles.proto.observability.logs import ListLogger
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.manifest import Manifest, TensorSpec
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import ManualClock
+from isles.proto.runtime.digests import digest_of
 from isles.proto.transport.memory import MemoryBroker
 from support.broker_harness import InlineDisk
 

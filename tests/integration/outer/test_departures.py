@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from isles.proto.messages import Done, Leave
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.record import SyncSettings
 
 LIST_SECONDS = 2.0
 """The outer's default interval between polls of the live learners."""

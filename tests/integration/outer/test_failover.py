@@ -11,7 +11,7 @@ from isles.outer.merge.nesterov import FragmentState, make_version
 from isles.proto.codec import decode, encode
 from isles.proto.errors import FencedError, RefusedError, UnreachableError
 from isles.proto.messages import AskStatus, BlobRef, Commit, Committed, List, Listing, Status
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.record import SyncSettings
 from isles.proto.runtime.clock import ManualClock
 
 pytestmark = pytest.mark.long

@@ -8,7 +8,7 @@ from isles.outer.drivers import preflight
 from isles.outer.merge import vector_pool
 from isles.proto.codec import dispatch
 from isles.proto.features import FIXED_ORDER_SUMS
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.record import SyncSettings
 from tests.support.kernels import compiled
 
 pytestmark = pytest.mark.long

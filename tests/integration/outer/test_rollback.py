@@ -37,7 +37,7 @@ from isles.proto.messages import (
     SiteInfo,
     Status,
 )
-from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.run.record import Budget, SyncSettings
 from support.wait import WAIT_SECONDS
 
 pytestmark = pytest.mark.long

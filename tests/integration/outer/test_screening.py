@@ -16,7 +16,7 @@ from isles.proto.codec import decode, encode
 from isles.proto.codec.frame import pack
 from isles.proto.codec.registry import codec_named
 from isles.proto.messages import COUNT_MAX, AskHistory, BlobRef, History, Message, Progress, VersionInfo
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.record import SyncSettings
 
 pytestmark = pytest.mark.long
 

@@ -21,8 +21,6 @@ from isles.proto.auth.key_files import client_file
 from isles.proto.client.connection import ClientEvent
 from isles.proto.client.protocol import Answered, Fetched, FetchFailed
 from isles.proto.client.route import Route
-from isles.proto.ids import ContributionId
-from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import (
     AskStatus,
     BlobRef,
@@ -44,7 +42,9 @@ from isles.proto.messages import (
     VersionInfo,
     Welcome,
 )
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.manifest import Manifest, TensorSpec
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.proto.transport.address import Address
 from support.broker_harness import blob_of
 from support.wait import WAIT_SECONDS, until

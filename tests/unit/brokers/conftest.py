@@ -7,8 +7,6 @@ from collections.abc import Callable
 import pytest
 
 from isles.brokers.base.limits import RoutingSettings
-from isles.proto.ids import ContributionId
-from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import (
     Checkpoint,
     Commit,
@@ -26,7 +24,9 @@ from isles.proto.messages import (
     Upload,
     VersionInfo,
 )
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.manifest import Manifest, TensorSpec
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from support.broker_harness import BrokerHarness, FakeClient, blob_of
 
 PARAMETERS = (b"parameters of fragment 0" * 40, b"parameters of fragment 1" * 40)

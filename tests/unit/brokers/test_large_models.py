@@ -29,9 +29,9 @@ from isles.proto.messages import (
     pack,
     unpack,
 )
-from isles.proto.presets import PRESETS
-from isles.proto.run_record import Budget, SyncSettings
-from isles.proto.sizing import ModelSize, blob_bytes_bound, choose_num_fragments
+from isles.proto.rules.sizing import ModelSize, blob_bytes_bound, choose_num_fragments
+from isles.proto.run.presets import PRESETS
+from isles.proto.run.record import Budget, SyncSettings
 from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.comm.preflight import check_limits
 from isles.workers.learner.tensors.inspection import describe

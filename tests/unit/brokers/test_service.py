@@ -17,7 +17,6 @@ from isles.brokers.store.store import Store
 from isles.proto.client.connection import Connection
 from isles.proto.client.protocol import Answered, Fetched, Refused
 from isles.proto.errors import StoreError, StoreFullError
-from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     Accepted,
     AskHeads,
@@ -50,7 +49,8 @@ from isles.proto.messages import (
     unpack,
 )
 from isles.proto.observability.logs import ListLogger
-from isles.proto.run_record import RunRecord
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.record import RunRecord
 from isles.proto.runtime.clock import ManualClock, SystemClock
 from isles.proto.transport.memory import MemoryBroker
 from support.broker_harness import InlineDisk, blob_of

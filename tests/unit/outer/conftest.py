@@ -10,10 +10,10 @@ import pytest
 from isles.outer.drivers.context import SharedResources, Unavailable
 from isles.outer.drivers.state_cache import StateCache
 from isles.outer.screening.payload_cache import Payload, PayloadCache
-from isles.proto.digests import digest_of
-from isles.proto.ids import ContributionId
 from isles.proto.messages import BlobRef, Contribution, LearnerInfo, Listing, Message, VersionInfo
+from isles.proto.run.ids import ContributionId
 from isles.proto.runtime.clock import ManualClock
+from isles.proto.runtime.digests import digest_of
 
 INCARNATION = "ab" * 8
 

@@ -14,12 +14,12 @@ from hypothesis import strategies as st
 from isles.outer.merge.nesterov import FragmentState, make_version, optimizer_digest, parameters_digest
 from isles.outer.replay import ATTEMPTS_MAX, Difference, Kind, Replay, Replayed, find_replay_range
 from isles.proto.codec import decode, encode
-from isles.proto.digests import digest_of
 from isles.proto.errors import PayloadError, RemoteDataError, UsageError
-from isles.proto.ids import ContributionId
-from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import Averages, BlobRef, MergeInput, MergeRecord, VersionInfo
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.manifest import Manifest, TensorSpec
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
+from isles.proto.runtime.digests import digest_of
 
 NUM_VALUES = 300
 FASTER = "the run prunes versions faster than this machine replays them. Stop the run or raise broker.versions_kept"

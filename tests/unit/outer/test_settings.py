@@ -10,7 +10,7 @@ from pydantic import ValidationError
 from isles.outer.screening.outliers import DEFAULT_LIMITS, Limits
 from isles.outer.service import make_hello
 from isles.outer.settings import OuterSettings, default_name
-from isles.proto.ids import is_name
+from isles.proto.run.ids import is_name
 
 
 def test_every_setting_has_a_default_and_a_description() -> None:

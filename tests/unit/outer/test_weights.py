@@ -19,8 +19,8 @@ from isles.outer.weights import (
     staleness_discount,
     token_weight,
 )
-from isles.proto.ids import ContributionId
 from isles.proto.messages import BlobRef, Contribution, LearnerInfo
+from isles.proto.run.ids import ContributionId
 
 Make = Callable[..., Contribution]
 MakeLearner = Callable[..., LearnerInfo]

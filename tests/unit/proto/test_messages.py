@@ -10,7 +10,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from isles.proto.errors import MessageError
-from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     HEADER_BYTES_MAX,
     MESSAGES,
@@ -25,6 +24,7 @@ from isles.proto.messages import (
     pack,
     unpack,
 )
+from isles.proto.run.ids import ContributionId
 
 CONTRIBUTION = Contribution(
     id=ContributionId("us-0", 3, "ab" * 8, 17),

@@ -12,8 +12,6 @@ from torch import Tensor, nn
 
 from isles.proto.client.connection import Connection
 from isles.proto.codec.torch_codec import decode, encode
-from isles.proto.digests import digest_of
-from isles.proto.manifest import Manifest
 from isles.proto.messages import (
     AskHeads,
     AskHistory,
@@ -43,8 +41,10 @@ from isles.proto.messages import (
     pack,
     unpack,
 )
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import ManualClock
+from isles.proto.runtime.digests import digest_of
 from isles.proto.transport.interface import Arrival, Bytes
 from isles.proto.transport.link_state import LinkState
 from isles.workers.learner.comm.global_parameters import parameters_digest

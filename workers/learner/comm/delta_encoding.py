@@ -8,11 +8,11 @@ import torch
 
 from isles.proto.codec.dispatch import encode_contribution
 from isles.proto.codec.torch_codec import encode_with_stats
-from isles.proto.codec_names import CodecName
-from isles.proto.digests import digest_of
-from isles.proto.manifest import codecs_of
 from isles.proto.messages import BlobRef, Contribution
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.codec_names import CodecName
+from isles.proto.run.manifest import codecs_of
+from isles.proto.run.record import SyncSettings
+from isles.proto.runtime.digests import digest_of
 from isles.workers.learner.sync.decay import report_of
 from isles.workers.learner.sync.delta import PendingDelta
 from isles.workers.learner.sync.events import SubmitDelta

@@ -12,10 +12,10 @@ from typing import Any, Final
 
 from torch import nn
 
-from isles.proto.digests import digest_of
 from isles.proto.errors import ManifestMismatchError
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
+from isles.proto.runtime.digests import digest_of
 from isles.workers.learner.tensors.inspection import ModelTensors
 from isles.workers.learner.tensors.local_tensors import find_local_tensors
 from isles.workers.learner.tensors.names import named_tensors

@@ -17,8 +17,6 @@ from isles.proto.codec.parallel import vector_digest
 from isles.proto.codec.registry import CODEC_NAMES
 from isles.proto.codec.torch_codec import HOST, decode
 from isles.proto.errors import ManifestMismatchError, PayloadError, UnreachableError, UsageError
-from isles.proto.ids import FragmentId, Version
-from isles.proto.manifest import Manifest
 from isles.proto.messages import (
     AskHistory,
     AskVersion,
@@ -28,7 +26,9 @@ from isles.proto.messages import (
     VersionInfo,
     VersionReply,
 )
-from isles.proto.run_record import RunRecord
+from isles.proto.run.ids import FragmentId, Version
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import RunRecord
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.workers.learner.tensors.names import named_tensors
 from isles.workers.learner.tensors.slots import fit

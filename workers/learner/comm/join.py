@@ -11,15 +11,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from isles.proto.automatic import (
-    automatic_keys,
-)
 from isles.proto.client.connection import ClientEvent, Connection, raise_if_refused
 from isles.proto.client.progress import StallTimer
 from isles.proto.client.protocol import Answered, Notified, Welcomed, as_error
 from isles.proto.codec.torch_codec import encode_state
 from isles.proto.config.timeouts import broker_timeouts, check_times, times_of
-from isles.proto.digests import digest_of
 from isles.proto.errors import (
     EXPORT_FIRST,
     KEEP_LEDGER,
@@ -31,8 +27,6 @@ from isles.proto.errors import (
     UnreachableError,
 )
 from isles.proto.features import PRIVATE_SITES, SIMULTANEOUS_FRAGMENTS
-from isles.proto.local_tensors import recorded_patterns
-from isles.proto.manifest import FLOAT_DTYPES, Manifest, TensorSpec
 from isles.proto.messages import (
     COUNT_MAX,
     AskStatus,
@@ -48,11 +42,17 @@ from isles.proto.messages import (
     Welcome,
 )
 from isles.proto.observability.logs import Logger
-from isles.proto.quantities import counted
-from isles.proto.run_record import RunRecord, SyncSettings
+from isles.proto.rules.automatic import (
+    automatic_keys,
+)
+from isles.proto.rules.sizing import ModelSize
+from isles.proto.run.local_tensors import recorded_patterns
+from isles.proto.run.manifest import FLOAT_DTYPES, Manifest, TensorSpec
+from isles.proto.run.record import RunRecord, SyncSettings
+from isles.proto.run.script_differences import script_alert
 from isles.proto.runtime.clock import Clock
-from isles.proto.script_differences import script_alert
-from isles.proto.sizing import ModelSize
+from isles.proto.runtime.digests import digest_of
+from isles.proto.runtime.quantities import counted
 from isles.workers.learner.checkpoint import origin_of
 from isles.workers.learner.comm.fingerprints import check_fingerprints, model_fingerprints
 from isles.workers.learner.comm.global_parameters import parameters_digest

@@ -8,8 +8,8 @@ from typing import Final
 from isles.proto.client.progress import StallTimer, Traffic
 from isles.proto.errors import UnreachableError
 from isles.proto.observability.logs import Logger
+from isles.proto.rules.sizing import blob_bytes_bound, bytes_text
 from isles.proto.runtime.clock import Clock
-from isles.proto.sizing import blob_bytes_bound, bytes_text
 from isles.workers.learner.comm.run_record import LEAVE_SECONDS, SLICE_SECONDS
 from isles.workers.learner.comm.thread import CommThread
 from isles.workers.learner.sync.state_machine import SyncStateMachine

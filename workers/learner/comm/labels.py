@@ -11,11 +11,11 @@ from typing import Final
 
 from torch import nn
 
-from isles.proto.digests import digest_of
 from isles.proto.errors import ManifestMismatchError, shown
 from isles.proto.features import PACED_SITES
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import LABELS_CHARACTERS_MAX, RunRecord
+from isles.proto.run.record import LABELS_CHARACTERS_MAX, RunRecord
+from isles.proto.runtime.digests import digest_of
 from isles.workers.learner.task_names import BUILT_IN_TASKS
 from isles.workers.learner.tensors.local_tensors import find_local_tensors
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
-from isles.proto.automatic import AUTO, without_fixed
 from isles.proto.errors import ConfigError
 from isles.proto.features import AUTO_OUTER_STEP, RunStart, listed_features
-from isles.proto.manifest import Manifest
 from isles.proto.messages import DECAY_PROTOCOL, SKETCH_PROTOCOL
-from isles.proto.run_record import STREAM_SOURCES, Budget, RunRecord, Scalar, SyncSettings
-from isles.proto.sizing import choose_num_fragments
+from isles.proto.rules.automatic import AUTO, without_fixed
+from isles.proto.rules.sizing import choose_num_fragments
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import STREAM_SOURCES, Budget, RunRecord, Scalar, SyncSettings
 from isles.workers.learner.task_names import BUILT_IN_TASKS
 
 if TYPE_CHECKING:

@@ -10,13 +10,13 @@ from pathlib import Path
 from typing import Final
 
 from isles.proto.errors import ConfigError
-from isles.proto.ids import FRAGMENTS_MAX
-from isles.proto.manifest import Manifest
 from isles.proto.messages import COUNT_MAX, Limits, Status
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import Features, SyncSettings
+from isles.proto.rules.sizing import CHECKPOINT_VERSIONS_MIN, VALUE_BYTES, ModelSize, blob_bytes_bound, bytes_text
+from isles.proto.run.ids import FRAGMENTS_MAX
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import Features, SyncSettings
 from isles.proto.runtime.resources import free_disk_bytes, free_memory
-from isles.proto.sizing import CHECKPOINT_VERSIONS_MIN, VALUE_BYTES, ModelSize, blob_bytes_bound, bytes_text
 
 CHECKPOINT_BYTES_PER_VALUE: Final = 16
 """A learner's checkpoint with AdamW in float32: parameters, two moments and anchors."""

@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from isles.proto.errors import UsageError
-from isles.proto.ids import ContributionId
 from isles.proto.messages import Report, ShardGroup
+from isles.proto.run.ids import ContributionId
 from isles.workers.learner.comm.delta_encoding import Encode
 from isles.workers.learner.sync.events import Event, LeadLimited, StepTimesReported, SyncRequested, VersionArrived
 from isles.workers.learner.tensors.fork_safety import abandon_after_fork

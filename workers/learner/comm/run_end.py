@@ -8,8 +8,8 @@ from typing import Final
 from isles.proto.client.progress import StallTimer
 from isles.proto.messages import Workload
 from isles.proto.observability.logs import Logger
+from isles.proto.rules.sizing import blob_bytes_bound
 from isles.proto.runtime.clock import Clock
-from isles.proto.sizing import blob_bytes_bound
 from isles.workers.learner.comm.queues import PollRun
 from isles.workers.learner.comm.run_progress import RunProgress
 from isles.workers.learner.comm.thread import CommThread

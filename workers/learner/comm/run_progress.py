@@ -5,13 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from isles.proto.budget_cuts import BudgetCuts
 from isles.proto.features import PRIVATE_SITES
 from isles.proto.messages import SyncCosts, Timing, Workload
 from isles.proto.observability.logs import Logger
 from isles.proto.observability.validation_marks import stretches_done
-from isles.proto.round_plan import RoundPlan, RunShape, Speed, plan_rounds
-from isles.proto.run_record import Budget, RunRecord, raise_budget_command
+from isles.proto.rules.round_plan import RoundPlan, RunShape, Speed, plan_rounds
+from isles.proto.run.budget_cuts import BudgetCuts
+from isles.proto.run.record import Budget, RunRecord, raise_budget_command
 from isles.workers.learner.comm.thread import CommThread
 from isles.workers.learner.sync.counters import Counters
 from isles.workers.learner.sync.progress_estimate import REPORTS_PER_BUDGET, Estimate

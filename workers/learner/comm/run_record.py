@@ -11,7 +11,7 @@ from isles.proto.client.protocol import Answered, Welcomed, as_error
 from isles.proto.client.route import Route
 from isles.proto.errors import RefusedError, unanswered
 from isles.proto.messages import COUNT_MAX, AskStatus, Hello, Role, Status, Welcome
-from isles.proto.run_record import RunRecord, Scalar
+from isles.proto.run.record import RunRecord, Scalar
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.workers.learner.identity import Identity, new_incarnation
 

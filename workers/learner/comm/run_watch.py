@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from isles.proto.budget_cuts import BudgetCuts, budget_order, cooldown_position
 from isles.proto.messages import Heads, Pace, RunState, Scaling
-from isles.proto.run_record import Budget, RateChange, Rollback, RunRecord
+from isles.proto.run.budget_cuts import BudgetCuts, budget_order, cooldown_position
+from isles.proto.run.record import Budget, RateChange, Rollback, RunRecord
 
 PAUSE_SECONDS: Final = 10.0
 """A longer gap between two counts means that this process was suspended, since heartbeats are more frequent."""

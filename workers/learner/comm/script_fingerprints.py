@@ -10,7 +10,7 @@ from typing import Any, Final
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from isles.proto.script_differences import RATE, ROPE, TEMPLATE
+from isles.proto.run.script_differences import RATE, ROPE, TEMPLATE
 from isles.workers.learner.comm.fingerprints import find_tokenizer, short_digest
 from isles.workers.learner.tensors.inspection import has_memory
 from isles.workers.learner.tensors.local_tensors import find_local_tensors

@@ -21,7 +21,6 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Final, TypeVar
 
-from isles.proto.automatic import CODECS
 from isles.proto.client.connection import ClientEvent, Connection
 from isles.proto.client.protocol import Answered, Notified, Refused, Welcomed
 from isles.proto.errors import (
@@ -34,7 +33,6 @@ from isles.proto.errors import (
     refusal_error,
 )
 from isles.proto.features import AUTO_CODEC
-from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     Accepted,
     Alive,
@@ -59,7 +57,9 @@ from isles.proto.messages import (
     Welcome,
 )
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import Features, SyncSettings
+from isles.proto.rules.automatic import CODECS
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.record import Features, SyncSettings
 from isles.proto.runtime.clock import Clock
 from isles.workers.learner.comm.delta_encoding import Encode, Encoded, encode_delta
 from isles.workers.learner.comm.fingerprints import warn_of_other_data

@@ -17,7 +17,6 @@ from typing import Final, Protocol, TypeVar
 
 import torch
 
-from isles.proto.automatic import WHITENED
 from isles.proto.client.connection import ClientEvent, Connection
 from isles.proto.client.protocol import Answered, Fetched, FetchFailed
 from isles.proto.codec.dispatch import uses_kernels
@@ -25,6 +24,7 @@ from isles.proto.codec.torch_codec import add_decoded, decode
 from isles.proto.errors import PayloadError
 from isles.proto.messages import AskVersion, BlobRef, Row, VersionReply
 from isles.proto.observability.logs import Logger
+from isles.proto.rules.automatic import WHITENED
 from isles.workers.learner.comm.global_parameters import parameters_digest, payload_bytes_max
 from isles.workers.learner.sync.delta_buffers import CachedVersion
 

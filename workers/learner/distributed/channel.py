@@ -21,8 +21,8 @@ import torch
 from torch import distributed as dist
 
 from isles.proto.codec.torch_codec import HOST
-from isles.proto.digests import digest_of
 from isles.proto.errors import HangError, UsageError
+from isles.proto.runtime.digests import digest_of
 from isles.workers.learner import private_names
 from isles.workers.learner.distributed.connection import RANK_SECONDS, Connection, Tag
 

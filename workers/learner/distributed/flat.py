@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from isles.proto.codec.torch_codec import HOST
-from isles.proto.manifest import Manifest
+from isles.proto.run.manifest import Manifest
 from isles.workers.learner.distributed.calls import Calls
 from isles.workers.learner.distributed.layout import Layout
 from isles.workers.learner.distributed.rank_model import RankModel, dtype_named

@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import ConfigError
-from isles.proto.manifest import Manifest, TensorSpec
+from isles.proto.run.manifest import Manifest, TensorSpec
 from isles.workers.learner.distributed.calls import Calls
 from isles.workers.learner.distributed.channel import Channel
 from isles.workers.learner.distributed.flat import GroupFlatModel

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from pydantic import BaseModel
 
 from isles.proto.errors import ConfigError, ManifestError
-from isles.proto.manifest import TensorSpec
+from isles.proto.run.manifest import TensorSpec
 from isles.workers.learner.tensors.dtensors import Box, box_size
 
 

@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import ManifestError, StoreError
-from isles.proto.manifest import Manifest
+from isles.proto.run.manifest import Manifest
 from isles.proto.runtime.clock import SystemClock
 from isles.workers.learner.checkpoint import read_verified, write_shard
 from isles.workers.learner.distributed.calls import Calls

@@ -19,7 +19,7 @@ from typing import Annotated
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from isles.proto.errors import KEEP_LEDGER, ConfigError, UsageError
-from isles.proto.ids import Token
+from isles.proto.run.ids import Token
 from isles.proto.runtime.atomic_files import atomic_write
 from isles.proto.runtime.file_locks import NO_LOCKS, try_lock
 

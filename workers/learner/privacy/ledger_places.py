@@ -14,8 +14,8 @@ from pathlib import Path
 
 from isles.proto.errors import ConfigError
 from isles.proto.observability.logs import Logger
+from isles.proto.run.sites import site_name
 from isles.proto.runtime.state_folder import state_folder
-from isles.proto.sites import site_name
 from isles.workers.learner.identity import LEDGER_NAME, IdentityLock, host_name
 from isles.workers.learner.privacy.ledger import Ledger, count_steps
 from isles.workers.learner.privacy.ledger_notes import NOTE_MARK, path_digest, read_notes, write_notes

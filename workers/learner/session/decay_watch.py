@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from isles.proto.manifest import Manifest
+from isles.proto.run.manifest import Manifest
 from isles.workers.learner.sync.decay import StepDecay, tensor_bit
 from isles.workers.learner.telemetry import HostCopy
 from isles.workers.learner.tensors.decay_probe import DecayRule, find_decay_rule, kind_of

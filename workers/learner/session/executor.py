@@ -20,8 +20,8 @@ from isles.proto.errors import (
     UnreachableError,
     UsageError,
 )
-from isles.proto.ids import ContributionId
 from isles.proto.observability.logs import Logger
+from isles.proto.run.ids import ContributionId
 from isles.proto.runtime.clock import Clock
 from isles.workers.learner.checkpoint import Checkpoint
 from isles.workers.learner.comm.delta_encoding import Encode

@@ -9,7 +9,7 @@ from torch import nn
 
 from isles.proto.errors import UsageError
 from isles.proto.messages import ShardGroup
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
 from isles.workers.learner.session.startup import WantedBudget
 from isles.workers.learner.session.view import View
 from isles.workers.learner.telemetry import Reading

@@ -13,7 +13,7 @@ from isles.proto.errors import UsageError
 from isles.proto.features import PACED_SITES
 from isles.proto.messages import Pace, ShardGroup
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
 from isles.workers.learner.comm.join_progress import drain_timer
 from isles.workers.learner.comm.queues import RequestShards
 from isles.workers.learner.comm.run_end import RunEnd

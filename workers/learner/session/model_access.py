@@ -11,8 +11,8 @@ from typing import Any, Protocol
 from torch import nn
 from torch.optim import Optimizer
 
-from isles.proto.manifest import Manifest
 from isles.proto.observability.logs import Logger
+from isles.proto.run.manifest import Manifest
 from isles.workers.learner.checkpoint import Checkpoint
 from isles.workers.learner.comm.join import Joined
 from isles.workers.learner.distributed.group import RankGroup

@@ -15,10 +15,10 @@ from torch.optim import Optimizer
 from isles.proto.client.route import Route
 from isles.proto.config.settings import DEFAULT_RUN
 from isles.proto.errors import ConfigError
-from isles.proto.ids import NAME_LENGTH_MAX, is_name
 from isles.proto.messages import COUNT_MAX, Hello
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import Budget, RunRecord, Scalar, SyncSettings
+from isles.proto.run.ids import NAME_LENGTH_MAX, is_name
+from isles.proto.run.record import Budget, RunRecord, Scalar, SyncSettings
 from isles.proto.runtime.clock import Clock
 from isles.proto.transport.interface import ClientTransport
 from isles.workers.learner.comm.new_run import NewRun

@@ -12,9 +12,9 @@ from typing import Any, SupportsInt
 
 from torch import nn
 
-from isles.proto.budget_cuts import BudgetCut
 from isles.proto.messages import ShardGroup
-from isles.proto.run_record import Budget, RateChange, Rollback, RunRecord
+from isles.proto.run.budget_cuts import BudgetCut
+from isles.proto.run.record import Budget, RateChange, Rollback, RunRecord
 from isles.workers.learner.distributed.group import RankGroup
 from isles.workers.learner.distributed.topology import Topology
 from isles.workers.learner.session.interface import LearnerSession, already_left, not_started

@@ -10,11 +10,11 @@ from isles.proto.client.blob_cache import BlobCache
 from isles.proto.client.connection import Connection
 from isles.proto.client.link_warnings import LinkWarnings
 from isles.proto.features import AUTO_INTERVAL
-from isles.proto.manifest import summarize_roles
 from isles.proto.observability.declaration import declare
 from isles.proto.observability.disclosure import DataUse
 from isles.proto.observability.logs import identify, make_logger
-from isles.proto.run_record import Budget, RunRecord
+from isles.proto.run.manifest import summarize_roles
+from isles.proto.run.record import Budget, RunRecord
 from isles.proto.transport.hop_failures import HOP_FAILURES
 from isles.workers.learner.checkpoint import (
     Checkpoint,

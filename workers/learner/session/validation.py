@@ -11,7 +11,7 @@ from isles.proto.messages import METRIC_VALUE_MAX, METRICS_MAX, Report
 from isles.proto.observability.logs import Logger
 from isles.proto.observability.validation import SITE_REPORT_NAME
 from isles.proto.observability.validation_marks import ValidationSchedule
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
 from isles.workers.learner.comm.queues import SendReport
 from isles.workers.learner.comm.run_progress import RunProgress
 from isles.workers.learner.comm.run_record import SLICE_SECONDS

@@ -13,7 +13,7 @@ from typing import Final
 import torch
 
 from isles.proto.codec.torch_codec import HOST, decode
-from isles.proto.manifest import TensorSlice
+from isles.proto.run.manifest import TensorSlice
 from isles.workers.learner.sync.delta import PendingDelta
 from isles.workers.learner.tensors.flat import FlatModel
 

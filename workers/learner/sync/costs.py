@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, Literal, get_args
 
-from isles.proto.automatic import TRANSFER_ROUND_TRIPS
 from isles.proto.messages import COST_SECONDS_MAX, SyncCosts
-from isles.proto.work_meter import WorkMeter
+from isles.proto.rules.automatic import TRANSFER_ROUND_TRIPS
+from isles.proto.rules.work_meter import WorkMeter
 
 Measure = Literal["round_trip", "upload", "download", "bytes_up", "bytes_down", "submit", "apply", "encode", "decode"]
 

@@ -13,7 +13,7 @@ from typing import Annotated, Final
 
 from pydantic import Field
 
-from isles.proto.decay import pack_decay
+from isles.proto.run.decay import pack_decay
 
 StepDecay = Mapping[int, float]
 """A set of tensors, as a sum of `tensor_bit` -> the decay of each of them."""

@@ -21,8 +21,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Generic, Protocol, Self, TypeVar
 
-from isles.proto.ids import ContributionId
-from isles.proto.run_record import ApplyRule, Books, SyncSettings
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.record import ApplyRule, Books, SyncSettings
 
 
 class Vector(Protocol):

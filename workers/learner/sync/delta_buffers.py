@@ -24,9 +24,9 @@ from isles.proto.codec.chunks import spans
 from isles.proto.codec.torch_codec import add_decoded
 from isles.proto.errors import HangError
 from isles.proto.features import ABSOLUTE_BUFFERS
-from isles.proto.ids import ContributionId
-from isles.proto.manifest import Manifest, TensorSlice
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.manifest import Manifest, TensorSlice
+from isles.proto.run.record import SyncSettings
 from isles.workers.learner.sync.averaged_buffers import AveragedBuffers
 from isles.workers.learner.sync.delta import PendingDelta, Replace
 from isles.workers.learner.tensors.flat import FlatModel, FlatViews

@@ -9,7 +9,7 @@ from collections.abc import Collection, Sequence
 from math import ceil
 from typing import Final
 
-from isles.proto.automatic import RECENT_CHOICES
+from isles.proto.rules.automatic import RECENT_CHOICES
 
 FIRST_OPEN_ROUNDS: Final = 4
 FIRST_OPEN_SHARE: Final = 0.25

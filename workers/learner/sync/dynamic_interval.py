@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from isles.proto.automatic import COSTLY_INTERVAL_MAX, INTERVAL_MIN, RECENT_CHOICES
-from isles.proto.run_record import SyncSettings
+from isles.proto.rules.automatic import COSTLY_INTERVAL_MAX, INTERVAL_MIN, RECENT_CHOICES
+from isles.proto.run.record import SyncSettings
 
 INTERVAL_FACTOR_MAX: Final = 8
 """Largest multiple of H. Bounds staleness, and keeps a near-zero step time from suppressing all contributions."""

@@ -7,8 +7,8 @@ from dataclasses import field
 from typing import Any, Literal
 
 from isles.proto.errors import EXPORT_FIRST, KEEP_LEDGER
-from isles.proto.ids import ContributionId
 from isles.proto.messages import Expired, Fenced, Head, Merged, Rejected, Row
+from isles.proto.run.ids import ContributionId
 from isles.proto.runtime.dataclass import value
 from isles.workers.learner.sync.decay import Decay
 

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from math import ceil
 from typing import Literal
 
-from isles.proto.ids import ContributionId
 from isles.proto.messages import Merged, Row
+from isles.proto.run.ids import ContributionId
 from isles.proto.runtime.dataclass import value
 from isles.workers.learner.sync.decay import Decay, StepDecay, add_steps, subtract
 from isles.workers.learner.sync.events import (

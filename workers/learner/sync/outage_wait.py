@@ -1,6 +1,6 @@
 """Limit the steps of a learner whose work cannot be merged, so that no round holds most of the run. Pure.
 
-`isles.proto.round_plan` has the limit. Unlike a wait for a slow round, this one does not run out.
+`isles.proto.rules.round_plan` has the limit. Unlike a wait for a slow round, this one does not run out.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Time a learner's rounds, and decide how long it waits for one. Pure. `isles.proto.lead` has the allowed lead."""
+"""Time a learner's rounds, and decide how long it waits for one. Pure.
+
+`isles.proto.rules.lead` has the allowed lead.
+"""
 
 from __future__ import annotations
 
@@ -7,9 +10,9 @@ import statistics
 from collections.abc import Sequence
 from typing import Final
 
-from isles.proto.ids import ContributionId
-from isles.proto.lead import WHITENED_ROUND_FACTOR
-from isles.proto.work_meter import WorkMeter
+from isles.proto.rules.lead import WHITENED_ROUND_FACTOR
+from isles.proto.rules.work_meter import WorkMeter
+from isles.proto.run.ids import ContributionId
 from isles.workers.learner.sync.fragment_state import FragmentSyncState
 
 WAIT_ROUNDS: Final = 4.0

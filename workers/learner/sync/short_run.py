@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass, replace
 from typing import Final
 
-from isles.proto.run_record import Budget
+from isles.proto.run.record import Budget
 from isles.workers.learner.sync.counters import Counters
 
 STEPS_MIN: Final = 50

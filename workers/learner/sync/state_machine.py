@@ -19,9 +19,9 @@ from math import inf
 from types import MappingProxyType
 from typing import Final
 
-from isles.proto.ids import ContributionId
 from isles.proto.messages import UNUSED_REASON, Expired, Fenced, Merged, Rejected, Row
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.record import SyncSettings
 from isles.workers.learner.sync.decay import NO_DECAY, StepDecay
 from isles.workers.learner.sync.due import due_fragments, room_for_rounds, steps_until_turn
 from isles.workers.learner.sync.dynamic_interval import SyncInterval

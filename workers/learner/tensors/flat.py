@@ -9,8 +9,8 @@ import torch
 from torch import nn
 
 from isles.proto.codec.torch_codec import HOST
-from isles.proto.manifest import Manifest, TensorSlice
-from isles.proto.sizing import FRAGMENT_VALUES
+from isles.proto.rules.sizing import FRAGMENT_VALUES
+from isles.proto.run.manifest import Manifest, TensorSlice
 from isles.workers.learner import private_names
 from isles.workers.learner.tensors.copier import BLOCKING, Copier
 from isles.workers.learner.tensors.inspection import BufferSlot, ModelTensors, allows_threads

@@ -24,9 +24,8 @@ from torch import nn
 from torch.nn.parameter import UninitializedBuffer, UninitializedParameter
 from torch.optim import Optimizer
 
-from isles.proto.digests import digest_of
 from isles.proto.errors import ManifestError, ManifestMismatchError
-from isles.proto.manifest import (
+from isles.proto.run.manifest import (
     FLOAT_DTYPES,
     INTEGER_DTYPES,
     PARAMETER_ROLES,
@@ -35,6 +34,7 @@ from isles.proto.manifest import (
     Role,
     TensorSpec,
 )
+from isles.proto.runtime.digests import digest_of
 from isles.workers.learner.tensors.dtensors import is_dtensor, local
 from isles.workers.learner.tensors.local_tensors import check_ties, is_local
 from isles.workers.learner.tensors.names import CHECKPOINT_WRAPPER, named_tensors, renamer

@@ -19,10 +19,10 @@ from typing import Any, Final
 import numpy as np
 import torch
 
-from isles.proto.digests import digest_of
-from isles.proto.manifest import Manifest, TensorSpec
-from isles.proto.run_record import MANIFEST_CHARACTERS_MAX
+from isles.proto.run.manifest import Manifest, TensorSpec
+from isles.proto.run.record import MANIFEST_CHARACTERS_MAX
 from isles.proto.runtime.cores import available_cores
+from isles.proto.runtime.digests import digest_of
 
 DTYPES: Final = frozenset({"float32", "bfloat16", "float16"})
 NUM_SUMS: Final = 16

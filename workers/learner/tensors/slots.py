@@ -20,7 +20,7 @@ from torch import nn
 
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import ManifestError
-from isles.proto.manifest import TensorSlice
+from isles.proto.run.manifest import TensorSlice
 from isles.workers.learner.tensors.copier import Copier, Group, batches
 from isles.workers.learner.tensors.inspection import BufferSlot
 

@@ -20,7 +20,7 @@ from typing import Any, Final
 from torch import Tensor
 from torch.optim import Optimizer
 
-from isles.proto.manifest import Manifest
+from isles.proto.run.manifest import Manifest
 from isles.workers.learner.tensors.optimizer_copies import nested_optimizers, with_step_hooks
 from isles.workers.learner.tensors.optimizers import uses_muon
 

@@ -18,8 +18,8 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from isles.proto.digests import begin_digest
 from isles.proto.errors import UsageError
+from isles.proto.runtime.digests import begin_digest
 from isles.workers.trainer.data.formats.detection import COMPRESSION_SUFFIXES
 from isles.workers.trainer.data.formats.table import format_of
 from isles.workers.trainer.data.notes import Notes

@@ -17,8 +17,8 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from isles.proto.digests import digest_of
 from isles.proto.errors import UsageError, shown
+from isles.proto.runtime.digests import digest_of
 from isles.workers.trainer.data import labelled_text, seq2seq, tables, text
 from isles.workers.trainer.data.chats.template import read_chat_template
 from isles.workers.trainer.data.classes import Classes, missing_classes, stored_classes

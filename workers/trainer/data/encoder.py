@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from isles.proto.digests import digest_of
+from isles.proto.runtime.digests import digest_of
 from isles.workers.learner.private_names import encode_plus_of
 
 PIECE_CHARS: Final = 1 << 16

@@ -8,7 +8,7 @@ from itertools import groupby
 from typing import Any, Final
 
 from isles.proto.errors import shown
-from isles.proto.quantities import counted as counted  # noqa: PLC0414
+from isles.proto.runtime.quantities import counted as counted  # noqa: PLC0414
 
 PLACES_MAX: Final = 10
 """Files or rows named in one warning. The rest are counted, so that memory and output stay bounded."""

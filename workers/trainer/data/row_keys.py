@@ -10,7 +10,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from isles.proto.digests import digest_of
+from isles.proto.runtime.digests import digest_of
 
 MIXER: Final = np.uint64(0x9E3779B97F4A7C15)
 """Odd, so that multiplying by it permutes the keys."""

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from isles.proto.errors import UsageError
-from isles.proto.run_record import Scalar
+from isles.proto.run.record import Scalar
 from isles.workers.trainer.data.formats.readers import reading
 from isles.workers.trainer.data.formats.table import format_of, read_records
 from isles.workers.trainer.data.notes import Notes

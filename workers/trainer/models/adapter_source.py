@@ -12,8 +12,8 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor
 
-from isles.proto.digests import digest_of
 from isles.proto.errors import ConfigError, UsageError
+from isles.proto.runtime.digests import digest_of
 from isles.workers.trainer.data.settings import HUB_PREFIX
 from isles.workers.trainer.models.adapter_files import (
     ADAPTER_CONFIG,

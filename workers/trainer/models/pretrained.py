@@ -20,8 +20,8 @@ import transformers
 from huggingface_hub.errors import GatedRepoError, HFValidationError, RepositoryNotFoundError, RevisionNotFoundError
 from transformers.models.auto import modeling_auto
 
-from isles.proto.digests import begin_digest
 from isles.proto.errors import IslesError, UsageError
+from isles.proto.runtime.digests import begin_digest
 from isles.proto.runtime.extras import install_text
 from isles.workers.learner.tensors.memory import is_out_of_memory
 from isles.workers.trainer.data.chats.template import read_chat_template

@@ -13,8 +13,8 @@ import transformers
 from torch import Tensor, nn
 from torch.nn import functional
 
-from isles.proto.digests import digest_of
-from isles.proto.sizing import bytes_text
+from isles.proto.rules.sizing import bytes_text
+from isles.proto.runtime.digests import digest_of
 from isles.workers.learner.extras import require_extra
 from isles.workers.learner.tensors.inspection import declare_digest
 from isles.workers.trainer.models.bitsandbytes_import import import_bitsandbytes

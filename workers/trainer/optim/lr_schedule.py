@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Final, Literal, Self, get_args
 
-from isles.proto.run_record import RunRecord, Scalar
+from isles.proto.run.record import RunRecord, Scalar
 
 SchedulerType = Literal["cosine", "linear", "constant", "wsd"]
 FIXED_WARMUP_KINDS: Final = ("constant", "wsd")

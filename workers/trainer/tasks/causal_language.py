@@ -12,9 +12,9 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 
-from isles.proto.digests import digest_of
 from isles.proto.errors import ConfigError, UsageError
-from isles.proto.run_record import Scalar
+from isles.proto.run.record import Scalar
+from isles.proto.runtime.digests import digest_of
 from isles.workers.trainer.data.chats.renderer import CHAT_LAYOUTS, DEFAULT_CHAT_TEMPLATE, ChatExamples, ChatRenderer
 from isles.workers.trainer.data.chats.template import read_chat_template
 from isles.workers.trainer.data.dataset import PreparedData, load_text

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from isles.proto.errors import shown
-from isles.proto.run_record import Scalar
+from isles.proto.run.record import Scalar
 from isles.workers.trainer.data.notes import Notes
 from isles.workers.trainer.tasks.configured import Batch
 from isles.workers.trainer.tasks.head_fit import fitted_classes, head_warnings

@@ -16,9 +16,9 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.optim import AdamW, Optimizer
 
 from isles.proto.config.credentials import without_secrets
-from isles.proto.digests import digest_of
 from isles.proto.errors import ConfigError, UsageError
-from isles.proto.run_record import Scalar
+from isles.proto.run.record import Scalar
+from isles.proto.runtime.digests import digest_of
 from isles.workers.learner.extras import require_extra
 from isles.workers.learner.private_names import BatchNorm
 from isles.workers.learner.tensors.memory import is_out_of_memory

@@ -12,7 +12,7 @@ from importlib.util import module_from_spec
 from pathlib import Path
 
 from isles.proto.errors import ConfigError, OfflineError, UsageError
-from isles.proto.run_record import Scalar
+from isles.proto.run.record import Scalar
 from isles.workers.trainer.data.hub_retry import is_network_error
 from isles.workers.trainer.tasks.adapter import as_task
 from isles.workers.trainer.tasks.base import (

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from isles.proto.errors import UsageError
-from isles.proto.run_record import Scalar
+from isles.proto.run.record import Scalar
 from isles.workers.learner.tensors.uploads import upload
 from isles.workers.sampling.shards import ShardPlan, ShardReader, validation_windows
 from isles.workers.trainer.data.corpus import Corpus, load_corpus

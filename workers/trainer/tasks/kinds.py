@@ -15,7 +15,7 @@ from shlex import quote
 from typing import Any
 
 from isles.proto.errors import UsageError
-from isles.proto.run_record import Scalar
+from isles.proto.run.record import Scalar
 from isles.workers.trainer.models.adapter_files import ADAPTER_FILES
 from isles.workers.trainer.tasks.base import BUILT_IN, EXPORTS_FOLDER, PRETRAINED
 from isles.workers.trainer.tasks.hf_versions import check_hf_versions

@@ -10,7 +10,7 @@ from typing import Final
 
 from isles.proto.config.traits import Trait, names_with
 from isles.proto.features import MODEL_KIND, SEQ2SEQ
-from isles.proto.run_record import RunRecord, Scalar
+from isles.proto.run.record import RunRecord, Scalar
 from isles.workers.trainer.data.settings import split_sources
 from isles.workers.trainer.models.adapter_files import ADAPTER_FOLDER
 from isles.workers.trainer.tasks.base import EXPORTS_FOLDER

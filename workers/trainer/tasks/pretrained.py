@@ -7,7 +7,7 @@ from typing import Final
 
 from isles.proto.errors import ConfigError
 from isles.proto.features import MODEL_KIND
-from isles.proto.run_record import Scalar
+from isles.proto.run.record import Scalar
 from isles.workers.trainer.models.adapter_source import AdaptedSource, Adapter, open_model
 from isles.workers.trainer.models.pretrained import ModelSource
 from isles.workers.trainer.models.quantisation import is_4bit

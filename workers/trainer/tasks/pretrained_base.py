@@ -15,7 +15,7 @@ from torch import nn
 
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.features import MODEL_KIND
-from isles.proto.run_record import Scalar
+from isles.proto.run.record import Scalar
 from isles.workers.learner.tensors.names import renamer
 from isles.workers.trainer.data.prepared import PreparedData
 from isles.workers.trainer.data.settings import HUB_PREFIX

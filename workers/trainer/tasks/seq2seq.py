@@ -13,7 +13,7 @@ from torch.nn.utils.rnn import pad_sequence
 from transformers.models.auto import modeling_auto
 
 from isles.proto.errors import UsageError
-from isles.proto.run_record import Scalar
+from isles.proto.run.record import Scalar
 from isles.workers.learner.tensors.uploads import upload
 from isles.workers.trainer.data.dataset import PreparedData, load_text
 from isles.workers.trainer.data.seq2seq import language_warnings

@@ -9,7 +9,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_valida
 
 from isles.proto.config.traits import Flag, HubSource, Trait
 from isles.proto.errors import ConfigError
-from isles.proto.run_record import NotNegative, Positive, Scalar, Share
+from isles.proto.run.record import NotNegative, Positive, Scalar, Share
 from isles.workers.trainer.data.settings import HUB_PREFIX, DataSettings, Text
 from isles.workers.trainer.data.versions import MODEL_VERSION, ModelRules
 from isles.workers.trainer.optim.lr_schedule import SchedulerType

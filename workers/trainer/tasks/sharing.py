@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from isles.proto.config.traits import HubSource, Trait, marks_of, names_with
 from isles.proto.errors import ConfigError, RefusedError
-from isles.proto.run_record import Scalar
+from isles.proto.run.record import Scalar
 from isles.workers.trainer.data.settings import split_sources
 from isles.workers.trainer.tasks.settings import TaskSettings
 

@@ -15,7 +15,7 @@ from torch.nn import functional
 
 from isles.proto.errors import ConfigError, shown
 from isles.proto.features import MODEL_KIND
-from isles.proto.run_record import Scalar
+from isles.proto.run.record import Scalar
 from isles.workers.learner.tensors.uploads import upload
 from isles.workers.trainer.data.dataset import PreparedData, load_labelled_text
 from isles.workers.trainer.models.pretrained import ModelSource, classifier_heads

@@ -12,7 +12,7 @@ import transformers
 from torch import nn
 
 from isles.proto.errors import ConfigError
-from isles.proto.run_record import Scalar
+from isles.proto.run.record import Scalar
 from isles.workers.trainer.data.dataset import PreparedData, load_records
 from isles.workers.trainer.data.settings import HUB_PREFIX
 from isles.workers.trainer.models.heads import tied_to_heads

@@ -10,7 +10,7 @@ from typing import Final
 from isles.proto.config.loader import Config
 from isles.proto.errors import UnreachableError
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
 from isles.proto.runtime.clock import SystemClock
 from isles.workers.learner.settings import WorkerSettings
 

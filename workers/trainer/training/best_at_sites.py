@@ -15,7 +15,7 @@ from typing import Final
 from isles.proto.messages import LOSS_METRIC, AskStatus, ReportInfo, SiteInfo, Status
 from isles.proto.observability.site_mean import mean_loss, site_weights
 from isles.proto.observability.validation_marks import NUM_MARKS, QUARTER, ValidationSchedule, stretches_done
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
 
 REPORTS_KEPT: Final = 16
 """Recent reports per site, among which the one nearest to the model is chosen."""

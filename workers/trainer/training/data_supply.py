@@ -13,7 +13,7 @@ from isles.proto.errors import UnreachableError
 from isles.proto.messages import ShardGroup
 from isles.proto.observability.data_metrics import SOURCE_METRIC, WAIT_METRIC
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import Budget
+from isles.proto.run.record import Budget
 from isles.workers.learner import Learner
 from isles.workers.learner.leases import STEPS_AHEAD, ShardLeases
 from isles.workers.learner.settings import WorkerSettings

@@ -21,8 +21,6 @@ from isles.proto.config.loader import Config
 from isles.proto.config.timeouts import broker_timeouts, check_times, times_of
 from isles.proto.errors import PayloadError, UnreachableError
 from isles.proto.features import PRIVATE_SITES
-from isles.proto.ids import FRAGMENTS_MAX, FragmentId, Version
-from isles.proto.manifest import Manifest
 from isles.proto.messages import (
     COUNT_MAX,
     SAVED_MODELS_MAX,
@@ -46,7 +44,9 @@ from isles.proto.observability.validation import (
     LossTrend,
 )
 from isles.proto.observability.validation_marks import QUARTER, stretches_done
-from isles.proto.run_record import RunRecord
+from isles.proto.run.ids import FRAGMENTS_MAX, FragmentId, Version
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import RunRecord
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.workers.learner.comm.global_parameters import (
     ASK_SECONDS,

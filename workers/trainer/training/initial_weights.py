@@ -19,9 +19,9 @@ from isles.proto.client.connection import Connection
 from isles.proto.config.loader import Config
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ManifestMismatchError, RefusedError, UsageError
-from isles.proto.manifest import Manifest
 from isles.proto.messages import Message, Stored
 from isles.proto.observability.logs import make_logger
+from isles.proto.run.manifest import Manifest
 from isles.proto.runtime.clock import SystemClock
 from isles.workers.learner.comm.join import check_new_run, offer_first_version
 from isles.workers.learner.comm.join_progress import JoinProgress

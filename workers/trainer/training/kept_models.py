@@ -15,7 +15,7 @@ from isles.proto.messages import SavedModel
 from isles.proto.observability.logs import Logger
 from isles.proto.observability.site_mean import is_better, mean_loss
 from isles.proto.observability.validation import EVALUATOR
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
 from isles.workers.learner.comm.global_parameters import GlobalParameters
 from isles.workers.learner.settings import EvaluatorSettings
 from isles.workers.trainer.tasks.base import BaseTask

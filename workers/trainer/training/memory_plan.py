@@ -8,9 +8,9 @@ from functools import cached_property
 from typing import Any, Final
 
 from isles.proto.errors import ConfigError, IslesError, OutOfMemoryError
-from isles.proto.quantities import gibibytes as gibibytes  # noqa: PLC0414
-from isles.proto.run_record import Scalar
-from isles.proto.sizing import VALUE_BYTES
+from isles.proto.rules.sizing import VALUE_BYTES
+from isles.proto.run.record import Scalar
+from isles.proto.runtime.quantities import gibibytes as gibibytes  # noqa: PLC0414
 from isles.workers.learner.comm.preflight import CHECKPOINT_BYTES_PER_VALUE
 from isles.workers.trainer.models.casting import HALF_DTYPES
 from isles.workers.trainer.tasks.base import BUILT_IN, PRETRAINED

@@ -14,14 +14,14 @@ from typing import Final
 from pydantic import BaseModel, ValidationError
 
 from isles.proto.config.loader import Config
-from isles.proto.digests import digest_of
 from isles.proto.errors import ConfigError, RefusedError, UsageError
 from isles.proto.features import PRIVATE_SITES
 from isles.proto.messages import Status
 from isles.proto.observability.disclosure import OTHER_CODE_TEXT, PRIVATE_RUN_TEXT
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
 from isles.proto.runtime.atomic_files import atomic_write
+from isles.proto.runtime.digests import digest_of
 from isles.workers.learner.checkpoint import INDEX_NAME, origin_of
 from isles.workers.learner.identity import IDENTITY_NAME
 from isles.workers.learner.settings import HELD_VARIABLE, WorkerSettings

@@ -5,11 +5,11 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from isles.proto.automatic import ROUNDS_MIN
 from isles.proto.config.loader import Config
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.rules.automatic import ROUNDS_MIN
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.workers.learner.settings import WorkerSettings
 from isles.workers.trainer.data.settings import DataSettings
 from isles.workers.trainer.tasks.base import BaseTask

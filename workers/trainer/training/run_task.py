@@ -13,8 +13,8 @@ from typing import Final
 from isles.proto.config.loader import Config
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError
-from isles.proto.local_tensors import missing_tensors
-from isles.proto.run_record import RunRecord, Scalar
+from isles.proto.run.local_tensors import missing_tensors
+from isles.proto.run.record import RunRecord, Scalar
 from isles.workers.trainer.data.settings import split_sources
 from isles.workers.trainer.tasks.base import BUILT_IN, PRETRAINED, BaseTask
 from isles.workers.trainer.tasks.discovery import load_task

@@ -18,7 +18,7 @@ from typing import Any, Final
 from pydantic import BaseModel
 
 from isles.proto.errors import UsageError
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
 from isles.proto.runtime.file_locks import open_folder, wait_for_lock
 from isles.proto.runtime.staging import clean_staging
 from isles.workers.trainer.models.adapter_files import FOLDER_DESCRIPTION as FOLDER_DESCRIPTION  # noqa: PLC0414

@@ -19,10 +19,10 @@ from torch import nn
 from isles.proto.errors import ManifestMismatchError, UsageError
 from isles.proto.messages import ReportInfo
 from isles.proto.observability.validation import LOSS_NAME, examples_of
+from isles.proto.rules.sizing import bytes_text
 from isles.proto.runtime.atomic_files import change_mode
 from isles.proto.runtime.resources import free_disk_bytes
 from isles.proto.runtime.staging import clean_staging, staged_file, staged_folder
-from isles.proto.sizing import bytes_text
 from isles.workers.learner.comm.global_parameters import GlobalParameters
 from isles.workers.trainer.tasks.base import METADATA_KEY, SHARD_BYTES, BaseTask
 from isles.workers.trainer.tasks.model_card import CARD_FILE, model_card

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from isles.proto.budget_cuts import budget_fraction
 from isles.proto.config.loader import Config
 from isles.proto.config.settings import RunSettings
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import Budget, RunRecord
+from isles.proto.run.budget_cuts import budget_fraction
+from isles.proto.run.record import Budget, RunRecord
 from isles.workers.learner.settings import WorkerSettings
 from isles.workers.learner.sync.short_run import Batching, StepCount
 from isles.workers.trainer.optim.lr_schedule import warmup_end

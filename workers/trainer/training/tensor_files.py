@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import torch
 
-from isles.proto.manifest import Manifest, TensorSpec
+from isles.proto.run.manifest import Manifest, TensorSpec
 
 TYPES: Final[Mapping[str, torch.dtype]] = {
     "BOOL": torch.bool, "U8": torch.uint8, "I8": torch.int8, "I16": torch.int16, "I32": torch.int32, "I64": torch.int64,

@@ -23,7 +23,7 @@ from torch.optim import Optimizer
 
 from isles.proto.features import SHARED_SCALING
 from isles.proto.observability.logs import Logger
-from isles.proto.run_record import Budget
+from isles.proto.run.record import Budget
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.workers.learner import Learner
 from isles.workers.learner.leases import PeerStallWatch

@@ -23,7 +23,7 @@ from isles.proto.observability.declaration import declare
 from isles.proto.observability.disclosure import DataUse
 from isles.proto.observability.forwarding import HOME_VARIABLE
 from isles.proto.observability.logs import Logger, identify
-from isles.proto.run_record import KEPT_ELSEWHERE, Budget, RunRecord, SyncSettings
+from isles.proto.run.record import KEPT_ELSEWHERE, Budget, RunRecord, SyncSettings
 from isles.workers.learner import Learner
 from isles.workers.learner.comm.learner_id import acquire_identity
 from isles.workers.learner.comm.run_record import read_run_record, read_status

@@ -11,7 +11,6 @@ from isles.brokers.base.events import AbandonUpload, GarbageArrived, Send
 from isles.brokers.routing.router import HANDLERS
 from isles.proto.auth.keys import AllowList
 from isles.proto.client.protocol import Client, Refused
-from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     Accepted,
     AskHeads,
@@ -54,7 +53,8 @@ from isles.proto.messages import (
     Upload,
     Welcome,
 )
-from isles.proto.run_record import Budget
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.record import Budget
 from support.broker_harness import BrokerHarness, FakeClient, blob_of
 
 JoinAs = Callable[..., FakeClient]

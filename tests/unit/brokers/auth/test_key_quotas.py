@@ -14,7 +14,6 @@ from isles.brokers.base.sessions import Owner
 from isles.brokers.transfer.quotas import RELAY_SHARES, MemoryQuota, OfferRates
 from isles.proto.auth.keys import AllowList
 from isles.proto.client.protocol import Answered, Client, Fetched, Instruction, Send
-from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     Accepted,
     AskHeads,
@@ -37,6 +36,7 @@ from isles.proto.messages import (
     Upload,
     Welcome,
 )
+from isles.proto.run.ids import ContributionId
 from support.broker_harness import BrokerHarness, FakeClient, blob_of
 
 Allow = Callable[..., AllowList]

@@ -29,7 +29,7 @@ from isles.proto.messages import (
     Upload,
     Welcome,
 )
-from isles.proto.run_record import Budget
+from isles.proto.run.record import Budget
 from support.broker_harness import blob_of
 
 LEASE_SECONDS = 10.0

@@ -11,7 +11,6 @@ from isles.brokers.core.retention import newest_checkpoint
 from isles.brokers.core.rollback_points import all_points, put_points
 from isles.brokers.routing.rollback import roll_back
 from isles.ops.audit.lost_blobs import needed_to_resume
-from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import (
     AskHistory,
     AskStatus,
@@ -38,7 +37,8 @@ from isles.proto.messages import (
     VersionInfo,
     VersionReply,
 )
-from isles.proto.run_record import RunRecord
+from isles.proto.run.manifest import Manifest, TensorSpec
+from isles.proto.run.record import RunRecord
 from support.broker_harness import BrokerHarness, FakeClient, blob_of
 
 Make = Callable[..., Contribution]

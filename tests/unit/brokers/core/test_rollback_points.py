@@ -8,7 +8,7 @@ import pytest
 
 from isles.brokers.core.rollback_points import NUM_POINTS, Point, thinned
 from isles.proto.messages import BestValidation, VersionInfo
-from isles.proto.run_record import Rollback, RunRecord
+from isles.proto.run.record import Rollback, RunRecord
 from support.broker_harness import blob_of
 
 POINT_BYTES = 10

@@ -21,8 +21,8 @@ from isles.proto.messages import (
     Upload,
     Welcome,
 )
-from isles.proto.run_record import Budget
-from isles.proto.sites import site_name
+from isles.proto.run.record import Budget
+from isles.proto.run.sites import site_name
 from support.broker_harness import BrokerHarness, blob_of
 
 PACED = (PRIVATE_SITES, PACED_SITES)

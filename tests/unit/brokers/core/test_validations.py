@@ -8,7 +8,7 @@ from isles.brokers.core.site_reports import SiteReports
 from isles.brokers.core.validations import STANDING, Validations
 from isles.brokers.monitoring.history import SAMPLES_MAX, add_sample
 from isles.proto.messages import ReportInfo, Sample, SiteInfo
-from isles.proto.run_record import Budget, Rollback, RunRecord
+from isles.proto.run.record import Budget, Rollback, RunRecord
 
 SHARES = {"north": 0.75, "south": 0.25}
 ROLLBACK = Rollback(versions=(40,), at_round=40, to_round=15, tokens_undone=0, rounds_undone=0, unix=0)

@@ -31,7 +31,7 @@ from isles.proto.messages import (
     pack,
     unpack,
 )
-from isles.proto.run_record import Budget
+from isles.proto.run.record import Budget
 from support.broker_harness import blob_of
 
 

@@ -32,7 +32,6 @@ from isles.brokers.store.io_pool import perform
 from isles.proto.client import protocol
 from isles.proto.client.protocol import Answered, Client, Fetched, FetchFailed, Notified, Refused, Welcomed
 from isles.proto.errors import PayloadError
-from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     BlobRef,
     Channel,
@@ -48,6 +47,7 @@ from isles.proto.messages import (
     pack,
     unpack,
 )
+from isles.proto.run.ids import ContributionId
 from support.broker_harness import BrokerHarness, blob_of
 
 STEP_SECONDS = 0.5

@@ -11,8 +11,8 @@ from isles.brokers.base.relay_limits import RelayingSettings
 from isles.proto.auth.keys import AllowedKey, AllowList, KeyRole
 from isles.proto.auth.proofs import decay_words, hello_words, offer_words
 from isles.proto.client.protocol import Refused, Welcomed
-from isles.proto.digests import digest_of
 from isles.proto.messages import Accepted, AskHeads, Error, Hello, Init, Message, Offer, Proof, RelayBeat
+from isles.proto.runtime.digests import digest_of
 from support.broker_harness import BrokerHarness
 
 ROLES: dict[str, KeyRole] = {"us-1": "worker", "us-2": "worker", "admin": "operator", "relay-us": "relay"}

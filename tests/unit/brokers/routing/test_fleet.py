@@ -7,7 +7,6 @@ import pytest
 from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core.deliveries import BLOCKED_SECONDS
 from isles.brokers.routing.join import PROTOCOL_MAX
-from isles.proto.automatic import AUTOMATIC
 from isles.proto.features import FEATURES, PRIVATE_SITES
 from isles.proto.messages import (
     Accepted,
@@ -25,7 +24,8 @@ from isles.proto.messages import (
     Timing,
     Upload,
 )
-from isles.proto.run_record import Budget
+from isles.proto.rules.automatic import AUTOMATIC
+from isles.proto.run.record import Budget
 from support.broker_harness import BrokerHarness, blob_of
 
 UNMERGED = 7

@@ -33,7 +33,7 @@ from isles.proto.messages import (
     VersionReply,
     Welcome,
 )
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
 from support.broker_harness import BrokerHarness, FakeClient, blob_of
 
 Initialise = Callable[[FakeClient], Initialised]

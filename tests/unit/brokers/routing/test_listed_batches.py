@@ -4,7 +4,7 @@ import pytest
 
 from isles.outer.rounds.automatic import RoundInputs
 from isles.proto.messages import List, Progress, Rejection, Settle
-from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.run.record import Budget, SyncSettings
 
 RUN_STEPS = 400
 

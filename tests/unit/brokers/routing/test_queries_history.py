@@ -8,7 +8,6 @@ import pytest
 
 from isles.brokers.core import retention
 from isles.brokers.routing import queries
-from isles.proto.ids import NAME_LENGTH_MAX, ContributionId
 from isles.proto.messages import (
     COUNT_MAX,
     HEADER_BYTES_MAX,
@@ -26,6 +25,7 @@ from isles.proto.messages import (
     VersionReply,
     pack,
 )
+from isles.proto.run.ids import NAME_LENGTH_MAX, ContributionId
 from support.broker_harness import BrokerHarness, FakeClient
 
 Advance = Callable[[int, int], None]

@@ -22,7 +22,7 @@ from isles.ops.admin.reconfigure import (
 from isles.proto.config.loader import Config, Override, resolve
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError, StoreError, StoreLockedError
-from isles.proto.run_record import SETTINGS_EPOCHS_MAX, Budget, RunRecord, SyncSettings
+from isles.proto.run.record import SETTINGS_EPOCHS_MAX, Budget, RunRecord, SyncSettings
 
 MODELS = {"run": RunSettings, "sync": SyncSettings}
 RECORD = RunRecord(

@@ -8,7 +8,7 @@ from isles.ops.admin.reconfigure import read_record
 from isles.ops.admin.run_settings import public_settings, settings_of
 from isles.ops.monitor.source import RunSource
 from isles.proto.messages import RunState
-from isles.proto.run_record import Budget, RateChange
+from isles.proto.run.record import Budget, RateChange
 from support.releases import unpack
 from support.wait import WAIT_SECONDS
 

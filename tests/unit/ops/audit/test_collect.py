@@ -18,8 +18,8 @@ from isles.ops.monitor.logs import LogReader, parse, unix_of
 from isles.ops.run_dir import RunFolder, State
 from isles.outer.replay import Difference, Replayed
 from isles.proto.errors import UsageError
-from isles.proto.ids import ContributionId
 from isles.proto.observability import rotation
+from isles.proto.run.ids import ContributionId
 
 ACCEPTED = {
     "event": "contribution.accepted", "learner": "us-0", "fragment": 1, "number": 7, "incarnation": "ab" * 8,

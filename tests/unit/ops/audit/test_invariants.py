@@ -22,7 +22,7 @@ from isles.ops.audit.invariants import (
     has_passed,
 )
 from isles.ops.chaos.report import findings_as_json, render_findings
-from isles.proto.ids import ContributionId
+from isles.proto.run.ids import ContributionId
 
 FIRST, SECOND, THIRD, LAST = (ContributionId("us-0", 0, "aaaaaaaa", number) for number in (1, 2, 3, 4))
 OTHER = ContributionId("eu-0", 0, "bbbbbbbb", 1)

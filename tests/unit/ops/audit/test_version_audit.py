@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from isles.ops.audit.invariants import Evidence, VersionAudit, VersionEntry, check
-from isles.proto.ids import ContributionId
+from isles.proto.run.ids import ContributionId
 
 NUM_LEARNERS = 8
 

@@ -26,9 +26,9 @@ from isles.ops.monitor.rejections import find_rejections
 from isles.ops.terminal.history import NAMES_SHOWN, clip_lines, participants_text, rejection_lines, render
 from isles.outer.replay import Difference, Replayed
 from isles.proto.errors import PayloadError, StoreError, UnreachableError, UsageError
-from isles.proto.ids import ContributionId
 from isles.proto.messages import BlobRef, Contribution, MergeInput, MergeRecord, VersionInfo
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 
 OLD, NEW = SyncSettings(num_fragments=1), SyncSettings(num_fragments=1, interval_steps=9, codec_up="int8")
 RECORD = RunRecord(

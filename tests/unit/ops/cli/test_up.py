@@ -16,7 +16,7 @@ from isles.ops.run_dir import RunFolder
 from isles.ops.settings import UpSettings, section_models
 from isles.proto.config.loader import Config, Override
 from isles.proto.config.settings import RunSettings
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 
 
 def asked_for(**run_or_up: str) -> Config:

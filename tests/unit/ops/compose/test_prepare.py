@@ -14,8 +14,8 @@ from isles.ops.cli.main import run
 from isles.ops.compose.flags import parse_flags
 from isles.ops.compose.prepare import prepare_run
 from isles.proto.errors import ConfigError, StoreLockedError, UsageError
-from isles.proto.manifest import Manifest
-from isles.proto.run_record import Budget
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import Budget
 from isles.workers.learner.tensors.inspection import describe
 from isles.workers.trainer.training.run_task import make_task
 from support.releases import ENDED, RUNS, STOPPED_EARLY, unpack

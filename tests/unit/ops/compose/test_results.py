@@ -9,7 +9,7 @@ from isles.ops.compose.results import SHARED_MODE, ComposeHints, share_folder
 from isles.ops.monitor.client import BrokerEndpoint
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import UsageError
-from isles.proto.run_record import Budget
+from isles.proto.run.record import Budget
 
 
 def test_an_empty_folder_goes_to_the_containers_user_and_the_hosts_group(tmp_path, monkeypatch):

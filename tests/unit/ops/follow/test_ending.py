@@ -17,7 +17,7 @@ from isles.proto.messages import (
     TimelineEntry,
     Totals,
 )
-from isles.proto.run_record import Budget
+from isles.proto.run.record import Budget
 
 NOW = 1000.0
 FINAL = RunState(budget=Budget(rounds=7), is_finished=True, final_versions=(7,))

@@ -16,7 +16,7 @@ from isles.ops.follow.summary import Loss, Summary
 from isles.ops.monitor.client import BrokerEndpoint
 from isles.ops.monitor.view import SiteMean
 from isles.proto.messages import BestValidation, EarlyStop
-from isles.proto.run_record import Budget
+from isles.proto.run.record import Budget
 from isles.proto.runtime.staging import staged_folder
 
 

@@ -29,7 +29,6 @@ from isles.ops.monitor.loss_curve import LossCurve
 from isles.ops.monitor.view_builder import ViewBuilder
 from isles.ops.processes.child import Child
 from isles.ops.terminal.faults import ActiveFault, FaultProgress
-from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import (
     LearnerActivity,
     LearnerInfo,
@@ -40,7 +39,8 @@ from isles.proto.messages import (
     Totals,
     VersionInfo,
 )
-from isles.proto.run_record import Budget
+from isles.proto.run.manifest import Manifest, TensorSpec
+from isles.proto.run.record import Budget
 
 TRAINED: dict[str, Any] = {"task": "gpt", "num_fragments": 1}
 

@@ -6,7 +6,7 @@ from isles.ops.follow.report import print_summary
 from isles.ops.follow.summary import Summary
 from isles.ops.monitor.view import SiteView
 from isles.ops.run_dir import RunFolder
-from isles.proto.run_record import Budget
+from isles.proto.run.record import Budget
 
 
 @pytest.mark.parametrize("is_spent", [False, True])

@@ -14,7 +14,7 @@ from isles.ops.follow.summary import Summary, summarise
 from isles.ops.monitor.loss_curve import LossCurve
 from isles.ops.run_dir import RunFolder
 from isles.proto.messages import EarlyStop
-from isles.proto.run_record import Budget
+from isles.proto.run.record import Budget
 
 
 @pytest.mark.parametrize(

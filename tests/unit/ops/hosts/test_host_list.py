@@ -2,7 +2,7 @@ import pytest
 
 from isles.ops.hosts.host_list import Host, read_hosts
 from isles.proto.errors import ConfigError
-from isles.proto.ids import is_name
+from isles.proto.run.ids import is_name
 
 
 def test_entries_become_named_workers():

@@ -8,7 +8,7 @@ from isles.ops.cli import main
 from isles.ops.launcher.demo import DEMO_TOKENS, DEMO_VARIABLE, print_demo_sample
 from isles.ops.launcher.launch import Launch
 from isles.ops.run_dir import RunFolder
-from isles.proto.run_record import Budget
+from isles.proto.run.record import Budget
 
 
 @pytest.fixture

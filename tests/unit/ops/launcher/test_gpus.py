@@ -14,7 +14,7 @@ from isles.ops.launcher.run_config import merge_with_stored, with_default_worker
 from isles.ops.run_dir import RunFolder, State
 from isles.ops.settings import section_models
 from isles.proto.config.loader import from_assignment, resolve
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 
 
 @pytest.fixture

@@ -26,7 +26,7 @@ from isles.ops.settings import section_models
 from isles.proto.config.loader import from_assignment, resolve
 from isles.proto.errors import ConfigError
 from isles.proto.observability.logs import ListLogger
-from isles.proto.run_record import Budget
+from isles.proto.run.record import Budget
 
 HOST = Host("us", "gpu1")
 build_wheel_once = cache(host_plans.build_wheel)

@@ -8,7 +8,7 @@ from isles.ops.launcher.script import check_resume
 from isles.ops.run_dir import RunFolder, State
 from isles.ops.settings import section_models
 from isles.proto.errors import ConfigError
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 
 
 def record_of(task, **settings):

@@ -8,7 +8,7 @@ from isles.ops.run_dir import RunFolder
 from isles.ops.settings import section_models
 from isles.proto.config.loader import from_assignment, resolve
 from isles.proto.errors import ConfigError
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 
 RECORD = RunRecord(
     run="main", seed=1, sync=SyncSettings(), budget=Budget(tokens=100), manifest_digest="0" * 64, manifest="{}"

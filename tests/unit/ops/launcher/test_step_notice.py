@@ -9,7 +9,7 @@ from isles.ops.settings import section_models
 from isles.proto.config.loader import Override, resolve
 from isles.proto.messages import Status
 from isles.proto.observability.logs import ListLogger
-from isles.proto.run_record import Budget
+from isles.proto.run.record import Budget
 from isles.workers.learner.sync.short_run import STEPS_MIN, Batching, StepCount
 from isles.workers.trainer.tasks.adapter import as_task
 from isles.workers.trainer.training.step_count import log_steps

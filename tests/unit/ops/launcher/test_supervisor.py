@@ -22,7 +22,7 @@ from isles.ops.terminal.faults import FaultProgress
 from isles.proto.client.protocol import Refused
 from isles.proto.messages import LearnerActivity, LearnerInfo, ReportInfo, Status, Telemetry
 from isles.proto.observability.logs import ListLogger
-from isles.proto.run_record import Budget
+from isles.proto.run.record import Budget
 from isles.proto.runtime.clock import ManualClock
 
 

@@ -16,7 +16,7 @@ from isles.ops.monitor.source import RunSource
 from isles.ops.monitor.view import Point
 from isles.proto.messages import Sample
 from isles.proto.observability.logs import SilentLogger
-from isles.proto.run_record import Budget
+from isles.proto.run.record import Budget
 from support.ports import free_address
 from support.releases import ARCHIVES, extract
 from support.wait import WAIT_SECONDS, until

@@ -9,7 +9,7 @@ from isles.ops.monitor.view_builder import REPORTS_PAGE_MIN
 from isles.proto.client.protocol import RETRY_SECONDS_MAX
 from isles.proto.errors import RefusedError, UnreachableError
 from isles.proto.messages import AskStatus, Channel, Limits, ReportInfo, Status, Welcome, pack, unpack
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import ManualClock
 from isles.proto.transport.memory import MemoryBroker
 

@@ -24,9 +24,7 @@ from isles.ops.monitor.stored_run import read_stored_run
 from isles.ops.monitor.view_builder import ViewBuilder
 from isles.ops.terminal.history import sync_lines
 from isles.ops.terminal.status import render_line, render_screen
-from isles.proto.automatic import FIXED_BY
 from isles.proto.features import AUTO_GRACE
-from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     LearnerActivity,
     LearnerInfo,
@@ -39,7 +37,9 @@ from isles.proto.messages import (
     Timing,
     VersionInfo,
 )
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.rules.automatic import FIXED_BY
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 
 DIGEST, TOKEN = "0" * 64, "cd" * 8
 SYNC = SyncSettings(num_fragments=1, interval_steps=9, outer_learning_rate=0.4, outer_momentum=0.3)

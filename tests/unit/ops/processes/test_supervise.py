@@ -9,8 +9,8 @@ import subprocess
 import pytest
 
 from isles.ops.compose import container
+from isles.ops.exit_codes import HOPELESS_CODES
 from isles.ops.processes.child_process import isles_command
-from isles.proto.exit_codes import HOPELESS_CODES
 from support.wait import WAIT_SECONDS, until
 
 HUNG = json.dumps({"event": "step.hung", "text": "hung for 301 s", "process": "worker", "source": {"name": "us-1"}})

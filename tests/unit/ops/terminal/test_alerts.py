@@ -15,7 +15,7 @@ from isles.ops.monitor.view_builder import ViewBuilder
 from isles.ops.terminal.alerts import alert_lines
 from isles.ops.terminal.status import render
 from isles.proto.messages import LearnerInfo, RelayFacts, RelayInfo, Status, StoreInfo, WarningInfo
-from isles.proto.run_record import Budget
+from isles.proto.run.record import Budget
 
 
 def warning(name: str, subject: str = "") -> WarningInfo:

@@ -15,10 +15,10 @@ from isles.outer.merge.nesterov import FragmentState
 from isles.outer.merge.numpy_backend import NumpyBackend
 from isles.outer.rounds.recovery import StatePoint
 from isles.proto.codec import decode
-from isles.proto.manifest import TensorSlice
 from isles.proto.messages import Checkpoint, Done, Error, Fenced, Message, Stored, Upload
 from isles.proto.observability.logs import ListLogger
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.manifest import TensorSlice
+from isles.proto.run.record import SyncSettings
 
 BACKEND = NumpyBackend([TensorSlice("a", 0, 4, (4,))], SyncSettings())
 STORED = Stored(digest="0" * 64)

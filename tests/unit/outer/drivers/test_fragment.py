@@ -19,7 +19,6 @@ from isles.outer.screening.payload_cache import Payload, PayloadCache
 from isles.outer.settings import CHECKPOINT_VERSIONS_MAX, OuterSettings
 from isles.proto.codec import encode
 from isles.proto.errors import RefusedError, StoreError
-from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import (
     AskHistory,
     BlobRef,
@@ -39,7 +38,8 @@ from isles.proto.messages import (
     Upload,
 )
 from isles.proto.observability.logs import ListLogger
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.manifest import Manifest, TensorSpec
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 
 SYNC = SyncSettings(num_fragments=1, merge_rule="mean", codec_up="fp32", grace_max_seconds=0.0)
 PARAMETERS = np.ones(6, np.float32)

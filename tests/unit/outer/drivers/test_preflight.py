@@ -5,11 +5,11 @@ import pytest
 from isles.outer.drivers import preflight
 from isles.outer.settings import OuterSettings
 from isles.proto.errors import ConfigError
-from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.observability.logs import ListLogger
-from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.rules.sizing import ModelSize
+from isles.proto.run.manifest import Manifest, TensorSpec
+from isles.proto.run.record import Budget, SyncSettings
 from isles.proto.runtime.resources import Memory, free_memory, memory_share
-from isles.proto.sizing import ModelSize
 from isles.workers.learner.comm.new_run import NewRun
 
 GIB = 1 << 30

@@ -8,7 +8,7 @@ from isles.outer.merge.nesterov import FragmentState
 from isles.outer.merge.numpy_backend import NumpyBackend
 from isles.outer.merge.rules import start_merge
 from isles.proto.codec import encode
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.record import SyncSettings
 from tests.support.kernels import KINDS, compiled, draw, merge_record_of, merged, slices_of
 
 SLICES = slices_of(7, 2000, 1, 960)

@@ -9,9 +9,9 @@ import pytest
 
 from isles.outer.merge.nesterov import FragmentState, make_version
 from isles.outer.rounds.merge_record import make_merge_record
-from isles.proto.manifest import TensorSlice
 from isles.proto.messages import Averages, Contribution, LearnerInfo, MergeRecord
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.manifest import TensorSlice
+from isles.proto.run.record import SyncSettings
 
 VARIANCE = 0.05
 """The variance that every learner measures. The buffer starts at 1."""

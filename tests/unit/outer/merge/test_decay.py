@@ -7,10 +7,10 @@ from isles.outer.merge.backends import open_backend
 from isles.outer.merge.decay import Contained, remove_decay
 from isles.outer.merge.nesterov import FragmentState, make_version
 from isles.outer.merge.numpy_backend import NumpyBackend
-from isles.proto.automatic import WHITENED
 from isles.proto.codec import encode
-from isles.proto.decay import pack_decay
-from isles.proto.run_record import SyncSettings
+from isles.proto.rules.automatic import WHITENED
+from isles.proto.run.decay import pack_decay
+from isles.proto.run.record import SyncSettings
 from tests.support.kernels import compiled, draw, matrix_slices, merge_record_of
 
 SLICES = matrix_slices((48, 32), (64,), (40, 40))

@@ -21,13 +21,13 @@ from isles.outer.merge.nesterov import (
 )
 from isles.outer.merge.rules import CHUNK_VALUES
 from isles.proto.codec import decode
-from isles.proto.digests import digest_of
 from isles.proto.errors import NonFiniteError, RangeError
 from isles.proto.features import HALF_RESIDUAL
-from isles.proto.ids import ContributionId
-from isles.proto.manifest import TensorSlice
 from isles.proto.messages import MergeInput, MergeRecord
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.manifest import TensorSlice
+from isles.proto.run.record import SyncSettings
+from isles.proto.runtime.digests import digest_of
 
 Vector = npt.NDArray[np.float32]
 EXACT = SyncSettings(codec_up="fp32", codec_down="fp32", merge_rule="mean", outer_learning_rate=0.7, outer_momentum=0.9)

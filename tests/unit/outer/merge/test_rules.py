@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 
 from isles.outer.merge.rules import CHUNK_VALUES, DIRECTION_NORM_MIN, Peaks, l2_norm, start_merge
 from isles.proto.codec import decode, encode
-from isles.proto.ids import ContributionId
-from isles.proto.manifest import TensorSlice
 from isles.proto.messages import MergeInput, MergeRecord
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.manifest import TensorSlice
+from isles.proto.run.record import SyncSettings
 
 Vector = npt.NDArray[np.float32]
 Wide = npt.NDArray[np.float64]

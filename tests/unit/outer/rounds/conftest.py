@@ -27,7 +27,7 @@ from isles.proto.messages import (
     LearnerInfo,
     Listing,
 )
-from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.run.record import Budget, SyncSettings
 from isles.proto.runtime.clock import ManualClock
 
 BLOBS = NewBlobs(parameters_digest="1" * 64, optimizer_digest="3" * 64, update=BlobRef(digest="2" * 64, size_bytes=10))

@@ -5,9 +5,9 @@ import pytest
 from isles.outer.rounds.events import LeaseGranted, Merge
 from isles.outer.rounds.load import OuterLoad
 from isles.outer.rounds.state_machine import RoundStateMachine
-from isles.proto.automatic import AUTOMATIC
 from isles.proto.messages import SyncCosts
-from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.rules.automatic import AUTOMATIC
+from isles.proto.run.record import Budget, SyncSettings
 
 WINDOW = 4.1
 """Four steps of 1 s. The three learners need 1000 s for a budget of 3000 tokens."""

@@ -8,7 +8,7 @@ import pytest
 
 from isles.outer.rounds.grace_window import AVERAGE_WEIGHT, OUTLIER_FACTOR, grace_seconds, typical_step_seconds, updated
 from isles.proto.messages import Averages, LearnerInfo
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.record import SyncSettings
 
 SYNC = SyncSettings(overlap_steps=3.0, grace_share=0.5, grace_min_seconds=0.01, grace_max_seconds=1.0)
 

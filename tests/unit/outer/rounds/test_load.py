@@ -5,9 +5,9 @@ import pytest
 from isles.outer.rounds.events import LeaseGranted, LeaseLost, Merged
 from isles.outer.rounds.load import OuterLoad
 from isles.outer.rounds.state_machine import RoundStateMachine
-from isles.proto.automatic import AUTOMATIC
 from isles.proto.messages import Committed, SyncCosts
-from isles.proto.run_record import Budget, Rollback, SyncSettings
+from isles.proto.rules.automatic import AUTOMATIC
+from isles.proto.run.record import Budget, Rollback, SyncSettings
 from isles.workers.learner.sync.costs import CostMeter
 
 EMBEDDING = [73] + [1] * 23

@@ -9,7 +9,7 @@ import pytest
 
 from isles.outer.rounds.merge_record import make_merge_record, merge_record_error
 from isles.proto.messages import Averages, Contribution, LearnerInfo, MergeRecord
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.record import SyncSettings
 
 SYNC = SyncSettings(merge_rule="mean")
 TIMES: dict[str, Any] = {

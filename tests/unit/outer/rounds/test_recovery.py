@@ -28,10 +28,10 @@ from isles.outer.rounds.recovery import (
     StatePoint,
 )
 from isles.proto.errors import RefusedError
-from isles.proto.ids import ContributionId
-from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import BlobRef, MergeInput, MergeRecord, VersionInfo
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.manifest import Manifest, TensorSpec
+from isles.proto.run.record import SyncSettings
 
 NUM_VALUES = 24
 SLICES = Manifest.build([TensorSpec("a", (NUM_VALUES,), "float32", "parameter")], {}, 1).slices(0)

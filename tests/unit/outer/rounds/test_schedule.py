@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from isles.outer.rounds.schedule import WARMUP_START_FRACTION, fragment_progress, outer_rate
 from isles.proto.messages import VersionInfo
-from isles.proto.run_record import Budget, OuterSchedule, SyncSettings
+from isles.proto.run.record import Budget, OuterSchedule, SyncSettings
 
 
 def sync_of(schedule: OuterSchedule, warmup: float = 0.0, final: float = 0.1, rate: float = 0.7) -> SyncSettings:

@@ -20,7 +20,6 @@ from isles.outer.rounds.events import (
     RequestFailed,
 )
 from isles.outer.rounds.state_machine import RETRY_SECONDS, State
-from isles.proto.budget_cuts import BudgetCut
 from isles.proto.messages import (
     Averages,
     Committed,
@@ -29,6 +28,7 @@ from isles.proto.messages import (
     MergeRecord,
     Stale,
 )
+from isles.proto.run.budget_cuts import BudgetCut
 
 if TYPE_CHECKING:
     from tests.unit.outer.rounds.conftest import MakeHarness, RoundHarness

@@ -22,7 +22,7 @@ from isles.proto.messages import (
     Stale,
     VersionInfo,
 )
-from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.run.record import Budget, SyncSettings
 
 pytestmark = pytest.mark.long
 

@@ -11,7 +11,7 @@ from isles.outer.rounds.events import LeaseGranted, Listed, Merge
 from isles.outer.rounds.quorum import num_present
 from isles.outer.rounds.state_machine import RoundStateMachine, State
 from isles.proto.messages import Contribution, LearnerInfo, Listing
-from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.run.record import Budget, SyncSettings
 
 if TYPE_CHECKING:
     from tests.unit.outer.rounds.conftest import RoundHarness

@@ -4,9 +4,9 @@ import pytest
 
 from isles.outer.rounds.events import LeaseGranted, Merge
 from isles.outer.rounds.state_machine import RoundStateMachine, State
-from isles.proto.automatic import AUTOMATIC
 from isles.proto.messages import SyncCosts
-from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.rules.automatic import AUTOMATIC
+from isles.proto.run.record import Budget, SyncSettings
 
 
 @pytest.fixture

@@ -5,9 +5,9 @@ import pytest
 from isles.outer.rounds.automatic import JITTER_SECONDS, RoundInputs
 from isles.outer.rounds.events import LeaseGranted, Listed, Merge, PayloadScreened
 from isles.outer.rounds.state_machine import RoundStateMachine
-from isles.proto.automatic import AUTOMATIC, without_fixed
 from isles.proto.features import PRIVATE_SITES
-from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.rules.automatic import AUTOMATIC, without_fixed
+from isles.proto.run.record import Budget, SyncSettings
 
 FAST, SLOW, ACCUMULATING = (0.1, 1), (1.0, 1), (0.8, 8)
 """The seconds and the batches of a step."""

@@ -10,12 +10,12 @@ import pytest
 
 from isles.outer.merge.numpy_backend import screen_payload
 from isles.outer.screening.metadata import codec_error, screen_metadata
-from isles.proto.automatic import CODECS
 from isles.proto.codec import encode
-from isles.proto.decay import pack_decay
-from isles.proto.manifest import TensorSlice
 from isles.proto.messages import Contribution
-from isles.proto.run_record import SyncSettings
+from isles.proto.rules.automatic import CODECS
+from isles.proto.run.decay import pack_decay
+from isles.proto.run.manifest import TensorSlice
+from isles.proto.run.record import SyncSettings
 
 SLICES = (TensorSlice("a.weight", 0, 6, (2, 3)), TensorSlice("b.bias", 6, 10, (4,)))
 SYNC = SyncSettings(codec_up="fp32", merge_rule="mean")

@@ -28,9 +28,9 @@ from isles.outer.screening.outliers import (
 from isles.outer.screening.sketch import sketch
 from isles.outer.settings import OuterSettings
 from isles.outer.weights import fraction, median_of_known
-from isles.proto.ids import ContributionId
 from isles.proto.messages import COUNT_MAX, BlobRef, Contribution, ScreeningStats
-from isles.proto.run_record import RunRecord, SyncSettings
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.record import RunRecord, SyncSettings
 
 UNIX = 1e9
 NO_HISTORY = ScreeningStats()

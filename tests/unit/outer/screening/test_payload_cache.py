@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from isles.outer.screening.payload_cache import PayloadCache
-from isles.proto.ids import ContributionId
+from isles.proto.run.ids import ContributionId
 
 
 def id_of(number: int) -> ContributionId:

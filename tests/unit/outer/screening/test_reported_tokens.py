@@ -17,8 +17,8 @@ from isles.outer.screening.outliers import (
     Candidate,
     detect_round_outliers,
 )
-from isles.proto.ids import ContributionId
 from isles.proto.messages import BlobRef, Contribution, LearnerInfo, MergeRecord, VersionInfo
+from isles.proto.run.ids import ContributionId
 
 UNIX = 1.7e9
 HOUR = 3600.0

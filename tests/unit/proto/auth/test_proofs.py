@@ -17,8 +17,8 @@ from isles.proto.auth.key_files import generate_pair
 from isles.proto.auth.keys import KEY_LENGTH, ClientKey, KeyPair, is_key, key_bytes
 from isles.proto.auth.proofs import Prover, Verifier, decay_words, hello_words, offer_words
 from isles.proto.errors import ConfigError
-from isles.proto.ids import ContributionId
 from isles.proto.messages import BlobRef, Contribution, Hello, Leave, Message, Offer, pack, unpack
+from isles.proto.run.ids import ContributionId
 
 STORE = "5a" * 16
 HOME, NEXT, OTHER = (generate_pair() for _ in range(3))

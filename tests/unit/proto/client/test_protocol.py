@@ -18,7 +18,6 @@ from isles.proto.client.protocol import (
     Welcomed,
     as_error,
 )
-from isles.proto.digests import digest_of
 from isles.proto.messages import (
     Alive,
     AskHeads,
@@ -44,6 +43,7 @@ from isles.proto.messages import (
     Upload,
     Welcome,
 )
+from isles.proto.runtime.digests import digest_of
 from isles.proto.transport.link_state import LinkState
 
 CHUNK_BYTES = 4096

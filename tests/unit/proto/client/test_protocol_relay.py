@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from isles.proto.client.protocol import RECEIPT_SECONDS, RETRY_SECONDS, STALL_SECONDS, Answered, Client, Refused, Send
-from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     Accepted,
     BlobRef,
@@ -26,6 +25,7 @@ from isles.proto.messages import (
     Role,
     Welcome,
 )
+from isles.proto.run.ids import ContributionId
 
 PAYLOAD = b"x" * 100
 ID = ContributionId("us-1", 0, "a1" * 8, 1)

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 
 from isles.proto.client.protocol import STALL_SECONDS, Answered, Client, Instruction, Send
 from isles.proto.client.window import FIRST_BYTES
-from isles.proto.digests import digest_of
 from isles.proto.messages import BlobRef, Chunk, Credit, Grant, Hello, Limits, Message, Stored, Upload, Welcome
+from isles.proto.runtime.digests import digest_of
 
 CHUNK_BYTES = 4096
 CREDIT_CHUNKS = 4

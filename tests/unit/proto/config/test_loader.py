@@ -25,8 +25,8 @@ from isles.proto.config.loader import (
 )
 from isles.proto.config.settings import DEFAULT_TOKENS, CustomTaskSettings, RunSettings
 from isles.proto.errors import ConfigError
-from isles.proto.ids import Name, NameOrNone
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.ids import Name, NameOrNone
+from isles.proto.run.record import SyncSettings
 
 NAME_TEXT = "up to 64 lower-case letters, digits, dots, dashes and underscores, with a letter or digit at each end"
 

@@ -14,11 +14,11 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from isles.proto.digests import digest_of
 from isles.proto.errors import ConfigError
-from isles.proto.ids import ContributionId
 from isles.proto.observability.logs import ListLogger
+from isles.proto.run.ids import ContributionId
 from isles.proto.runtime.clock import ManualClock
+from isles.proto.runtime.digests import digest_of
 from isles.workers.learner import checkpoint
 from isles.workers.learner.checkpoint import Checkpoint, CheckpointWriter, read_checkpoint, write_checkpoint
 from isles.workers.learner.distributed.shard_files import whole_buffers

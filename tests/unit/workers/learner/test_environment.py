@@ -22,7 +22,7 @@ from isles.ops.admin.key_dir import KeyFolder
 from isles.proto.client.route import Route
 from isles.proto.errors import ConfigError, UnreachableError, UsageError
 from isles.proto.observability.logs import ListLogger, SilentLogger
-from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.run.record import Budget, SyncSettings
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import DEFAULT_BROKER
 from isles.proto.transport.hop_failures import HOP_FAILURES, HopFailure

@@ -14,9 +14,9 @@ from typing import Any, Final
 import numpy as np
 
 from isles.proto.config.credentials import without_secrets
-from isles.proto.digests import digest_of
 from isles.proto.messages import SHARDS_MAX
 from isles.proto.observability.data_metrics import source_metrics
+from isles.proto.runtime.digests import digest_of
 from isles.workers.sampling.sampler import ExampleSampler, sampled_row, shuffled_index
 from isles.workers.trainer.data.mixing.blocks import Block, BlockSource
 from isles.workers.trainer.data.mixing.mixed_stream import MixedStream

@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import IO, Any, Final
 
-from isles.proto.digests import begin_digest, digest_of
 from isles.proto.errors import UsageError
 from isles.proto.runtime.atomic_files import sync_descriptor
+from isles.proto.runtime.digests import begin_digest, digest_of
 from isles.proto.runtime.file_locks import NO_LOCKS, try_lock, wait_for_lock
 
 FORMAT_VERSION: Final = 2

@@ -12,8 +12,8 @@ from typing import Any, Final, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from isles.proto.digests import begin_digest, digest_of
 from isles.proto.runtime.atomic_files import sync_descriptor
+from isles.proto.runtime.digests import begin_digest, digest_of
 
 HELD_OUT_SHARE: Final = 0.05
 HELD_OUT_MAX: Final = 1000

@@ -7,9 +7,9 @@ from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from isles.proto.digests import digest_of
 from isles.proto.errors import UsageError
 from isles.proto.messages import SHARDS_MAX
+from isles.proto.runtime.digests import digest_of
 from isles.workers.trainer.data.mixing.mixed_stream import SHARDS_PER_INTERLEAVED
 from isles.workers.trainer.data.mixing.mixture import (
     Selection,

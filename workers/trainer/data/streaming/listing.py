@@ -15,8 +15,8 @@ from typing import Final
 from urllib.parse import unquote, urlsplit
 
 from isles.proto.config.credentials import REDACTED, without_secrets
-from isles.proto.digests import begin_digest, digest_of
 from isles.proto.errors import UsageError
+from isles.proto.runtime.digests import begin_digest, digest_of
 from isles.workers.trainer.data.formats.detection import is_compressed
 from isles.workers.trainer.data.formats.table import format_of
 from isles.workers.trainer.data.hub import HubDataset

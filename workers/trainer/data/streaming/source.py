@@ -22,9 +22,9 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import numpy as np
 
-from isles.proto.digests import digest_of
 from isles.proto.errors import UsageError
 from isles.proto.messages import COUNT_MAX, SHARDS_MAX
+from isles.proto.runtime.digests import digest_of
 from isles.workers.sampling.sampler import shuffled_index
 from isles.workers.trainer.data.formats.readers import Records, reading
 from isles.workers.trainer.data.mixing.blocks import Block

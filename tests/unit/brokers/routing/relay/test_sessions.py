@@ -35,7 +35,7 @@ from isles.proto.messages import (
     Upload,
     Welcome,
 )
-from isles.proto.run_record import Budget
+from isles.proto.run.record import Budget
 from support.broker_harness import BrokerHarness, FakeClient, blob_of
 
 MakeRelayed = Callable[..., Any]

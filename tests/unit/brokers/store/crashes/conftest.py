@@ -16,7 +16,6 @@ from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.blobs import FolderBlobs
 from isles.brokers.store.local.recycling import SPARE_BYTES_MAX
 from isles.brokers.store.store import BLOBS_NAME, INDEX_NAME, Store
-from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     Accepted,
     Channel,
@@ -49,7 +48,8 @@ from isles.proto.messages import (
     unpack,
 )
 from isles.proto.observability.logs import ListLogger
-from isles.proto.run_record import RunRecord
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.record import RunRecord
 from isles.proto.runtime.clock import ManualClock
 from isles.proto.transport.interface import Arrival, Bytes
 from support.broker_harness import InlineDisk, blob_of

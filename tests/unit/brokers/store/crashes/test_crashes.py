@@ -18,7 +18,6 @@ from isles.brokers.store.local.files import DiskFiles
 from isles.brokers.store.local.recycling import SPARE_SUFFIX
 from isles.brokers.store.store import BLOBS_NAME, INDEX_NAME, Store
 from isles.proto.errors import IslesError
-from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     HEADER_BYTES_MAX,
     Accepted,
@@ -36,6 +35,7 @@ from isles.proto.messages import (
     Stored,
     VersionReply,
 )
+from isles.proto.run.ids import ContributionId
 from support.broker_harness import blob_of
 from support.crash_states import (
     Acknowledged,

@@ -11,7 +11,7 @@ from isles.ops.cli.main import run
 from isles.ops.cli.plan import parse_size
 from isles.proto.codec import encode
 from isles.proto.errors import UsageError
-from isles.proto.sizing import bits_of
+from isles.proto.rules.sizing import bits_of
 
 
 def planned(capsys: pytest.CaptureFixture[str], *flags: str) -> tuple[int, str]:

@@ -24,8 +24,8 @@ from isles.ops.planning.capacity.model import (
 )
 from isles.ops.planning.capacity.settings import PUBLISHED_GBIT, PlanSettings
 from isles.outer.screening.outliers import LEARNER_STATS_MAX
-from isles.proto.ids import ContributionId
 from isles.proto.messages import Averages, BlobRef, LearnerStats, MergeInput, MergeRecord, ScreeningStats, VersionInfo
+from isles.proto.run.ids import ContributionId
 
 
 def settings(**given: object) -> PlanSettings:

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from isles.ops.cli.main import run
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.record import SyncSettings
 
 pytestmark = pytest.mark.long
 

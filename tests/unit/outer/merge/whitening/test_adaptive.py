@@ -13,12 +13,12 @@ from isles.outer.merge.numpy_backend import NumpyBackend
 from isles.outer.merge.rules import start_merge
 from isles.outer.merge.whitening.adaptive import whiten_adaptively
 from isles.outer.merge.whitening.tiles import whiten
-from isles.proto.automatic import CODECS, WHITENED
 from isles.proto.codec import decode, encode, inspect
-from isles.proto.digests import digest_of
 from isles.proto.errors import NonFiniteError
-from isles.proto.manifest import TensorSlice
-from isles.proto.run_record import SyncSettings
+from isles.proto.rules.automatic import CODECS, WHITENED
+from isles.proto.run.manifest import TensorSlice
+from isles.proto.run.record import SyncSettings
+from isles.proto.runtime.digests import digest_of
 from tests.support.kernels import KINDS, compiled, draw, merge_record_of
 
 GOLDEN = "ec99a9289fc10160a05c15b26e89399ed6ec92e81babcbb5ac65cce4aa015171"

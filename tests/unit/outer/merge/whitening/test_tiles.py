@@ -12,13 +12,13 @@ from isles.outer.merge.backends import open_backend
 from isles.outer.merge.nesterov import FragmentState, make_version
 from isles.outer.merge.numpy_backend import NumpyBackend
 from isles.outer.merge.whitening import tiles as whitening
-from isles.proto.automatic import WHITENED
 from isles.proto.codec import decode, encode
-from isles.proto.digests import digest_of
 from isles.proto.errors import NonFiniteError
 from isles.proto.features import AUTO_OUTER_STEP, FIXED_ORDER_SUMS
-from isles.proto.manifest import TensorSlice
-from isles.proto.run_record import SyncSettings
+from isles.proto.rules.automatic import WHITENED
+from isles.proto.run.manifest import TensorSlice
+from isles.proto.run.record import SyncSettings
+from isles.proto.runtime.digests import digest_of
 from tests.support.kernels import KINDS, compiled, draw, merge_record_of
 
 GOLDEN = "6bba941be86b8efa8b9086a0ad0868050a548a9628946ec81d8ebd1b880fb2a4"

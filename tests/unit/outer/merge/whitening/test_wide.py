@@ -13,13 +13,13 @@ from isles.outer.merge.nesterov import FragmentState, make_version
 from isles.outer.merge.whitening import exact_products, wide
 from isles.outer.merge.whitening import tiles as whitening
 from isles.outer.merge.whitening.adaptive import whiten_adaptively
-from isles.proto.automatic import WHITENED
 from isles.proto.codec import parallel
-from isles.proto.digests import digest_of
 from isles.proto.errors import NonFiniteError
 from isles.proto.features import FEATURES, WIDE_WHITENING
-from isles.proto.manifest import TensorSlice
-from isles.proto.run_record import SyncSettings
+from isles.proto.rules.automatic import WHITENED
+from isles.proto.run.manifest import TensorSlice
+from isles.proto.run.record import SyncSettings
+from isles.proto.runtime.digests import digest_of
 from tests.support.kernels import KINDS, draw, merge_record_of
 
 GOLDEN = "6e4f9829ae2b26f20bd52fae2db1d8bcf688ecfe533c566f7fd0a59b6896c88b"

@@ -11,8 +11,6 @@ import torch
 from torch import nn
 
 from isles.proto.client.protocol import Answered, Client, Notified
-from isles.proto.ids import ContributionId
-from isles.proto.manifest import Manifest
 from isles.proto.messages import (
     AskVersion,
     BlobRef,
@@ -24,7 +22,9 @@ from isles.proto.messages import (
     VersionReply,
 )
 from isles.proto.observability.logs import ListLogger
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import SyncSettings
 from isles.proto.runtime.clock import ManualClock
 from isles.workers.learner.comm.delta_encoding import Encode
 from isles.workers.learner.comm.global_parameters import parameters_digest

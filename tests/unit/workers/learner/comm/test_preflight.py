@@ -10,11 +10,11 @@ from isles.brokers.settings import BrokerSettings
 from isles.outer.drivers import preflight as outer
 from isles.outer.settings import OuterSettings
 from isles.proto.errors import ConfigError
-from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import StoreInfo
-from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.rules.sizing import ModelSize
+from isles.proto.run.manifest import Manifest, TensorSpec
+from isles.proto.run.record import Budget, SyncSettings
 from isles.proto.runtime.resources import Memory, free_memory
-from isles.proto.sizing import ModelSize
 from isles.workers.learner.comm import preflight as learner
 from isles.workers.learner.comm.new_run import NewRun
 

@@ -8,8 +8,8 @@ import sys
 import pytest
 
 from isles.proto.errors import RefusedError
-from isles.proto.ids import ContributionId
 from isles.proto.messages import Merged
+from isles.proto.run.ids import ContributionId
 from isles.workers.learner.comm.queues import Mailbox
 from isles.workers.learner.sync.events import PayloadEncoded, SyncRequested, VersionArrived
 from support.wait import WAIT_SECONDS

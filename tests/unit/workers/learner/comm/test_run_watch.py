@@ -1,8 +1,8 @@
 """The run's state from reordered replies, and the broker's silence."""
 
-from isles.proto.budget_cuts import BudgetCut
 from isles.proto.messages import AskHeads, Heads, RunState
-from isles.proto.run_record import Budget
+from isles.proto.run.budget_cuts import BudgetCut
+from isles.proto.run.record import Budget
 from isles.workers.learner.comm.run_watch import RunWatch
 
 TRAINING = RunState(budget=Budget(tokens=100))

@@ -9,14 +9,11 @@ from typing import Any
 import pytest
 import torch
 
-from isles.proto.budget_cuts import BudgetCut
 from isles.proto.client.connection import Connection
 from isles.proto.client.protocol import Answered, Fetched, Refused
 from isles.proto.client.protocol import Welcomed as ClientWelcomed
 from isles.proto.codec.torch_codec import decode, encode
-from isles.proto.digests import digest_of
 from isles.proto.errors import FencedError, IslesError, RefusedError
-from isles.proto.ids import ContributionId
 from isles.proto.messages import (
     Accepted,
     Alive,
@@ -43,8 +40,11 @@ from isles.proto.messages import (
     VersionReply,
     Welcome,
 )
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.budget_cuts import BudgetCut
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import ManualClock
+from isles.proto.runtime.digests import digest_of
 from isles.proto.transport.memory import MemoryBroker
 from isles.workers.learner.comm.global_parameters import parameters_digest
 from isles.workers.learner.comm.queues import DropPayload, FetchVersion, LeaveRun, ReportProgress, RequestShards

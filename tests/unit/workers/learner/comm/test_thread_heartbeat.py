@@ -13,9 +13,6 @@ from torch import nn
 
 from isles.proto.client.connection import Connection
 from isles.proto.codec.torch_codec import decode, encode
-from isles.proto.digests import digest_of
-from isles.proto.ids import ContributionId
-from isles.proto.manifest import Manifest
 from isles.proto.messages import (
     Alive,
     AskVersion,
@@ -37,8 +34,11 @@ from isles.proto.messages import (
     unpack,
 )
 from isles.proto.observability.logs import SilentLogger
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import SystemClock
+from isles.proto.runtime.digests import digest_of
 from isles.proto.transport.interface import Arrival
 from isles.proto.transport.memory import MemoryBroker
 from isles.workers.learner.comm.delta_encoding import Encode

@@ -9,10 +9,10 @@ import torch
 
 from isles.proto.client.protocol import Answered, Fetched, FetchFailed
 from isles.proto.codec.torch_codec import decode, encode
-from isles.proto.digests import digest_of
 from isles.proto.messages import AskVersion, BlobRef, Error, Message, VersionInfo, VersionReply
 from isles.proto.observability.logs import ListLogger
 from isles.proto.runtime.clock import ManualClock
+from isles.proto.runtime.digests import digest_of
 from isles.workers.learner.comm.global_parameters import parameters_digest
 from isles.workers.learner.comm.version_builder import FETCHES_AHEAD, BuiltVersion, VersionBuilder
 from isles.workers.learner.sync.delta_buffers import CachedVersion

@@ -7,7 +7,7 @@ import torch
 from torch.distributed.tensor.placement_types import Partial, Replicate, Shard, _StridedShard
 
 from isles.proto.errors import ManifestError
-from isles.proto.manifest import TensorSpec
+from isles.proto.run.manifest import TensorSpec
 from isles.workers.learner.distributed.layout import Layout, RankReport
 from isles.workers.learner.tensors.dtensors import cut, shard_box
 from isles.workers.learner.tensors.inspection import values_digest

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn, optim
 
-from isles.proto.manifest import Manifest, TensorSpec
+from isles.proto.run.manifest import Manifest, TensorSpec
 from isles.workers.learner.session.decay_watch import DecayWatch
 from isles.workers.learner.sync.decay import add_steps, join_ranks
 from isles.workers.learner.tensors.step_scaling import StepScaler

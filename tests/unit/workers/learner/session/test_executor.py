@@ -10,11 +10,11 @@ import torch
 from torch import nn
 
 from isles.proto.codec.torch_codec import encode
-from isles.proto.ids import ContributionId
-from isles.proto.manifest import Manifest
 from isles.proto.messages import Head, Row
 from isles.proto.observability.logs import SilentLogger
-from isles.proto.run_record import ApplyRule, SyncSettings
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import ApplyRule, SyncSettings
 from isles.proto.runtime.clock import ManualClock
 from isles.workers.learner.checkpoint import Checkpoint, read_checkpoint, write_checkpoint
 from isles.workers.learner.comm.delta_encoding import Encode

@@ -2,7 +2,7 @@
 
 from unittest.mock import MagicMock
 
-from isles.proto.run_record import Budget
+from isles.proto.run.record import Budget
 from isles.workers.learner.session.view import View, pack_view, unpack_view
 
 

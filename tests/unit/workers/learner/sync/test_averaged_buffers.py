@@ -9,10 +9,10 @@ from torch import nn
 from isles.outer.merge.nesterov import FragmentState, make_version
 from isles.proto.codec import decode
 from isles.proto.features import FEATURES, FIXED_ORDER_SUMS
-from isles.proto.ids import ContributionId
-from isles.proto.manifest import Manifest
 from isles.proto.messages import MergeInput, MergeRecord
-from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import Budget, SyncSettings
 from isles.workers.learner.comm.delta_encoding import Encode, encode_delta
 from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.sync.delta_buffers import DeltaBuffers

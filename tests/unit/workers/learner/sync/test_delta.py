@@ -10,8 +10,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.proto.ids import ContributionId
-from isles.proto.run_record import ApplyRule, Books, SyncSettings
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.record import ApplyRule, Books, SyncSettings
 from isles.workers.learner.sync.delta import PendingDelta, Replace, Subtract
 
 RULES: tuple[ApplyRule, ...] = ("rebase", "overwrite", "blend", "hybrid")

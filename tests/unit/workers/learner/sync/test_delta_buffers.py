@@ -12,9 +12,9 @@ from torch import nn
 
 from isles.proto.codec.torch_codec import decode, encode
 from isles.proto.errors import UnreachableError
-from isles.proto.ids import ContributionId
-from isles.proto.manifest import Manifest
-from isles.proto.run_record import ApplyRule, Books, SyncSettings
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import ApplyRule, Books, SyncSettings
 from isles.workers.learner.sync.delta import PendingDelta, Subtract
 from isles.workers.learner.sync.delta_buffers import DeltaBuffers
 from isles.workers.learner.tensors.flat import FlatModel

@@ -9,8 +9,8 @@ import torch
 from torch import nn
 
 from isles.proto.errors import ManifestError
-from isles.proto.manifest import Manifest
-from isles.proto.run_record import ApplyRule
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import ApplyRule
 from isles.workers.learner.sync.delta import PendingDelta, Subtract
 from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.inspection import describe

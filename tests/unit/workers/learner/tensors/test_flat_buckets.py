@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch import nn
 
-from isles.proto.manifest import Manifest
-from isles.proto.run_record import ApplyRule
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import ApplyRule
 from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.inspection import describe
 

@@ -16,7 +16,7 @@ os.register_at_fork(after_in_child=lambda: [[] for _ in range(10_000)])  # alloc
 
 import torch
 from torch.utils.data import DataLoader
-from isles.proto.manifest import Manifest
+from isles.proto.run.manifest import Manifest
 from isles.proto.runtime.clock import SystemClock
 from isles.workers.learner.tensors.copier import Copier
 from isles.workers.learner.tensors.flat import FlatModel

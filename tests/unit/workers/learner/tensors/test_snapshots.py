@@ -16,7 +16,7 @@ from torch import nn
 from torch.optim import SGD, Optimizer
 
 from isles.proto.errors import UnreachableError
-from isles.proto.manifest import Manifest
+from isles.proto.run.manifest import Manifest
 from isles.proto.runtime.clock import ManualClock
 from isles.workers.learner.tensors import snapshots
 from isles.workers.learner.tensors.flat import FlatModel
@@ -327,7 +327,7 @@ FORK = """
 import os, threading
 import torch
 from isles.proto.runtime.clock import SystemClock
-from isles.proto.manifest import Manifest
+from isles.proto.run.manifest import Manifest
 from isles.workers.learner.tensors.snapshots import Snapshotter
 from isles.workers.learner.tensors.inspection import describe
 from isles.workers.learner.tensors.flat import FlatModel

@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import nn
 
-from isles.proto.manifest import Manifest, TensorSpec
+from isles.proto.run.manifest import Manifest, TensorSpec
 from isles.workers.learner.tensors.step_scaling import StepScaler, rate_limit
 from isles.workers.trainer.optim.muon import Muon, parameter_groups
 

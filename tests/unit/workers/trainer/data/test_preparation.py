@@ -14,8 +14,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from isles.proto.digests import digest_of
 from isles.proto.errors import UsageError
+from isles.proto.runtime.digests import digest_of
 from isles.workers.trainer.data import encoder, lookahead, text
 from isles.workers.trainer.data.notes import Notes
 from isles.workers.trainer.data.settings import DataSettings

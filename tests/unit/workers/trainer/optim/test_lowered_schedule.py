@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from isles.proto.budget_cuts import budget_fraction
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.budget_cuts import budget_fraction
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule, rate_in_run
 
 RECORD = RunRecord(

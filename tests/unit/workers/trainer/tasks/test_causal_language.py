@@ -8,7 +8,7 @@ import transformers
 from safetensors.torch import load_file, save_file
 
 from isles.proto.errors import ConfigError, UsageError
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.workers.learner.settings import WorkerSettings
 from isles.workers.trainer.models.token_rows import untrained_tokens
 from isles.workers.trainer.tasks.discovery import load_task

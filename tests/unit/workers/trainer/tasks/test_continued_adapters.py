@@ -11,7 +11,7 @@ import transformers
 from safetensors.torch import load_file, save_file
 
 from isles.proto.errors import ConfigError, UsageError
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.workers.trainer.tasks.discovery import load_task
 from isles.workers.trainer.tasks.model_card import model_card
 from isles.workers.trainer.training.run_task import make_task, shared_task_settings

@@ -15,7 +15,7 @@ from isles.proto.features import (
     DATA_SOURCES,
 )
 from isles.proto.observability.data_metrics import source_metrics
-from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.run.record import Budget, SyncSettings
 from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.tensors.inspection import describe
 from isles.workers.trainer.tasks.discovery import load_task

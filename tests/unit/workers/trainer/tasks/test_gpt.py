@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from isles.proto.errors import ConfigError, OfflineError, UsageError
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.workers.trainer.tasks.base import BUILT_IN, REQUIRED, Task, is_task_name
 from isles.workers.trainer.tasks.discovery import load_task
 from isles.workers.trainer.tasks.settings import TaskSettings, parse_settings

@@ -8,7 +8,7 @@ import torch
 import transformers
 
 from isles.proto.errors import ConfigError, UsageError
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.workers.learner.settings import WorkerSettings
 from isles.workers.learner.tensors.inspection import describe
 from isles.workers.learner.tensors.optimizer_state import load_state, save_state

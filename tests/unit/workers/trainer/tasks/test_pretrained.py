@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from isles.proto.errors import ConfigError, UsageError
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.workers.learner.settings import WorkerSettings
 from isles.workers.trainer.tasks.discovery import load_task
 from isles.workers.trainer.training.run_task import make_task, shared_task_settings

@@ -10,7 +10,7 @@ import torch
 from isles.ops.admin.rescue import Rescue
 from isles.ops.cli.rescue_hint import train_the_rest
 from isles.proto.errors import ConfigError
-from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.run.record import Budget, SyncSettings
 from isles.workers.learner.comm.global_parameters import FragmentValues, GlobalParameters
 from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.tensors.flat import FlatModel

@@ -11,7 +11,7 @@ from tokenizers import processors
 
 from isles.proto.errors import UsageError
 from isles.proto.features import SEQ2SEQ
-from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.run.record import Budget, SyncSettings
 from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.settings import WorkerSettings
 from isles.workers.learner.tensors.inspection import describe

@@ -11,7 +11,7 @@ from transformers import LlamaForCausalLM
 
 from isles.ops.admin import sampling
 from isles.ops.cli import main
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.workers.trainer.models.adapter_files import ALWAYS_WRITTEN
 from isles.workers.trainer.models.lora import save_adapter
 from isles.workers.trainer.tasks.discovery import load_task

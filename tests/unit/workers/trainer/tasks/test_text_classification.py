@@ -12,7 +12,7 @@ import transformers
 
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.features import TEXT_CLASSIFICATION
-from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.run.record import Budget, SyncSettings
 from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.settings import WorkerSettings
 from isles.workers.learner.tensors.inspection import describe

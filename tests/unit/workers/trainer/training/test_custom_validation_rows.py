@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from isles import Budget, SyncSettings
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
 from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.tensors.inspection import describe
 from isles.workers.trainer.training.run_task import make_task

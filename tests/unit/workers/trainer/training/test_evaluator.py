@@ -15,13 +15,13 @@ from torch import nn
 from isles.ops.monitor.loss_curve import LossCurve
 from isles.proto.errors import ManifestMismatchError, RefusedError
 from isles.proto.features import PRIVATE_SITES
-from isles.proto.manifest import Manifest
 from isles.proto.messages import (
     Leave,
     RunState,
 )
 from isles.proto.observability.logs import ListLogger, Logger, SilentLogger
-from isles.proto.run_record import Budget
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import Budget
 from isles.workers.learner.settings import EvaluatorSettings
 from isles.workers.learner.tensors.inspection import describe
 from isles.workers.trainer.tasks.base import BaseTask

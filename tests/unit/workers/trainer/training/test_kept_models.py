@@ -7,7 +7,7 @@ import torch
 
 from isles.proto.messages import ReportInfo
 from isles.proto.observability.logs import ListLogger
-from isles.proto.run_record import Budget, Rollback, SyncSettings
+from isles.proto.run.record import Budget, Rollback, SyncSettings
 from isles.workers.learner.comm.global_parameters import FragmentValues, GlobalParameters
 from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.settings import EvaluatorSettings

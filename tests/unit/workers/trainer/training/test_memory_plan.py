@@ -14,7 +14,7 @@ from torch.profiler import ProfilerActivity, profile
 from isles.ops.cli.main import run
 from isles.proto.errors import ConfigError, OutOfMemoryError, RestartError
 from isles.proto.observability.logs import make_logger
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.workers.learner.settings import EvaluatorSettings, WorkerSettings
 from isles.workers.trainer.tasks.discovery import load_task
 from isles.workers.trainer.training import device_memory, evaluator_model

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from isles.proto.errors import ConfigError
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.workers.trainer.training.run_task import make_task
 
 

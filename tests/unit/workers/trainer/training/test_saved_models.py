@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import numpy as np
 from safetensors.numpy import save_file
 
-from isles.proto.run_record import Rollback, RunRecord
+from isles.proto.run.record import Rollback, RunRecord
 from isles.workers.trainer.training.saved_models import sort_results
 
 

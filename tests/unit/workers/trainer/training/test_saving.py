@@ -18,7 +18,7 @@ from isles.ops.follow.kept_results import keep_finished
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import UnreachableError, UsageError
 from isles.proto.messages import ReportInfo
-from isles.proto.run_record import Budget, SyncSettings
+from isles.proto.run.record import Budget, SyncSettings
 from isles.workers.learner.comm.global_parameters import FragmentValues, StreamedParameters
 from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.tensors.flat import FlatModel

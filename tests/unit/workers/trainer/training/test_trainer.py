@@ -23,7 +23,7 @@ from isles.proto.errors import (
 )
 from isles.proto.messages import Workload
 from isles.proto.observability.logs import ListLogger
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import ManualClock
 from isles.workers.learner.identity import IdentityLock, learner_seed
 from isles.workers.learner.leases import STALL_SECONDS, PeerStallWatch

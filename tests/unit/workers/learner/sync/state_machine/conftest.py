@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from isles.proto.ids import ContributionId
 from isles.proto.messages import Head, Row
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.record import SyncSettings
 from isles.workers.learner.sync.events import (
     Boundary,
     Instruction,

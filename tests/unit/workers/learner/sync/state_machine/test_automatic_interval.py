@@ -4,7 +4,7 @@ from itertools import pairwise
 
 import pytest
 
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.record import SyncSettings
 from isles.workers.learner.sync.events import Boundary, SubmitDelta, VersionArrived, Welcomed
 from isles.workers.learner.sync.state_machine import SyncStateMachine
 

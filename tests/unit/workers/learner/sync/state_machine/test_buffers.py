@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from isles.proto.messages import Head
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.record import SyncSettings
 from isles.workers.learner.sync.events import (
     Boundary,
     DrainRequested,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from isles.proto.ids import ContributionId
 from isles.proto.messages import Head
+from isles.proto.run.ids import ContributionId
 from isles.workers.learner.sync.events import (
     ApplyVersion,
     AskVersion,

@@ -5,8 +5,8 @@ import math
 import pytest
 from pydantic import TypeAdapter
 
-from isles.proto.decay import unpack_decay
 from isles.proto.messages import Rejected
+from isles.proto.run.decay import unpack_decay
 from isles.workers.learner.sync.decay import report_of
 from isles.workers.learner.sync.events import Boundary, SubmitDelta
 from isles.workers.learner.sync.fragment_state import FragmentSyncState

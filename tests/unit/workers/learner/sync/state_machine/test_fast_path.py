@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from isles.proto.ids import ContributionId
 from isles.proto.messages import Expired, Rejected
+from isles.proto.run.ids import ContributionId
 from isles.workers.learner.sync.events import (
     Boundary,
     DrainRequested,

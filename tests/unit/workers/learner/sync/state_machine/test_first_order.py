@@ -2,7 +2,7 @@
 
 import pytest
 
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.record import SyncSettings
 from isles.workers.learner.sync.events import Boundary, StepTaken, SubmitDelta, VersionArrived, Welcomed
 from isles.workers.learner.sync.fragment_state import initial_states
 from isles.workers.learner.sync.state_machine import SyncStateMachine

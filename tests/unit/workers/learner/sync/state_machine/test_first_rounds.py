@@ -3,7 +3,7 @@
 import pytest
 
 from isles.proto.messages import Head
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.record import SyncSettings
 from isles.workers.learner.sync.events import Boundary, LeadLimited, SyncRequested, VersionArrived, Welcomed
 from isles.workers.learner.sync.state_machine import SyncStateMachine
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from isles.proto.ids import ContributionId
 from isles.proto.messages import Head, Row
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.ids import ContributionId
+from isles.proto.run.record import SyncSettings
 from isles.workers.learner.sync.events import (
     ApplyVersion,
     AskVersion,

@@ -7,8 +7,8 @@ from isles.ops.settings import section_models
 from isles.proto.config.loader import Override, resolve
 from isles.proto.errors import ConfigError
 from isles.proto.features import BOUNDED_INFLUENCE
-from isles.proto.manifest import Manifest, TensorSpec
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.manifest import Manifest, TensorSpec
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.workers.learner.comm.new_run import NewRun
 
 MANIFEST = Manifest.build([TensorSpec(name, (2,), "float32", "parameter") for name in "abcd"], {}, 4)

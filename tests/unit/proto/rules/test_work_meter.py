@@ -2,7 +2,7 @@
 
 import pytest
 
-from isles.proto.work_meter import WorkMeter
+from isles.proto.rules.work_meter import WorkMeter
 
 
 @pytest.mark.parametrize("num_lanes", [1, 2, 8])

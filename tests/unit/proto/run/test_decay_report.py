@@ -6,8 +6,8 @@ import zlib
 
 import pytest
 
-from isles.proto.decay import DECAY_CHARACTERS_MAX, pack_decay, unpack_decay
-from isles.proto.manifest import TENSORS_MAX
+from isles.proto.run.decay import DECAY_CHARACTERS_MAX, pack_decay, unpack_decay
+from isles.proto.run.manifest import TENSORS_MAX
 
 
 def test_shares_are_rounded_down_by_less_than_a_percent():

@@ -7,8 +7,8 @@ from typing import Any, get_args
 import pytest
 
 from isles.proto.messages import Init, pack, unpack
-from isles.proto.presets import PRESETS, QUORUM_MAX, Preset
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.presets import PRESETS, QUORUM_MAX, Preset
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 
 NAMES: tuple[Preset, ...] = get_args(Preset)
 UNIVERSAL = {"interval_steps", "codec_up", "codec_down", "preset"}

@@ -25,28 +25,8 @@ from pydantic import (
     model_validator,
 )
 
-from isles.proto.automatic import (
-    AUTO,
-    AUTO_SETTINGS,
-    AUTOMATIC,
-    automatic_keys,
-    automatic_names,
-    is_auto,
-    without_fixed,
-)
-from isles.proto.budget_cuts import (
-    BUDGET_CUTS_MAX,
-    BudgetCut,
-    BudgetCuts,
-    active_cuts,
-    budget_order,
-    cooldown_position,
-    schedule_position,
-)
-from isles.proto.codec_names import CodecName
 from isles.proto.config.renamed import with_field_names
 from isles.proto.config.traits import Flag
-from isles.proto.digests import digest_of
 from isles.proto.errors import ConfigError
 from isles.proto.features import (
     AUTO_INTERVAL,
@@ -58,8 +38,28 @@ from isles.proto.features import (
     STEP_SCALING,
     derived_features,
 )
-from isles.proto.ids import Digest, Name, Version
-from isles.proto.presets import PRESETS, QUORUM_MAX, Preset
+from isles.proto.rules.automatic import (
+    AUTO,
+    AUTO_SETTINGS,
+    AUTOMATIC,
+    automatic_keys,
+    automatic_names,
+    is_auto,
+    without_fixed,
+)
+from isles.proto.run.budget_cuts import (
+    BUDGET_CUTS_MAX,
+    BudgetCut,
+    BudgetCuts,
+    active_cuts,
+    budget_order,
+    cooldown_position,
+    schedule_position,
+)
+from isles.proto.run.codec_names import CodecName
+from isles.proto.run.ids import Digest, Name, Version
+from isles.proto.run.presets import PRESETS, QUORUM_MAX, Preset
+from isles.proto.runtime.digests import digest_of
 
 ApplyRule = Literal["rebase", "overwrite", "blend", "hybrid"]
 Books = Literal["exact", "published"]
@@ -549,7 +549,7 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
     budget: Budget
     manifest_digest: Digest
     manifest: Annotated[str, StringConstraints(max_length=MANIFEST_CHARACTERS_MAX)]
-    """Canonical manifest text, identified by `manifest_digest`. Readers validate it with `isles.proto.manifest`."""
+    """Canonical manifest text, identified by `manifest_digest`. Readers validate it with `isles.proto.run.manifest`."""
     task: Annotated[str, Field(max_length=256)] = ""
     task_settings: dict[Annotated[str, Field(max_length=128)], Scalar] = {}
     """Settings that all workers must share to build the same model and read the same corpus."""

@@ -12,7 +12,7 @@ from typing import Final
 
 from isles.proto.errors import printable
 from isles.proto.observability.alert import Alert
-from isles.proto.run_record import RunRecord
+from isles.proto.run.record import RunRecord
 
 RATE: Final = "learning rate"
 WARMUP: Final = "warm-up"

@@ -6,10 +6,10 @@ import pytest
 from pydantic import TypeAdapter, ValidationError
 
 from isles.proto.codec.registry import codec_named, step_codec
-from isles.proto.codec_names import CodecName, canonical_name, step_hundredths
 from isles.proto.config.loader import allowed_values
 from isles.proto.errors import ConfigError
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.codec_names import CodecName, canonical_name, step_hundredths
+from isles.proto.run.record import SyncSettings
 
 
 @pytest.mark.parametrize(

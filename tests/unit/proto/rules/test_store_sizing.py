@@ -1,8 +1,8 @@
 """Estimates of a store's size."""
 
 from isles.proto.features import AUTO_OUTER_STEP
-from isles.proto.run_record import SyncSettings
-from isles.proto.sizing import ModelSize
+from isles.proto.rules.sizing import ModelSize
+from isles.proto.run.record import SyncSettings
 
 
 def test_an_automatic_outer_step_reserves_space_for_momentum():

@@ -3,7 +3,7 @@
 import pytest
 
 from isles.proto.messages import SyncCosts
-from isles.proto.stragglers import RECOVERY_SECONDS, Delay, RunLength, StragglerWatch, find_stragglers, link_delay
+from isles.proto.rules.stragglers import RECOVERY_SECONDS, Delay, RunLength, StragglerWatch, find_stragglers, link_delay
 
 
 def learner(step_seconds=0.1, link_seconds=0.02, **fields):

@@ -14,14 +14,14 @@ from isles.ops.monitor.history import as_json
 from isles.ops.run_dir import RunFolder
 from isles.ops.settings import section_models
 from isles.outer.settings import OuterSettings
-from isles.proto.automatic import AUTO_SETTINGS, FIXED_BY, automatic_keys
 from isles.proto.config.loader import Config, Override, resolve
 from isles.proto.config.renamed import RENAMED_SETTINGS
 from isles.proto.errors import ConfigError
-from isles.proto.manifest import Manifest, TensorSpec
 from isles.proto.messages import Init, pack, unpack
-from isles.proto.presets import PRESETS
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.rules.automatic import AUTO_SETTINGS, FIXED_BY, automatic_keys
+from isles.proto.run.manifest import Manifest, TensorSpec
+from isles.proto.run.presets import PRESETS
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.environment import default_sync
 

@@ -20,11 +20,11 @@ from itertools import pairwise
 from types import MappingProxyType
 from typing import Any, Final, Literal, NamedTuple, Self, get_args
 
-from isles.proto.codec_names import CodecName
-from isles.proto.digests import digest_of
 from isles.proto.errors import ManifestError, MessageError
-from isles.proto.ids import FRAGMENTS_MAX
-from isles.proto.run_record import MANIFEST_CHARACTERS_MAX, SyncSettings
+from isles.proto.run.codec_names import CodecName
+from isles.proto.run.ids import FRAGMENTS_MAX
+from isles.proto.run.record import MANIFEST_CHARACTERS_MAX, SyncSettings
+from isles.proto.runtime.digests import digest_of
 
 Role = Literal["parameter", "embedding", "frozen", "buffer_average", "buffer_maximum", "buffer_skip"]
 """How a tensor is synchronised.

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from isles.proto.manifest import Manifest, TensorSpec, summarize_roles
 from isles.proto.observability.events import EVENTS
+from isles.proto.run.manifest import Manifest, TensorSpec, summarize_roles
 
 
 def test_the_summary_counts_roles_and_names_the_first_buffers() -> None:

@@ -6,7 +6,6 @@ from isles.ops.admin.reconfigure import changed, differences, record_overrides
 from isles.ops.launcher.script import plan_script
 from isles.ops.run_dir import RunFolder, State
 from isles.ops.settings import section_models
-from isles.proto.automatic import FIXED_BY
 from isles.proto.config.loader import resolve
 from isles.proto.errors import ConfigError
 from isles.proto.features import (
@@ -21,8 +20,9 @@ from isles.proto.features import (
     TIMELY_WHITENING,
     WIDE_WHITENING,
 )
-from isles.proto.manifest import Manifest, TensorSpec
-from isles.proto.run_record import SETTINGS_ALWAYS_IN_DIGEST, Budget, RunRecord, SyncSettings
+from isles.proto.rules.automatic import FIXED_BY
+from isles.proto.run.manifest import Manifest, TensorSpec
+from isles.proto.run.record import SETTINGS_ALWAYS_IN_DIGEST, Budget, RunRecord, SyncSettings
 from isles.workers.learner.comm.new_run import NewRun
 
 MANIFEST = Manifest.build([TensorSpec(name, (2,), "float32", "parameter") for name in "abcd"], {}, 4)

@@ -16,9 +16,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from isles.proto.automatic import TRANSFER_ROUND_TRIPS
-from isles.proto.lead import WAIT_FIRST_RATIO, run_seconds
 from isles.proto.messages import SyncCosts
+from isles.proto.rules.automatic import TRANSFER_ROUND_TRIPS
+from isles.proto.rules.lead import WAIT_FIRST_RATIO, run_seconds
 
 TOLERANCE: Final = 1.1
 """Factor by which full rounds may lengthen a run. They give the better model."""

@@ -14,12 +14,12 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final, Literal, NamedTuple
 
-from isles.proto.automatic import HEADROOM, TRANSFER_ROUND_TRIPS
 from isles.proto.features import AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP, PRIVATE_SITES
-from isles.proto.lead import WaitOrder, allowed_lead, rounds_wanted
 from isles.proto.messages import COUNT_MAX, Straggler, SyncCosts, Timing
-from isles.proto.run_record import SyncSettings
-from isles.proto.stragglers import Delay, RunLength, StragglerWatch
+from isles.proto.rules.automatic import HEADROOM, TRANSFER_ROUND_TRIPS
+from isles.proto.rules.lead import WaitOrder, allowed_lead, rounds_wanted
+from isles.proto.rules.stragglers import Delay, RunLength, StragglerWatch
+from isles.proto.run.record import SyncSettings
 
 Mode = Literal["free", "overlap", "wait_first"]
 MODE_TEXTS: Final[Mapping[str, str]] = {

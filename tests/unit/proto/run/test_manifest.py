@@ -15,9 +15,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from isles.proto.digests import digest_of
 from isles.proto.errors import ManifestError, MessageError
-from isles.proto.manifest import (
+from isles.proto.run.manifest import (
     DIMENSIONS_MAX,
     NAME_CHARACTERS_MAX,
     TENSORS_MAX,
@@ -29,7 +28,8 @@ from isles.proto.manifest import (
     TensorSpec,
     codecs_of,
 )
-from isles.proto.run_record import SyncSettings
+from isles.proto.run.record import SyncSettings
+from isles.proto.runtime.digests import digest_of
 from support.wait import WAIT_SECONDS
 
 
@@ -436,5 +436,5 @@ def test_another_split_of_the_same_model_is_a_difference() -> None:
 
 
 def test_the_manifest_is_plain_python() -> None:
-    check = "import sys, isles.proto.manifest; sys.exit(bool({'torch', 'numpy', 'zmq'} & sys.modules.keys()))"
+    check = "import sys, isles.proto.run.manifest; sys.exit(bool({'torch', 'numpy', 'zmq'} & sys.modules.keys()))"
     assert subprocess.run([sys.executable, "-c", check], check=False, timeout=WAIT_SECONDS).returncode == 0

@@ -11,12 +11,12 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
-from isles.proto.automatic import CODECS
-from isles.proto.codec_names import step_hundredths
 from isles.proto.features import AUTO_CODEC, AUTO_OUTER_STEP
-from isles.proto.manifest import Manifest
-from isles.proto.quantities import bytes_text as bytes_text  # noqa: PLC0414
-from isles.proto.run_record import SyncSettings
+from isles.proto.rules.automatic import CODECS
+from isles.proto.run.codec_names import step_hundredths
+from isles.proto.run.manifest import Manifest
+from isles.proto.run.record import SyncSettings
+from isles.proto.runtime.quantities import bytes_text as bytes_text  # noqa: PLC0414
 
 FRAGMENT_VALUES: Final = 1 << 26
 """Target fragment size, 256 MiB in float32. Working memory and the latency of a round grow with it."""

@@ -5,13 +5,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from isles.proto.automatic import AUTOMATIC
 from isles.proto.features import AUTO_INTERVAL
-from isles.proto.lead import allowed_lead
 from isles.proto.messages import SyncCosts, Timing
-from isles.proto.round_plan import Review, RoundPlan, RunShape, Speed, plan_rounds
-from isles.proto.run_record import SyncSettings
-from isles.proto.stragglers import CONFIRM_SECONDS, Delay
+from isles.proto.rules.automatic import AUTOMATIC
+from isles.proto.rules.lead import allowed_lead
+from isles.proto.rules.round_plan import Review, RoundPlan, RunShape, Speed, plan_rounds
+from isles.proto.rules.stragglers import CONFIRM_SECONDS, Delay
+from isles.proto.run.record import SyncSettings
 
 RUN = RunShape(SyncSettings(), AUTOMATIC, tokens=2400, min_rounds=20)
 
@@ -46,7 +46,7 @@ def test_each_mode_has_its_reason(changes, fleet, mode, words):
 
 def test_stragglers_add_one_pass_over_the_fleet_to_a_plan(monkeypatch):
     last = plan_rounds(RUN, speeds("abcde"), RoundPlan(), Review(0, delays("ab", "cde")))
-    monkeypatch.setattr("isles.proto.round_plan.allowed_lead", counted := Mock(wraps=allowed_lead))
+    monkeypatch.setattr("isles.proto.rules.round_plan.allowed_lead", counted := Mock(wraps=allowed_lead))
     plan = plan_rounds(RUN, speeds("abcde"), last, Review(CONFIRM_SECONDS, delays("ab", "cde")))
     assert counted.call_count == 2 + 5
     assert [plan.lead(name) for name in "ac"] == [(60, False), (4, True)]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from isles.proto.run_record import Budget, RunRecord, SyncSettings
+from isles.proto.run.record import Budget, RunRecord, SyncSettings
 
 RECORD = RunRecord(
     run="demo",

@@ -5,7 +5,7 @@ from unit.proto.test_automatic_settings import TOKENS, create
 
 from isles.ops.admin.reconfigure import changed, differences
 from isles.proto.errors import ConfigError
-from isles.proto.run_record import Budget, RunRecord
+from isles.proto.run.record import Budget, RunRecord
 
 
 def test_it_is_kept_where_a_released_process_ignores_it():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from isles.proto.ids import is_name
+from isles.proto.run.ids import is_name
 
 BY_EXAMPLES: Final = "examples"
 EQUAL: Final = "equal"

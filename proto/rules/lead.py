@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 from typing import Final, Literal
 
-from isles.proto.automatic import ROUNDS_MIN, WHITENING_COST
+from isles.proto.rules.automatic import ROUNDS_MIN, WHITENING_COST
 
 ROUNDS_PREFERRED: Final = 20
 """Rounds per fragment that a run waits for if they are quick. Fine-tunes still gain between ten and twenty."""
