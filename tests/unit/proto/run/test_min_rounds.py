@@ -1,7 +1,7 @@
 """The setting `sync.min_rounds` in new, stored and changed runs."""
 
 import pytest
-from unit.proto.test_automatic_settings import TOKENS, create
+from unit.proto.run.test_automatic_settings import TOKENS, create
 
 from isles.ops.admin.reconfigure import changed, differences
 from isles.proto.errors import ConfigError
