@@ -27,7 +27,7 @@ RELEASED = """
 import json, sys, pathlib, torch
 from safetensors.torch import save_file
 from isles.proto.errors import ConfigError
-from isles.proto.run.record import Budget, SyncSettings
+from isles.proto.run_record import Budget, SyncSettings
 from isles.workers.comm.join import NewRun
 from isles.workers.comm.run_record import make_task, shared_task_settings
 from isles.workers.tasks.discovery import load_task

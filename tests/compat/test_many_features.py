@@ -17,7 +17,7 @@ from isles.proto.messages import Hello, Init, MergeRecord, Stored, Upload, Versi
 from isles.proto.run_record import Budget, RunRecord, SyncSettings
 from support.broker_harness import blob_of
 from support.ports import free_address
-from support.releases import ISLES, check_out
+from support.releases import RELEASED_ISLES, check_out
 from support.wait import WAIT_SECONDS
 
 FORTY = (*TABLE, *(f"later-{number}" for number in range(len(TABLE), 40)))
@@ -63,7 +63,7 @@ def test_a_released_broker_and_relay_serve_a_run_with_the_longest_list(release, 
     with ExitStack() as stack:
 
         def isles(*arguments):
-            process = stack.enter_context(subprocess.Popen([*ISLES, *arguments], cwd=tmp_path, env=release))
+            process = stack.enter_context(subprocess.Popen([*RELEASED_ISLES, *arguments], cwd=tmp_path, env=release))
             stack.callback(process.terminate)
 
         def welcomed(name, address):
@@ -81,7 +81,7 @@ def test_a_released_broker_and_relay_serve_a_run_with_the_longest_list(release, 
 
         for name, address in (("direct", home), ("relayed", relay)):
             assert welcomed(name, address)[1].run_record.features == LISTED
-        status = subprocess.check_output([*ISLES, "status", f"--broker={home}", "--json"], env=release)
+        status = subprocess.check_output([*RELEASED_ISLES, "status", f"--broker={home}", "--json"], env=release)
         assert json.loads(status)["run"] == "trial"
 
 

@@ -14,19 +14,18 @@ from isles.ops.audit.lost_blobs import check_bucket
 from support.broker_harness import blob_of
 from support.broker_pair import BrokerPair, probe
 from support.ports import free_ports
-from support.releases import ARCHIVES, check_out, extract
+from support.releases import ARCHIVES, RELEASED_ISLES, check_out, extract
 from support.replicas import Dump
 from support.wait import WAIT_SECONDS, until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
-ISLES = [sys.executable, "-Pc", "from isles.ops.cli.main import main; main()"]
 SCRIPT = """
 import pathlib, sys
 from isles.brokers.store.cluster import blobs
 from isles.brokers.store.shared import SharedStore
 from isles.brokers.store.urls import BlobsUrl, IndexUrl
-from isles.proto.runtime.digests import digest_of
+from isles.proto.digests import digest_of
 from isles.proto.messages import BlobRef
 
 assert hasattr(blobs, "OWN_OBJECT"), "this is not the release"
@@ -138,13 +137,15 @@ def test_a_dump_that_a_released_broker_has_outdated_is_refused(run, postgres, is
 
 def test_brokers_of_both_versions_take_turns_on_a_released_run(run, s3, tmp_path):
     extract((ARCHIVES / "2d94610.tar.xz").read_bytes(), tmp_path)
-    subprocess.run([*ISLES, "store", "copy", "run", run.index, "--blobs", run.blobs], check=True, **run.options)
+    subprocess.run(
+        [*RELEASED_ISLES, "store", "copy", "run", run.index, "--blobs", run.blobs], check=True, **run.options
+    )
     port, flags = free_ports(4)[0], ("--failover-seconds", "3600")
 
     def start_release(role):
         places = "--index", run.index, "--blobs", run.blobs, "--keys", pair.keys.path, "--store", "release-cache"
         ports = f"--port={port}", f"--health-port={port + 3}"
-        pair.processes.append(subprocess.Popen([*ISLES, "broker", *places, *ports, *flags], **run.options))
+        pair.processes.append(subprocess.Popen([*RELEASED_ISLES, "broker", *places, *ports, *flags], **run.options))
         until(lambda: probe(port + 3, "/healthz") == (200, role), f"the release to be {role}")
         return pair.processes[-1]
 

@@ -14,7 +14,7 @@ from isles.ops.cli.main import run
 from isles.proto.auth.key_files import client_file
 from isles.proto.client.route import Route
 from support.ports import free_address
-from support.releases import ISLES, check_out
+from support.releases import RELEASED_ISLES, check_out, command_for
 from support.wait import WAIT_SECONDS, until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
@@ -47,7 +47,7 @@ def test_released_workers_and_relays_are_merged_beside_new_ones(tmp_path, monkey
     with ExitStack() as stack:
 
         def start(*arguments, env=None):
-            process = stack.enter_context(subprocess.Popen([*ISLES, *arguments], env=env))
+            process = stack.enter_context(subprocess.Popen([*command_for(env), *arguments], env=env))
             stack.callback(process.terminate)
 
         start("broker", "--store=home", f"--port={home.control_port}", f"--keys={keys.path}")
@@ -71,7 +71,9 @@ def test_released_workers_and_relays_are_merged_beside_new_ones(tmp_path, monkey
         (script := tmp_path / "worker.py").write_text(OLD_WORKER)
         old = [sys.executable, "-P", script, str(home), client_file(keys.path, "old")]
         subprocess.run(old, env=release, check=True, timeout=WAIT_SECONDS)
-        refused = subprocess.run([*ISLES, *outer, "--id=old"], env=release, capture_output=True, text=True, check=False)
+        refused = subprocess.run(
+            [*RELEASED_ISLES, *outer, "--id=old"], env=release, capture_output=True, text=True, check=False
+        )
         assert "the feature separate-decay" in refused.stderr + refused.stdout
     with closing(Store.open(tmp_path / "home")) as store:
         rows = store.index.rows(["old", "via-new-relay", "via-old-relay"], 0)

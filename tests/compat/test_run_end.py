@@ -9,7 +9,7 @@ import pytest
 
 from isles.ops.cli.main import run
 from support.ports import free_address
-from support.releases import ISLES, check_out
+from support.releases import ISLES, RELEASED_ISLES, check_out
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
@@ -68,8 +68,8 @@ def test_a_run_that_a_release_finished_changes_only_under_a_raised_budget(releas
             print(command, file=learners.stdin, flush=True)
             return json.loads(learners.stdout.readline())
 
-        first = start([*ISLES, *broker], old)
-        start([*ISLES, "outer", f"--broker={address}", "--id=old"], old)
+        first = start([*RELEASED_ISLES, *broker], old)
+        start([*RELEASED_ISLES, "outer", f"--broker={address}", "--id=old"], old)
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         learners = start([sys.executable, "-P", "-c", LEARNERS, str(address)], old, **pipes)
         tell("join anna")

@@ -46,7 +46,7 @@ def error_line(result: subprocess.CompletedProcess[str]) -> str:
 
 def test_help_imports_only_click_and_no_command() -> None:
     program = (
-        "import sys\nbefore = set(sys.modules)\nfrom isles.ops.main import run\nassert run(['--help']) == 0\n"
+        "import sys\nbefore = set(sys.modules)\nfrom isles.ops.cli.main import run\nassert run(['--help']) == 0\n"
         "print(*set(sys.modules) - before, file=sys.stderr)"
     )
     result = subprocess.run([sys.executable, "-P", "-c", program], check=True, capture_output=True, text=True)

@@ -12,9 +12,10 @@ from graphlib import TopologicalSorter
 from pathlib import Path
 from tempfile import mkdtemp
 
+from support.fork_server.client import RELEASED_ENTRY
 from support.ports import HOST, free_ports
 
-RELEASED_ENTRY = """
+RELEASED_CONTAINER_ENTRY = """
 import os, pathlib, sys
 from isles.ops.cli import container
 root = pathlib.Path(os.environ["CONTAINER_ROOT"])
@@ -122,7 +123,10 @@ class LocalProject:
         variables |= {"CONTAINER_ROOT": str(root), "HF_HOME": str(root / "cache"), "HF_HUB_OFFLINE": "1"}
         if self._python_path:
             variables["PYTHONPATH"] = self._python_path
-            words[2:4] = ["-c", RELEASED_ENTRY] if words[0] == "python" else words[2:4]
+            if words[0] == "python":
+                words[2:4] = ["-c", RELEASED_CONTAINER_ENTRY]
+            else:
+                words[:1] = ["python", "-P", "-c", RELEASED_ENTRY]
         return self._start(*map(local, words), folder=root, **variables)
 
     def _port(self, service):

@@ -24,13 +24,15 @@ import tomllib
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from support.fork_server.client import ENTRY
+from support.fork_server.client import ENTRY, RELEASED_ENTRY
 from support.speed import python_path
 from support.wait import WAIT_SECONDS, until
 
 ROOT = Path(__file__).resolve().parents[2]
 ARCHIVES = ROOT / "tests" / "compat" / "releases"
 ISLES = [sys.executable, "-P", "-c", ENTRY]
+RELEASED_ISLES = [sys.executable, "-P", "-c", RELEASED_ENTRY]
+"""The command of a release, for the environment that `check_out` returns."""
 PLACEHOLDER = b"/RELEASE_FOLDER"
 """Stands for the folder of the recording in an archive's text files."""
 TEXT_SUFFIXES = {".json", ".jsonl", ".md", ".toml"}
@@ -184,6 +186,11 @@ def check_out(commit, folder):
     return {**os.environ, "PYTHONPATH": python_path(folder)}
 
 
+def command_for(environment):
+    """Return the command of the release whose `environment` this is, or that of the working tree for None."""
+    return ISLES if environment is None else RELEASED_ISLES
+
+
 def unpack(commit, folder):
     """Unpack the archive of a release, as if its runs had been started in `folder`."""
     extract((ARCHIVES / f"{commit}.tar.xz").read_bytes(), folder)
@@ -277,7 +284,7 @@ def count_rounds(log):
 
 
 def run_half_way(folder, name, flags, environment):
-    command = [*ISLES, "up", f"--run-dir={name}", "--keep-tape", "--step-seconds=0.05", *flags.split()]
+    command = [*RELEASED_ISLES, "up", f"--run-dir={name}", "--keep-tape", "--step-seconds=0.05", *flags.split()]
     log = folder / name / "logs" / "broker.jsonl"
     num_rounds = count_rounds(log) + NUM_ROUNDS * (5 if name in (UNEQUAL, WHITENED) else 1)
     with subprocess.Popen(command, cwd=folder, env=environment) as process:
@@ -295,13 +302,13 @@ def train_on_and_roll_back(folder, name, environment):
     """Continue a stopped run, and take it back to that stop. Keep the release's list of points."""
     first_stop = count_rounds(folder / name / "logs" / "broker.jsonl")
     run_half_way(folder, name, "", environment)
-    command = [*ISLES, "rollback", name, f"--to={first_stop}", "--json"]
+    command = [*RELEASED_ISLES, "rollback", name, f"--to={first_stop}", "--json"]
     (folder / "points.json").write_bytes(subprocess.check_output(command, cwd=folder, env=environment))
 
 
 def end_and_keep(folder, name, environment):
     """End a stopped run with `isles finish`, and let Compose's next run replace a copy of it."""
-    subprocess.run([*ISLES, "finish", name], cwd=folder, env=environment, check=True)
+    subprocess.run([*RELEASED_ISLES, "finish", name], cwd=folder, env=environment, check=True)
     shutil.copytree(folder / name / "store", folder / "volumes/store")
     (results := folder / "volumes/results").mkdir()
     for file in ("summary.json", "model.safetensors"):
@@ -313,7 +320,7 @@ def finish_a_copy(folder, name, environment):
     """Keep the summary and weights with which the release finishes a run, and leave the run as it was."""
     run, stopped, results = folder / name, folder / "stopped", folder / "finished" / name
     shutil.copytree(run, stopped)
-    subprocess.run([*ISLES, "up", f"--run-dir={name}"], cwd=folder, env=environment, check=True)
+    subprocess.run([*RELEASED_ISLES, "up", f"--run-dir={name}"], cwd=folder, env=environment, check=True)
     results.mkdir(parents=True)
     for path in (run / "summary.json", *([*run.glob("model/*.safetensors")] or [run / "model.safetensors"])):
         shutil.copy(path, results)
@@ -329,7 +336,7 @@ def train_on_shared_store(index, folder, is_done, environment=None):
     with ExitStack() as stack:
 
         def start(*arguments):
-            process = subprocess.Popen([*ISLES, *arguments], cwd=folder, env=environment)
+            process = subprocess.Popen([*command_for(environment), *arguments], cwd=folder, env=environment)
             stack.callback(process.wait, WAIT_SECONDS)
             stack.callback(process.terminate)
             return process
@@ -356,7 +363,7 @@ def record_shared_store(folder, environment):
         index, environment = postgres.url(SHARED_SCHEMA), environment | s3.environment
 
         def isles(*arguments):
-            return subprocess.check_output([*ISLES, *arguments], cwd=folder, env=environment)
+            return subprocess.check_output([*RELEASED_ISLES, *arguments], cwd=folder, env=environment)
 
         isles("store", "copy", "run", index, f"--blobs={SHARED_BLOBS}")
         train_on_shared_store(index, folder, lambda log, _: count_rounds(log) >= num_rounds, environment)
@@ -378,7 +385,7 @@ def train_private_site(folder, num_steps, environment=None):
     services = [["broker", "--store=private/store", f"--port={address.control_port}"], ["outer", f"--broker={address}"]]
     with ExitStack() as stack:
         for arguments in services:
-            process = subprocess.Popen([*ISLES, *arguments], cwd=folder, env=environment)
+            process = subprocess.Popen([*command_for(environment), *arguments], cwd=folder, env=environment)
             stack.callback(process.wait, WAIT_SECONDS)
             stack.callback(process.terminate)
         epsilon = private_site.epsilon_for(num_steps)
@@ -411,14 +418,14 @@ def record(commit, temporary):
         if name == ENDED:
             end_and_keep(folder, name, environment)
         if name == LOWERED:
-            subprocess.run([*ISLES, "change", name, "--tokens=6000"], cwd=folder, env=environment, check=True)
+            subprocess.run([*RELEASED_ISLES, "change", name, "--tokens=6000"], cwd=folder, env=environment, check=True)
         if DETERMINISTIC in flags:
             finish_a_copy(folder, name, environment)
     if commit in SHARED_STORES:
         record_shared_store(folder, environment)
     if commit in REGION_INVITES:
         flags = ("--keys=run/keys", "--broker=tcp://203.0.113.7:7741", "--region=tokyo", "--with-relay")
-        subprocess.run([*ISLES, "invite", *flags], cwd=folder, env=environment, check=True)
+        subprocess.run([*RELEASED_ISLES, "invite", *flags], cwd=folder, env=environment, check=True)
     if commit in PRIVACY_LEDGERS:
         train_private_site(folder, NUM_PRIVATE_STEPS, environment)
     replace_in_texts(folder, bytes(folder), PLACEHOLDER)

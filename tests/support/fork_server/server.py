@@ -108,11 +108,9 @@ def run(program):
             case ["-m", module, *arguments]:
                 sys.argv = ["-m", *arguments]
                 runpy.run_module(module, run_name="__main__", alter_sys=True)
-            case ["-c", _, *arguments]:
+            case ["-c", text, *arguments]:
                 sys.argv = ["-c", *arguments]
-                from isles.ops.main import main
-
-                main()
+                exec(text, {})
             case _:
                 sys.argv = program
                 loader = SourceFileLoader("__main__", os.path.abspath(program[0]))
