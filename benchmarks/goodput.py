@@ -143,7 +143,7 @@ def scenario_of(settings: dict[str, Any], num_workers: int, seconds: float) -> S
         grace_share=sync["grace_share"],
         grace_min_seconds=sync["grace_min_seconds"],
         grace_max_seconds=sync["grace_max_seconds"],
-        has_cues=sync["has_cues"],
+        sync_requests=sync["sync_requests"],
         message_seconds=MESSAGE_SECONDS,
         transfer_seconds=TRANSFER_SECONDS,
         sync_seconds=SYNC_SECONDS,

@@ -92,7 +92,7 @@ SHORT_TASK: Final = {"layers": 1, "width": 32, "context": 32, "batch_size": 2, "
 DEFENCES: Final = {
     "default": Limits(credits_speed=True),
     "bounded": DEFAULT_LIMITS,
-    "strict": Limits(claim_factor=64.0, opposition_max=0.25, clips_max=2, credits_speed=True),
+    "strict": Limits(max_token_rate_ratio=64.0, max_negative_cosine=0.25, max_consecutive_clips=2, credits_speed=True),
     "none": Limits(0.0, 0.0, 0.0, 0.0, 1.0),
 }
 """Name -> screening limits. `bounded` adds `sync.bounded_influence`."""
@@ -237,7 +237,7 @@ class HostileSimulator(Simulator):
             if forged and screen_payload(metadata, forged, slices=slices, sync=self.sync).reason:
                 failed.append(metadata.id)
             else:
-                direction = sketch(opened.decoded) if self.limits.opposition_max < 1 else b""
+                direction = sketch(opened.decoded) if self.limits.max_negative_cosine < 1 else b""
                 weight = token_weight(metadata, known.get(metadata.id.learner), self.by_tokens)
                 candidates.append(Candidate(metadata, weight, l2_norm(opened.decoded), direction))
         self.reject(fragment, failed)

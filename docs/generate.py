@@ -31,11 +31,10 @@ from isles import integrations
 from isles._moved import MOVED, MOVED_WITH_PACKAGE, successors
 from isles.ops.cli.help import SHORT_HELP, option_groups
 from isles.ops.cli.main import COMMANDS, GROUPS, isles
-from isles.ops.cli.spellings import RENAMED
 from isles.ops.exit_codes import HOPELESS_CODES
 from isles.ops.settings import SECTIONS, section_models
 from isles.proto import errors, features, messages
-from isles.proto.config.loader import RENAMED_SETTINGS, allowed_values, may_be_auto, public_key, variable_name
+from isles.proto.config.loader import allowed_values, may_be_auto, variable_name
 from isles.proto.observability import events
 from isles.proto.run import ids
 from isles.proto.run import record as run_record
@@ -98,11 +97,6 @@ For background, see [Algorithm](../concepts/algorithm.md), [Compression](../conc
 [Security](../concepts/security.md), [Relays](../concepts/architecture.md#relays) and the [Glossary](../glossary.md).
 """
 
-OLD_SETTINGS_TEXT: Final = """\
-The old names still work as TOML keys, variables, flags and with `--set`. Python fields, logs, JSON output and the
-`config.toml` of a run folder use the old names.
-"""
-
 
 def shown_default(model: type[BaseModel], name: str) -> str:
     """Format a setting's default as it would appear in TOML."""
@@ -133,7 +127,7 @@ def settings_page() -> str:
         ]
         rows = [
             (
-                code(public_key(f"{section}.{name}").partition(".")[2]),
+                code(name),
                 shown_default(model, name),
                 allowed_values(model, name),
                 sentence(field.description or ""),
@@ -143,8 +137,6 @@ def settings_page() -> str:
         lines += table(("setting", "default", "allowed", "meaning"), rows)
         if section == "run":
             lines += [f"As a variable: {code(variable_name('run.seed'))}, and so on.", ""]
-    lines += ["## Old spellings", "", OLD_SETTINGS_TEXT]
-    lines += table(("setting", "old name"), (map(code, pair) for pair in RENAMED_SETTINGS.items()))
     return page("Settings", SETTINGS_TEXT, lines)
 
 
@@ -363,11 +355,6 @@ COMMANDS_TEXT: Final = """
 TOML file or the environment; see [Settings](settings.md).
 """
 
-OLD_COMMANDS_TEXT: Final = """\
-These still work, with their `--no-` forms, but are hidden from help. So are the flags of
-[renamed settings](settings.md#old-spellings).
-"""
-
 
 def option_lines(rows: list[tuple[str, str]], path: str, described: dict[tuple[str, str], str]) -> list[str]:
     """Render the options that no earlier command has with the same meaning, and link to the others."""
@@ -415,8 +402,6 @@ def commands_page() -> str:
         command = isles.get_command(top, name)
         assert command is not None
         lines += command_lines(name, command, top, described)
-    lines += ["## Old spellings", "", OLD_COMMANDS_TEXT]
-    lines += table(("command or flag", "old spelling"), (map(code, pair) for pair in RENAMED.items()))
     return page("Commands", COMMANDS_TEXT, lines)
 
 
@@ -576,7 +561,7 @@ switches off the automatic parts that it belongs to.
 
 def features_page() -> str:
     def used_by(row: features.Feature) -> str:
-        fixed = ", ".join(code(public_key(f"sync.{name}")) for name in row.fixed_by)
+        fixed = ", ".join(code(f"sync.{name}") for name in row.fixed_by)
         required = ", ".join(map(code, row.requires))
         return ". ".join(filter(None, [row.used_by, required and f"Needs {required}", fixed and f"Off with {fixed}"]))
 

@@ -280,7 +280,7 @@ class Outer:
         """Create a fragment's numeric backend. The simulator overrides this."""
         from isles.outer.merge.backends import open_backend
 
-        slices, has_sketches = manifest.slices(fragment), self._settings.opposition_max < 1
+        slices, has_sketches = manifest.slices(fragment), self._settings.max_negative_cosine < 1
         return open_backend(slices, record.sync, record.past_sync, has_sketches=has_sketches, pool=self._pool)
 
     def _send_hello(self) -> None:

@@ -7,12 +7,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
-from typing import Annotated, Any, Final, Self
+from typing import Annotated, Final, Self
 
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
 from isles.outer.screening.outliers import DEFAULT_LIMITS, Limits
-from isles.proto.config.renamed import with_field_names
 from isles.proto.config.timeouts import timeout_errors, times_of
 from isles.proto.config.traits import Flag
 from isles.proto.messages import LEARNERS_MAX
@@ -20,7 +19,7 @@ from isles.proto.run.ids import NAME_LENGTH_MAX, Name, is_name
 from isles.proto.run.record import NotNegative, Positive, RunRecord, Share
 from isles.proto.transport.address import DEFAULT_BROKER, BrokerAddress
 
-CLIPS_MAX: Final = 1000
+CONSECUTIVE_CLIPS_MAX: Final = 1000
 """Upper bound on the consecutive clips setting. Larger values are effectively unlimited."""
 FACTOR_MIN: Final = 2.0
 """Minimum norm factor. Neither of two samples exceeds twice their median, so a lone learner is never an outlier."""
@@ -100,8 +99,8 @@ class OuterSettings(BaseModel):
         default=DEFAULT_LIMITS.reject_factor,
         description="Reject a delta above this multiple of the fragment's baseline norm. 0 disables the check.",
     )
-    clips_max: Annotated[int, Field(ge=0, le=CLIPS_MAX)] = Field(
-        default=DEFAULT_LIMITS.clips_max,
+    max_consecutive_clips: Annotated[int, Field(ge=0, le=CONSECUTIVE_CLIPS_MAX)] = Field(
+        default=DEFAULT_LIMITS.max_consecutive_clips,
         description="Number of consecutive clips allowed per learner and fragment before the next oversized delta is "
         "rejected. 0 disables the limit.",
     )
@@ -110,13 +109,13 @@ class OuterSettings(BaseModel):
         description="Cap a learner's weight and throughput at this multiple of the median. 0 disables the cap. "
         f"If unset, it is {DEFAULT_LIMITS.weight_factor:g}, and a new run raises it for a learner with quicker steps.",
     )
-    claim_factor: NotNegative = Field(
-        default=DEFAULT_LIMITS.claim_factor,
+    max_token_rate_ratio: NotNegative = Field(
+        default=DEFAULT_LIMITS.max_token_rate_ratio,
         description="Reject a contribution if the learner's reported token total implies more than this multiple of "
         "the median throughput. 0 disables the check.",
     )
-    opposition_max: Share = Field(
-        default=DEFAULT_LIMITS.opposition_max,
+    max_negative_cosine: Share = Field(
+        default=DEFAULT_LIMITS.max_negative_cosine,
         description="Reject a delta if its cosine to the sum of the others in its round is below minus this value. 1 "
         "disables the check. Use 0.25 only if all learners sample the same data.",
     )
@@ -125,11 +124,6 @@ class OuterSettings(BaseModel):
         description="Directory for states that spill to disk; it should not be memory-backed. If empty, the system's "
         "temporary directory is used.",
     )
-
-    @model_validator(mode="before")
-    @classmethod
-    def _accept_documented_names(cls, given: Any) -> Any:
-        return with_field_names("outer", given) if isinstance(given, dict) else given
 
     @field_validator("id", "run")
     @classmethod
@@ -159,10 +153,10 @@ class OuterSettings(BaseModel):
         return Limits(
             clip_factor=self.clip_factor,
             reject_factor=self.reject_factor,
-            clips_max=self.clips_max,
+            max_consecutive_clips=self.max_consecutive_clips,
             weight_factor=DEFAULT_LIMITS.weight_factor if self.weight_factor is None else self.weight_factor,
-            claim_factor=self.claim_factor,
-            opposition_max=self.opposition_max,
+            max_token_rate_ratio=self.max_token_rate_ratio,
+            max_negative_cosine=self.max_negative_cosine,
         )
 
     def limits_for(self, record: RunRecord) -> Limits:

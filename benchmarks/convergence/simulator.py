@@ -646,7 +646,7 @@ class Simulator:
         one = self.rounds[fragment]
         one.opened_at = one.opened_at if one.pending else now
         one.pending[contribution.id.learner] = opened
-        if self.sync.has_cues and list(filter(self.plan.awaits, one.pending)) == [contribution.id.learner]:
+        if self.sync.sync_requests and list(filter(self.plan.awaits, one.pending)) == [contribution.id.learner]:
             self.broadcast(now, self.on_sync_request, fragment, one.version)
         self.consider(now, fragment)
 

@@ -131,7 +131,7 @@ def start_run(
         merge_rule=merge_rule,
         grace_max_seconds=0.0,
         interval_steps=ROUNDS_MAX,
-        has_cues=False,
+        sync_requests=False,
         apply_rule="rebase",
     )
     record = RunRecord(

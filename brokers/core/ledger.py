@@ -49,7 +49,7 @@ from isles.proto.messages import (
 )
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.manifest import Manifest
-from isles.proto.run.record import RunRecord
+from isles.proto.run.record import RunRecord, parse_stored_record
 
 TEXT_MAX: Final = 1000
 """Characters of externally supplied text to quote in a reply."""
@@ -97,7 +97,7 @@ def store_name(index: Index, incarnation: str) -> str:
 def run_record(index: Index) -> RunRecord | None:
     """Return the run record, or None before INIT."""
     found = index.value(RUN_RECORD)
-    return None if found is None else RunRecord.model_validate_json(found)
+    return None if found is None else parse_stored_record(found)
 
 
 def put_run_record(index: Index, record: RunRecord) -> None:
@@ -170,9 +170,9 @@ def has_pending_row(index: Index, learner: str, fragment: int) -> bool:
     return row is not None and row.state == "pending"
 
 
-def is_expired(head: int, base_version: int, horizon_versions: int) -> bool:
+def is_expired(head: int, base_version: int, max_staleness: int) -> bool:
     """Return whether a contribution's base version exceeds the staleness limit."""
-    return head - base_version > horizon_versions
+    return head - base_version > max_staleness
 
 
 def is_rolled_back(contribution: Contribution, rollback_version: int) -> bool:
@@ -181,7 +181,7 @@ def is_rolled_back(contribution: Contribution, rollback_version: int) -> bool:
 
 
 def check_offer(
-    index: Index, contribution: Contribution, *, horizon_versions: int, is_late: bool = False, rollback_version: int = 0
+    index: Index, contribution: Contribution, *, max_staleness: int, is_late: bool = False, rollback_version: int = 0
 ) -> Message | None:
     """Return the reply to an OFFER that has no open upload, or None if its payload should be uploaded."""
     if (answer := _check_contribution(index, contribution)) is not None:
@@ -199,7 +199,7 @@ def check_offer(
         return leave_unused(index, contribution, ROLLBACK_REASON)
     if is_late:
         return leave_unused(index, contribution)
-    if is_expired(head, contribution.base_version, horizon_versions):
+    if is_expired(head, contribution.base_version, max_staleness):
         _put_answered(index, contribution.id)
         index.add_to_counter(EXPIRED_COUNTER, 1)
         return Expired(id=contribution.id, head=head)

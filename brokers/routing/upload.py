@@ -53,13 +53,13 @@ def handle_offer(state: State, session: Session, arrival: MessageArrived, messag
         text = f"Contribution {name} is already being uploaded with a different payload. Use a new id."
         return refuse(arrival, Error(code="conflict", text=text))
     assert state.record is not None
-    horizon = state.record.sync.horizon_versions
+    horizon = state.record.sync.max_staleness
     if contribution.blob.size_bytes > (bytes_max := state.contribution_bytes_max(name.fragment)):
         text = f"Contribution {name} has {contribution.blob.size_bytes} bytes; the limit is {bytes_max}."
         return refuse(arrival, Error(code="too-large", text=text))
     is_late, rollback_version = _is_late(state, name), state.record.rollback_version(name.fragment)
     answer = ledger.check_offer(
-        state.index, contribution, horizon_versions=horizon, is_late=is_late, rollback_version=rollback_version
+        state.index, contribution, max_staleness=horizon, is_late=is_late, rollback_version=rollback_version
     )
     if isinstance(answer, Rejected) and answer.reason == ROLLBACK_REASON:
         state.membership.shards.advance(name.learner, dict(contribution.cursor))  # these batches may be the bad ones

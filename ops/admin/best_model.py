@@ -16,7 +16,7 @@ from isles.proto.errors import UsageError
 from isles.proto.messages import ReportInfo
 from isles.proto.observability.validation import LOSS_NAME
 from isles.proto.run.manifest import Manifest
-from isles.proto.run.record import RunRecord
+from isles.proto.run.record import RunRecord, parse_stored_record
 from isles.workers.trainer.tasks.base import METADATA_KEY
 from isles.workers.trainer.training.saved_models import (
     BEST_FOLDER,
@@ -112,7 +112,7 @@ class KeptBest(KeptModel):
         return file
 
     def _read_record(self) -> RunRecord:
-        return RunRecord.model_validate_json((self.folder / TRAINED_FOLDER / RECORD_FILE).read_bytes())
+        return parse_stored_record((self.folder / TRAINED_FOLDER / RECORD_FILE).read_bytes())
 
     def _reports(self, record: RunRecord, versions: dict[int, int], /) -> list[ReportInfo]:
         best, loss = self.description, self.description.validation_loss
@@ -138,7 +138,7 @@ class KeptResult(KeptModel):
 
         record = None
         if (self.folder / RECORD_FILE).exists():
-            record = RunRecord.model_validate_json((self.folder / RECORD_FILE).read_bytes())
+            record = parse_stored_record((self.folder / RECORD_FILE).read_bytes())
         elif (place := RunFolder(self.run_dir).store).is_dir():
             with read_store(place) as store:
                 record = run_record(store.index)

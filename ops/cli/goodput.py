@@ -14,7 +14,7 @@ from isles.ops.cli.options import SettingOption, settings_command
 from isles.ops.planning.goodput.published import CHIPS, LEARNERS
 from isles.ops.planning.goodput.scenario import CHIPS_MAX, LEARNERS_MAX, Scenario, System
 from isles.ops.planning.goodput.sweep import SECTION, Sweep, run_sweep
-from isles.proto.config.loader import Override, parse_count, public_key
+from isles.proto.config.loader import Override, parse_count
 from isles.proto.errors import UsageError
 
 if TYPE_CHECKING:
@@ -33,8 +33,8 @@ GROUPS: Final[Mapping[str, tuple[str, ...]]] = {
     ),
     "Rounds": (
         "step_seconds", "interval_steps", "num_fragments", "quorum", "overlap_steps", "grace_share",
-        "grace_min_seconds", "grace_max_seconds", "has_cues", "message_seconds", "transfer_seconds", "sync_seconds",
-        "learner_lease_seconds",
+        "grace_min_seconds", "grace_max_seconds", "sync_requests", "message_seconds", "transfer_seconds",
+        "sync_seconds", "learner_lease_seconds",
     ),
     "Broker and outer": (
         "broker_failure_days", "broker_outage_seconds", "outer_failure_days", "outer_outage_seconds",
@@ -52,16 +52,11 @@ chips fail once a year.
 
 def build(name: str) -> click.Command:
     options: list[click.Parameter] = [
-        SettingOption(f"{SECTION}.{field}", Scenario, f"--{_public_name(field).replace('_', '-')}", heading)
+        SettingOption(f"{SECTION}.{field}", Scenario, f"--{field.replace('_', '-')}", heading)
         for heading, fields in GROUPS.items()
         for field in fields
     ]
     return settings_command(name, TEXT, [*_own_options(), *options], _run, example="")
-
-
-def _public_name(field: str) -> str:
-    """Return a field's documented name, which follows that of the sync setting it models."""
-    return public_key(f"sync.{field}").removeprefix("sync.")
 
 
 def _own_options() -> list[click.Parameter]:
@@ -167,11 +162,11 @@ def _varied(text: str | None) -> tuple[str, tuple[str, ...]]:
     if text is None:
         return "", ("",)
     name, equals, values = text.partition("=")
-    name = _public_name(name.strip().replace("-", "_"))
-    known = {_public_name(field): field for fields in GROUPS.values() for field in fields}
+    name = name.strip().replace("-", "_")
+    known = [field for fields in GROUPS.values() for field in fields]
     if not equals or name not in known or not all(part.strip() for part in values.split(",")):
         raise UsageError(f"--vary {text:.80}: write it as quorum=1,4,8; the settings are {', '.join(known)}")
-    return known[name], tuple(part.strip() for part in values.split(","))
+    return name, tuple(part.strip() for part in values.split(","))
 
 
 def _print(varied: Sequence[tuple[str, Outcome]], sweep: Sweep, *, is_compared: bool) -> None:

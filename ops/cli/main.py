@@ -35,7 +35,7 @@ import click
 from isles import __version__
 from isles.ops.advice import reworded
 from isles.ops.cli.help import add_help
-from isles.ops.cli.spellings import add_spellings, current_command
+from isles.ops.cli.spellings import add_spellings
 from isles.ops.processes import container_log
 from isles.proto.runtime.exit_collection import skip_last_collection
 
@@ -112,17 +112,15 @@ class Commands(click.Group):
         from isles.proto.runtime.platforms import require_posix
 
         require_posix()
-        name = current_command(cmd_name)
-        entry = COMMANDS.get(name)
+        entry = COMMANDS.get(cmd_name)
         if entry is None:
             return None
         build: Callable[[str], click.Command] = importlib.import_module(entry.module).build
-        return add_help(add_spellings(build(name)), name)
+        return add_help(add_spellings(build(cmd_name)), cmd_name)
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        args = [current_command(args[0]), *args[1:]]
         if args[0] not in COMMANDS and not ctx.resilient_parsing:  # set during shell completion
             from difflib import get_close_matches
 

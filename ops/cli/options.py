@@ -25,7 +25,6 @@ from isles.proto.config.loader import (
     may_be_auto,
     parse_count,
     property_schema,
-    public_key,
     resolve,
     variable_name,
 )
@@ -150,7 +149,7 @@ def setting_flag(key: str, own: str) -> str:
     if declared is not None and declared.name:
         return declared.name
     is_short = declared is not None or section == "task"
-    return flag_name(public_key(key), section if is_short else own)
+    return flag_name(key, section if is_short else own)
 
 
 def common_settings(section: str) -> list[str]:
@@ -210,7 +209,7 @@ def flag_overrides(parameters: Iterable[click.Parameter], values: Mapping[str, A
             and value != ()
         ):
             text = "\n".join(value) if parameter.multiple else str(value).lower() if isinstance(value, bool) else value
-            given = public_key(parameter.key), text, f"the flag {parameter.flag}"
+            given = parameter.key, text, f"the flag {parameter.flag}"
             is_repeated = parameter.multiple and len(value) > 1
             stated.append(_RepeatedFlag(*given, last=value[-1]) if is_repeated else Override(*given))
     return stated

@@ -12,32 +12,9 @@ RUN_ARGUMENT: Final = "run"
 ALIAS: Final = "run_folder_alias"
 """Name of the added parameter. The command's callback never sees it."""
 
-RENAMED: Final = {
-    "unquarantine": "pardon",
-    "--keep-history": "--keep-tape",
-    "--evaluator": "--has-evaluator",
-}
-"""Current command or flag -> old spelling, which still works but is hidden from help."""
-
-
-def old_spellings() -> dict[str, str]:
-    """Return `RENAMED` together with the flags of `RENAMED_SETTINGS`, with and without their section prefix."""
-    from isles.proto.config.loader import RENAMED_SETTINGS, flag_name  # too slow to import for `isles --help`
-
-    return RENAMED | {
-        flag_name(new, own): flag_name(old, own)
-        for new, old in RENAMED_SETTINGS.items()
-        for own in ("", new.partition(".")[0])
-    }
-
-
-def current_command(name: str) -> str:
-    """Translate an old command name. Other names are returned unchanged."""
-    return next((new for new, old in RENAMED.items() if old == name), name)
-
 
 def add_spellings(command: click.Command) -> click.Command:
-    """Accept old flags, choices in any case, and the run folder both as an argument and as `--run-dir`."""
+    """Accept choices in any case, and the run folder both as an argument and as `--run-dir`."""
     if isinstance(command, click.Group):
         for subcommand in command.commands.values():
             add_spellings(subcommand)
@@ -47,19 +24,7 @@ def add_spellings(command: click.Command) -> click.Command:
     declared = [one for one in command.params if {RUN_FLAG, RUN_ARGUMENT} & set(one.opts)]
     if len(declared) == 1:
         _add_run_folder_alias(command, declared[0])
-    _add_old_flags(command)
     return command
-
-
-def _add_old_flags(command: click.Command) -> None:
-    """Add a hidden option with the same destination for each renamed flag."""
-    renamed = old_spellings()
-    for option in list(command.params):
-        if isinstance(option, click.Option) and (old := renamed.get(option.opts[0])):
-            flags = f"{old}/--no-{old.removeprefix('--')}" if option.secondary_opts else old
-            command.params.append(
-                click.Option([flags, str(option.name)], is_flag=option.is_flag or None, expose_value=False, hidden=True)
-            )
 
 
 def _add_run_folder_alias(command: click.Command, declared: click.Parameter) -> None:

@@ -33,7 +33,7 @@ def turns_per_step(seed: int, index: int) -> int:
 
 def round_slowdown(seed: int, sync: SyncSettings) -> int:
     """Return how much longer rounds may take. Without sync requests, a quorum can need a slow learner's whole H."""
-    return SLOW_TURNS if is_mixed_seed(seed) and sync.quorum > 1 and not sync.has_cues else 1
+    return SLOW_TURNS if is_mixed_seed(seed) and sync.quorum > 1 and not sync.sync_requests else 1
 
 
 def draw_block(rng: random.Random, learners: Sequence[str], now: float) -> FaultWindow | None:

@@ -92,13 +92,13 @@ class Limits:
     """R: reject a delta above this multiple of the baseline norm."""
     weight_factor: float = 4.0
     """W: cap a learner's weight and throughput at this multiple of the median."""
-    claim_factor: float = 4096.0
+    max_token_rate_ratio: float = 4096.0
     """C: reject reported token totals that imply more than this multiple of the median throughput. A GPU among
     CPUs can be a thousand times faster than the median.
     """
-    opposition_max: float = 1.0
+    max_negative_cosine: float = 1.0
     """D: reject a delta whose cosine to the others in its round is below -D. 1 disables the check."""
-    clips_max: int = 0
+    max_consecutive_clips: int = 0
     """N: consecutive clips allowed per learner and fragment. The next oversized delta is rejected. 0 means no limit."""
     credits_speed: bool = False
     """Whether quicker steps raise a learner's G and W."""
@@ -200,11 +200,13 @@ def detect_outliers(
     clip_factor = limits.clip_factor if has_peers else SMALL_ROUND_FACTOR * limits.clip_factor
     weight = median_of_known([*(stats.weight for stats in past.habits), *(one.weight for one in candidates)])
     rate = _baseline_rate(past, candidates)
-    tokens_max = limits.claim_factor * max(_baseline_tokens(past, rate, unix) + rate * SLACK_SECONDS, usual_count)
+    tokens_max = limits.max_token_rate_ratio * max(
+        _baseline_tokens(past, rate, unix) + rate * SLACK_SECONDS, usual_count
+    )
     habits = {stats.learner: stats for stats in past.habits}
     sampled = habits.keys() | {one.contribution.id.learner for one in candidates}
     speeds = _relative_speeds(learners, sampled) if limits.credits_speed else {}
-    opposed = find_opposed({one.contribution.id: one.sketch for one in candidates}, limits.opposition_max)
+    opposed = find_opposed({one.contribution.id: one.sketch for one in candidates}, limits.max_negative_cosine)
 
     @cache
     def baseline_norm(num_steps: int, growth_max: float = GROWTH_MAX) -> float:
@@ -265,7 +267,7 @@ def _check_reported_tokens(
         return None
     text = (
         f"its {one.contribution.tokens} reported tokens bring the learner's total for this fragment to "
-        f"{tokens}; the limit is {tokens_max:.4g}, at {limits.claim_factor:g} times the median throughput "
+        f"{tokens}; the limit is {tokens_max:.4g}, at {limits.max_token_rate_ratio:g} times the median throughput "
         "(outer.max_token_rate_ratio)"
     )
     return RejectionReason("claim", text)
@@ -276,7 +278,7 @@ def _check_direction(cosine: float | None, limits: Limits) -> RejectionReason | 
     if cosine is None:
         return None
     text = f"its delta opposes the others in the round, with a cosine of {cosine:.2f}; the limit is "
-    return RejectionReason("direction", text + f"{-limits.opposition_max:g} (outer.max_negative_cosine)")
+    return RejectionReason("direction", text + f"{-limits.max_negative_cosine:g} (outer.max_negative_cosine)")
 
 
 def _check_norm(one: Candidate, baseline: float, num_clips: int, limits: Limits) -> RejectionReason | None:
@@ -286,7 +288,12 @@ def _check_norm(one: Candidate, baseline: float, num_clips: int, limits: Limits)
     times = one.norm / baseline
     if limits.reject_factor and times > limits.reject_factor:
         limit = f"the limit is {limits.reject_factor:g} times (outer.reject_factor)"
-    elif limits.clip_factor and limits.clips_max and times > limits.clip_factor and num_clips >= limits.clips_max:
+    elif (
+        limits.clip_factor
+        and limits.max_consecutive_clips
+        and times > limits.clip_factor
+        and num_clips >= limits.max_consecutive_clips
+    ):
         limit = (
             f"the limit is {limits.clip_factor:g} times after {num_clips} consecutive clips "
             "(outer.max_consecutive_clips)"

@@ -16,7 +16,7 @@ import json
 import re
 import tomllib
 from collections.abc import Container, Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from fractions import Fraction
 from functools import cache
 from pathlib import Path
@@ -25,7 +25,6 @@ from typing import Any, Final, TypeVar
 from pydantic import BaseModel, ValidationError
 
 from isles.proto.config.credentials import redact_sources
-from isles.proto.config.renamed import RENAMED_SETTINGS as RENAMED_SETTINGS  # noqa: PLC0414 - part of this module's API
 from isles.proto.config.settings import DEFAULT_RUN as DEFAULT_RUN  # noqa: PLC0414
 from isles.proto.config.settings import DEFAULT_TOKENS as DEFAULT_TOKENS  # noqa: PLC0414
 from isles.proto.config.settings import CustomTaskSettings as CustomTaskSettings  # noqa: PLC0414
@@ -33,6 +32,7 @@ from isles.proto.config.settings import RunSettings as RunSettings  # noqa: PLC0
 from isles.proto.errors import ConfigError, shown
 from isles.proto.rules.automatic import AUTO, AUTO_SETTINGS, is_auto
 from isles.proto.run.ids import NAME_PATTERN
+from isles.proto.run.migration import RENAMED_SYNC
 from isles.proto.run.record import SyncSettings
 from isles.proto.runtime.text_files import decode_text
 
@@ -49,6 +49,12 @@ SOURCE_SETTINGS: Final = ("task.data", "task.eval_data")
 """Settings that may hold signed URLs. Files get them redacted, and child processes from `secret_variables`."""
 FORMER_SETTINGS: Final = frozenset({"broker.expose_without_keys"})
 """Obsolete settings, ignored in files so that run folders of earlier releases still resume."""
+FORMER_KEYS: Final = {f"sync.{old}": f"sync.{new}" for old, new in RENAMED_SYNC.items()} | {
+    "outer.claim_factor": "outer.max_token_rate_ratio",
+    "outer.opposition_max": "outer.max_negative_cosine",
+    "outer.clips_max": "outer.max_consecutive_clips",
+}
+"""Key in the `config.toml` of a run folder of 0.12.0 or earlier -> today's key. Only files are translated."""
 CONFIG_BYTES_MAX: Final = 1 << 20
 """Size limit of a settings file. All settings with comments take under 20 KB."""
 TOML_ERRORS: Final = (ValueError, RecursionError)
@@ -71,12 +77,6 @@ class Override:
     source: str
     is_text: bool = True
     """True for unparsed text from variables and flags. TOML values are already typed."""
-    alias: str = ""
-    """The key as given, if `resolve` translated it through `RENAMED_SETTINGS`."""
-
-    @property
-    def given_key(self) -> str:
-        return self.alias or self.key
 
 
 @dataclass(frozen=True)
@@ -85,7 +85,7 @@ class Config:
 
     sections: Mapping[str, BaseModel]
     stated: Mapping[str, Override]
-    """Explicit overrides by dotted field key, each from the source with the highest precedence."""
+    """Explicit overrides by dotted key, each from the source with the highest precedence."""
     automatic: frozenset[str] = frozenset()
     """Dotted keys that were given as `auto`. They count as unset, whatever a lower layer says."""
 
@@ -134,7 +134,7 @@ def resolve(
         *flags,
     ]
     stated: dict[str, Override] = {}
-    for one in map(_with_field_key, given):
+    for one in given:
         _check_key(one, models)
         stated[one.key] = one
     automatic = frozenset(key for key, one in stated.items() if _is_automatic(one, models))
@@ -172,11 +172,6 @@ def parse_count(text: str) -> int | None:
         return None
     count = Fraction(match[1]) * COUNT_SUFFIXES[match[2]]
     return int(count) if count.denominator == 1 else None
-
-
-def public_key(key: str) -> str:
-    """Return the documented spelling of a field's dotted key."""
-    return next((new for new, old in RENAMED_SETTINGS.items() if old == key), key)
 
 
 def variable_name(key: str) -> str:
@@ -272,9 +267,12 @@ def _from_file(path: Path, models: Mapping[str, type[BaseModel]]) -> list[Overri
             raise ConfigError(f"{path}: there is no section [{section}]; {hint}")
         if not isinstance(table, dict):
             raise ConfigError(f"{path}: {section} is a section: write [{section}] and its settings below it")
-        given = [Override(f"{section}.{name}", value, str(path), is_text=False) for name, value in table.items()]
-        stated += [one for one in given if one.key not in FORMER_SETTINGS]
-    _check_aliases(stated)
+        values = {f"{section}.{name}": value for name, value in table.items()}
+        for key, value in values.items():
+            if FORMER_KEYS.get(key) in values:
+                raise ConfigError(f"{path} sets both {FORMER_KEYS[key]} and its former name {key}. Remove the second.")
+            if key not in FORMER_SETTINGS:
+                stated.append(Override(FORMER_KEYS.get(key, key), value, str(path), is_text=False))
     return stated
 
 
@@ -286,33 +284,16 @@ def _from_environment(environment: Mapping[str, str], models: Mapping[str, type[
         section, separator, name = variable.removeprefix(VARIABLE_PREFIX).lower().partition("__")
         model = models.get(section)
         key = f"{section}.{name}"
-        name = RENAMED_SETTINGS.get(key, key).partition(".")[2]
         if not separator or model is None or not _takes(model, name):
             if SERVICE_LINK.match(f"{variable}={environment[variable]}"):
                 continue
-            variables = [variable_name(public_key(f"{s}.{n}")) for s, m in models.items() for n in m.model_fields]
+            variables = [variable_name(f"{s}.{n}") for s, m in models.items() for n in m.model_fields]
             hint = _did_you_mean(variable, variables, "use ISLES_<SECTION>__<KEY> with a setting from `--help-all`")
             raise ConfigError(f"the variable {variable} is not a known setting: {hint}")
         # Compose passes an unset variable as an empty one, which only a free-text setting can mean as a value.
         if environment[variable] or (section != "task" and _may_be_empty(property_schema(model, name))):
             stated.append(Override(key, environment[variable], f"the variable {variable}"))
-    _check_aliases(stated)
     return stated
-
-
-def _with_field_key(one: Override) -> Override:
-    return replace(one, key=RENAMED_SETTINGS[one.key], alias=one.key) if one.key in RENAMED_SETTINGS else one
-
-
-def _check_aliases(layer: Iterable[Override]) -> None:
-    """Reject conflicting values for both spellings of a setting in one layer, where neither has precedence."""
-    given = {one.key: one for one in layer}
-    for new, old in RENAMED_SETTINGS.items():
-        if new in given and old in given and given[new].value != given[old].value:
-            raise ConfigError(
-                f"{given[new].source}: {new} = {shown(given[new].value)} conflicts with its old spelling "
-                f"{old} = {shown(given[old].value)}. Remove one of them."
-            )
 
 
 def _may_be_empty(schema: Mapping[str, Any]) -> bool:
@@ -337,8 +318,7 @@ def _check_key(one: Override, models: Mapping[str, type[BaseModel]]) -> None:
         hint = _did_you_mean(section, models, f"the sections are {', '.join(models)}")
         raise ConfigError(f"{one.source}: there is no section {section}; {hint}")
     if not _takes(model, name):
-        names = [public_key(f"{section}.{field}").partition(".")[2] for field in model.model_fields]
-        hint = _did_you_mean(name, names, f"{section} has {', '.join(names)}")
+        hint = _did_you_mean(name, model.model_fields, f"{section} has {', '.join(model.model_fields)}")
         raise ConfigError(f"{one.source}: there is no setting {one.key}; {hint}")
 
 
@@ -412,7 +392,7 @@ def _check_type(one: Override, model: type[BaseModel], field: str) -> None:
         "string": isinstance(value, str),
     }
     if not is_right.get(str(kind), True):
-        raise ConfigError(f"{one.source}: {one.given_key} = {shown(value)} must be {allowed_values(model, field)}")
+        raise ConfigError(f"{one.source}: {one.key} = {shown(value)} must be {allowed_values(model, field)}")
 
 
 def _error_message(
@@ -430,10 +410,10 @@ def _error_message(
         return f"{name}.{field}: {text[:1].lower()}{text[1:]}; it must be {allowed_values(model, field)}"
     given = shown(one.value)
     if "finite" in text:
-        return f"{one.source}: {one.given_key} = {given} must be finite"
+        return f"{one.source}: {one.key} = {given} must be finite"
     if text.startswith(("Input should", "String should", "Input must")) or "unable to parse" in text:
-        return f"{one.source}: {one.given_key} = {given} must be {allowed_values(model, field)}"
-    return f"{one.source}: {one.given_key} = {given}: {text}"
+        return f"{one.source}: {one.key} = {given} must be {allowed_values(model, field)}"
+    return f"{one.source}: {one.key} = {given}: {text}"
 
 
 # ------------------------------------------------------------------------------------------------------------- writing

@@ -191,7 +191,7 @@ def grace_window_warning(sync: SyncSettings) -> str:
     A learner answers at its next step boundary, up to one inner step later. The window lasts at most overlap_steps *
     grace_share steps. If that is under one, each late contribution opens a new round and triggers another sync request.
     """
-    if not sync.has_cues or sync.is_deterministic or sync.quorum >= QUORUM_MAX or sync.grace_min_seconds > 0:
+    if not sync.sync_requests or sync.is_deterministic or sync.quorum >= QUORUM_MAX or sync.grace_min_seconds > 0:
         return ""
     if sync.grace_max_seconds > 0 and sync.overlap_steps * sync.grace_share >= 1:
         return ""
@@ -200,7 +200,7 @@ def grace_window_warning(sync: SyncSettings) -> str:
     remedy = "raise it" if len(names) == 1 else "raise the first to 2 or more"
     return (
         f"With {stated}, the grace window is shorter than one inner step, so learners answer sync requests too late "
-        f"and trigger many extra rounds: {remedy}, or switch sync.has_cues off"
+        f"and trigger many extra rounds: {remedy}, or switch sync.sync_requests off"
     )
 
 

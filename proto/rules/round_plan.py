@@ -126,7 +126,7 @@ def follows_fastest(sync: SyncSettings, features: Collection[str], *, keeps_fast
     Without `keeps_fast_steps`, such rounds would take too short a step. A dynamic interval keeps the median's pace,
     and so does private data, of which the fastest learners have only a part.
     """
-    is_automatic = AUTO_GRACE in features and sync.has_cues and not sync.has_dynamic_interval
+    is_automatic = AUTO_GRACE in features and sync.sync_requests and not sync.has_dynamic_interval
     return keeps_fast_steps and is_automatic and PRIVATE_SITES not in features and counts_tokens_equally(sync, features)
 
 

@@ -21,7 +21,7 @@ Preset = Literal["decoupled", "diloco", "streaming", "local-sgd", "async"]
 QUORUM_MAX: Final = 100_000
 """Quorum that means all learners: it exceeds any fleet, and a round waits only for live learners."""
 
-_ALL_LEARNERS: Final[dict[str, Any]] = {"quorum": QUORUM_MAX, "has_cues": True, "merge_rule": "mean"}
+_ALL_LEARNERS: Final[dict[str, Any]] = {"quorum": QUORUM_MAX, "sync_requests": True, "merge_rule": "mean"}
 
 PRESETS: Final[Mapping[str, Mapping[str, Any]]] = MappingProxyType(
     {
@@ -30,7 +30,7 @@ PRESETS: Final[Mapping[str, Mapping[str, Any]]] = MappingProxyType(
             **_ALL_LEARNERS,
             "num_fragments": 1,
             "apply_rule": "rebase",
-            "books": "exact",
+            "accounting": "exact",
             "outer_learning_rate": 0.7,
             "outer_momentum": 0.9,
         },
@@ -39,7 +39,7 @@ PRESETS: Final[Mapping[str, Mapping[str, Any]]] = MappingProxyType(
             "num_fragments": 4,
             "apply_rule": "blend",
             "blend_alpha": 0.5,
-            "books": "published",
+            "accounting": "published",
             "outer_learning_rate": 0.4,
             "outer_momentum": 0.9,
         },
@@ -47,7 +47,7 @@ PRESETS: Final[Mapping[str, Mapping[str, Any]]] = MappingProxyType(
             **_ALL_LEARNERS,
             "num_fragments": 1,
             "apply_rule": "rebase",
-            "books": "exact",
+            "accounting": "exact",
             "outer_learning_rate": 1.0,
             "outer_momentum": 0.0,
         },
@@ -55,10 +55,10 @@ PRESETS: Final[Mapping[str, Mapping[str, Any]]] = MappingProxyType(
             "num_fragments": 1,
             "quorum": 1,
             "grace_max_seconds": 0.0,
-            "has_cues": False,
+            "sync_requests": False,
             "merge_rule": "mean",
             "apply_rule": "rebase",
-            "books": "exact",
+            "accounting": "exact",
             "outer_learning_rate": 0.7,
             "outer_momentum": 0.9,
             "has_fractional_steps": True,

@@ -15,17 +15,18 @@ from typing import Annotated, Any, Final, Literal, Self
 from pydantic import (
     AfterValidator,
     BaseModel,
+    BeforeValidator,
     ConfigDict,
     Field,
     PlainSerializer,
     SerializationInfo,
     SerializerFunctionWrapHandler,
     StringConstraints,
+    TypeAdapter,
     model_serializer,
     model_validator,
 )
 
-from isles.proto.config.renamed import with_field_names
 from isles.proto.config.traits import Flag
 from isles.proto.errors import ConfigError
 from isles.proto.features import (
@@ -58,11 +59,12 @@ from isles.proto.run.budget_cuts import (
 )
 from isles.proto.run.codec_names import CodecName
 from isles.proto.run.ids import Digest, Name, Version
+from isles.proto.run.migration import RENAMED_SYNC, migrate
 from isles.proto.run.presets import PRESETS, QUORUM_MAX, Preset
 from isles.proto.runtime.digests import digest_of
 
 ApplyRule = Literal["rebase", "overwrite", "blend", "hybrid"]
-Books = Literal["exact", "published"]
+Accounting = Literal["exact", "published"]
 MergeRule = Literal["mean", "rda"]
 OuterSchedule = Literal["constant", "linear", "cosine"]
 
@@ -92,13 +94,13 @@ SETTINGS_ALWAYS_IN_DIGEST: Final = frozenset(
         "codec_down",
         "apply_rule",
         "blend_alpha",
-        "books",
+        "accounting",
         "quorum",
         "overlap_steps",
         "grace_share",
         "grace_min_seconds",
         "grace_max_seconds",
-        "has_cues",
+        "sync_requests",
         "merge_rule",
         "staleness_exponent",
         "outer_learning_rate",
@@ -107,7 +109,7 @@ SETTINGS_ALWAYS_IN_DIGEST: Final = frozenset(
         "outer_final_share",
         "outer_momentum",
         "has_fractional_steps",
-        "horizon_versions",
+        "max_staleness",
         "is_deterministic",
     }
 )
@@ -157,7 +159,7 @@ class SyncSettings(BaseModel):
 
     A new run chooses its interval, codec, outer step and grace window, unless you set them or name a preset.
     Such a setting is saved and shown as `"auto"`, which as input is the same as leaving it out. Its attribute holds the
-    value that applies if that part is fixed. `accounting`, `max_staleness` and `sync_requests` are also accepted.
+    value that applies if that part is fixed.
 
     Two instances are equal if they have the same values and leave the same choices to isles, so
     `SyncSettings(interval_steps=48) != SyncSettings()`. To compare only the values, use `fixed_values`.
@@ -208,7 +210,7 @@ class SyncSettings(BaseModel):
     blend_alpha: Share = Field(
         default=0.5, description="Fraction of the local parameters kept by the blend and hybrid apply rules."
     )
-    books: Books = Field(
+    accounting: Accounting = Field(
         default="exact",
         description="Accounting of unmerged work: exact counts all work once; published follows the papers' rules.",
     )
@@ -226,7 +228,7 @@ class SyncSettings(BaseModel):
     grace_max_seconds: NotNegative = Field(
         default=10.0, description="Maximum grace window, in seconds. Automatic if unset."
     )
-    has_cues: bool = Field(
+    sync_requests: bool = Field(
         default=True, description="Send sync requests: an open round prompts the remaining learners to contribute."
     )
     merge_rule: MergeRule = Field(
@@ -266,7 +268,7 @@ class SyncSettings(BaseModel):
     has_fractional_steps: bool = Field(
         default=True, description="Scale the outer step of a partial round by its participation fraction (f)."
     )
-    horizon_versions: Annotated[int, Field(ge=1, le=1_000_000)] = Field(
+    max_staleness: Annotated[int, Field(ge=1, le=1_000_000)] = Field(
         default=64,
         description="Maximum staleness, in versions. A contribution whose base is further behind the head expires.",
     )
@@ -279,30 +281,15 @@ class SyncSettings(BaseModel):
     @model_validator(mode="wrap")
     @classmethod
     def _read_in(cls, given: Any, handler: Callable[[Any], Self]) -> Self:
-        """Accept `auto` and the documented names, and fill unset values from the preset."""
+        """Accept `auto`, and fill unset values from the preset."""
         if not isinstance(given, Mapping):
             return handler(given)
-        own = {name: one for name, one in with_field_names("sync", given).items() if not _means_unset(name, one)}
+        own = {name: one for name, one in given.items() if not _means_unset(name, one)}
         preset = own.get("preset")  # an invalid one is left to field validation
         settings = handler({**PRESETS[preset], **own} if isinstance(preset, str) and preset in PRESETS else own)
         if "num_fragments" not in own:
             settings.model_fields_set.discard("num_fragments")
         return settings
-
-    @property
-    def accounting(self) -> Books:
-        """The documented name of `books`."""
-        return self.books
-
-    @property
-    def max_staleness(self) -> int:
-        """The documented name of `horizon_versions`."""
-        return self.horizon_versions
-
-    @property
-    def sync_requests(self) -> bool:
-        """The documented name of `has_cues`."""
-        return self.has_cues
 
     @property
     def has_explicit_fragments(self) -> bool:
@@ -322,8 +309,8 @@ class SyncSettings(BaseModel):
         return copied
 
     def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
-        """Return a copy. Like the constructor, `update` takes `auto` and the documented names."""
-        values = with_field_names("sync", update or {})
+        """Return a copy. Like the constructor, `update` takes `auto`."""
+        values = dict(update or {})
         unset = {name for name, one in values.items() if _means_unset(name, one)}
         if unset:
             defaults = type(self)(preset=AUTO if "preset" in unset else values.get("preset", self.preset))  # type: ignore[arg-type]
@@ -412,8 +399,9 @@ class SyncSettings(BaseModel):
 def _digest(sync: SyncSettings) -> str:
     """Compute the digest, cached by value: every version needs it, and a modified copy must not inherit it."""
     fields = type(sync).model_fields
+    first_names = {new: old for old, new in RENAMED_SYNC.items()}  # stored merge records hold digests of these
     covered = {
-        name: value
+        first_names.get(name, name): value
         for name, value in sync.fixed_values("json").items()
         if name in SETTINGS_ALWAYS_IN_DIGEST or getattr(sync, name) != fields[name].get_default()
     }
@@ -837,3 +825,17 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
         ):
             return ""
         return f". To extend the run, use `{raise_budget_command(Budget(**{self.budget.unit: amount}))}`"
+
+
+StoredRecord = Annotated[RunRecord, BeforeValidator(migrate)]
+"""A run record in a store or file, which an earlier release may have written. Messages hold a plain `RunRecord`."""
+
+
+def parse_stored_record(text: str | bytes) -> RunRecord:
+    """Parse the JSON of a `StoredRecord`. Raises ValidationError."""
+    return _stored_adapter().validate_json(text)
+
+
+@lru_cache(maxsize=1)
+def _stored_adapter() -> TypeAdapter[RunRecord]:
+    return TypeAdapter(StoredRecord)

@@ -18,13 +18,13 @@ EVERY_VALUE: dict[str, Any] = {
     "codec_down": "int4",
     "apply_rule": "rebase",
     "blend_alpha": 0.5,
-    "books": "exact",
+    "accounting": "exact",
     "quorum": 1,
     "overlap_steps": 4.0,
     "grace_share": 0.9,
     "grace_min_seconds": 0.0,
     "grace_max_seconds": 10.0,
-    "has_cues": True,
+    "sync_requests": True,
     "merge_rule": "mean",
     "staleness_exponent": 0.0,
     "outer_learning_rate": 0.7,
@@ -33,7 +33,7 @@ EVERY_VALUE: dict[str, Any] = {
     "outer_final_share": 0.1,
     "outer_momentum": 0.5,
     "has_fractional_steps": True,
-    "horizon_versions": 64,
+    "max_staleness": 64,
     "is_deterministic": False,
 }
 """A value for each setting that the digest always covers. Never changed: new settings go in `NEUTRAL`."""
@@ -44,7 +44,7 @@ GOLDEN: dict[str, dict[str, Any]] = {
     | {
         "preset": "streaming",
         "apply_rule": "blend",
-        "books": "published",
+        "accounting": "published",
         "quorum": 100_000,
         "outer_learning_rate": 0.4,
         "outer_momentum": 0.9,

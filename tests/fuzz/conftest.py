@@ -110,7 +110,7 @@ def _record() -> RunRecord:
     return RunRecord(
         run="trial",
         seed=1,
-        sync=SyncSettings(num_fragments=2, horizon_versions=4),
+        sync=SyncSettings(num_fragments=2, max_staleness=4),
         budget=Budget(tokens=1000),
         manifest_digest=manifest.digest,
         manifest=manifest.to_text(),

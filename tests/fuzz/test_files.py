@@ -90,7 +90,7 @@ def settings_text() -> bytes:
     return b"""[sync]
 preset = "decoupled"
 interval_steps = 24
-has_cues = true
+sync_requests = true
 codec_up = "int4"
 overlap_steps = 4.0
 blend_alpha = 0.5

@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(480)]
 
 CHANGES = {
     "interval_steps": 9, "codec_up": "int8", "codec_down": "bf16", "apply_rule": "overwrite", "merge_rule": "mean",
-    "outer_momentum": 0.9, "horizon_versions": 32,
+    "outer_momentum": 0.9, "max_staleness": 32,
 }  # fmt: skip
 
 

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 LEASES = (
     "--set=broker.heartbeat_seconds=0.5", "--set=broker.learner_lease_seconds=2", "--set=broker.outer_lease_seconds=2"
 )  # fmt: skip
-FLAGS = ("--workers=us=1,eu=1", "--rounds=100000", "--no-has-evaluator", "--step-seconds=0.05", *LEASES)
+FLAGS = ("--workers=us=1,eu=1", "--rounds=100000", "--no-evaluator", "--step-seconds=0.05", *LEASES)
 BEYOND_THE_LEASE = 4.0
 
 pytestmark = [needs_linux, pytest.mark.long, pytest.mark.timeout(600)]

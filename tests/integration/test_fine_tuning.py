@@ -164,7 +164,7 @@ def test_running_out_of_memory_names_the_flags_and_restarts_nothing(small_run):
     source = (Path(__file__).parents[2] / "examples" / "minimal_task.py").read_text()
     greedy = source.replace("return nn.functional", "torch.empty(2**60)\n        return nn.functional")
     (small_run.run_dir.parent / "greedy.py").write_text(greedy)
-    result = small_run.isles("up", small_run.run_dir, "--task=greedy:Sine", "--workers=us=1", "--no-has-evaluator")
+    result = small_run.isles("up", small_run.run_dir, "--task=greedy:Sine", "--workers=us=1", "--no-evaluator")
     assert result.returncode == 1
     assert "Lower --batch-size" in result.stderr
     assert small_run.count("us-0", "process.started") == 1

@@ -177,14 +177,14 @@ def test_operator_releases_a_learner_from_the_command_line(
 ) -> None:
     wait_for(closing(broker.connect("us-1")), Welcomed)
     endpoint = ("--broker", broker.address, "--key")
-    assert isles(["pardon", "us-1", *endpoint, str(broker.key("admin"))]) == 0
+    assert isles(["unquarantine", "us-1", *endpoint, str(broker.key("admin"))]) == 0
     assert "us-1 is no longer quarantined" in capsys.readouterr().out
     for arguments, code, words in (
         (["nobody", *endpoint, str(broker.key("admin"))], 2, "no learner nobody"),
         (["../x", *endpoint, str(broker.key("admin"))], 2, "not a valid learner ID"),
         (["us-1", *endpoint, str(broker.key("us-1"))], RefusedError.exit_code, "has the role worker"),
     ):
-        assert isles(["pardon", *arguments]) == code
+        assert isles(["unquarantine", *arguments]) == code
         error = capsys.readouterr().err
         assert words in error
         assert error.count("\n") == 1

@@ -155,7 +155,7 @@ def low_rank_loss(monkeypatch, **sync):
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("sync", "factor"),
-    [({}, 1.1), ({"has_cues": False, "grace_max_seconds": 0}, 2)],
+    [({}, 1.1), ({"sync_requests": False, "grace_max_seconds": 0}, 2)],
     ids=["defaults", "one contribution per round"],
 )
 def test_a_regression_of_low_rank_comes_close_to_its_noise_floor(monkeypatch, sync, factor):

@@ -16,7 +16,7 @@ from support.wait import WAIT_SECONDS
 if TYPE_CHECKING:
     from tests.integration.conftest import SmallRun
 
-FLAGS: Final = ("--workers=us=1,eu=1", "--relays", "--rounds=100000", "--no-has-evaluator", "--step-seconds=0.05")
+FLAGS: Final = ("--workers=us=1,eu=1", "--relays", "--rounds=100000", "--no-evaluator", "--step-seconds=0.05")
 CUT_SECONDS: Final = 10.0
 """Long enough for a relay to report its link as lost, plus some rounds."""
 FREEZE: Final = {"kind": "freeze", "process": "relay-eu", "seconds": 4.0}

@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(480)]
 
 @pytest.mark.soak
 def test_replay_is_bit_equal_after_kills_and_names_damage(small_run: Any) -> None:
-    process = small_run.begin("--workers=us=1,eu=1", "--no-evaluator", "--rounds=100000", "--keep-tape")
+    process = small_run.begin("--workers=us=1,eu=1", "--no-evaluator", "--rounds=100000", "--keep-history")
     small_run.wait_for_rounds(process, "us-0", "eu-0")
     for victim in ("us-0", "outer", "broker"):
         small_run.kill_and_await_restart(process, victim)

@@ -29,7 +29,7 @@ from isles.ops.planning.goodput.scenario import Scenario
 from isles.ops.run_dir import RunFolder, State
 from isles.ops.settings import section_models
 from isles.ops.tail.timeline import TIMELINE_ONLY
-from isles.proto.config.loader import RENAMED_SETTINGS, Override, from_assignment, resolve, variable_name
+from isles.proto.config.loader import Override, from_assignment, resolve, variable_name
 from isles.proto.observability.events import EVENTS
 from isles.workers.learner import Learner
 
@@ -197,14 +197,14 @@ def test_documented_settings_exist() -> None:
         match = re.match(r"([a-z]+)\.([a-z_]+)\b(?!\.|/)", word)
         if match is None or match[1] not in models or word in EVENTS or match[0].endswith((".py", ".toml")):
             continue
-        if match[2] not in models[match[1]].model_fields and match[0] not in RENAMED_SETTINGS:
+        if match[2] not in models[match[1]].model_fields:
             wrong.append(f"{page}: {word}")
     assert wrong == []
 
 
 def test_documented_variables_exist() -> None:
     known = {variable_name(f"{name}.{key}") for name, model in section_models().items() for key in model.model_fields}
-    known |= {variable_name(key) for key in RENAMED_SETTINGS} | {"ISLES_DASHBOARD__TOKEN"}  # a secret, not a setting
+    known |= {"ISLES_DASHBOARD__TOKEN"}  # a secret, not a setting
     text = "\n".join(path.read_text(encoding="utf-8") for path in [*PAGES, ROOT / "docker-compose.yml"])
     assert set(re.findall(r"\bISLES_[A-Z]+__[A-Z_]+\b", text)) - known == set()
 

@@ -6,7 +6,6 @@ import re
 from pathlib import Path
 from typing import get_args
 
-from isles.proto.config.loader import RENAMED_SETTINGS
 from isles.proto.run.presets import PRESETS, QUORUM_MAX, Preset
 from isles.proto.run.record import SyncSettings
 
@@ -30,9 +29,8 @@ def test_preset_table_matches_code(root: Path) -> None:
     names: tuple[Preset, ...] = get_args(Preset)
     assert header == ["Setting", *names]
     settings = {preset: SyncSettings.model_validate({"preset": preset}) for preset in names}
-    renamed = {field: key.removeprefix("sync.") for key, field in RENAMED_SETTINGS.items()}
     expected = [
-        [renamed.get(f"sync.{name}", name), *(format_cell(getattr(settings[preset], name)) for preset in names)]
+        [name, *(format_cell(getattr(settings[preset], name)) for preset in names)]
         for name in SyncSettings.model_fields
         if any(name in values for values in PRESETS.values())
     ]

@@ -140,7 +140,7 @@ def test_commits_are_safe_without_leases(monkeypatch, seeds):
 def test_work_is_conserved_when_most_late_contributions_expire(max_staleness, seeds, monkeypatch):
     draw = scenario._draw_sync
     monkeypatch.setattr(
-        scenario, "_draw_sync", lambda *args: draw(*args).model_copy(update={"horizon_versions": max_staleness})
+        scenario, "_draw_sync", lambda *args: draw(*args).model_copy(update={"max_staleness": max_staleness})
     )
     check(map(run_seed, seeds))
 

@@ -41,7 +41,7 @@ def test_a_first_commit_that_waits_for_a_full_disk_does_not_count_as_the_outers_
 
 @pytest.mark.long
 def test_a_quorum_that_needs_slow_learners_without_sync_requests_gets_more_time(monkeypatch):
-    sync = SyncSettings(interval_steps=3, num_fragments=1, quorum=3, has_cues=False, grace_max_seconds=0)
+    sync = SyncSettings(interval_steps=3, num_fragments=1, quorum=3, sync_requests=False, grace_max_seconds=0)
     monkeypatch.setattr("isles.ops.simulation.scenario._draw_sync", lambda *_: sync)
     monkeypatch.setattr(simulation, "turns_per_step", lambda seed, index: SLOW_TURNS if index else 1)
     history = []

@@ -217,7 +217,7 @@ def test_sufficient_grace_window_gives_one_full_round_per_interval(settings: dic
 
 
 def test_no_storm_without_sync_requests() -> None:
-    simulation = Simulation(0, overlap_steps=1.0, has_cues=False)
+    simulation = Simulation(0, overlap_steps=1.0, sync_requests=False)
     num_rounds, _ = simulation.run()
     assert num_rounds <= NUM_LEARNERS
     assert grace_window_warning(simulation.sync) == ""

@@ -33,7 +33,7 @@ from isles.proto.errors import EXPORT_FIRST, KEEP_LEDGER, ConfigError, place_of
 from isles.proto.observability.disclosure import disclosed
 from isles.proto.observability.logs import Logger
 from isles.proto.run.ids import ContributionId
-from isles.proto.run.record import RunRecord
+from isles.proto.run.record import RunRecord, StoredRecord
 from isles.proto.runtime.atomic_files import atomic_write, replacing, sync_descriptor
 from isles.proto.runtime.clock import Clock
 from isles.proto.runtime.digests import begin_digest, digest_of
@@ -135,7 +135,7 @@ class SavedRecord(BaseModel):
     """The second line of checkpoint-run.json."""
 
     store: str
-    record: RunRecord
+    record: StoredRecord
 
 
 class DamagedCheckpointError(Exception):

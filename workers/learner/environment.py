@@ -15,7 +15,7 @@ from pydantic import BaseModel
 
 from isles.proto.auth.invites import apply_invite, gives_addresses
 from isles.proto.client.route import Route
-from isles.proto.config.loader import public_key, resolve, variable_name
+from isles.proto.config.loader import resolve, variable_name
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError
 from isles.proto.run.record import Budget, SyncSettings
@@ -99,9 +99,8 @@ def default_budget() -> Budget | None:
 
 
 def default_sync() -> SyncSettings:
-    """Return the environment's sync settings, accepting both spellings of renamed ones."""
-    documented = (public_key(f"sync.{field}").partition(".")[2] for field in SyncSettings.model_fields)
-    return _read("sync", SyncSettings, *SyncSettings.model_fields, *documented)
+    """Return the environment's sync settings."""
+    return _read("sync", SyncSettings, *SyncSettings.model_fields)
 
 
 def default_seed() -> int:

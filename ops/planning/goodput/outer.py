@@ -93,7 +93,7 @@ class Outer:
         round_ = self._fragments[fragment]
         round_.pending[learner.number] = submitted_at
         learner.handle_accepted(fragment)
-        if self._scenario.has_cues and not round_.is_sync_requested:
+        if self._scenario.sync_requests and not round_.is_sync_requested:
             round_.is_sync_requested = True
             heard_at = self._timeline.now + self._scenario.message_seconds
             for other in self._learners:

@@ -118,7 +118,7 @@ class Scenario(BaseModel):
     grace_share: Share = Field(default=0.9, description="gamma: fraction of the slack that the grace window may use.")
     grace_min_seconds: NotNegative = Field(default=0.0, description="Shortest grace window, in seconds.")
     grace_max_seconds: NotNegative = Field(default=10.0, description="Longest grace window, in seconds.")
-    has_cues: bool = Field(
+    sync_requests: bool = Field(
         default=True, description="Whether an open round sends sync requests to learners that have not contributed."
     )
     message_seconds: NotNegative = Field(
@@ -161,7 +161,7 @@ class Scenario(BaseModel):
             grace_share=self.grace_share,
             grace_min_seconds=self.grace_min_seconds,
             grace_max_seconds=self.grace_max_seconds,
-            has_cues=self.has_cues,
+            sync_requests=self.sync_requests,
         )
 
     def for_system(self, system: System) -> Scenario:

@@ -93,7 +93,7 @@ class SegmentStates:
         """[S, M] the step boundary of each learner's last contribution."""
         self.ready = self.last + 1
         """[S, M] earliest boundary for each learner's next contribution."""
-        if not scenario.has_cues:  # without sync requests, learner phases become random in the long run
+        if not scenario.sync_requests:  # without sync requests, learner phases become random in the long run
             self.last -= np.floor(scenario.interval_steps * phases(scenario, shape))
         self.pending = np.full(shape, np.inf)
         """[S, M] arrival times of contributions that missed their round."""
@@ -129,7 +129,7 @@ class SegmentStates:
 
     def _apply_sync_requests(self, taken: Floats, arrivals: Floats) -> tuple[Floats, Floats]:
         """Apply sync requests: the first arrival at this head makes the others submit at their next boundary."""
-        if not self.scenario.has_cues:
+        if not self.scenario.sync_requests:
             return taken, arrivals
         first = np.where(arrivals >= self.free[:, None], arrivals, np.inf).min(axis=1)
         first = np.where(np.isfinite(first), first, self.free)

@@ -148,7 +148,7 @@ def test_rejected_learner_is_quarantined_until_released(
     warned = {(one.name, one.subject) for one in broker.status().warnings}
     assert ("learner.quarantined", BAD) in warned
     endpoint = ("--broker", broker.address, "--key", str(broker.key("admin")))
-    assert isles(["pardon", BAD, *endpoint]) == 0
+    assert isles(["unquarantine", BAD, *endpoint]) == 0
     assert f"{BAD} is no longer quarantined" in capsys.readouterr().out
     released = join_learner("service", BAD)
     assert released.contribute(payload) == "merged"

@@ -69,7 +69,7 @@ def test_all_ranks_wait_and_stay_equal(ranks, tmp_path, form, waits_first):
 def outlive_peer(folder):
     """Train beside a peer that holds half of the budget, and dies once the last step waits for it."""
     cluster, job = Cluster(Path(folder, "store")), Job("fsdp")
-    sync = SyncSettings(num_fragments=2, interval_steps=1000, has_cues=False, grace_max_seconds=0.2)
+    sync = SyncSettings(num_fragments=2, interval_steps=1000, sync_requests=False, grace_max_seconds=0.2)
     budget = Budget(tokens=20 * BATCH)
     arguments = {"run": "toy", "sync": sync, "budget": budget, "connect": cluster.transport.connect}
 

@@ -224,7 +224,7 @@ def test_a_private_shard_reader_resumes_where_it_was():
 
 
 def test_progress_counts_a_peers_unmerged_work_and_does_not_fall_when_it_is_lost(make_cluster):
-    cluster = make_cluster(interval_steps=1000, has_cues=False)
+    cluster = make_cluster(interval_steps=1000, sync_requests=False)
     with cluster.make("a", budget=Budget(tokens=100)) as own, cluster.make("b") as peer:
         learner = own.learner
         own.train(4)

@@ -125,7 +125,7 @@ def test_a_step_of_a_peer_may_outlast_the_drain_timeout(make_cluster, monkeypatc
 
 
 def test_a_paused_peers_work_reaches_the_budget_and_holds_up_no_step(make_cluster):
-    cluster = make_cluster(interval_steps=1000, has_cues=False)
+    cluster = make_cluster(interval_steps=1000, sync_requests=False)
     with (
         cluster.make("peer", budget=BUDGET) as peer,
         cluster.make(budget=BUDGET) as own,

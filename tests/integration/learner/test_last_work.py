@@ -55,7 +55,7 @@ def pair(make_cluster, monkeypatch):
     monkeypatch.setattr(
         "isles.brokers.routing.fleet._outage", lambda *_: ""
     )  # a busy machine may delay the outer's lease
-    cluster, stop = make_cluster(interval_steps=1000, has_cues=False), Event()
+    cluster, stop = make_cluster(interval_steps=1000, sync_requests=False), Event()
     with (
         cluster.make("peer", budget=BUDGET) as peer,
         cluster.make(budget=BUDGET, should_stop=stop.is_set) as own,

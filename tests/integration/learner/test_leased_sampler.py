@@ -190,7 +190,7 @@ def test_a_waiting_learner_takes_over_the_examples_of_a_peer_that_leaves(make_cl
 
 
 def test_examples_are_repeated_to_replace_lost_work(make_cluster):
-    cluster = make_cluster(interval_steps=1000, has_cues=False)
+    cluster = make_cluster(interval_steps=1000, sync_requests=False)
     cluster.kill_broker()
     cluster.lease_seconds = 2.0
     cluster.start_broker()

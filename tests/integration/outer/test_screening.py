@@ -148,7 +148,7 @@ def test_large_delta_is_clipped_and_logged(cluster: Any, hostile: Any) -> None:
 
 
 def test_opposing_delta_is_rejected(cluster: Any, hostile: Any) -> None:
-    cluster.outer("first", opposition_max=0.25)
+    cluster.outer("first", max_negative_cosine=0.25)
     common = cluster.delta(1000)
 
     def contribute() -> None:

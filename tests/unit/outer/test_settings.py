@@ -36,7 +36,9 @@ def test_invalid_settings_are_refused_with_a_remedy(fields: dict[str, Any], word
 
 
 def test_each_limit_can_be_lifted() -> None:
-    settings = OuterSettings(clip_factor=0, reject_factor=0, weight_factor=0, claim_factor=0, opposition_max=1)
+    settings = OuterSettings(
+        clip_factor=0, reject_factor=0, weight_factor=0, max_token_rate_ratio=0, max_negative_cosine=1
+    )
     assert settings.limits == Limits(0.0, 0.0, 0.0, 0.0, 1.0)
     assert OuterSettings().limits == DEFAULT_LIMITS
 

@@ -168,7 +168,7 @@ class RunProgress:
         if len(self._comm_thread.watch.rollbacks) > len(record.rollbacks):
             return self.merged_progress  # the restored versions are on their way, and unmerged work will be dropped
         tokens = session.tokens_known
-        discards_work = sync.apply_rule == "overwrite" and sync.books == "published"
+        discards_work = sync.apply_rule == "overwrite" and sync.accounting == "published"
         if estimate is not None and self.counts_peers and not sync.is_deterministic and not discards_work:
             self._unmerged_max = max(self._unmerged_max, session.tokens_unmerged)
             interval_tokens = (

@@ -22,7 +22,7 @@ from dataclasses import dataclass, replace
 from typing import Generic, Protocol, Self, TypeVar
 
 from isles.proto.run.ids import ContributionId
-from isles.proto.run.record import ApplyRule, Books, SyncSettings
+from isles.proto.run.record import Accounting, ApplyRule, SyncSettings
 
 
 class Vector(Protocol):
@@ -75,7 +75,7 @@ class PendingDelta(Generic[V]):
     rule: ApplyRule = "rebase"
     alpha: float = 0.5
     """Fraction of the live parameters that blend keeps."""
-    books: Books = "exact"
+    accounting: Accounting = "exact"
     version: int = 0
     """The anchor's version."""
     open: ContributionId | None = None
@@ -86,7 +86,7 @@ class PendingDelta(Generic[V]):
     @classmethod
     def under(cls, sync: SyncSettings, anchor: V, residual: V | None = None, version: int = 0) -> PendingDelta[V]:
         """Create a pending delta with the run's apply rule and accounting."""
-        return cls(anchor, residual, sync.apply_rule, sync.blend_alpha, sync.books, version)
+        return cls(anchor, residual, sync.apply_rule, sync.blend_alpha, sync.accounting, version)
 
     def snapshot(self) -> PendingDelta[V]:
         """Return a shallow copy."""
@@ -135,7 +135,7 @@ class PendingDelta(Generic[V]):
             after = before * self.alpha + self.anchor * (1.0 - self.alpha)
         moved = after - before
         self.residual = moved if self.residual is None else self.residual + moved
-        if self.books == "published":
+        if self.accounting == "published":
             self.residual = None
         return Replace(after)
 

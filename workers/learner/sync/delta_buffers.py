@@ -239,4 +239,4 @@ class DeltaBuffers:
             self._flat.scatter_bucket(bucket, change.values)
             if part.residual is not None:
                 out[span] = part.residual
-        delta.residual = None if delta.books == "published" else out
+        delta.residual = None if delta.accounting == "published" else out

@@ -526,7 +526,7 @@ class SyncStateMachine:
                 self._unused_at = None
             instructions += self._close(state)
             instructions.append(log_merged(closed.id, arrival.version))
-        if self.sync.apply_rule == "overwrite" and self.sync.books == "published":
+        if self.sync.apply_rule == "overwrite" and self.sync.accounting == "published":
             state.forget_work()  # as in the papers
         self._hold(state, arrival)
         return [*instructions, log_applied(self.learner, state.fragment, arrival.version, base)]
@@ -646,7 +646,7 @@ class SyncStateMachine:
         if self._pending[state.fragment].sync_request is None:
             return False
         # Without steps nothing becomes due, so a learner that waits answers even where sync requests are off.
-        return not self.sync.is_deterministic and (self.sync.has_cues or self._is_ahead)
+        return not self.sync.is_deterministic and (self.sync.sync_requests or self._is_ahead)
 
     def _submit_delta(self, state: FragmentSyncState) -> SubmitDelta:
         self._num_contributions += 1

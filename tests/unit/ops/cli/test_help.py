@@ -7,7 +7,6 @@ import click
 import pytest
 
 from isles.ops.cli.main import COMMANDS, GROUPS, isles, run
-from isles.ops.cli.spellings import old_spellings
 
 TOP_LEVEL = {name: isles.get_command(None, name) for name in COMMANDS}
 ALL = TOP_LEVEL | {
@@ -42,14 +41,12 @@ def test_the_example_parses(path, output):
 
 
 @pytest.mark.parametrize("path", ALL)
-def test_full_help_lists_every_option_and_no_old_spelling(path, output):
+def test_full_help_lists_every_option(path, output):
     words = set(re.findall(r"[\w.-]+", output(f"{path} --help-all")))
     assert {one.opts[0] for one in ALL[path].params if isinstance(one, click.Option) and not one.hidden} <= words
-    assert words.isdisjoint(old_spellings().values())
 
 
 def test_commands_are_grouped(output):
     text = output("--help")
     assert re.findall(r"^(\S.*):$", text, re.MULTILINE) == list(GROUPS)
     assert "--version" in text
-    assert "pardon" not in text

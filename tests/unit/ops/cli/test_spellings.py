@@ -10,7 +10,7 @@ from isles.ops.cli.main import isles, run
 from isles.ops.cli.options import Number, flag_overrides
 from isles.ops.cli.spellings import add_spellings
 from isles.ops.settings import parse_workers, section_models
-from isles.proto.config.loader import RENAMED_SETTINGS, Override, flag_name, from_assignment, resolve, variable_name
+from isles.proto.config.loader import Override, flag_name, from_assignment, resolve, variable_name
 from isles.proto.errors import ConfigError
 from isles.proto.transport.address import Address
 
@@ -142,55 +142,29 @@ def test_a_missing_model_library_names_the_hf_extra(name):
         ("outer.max_consecutive_clips", "outer.clips_max", 7),
     ],
 )
-def test_both_names_of_a_renamed_setting_work_in_every_source(new, old, value, tmp_path):
+def test_only_a_file_may_have_the_former_name_of_a_setting(new, old, value, tmp_path):
     built, file = command("outer" if new.startswith("outer") else "worker"), tmp_path / "settings.toml"
-    for key in (new, old):
-        file.write_text(f"{key} = {value!r}".lower())
+
+    def sources(key):
+        return {"environment": {variable_name(key): str(value)}}, {"flags": [from_assignment(f"{key}={value}")]}
+
+    def flags(key):
         flag = flag_name(key, "outer")
         word = f"--no-{flag[2:]}" if value is False else f"{flag}={value}"
-        for source in (
-            {"file": file},
-            {"environment": {variable_name(key): str(value)}},
-            {"flags": [from_assignment(f"{key}={value}")]},
-            {"flags": flag_overrides(built.params, built.make_context("test", [word]).params)},
-        ):
-            assert setting(old, **source) == value
-            config = resolve(section_models(), **source)
-            assert set(config.stated) == {old}
-            assert f"\n{old.partition('.')[2]} = " in config.to_toml()
+        return flag_overrides(built.params, built.make_context("test", [word]).params)
 
-
-def test_the_two_names_override_each_other_across_layers_and_conflict_within_one(tmp_path):
-    new, old, file = "sync.max_staleness", "sync.horizon_versions", tmp_path / "settings.toml"
-    for lower, upper in ((old, new), (new, old)):
-        file.write_text(f"{lower} = 7")
-        assert setting(old, file=file, environment={variable_name(upper): "9"}) == 9
-    file.write_text(f"{new} = 7\n{old} = 9")
-    for source in ({"file": file}, {"environment": {variable_name(new): "7", variable_name(old): "9"}}):
-        with pytest.raises(ConfigError, match="conflicts with its old spelling"):
-            setting(old, **source)
-
-
-@pytest.mark.parametrize("key", [*RENAMED_SETTINGS, *RENAMED_SETTINGS.values()])
-def test_an_error_names_a_renamed_setting_as_it_was_given(key):
-    with pytest.raises(ConfigError, match=f"{key} = 'x' must be"):
-        setting(key, flags=[from_assignment(f"{key}=x")])
-
-
-@pytest.mark.parametrize(
-    ("new", "old"),
-    [("--keep-history", "--keep-tape"), ("--evaluator", "--has-evaluator"), ("--no-evaluator", "--no-has-evaluator")],
-)
-def test_an_old_flag_has_the_effect_of_the_new_one(new, old):
-    with_new, with_old, without = (
-        command("up").make_context("up", arguments).params for arguments in ([new], [old], [])
-    )
-    assert with_new == with_old != without
-
-
-def test_an_old_command_runs_the_new_one(capsys):
-    assert run(["pardon", "../x"]) == 2
-    assert "not a valid learner ID" in capsys.readouterr().err
+    file.write_text(f"{old} = {value!r}".lower())
+    for source in ({"file": file}, {"flags": flags(new)}, *sources(new)):
+        assert setting(new, **source) == value
+        assert f"\n{new.partition('.')[2]} = " in resolve(section_models(), **source).to_toml()
+    for source in sources(old):
+        with pytest.raises(ConfigError, match=r"not a known setting|there is no setting"):
+            setting(new, **source)
+    with pytest.raises(click.NoSuchOption):
+        flags(old)
+    file.write_text(f"{old} = {value!r}\n{new} = {value!r}".lower())
+    with pytest.raises(ConfigError, match=f"sets both {new} and its former name {old}"):
+        setting(new, file=file)
 
 
 def test_the_flag_deterministic_sets_its_setting():

@@ -122,7 +122,7 @@ def test_errors_are_those_of_up(text, capsys):
     [
         ("--workers 3", "Set US, EU"),
         ("--hosts a,b", "isles invite"),
-        ("--has-evaluator", "--scale evaluator=0"),
+        ("--evaluator", "--scale evaluator=0"),
         ("--detach", "docker compose up --detach"),
         ("--time-limit 1h", "isles finish"),
         ("--chaos-seed 1", "isles chaos --compose"),

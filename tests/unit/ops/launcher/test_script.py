@@ -57,7 +57,7 @@ def test_a_setting_that_would_be_ignored_is_refused(line, text, tmp_path, monkey
 
 
 def test_a_learner_reads_the_settings_that_were_given(tmp_path, monkeypatch):
-    config, variables = variables_of(tmp_path, "sync.preset=diloco", "sync.max_staleness=9", "sync.has_cues=false")
+    config, variables = variables_of(tmp_path, "sync.preset=diloco", "sync.max_staleness=9", "sync.sync_requests=false")
     for name, value in variables["eu-1"].items():
         monkeypatch.setenv(name, value)
     assert environment.default_sync() == config.sections["sync"]

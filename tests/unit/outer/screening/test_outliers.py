@@ -34,7 +34,7 @@ from isles.proto.run.record import RunRecord, SyncSettings
 
 UNIX = 1e9
 NO_HISTORY = ScreeningStats()
-STRICT = Limits(claim_factor=64.0, opposition_max=0.25, clips_max=2)
+STRICT = Limits(max_token_rate_ratio=64.0, max_negative_cosine=0.25, max_consecutive_clips=2)
 NO_LIMITS = Limits(0.0, 0.0, 0.0, 0.0, 1.0)
 
 
@@ -261,7 +261,7 @@ def test_merged_tokens_are_bounded_by_elapsed_time(reported: list[int], seconds:
         if not decision.faults:
             total += tokens
             past = next_screening_stats(past, [one], decision, version=version, unix=UNIX + version)
-    assert total <= DEFAULT_LIMITS.claim_factor * 100.0 * (len(reported) + 1 + SLACK_SECONDS)
+    assert total <= DEFAULT_LIMITS.max_token_rate_ratio * 100.0 * (len(reported) + 1 + SLACK_SECONDS)
 
 
 @pytest.mark.parametrize("num_honest", [2, 3, 7])
@@ -301,7 +301,7 @@ def test_repeated_clips_lead_to_rejection() -> None:
     assert fault.kind == "norm"
     assert "after 2 consecutive clips" in fault.text
     assert not detect_outliers([*honest(3), far], stats_after([[*honest(3), far]]), STRICT, unix=UNIX + 2).faults
-    without = Limits(clips_max=0)
+    without = Limits(max_consecutive_clips=0)
     assert not detect_outliers([*honest(3), far], twice, without, unix=UNIX + 3).faults
 
 

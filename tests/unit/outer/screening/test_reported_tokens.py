@@ -169,7 +169,11 @@ def test_a_clock_jump_admits_no_absurd_token_count(jumps: list[float]) -> None:
         simulation.wait(60.0)
         assert simulation.merge([simulation.submit(learner) for learner in honest]) == []
     overstater.tokens = 10**15
-    possible = DEFAULT_LIMITS.claim_factor * RATE * (simulation.now + SLACK_SECONDS + len(jumps) * INTERVAL_SECONDS_MAX)
+    possible = (
+        DEFAULT_LIMITS.max_token_rate_ratio
+        * RATE
+        * (simulation.now + SLACK_SECONDS + len(jumps) * INTERVAL_SECONDS_MAX)
+    )
     [fault] = simulation.merge([simulation.submit(overstater, tokens=round(1.01 * possible), seconds=1e9)])
     assert fault.startswith(f"{overstater.name}: its ")
     assert "reported tokens bring the learner's total" in fault

@@ -13,9 +13,7 @@ from isles.ops.launcher.run_config import merge_with_stored, with_derived
 from isles.ops.monitor.history import as_json
 from isles.ops.run_dir import RunFolder
 from isles.ops.settings import section_models
-from isles.outer.settings import OuterSettings
 from isles.proto.config.loader import Config, Override, resolve
-from isles.proto.config.renamed import RENAMED_SETTINGS
 from isles.proto.errors import ConfigError
 from isles.proto.messages import Init, pack, unpack
 from isles.proto.rules.automatic import AUTO_SETTINGS, FIXED_BY, automatic_keys
@@ -168,19 +166,7 @@ def test_a_setting_that_is_never_automatic_refuses_auto():
         flags(interval_steps="automatic")
 
 
-def test_a_copy_takes_auto_and_documented_names():
+def test_a_copy_takes_auto():
     copied = SyncSettings(interval_steps=7).model_copy(update={"interval_steps": "auto", "max_staleness": 8})
-    assert repr(copied) == repr(SyncSettings(horizon_versions=8))
+    assert repr(copied) == repr(SyncSettings(max_staleness=8))
     assert copied.interval_steps == 48
-
-
-def test_python_accepts_the_documented_names():
-    values = {"accounting": "published", "max_staleness": 8, "sync_requests": False}
-    values |= {"max_token_rate_ratio": 7.0, "max_negative_cosine": 0.25, "max_consecutive_clips": 9}
-    for documented, key in RENAMED_SETTINGS.items():
-        (section, name), field = documented.split("."), key.partition(".")[2]
-        settings = {"sync": SyncSettings, "outer": OuterSettings}[section](**{name: values[name]})
-        assert getattr(settings, field) == values[name]
-        assert section != "sync" or getattr(settings, name) == values[name]
-    with pytest.raises(ValueError, match="max_staleness = 8 conflicts with its old spelling horizon_versions = 9"):
-        SyncSettings(max_staleness=8, horizon_versions=9)

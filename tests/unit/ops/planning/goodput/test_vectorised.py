@@ -57,8 +57,8 @@ def test_goodput_and_uptime_are_the_same_to_the_last_digits(system: System, give
         {},
         {"quorum": 4},
         {"quorum": 3, "grace_share": 0.0, "speed_spread": 0.2},
-        {"has_cues": False},
-        {"has_cues": False, "grace_share": 0.0, "speed_spread": 0.1},
+        {"sync_requests": False},
+        {"sync_requests": False, "grace_share": 0.0, "speed_spread": 0.1},
         {"speed_spread": 0.3, "overlap_steps": 4},
         {"learners": 7, "interval_steps": 30, "step_seconds": 0.7},
         {"broker_failure_days": 0.01, "outer_failure_days": 0.01, "outer_outage_seconds": 40},
@@ -94,7 +94,7 @@ def test_a_learner_that_is_frozen_loses_time_and_no_work() -> None:
 def test_learner_death_loses_in_flight_work_but_not_stored_work() -> None:
     scenario = Scenario(
         chips=2, learners=2, days=200 / 86_400, chip_failure_years=1e6, num_fragments=1, interval_steps=50,
-        checkpoint_seconds=1e6, transfer_seconds=5, has_cues=False,
+        checkpoint_seconds=1e6, transfer_seconds=5, sync_requests=False,
     )  # fmt: skip
     nothing = np.empty(0)
     quiet = Trace(seconds=200.0, times=nothing, chips=np.empty(0, dtype=np.int64), returns=nothing)

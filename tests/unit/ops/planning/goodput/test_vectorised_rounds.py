@@ -62,7 +62,7 @@ def test_full_quorum_waits_for_a_paused_learner_until_its_lease_expires() -> Non
 
 
 def test_unequal_learners_drift_apart_without_sync_requests_and_grace() -> None:
-    assert rounds(has_cues=False, grace_share=0.0, speed_spread=0.2).participation < 0.3
+    assert rounds(sync_requests=False, grace_share=0.0, speed_spread=0.2).participation < 0.3
 
 
 def test_a_longer_interval_loses_more_with_a_learner_that_dies() -> None:

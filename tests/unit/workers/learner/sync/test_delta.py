@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from isles.proto.run.ids import ContributionId
-from isles.proto.run.record import ApplyRule, Books, SyncSettings
+from isles.proto.run.record import Accounting, ApplyRule, SyncSettings
 from isles.workers.learner.sync.delta import PendingDelta, Replace, Subtract
 
 RULES: tuple[ApplyRule, ...] = ("rebase", "overwrite", "blend", "hybrid")
@@ -127,7 +127,7 @@ def test_hybrid_blends_own_versions_and_rebases_on_others() -> None:
 
 @pytest.mark.parametrize("rule", RULES)
 def test_published_accounting_has_no_residual(rule: ApplyRule) -> None:
-    pending = PendingDelta(Exact(Fraction(0)), rule=rule, books="published")
+    pending = PendingDelta(Exact(Fraction(0)), rule=rule, accounting="published")
     theta = Exact(Fraction(-8))
     theta = pending.apply(1, Exact(Fraction(4)), Exact(Fraction(6)), lambda: theta).of(theta)
     assert pending.residual is None
@@ -177,8 +177,8 @@ def test_a_snapshot_is_complete_and_independent() -> None:
 
 @pytest.mark.parametrize("accounting", ["exact", "published"])
 @pytest.mark.parametrize("rule", RULES)
-def test_float32_matches_a_float64_reference(rule: ApplyRule, accounting: Books) -> None:
-    sync = SyncSettings(apply_rule=rule, books=accounting, blend_alpha=0.25)
+def test_float32_matches_a_float64_reference(rule: ApplyRule, accounting: Accounting) -> None:
+    sync = SyncSettings(apply_rule=rule, accounting=accounting, blend_alpha=0.25)
     generator = torch.Generator().manual_seed(5)
 
     def draw(scale: float) -> torch.Tensor:

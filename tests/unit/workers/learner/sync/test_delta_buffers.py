@@ -14,7 +14,7 @@ from isles.proto.codec.torch_codec import decode, encode
 from isles.proto.errors import UnreachableError
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.manifest import Manifest
-from isles.proto.run.record import ApplyRule, Books, SyncSettings
+from isles.proto.run.record import Accounting, ApplyRule, SyncSettings
 from isles.workers.learner.sync.delta import PendingDelta, Subtract
 from isles.workers.learner.sync.delta_buffers import DeltaBuffers
 from isles.workers.learner.tensors.flat import FlatModel
@@ -36,7 +36,7 @@ class DeltaHarness:
     def __init__(
         self,
         rule: ApplyRule = "rebase",
-        accounting: Books = "exact",
+        accounting: Accounting = "exact",
         dtype: torch.dtype = torch.float32,
         codec: str = "step1.5",
     ) -> None:
@@ -45,7 +45,7 @@ class DeltaHarness:
         model.register_parameter("empty", nn.Parameter(torch.empty(0, dtype=dtype)))
         self.flat, self.twin = make_flat(model), make_flat(copy.deepcopy(model))
         self.count = self.flat.num_values[0]
-        sync = SyncSettings(apply_rule=rule, books=accounting)
+        sync = SyncSettings(apply_rule=rule, accounting=accounting)
         self.deltas = DeltaBuffers(self.flat, sync)
         anchor = self.flat.gather(0) + 0.01 * torch.randn(self.count)
         self.deltas.open(0, anchor, version=3)
@@ -91,7 +91,7 @@ def short_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("accounting", ["exact", "published"])
 @pytest.mark.parametrize("rule", RULES)
 def test_chunks_and_buckets_do_not_affect_the_result(
-    rule: ApplyRule, accounting: Books, is_own: bool, dtype: torch.dtype
+    rule: ApplyRule, accounting: Accounting, is_own: bool, dtype: torch.dtype
 ) -> None:
     harness = DeltaHarness(rule, accounting, dtype)
     for version in (4, 5, 6):

@@ -113,7 +113,7 @@ def test_all_requested_fragments_are_submitted_together(kit: Any) -> None:
 
 
 def test_sync_requests_can_be_disabled(kit: Any) -> None:
-    machine = kit.make_started(has_cues=False)
+    machine = kit.make_started(sync_requests=False)
     machine.handle(SyncRequested(0, 0), 0.0)
     assert kit.submitted(kit.take_step(machine)) == []
 

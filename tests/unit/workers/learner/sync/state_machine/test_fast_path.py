@@ -76,7 +76,7 @@ def any_event(rng: random.Random, kit: Any, pair: Pair, opened: dict[int, Contri
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize(
-    "settings", [{}, {"has_cues": False}, {"has_dynamic_interval": True}, {"apply_rule": "overwrite"}]
+    "settings", [{}, {"sync_requests": False}, {"has_dynamic_interval": True}, {"apply_rule": "overwrite"}]
 )
 def test_the_fast_path_matches_full_processing(kit: Any, settings: dict[str, Any], seed: int) -> None:
     rng, pair = random.Random(seed), Pair(kit, settings)

@@ -204,7 +204,7 @@ def test_a_rejected_row_resets_to_the_newer_version(kit: Any) -> None:
 
 
 def test_overwrite_with_published_accounting_drops_the_tokens(kit: Any) -> None:
-    machine = kit.make_started(apply_rule="overwrite", books="published")
+    machine = kit.make_started(apply_rule="overwrite", accounting="published")
     kit.take_step(machine)
     kit.arrive(machine, 1, None)
     assert machine.fragments[0].tokens == 0

@@ -103,9 +103,9 @@ def test_after_a_wait_runs_out_there_is_none_until_that_fragment_has_a_version(k
     assert machine.wait_until is not None
 
 
-@pytest.mark.parametrize("has_cues", [True, False])
-def test_a_waiting_learner_answers_a_peer_that_waits_for_another_fragment(kit, has_cues):
-    machine = limited(kit, 4, num_fragments=2, has_cues=has_cues)
+@pytest.mark.parametrize("sync_requests", [True, False])
+def test_a_waiting_learner_answers_a_peer_that_waits_for_another_fragment(kit, sync_requests):
+    machine = limited(kit, 4, num_fragments=2, sync_requests=sync_requests)
     _, second = run_ahead(kit, machine)
     assert kit.submitted(merge(kit, machine, second)) == []
     machine.handle(SyncRequested(second.fragment, 1), 0.0)
