@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 from isles.ops.planning.capacity.forecast import forecast, planned_round
 from isles.ops.planning.capacity.model import GIGA, site_gbit
 from isles.ops.planning.capacity.settings import PlanSettings
+from isles.outer.rounds.automatic import CodecRule, IntervalRule
 from isles.outer.rounds.load import CORES_PER_MERGE, OuterLoad, unhindered_merges
 from isles.proto.rules.automatic import CODECS, INTERVAL_MIN, TRANSFER_ROUND_TRIPS
 from isles.proto.rules.sizing import bits_of, choose_num_fragments
@@ -144,9 +145,9 @@ class VirtualRun:
             outer_seconds=self._load.cycle_seconds,
             largest_share=self._load.largest_share,
         )
-        self.interval, _ = self.inputs.interval()
+        self.interval, _ = IntervalRule(self.inputs).choose()
         self.longest_interval = max(self.longest_interval, self.interval)
-        self._codec = self.inputs.codec(self.interval)
+        self._codec = CodecRule(self.inputs).choose(self.interval)
 
 
 def main() -> None:
@@ -156,7 +157,7 @@ def main() -> None:
         for progress in (0.0, 1.0):
             run = VirtualRun(model, progress)
             run.run()
-            planned, limits = forecast(run.plan, progress).interval_steps, run.inputs.bounds()
+            planned, limits = forecast(run.plan, progress).interval_steps, IntervalRule(run.inputs).bounds()
             cells = (progress, planned, run.interval, run.longest_interval, limits["link"], limits["outer"])
             print(f"| {name} | {' | '.join(f'{cell:.0f}' for cell in cells)} |")
 

@@ -161,7 +161,7 @@ def take_step(
     NonFiniteError.
     """
     mu = 0.0 if slices[0].is_buffers else momentum_of(recipe, sync)
-    fraction, decay, ahead, factor, kept = step_factors(mu, recipe, sync)
+    fraction, carried, ahead, factor, kept = step_factors(mu, recipe, sync)
     wanted = gradient if not mu else np.empty_like(gradient) if spare is None else spare
     scratch = np.empty((2, min(CHUNK_VALUES, gradient.size)), np.float32)
     with np.errstate(over="ignore", invalid="ignore"):
@@ -170,7 +170,7 @@ def take_step(
             momentum, product = scratch[:, : part.size]
             np.multiply(part, fraction, out=momentum)
             if state.momentum is not None:
-                momentum += np.multiply(state.momentum[span], decay, out=product)
+                momentum += np.multiply(state.momentum[span], carried, out=product)
             np.add(part, np.multiply(momentum, ahead, out=product), out=step)
             step *= factor
             if state.remainder is not None:
@@ -191,7 +191,7 @@ def momentum_of(recipe: MergeRecord, sync: SyncSettings) -> float:
 def step_factors(mu: float, recipe: MergeRecord, sync: SyncSettings) -> tuple[np.float32, ...]:
     """Return f, mu^f, mu, -lr f and k."""
     rate = sync.outer_learning_rate if recipe.learning_rate is None else recipe.learning_rate
-    factors = recipe.fraction, _decay(mu, recipe), mu, -rate * recipe.fraction, residual_share(recipe)
+    factors = recipe.fraction, _carried_momentum(mu, recipe), mu, -rate * recipe.fraction, residual_share(recipe)
     return tuple(np.float32(one) for one in factors)
 
 
@@ -205,7 +205,7 @@ def residual_share(recipe: MergeRecord) -> float:
     return 1 - recipe.fraction / 2 if HALF_RESIDUAL in recipe.features and recipe.merge_rule == WHITENED else 1.0
 
 
-def _decay(mu: float, recipe: MergeRecord) -> float:
+def _carried_momentum(mu: float, recipe: MergeRecord) -> float:
     """Return mu^f. The last bit of the C library's `pow` depends on the platform; `decimal` uses only integers."""
     if mu and FIXED_ORDER_SUMS in recipe.features:
         return float(Context(prec=20).power(Decimal(mu), Decimal(recipe.fraction)))

@@ -106,7 +106,7 @@ def capped_period_seconds(learners: Sequence[LearnerInfo], bandwidth_mbit: float
     """Return the shortest time between two versions of a fragment that the bandwidth cap allows; 0 without a cap."""
     if not bandwidth_mbit:
         return 0.0
-    sizes = [one.costs.cycle_bytes for one in learners if one.is_live and one.costs and one.costs.cycle_bytes]
+    sizes = _cycle_bytes(learners)
     largest = min(max(sizes), SLOW_LINK_FACTOR * statistics.median_low(sizes)) if sizes else 0
     return 8e-6 * largest / bandwidth_mbit
 
@@ -118,8 +118,8 @@ def delta_rms(norms: Iterable[float | None], num_values: int) -> float:
 
 
 @dataclass(frozen=True)
-class RoundInputs:
-    """The state of the run when a round of a trained fragment closes."""
+class RunMeasurements:
+    """The state of the run when a round of a trained fragment closes, and what several rules derive from it."""
 
     sync: SyncSettings
     budget: Budget
@@ -146,36 +146,19 @@ class RoundInputs:
     versions_undone: int = 0
     """Versions that `head` leaves out because of rollbacks. The contributions' bases include them."""
 
-    def complete(self, recipe: MergeRecord) -> MergeRecord:
-        """Add the choices for the automatic features of `recipe`."""
-        interval = self.sync.interval_steps
-        if AUTO_INTERVAL in recipe.features:
-            interval, limit = self.interval()
-            recipe = recipe.changed(interval_steps=interval, interval_limit=limit)
-        if AUTO_CODEC in recipe.features:
-            recipe = recipe.changed(codec=self.codec(interval))
-        if AUTO_OUTER_STEP in recipe.features:
-            rule, rate, momentum = self.outer_step(interval, recipe.features)
-            recipe = recipe.changed(merge_rule=rule, learning_rate=rate, momentum=momentum)
-            if self._needs_whole_residual(momentum):
-                recipe = recipe.changed(features=tuple(one for one in recipe.features if one != HALF_RESIDUAL))
-        return recipe
-
-    # ---------------------------------------------------------------------------------------------------- measurements
-
     @cached_property
-    def _active(self) -> set[str]:
+    def active(self) -> set[str]:
         """Learners that are live or in this round, except any that is still loading its model."""
         training = {one.learner for one in self.learners if one.is_live and one.steps}
         active = training | {one.id.learner for one in self.contributions}
         return active.difference(self.stragglers) or active
 
     @property
-    def _progress(self) -> float:
+    def progress(self) -> float:
         return fragment_progress(self.head, self.budget, self.sync.num_fragments)
 
     @property
-    def _run_steps(self) -> float:
+    def run_steps(self) -> float:
         """The fastest learner's steps in the whole run, or so far if a loop has trained past it."""
         if self.budget.rounds:
             return self.budget.rounds / self.sync.num_fragments * self.sync.interval_steps
@@ -184,36 +167,25 @@ class RoundInputs:
     @cached_property
     def _tokens_per_fastest_step(self) -> float:
         """The tokens of all learners in one step of the fastest. Absent ones count, so the choices do not alternate."""
-        listed = [one for one in self.learners if one.learner in self._active and one.steps]
+        listed = [one for one in self.learners if one.learner in self.active and one.steps]
         batches = {one.learner: _batch_tokens(one) for one in listed}
         batches.update((one.id.learner, one.tokens / one.steps) for one in self.contributions if one.steps)
         typical = max(1.0, median_of_known(batches.values()))
-        timed = {name: (batches.get(name) or typical) * rate for name, rate in self._step_rates.items()}
+        timed = {name: (batches.get(name) or typical) * rate for name, rate in self.step_rates.items()}
         untimed = median_of_known(timed.values()) or typical  # without its speed, a large batch would count too often
-        return math.fsum(timed.get(name, untimed) for name in self._active)
-
-    @property
-    def _counts_by_speed(self) -> bool:
-        """Whether a faster learner has more weight in the merge."""
-        is_weighed_otherwise = self.sync.bounded_influence or any(one.site_weight for one in self.learners)
-        return self.keeps_fast_steps and not is_weighed_otherwise
+        return math.fsum(timed.get(name, untimed) for name in self.active)
 
     @cached_property
-    def _num_like_fastest(self) -> float:
-        """The learners' summed step rate, as a multiple of the fastest one's."""
-        return math.fsum(self._step_rates.get(name, 1.0) for name in self._active)
-
-    @cached_property
-    def _step_rates(self) -> dict[str, float]:
+    def step_rates(self) -> dict[str, float]:
         """Each learner's step rate over the fastest one's. A learner without an entry counts as 1."""
-        timed = [one for one in self.learners if one.learner in self._active and one.step_seconds]
+        timed = [one for one in self.learners if one.learner in self.active and one.step_seconds]
         if not self.keeps_fast_steps or not timed or self.sync.has_dynamic_interval or self.sync.bounded_influence:
             return {}
         quickest = min(one.step_seconds for one in timed)
         return {one.learner: quickest / one.step_seconds for one in timed}
 
     @property
-    def _step_seconds(self) -> float:
+    def step_seconds(self) -> float:
         """Step time of the learner that opens the rounds; infinite if unknown, so that no time counts."""
         times = [one.step_seconds for one in self.learners if one.is_live and not one.is_draining and one.step_seconds]
         times = times or [one.seconds / one.steps for one in self.contributions if one.steps and one.seconds]
@@ -221,48 +193,37 @@ class RoundInputs:
             return math.inf
         return max(1e-6, statistics.median(times) if self.sync.has_dynamic_interval else min(times))
 
-    @property
-    def _scale_max(self) -> float:
-        """The largest factor that step scaling allows. It is above 1 if the inner rate is below the limit."""
-        return median_of_known(one.scale_max for one in self.learners if one.learner in self._active)
 
-    @property
-    def _was_whitened(self) -> bool:
-        return self.head.recipe is not None and self.head.recipe.merge_rule == WHITENED
+def complete(recipe: MergeRecord, run: RunMeasurements) -> MergeRecord:
+    """Add the choices for the automatic features of `recipe`."""
+    interval = run.sync.interval_steps
+    if AUTO_INTERVAL in recipe.features:
+        interval, limit = IntervalRule(run).choose()
+        recipe = recipe.changed(interval_steps=interval, interval_limit=limit)
+    if AUTO_CODEC in recipe.features:
+        recipe = recipe.changed(codec=CodecRule(run).choose(interval))
+    if AUTO_OUTER_STEP in recipe.features:
+        rule, rate, momentum = OuterStepRule(run).choose(interval, recipe.features)
+        recipe = recipe.changed(merge_rule=rule, learning_rate=rate, momentum=momentum)
+        if OuterStepRule(run).needs_whole_residual(momentum):
+            recipe = recipe.changed(features=tuple(one for one in recipe.features if one != HALF_RESIDUAL))
+    return recipe
 
-    @property
-    def _is_one_catching_up(self) -> bool:
-        """Whether a learner still loads the model, or trains several versions behind."""
-        is_loading = any(one.is_live and not one.step_seconds for one in self.learners)
-        newest = self.head.version + self.versions_undone
-        return is_loading or any(newest - one.base_version > 1 for one in self.contributions)
 
-    @property
-    def _round_trips_seconds(self) -> float:
-        return _slowest(self.learners, _latency_seconds) - _slowest(self.learners, _payload_seconds)
+@dataclass(frozen=True)
+class IntervalRule:
+    """Chooses the sync interval H from the limits that the run's costs and budget set."""
 
-    @property
-    def _busiest_link_seconds(self) -> float:
-        """Time for which one payload of each fragment occupies the slowest learner's slower direction."""
+    run: RunMeasurements
 
-        def seconds(costs: SyncCosts) -> float:
-            if costs.link_seconds is None:  # an older worker reports only its slowest fragment
-                return _transfer_seconds(costs) / self.largest_share
-            return costs.link_seconds
-
-        num_parts = min(1 / self.largest_share, max(UNSPLIT_FRAGMENTS, self.num_model_values / FRAGMENT_VALUES))
-        return _slowest(self.learners, seconds, num_parts * SLOW_LINK_SECONDS)  # a finer split excuses no slower link
-
-    # -------------------------------------------------------------------------------------------------------- interval
-
-    def interval(self) -> tuple[int, str]:
+    def choose(self) -> tuple[int, str]:
         """Return H, and the name of the limit that decided it."""
-        if self.waits_first:  # every further round would be waited for in full
-            return min(self._budget_limit(), INTERVAL_STEPS_MAX), "budget"
+        if self.run.waits_first:  # every further round would be waited for in full
+            return min(self.budget_limit(), INTERVAL_STEPS_MAX), "budget"
         bounds = self.bounds()
         limit = max(bounds, key=bounds.__getitem__)
-        interval, limit = min((min(bounds[limit], COSTLY_INTERVAL_MAX), limit), (self._budget_limit(), "budget"))
-        interval, limit = max((interval, limit), (self._cap_limit(), "cap"))
+        interval, limit = min((min(bounds[limit], COSTLY_INTERVAL_MAX), limit), (self.budget_limit(), "budget"))
+        interval, limit = max((interval, limit), (self.cap_limit(), "cap"))
         return math.ceil(min(interval, INTERVAL_STEPS_MAX)), limit
 
     def bounds(self) -> dict[str, float]:
@@ -274,56 +235,90 @@ class RoundInputs:
             "outer": self._outer_limit(),
         }
 
+    def bounds_without_payloads(self) -> dict[str, float]:
+        """Return `bounds` as they would be if only round trips took time."""
+        return self.bounds() | {"link": WIDE_HEADROOM * self._round_trips_seconds / self.run.step_seconds}
+
     def _schedule_limit(self) -> float:
         """H is at least half the square root of a learner's steps so far."""
-        steps_so_far = self._progress * self._run_steps
+        steps_so_far = self.run.progress * self.run.run_steps
         return min(FREE_INTERVAL_MAX, max(INTERVAL_MIN, math.sqrt(steps_so_far) / 2))
 
     def _overhead_limit(self) -> float:
         """Synchronising takes at most 6 % of the median learner's time at the start, and 2 % at the end."""
-        seconds = median_of_known(one.costs.cycle_seconds for one in self.learners if one.is_live and one.costs)
-        return (0.5 + self._progress) * seconds / OVERHEAD_MAX / self._step_seconds
+        seconds = median_of_known(one.costs.cycle_seconds for one in self.run.learners if one.is_live and one.costs)
+        return (0.5 + self.run.progress) * seconds / OVERHEAD_MAX / self.run.step_seconds
 
     def _link_limit(self) -> float:
         """An interval outlasts the payloads of all fragments, and the transfers of an average fragment's round.
 
         A larger fragment, such as an embedding, misses its turn while its contribution is open.
         """
-        round_trips, busiest = self._round_trips_seconds, self._busiest_link_seconds
-        latency = min(_slowest(self.learners, _latency_seconds), round_trips + 3 * busiest / self.sync.num_fragments)
+        round_trips, busiest = self._round_trips_seconds, self.busiest_link_seconds
+        average = round_trips + 3 * busiest / self.run.sync.num_fragments
+        latency = min(_slowest(self.run.learners, _latency_seconds), average)
         headroom = WIDE_HEADROOM if self._is_one_catching_up else HEADROOM
-        return max(WIDE_HEADROOM * round_trips, headroom * max(latency, busiest)) / self._step_seconds
+        return max(WIDE_HEADROOM * round_trips, headroom * max(latency, busiest)) / self.run.step_seconds
 
     def _outer_limit(self) -> float:
         """An interval outlasts the outer's work. Until that is measured, the previous outer's limit holds."""
-        if self.outer_seconds is not None:
-            return HEADROOM * self.outer_seconds / self._step_seconds
-        recipe = self.head.recipe
+        if self.run.outer_seconds is not None:
+            return HEADROOM * self.run.outer_seconds / self.run.step_seconds
+        recipe = self.run.head.recipe
         return recipe.interval_steps if recipe and recipe.interval_limit == "outer" else 0
 
-    def _budget_limit(self) -> int:
+    def budget_limit(self) -> int:
         """H is short enough to leave the run its rounds."""
-        return max(1, int(self._run_steps / (self.rounds_wanted or ROUNDS_MIN)))
+        return max(1, int(self.run.run_steps / (self.run.rounds_wanted or ROUNDS_MIN)))
 
-    def _cap_limit(self) -> float:
+    def cap_limit(self) -> float:
         """An interval is long enough for the bandwidth cap, whatever the budget."""
-        return CAP_HEADROOM * capped_period_seconds(self.learners, self.bandwidth_mbit) / self._step_seconds
+        return CAP_HEADROOM * capped_period_seconds(self.run.learners, self.run.bandwidth_mbit) / self.run.step_seconds
 
-    # ----------------------------------------------------------------------------------------------------------- codec
+    @property
+    def _is_one_catching_up(self) -> bool:
+        """Whether a learner still loads the model, or trains several versions behind."""
+        is_loading = any(one.is_live and not one.step_seconds for one in self.run.learners)
+        newest = self.run.head.version + self.run.versions_undone
+        return is_loading or any(newest - one.base_version > 1 for one in self.run.contributions)
 
-    def codec(self, interval: int) -> str:
+    @property
+    def _round_trips_seconds(self) -> float:
+        return _slowest(self.run.learners, _latency_seconds) - _slowest(self.run.learners, _payload_seconds)
+
+    @property
+    def busiest_link_seconds(self) -> float:
+        """Time for which one payload of each fragment occupies the slowest learner's slower direction."""
+
+        def seconds(costs: SyncCosts) -> float:
+            if costs.link_seconds is None:  # an older worker reports only its slowest fragment
+                return _transfer_seconds(costs) / self.run.largest_share
+            return costs.link_seconds
+
+        num_parts = min(1 / self.run.largest_share, max(UNSPLIT_FRAGMENTS, self.run.num_model_values / FRAGMENT_VALUES))
+        tolerated = num_parts * SLOW_LINK_SECONDS  # a finer split excuses no slower link
+        return _slowest(self.run.learners, seconds, tolerated)
+
+
+@dataclass(frozen=True)
+class CodecRule:
+    """Chooses the codec from the traffic and the time that the interval leaves for it."""
+
+    run: RunMeasurements
+
+    def choose(self, interval: int) -> str:
         """Return the finest codec that meets both limits, or the coarsest until the links are measured."""
-        sizes = [one.costs.cycle_bytes for one in self.learners if one.is_live and one.costs and one.costs.cycle_bytes]
-        if not sizes:
+        if not (sizes := _cycle_bytes(self.run.learners)):
             return CODECS[0]
-        measured_bits = 8 * statistics.median(sizes) / self.num_model_values
+        measured_bits = 8 * statistics.median(sizes) / self.run.num_model_values
         bits_max = min(self._bits_within_traffic(), self._bits_within_interval(interval, measured_bits))
         return max((one for one in CODECS if bits_of(one) <= bits_max), key=bits_of, default=CODECS[0])
 
     def _bits_within_traffic(self) -> float:
         """Return the bits per value with which the whole run sends BITS_PER_STEP."""
-        bounds = self._bounds_without_payloads() | {"schedule": _mean_scheduled(self._run_steps)}
-        mean_interval = min(self._budget_limit(), max(bounds.values()))
+        limits = IntervalRule(self.run)
+        bounds = limits.bounds_without_payloads() | {"schedule": _mean_scheduled(self.run.run_steps)}
+        mean_interval = min(limits.budget_limit(), max(bounds.values()))
         return BITS_PER_STEP * mean_interval
 
     def _bits_within_interval(self, interval: int, measured_bits: float) -> float:
@@ -331,25 +326,27 @@ class RoundInputs:
 
         Measured times are divided by the measured bits, so the result does not depend on the previous codec.
         """
-        available_steps = math.ceil(min(interval, max(self._bounds_without_payloads().values())))
-        link_seconds = max(_slowest(self.learners, _payload_seconds), self._busiest_link_seconds)
-        measured_steps = max(WIDE_HEADROOM * link_seconds / self._step_seconds, self._cap_limit())
+        limits = IntervalRule(self.run)
+        available_steps = math.ceil(min(interval, max(limits.bounds_without_payloads().values())))
+        link_seconds = max(_slowest(self.run.learners, _payload_seconds), limits.busiest_link_seconds)
+        measured_steps = max(WIDE_HEADROOM * link_seconds / self.run.step_seconds, limits.cap_limit())
         return measured_bits * available_steps / measured_steps if measured_steps else math.inf
 
-    def _bounds_without_payloads(self) -> dict[str, float]:
-        """Return `bounds` as they would be if only round trips took time."""
-        return self.bounds() | {"link": WIDE_HEADROOM * self._round_trips_seconds / self._step_seconds}
 
-    # ------------------------------------------------------------------------------------------------------ outer step
+@dataclass(frozen=True)
+class OuterStepRule:
+    """Chooses the merge rule, the learning rate and the momentum."""
 
-    def outer_step(self, interval: int, features: Collection[str]) -> OuterStep:
+    run: RunMeasurements
+
+    def choose(self, interval: int, features: Collection[str]) -> OuterStep:
         """Measure the facts that the run's features use, and choose the step from them."""
-        active = [info for info in self.learners if info.learner in self._active]
-        num_rounds = self._run_steps / interval
+        active = [info for info in self.run.learners if info.learner in self.run.active]
+        num_rounds = self.run.run_steps / interval
         is_adaptive, is_timely = ADAPTIVE_WHITENING in features, TIMELY_WHITENING in features
         effective = effective_learners([info.tokens_per_second for info in active])
         facts = RunFacts(
-            num_learners=len(self._active),
+            num_learners=len(self.run.active),
             effective_learners=effective,
             is_mostly_one=self._counts_by_speed and max(effective, self._num_like_fastest) < MOSTLY_ONE,
             counts_by_speed=self._counts_by_speed,
@@ -362,7 +359,7 @@ class RoundInputs:
         )
         return outer_step(facts)
 
-    def _needs_whole_residual(self, momentum: float) -> bool:
+    def needs_whole_residual(self, momentum: float) -> bool:
         """Whether the step is already short: the inner rate is low, or few rounds leave too little momentum.
 
         Dropping part of the residual would shorten it further, and the learners could not make up for that.
@@ -371,29 +368,53 @@ class RoundInputs:
 
     def _is_first_of_few_rounds(self, num_rounds: float, features: Collection[str]) -> bool:
         """A run whose link sets H does not count. Its first rounds are mostly short, and whitening them pays."""
-        if self.head.version or num_rounds > SHORT_RUN_ROUNDS:
+        if self.run.head.version or num_rounds > SHORT_RUN_ROUNDS:
             return False
-        return AUTO_INTERVAL not in features or self.interval()[1] != "link"
+        return AUTO_INTERVAL not in features or IntervalRule(self.run).choose()[1] != "link"
 
     def _has_too_few_rounds(self) -> bool:
         """Whether this round holds so much of the run that too few others could correct it."""
-        if self.waits_first and self.budget.tokens:  # a tenth of the run is near the limit, so count it exactly
-            return WHITENING_ROUNDS_MIN * sum(one.tokens for one in self.contributions) > self.budget.tokens
-        rates = [self._step_rates.get(one.id.learner, 1.0) for one in self.contributions]
-        mean_steps = self._run_steps * statistics.fmean(rates or [1.0])
-        return WHITENING_ROUNDS_MIN * median_of_known(one.steps for one in self.contributions) > mean_steps
+        if self.run.waits_first and self.run.budget.tokens:  # a tenth of the run is near the limit, so count it exactly
+            return WHITENING_ROUNDS_MIN * sum(one.tokens for one in self.run.contributions) > self.run.budget.tokens
+        rates = [self.run.step_rates.get(one.id.learner, 1.0) for one in self.run.contributions]
+        mean_steps = self.run.run_steps * statistics.fmean(rates or [1.0])
+        return WHITENING_ROUNDS_MIN * median_of_known(one.steps for one in self.run.contributions) > mean_steps
 
     def _would_cost_rounds(self) -> bool:
         """Whether an outer that whitens could not make ROUNDS_MIN rounds in the time of the run's steps."""
-        if self.outer_seconds is None or self.waits_first:  # such a run waits for its rounds anyway
+        if self.run.outer_seconds is None or self.run.waits_first:  # such a run waits for its rounds anyway
             return False
-        seconds = self.outer_seconds * (1.0 if self._was_whitened else WHITENING_COST)
-        return ROUNDS_MIN * seconds > self._run_steps * self._step_seconds
+        seconds = self.run.outer_seconds * (1.0 if self._was_whitened else WHITENING_COST)
+        return ROUNDS_MIN * seconds > self.run.run_steps * self.run.step_seconds
 
     def _has_barely_moved(self) -> bool:
-        if self.head.version >= EARLY_ROUNDS_MAX or self._was_whitened:
+        if self.run.head.version >= EARLY_ROUNDS_MAX or self._was_whitened:
             return False
-        return (self.head.version + 1) * self.delta_rms < WHITENING_DISTANCE
+        return (self.run.head.version + 1) * self.run.delta_rms < WHITENING_DISTANCE
+
+    @property
+    def _counts_by_speed(self) -> bool:
+        """Whether a faster learner has more weight in the merge."""
+        is_weighed_otherwise = self.run.sync.bounded_influence or any(one.site_weight for one in self.run.learners)
+        return self.run.keeps_fast_steps and not is_weighed_otherwise
+
+    @property
+    def _num_like_fastest(self) -> float:
+        """The learners' summed step rate, as a multiple of the fastest one's."""
+        return math.fsum(self.run.step_rates.get(name, 1.0) for name in self.run.active)
+
+    @property
+    def _scale_max(self) -> float:
+        """The largest factor that step scaling allows. It is above 1 if the inner rate is below the limit."""
+        return median_of_known(one.scale_max for one in self.run.learners if one.learner in self.run.active)
+
+    @property
+    def _was_whitened(self) -> bool:
+        return self.run.head.recipe is not None and self.run.head.recipe.merge_rule == WHITENED
+
+
+def _cycle_bytes(learners: Sequence[LearnerInfo]) -> list[int]:
+    return [one.costs.cycle_bytes for one in learners if one.is_live and one.costs and one.costs.cycle_bytes]
 
 
 def _batch_tokens(info: LearnerInfo) -> float:

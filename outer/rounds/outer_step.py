@@ -1,6 +1,6 @@
 """Choose the merge rule, the learning rate and the momentum of an automatic outer step. Pure.
 
-`RoundInputs` in `automatic` measures the facts. `docs/reference/sync-rules.md` has the cases of `outer_step`.
+`OuterStepRule` in `automatic` measures the facts. `docs/reference/sync-rules.md` has the cases of `outer_step`.
 """
 
 from __future__ import annotations

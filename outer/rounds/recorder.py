@@ -43,7 +43,7 @@ class ClosedRound:
 
 @dataclass(frozen=True, kw_only=True)
 class RoundRecorder:
-    """Holds what all rounds of one fragment share. `automatic.RoundInputs` describes the fields."""
+    """Holds what all rounds of one fragment share. `automatic.RunMeasurements` describes the fields."""
 
     sync: SyncSettings
     features: Features
@@ -83,7 +83,7 @@ class RoundRecorder:
         learners = [
             info.changed(tokens_per_step=0.0) if info.learner in closed.dismissed else info for info in closed.learners
         ]
-        recipe = automatic.RoundInputs(
+        run = automatic.RunMeasurements(
             self.sync,
             closed.budget,
             scheduled_head,
@@ -99,7 +99,8 @@ class RoundRecorder:
             stragglers=stragglers,
             keeps_fast_steps=self.keeps_fast_steps,
             versions_undone=closed.head.version - scheduled_head.version,
-        ).complete(recipe)
+        )
+        recipe = automatic.complete(recipe, run)
         # The plain mean hardly lengthens the deltas, and one learner's run must follow its loop.
         if not self.separates_decay or AUTO_OUTER_STEP not in self.features or recipe.merge_rule == "mean":
             return recipe

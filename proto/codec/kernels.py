@@ -281,11 +281,11 @@ def take_step(
 
     Return whether all are finite.
     """
-    rescale, fraction, decay, ahead, rate, kept = factors
+    rescale, fraction, carried, ahead, rate, kept = factors
     is_finite = True
     for i in range(total.size):
         gradient = total[i] * rescale
-        moved[i] = velocity = gradient * fraction + momentum[i] * decay
+        moved[i] = velocity = gradient * fraction + momentum[i] * carried
         wanted[i] = change = (gradient + velocity * ahead) * rate + remainder[i] * kept
         is_finite &= abs(change) < _INFINITY
     return is_finite

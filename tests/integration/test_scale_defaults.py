@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from isles.ops.planning.capacity.forecast import forecast
+from isles.outer.rounds.automatic import IntervalRule
 
 ROOT = Path(__file__).resolve().parents[2]
 LONG, SOAK = pytest.mark.long, pytest.mark.soak
@@ -31,7 +32,7 @@ def test_queues_and_a_cold_merge_do_not_lengthen_the_interval(monkeypatch, num_l
     run.run()
     planned = forecast(run.plan, 1.0)
     assert run.longest_interval == run.interval == planned.interval_steps
-    assert run.inputs.bounds() == pytest.approx(planned.limits, rel=0.3)
+    assert IntervalRule(run.inputs).bounds() == pytest.approx(planned.limits, rel=0.3)
 
 
 @pytest.mark.timeout(1800)

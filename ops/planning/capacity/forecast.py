@@ -8,7 +8,7 @@ from typing import Final
 
 from isles.ops.planning.capacity.model import GIGA, merge_seconds, site_gbit
 from isles.ops.planning.capacity.settings import PlanSettings
-from isles.outer.rounds.automatic import RoundInputs
+from isles.outer.rounds.automatic import CodecRule, IntervalRule, OuterStepRule, RunMeasurements
 from isles.proto.messages import LearnerInfo, SyncCosts, Timing, VersionInfo
 from isles.proto.rules.automatic import AUTOMATIC, CODECS, TRANSFER_ROUND_TRIPS, WHITENED
 from isles.proto.rules.lead import run_seconds
@@ -58,10 +58,12 @@ def forecast(settings: PlanSettings, progress: float) -> Forecast:
     """Follow a run, which measures its costs with the coarsest codec and no whitening, and then with its choices."""
     found = Forecast(progress, 1, "", CODECS[0], {}, is_whitened=False)
     for _ in CODECS:  # enough rounds to reach any of them
-        inputs = planned_round(settings, progress, found.codec, is_whitened=found.is_whitened)
-        interval, limit = inputs.interval()
+        run = planned_round(settings, progress, found.codec, is_whitened=found.is_whitened)
+        interval, limit = IntervalRule(run).choose()
         is_whitened = _whitens(settings, progress, found.codec, interval)
-        found = Forecast(progress, interval, limit, inputs.codec(interval), inputs.bounds(), is_whitened)
+        found = Forecast(
+            progress, interval, limit, CodecRule(run).choose(interval), IntervalRule(run).bounds(), is_whitened
+        )
     return found
 
 
@@ -90,7 +92,7 @@ def round_seconds(settings: PlanSettings, codec: str, *, is_whitened: bool, wait
     return unqueued + (1 - share) * busiest if waits_first else max(unqueued, busiest)
 
 
-def planned_round(settings: PlanSettings, progress: float, codec: str, *, is_whitened: bool = True) -> RoundInputs:
+def planned_round(settings: PlanSettings, progress: float, codec: str, *, is_whitened: bool = True) -> RunMeasurements:
     """Describe a round of equal sites. A step counts as one token."""
     num_tokens = settings.sites * settings.run_steps
     site = LearnerInfo(learner="site", region="site", incarnation="ab" * 8, is_live=True, last_seen_unix=0.0, steps=1)
@@ -102,7 +104,7 @@ def planned_round(settings: PlanSettings, progress: float, codec: str, *, is_whi
     )
     head = VersionInfo(fragment=0, version=0, parameters_digest=digest_of(b""))
     plan = _plan(settings, codec, is_whitened=is_whitened)
-    return RoundInputs(
+    return RunMeasurements(
         settings.sync.model_copy(update={"num_fragments": settings.num_fragments}),
         Budget.model_construct(tokens=num_tokens),
         head.changed(tokens_total=round(progress * num_tokens)),
@@ -117,10 +119,10 @@ def planned_round(settings: PlanSettings, progress: float, codec: str, *, is_whi
 
 def _whitens(settings: PlanSettings, progress: float, codec: str, interval: int) -> bool:
     """Return whether the outer begins to whiten. The weights count as moving by the whole rate in every step."""
-    inputs = planned_round(settings, progress, codec, is_whitened=False)
+    run = planned_round(settings, progress, codec, is_whitened=False)
     rate = settings.learning_rate * min(settings.sites, _scale_max(settings)) or math.inf
-    head = inputs.head.changed(version=max(1, int(progress * settings.run_steps / interval)))
-    rule, _, _ = replace(inputs, head=head, delta_rms=rate * interval).outer_step(interval, AUTOMATIC)
+    head = run.head.changed(version=max(1, int(progress * settings.run_steps / interval)))
+    rule, _, _ = OuterStepRule(replace(run, head=head, delta_rms=rate * interval)).choose(interval, AUTOMATIC)
     return rule == WHITENED
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from isles import SyncSettings
-from isles.outer.rounds.automatic import RoundInputs
+from isles.outer.rounds.automatic import CodecRule, IntervalRule
 from isles.proto.messages import AskHistory
 from isles.proto.rules.automatic import CODECS
 from isles.workers.learner.comm import thread
@@ -21,8 +21,8 @@ def test_the_codec_may_change_with_every_version(cluster, monkeypatch):
         return encoded
 
     monkeypatch.setattr(thread, "encode_delta", encode_and_record)
-    monkeypatch.setattr(RoundInputs, "codec", lambda inputs, *_: CODECS[(inputs.head.version + 1) % len(CODECS)])
-    monkeypatch.setattr(RoundInputs, "interval", lambda *_: (5, "schedule"))
+    monkeypatch.setattr(CodecRule, "choose", lambda rule, *_: CODECS[(rule.run.head.version + 1) % len(CODECS)])
+    monkeypatch.setattr(IntervalRule, "choose", lambda *_: (5, "schedule"))
     cluster.start_outer()
     with cluster.make(sync=SyncSettings(num_fragments=1)) as toy:
         toy.train_to(len(CODECS))

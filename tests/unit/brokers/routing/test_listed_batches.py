@@ -2,7 +2,7 @@
 
 import pytest
 
-from isles.outer.rounds.automatic import RoundInputs
+from isles.outer.rounds.automatic import IntervalRule, RunMeasurements
 from isles.proto.messages import List, Progress, Rejection, Settle
 from isles.proto.run.record import Budget, SyncSettings
 
@@ -25,7 +25,7 @@ def run_steps(outer):
     """Return the steps of each of two learners, as the interval of a run with one round, which both miss."""
     listing = outer.ask(List(fragment=1))
     run = SyncSettings(), Budget(tokens=2 * 10 * RUN_STEPS), listing.head, (), listing.learners
-    return RoundInputs(*run, keeps_fast_steps=True, waits_first=True, rounds_wanted=1).interval()[0]
+    return IntervalRule(RunMeasurements(*run, keeps_fast_steps=True, waits_first=True, rounds_wanted=1)).choose()[0]
 
 
 def test_a_batch_does_not_count_from_a_rejection_until_the_next_merge(broker, worker, peer, outer, offered, merge):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from isles.outer.rounds.automatic import JITTER_SECONDS, RoundInputs
+from isles.outer.rounds.automatic import JITTER_SECONDS, IntervalRule, OuterStepRule, RunMeasurements
 from isles.outer.rounds.events import LeaseGranted, Listed, Merge, PayloadScreened
 from isles.outer.rounds.state_machine import RoundStateMachine
 from isles.proto.features import PRIVATE_SITES
@@ -115,7 +115,7 @@ def run_steps(make_learner, make_head):
             for number, (seconds, batches) in enumerate(fleet)
         ]
         run = SyncSettings(**settings), Budget(tokens=tokens), make_head(0), (), learners
-        return RoundInputs(*run, keeps_fast_steps=True, waits_first=True, rounds_wanted=1).interval()[0]
+        return IntervalRule(RunMeasurements(*run, keeps_fast_steps=True, waits_first=True, rounds_wanted=1)).choose()[0]
 
     return count
 
@@ -184,10 +184,10 @@ def test_the_choices_are_the_same_in_a_round_that_the_slow_learners_miss(
         rows.append(make_contribution(name, **work))
         learners.append(make_learner(name, step_seconds=2.0, tokens_per_second=50 * batches, **work))
     run = SyncSettings(), Budget(tokens=tokens), make_head(9, tokens_total=tokens // 2)
-    full, partial = (RoundInputs(*run, merged, learners, keeps_fast_steps=True) for merged in (rows, rows[:1]))
-    assert full.interval() == partial.interval() == (10, "schedule")
-    assert full.outer_step(40, AUTOMATIC) == partial.outer_step(40, AUTOMATIC)
-    assert partial.outer_step(40, AUTOMATIC).merge_rule == "whitened"
+    full, partial = (RunMeasurements(*run, merged, learners, keeps_fast_steps=True) for merged in (rows, rows[:1]))
+    assert IntervalRule(full).choose() == IntervalRule(partial).choose() == (10, "schedule")
+    assert OuterStepRule(full).choose(40, AUTOMATIC) == OuterStepRule(partial).choose(40, AUTOMATIC)
+    assert OuterStepRule(partial).choose(40, AUTOMATIC).merge_rule == "whitened"
 
 
 def test_a_last_round_does_not_wait_for_a_drained_learner_and_merges_the_same(make_harness, rows, learners):
