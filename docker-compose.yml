@@ -23,8 +23,7 @@ x-build-args: &build-args
   PYTHON_IMAGE: ${PYTHON_IMAGE:-python:3.12-slim}
   TORCH_SOURCE: ${TORCH_SOURCE:-}
 
-# The released path of ops/compose/container.py, which an image that was not rebuilt also has.
-x-entrypoint: &entrypoint [python, -P, -m, isles.ops.cli.container, isles]
+x-entrypoint: &entrypoint [python, -P, -m, isles.ops.compose.container, isles]
 
 # Compose replaces a container whose labels change. Unlike a variable, a label cannot be read from inside.
 x-labels: &labels

@@ -28,7 +28,6 @@ from pydantic_core import PydanticUndefined
 
 import isles as package
 from isles import integrations
-from isles._moved import MOVED, MOVED_WITH_PACKAGE, successors
 from isles.ops.cli.help import SHORT_HELP, option_groups
 from isles.ops.cli.main import COMMANDS, GROUPS, isles
 from isles.ops.exit_codes import HOPELESS_CODES
@@ -414,9 +413,9 @@ from isles import SyncSettings, Task, TransformersTask
 from isles.integrations import IslesCallback, IslesLightningCallback, LeasedSampler
 ```
 
-The public API consists of these names, `Route`, the [errors](errors.md) in
-`isles.proto.errors`, and the [released import paths](#released-import-paths). Everything else is internal and may
-change. See [Training loop](../guides/training-loop.md) for a complete example.
+The public API consists of these names, `Route`, `Workload` in `isles.proto.messages`, and the [errors](errors.md) in
+`isles.proto.errors`. Everything else is internal and may change. See
+[Training loop](../guides/training-loop.md) for a complete example.
 """
 
 PUBLIC_CLASSES: Final = {
@@ -425,17 +424,6 @@ PUBLIC_CLASSES: Final = {
     **dict.fromkeys(integrations.__all__, "isles.integrations"),
     "Route": "isles.proto.client.route",
 }
-UNMOVED_MODULES: Final = (
-    "isles.proto.codec",
-    "isles.proto.digests",
-    "isles.proto.errors",
-    "isles.proto.manifest",
-    "isles.proto.transport.interface",
-    "isles.proto.transport.memory",
-    "isles.workers",
-    "isles.workers.learner",
-)
-"""Released modules that are still at their original path. `MOVED` lists the others."""
 
 SECTION_PATTERN: Final = re.compile(
     r"^(Args|Attributes|Returns|Yields|Raises|Advanced|Examples?|Notes?)::?\n((?: +.*\n|\n)+)", re.MULTILINE
@@ -522,10 +510,7 @@ def member_lines(cls: type[Any], *, is_advanced: bool = False) -> list[str]:
             properties.append((code(name), code(getter.__annotations__["return"]), " ".join(docstring_lines(member))))
         elif inspect.isroutine(function := getattr(cls, name)):
             methods += [f"{'####' if is_advanced else '###'} `{cls.__name__}.{name}`", ""]
-            if function.__name__ == name:
-                methods += [*signature_lines(name, function), *docstring_lines(function)]
-            else:
-                methods += [f"Alias of `{function.__name__}`.", ""]
+            methods += [*signature_lines(name, function), *docstring_lines(function)]
     return [*table(("property", "type", "meaning"), properties), *methods]
 
 
@@ -542,13 +527,7 @@ def python_page() -> str:
         cls = getattr(importlib.import_module(module), name)
         lines += [f"## {name}", "", code(f"from {module} import {name}"), ""]
         lines += [*docstring_lines(cls), *constructor_lines(cls), *member_lines(cls), *advanced_lines(cls)]
-    text = "Names that were released in these modules remain importable there. Modules without a row are internal."
-    lines += ["## Released import paths", "", text, ""]
-    rows = [
-        (code(path), ", ".join(map(code, successors(path))) or "unchanged")
-        for path in sorted({*MOVED, *MOVED_WITH_PACKAGE, *UNMOVED_MODULES})
-    ]
-    return page("Python API", PYTHON_TEXT, [*lines, *table(("released path", "current location"), rows)])
+    return page("Python API", PYTHON_TEXT, lines)
 
 
 FEATURES_TEXT: Final = """

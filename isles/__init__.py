@@ -9,8 +9,6 @@ import importlib
 import pkgutil
 from typing import TYPE_CHECKING, Any, Final
 
-from isles import _moved
-
 if TYPE_CHECKING:
     from isles.proto.errors import IslesError
     from isles.proto.run.record import Budget, SyncSettings
@@ -48,8 +46,6 @@ _MODULES: Final = {
     "Task": "isles.workers.trainer.tasks.base",
     "TransformersTask": "isles.workers.trainer.tasks.transformers_task",
 }
-
-_moved.install()
 
 if not TYPE_CHECKING:  # type checkers should report a misspelt name
 

@@ -7,23 +7,6 @@
 The first two never import the trainer. The integrations and the trainer both draw their examples with `sampling`.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
-
 from isles.proto.runtime.platforms import require_posix
 
-if TYPE_CHECKING:
-    from isles.workers.learner import Learner
-
-__all__ = ["Learner"]
-
 require_posix()
-
-
-def __getattr__(name: str) -> Any:
-    if name == "Learner":
-        from isles.workers.learner import Learner
-
-        return Learner
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -1,4 +1,4 @@
-"""Entry point of the Compose services: the compose files run it by its released name, `isles.ops.cli.container`.
+"""Entry point of the Compose services.
 
 It does what a compose file cannot express: hand FLAGS to the services, number the replicas, divide the cores and GPUs
 between them, and prevent restarts that cannot succeed. A worker, the evaluator or an outer runs as a supervised child,

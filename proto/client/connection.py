@@ -24,7 +24,7 @@ from isles.proto.client.sender import HOLD_SECONDS, Sender
 from isles.proto.errors import MessageError, PayloadError, UnreachableError, refusal_error, unanswered
 from isles.proto.messages import AskStatus, BlobRef, Hello, Hint, Message, pack, unpack
 from isles.proto.runtime.clock import Clock
-from isles.proto.transport.interface import ClientTransport, link_of
+from isles.proto.transport.interface import ClientTransport
 
 _Event = TypeVar("_Event", Welcomed, Answered)
 
@@ -132,7 +132,7 @@ class Connection:
             self._execute(self.client.handle(message, self._clock.now(), arrival.payload))
         if self._transport.denial is not None:
             self._execute(self.client.deny(self._transport.denial))
-        link = link_of(self._transport)
+        link = self._transport.link
         if self.warnings is not None:
             self.warnings.check(link, self._clock.now())
         self._execute(self.client.follow(link, self._clock.now()))

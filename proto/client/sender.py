@@ -12,7 +12,7 @@ from typing import Final
 from isles.proto.client.protocol import STALL_SECONDS
 from isles.proto.messages import Channel, Message, pack
 from isles.proto.runtime.clock import Clock
-from isles.proto.transport.interface import Bytes, ClientTransport, link_of
+from isles.proto.transport.interface import Bytes, ClientTransport
 
 HOLD_SECONDS: Final = STALL_SECONDS - 5.0
 """Time for which a bulk message is held. It is dropped before the protocol restarts its transfer."""
@@ -67,6 +67,6 @@ class Sender:
 
     def _drop_outdated(self, transport: ClientTransport) -> None:
         """Drop what was held during a reset. It follows lost messages, and the protocol resumes from before those."""
-        if self._bulk_resets != (resets := link_of(transport).bulk_resets):
+        if self._bulk_resets != (resets := transport.link.bulk_resets):
             self._bulk_resets = resets
             self._held.clear()

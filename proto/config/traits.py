@@ -59,7 +59,7 @@ class Flag:
 
     Args:
         name: The flag; by default `--name`.
-        aliases: Other accepted spellings: flags of earlier releases and of other trainers.
+        aliases: The flags of other trainers for the same setting.
     """
 
     def __init__(self, name: str = "", *, aliases: tuple[str, ...] = ()) -> None:

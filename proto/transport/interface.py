@@ -52,11 +52,6 @@ class ClientTransport(Protocol):
         """Close the transport and drop unsent messages. Idempotent."""
 
 
-def link_of(transport: ClientTransport) -> LinkState:
-    """Return a transport's `link`. One that a user wrote for `Learner(connect=...)` before 0.8.0 has none."""
-    return getattr(transport, "link", None) or LinkState()
-
-
 class BrokerTransport(Protocol):
     """Broker side of a transport. Only `wake` is thread-safe."""
 

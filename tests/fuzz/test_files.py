@@ -55,7 +55,7 @@ TOML_BOMBS = [
     b"x = " + b"{a=" * 20_000,
     b"[sync]\ninterval_steps = " + b"9" * 5000,
     b"[sync]\ninterval_steps = 0x" + b"f" * 9000,
-    b"[sync]\nhas_cues = 0x" + b"f" * 9000,
+    b"[sync]\nsync_requests = 0x" + b"f" * 9000,
     b"[sync]\noverlap_steps = 0x" + b"f" * 9000,
     b"[[fault]]\nat = 1\nkind = 0x" + b"f" * 9000,
     b"[[fault]]\nat = 0x" + b"f" * 9000,

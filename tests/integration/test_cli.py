@@ -217,7 +217,7 @@ def test_init_starts_a_run_once_and_history_lists_version_0(
     (tmp_path / "corpus" / "text.txt").write_text("the quick brown fox jumps over the lazy dog\n" * 2000)
     settings = {"corpus": str(tmp_path / "corpus"), "layers": 1, "width": 16, "heads": 1, "context": 16}
     save_file(load_task("gpt", settings).build_model(5).state_dict(), tmp_path / "weights.safetensors")
-    flags = [f"--task.{name}={value}" for name, value in settings.items()]
+    flags = [f"--set=task.{name}={value}" for name, value in settings.items()]
     init = ("init", "--from", "weights.safetensors", "--broker", address, *flags, "--run.id=given", "--rounds=3")
     started = isles(*init, cwd=tmp_path)
     assert started.returncode == 0, started.stderr

@@ -21,7 +21,7 @@ from support.wait import WAIT_SECONDS, until
 
 ISLES = Path(sys.executable).with_name("isles")
 SMALL = (
-    "--task.layers=1", "--task.width=32", "--task.heads=1", "--task.context=32", "--task.batch-size=4",
+    "--task.layers=1", "--task.width=32", "--task.heads=1", "--context=32", "--batch-size=4",
     "--task.validation-windows=8", "--sync.num-fragments=2", "--sync.interval-steps=6", "--step-seconds=0.02",
     "--set=evaluator.every_seconds_min=0.5",
 )  # fmt: skip

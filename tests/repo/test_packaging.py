@@ -46,7 +46,7 @@ def test_only_names_below_isles_are_installed(project: dict[str, Any]) -> None:
 
 
 def test_the_top_level_package_imports_its_public_names_lazily(root: Path) -> None:
-    assert {name for name in modules_loaded_by("isles") if name.startswith("isles.")} == {"isles._moved"}
+    assert [name for name in modules_loaded_by("isles") if name.startswith("isles.")] == []
     assert [getattr(isles, name).__name__ for name in isles.__all__ if name != "__version__"] == [
         "BaseTask",
         "Budget",

@@ -52,7 +52,6 @@ NAMES_BY_VALUE = {
     "ops/planning/capacity/measure.py": "the parts of the outer's state",
     "brokers/service.py": "the level of a log line of ours",
     "isles/__init__.py": "the table of public names",
-    "isles/_moved.py": "the table of moved modules",
     "isles/integrations.py": "the table of public names",
     "docs/generate.py": "names in our own modules",
     "workers/trainer/tasks/seq2seq.py": "three fixed generation settings",

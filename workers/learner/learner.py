@@ -692,23 +692,6 @@ class Learner:
             own_progress.examples_repeated += num_examples
             own_progress.tokens_repeated += tokens
 
-    @property
-    def has_enough(self) -> bool:
-        """Alias of `budget_reached`.
-
-        Advanced:
-            This is its name in release 0.1.0.
-        """
-        return self.budget_reached
-
-    def finish_copies(self) -> None:
-        """Alias of `wait_for_snapshot`.
-
-        Advanced:
-            This is its name in release 0.1.0.
-        """
-        self.wait_for_snapshot()
-
     # -------------------------------------------------------------------------------------------------------- internals
 
     def _await_peers(self) -> None:

@@ -12,6 +12,7 @@ import pytest
 import torch
 from torch import nn
 
+from isles import Learner
 from isles.ops.cli.main import run as isles
 from isles.outer.service import Outer
 from isles.outer.settings import OuterSettings
@@ -25,7 +26,6 @@ from isles.proto.run.record import Budget, SyncSettings
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport import zmq_transport
 from isles.proto.transport.dial import dial
-from isles.workers import Learner
 from support.broker_harness import blob_of
 from support.wait import WAIT_SECONDS, until
 

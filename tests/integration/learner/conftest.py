@@ -14,6 +14,7 @@ import pytest
 import torch
 from torch import nn
 
+from isles import Learner
 from isles.brokers.service import Broker
 from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.store import Store
@@ -40,7 +41,6 @@ from isles.proto.observability.logs import SilentLogger
 from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.memory import MemoryBroker
-from isles.workers import Learner
 from isles.workers.learner.comm.global_parameters import GlobalParameters, ParameterFetcher
 from support.wait import WAIT_SECONDS, until
 

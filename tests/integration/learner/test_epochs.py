@@ -230,12 +230,12 @@ def test_progress_counts_a_peers_unmerged_work_and_does_not_fall_when_it_is_lost
         own.train(4)
         peer.train(5)
         flush_until(learner, lambda: learner.merged_progress == 0.4 and learner.progress >= 0.9)
-        assert (learner.progress, learner.has_enough) == (0.9, False)
+        assert (learner.progress, learner.budget_reached) == (0.9, False)
         own.train(1)
-        assert (learner.progress, learner.has_enough, learner.is_finished) == (1.0, True, False)
+        assert (learner.progress, learner.budget_reached, learner.is_finished) == (1.0, True, False)
         peer.learner.close()
         with cluster.make("b"):  # restarted without a checkpoint
-            flush_until(learner, lambda: not learner.has_enough)
+            flush_until(learner, lambda: not learner.budget_reached)
         assert learner.progress == 1.0
 
 

@@ -144,9 +144,9 @@ def test_budget_is_reached_by_unmerged_work_within_one_step(
 ) -> None:
     with cluster.make(budget=Budget(tokens=195)) as toy:
         toy.train(19)
-        assert not toy.learner.has_enough
+        assert not toy.learner.budget_reached
         toy.train(1)
-        assert toy.learner.has_enough
+        assert toy.learner.budget_reached
         assert not toy.learner.is_finished, "nothing of it is merged"
         cluster.start_outer()
     assert toy.learner.is_finished

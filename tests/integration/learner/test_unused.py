@@ -33,7 +33,7 @@ def test_run_finishes_with_an_untrained_fragment(make_cluster: Callable[..., Any
     toy = cluster.make(model=WithUnusedHead(), budget=Budget(tokens=400))
     unused = toy.model.unused.weight.detach().clone()
     with toy:
-        toy.train_until(lambda: toy.learner.has_enough)
+        toy.train_until(lambda: toy.learner.budget_reached)
         assert toy.learner.drain()
         assert toy.learner.is_finished
     assert torch.equal(toy.model.unused.weight, unused)

@@ -36,7 +36,7 @@ class _TrainingSettings(BaseModel):
     context: Annotated[
         int,
         Field(ge=1, le=65_536),
-        Flag(aliases=("--max-length", "--task.context")),
+        Flag(aliases=("--max-length",)),
         Trait.DEFAULT_VARIES,
         Trait.AFFECTS_MEMORY,
         Trait.ON_CARD,
@@ -47,22 +47,18 @@ class _TrainingSettings(BaseModel):
     batch_size: Annotated[
         int,
         Field(ge=1, le=65_536),
-        Flag(aliases=("--per-device-train-batch-size", "--task.batch-size")),
+        Flag(aliases=("--per-device-train-batch-size",)),
         Trait.PER_WORKER,
         Trait.CUSTOM_PER_WORKER,
         Trait.BY_WORKER_NAME,
         Trait.AFFECTS_MEMORY,
         Trait.ON_CARD,
     ] = Field(default=4, description="examples per worker step; text classifiers use 16")
-    optimizer: Annotated[
-        Literal["adamw", "adamw_8bit", "muon"], Flag(aliases=("--task.optimizer",)), Trait.AFFECTS_MEMORY, Trait.ON_CARD
-    ] = Field(
+    optimizer: Annotated[Literal["adamw", "adamw_8bit", "muon"], Flag(), Trait.AFFECTS_MEMORY, Trait.ON_CARD] = Field(
         default="adamw",
         description="inner optimizer; adamw_8bit keeps 8-bit state; muon leaves embeddings, heads and vectors to AdamW",
     )
-    learning_rate: Annotated[
-        Positive, Flag(aliases=("--lr", "--task.learning-rate")), Trait.DEFAULT_VARIES, Trait.ON_CARD
-    ] = Field(
+    learning_rate: Annotated[Positive, Flag(aliases=("--lr",)), Trait.DEFAULT_VARIES, Trait.ON_CARD] = Field(
         default=2e-3,
         description="peak inner learning rate; by default 5e-5 with --model, 2e-4 for LoRA (5e-4 on a text "
         "classifier), 6e-4 from scratch, and 2e-3 for the built-in GPT (8e-3 with muon)",
@@ -75,29 +71,29 @@ class _TrainingSettings(BaseModel):
     warmup_fraction: Annotated[
         float,
         Field(ge=0, lt=1),
-        Flag("--warmup-ratio", aliases=("--warmup-steps", "--task.warmup-fraction")),
+        Flag("--warmup-ratio", aliases=("--warmup-steps",)),
         Trait.ON_CARD,
     ] = Field(
         default=0.05,
         description="fraction of the run spent on learning-rate warm-up, not a number of steps; with constant and wsd, "
         "of its first budget",
     )
-    decay_fraction: Annotated[float, Field(gt=0, le=1), Flag(aliases=("--task.decay-fraction",))] = Field(
+    decay_fraction: Annotated[float, Field(gt=0, le=1), Flag()] = Field(
         default=0.2, description="fraction at the end of the run over which the wsd schedule decays"
     )
-    floor_fraction: Annotated[Share, Flag(aliases=("--task.floor-fraction",))] = Field(
+    floor_fraction: Annotated[Share, Flag()] = Field(
         default=0.1, description="final learning rate as a fraction of the peak"
     )
-    weight_decay: Annotated[
-        NotNegative, Flag(aliases=("--task.weight-decay",)), Trait.DEFAULT_VARIES, Trait.ON_CARD
-    ] = Field(default=0.1, description="decoupled weight decay; by default 0 for fine-tuning, and 0.1 otherwise")
-    beta1: Annotated[float, Field(ge=0, lt=1), Flag("--adam-beta1", aliases=("--task.beta1",))] = Field(
+    weight_decay: Annotated[NotNegative, Flag(), Trait.DEFAULT_VARIES, Trait.ON_CARD] = Field(
+        default=0.1, description="decoupled weight decay; by default 0 for fine-tuning, and 0.1 otherwise"
+    )
+    beta1: Annotated[float, Field(ge=0, lt=1), Flag("--adam-beta1")] = Field(
         default=0.9, description="AdamW's decay of the mean gradient, and Muon's momentum"
     )
-    beta2: Annotated[float, Field(ge=0, lt=1), Flag("--adam-beta2", aliases=("--task.beta2",))] = Field(
+    beta2: Annotated[float, Field(ge=0, lt=1), Flag("--adam-beta2")] = Field(
         default=0.99, description="AdamW's decay of the squared gradient"
     )
-    gradient_norm_max: Annotated[NotNegative, Flag("--max-grad-norm", aliases=("--task.gradient-norm-max",))] = Field(
+    gradient_norm_max: Annotated[NotNegative, Flag("--max-grad-norm")] = Field(
         default=1.0, description="clip gradients to this L2 norm; 0 = never"
     )
     validation_windows: Annotated[int, Field(ge=1, le=1_000_000), Flag("--task.validation-windows")] = Field(
@@ -136,7 +132,7 @@ class TaskSettings(DataSettings, _TrainingSettings):
     base_model: Annotated[
         Text, Trait.PATH, HubSource(HUB_PREFIX, "base_revision"), Trait.NEEDS_MODEL, Trait.AFFECTS_MEMORY
     ] = Field(default="", description="base of an adapter given as --model; empty = the one it names")
-    base_revision: Annotated[Text, Flag(aliases=("--task.base-revision",)), Trait.LOCAL, Trait.NEEDS_MODEL] = Field(
+    base_revision: Annotated[Text, Flag(), Trait.LOCAL, Trait.NEEDS_MODEL] = Field(
         default="", description="branch, tag or commit of that base model on the Hub"
     )
     lora_rank: Annotated[

@@ -63,18 +63,18 @@ def test_the_field_in_contributing_is_all_that_a_new_flag_needs():
 @pytest.mark.parametrize(
     ("key", "value", "flags"),
     [
-        ("task.weight_decay", 0.25, "--weight-decay --task.weight-decay"),
-        ("task.beta1", 0.25, "--adam-beta1 --task.beta1"),
-        ("task.beta2", 0.25, "--adam-beta2 --task.beta2"),
-        ("task.gradient_norm_max", 0.25, "--max-grad-norm --task.gradient-norm-max"),
-        ("task.warmup_fraction", 0.25, "--warmup-ratio --warmup-steps --task.warmup-fraction"),
-        ("task.batch_size", 3, "--batch-size --per-device-train-batch-size --task.batch-size"),
-        ("task.context", 3, "--context --max-length --task.context"),
+        ("task.weight_decay", 0.25, "--weight-decay"),
+        ("task.beta1", 0.25, "--adam-beta1"),
+        ("task.beta2", 0.25, "--adam-beta2"),
+        ("task.gradient_norm_max", 0.25, "--max-grad-norm"),
+        ("task.warmup_fraction", 0.25, "--warmup-ratio --warmup-steps"),
+        ("task.batch_size", 3, "--batch-size --per-device-train-batch-size"),
+        ("task.context", 3, "--context --max-length"),
         ("task.lora_rank", 3, "--lora-rank --lora-r"),
         ("run.epochs", 3, "--epochs --num-train-epochs"),
     ],
 )
-def test_names_of_transformers_and_of_earlier_releases_set_the_same_setting(command, key, value, flags):
+def test_names_of_transformers_set_the_same_setting(command, key, value, flags):
     section, _, name = key.partition(".")
     for flag in flags.split():
         assert configured(command, flag, str(value)).stated_in(section) == {name: value}, flag

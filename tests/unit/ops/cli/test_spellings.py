@@ -87,9 +87,7 @@ def test_an_empty_variable_is_unset_unless_the_setting_is_free_text():
 @pytest.mark.parametrize(
     ("key", "flags"),
     [
-        ("task.learning_rate", "--learning-rate --lr --task.learning-rate"),
-        ("task.batch_size", "--batch-size --task.batch-size"),
-        ("task.context", "--context --task.context"),
+        ("task.learning_rate", "--learning-rate --lr"),
         ("worker.gradient_accumulation", "--gradient-accumulation --grad-accum --gradient-accumulation-steps"),
     ],
 )

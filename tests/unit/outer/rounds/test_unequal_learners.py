@@ -88,7 +88,7 @@ def test_a_fast_learner_that_rounds_do_not_await_sets_no_pace(merge, report):
         {"bounded_influence": True},
         {"more_features": (PRIVATE_SITES,)},
         {"has_dynamic_interval": True},
-        {"has_cues": False},
+        {"sync_requests": False},
         {"outer_learning_rate": 0.7},
     ],
     ids=str,

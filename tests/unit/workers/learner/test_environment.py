@@ -15,6 +15,7 @@ import pytest
 import torch
 from torch import nn
 
+from isles import Learner
 from isles.brokers.service import Broker
 from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.store import Store
@@ -27,7 +28,6 @@ from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import DEFAULT_BROKER
 from isles.proto.transport.hop_failures import HOP_FAILURES, HopFailure
 from isles.proto.transport.memory import MemoryBroker
-from isles.workers import Learner
 from isles.workers.learner.identity import Identity
 
 HOME, RELAY = "tcp://home.invalid:7700", "tcp://relay.invalid:7700"

@@ -10,8 +10,8 @@ import pytest
 import torch
 from torch import nn
 
+from isles import Learner
 from isles.proto.errors import ConfigError, UsageError
-from isles.workers import Learner
 
 
 def make_learner(**arguments: Any) -> Learner:
@@ -69,16 +69,3 @@ def test_the_pure_parts_of_the_package_load_no_tensor_library() -> None:
     )
     result = subprocess.run([sys.executable, "-P", "-c", program], check=True, capture_output=True, text=True)
     assert result.stdout.strip() == "set()"
-
-
-@pytest.mark.parametrize("is_reached", [False, True])
-def test_has_enough_is_an_alias(monkeypatch: pytest.MonkeyPatch, is_reached: bool) -> None:
-    monkeypatch.setattr(Learner, "budget_reached", is_reached)
-    assert make_learner().has_enough is is_reached
-
-
-def test_finish_copies_is_an_alias(monkeypatch: pytest.MonkeyPatch) -> None:
-    calls: list[str] = []
-    monkeypatch.setattr(Learner, "wait_for_snapshot", lambda _: calls.append("waited"))
-    make_learner().finish_copies()
-    assert calls == ["waited"]
