@@ -23,7 +23,8 @@ from enum import StrEnum
 from typing import Annotated, Any, ClassVar, Final, Literal, Self
 
 import msgpack
-from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from pydantic import BaseModel, ConfigDict, Field, GetCoreSchemaHandler, ValidationError
+from pydantic_core import CoreSchema, core_schema
 
 from isles.proto.auth.keys import ALLOWED_MAX, BROKER_KEYS_MAX, KEY_LENGTH, KeyRole
 from isles.proto.errors import MessageError, place_of
@@ -45,6 +46,7 @@ from isles.proto.run.record import (
     Scalar,
     Share,
 )
+from isles.proto.runtime.advice import Advice
 from isles.proto.runtime.digests import digest_of
 
 PROTOCOL_MAJOR: Final = 3
@@ -115,6 +117,24 @@ SAVED_MODELS_MAX: Final = 16
 TELEMETRY_PAGE: Final = 256
 """Maximum samples, and maximum timeline entries, in one STATUS."""
 
+
+class KeepsCommands:
+    """Marks a text that may be an `Advice`. That is sent and stored as its parts, and any other as a string."""
+
+    @classmethod
+    def __get_pydantic_core_schema__(cls, source: type, handler: GetCoreSchemaHandler) -> CoreSchema:
+        def read(value: object, validate: core_schema.ValidatorFunctionWrapHandler) -> object:
+            value = Advice.of(value) if isinstance(value, list | tuple) else value
+            checked = validate(value.plain if isinstance(value, Advice) else value)
+            return value if isinstance(value, Advice) else checked
+
+        def write(text: object, info: core_schema.SerializationInfo) -> object:
+            return text.parts if isinstance(text, Advice) and info.mode == "python" else text
+
+        writer = core_schema.plain_serializer_function_ser_schema(write, info_arg=True)
+        return core_schema.no_info_wrap_validator_function(read, handler(source), serialization=writer)
+
+
 MetricName = Annotated[str, Field(max_length=METRIC_NAME_MAX)]
 MetricValue = Annotated[float, Field(ge=-METRIC_VALUE_MAX, le=METRIC_VALUE_MAX)]
 Metrics = Annotated[dict[MetricName, MetricValue | None], Field(max_length=METRICS_MAX)]
@@ -129,6 +149,8 @@ COST_SECONDS_MAX: Final = 3600.0
 CostSeconds = Annotated[float, Field(ge=0, le=COST_SECONDS_MAX)]
 Seconds = Annotated[float, Field(ge=0, le=COUNT_MAX)]
 Text = Annotated[str, Field(max_length=2000)]
+AdviceText = Annotated[Text, KeepsCommands]
+"""A string, or an array of strings and commands. A command is the array of its words after `isles`."""
 DecayReport = Annotated[str, Field(max_length=DECAY_CHARACTERS_MAX)]
 """The share of each tensor that weight decay took, in the format of `isles.proto.run.decay`."""
 Endpoints = Annotated[tuple[Text, ...], Field(max_length=2, fail_fast=True)]
@@ -627,10 +649,10 @@ class WarningInfo(Part):
     """Name of the log event that raised the alert."""
     subject: Annotated[str, Field(max_length=64)] = ""
     """Affected learner or part of the store. Empty for the whole run."""
-    text: Text
+    text: AdviceText
     """Human-readable description and remedy."""
     since_unix: NotNegative
-    remedy: Text = ""
+    remedy: AdviceText = ""
     """The end of `text` that says what to do, since protocol 3.8."""
 
 
@@ -827,7 +849,7 @@ class TimelineEntry(Part):
     unix: NotNegative
     level: Annotated[str, Field(max_length=16)]
     event: Annotated[str, Field(max_length=64)]
-    fields: Annotated[dict[Text, bool | int | float | Text], Field(max_length=32)] = {}
+    fields: Annotated[dict[Text, bool | int | float | AdviceText], Field(max_length=32)] = {}
 
 
 class Telemetry(Part):
@@ -859,9 +881,9 @@ class ProcessReport(Part):
     num_restarts: Count = 0
     code: Annotated[int, Field(ge=-255, le=255)] = 0
     """The last exit code of an abandoned process, or minus the signal that ended it or stopped its supervisor."""
-    text: Annotated[str, Field(max_length=PROCESS_TEXT_MAX)] = ""
+    text: Annotated[str, Field(max_length=PROCESS_TEXT_MAX), KeepsCommands] = ""
     """Why it was abandoned."""
-    obstacle: Annotated[str, Field(max_length=PROCESS_TEXT_MAX)] = ""
+    obstacle: Annotated[str, Field(max_length=PROCESS_TEXT_MAX), KeepsCommands] = ""
     """The error, such as an unreachable Hub, for which it is being restarted without limit."""
 
     @property
@@ -882,7 +904,7 @@ class LogLine(Part):
 
     level: Literal["warning", "error"]
     event: Name
-    text: Annotated[str, Field(max_length=LOG_TEXT_MAX)] = ""
+    text: Annotated[str, Field(max_length=LOG_TEXT_MAX), KeepsCommands] = ""
     """From a private site, only an exit code, the error's class and fixed words."""
     traceback: Annotated[str, Field(max_length=LOG_TEXT_MAX)] = ""
     """Its last lines. Never from a private site."""
@@ -1759,7 +1781,7 @@ class Error(Message):
 
     tag = 61
     code: ErrorCode
-    text: Text
+    text: AdviceText
     is_harmless: bool = False
     """The request was a late copy, as from a relay that its learner bypassed in an outage. Nothing is lost."""
 

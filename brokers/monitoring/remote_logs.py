@@ -14,6 +14,7 @@ from isles.brokers.monitoring.alerts import Alerts
 from isles.brokers.monitoring.recorder import Recorder
 from isles.proto.errors import printable
 from isles.proto.messages import PROCESSES_MAX, LogBatch
+from isles.proto.runtime.advice import filtered
 
 _Value = TypeVar("_Value")
 
@@ -56,7 +57,8 @@ class RemoteLogs:
         allowance.num_dropped += batch.num_dropped
         events, alerts = [], []
         for line in batch.lines:
-            text, traceback = printable(line.text), "\n".join(map(printable, line.traceback.split("\n")))
+            text = filtered(line.text, printable)
+            traceback = "\n".join(map(printable, line.traceback.split("\n")))
             if line.is_crash:
                 times = _put(self._crashes, child, [*self._crashes.get(child, ()), now][-CRASHES_MIN:])
                 if len(times) == CRASHES_MIN and now - times[0] <= CRASH_SECONDS:

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from isles.brokers.base.events import Log
 from isles.proto.messages import COUNT_MAX, TimelineEntry
+from isles.proto.runtime.advice import truncated
 
 EVENTS_MAX: Final = 1000
 """Several joins and departures of 256 learners."""
@@ -57,4 +58,4 @@ def add_entries(entries: list[TimelineEntry], new: Sequence[TimelineEntry]) -> d
 def _scalar(value: Any) -> int | float | str:
     if isinstance(value, int | float) and abs(value) <= COUNT_MAX:
         return value
-    return str(value)[:TEXT_MAX]
+    return truncated(str(value), TEXT_MAX)

@@ -14,7 +14,7 @@ from isles.ops.monitor.logs import Line, parse
 from isles.ops.processes.activities import START_EVENTS
 from isles.proto import errors
 from isles.proto.observability.disclosure import DataUse
-from isles.proto.observability.forwarding import LogOutbox, Start
+from isles.proto.observability.forwarding import LogOutbox, Start, logged_text
 from isles.proto.observability.logs import Logger
 from isles.proto.observability.printed_errors import ERROR_PREFIX, find_error
 from isles.proto.run.ids import is_name
@@ -62,7 +62,7 @@ class OutputRelay:
     def message(self) -> str:
         """The first error that the process logged, or else the one that it printed, or else its last line."""
         last = self._printed[-1].strip() if self._printed else ""
-        return str(self._failure.get("text") or find_error(self._printed) or last)
+        return logged_text(self._failure) or find_error(self._printed) or last
 
     @property
     def error(self) -> str:

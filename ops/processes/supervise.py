@@ -44,6 +44,7 @@ from isles.proto.observability.declaration import MARK_VARIABLE
 from isles.proto.observability.disclosure import OOM_TEXT
 from isles.proto.observability.forwarding import LocalText, LogOutbox
 from isles.proto.observability.logs import Logger, identify
+from isles.proto.runtime.advice import truncated
 from isles.workers.learner.settings import HELD_VARIABLE
 
 POLL_SECONDS: Final = 0.1
@@ -301,7 +302,7 @@ class ProcessSupervisor:
 
     @property
     def _filtered_report(self) -> ProcessReport:
-        texts = {name: self._outbox.text_of(text)[:PROCESS_TEXT_MAX] for name, text in self._texts.items()}
+        texts = {name: truncated(self._outbox.text_of(text), PROCESS_TEXT_MAX) for name, text in self._texts.items()}
         return self._report.changed(**texts)
 
     @property

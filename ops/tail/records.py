@@ -11,6 +11,7 @@ from fnmatch import fnmatchcase
 from typing import Any, Final
 
 from isles.ops.monitor.logs import LINE_BEGIN, unix_of
+from isles.proto.runtime.advice import PARTS_FIELD
 
 LEVELS: Final = ("debug", "info", "warning", "error")
 HEADER_FIELDS: Final = ("timestamp", "level", "process", "event")
@@ -74,7 +75,7 @@ def parse_record(text: str) -> Record | None:
 
 def _record_of(line: dict[str, Any], text: str, prefix: str) -> Record:
     source = line["source"] if isinstance(line.get("source"), dict) else {}
-    fields = {key: value for key, value in line.items() if key not in (*HEADER_FIELDS, "source")}
+    fields = {key: value for key, value in line.items() if key not in (*HEADER_FIELDS, "source", PARTS_FIELD)}
     own_id = None if "role" in fields else fields.pop("id", None)  # next to `role`, `id` names a client
     name = str(source.get("name") or own_id or line["process"])
     service, is_compose, _ = COLOUR.sub("", prefix).partition("|")

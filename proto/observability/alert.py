@@ -28,7 +28,7 @@ class Alert(NamedTuple):
 
     @property
     def text(self) -> str:
-        return f"{self.problem} {self.remedy}" if self.remedy else self.problem
+        return self.problem + " " + self.remedy if self.remedy else self.problem
 
     def info(self, name: str, subject: str, since_unix: float) -> WarningInfo:
         since_unix = max(0.0, since_unix)

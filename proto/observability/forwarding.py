@@ -7,11 +7,13 @@ import math
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final
 
 from isles.proto.messages import LOG_LINES_MAX, LOG_TEXT_MAX, LogBatch, LogLine
 from isles.proto.observability.disclosure import DataUse, disclosed
 from isles.proto.observability.events import EVENTS
+from isles.proto.runtime.advice import PARTS_FIELD, Advice, filtered, truncated
 from isles.proto.runtime.quantities import counted
 
 HOME_VARIABLE: Final = "LOGS_AT_HOME"
@@ -66,6 +68,14 @@ def without_numbers(text: str) -> str:
     return NUMBER.sub("0", text)
 
 
+def logged_text(line: Mapping[str, Any]) -> str:
+    """Return the text of a JSON log line, with its commands if it has any."""
+    try:
+        return Advice.of(line.get(PARTS_FIELD))
+    except ValueError:
+        return str(line.get("text") or "")
+
+
 def repeats_text(count: int) -> str:
     return f"{counted(count, 'repeat')}, the last"
 
@@ -102,9 +112,10 @@ class LogOutbox:
 
     def text_of(self, local: LocalText) -> str:
         """Return what may be sent of a text, by what is known now."""
-        text, is_private = local.text[:CHARACTERS_KEPT], not self._is_shared(local.start)
-        text = disclosed(text, local.error, is_private=is_private, environment=self._environment)
-        return ": ".join(filter(None, (local.heading, text)))
+        is_private = not self._is_shared(local.start)
+        disclose = partial(disclosed, error=local.error, is_private=is_private, environment=self._environment)
+        text = filtered(truncated(local.text, CHARACTERS_KEPT), disclose)
+        return local.heading + ": " + text if local.heading and text else local.heading or text
 
     def add_event(self, start: Start, line: Mapping[str, Any]) -> None:
         """Queue a log line if it is a warning or an error. It may be any JSON that the process has printed."""
@@ -112,7 +123,7 @@ class LogOutbox:
             return
         event = line["event"] if line["event"] in EVENTS else "output.printed"
         pairs = (f"{key}={json.dumps(one, default=str)}" for key, one in line.items() if key not in WRITER_FIELDS)
-        text = str(line.get("text") or " ".join(pairs))[:CHARACTERS_KEPT]
+        text = truncated(logged_text(line) or " ".join(pairs), CHARACTERS_KEPT)
         error = str(line.get("error", ""))[:CHARACTERS_KEPT] if event == "process.failed" else ""
         traceback = str(line.get("exception") or line.get("traceback") or line.get("stack") or "")[-CHARACTERS_KEPT:]
         queued = LogLine(level=line["level"], event=event).changed(traceback=traceback)
@@ -159,7 +170,7 @@ class LogOutbox:
             if size >= BATCH_BYTES or not (is_shared or self._is_private or local.start.has_ended):
                 break
             traceback = _last_lines(line.traceback, self._environment) if is_shared else ""
-            lines.append(line.changed(text=self.text_of(local)[:LOG_TEXT_MAX], traceback=traceback))
+            lines.append(line.changed(text=truncated(self.text_of(local), LOG_TEXT_MAX), traceback=traceback))
         if lines:
             del self._lines[: len(lines)]
             number, is_home = self._num_batches + 1, HOME_VARIABLE in self._environment

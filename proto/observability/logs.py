@@ -17,6 +17,7 @@ from typing import Any, Final, Protocol, TextIO
 from isles.proto.errors import ConfigError
 from isles.proto.observability import rotation
 from isles.proto.run.ids import is_name
+from isles.proto.runtime.advice import PARTS_FIELD, Advice
 
 RUN_EVENTS: Final = frozenset({"broker.started", "broker.joined", "link.joined", "run.initialised"})
 """Events whose `run` field is the run of the process that logs them."""
@@ -179,5 +180,7 @@ def _shorten_source(_logger: Any, _method: str, event: MutableMapping[str, Any])
 
 def _put_first_things_first(_logger: Any, _method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
     first = ("timestamp", "level", "process", "id", "event")
+    if isinstance(text := event.get("text"), Advice):
+        event[PARTS_FIELD] = text.parts
     event["source"] = event.pop("source")  # last, because it is the same on every line
     return {key: event[key] for key in first if key in event} | {k: v for k, v in event.items() if k not in first}
