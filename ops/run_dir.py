@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import IO, Any, Final, Self
 
 from isles.ops.format import bytes_text
+from isles.proto.config.loader import FORMER_KEYS
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import UsageError
 from isles.proto.observability.printed_errors import find_error, read_last_lines
@@ -291,7 +292,11 @@ class RunFolder:
             summary = json.loads(self.summary.read_text(encoding="utf-8"))
         except (OSError, ValueError):
             return None
-        return summary if isinstance(summary, dict) else None
+        if not isinstance(summary, dict):
+            return None
+        if isinstance(settings := summary.get("settings"), dict):
+            summary["settings"] = {FORMER_KEYS.get(key, key): value for key, value in settings.items()}
+        return summary
 
     def last_output(self, process: str) -> str:
         """Return the error that a process printed, or else its last line, or else an empty string."""

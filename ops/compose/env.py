@@ -8,6 +8,7 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import Final
 
+from isles.ops.cli.options import SettingOption
 from isles.ops.compose.flags import options
 from isles.proto.config.loader import VARIABLE_PREFIX
 
@@ -32,6 +33,7 @@ def unused_variables(project: Path) -> dict[str, str]:
     offered = set(_REFERENCE.findall(files))
     used = offered.union(_REFERENCE.findall(text), _PASSED_ON.findall(files))
     spellings = [(flag, option.opts[0]) for option in options() for flag in option.opts if flag.startswith("--")]
+    spellings += [(option.key, option.flag) for option in options() if isinstance(option, SettingOption)]
     flags = {_variable(name): first for flag, first in spellings for name in (flag, flag.rpartition(".")[2])}
     remedies = {}
     for name in (name for name, _ in _ASSIGNMENT.findall(text) if name not in used):

@@ -7,7 +7,6 @@ later start completes it. Meanwhile the volume has no index, so a broker refuses
 from __future__ import annotations
 
 import itertools
-import json
 import os
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -26,6 +25,7 @@ from isles.brokers.store.store import INDEX_NAME
 from isles.ops.compose.inputs import inputs_of
 from isles.ops.compose.owner import compose_command, project_name
 from isles.ops.compose.replaced_run import write_results
+from isles.ops.compose.share import read_last_settings
 from isles.ops.follow.result_folder import ResultFolder
 from isles.proto.config.loader import variable_name
 from isles.proto.errors import ConfigError, IslesError, StoreLockedError, UsageError
@@ -123,7 +123,7 @@ class RunVolumes:
                     )
 
     def _write_results(self, index: Index, name: str, *, is_needed: bool) -> None:
-        given = json.loads(self.last_settings.read_bytes()) if self.last_settings.exists() else {}
+        given = read_last_settings(self.last_settings) or {}
         folder = ResultFolder(self.results)
         try:
             write_results(index, self.store, folder, models=self.saved / "models", name=name, given=given)
@@ -157,8 +157,8 @@ class RunVolumes:
         shutil.rmtree(self.results / RUNS / PREVIEW, ignore_errors=True)
 
     def _check_repeated(self, name: str, settings: Mapping[str, str], *, has_begun: bool) -> None:
-        last = json.loads(self.last_settings.read_bytes()) if self.last_settings.exists() else settings
-        if not (keys := sorted({key for key, _ in last.items() ^ settings.items()})):
+        last = read_last_settings(self.last_settings)
+        if last is None or not (keys := sorted({key for key, _ in last.items() ^ settings.items()})):
             return
         if has_begun:
             raise ConfigError(

@@ -21,7 +21,7 @@ from isles.ops.cli.options import load_config
 from isles.ops.compose.flags import NEW_RUN, SECTIONS
 from isles.ops.compose.inputs import check_local, check_on_hub, inputs_of
 from isles.ops.compose.owner import compose_command, next_run_command, project_name
-from isles.ops.compose.share import Setting, Share
+from isles.ops.compose.share import Setting, Share, read_last_settings
 from isles.ops.format import percent
 from isles.ops.launcher.defining_site import has_private_data
 from isles.ops.launcher.init_run import init_broker
@@ -69,7 +69,7 @@ def prepare_run(share: Share, store: Place, last_file: Path, logger: Logger, inp
     """
     config = _load(SECTIONS["prepare"], share.settings)
     settings = stated_settings(share)
-    last = json.loads(last_file.read_bytes()) if last_file.exists() else None
+    last = read_last_settings(last_file)
     record, status = read_run(store)
     if settings != last or not (status and status.has_ended):  # a finished run needs no data to give its results
         _check_inputs(share, config, record, input_dir)

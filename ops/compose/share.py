@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import MutableMapping
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -10,7 +11,7 @@ from pydantic import BaseModel
 
 from isles.ops.advice import SHARE_NAME
 from isles.ops.compose.owner import Clone
-from isles.proto.config.loader import variable_name
+from isles.proto.config.loader import FORMER_KEYS, variable_name
 from isles.proto.runtime.atomic_files import atomic_write
 
 FILE_NAME: Final = SHARE_NAME
@@ -60,7 +61,10 @@ class Share(BaseModel):
     def read(cls, folder: Path) -> Share:
         """Read the share in a folder. It is empty if there is none, as in a container started without Compose."""
         path = folder / FILE_NAME
-        return cls.model_validate_json(path.read_bytes()) if path.is_file() else cls()
+        share = cls.model_validate_json(path.read_bytes()) if path.is_file() else cls()
+        for settings in (share.settings, share.new_run or []):  # `run --no-deps` reads what the last release wrote
+            settings[:] = [one._replace(key=FORMER_KEYS.get(one.key, one.key)) for one in settings]
+        return share
 
     def write(self, folder: Path) -> None:
         atomic_write(folder / FILE_NAME, self.model_dump_json(), mode=0o644)
@@ -77,3 +81,10 @@ class Share(BaseModel):
         if self.defining_data not in (None, environment.get(variable_name("task.data"), "")):
             environment.setdefault(variable_name("worker.await_run"), "true")
         return kept
+
+
+def read_last_settings(path: Path) -> dict[str, str] | None:
+    """Return the settings that the service `prepare` kept at the last start, or None if it kept none."""
+    if not path.exists():
+        return None
+    return {FORMER_KEYS.get(key, key): value for key, value in json.loads(path.read_bytes()).items()}

@@ -309,8 +309,10 @@ class SyncSettings(BaseModel):
         return copied
 
     def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
-        """Return a copy. Like the constructor, `update` takes `auto`."""
+        """Return a copy. Like the constructor, `update` takes `auto`, and an unknown name raises ValueError."""
         values = dict(update or {})
+        if unknown := sorted(values.keys() - type(self).model_fields):
+            raise ValueError(f"there is no setting sync.{unknown[0]}; sync has {', '.join(type(self).model_fields)}")
         unset = {name for name, one in values.items() if _means_unset(name, one)}
         if unset:
             defaults = type(self)(preset=AUTO if "preset" in unset else values.get("preset", self.preset))  # type: ignore[arg-type]

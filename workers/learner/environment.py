@@ -99,8 +99,9 @@ def default_budget() -> Budget | None:
 
 
 def default_sync() -> SyncSettings:
-    """Return the environment's sync settings."""
-    return _read("sync", SyncSettings, *SyncSettings.model_fields)
+    """Return the environment's sync settings. Raises ConfigError for an invalid or unknown one."""
+    prefix = variable_name("sync.")
+    return _read("sync", SyncSettings, *(name.removeprefix(prefix) for name in os.environ if name.startswith(prefix)))
 
 
 def default_seed() -> int:

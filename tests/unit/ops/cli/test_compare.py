@@ -56,6 +56,13 @@ def test_other_examples_an_early_end_and_an_outdated_loss_are_marked(compare):
     assert all(text in "".join(lines[4:]) for text in ("do not compare", "may not compare", "--cooldown 10%"))
 
 
+def test_a_setting_is_compared_under_its_current_name(compare):
+    write("old", {"sync.books": "exact", "sync.has_cues": True, "sync.horizon_versions": 64})
+    write("new", {"sync.accounting": "exact", "sync.sync_requests": True, "sync.max_staleness": 8})
+    differing = [line.partition("set 1 ")[2] for line in compare("old", "new")[1:]]
+    assert differing == ["sync.max_staleness=64", "sync.max_staleness=8"]
+
+
 def test_no_run_is_left_out_silently(compare):
     assert "No summary.json" in compare(".", code=2)[0]
     for folder in ("a/one", "b/one", "b/torn"):

@@ -13,6 +13,7 @@ from isles.ops.admin.reconfigure import read_record, write_record
 from isles.ops.cli.main import run
 from isles.ops.compose.flags import parse_flags
 from isles.ops.compose.prepare import prepare_run
+from isles.ops.compose.share import Setting, Share
 from isles.proto.errors import ConfigError, StoreLockedError, UsageError
 from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import Budget
@@ -50,6 +51,23 @@ def test_budget_rate_and_sync_settings_change(store, prepare):
     assert (record.budget.tokens, record.learning_rate, record.sync.codec_up) == (9000, 0.001, "int8")
     prepare(store, f"{CORPUS} --tokens 9000 --lr 0.002")  # the rate with which the run began
     assert read_record(store).learning_rate == 0.002
+
+
+def test_a_start_that_was_kept_under_former_keys_counts_as_repeated(store, prepare, tmp_path):
+    flags, last = f"{CORPUS} --sync.max-staleness 9", tmp_path / "last.json"
+    prepare(store, flags)
+    last.write_text(last.read_text().replace("sync.max_staleness", "sync.horizon_versions"))
+    record = read_record(store)
+    changed = record.with_sync(record.sync.model_copy(update={"max_staleness": 20}))
+    write_record(store, changed)
+    prepare(store, flags)
+    assert read_record(store).sync.max_staleness == 20
+
+
+def test_a_share_with_former_keys_sets_the_current_variables(tmp_path):
+    Share(settings=[Setting("sync.has_cues", "false", "FLAGS")]).write(tmp_path)
+    Share.read(tmp_path).apply(variables := {})
+    assert variables == {"ISLES_SYNC__SYNC_REQUESTS": "false"}
 
 
 def test_a_budget_in_epochs_is_converted_with_the_data(store, prepare):

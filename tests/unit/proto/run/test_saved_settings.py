@@ -170,3 +170,10 @@ def test_a_copy_takes_auto():
     copied = SyncSettings(interval_steps=7).model_copy(update={"interval_steps": "auto", "max_staleness": 8})
     assert repr(copied) == repr(SyncSettings(max_staleness=8))
     assert copied.interval_steps == 48
+
+
+def test_an_unknown_name_is_refused_also_by_a_copy():
+    with pytest.raises(ValueError, match="has_cues"):
+        SyncSettings(has_cues=False)
+    with pytest.raises(ValueError, match=r"no setting sync\.has_cues; .* sync_requests"):
+        SyncSettings().model_copy(update={"has_cues": False})

@@ -28,6 +28,7 @@ from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import DEFAULT_BROKER
 from isles.proto.transport.hop_failures import HOP_FAILURES, HopFailure
 from isles.proto.transport.memory import MemoryBroker
+from isles.workers.learner.environment import default_sync
 from isles.workers.learner.identity import Identity
 
 HOME, RELAY = "tcp://home.invalid:7700", "tcp://relay.invalid:7700"
@@ -183,3 +184,9 @@ def test_with_a_key_the_broker_assigns_the_id_once(monkeypatch: pytest.MonkeyPat
         hello = connect.call_args.args[0]
         assert (hello.id, hello.rejoin) == (identity.id, identity.rejoin)
     ask.assert_called_once()
+
+
+def test_an_unknown_sync_variable_is_refused(env: SetEnv) -> None:
+    env(SYNC__HAS_CUES="false")
+    with pytest.raises(ConfigError, match="ISLES_SYNC__HAS_CUES is not a known setting"):
+        default_sync()
