@@ -136,7 +136,7 @@ class Simulation:
 
     def step(self, session: SyncStateMachine, seconds: float) -> None:
         self.later(seconds, self.step, session, seconds)
-        for instruction in session.handle(events.StepTaken(10, seconds), self.timeline.now):
+        for instruction in session.handle(events.StepReport(10, seconds), self.timeline.now):
             if isinstance(instruction, events.SubmitDelta):
                 session.handle(events.PayloadEncoded(instruction.id), self.timeline.now)
                 self.later(TRANSFER_SECONDS, self.fragments[instruction.fragment].accept, contribution_of(instruction))

@@ -390,7 +390,8 @@ class Learner:
                 self._session.poll()
                 return
         self._local.note_scaling(self._scaler)
-        self._session.step(tokens, cursor, self._local.metrics.add(metrics, self._options.clock.now()))
+        reading = self._local.metrics.add(metrics, self._options.clock.now())
+        self._session.step(lambda: self._local.report_step(tokens, cursor, reading))
         self._await_peers()
         self._scaler.follow(*self._session.view.scaling)
         if self._session.has_lost_broker():

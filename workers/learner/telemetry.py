@@ -28,6 +28,7 @@ from isles.proto.messages import (
 )
 from isles.proto.observability.logs import Logger
 from isles.proto.rules.automatic import SCALE_METRIC
+from isles.workers.learner.sync.events import Reading
 from isles.workers.learner.tensors.dtensors import is_dtensor, local
 from isles.workers.learner.tensors.fork_safety import keep_after_fork
 
@@ -42,9 +43,6 @@ BLOCKED_SECONDS: Final = 30.0
 PROBLEMS_MAX: Final = 8
 """Dropped metrics that are logged. A name that contains the step number would otherwise flood the log."""
 STANDARD_METRICS: Final = (LOSS_METRIC, LEARNING_RATE_METRIC)
-
-Reading = tuple[dict[str, float], list[str]]
-"""One window's means, and the reasons for dropping metrics. Plain data, so that ranks can exchange it."""
 
 
 class MetricWindow:

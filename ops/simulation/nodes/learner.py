@@ -208,7 +208,7 @@ class LearnerActor:
         for fragment in self.theta:
             self.theta[fragment] += Pair(self.increment(item_id, fragment), one_hot(item_id))
             self.worked[fragment] |= one_hot(item_id)
-        self._dispatch(events.StepTaken(tokens=1, seconds=self._step_seconds, cursor={self.index: item + 1}), now)
+        self._dispatch(events.StepReport(tokens=1, seconds=self._step_seconds, cursor={self.index: item + 1}), now)
 
     @property
     def is_waiting(self) -> bool:

@@ -28,7 +28,7 @@ from isles.workers.learner.comm.delta_encoding import Encode
 from isles.workers.learner.comm.queues import DropPayload, FetchVersion, Mailbox
 from isles.workers.learner.comm.thread import CommThread
 from isles.workers.learner.sync.costs import Measure
-from isles.workers.learner.sync.decay import NO_DECAY, StepDecay
+from isles.workers.learner.sync.decay import NO_DECAY
 from isles.workers.learner.sync.delta_buffers import DeltaBuffers
 from isles.workers.learner.sync.events import (
     ApplyVersion,
@@ -43,6 +43,7 @@ from isles.workers.learner.sync.events import (
     PayloadEncoded,
     PayloadFailed,
     Reset,
+    StepReport,
     Stop,
     SubmitDelta,
 )
@@ -165,19 +166,19 @@ class SyncExecutor:
         elif event.is_not_finite and (opened := machine.fragments[fragment].open) is not None:
             self.non_finite.count_failed_delta(opened.taken_at, machine.num_steps)
 
-    def take_step(self, tokens: int, seconds: float, cursor: Mapping[int, int], decay: StepDecay = NO_DECAY) -> None:
+    def take_step(self, step: StepReport) -> None:
         """Record an inner step. The common path touches little memory, since CPU caches are cold after a step."""
         if self.is_inconsistent:
             raise self._inconsistency_error()
         self.is_inconsistent = True
         if not self._mailbox.is_quiet:
             self.dispatch_events()
-        self.non_finite.count_step(tokens, cursor, self._machine.cursor, self._comm_thread.shards)
-        if not tokens:
+        self.non_finite.count_step(step, self._machine.cursor, self._comm_thread.shards)
+        if not step.tokens:
             self._check_buffers()
-        if decay and any(self._optimizers.is_copy_by_key.values()):  # Lookahead, for one, undoes part of the decay
-            decay = NO_DECAY
-        if not self._machine.count_step(tokens, seconds, cursor, decay):
+        if step.decay and any(self._optimizers.is_copy_by_key.values()):  # Lookahead, for one, undoes part of the decay
+            step.decay = NO_DECAY
+        if not self._machine.count_step(step):
             self.dispatch(Boundary())
             self._await_versions()
         self.is_inconsistent = False

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 
 from isles.workers.learner.session.executor import SyncExecutor
 from isles.workers.learner.session.options import Options
+from isles.workers.learner.sync.events import StepReport
 from isles.workers.learner.tensors.batch_watch import BatchWatch
 from isles.workers.learner.tensors.inspection import ModelTensors
 from isles.workers.learner.tensors.load_watch import LoadWatch
@@ -55,12 +56,11 @@ class FaultDetector:
         self.batch_watch.close()
         self.load_watch.close()
 
-    def check_step(self, tokens: int, cursor: Mapping[int, int], has_bad_metrics: Callable[[], bool]) -> int:
+    def check_step(self, step: StepReport, has_bad_metrics: Callable[[], bool]) -> int:
         """Check an inner step before it is counted. Return its tokens, or 0 if a `GradScaler` keeps skipping steps.
 
         Args:
-            tokens: The tokens that the loop has counted.
-            cursor: The step's position in leased data, if any.
+            step: The step as the loop has reported it.
             has_bad_metrics: Returns whether the latest loss or gradient norm is not finite. It may wait for the device,
                 so it is called only after many skipped steps.
 
@@ -71,13 +71,13 @@ class FaultDetector:
         self.load_watch.check()
         if self.model_watch is not None and self.model_watch.suspects:
             self._check_model()
-        if cursor:  # the broker divides the data
+        if step.cursor:  # the broker divides the data
             self.batch_watch.close()
         self.batch_watch.end_step()
-        if tokens:
+        if step.tokens:
             self._overflow_watch.end_step()
             if not self._overflow_watch.is_stuck:
-                return tokens
+                return step.tokens
         if self.non_finite.is_check_due:
             self.non_finite.has_bad_metrics = has_bad_metrics() or self._overflow_watch.is_stuck
         return 0

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Protocol, SupportsInt
+from typing import Protocol
 
 from torch import nn
 
@@ -12,7 +12,7 @@ from isles.proto.messages import ShardGroup
 from isles.proto.run.record import RunRecord
 from isles.workers.learner.session.startup import WantedBudget
 from isles.workers.learner.session.view import View
-from isles.workers.learner.telemetry import Reading
+from isles.workers.learner.sync.events import Reading, StepReport
 
 
 class LearnerSession(Protocol):
@@ -50,7 +50,8 @@ class LearnerSession(Protocol):
 
     def start(self, wanted_budget: WantedBudget) -> None: ...
 
-    def step(self, tokens: SupportsInt, cursor: Mapping[int, int] | None, reading: Reading | None) -> None: ...
+    def step(self, report: Callable[[], StepReport]) -> None:
+        """Record an inner step. If `report` refuses the arguments of one rank, all ranks raise its error."""
 
     def ends_loop(self) -> bool:
         """Return `Learner.budget_reached`."""

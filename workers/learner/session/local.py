@@ -32,9 +32,8 @@ from isles.workers.learner.session.signal_watch import watch_signals
 from isles.workers.learner.session.startup import Startup, WantedBudget, lock_identity
 from isles.workers.learner.session.view import View
 from isles.workers.learner.sync.counters import parse_step
-from isles.workers.learner.sync.decay import StepDecay
-from isles.workers.learner.sync.events import DrainRequested
-from isles.workers.learner.telemetry import MetricWindow, Reading
+from isles.workers.learner.sync.events import DrainRequested, Reading, StepReport
+from isles.workers.learner.telemetry import MetricWindow
 from isles.workers.learner.tensors.step_scaling import StepScaler
 
 LEAVE_SECONDS: Final = 2.0
@@ -160,32 +159,35 @@ class LocalSession(LearnerSession):
 
     # --------------------------------------------------------------------------------------------------------- training
 
-    def step(self, tokens: SupportsInt, cursor: Mapping[int, int] | None, reading: Reading | None) -> None:
+    def report_step(self, tokens: SupportsInt, cursor: Mapping[int, int] | None, reading: Reading | None) -> StepReport:
+        """Describe this rank's last step. Raises UsageError if an argument is out of range."""
+        count, places = parse_step(tokens, cursor)
+        return StepReport(count, cursor=places, decay=self.decay.take(), readings=(reading,))
+
+    def step(self, report: Callable[[], StepReport]) -> None:
         is_first_step = self._parts is not None and not self._parts.own_progress.counters.steps
         if is_first_step and (topology := self.find_topology()):
             raise UsageError(
                 f"The model was wrapped for ranks {topology.ranks} after learner {self.label} started, so they would "
                 "drift apart. Start the Learner after DistributedDataParallel, fully_shard or accelerator.prepare."
             )
-        self.take_step(*parse_step(tokens, cursor), (reading,), self.decay.take())
+        self.take_step(report())
 
-    def take_step(
-        self, tokens: int, cursor: Mapping[int, int], readings: Sequence[Reading | None], decay: StepDecay
-    ) -> None:
-        """Record one inner step of the whole learner, with valid arguments and the metrics of each rank."""
+    def take_step(self, step: StepReport) -> None:
+        """Record one inner step of the whole learner."""
         parts = self._active_parts
         own_progress, begun = parts.own_progress, self._options.clock.now()
         own_progress.thread.claim()
-        if any(readings):
-            own_progress.add_readings(readings, begun)
-        tokens = parts.faults.check_step(tokens, cursor, self._has_bad_metrics)
+        if any(step.readings):
+            own_progress.add_readings(step.readings, begun)
+        step.tokens = parts.faults.check_step(step, self._has_bad_metrics)
         if self._is_flushing:
             self._end_flush()
-        if tokens and not own_progress.counters.tokens and self.record.bounds_outages:
-            parts.machine.assume_outage_steps(parts.run_progress.guess_outage_steps(tokens))
-        seconds = own_progress.count_step(tokens, begun)
+        if step.tokens and not own_progress.counters.tokens and self.record.bounds_outages:
+            parts.machine.assume_outage_steps(parts.run_progress.guess_outage_steps(step.tokens))
+        step.seconds = own_progress.count_step(step, begun)
         parts.checkpoints.has_unsaved_steps = True
-        parts.executor.take_step(tokens, seconds, cursor, decay)  # applies new versions, and submits what is due
+        parts.executor.take_step(step)  # applies new versions, and submits what is due
         own_progress.checkpoint_error = parts.checkpoints.error
         if own_progress.is_report_due:
             own_progress.report(parts.comm_thread, parts.run_progress)

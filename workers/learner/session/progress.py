@@ -13,9 +13,10 @@ from isles.workers.learner.session.options import Options
 from isles.workers.learner.session.pacer import Pacer
 from isles.workers.learner.session.shared_thread import ThreadUse
 from isles.workers.learner.sync.counters import Counters
+from isles.workers.learner.sync.events import Reading, StepReport
 from isles.workers.learner.sync.short_run import ShortRunWatch
 from isles.workers.learner.sync.state_machine import SyncStateMachine
-from isles.workers.learner.telemetry import Reading, Reporter
+from isles.workers.learner.telemetry import Reporter
 from isles.workers.learner.tensors.optimizers import uses_muon
 from isles.workers.learner.tensors.snapshots import Snapshotter
 
@@ -82,18 +83,18 @@ class OwnProgress:
         """Whether the latest loss or gradient norm is NaN or infinite."""
         return any(self._reporter.report.metrics.get(name, 0.0) is None for name in (LOSS_METRIC, "gradient_norm"))
 
-    def count_step(self, tokens: int, now: float) -> float:
+    def count_step(self, step: StepReport, now: float) -> float:
         """Record an inner step that ended at `now`. Pace it, and return its duration."""
         seconds = elapsed = now - self._stepped_at
         if self._privacy is not None:
             seconds = self._privacy.nominal_seconds(seconds)
         if self.pacer is not None:
-            self._unpaced.count(tokens, seconds)
+            self._unpaced.count(step.tokens, seconds)
             self.pacer.wait(elapsed)
             self._seconds_paced = self._clock.now() - now
             seconds = max(seconds, self.pacer.step_seconds)  # not the measured wait, which would reveal `elapsed`
-        self.tokens += tokens
-        self.counters.count(tokens, seconds)
+        self.tokens += step.tokens
+        self.counters.count(step.tokens, seconds)
         return seconds
 
     def add_readings(self, readings: Sequence[Reading | None], now: float) -> None:

@@ -7,8 +7,9 @@ reads that copy too, so all ranks take the same branches.
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, SupportsInt
+from typing import Any
 
 from torch import nn
 
@@ -23,9 +24,8 @@ from isles.workers.learner.session.model_access import GroupAccess
 from isles.workers.learner.session.options import Options
 from isles.workers.learner.session.startup import WantedBudget
 from isles.workers.learner.session.view import View, pack_view, unpack_view
-from isles.workers.learner.sync.counters import parse_step
 from isles.workers.learner.sync.decay import join_ranks
-from isles.workers.learner.telemetry import Reading
+from isles.workers.learner.sync.events import Reading, StepReport
 
 Lead = Callable[[list[Any]], Any]
 """The leader's part of a collective call. It receives the arguments of all ranks."""
@@ -107,18 +107,17 @@ class RankSession(LearnerSession):
         record = self._call("start", lead)
         self._record = RunRecord.model_validate_json(record)
 
-    def step(self, tokens: SupportsInt, cursor: Mapping[int, int] | None, reading: Reading | None) -> None:
-        def lead(steps: list[Any]) -> None:
-            counts, cursors, readings, decays = zip(*steps, strict=True)
-            decay = join_ranks({int(bits, 16): amount for bits, amount in own.items()} for own in decays)
-            self._local.take_step(self._group.layout.count_tokens(counts), cursors[0], readings, decay)
-
-        def prepare() -> tuple[Any, ...]:
-            decay = {f"{bits:x}": amount for bits, amount in self._local.decay.take().items()}  # msgpack has 64 bits
-            return (*parse_step(tokens, cursor), reading, decay)
+    def step(self, report: Callable[[], StepReport]) -> None:
+        def lead(packed: list[Any]) -> None:
+            steps = [_unpack_step(one) for one in packed]
+            whole = steps[0]
+            whole.tokens = self._group.layout.count_tokens([one.tokens for one in steps])
+            whole.decay = join_ranks(one.decay for one in steps)
+            whole.readings = [reading for one in steps for reading in one.readings]
+            self._local.take_step(whole)
 
         self._group.rank.note_step()
-        self._call_on_model("step", lead, prepare)
+        self._call_on_model("step", lead, lambda: _pack_step(report()))
 
     def ends_loop(self) -> bool:
         if self._local.is_started:
@@ -221,6 +220,15 @@ class RankSession(LearnerSession):
             if self._record is not None:
                 self._record = _follow_leader(self._record, self._view)
         return result
+
+
+def _pack_step(step: StepReport) -> dict[str, Any]:
+    decay = {f"{bits:x}": amount for bits, amount in step.decay.items()}  # msgpack has 64 bits
+    return {one.name: getattr(step, one.name) for one in dataclasses.fields(step)} | {"decay": decay}
+
+
+def _unpack_step(packed: dict[str, Any]) -> StepReport:
+    return StepReport(**packed | {"decay": {int(bits, 16): amount for bits, amount in packed["decay"].items()}})
 
 
 def _follow_leader(record: RunRecord, view: View) -> RunRecord:

@@ -17,7 +17,7 @@ from isles.workers.learner.comm.run_progress import RunProgress
 from isles.workers.learner.comm.run_record import SLICE_SECONDS
 from isles.workers.learner.session.executor import SyncExecutor
 from isles.workers.learner.session.options import Options
-from isles.workers.learner.telemetry import Reading
+from isles.workers.learner.sync.events import Reading
 
 DELIVERY_SECONDS: Final = 30.0
 """Longest wait for the broker to store the last report. Long enough for a broker restart."""

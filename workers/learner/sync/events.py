@@ -3,26 +3,36 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from isles.proto.errors import EXPORT_FIRST, KEEP_LEDGER
 from isles.proto.messages import Expired, Fenced, Head, Merged, Rejected, Row
 from isles.proto.run.ids import ContributionId
 from isles.proto.runtime.dataclass import value
-from isles.workers.learner.sync.decay import Decay
+from isles.workers.learner.sync.decay import Decay, StepDecay
+
+Reading = tuple[dict[str, float], list[str]]
+"""The metrics' means over one window, and the reasons for dropping any. Plain data, so that ranks can exchange it."""
 
 # -------------------------------------------------------------------------------------------------------------- events
 
 
-@value
-class StepTaken:
-    """One inner step is done; the live parameters contain its work."""
+@dataclass(slots=True)
+class StepReport:
+    """One inner step is done; the live parameters contain its work.
+
+    `LocalSession.report_step` creates it, and the session and the executor amend it on its way to the state machine.
+    Ranks exchange its fields as msgpack. The leader's value of a field counts, unless `RankSession.step` combines them.
+    """
 
     tokens: int
-    seconds: float
+    seconds: float = 0.0
     cursor: Mapping[int, int] = field(default_factory=dict)
     """Data shard -> items taken from it, for shards whose position changed."""
+    decay: StepDecay = field(default_factory=dict)
+    readings: Sequence[Reading | None] = ()
+    """The metrics of each rank."""
 
 
 @value
@@ -127,7 +137,7 @@ class DrainRequested:
 Answer = Expired | Merged | Rejected | Fenced
 """Replies to an offer. ACCEPTED needs no action and is not delivered."""
 Event = (
-    StepTaken
+    StepReport
     | Boundary
     | SyncRequested
     | StepTimesReported

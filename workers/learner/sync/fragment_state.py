@@ -13,11 +13,12 @@ from typing import Literal
 from isles.proto.messages import Merged, Row
 from isles.proto.run.ids import ContributionId
 from isles.proto.runtime.dataclass import value
-from isles.workers.learner.sync.decay import Decay, StepDecay, add_steps, subtract
+from isles.workers.learner.sync.decay import Decay, add_steps, subtract
 from isles.workers.learner.sync.events import (
     Event,
     PayloadEncoded,
     PayloadFailed,
+    StepReport,
     SubmitDelta,
     SyncRequested,
     VersionArrived,
@@ -139,13 +140,13 @@ class Uncounted:
     seconds: float = 0.0
     decay: dict[int, float] = field(default_factory=dict)
 
-    def note(self, tokens: int, seconds: float, decay: StepDecay) -> None:
+    def note(self, step: StepReport) -> None:
         """Record one step."""
-        for tensors, amount in decay.items():
+        for tensors, amount in step.decay.items():
             self.decay[tensors] = self.decay.get(tensors, 0.0) + amount
-        self.tokens += tokens
+        self.tokens += step.tokens
         self.steps += 1
-        self.seconds += seconds
+        self.seconds += step.seconds
 
     def move_to(self, states: Sequence[FragmentSyncState], pending: Iterable[PendingEvents], num_trained: int) -> None:
         """Add the recorded steps to every fragment and clear them here."""

@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
+from isles.workers.learner.sync.events import StepReport
+
 SKIPPED_ALERT: Final = 10
 SKIPPED_MAX: Final = 100
 """Skipped steps in a row after which a learner stops counting in rounds, and after which it fails. The second is more
@@ -57,17 +59,15 @@ class NonFiniteWatch:
             return dict(self._read_since_delta)
         return dict(self._read_since_tokens) if self.has_bad_metrics else {}
 
-    def count_step(
-        self, tokens: int, cursor: Mapping[int, int], before: Mapping[int, int], leased: Mapping[int, int]
-    ) -> None:
-        """Record a step that read up to `cursor`, from the later of the own cursors `before` and the `leased` ones."""
-        for shard, end in cursor.items():
+    def count_step(self, step: StepReport, before: Mapping[int, int], leased: Mapping[int, int]) -> None:
+        """Record a step that read to its cursor, from the later of the own cursors `before` and the `leased` ones."""
+        for shard, end in step.cursor.items():
             if shard in leased and (first := max(before.get(shard, 0), leased[shard])) < end:
                 for spans in (self._read_since_tokens, self._read_since_delta):
                     known_first, known_end = spans.get(shard, (first, first))
                     spans[shard] = known_first if known_end == first else first, end  # others have read any gap
         self.num_skipped += 1
-        if tokens:
+        if step.tokens:
             self.num_skipped, self.has_bad_metrics = 0, False
             self._read_since_tokens.clear()
 

@@ -2,7 +2,7 @@
 
 `handle` takes the events of `isles.workers.learner.sync.events` and returns its instructions.
 
-Parameters change only in response to StepTaken and Boundary, between inner steps. New versions are applied first, then
+Parameters change only in response to StepReport and Boundary, between inner steps. New versions are applied first, then
 due fragments are contributed. A fragment has at most one open contribution, whose outcome is unknown. Its tokens, steps
 and seconds are subtracted when a version that contains it is applied, just like its values (see `delta`).
 
@@ -22,7 +22,6 @@ from typing import Final
 from isles.proto.messages import UNUSED_REASON, Expired, Fenced, Merged, Rejected, Row
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.record import SyncSettings
-from isles.workers.learner.sync.decay import NO_DECAY, StepDecay
 from isles.workers.learner.sync.due import due_fragments, room_for_rounds, steps_until_turn
 from isles.workers.learner.sync.dynamic_interval import SyncInterval
 from isles.workers.learner.sync.events import (
@@ -41,7 +40,7 @@ from isles.workers.learner.sync.events import (
     PayloadFailed,
     Reset,
     RolledBack,
-    StepTaken,
+    StepReport,
     StepTimesReported,
     SubmitDelta,
     SyncRequested,
@@ -247,13 +246,13 @@ class SyncStateMachine:
 
     # ---------------------------------------------------------------------------------------------------------- events
 
-    def count_step(self, tokens: int, seconds: float, cursor: Mapping[int, int], decay: StepDecay = NO_DECAY) -> bool:
+    def count_step(self, step: StepReport) -> bool:
         """Count an inner step. If the result is False, the caller must send Boundary."""
         self._num_steps += 1
-        self._tokens_counted += tokens
-        self._uncounted.note(tokens, seconds, decay)
-        if cursor:
-            self._cursor.update(cursor)
+        self._tokens_counted += step.tokens
+        self._uncounted.note(step)
+        if step.cursor:
+            self._cursor.update(step.cursor)
         self._num_quiet -= 1
         return self._num_quiet >= 0
 
@@ -280,8 +279,8 @@ class SyncStateMachine:
         if self._is_stopped:
             return []
         self._now = now
-        if isinstance(event, StepTaken):
-            return [] if self.count_step(event.tokens, event.seconds, event.cursor) else self._cross_boundary()
+        if isinstance(event, StepReport):
+            return [] if self.count_step(event) else self._cross_boundary()
         if not changes_nothing(event, self._states):
             self._num_quiet = 0
         match event:

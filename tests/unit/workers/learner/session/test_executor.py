@@ -21,7 +21,7 @@ from isles.workers.learner.comm.delta_encoding import Encode
 from isles.workers.learner.comm.queues import Mailbox
 from isles.workers.learner.session.executor import SyncExecutor, prefetched_first
 from isles.workers.learner.sync.costs import CostMeter
-from isles.workers.learner.sync.events import ApplyVersion, Boundary, Reset, VersionArrived, Welcomed
+from isles.workers.learner.sync.events import ApplyVersion, Boundary, Reset, StepReport, VersionArrived, Welcomed
 from isles.workers.learner.sync.state_machine import SyncStateMachine
 from isles.workers.learner.tensors.flat import FlatModel
 from isles.workers.learner.tensors.inspection import describe
@@ -81,7 +81,7 @@ class Incarnation:
     def step(self) -> None:
         with torch.no_grad():
             self.model.weight += 0.01 * torch.randn(5, 6)
-        self.executor.take_step(10, 1.0, {})
+        self.executor.take_step(StepReport(10, 1.0))
 
     def capture_checkpoint(self, incarnation: str) -> Checkpoint:
         self.executor._encoding.clear()

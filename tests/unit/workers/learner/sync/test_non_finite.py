@@ -1,5 +1,6 @@
 """When a learner counts as staying NaN, and which data it has wasted."""
 
+from isles.workers.learner.sync.events import StepReport
 from isles.workers.learner.sync.non_finite import NonFiniteWatch
 
 
@@ -23,14 +24,14 @@ def test_a_finite_delta_ends_the_failures():
 def test_steps_without_tokens_are_no_fault_in_themselves():
     watch = NonFiniteWatch()
     for step in range(200):
-        watch.count_step(0, {0: step + 1}, {0: step}, {0: 0})
+        watch.count_step(StepReport(0, cursor={0: step + 1}), {0: step}, {0: 0})
     assert (watch.is_failing, watch.must_stop, watch.untrained) == (False, False, {})
 
 
 def test_wasted_data_excludes_good_steps_and_the_reading_of_others():
     watch = NonFiniteWatch()
-    watch.count_step(4, {0: 4}, {}, {0: 0})
-    watch.count_step(0, {0: 6, 1: 10}, {0: 4}, {0: 0, 1: 8})
-    watch.count_step(0, {0: 8, 1: 22}, {0: 6}, {0: 0, 1: 20})
+    watch.count_step(StepReport(4, cursor={0: 4}), {}, {0: 0})
+    watch.count_step(StepReport(0, cursor={0: 6, 1: 10}), {0: 4}, {0: 0, 1: 8})
+    watch.count_step(StepReport(0, cursor={0: 8, 1: 22}), {0: 6}, {0: 0, 1: 20})
     watch.has_bad_metrics = True
     assert watch.untrained == {0: (4, 8), 1: (20, 22)}

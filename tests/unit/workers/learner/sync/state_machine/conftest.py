@@ -14,7 +14,7 @@ from isles.workers.learner.sync.events import (
     Instruction,
     Log,
     PayloadEncoded,
-    StepTaken,
+    StepReport,
     SubmitDelta,
     VersionArrived,
     Welcomed,
@@ -45,7 +45,7 @@ def make_started(version: int = 0, **settings: Any) -> SyncStateMachine:
 
 
 def take_step(machine: SyncStateMachine, tokens: int = 10) -> list[Instruction]:
-    return machine.handle(StepTaken(tokens, 0.5, {3: machine.num_steps + 1}), 0.0)
+    return machine.handle(StepReport(tokens, 0.5, {3: machine.num_steps + 1}), 0.0)
 
 
 def contribute(machine: SyncStateMachine) -> SubmitDelta:

@@ -8,7 +8,7 @@ from isles.workers.learner.sync.events import (
     Boundary,
     DrainRequested,
     PayloadEncoded,
-    StepTaken,
+    StepReport,
     SubmitDelta,
     VersionArrived,
     Welcomed,
@@ -32,7 +32,7 @@ def make_started(interval_steps: int = 6) -> SyncStateMachine:
 
 def test_buffers_are_contributed_like_any_fragment() -> None:
     machine = make_started()
-    per_step = [machine.handle(StepTaken(10, 0.1), 0.0) for _ in range(6)]
+    per_step = [machine.handle(StepReport(10, 0.1), 0.0) for _ in range(6)]
     taken = [
         (step, one.fragment)
         for step, instructions in enumerate(per_step, 1)
@@ -56,7 +56,7 @@ def test_lagging_buffers_do_not_affect_progress() -> None:
 
 def test_buffers_that_did_not_change_are_drained() -> None:
     machine = make_started()
-    machine.handle(StepTaken(10, 0.1), 0.0)
+    machine.handle(StepReport(10, 0.1), 0.0)
     machine.handle(DrainRequested(), 0.0)
     taken = [one for one in machine.handle(Boundary(), 0.0) if isinstance(one, SubmitDelta)]
     assert [one.fragment for one in taken] == [0, 1, 2]

@@ -8,7 +8,7 @@ from pydantic import TypeAdapter
 from isles.proto.messages import Rejected
 from isles.proto.run.decay import unpack_decay
 from isles.workers.learner.sync.decay import report_of
-from isles.workers.learner.sync.events import Boundary, SubmitDelta
+from isles.workers.learner.sync.events import Boundary, StepReport, SubmitDelta
 from isles.workers.learner.sync.fragment_state import FragmentSyncState
 
 STEP = {0b101: 0.5}
@@ -18,7 +18,7 @@ STEP = {0b101: 0.5}
 def train(machine, num_steps):
     instructions = []
     for _ in range(num_steps):
-        machine.count_step(10, 0.5, {}, STEP)
+        machine.count_step(StepReport(10, 0.5, {}, STEP))
         instructions += machine.handle(Boundary(), 0.0)
     return [one for one in instructions if isinstance(one, SubmitDelta)]
 

@@ -6,6 +6,8 @@ from typing import Any
 
 import pytest
 
+from isles.workers.learner.sync.events import StepReport
+
 
 @pytest.mark.parametrize("name", ["cursor", "num_steps", "interval_steps", "is_draining", "is_stopped"])
 def test_state_cannot_be_assigned(kit: Any, name: str) -> None:
@@ -22,7 +24,7 @@ def test_the_cursor_is_read_only(kit: Any) -> None:
 
 def test_a_released_shard_is_left_out_of_later_contributions(kit: Any) -> None:
     machine = kit.make_started()
-    machine.count_step(10, 0.5, {1: 5, 2: 6})
+    machine.count_step(StepReport(10, 0.5, {1: 5, 2: 6}))
     machine.release_shards([1, 9])
     assert kit.contribute(machine).cursor == {2: 6, 3: 4}
 

@@ -16,7 +16,7 @@ from isles.workers.learner.sync.events import (
     Instruction,
     PayloadEncoded,
     PayloadFailed,
-    StepTaken,
+    StepReport,
     StepTimesReported,
     SubmitDelta,
     SyncRequested,
@@ -54,7 +54,7 @@ class Pair:
 def any_event(rng: random.Random, kit: Any, pair: Pair, opened: dict[int, ContributionId]) -> Any:
     """Draw an event that is possible now, usually a step."""
     if rng.random() < 0.7:
-        return StepTaken(rng.choice((0, 10)), 0.5, {3: rng.randrange(9)})
+        return StepReport(rng.choice((0, 10)), 0.5, {3: rng.randrange(9)})
     fragment = rng.randrange(3)
     version = pair.quiet.versions[fragment] + rng.randrange(2)
     events: list[Any] = [
@@ -91,12 +91,12 @@ def test_the_fast_path_matches_full_processing(kit: Any, settings: dict[str, Any
     pair.handle(DrainRequested())
     for _ in range(3):
         pair.handle(Boundary())
-        pair.handle(StepTaken(10, 0.5))
+        pair.handle(StepReport(10, 0.5))
     pair.compare_states()
 
 
 def test_a_deterministic_run_has_no_fast_path(kit: Any) -> None:
     pair = Pair(kit, {"is_deterministic": True, "quorum": 1})
     for _ in range(4):
-        pair.handle(StepTaken(10, 0.5))
+        pair.handle(StepReport(10, 0.5))
     assert pair.num_counted == 0

@@ -3,7 +3,7 @@
 import pytest
 
 from isles.proto.run.record import SyncSettings
-from isles.workers.learner.sync.events import Boundary, StepTaken, SubmitDelta, VersionArrived, Welcomed
+from isles.workers.learner.sync.events import Boundary, StepReport, SubmitDelta, VersionArrived, Welcomed
 from isles.workers.learner.sync.fragment_state import initial_states
 from isles.workers.learner.sync.state_machine import SyncStateMachine
 
@@ -16,7 +16,7 @@ def first_steps(versions, sync=SYNC, *, num_steps=40, **options):
     arrivals = [VersionArrived(fragment, one, None, interval_steps=40) for fragment, one in enumerate(versions)]
     for event in (Welcomed((), ()), *arrivals, Boundary()):
         machine.handle(event, 0.0)
-    steps = {step: machine.handle(StepTaken(1, 1.0), 0.0) for step in range(1, num_steps + 1)}
+    steps = {step: machine.handle(StepReport(1, 1.0), 0.0) for step in range(1, num_steps + 1)}
     return {one.fragment: step for step in steps for one in steps[step] if isinstance(one, SubmitDelta)}
 
 
