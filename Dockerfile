@@ -17,7 +17,7 @@ FROM python AS requirements
 WORKDIR /build
 COPY pyproject.toml .
 RUN python3 -c "import tomllib; p = tomllib.load(open('pyproject.toml', 'rb'))['project']; \
-extras = [one for name in ('cluster', 'dashboard', 'relay', 'websocket') for one in p['optional-dependencies'][name]]; \
+extras = [one for name in ('cluster', 'compose', 'dashboard', 'relay', 'websocket') for one in p['optional-dependencies'][name]]; \
 print(*p['dependencies'], *extras, sep='\n', file=open('base.txt', 'w')); \
 train = [one for name in ('train', 'hf', 'bitsandbytes') for one in p['optional-dependencies'][name]]; \
 print(*(one for one in train if not one.startswith('isles')), sep='\n', file=open('train.txt', 'w'))"

@@ -27,7 +27,7 @@ class Process:
     region: str
     pid: int
     birth: int = 0
-    """Process start time, used to detect PID reuse."""
+    """Depends on the start time, and so detects PID reuse."""
     is_merging: bool = False
     """True for an outer that holds a lease."""
     has_relay: bool = False

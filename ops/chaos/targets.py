@@ -14,6 +14,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Final, Protocol
 
+import psutil
+
 from isles.ops.chaos.plan import Role
 from isles.ops.chaos.scheduler import Process
 from isles.ops.monitor.logs import LogReader
@@ -24,8 +26,6 @@ PROCESSES: Final = Path("/proc/self")
 ROLE_OF_COMMAND: Final[dict[str, Role]] = {
     "broker": "broker", "outer": "outer", "worker": "worker", "evaluate": "evaluator"
 }  # fmt: skip
-BIRTH_FIELD: Final = 19
-"""Index of the start time (clock ticks since boot) in /proc/PID/stat, counted after the command name."""
 
 THAW: Final = ("/bin/sh", "-c", 'read -r _; kill -CONT "$1"', "thaw")
 """Command that waits for EOF on stdin, then sends SIGCONT to the PID given as its argument."""
@@ -124,31 +124,26 @@ class ThawGuard:
 
 
 def birth_of(pid: int) -> int | None:
-    """Return a process's start time in clock ticks, or None if it has exited or is a zombie."""
-    try:
-        text = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
-    except OSError:
-        return None
-    fields = text.rpartition(")")[2].split()
-    return None if len(fields) <= BIRTH_FIELD or fields[0] in "ZX" else int(fields[BIRTH_FIELD])
+    """Return a number that tells a process from others with its PID, or None if it has exited or is a zombie."""
+    with suppress(psutil.Error):
+        process = psutil.Process(pid)
+        if process.status() not in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD):
+            return hash(process)  # covers the time since boot, whereas `create_time` changes when the clock is set
+    return None
 
 
 def children_of(pid: int) -> list[int]:
     """Return the IDs of a process's children."""
-    children = []
-    for path in PROCESSES.parent.glob("[0-9]*/stat"):
-        with suppress(OSError, IndexError):
-            if path.read_text(encoding="utf-8", errors="replace").rpartition(")")[2].split()[1] == str(pid):
-                children.append(int(path.parent.name))
-    return children
+    with suppress(psutil.Error):
+        return [child.pid for child in psutil.Process(pid).children()]
+    return []
 
 
 def command_line(pid: int) -> list[str]:
     """Return a process's arguments, or an empty list if it has exited."""
-    try:
-        return Path(f"/proc/{pid}/cmdline").read_bytes().decode(errors="replace").split("\0")
-    except OSError:
-        return []
+    with suppress(psutil.Error):
+        return list(psutil.Process(pid).cmdline())
+    return []
 
 
 def check_machine() -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
 from contextlib import suppress
 from dataclasses import asdict
@@ -25,9 +24,6 @@ if TYPE_CHECKING:
     from isles.proto.auth.keys import ClientKey
 
 EXIT_CHECK_FAILED: Final = 1
-MEMORY_INFO: Final = Path("/proc/meminfo")
-MEMORY_LIMIT: Final = Path("/sys/fs/cgroup/memory.max")
-MEMORY_USED: Final = Path("/sys/fs/cgroup/memory.current")
 """Usage of the cgroup. In a container, the remaining limit counts rather than the host's free memory."""
 COLOURS: Final = {"ok": "green", "warning": "yellow", "wrong": "bold red"}
 
@@ -213,34 +209,12 @@ def inspect_host() -> LocalMachine:
     """Read this host's isles version, free memory and free disk space, where available."""
     from isles.ops.doctor.findings import LocalMachine
     from isles.ops.doctor.tcp_buffers import read_congestion_control, read_tcp_buffers
+    from isles.proto.runtime.resources import free_memory
 
     disk = None
     with suppress(OSError):
         disk = shutil.disk_usage(Path.cwd()).free
-    return LocalMachine(__version__, _memory_free(), disk, read_tcp_buffers(), read_congestion_control())
-
-
-def _memory_free() -> int | None:
-    free = _number_in(MEMORY_INFO, "MemAvailable:")
-    if free is not None:
-        free *= 1024
-    else:
-        with suppress(OSError, ValueError, AttributeError):
-            free = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_AVPHYS_PAGES")
-    limit, used = _number_in(MEMORY_LIMIT), _number_in(MEMORY_USED)
-    if limit is None or used is None:
-        return free
-    left = max(0, limit - used)
-    return left if free is None else min(free, left)
-
-
-def _number_in(path: Path, after: str = "") -> int | None:
-    """Read the first number in a system file, or the number following the word `after`. Return None if absent."""
-    try:
-        words = path.read_text(encoding="ascii").split()
-        return int(words[words.index(after) + 1 if after else 0])
-    except (OSError, ValueError, IndexError):
-        return None
+    return LocalMachine(__version__, free_memory().available, disk, read_tcp_buffers(), read_congestion_control())
 
 
 def _read_key(path: Path | None) -> ClientKey | None:

@@ -10,12 +10,12 @@ from contextlib import suppress
 from difflib import get_close_matches
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import click
 
+from isles.ops.cli.options import Duration
 from isles.ops.cli.run_source import open_source, source_parameters
-from isles.ops.format import UNIT_SECONDS
 from isles.ops.tail.backlog import in_time_order
 from isles.ops.tail.ending import Ending
 from isles.ops.tail.inputs import log_files, read_files, read_pipe
@@ -27,6 +27,15 @@ from isles.proto.observability.events import EVENTS
 
 ENDING_SECONDS: Final = 3.0
 """Time for which the ending waits for the run's last lines, such as the summary."""
+
+
+class _Age(Duration):
+    """A duration that may be 0, and in which a bare number means seconds."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        if number := re.fullmatch(r"(0+)[a-z]*|([0-9]+\.?[0-9]*)", text := str(value).strip()):
+            return float(number[1] or number[2])
+        return super().convert(text, param, ctx)
 
 
 def build(name: str) -> click.Command:
@@ -43,7 +52,7 @@ def build(name: str) -> click.Command:
         *(one for one in source_parameters() if isinstance(one, click.Option)),
         *filters,
         click.Option(["--level"], type=click.Choice(LEVELS), default="info", help="Lowest level. [default: info]"),
-        click.Option(["--since"], metavar="AGE", help="Skip older events, for example 90s, 10m, 2h or 1d."),
+        click.Option(["--since"], type=_Age(), metavar="AGE", help="Skip older events, for example 90s, 10m or 1h30m."),
         click.Option(["--all", "shows_all"], is_flag=True, help="Fold neither routine events nor repeats."),
         click.Option(["-f", "--follow/--no-follow"], default=True, help="Wait for new events. [default: follow]"),
     ]
@@ -68,12 +77,12 @@ def _tail(
     learners: list[str],
     events: list[str],
     level: str,
-    since: str | None,
+    since: float | None,
     shows_all: bool,
     follow: bool,
 ) -> None:
     _check_events(events, [*EVENTS, *(TIMELINE_ONLY if broker else ())])
-    since_unix = 0.0 if since is None else time.time() - _parse_age(since)
+    since_unix = 0.0 if since is None else time.time() - since
     selection = Selection(regions, learners, events, level, since_unix)
     printer = Printer(should_fold=not shows_all and not events)
     is_whole = not (regions or learners or events) and level in ("debug", "info")
@@ -94,6 +103,8 @@ def _show(items: Iterator[Item], selection: Selection, printer: Printer, *, show
                 elif pending != shown and time.monotonic() >= due_at and (shown := pending):
                     printer.conclude(shown)
             elif not isinstance(item, Record):
+                if item.startswith("\ufffd\ufffd") and "\0" in item:  # the byte order mark of UTF-16
+                    raise UsageError("The log is not UTF-8. Save it as UTF-8.")
                 click.echo(item)
             elif selection.accepts(item):
                 printer.add(item)
@@ -124,10 +135,3 @@ def _check_events(patterns: list[str], known: list[str]) -> None:
             near = get_close_matches(pattern, known, n=1)
             remedy = f"Did you mean {near[0]!r}?" if near else "Use a name or a pattern such as 'learner.*'."
             raise UsageError(f"--event {pattern!r} matches no event. {remedy}")
-
-
-def _parse_age(text: str) -> float:
-    found = re.fullmatch(r"(\d+(?:\.\d+)?) ?([a-z]*)", text.strip().lower())
-    if found is None or found[2] not in UNIT_SECONDS:
-        raise UsageError(f"--since {text!r} is not an age. Use a number and a unit, such as 90s, 10m, 2h or 1d.")
-    return float(found[1]) * UNIT_SECONDS[found[2]]

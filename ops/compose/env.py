@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import io
 import os
 import re
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Final
+
+from dotenv.parser import Binding, parse_stream
 
 from isles.ops.cli.options import SettingOption
 from isles.ops.compose.flags import options
@@ -17,9 +20,6 @@ TYPO_SIMILARITY: Final = 0.8
 """Similarity from which a name counts as a misspelt variable: MODLE and EPOCH do, but MODE does too."""
 
 _COMMENT: Final = re.compile(r"^\s*#.*", re.MULTILINE)
-_ASSIGNMENT: Final = re.compile(
-    r"""^[ \t]*(?:export[ \t]+)?([\w.-]+)[ \t]*[=:][ \t]*("(?:\\.|[^"\\])*"|'[^']*'|[^\n]*)""", re.MULTILINE | re.DOTALL
-)
 _REFERENCE: Final = re.compile(r"\$\{?(\w+)")
 _PASSED_ON: Final = re.compile(r"^[ \t]*(?:- +)?([A-Z_]+):?[ \t]*$", re.MULTILINE)
 """An entry of `environment` without a value, which Compose takes from `.env`."""
@@ -36,7 +36,7 @@ def unused_variables(project: Path) -> dict[str, str]:
     spellings += [(option.key, option.flag) for option in options() if isinstance(option, SettingOption)]
     flags = {_variable(name): first for flag, first in spellings for name in (flag, flag.rpartition(".")[2])}
     remedies = {}
-    for name in (name for name, _ in _ASSIGNMENT.findall(text) if name not in used):
+    for name in (one.key for one in _lines(project) if one.key and one.value is not None and one.key not in used):
         plain = _variable(name)
         short = plain.removeprefix(VARIABLE_PREFIX).rpartition("__")[2]
         if short in offered:
@@ -57,15 +57,16 @@ def given_variables(project: Path) -> dict[str, str]:
 
 def dropped_text(project: Path) -> list[tuple[str, str]]:
     """Return variables of which Compose silently drops a part from `.env`, each with a warning that has no value."""
-    text = _read(project / ENV_FILE)
+    lines = _lines(project)
     found, last = {}, dict[str, str]()
-    for name, value in _ASSIGNMENT.findall(text):
-        if last.get(name, value).strip() != value.strip() and name not in _REFERENCE.findall(value):
+    for name, value in ((one.key, one.value) for one in lines if one.key and one.value is not None):
+        if last.get(name, value) != value and name not in _REFERENCE.findall(value):
             found[f"{name} is set more than once in .env, and only the last line counts. Keep one."] = name
         last[name] = value
-    if not (flags := last.get("FLAGS", "")).startswith(("'", '"')) and " #" in flags:
+    flags = {one.key: one.original.string.partition("=")[2].lstrip() for one in lines}.get("FLAGS", "")
+    if not flags.startswith(("'", '"')) and " #" in flags:
         found["FLAGS in .env ends at ' #'. Put the whole value in quotes, or a comment on its own line."] = "FLAGS"
-    if re.search(r"^\s*-", _ASSIGNMENT.sub(r"\1", text), re.MULTILINE):
+    if any(one.original.string.lstrip().startswith("-") for one in lines):
         found["A line of .env starts with a flag, and has no effect. Put all of FLAGS on one line, or in quotes."] = (
             "FLAGS"
         )
@@ -83,6 +84,11 @@ def hide_file(target: Path, link: Path) -> None:
         link.unlink(missing_ok=True)
         if wanted:
             link.symlink_to(wanted)
+
+
+def _lines(project: Path) -> list[Binding]:
+    """Parse `.env`. Unlike `dotenv_values`, this keeps repeated names and invalid lines."""
+    return list(parse_stream(io.StringIO(_read(project / ENV_FILE))))
 
 
 def _variable(name: str) -> str:

@@ -1,12 +1,13 @@
-"""Tell a process that is loading or saving a large model from one that hangs. Finds no activity without /proc."""
+"""Tell a process that is loading or saving a large model from one that hangs. Only CPU time counts without /proc."""
 
 from __future__ import annotations
 
-import os
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
+
+import psutil
 
 from isles.proto.runtime.resources import read_counters
 
@@ -49,13 +50,14 @@ class ActivityMonitor:
 
 
 def _total(pids: Sequence[int], file: str, names: Sequence[str]) -> int:
+    """Add up counters of /proc. psutil does not report the peak memory."""
     files = [read_counters(Path(f"/proc/{pid}/{file}")) for pid in pids]
     return sum(counters.get(name, 0) for counters in files for name in names)
 
 
 def _cpu_seconds(pid: int) -> float:
     try:
-        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-    except OSError:
+        times = psutil.Process(pid).cpu_times()
+    except psutil.Error:
         return 0.0
-    return sum(map(int, fields[11:13])) / os.sysconf("SC_CLK_TCK")  # utime and stime
+    return float(times.user + times.system)

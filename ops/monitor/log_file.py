@@ -15,23 +15,17 @@ from isles.proto.observability.rotation import OpenPart, open_part
 LINE_BYTES_MAX: Final = 1 << 20
 """isles never writes a longer line. Longer ones are split, which bounds memory."""
 READ_BYTES: Final = 1 << 16
-UTF16_MARKS: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 
 
 class LineDecoder:
-    """Splits bytes into lines. Accepts CRLF, a byte order mark, and the UTF-16 that PowerShell redirects write."""
+    """Splits bytes into lines. Accepts CRLF and a byte order mark."""
 
     def __init__(self, offset: int = 0) -> None:
         """Start at this offset in the input. Only offset 0 can have a byte order mark."""
-        self._decoder: codecs.IncrementalDecoder | None = None
-        if offset:
-            self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
+        self._decoder = codecs.getincrementaldecoder("utf-8" if offset else "utf-8-sig")("replace")
         self.rest = ""
 
     def feed(self, data: bytes) -> list[str]:
-        if self._decoder is None:
-            encoding = "utf-16" if data.startswith(UTF16_MARKS) else "utf-8-sig"
-            self._decoder = codecs.getincrementaldecoder(encoding)("replace")
         *lines, self.rest = (self.rest + self._decoder.decode(data)).split("\n")
         if len(self.rest) > LINE_BYTES_MAX:
             lines.append(self.rest)

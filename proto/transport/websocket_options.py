@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ipaddress
 import os
-import re
 import ssl
 import urllib.request
 from contextlib import suppress
@@ -29,16 +28,15 @@ WEBSOCKETS_MIN: Final = (17, 4)
 def require_websockets(purpose: str, library: str = "websockets") -> None:
     """Raise ConfigError if a library of the extra `websocket` is missing or too old."""
     remedy = f"Run {install_text('websocket')}."
-    if find_spec(library) is None:
-        raise ConfigError(f"{purpose} needs {library}, which is not installed. {remedy}")
+    for name in (library, "packaging"):
+        if find_spec(name) is None:
+            raise ConfigError(f"{purpose} needs {name}, which is not installed. {remedy}")
+    from packaging.version import Version
+
     with suppress(metadata.PackageNotFoundError):  # a bundled copy has no metadata
-        if library == "websockets" and _release(found := metadata.version(library)) < WEBSOCKETS_MIN:
+        if library == "websockets" and Version(found := metadata.version(library)).release < WEBSOCKETS_MIN:
             needed = ".".join(map(str, WEBSOCKETS_MIN))
             raise ConfigError(f"{purpose} needs {library} {needed} or newer, but {found} is installed. {remedy}")
-
-
-def _release(version: str) -> tuple[int, ...]:
-    return tuple(map(int, re.findall(r"\d+", version)))
 
 
 @dataclass(frozen=True)

@@ -172,7 +172,7 @@ def test_the_broker_awaits_regions_with_their_own_data_and_knows_their_weights()
 def test_variables_without_effect_are_named(start, newline, tmp_path, request):
     (tmp_path / "docker-compose.yml").write_text((request.config.rootpath / "docker-compose.yml").read_text())
     (tmp_path / "docker-compose.override.yml").write_text("environment:\n  - ISLES_SYNC__QUORUM\n")
-    named = ["SEED=3", "export LR_SCHEDULER_TYPE = linear", "CODEC_UP: int8", "model=a", "EPOCH=2", "ISLES_A__B=1"]
+    named = ["SEED=3", "export LR_SCHEDULER_TYPE = linear", "CODEC_UP=int8", "model=a", "EPOCH=2", "ISLES_A__B=1"]
     named.append("BETA1=0.8")
     others = ["# TF32=1", "MODEL=a", "HF_TOKEN=a", "OPENAI_API_KEY=a", "COMPOSE_FILE=a", "ISLES_SYNC__QUORUM=2"]
     others += ['NOTE="a', 'ROUNDS=1"', "WARMUP_RATIO=0.1", "FLAGS=--warmup-ratio ${WARMUP_RATIO}"]

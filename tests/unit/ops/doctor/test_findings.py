@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from isles.ops.cli.doctor import MEMORY_INFO, _number_in, inspect_host
+from isles.ops.cli.doctor import inspect_host
 from isles.ops.doctor.findings import (
     Finding,
     LocalMachine,
@@ -230,4 +230,4 @@ def test_host_inspection_reports_version_and_disk() -> None:
     machine = inspect_host()
     assert machine.version
     assert machine.disk_free_bytes
-    assert _number_in(MEMORY_INFO, "NoSuchWord:") is None
+    assert machine.memory_free_bytes

@@ -32,7 +32,7 @@ def test_reader_follows_rotation_and_truncation(tmp_path):
     assert events(reader) == ["e"]
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_byte_order_mark_and_crlf_are_accepted(tmp_path, encoding):
     (tmp_path / "log").write_text(lines("a", "b"), encoding=encoding, newline="\r\n")
     assert events(LogReader(tmp_path / "log")) == ["a", "b"]

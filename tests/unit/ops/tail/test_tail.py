@@ -66,11 +66,10 @@ def tail(tmp_path, monkeypatch, capsys):
         LOG,
         LOG.rstrip(),
         LOG.replace("\n", "\r\n").encode("utf-8-sig"),
-        LOG.replace("\n", "\r\n").encode("utf-16"),
         "".join(f"\x1b[36mweb-1  | \x1b[0m2026-01-01T00:00:00Z {one}\n" for one in LOG.splitlines()),
         "".join(f"[pod/isles-0/worker] {one}\n" for one in LOG.splitlines()),
     ],
-    ids=["clean", "no last newline", "bom", "powershell", "compose", "kubectl"],
+    ids=["clean", "no last newline", "bom", "compose", "kubectl"],
 )
 def test_each_event_is_one_line_and_routine_events_are_folded(tail, tmp_path, data):
     assert tail(data) == tail(data, str(tmp_path / "input"), "--no-follow") == SHOWN
@@ -84,6 +83,9 @@ def test_each_event_is_one_line_and_routine_events_are_folded(tail, tmp_path, da
         ("--event round.c*,learner.expired", ["broker round.committed fragment=0 progress=0.2", EXPIRED]),
         ("--level warning", [EXPIRED]),
         ("--since 1h", []),
+        ("--since 1h30m", []),
+        ("--since 90", []),
+        ("--since 0s", []),
     ],
 )
 def test_filters(tail, flags, wanted):
@@ -263,7 +265,7 @@ def test_old_parts_of_a_long_log_are_not_read(tmp_path):
 
 @pytest.mark.parametrize(
     ("flags", "text"),
-    [("--event learner.expird", "'learner.expired'"), ("--since soon", "10m"), ("nowhere", "no logs in nowhere")],
+    [("--event learner.expird", "'learner.expired'"), ("--since soon", "1h30m"), ("nowhere", "no logs in nowhere")],
 )
 def test_bad_input_names_the_remedy(capsys, flags, text):
     assert run(["tail", *flags.split()]) == 2
@@ -312,3 +314,9 @@ def test_errors_and_warnings_without_a_text_are_counted_too(tail, fields):
 def test_like_warnings_about_different_processes_are_all_shown(tail):
     data = (line(n, "child.crashing", level="warning", child=f"eu-{n}", text=f"eu-{n} crashes") for n in range(6))
     assert len(tail("".join(data))) == 6
+
+
+def test_a_log_in_utf_16_is_refused(tmp_path, capsys):
+    (tmp_path / "log").write_text(LOG, encoding="utf-16")
+    assert run(["tail", str(tmp_path / "log"), "--no-follow"]) == 2
+    assert "not UTF-8" in capsys.readouterr().err
