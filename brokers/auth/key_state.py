@@ -86,7 +86,7 @@ def read_key_state(folder: Path) -> KeyState:
     allowed = read_allow_list(folder)  # first, because it is written last
     path = folder / REVOKED_FILE
     try:
-        lines = [line.strip() for line in decode_text(path.read_bytes(), "replace").splitlines()]
+        lines = [line.strip() for line in decode_text(path.read_bytes(), path).splitlines()]
     except FileNotFoundError:
         lines = []
     except OSError as error:

@@ -26,8 +26,9 @@ def read_file(path: Path) -> Plan:
         ) from error
     if len(data) > PLAN_BYTES_MAX:
         raise ConfigError(f"{path} is not a fault plan: it is longer than {PLAN_BYTES_MAX} bytes")
+    text = decode_text(data, path)
     try:
-        tree = tomllib.loads(decode_text(data))
+        tree = tomllib.loads(text)
     except TOML_ERRORS as error:
         raise ConfigError(f"{path} is not valid TOML: {str(error).rstrip('.')}") from error
     return validate(tree, str(path))

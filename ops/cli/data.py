@@ -51,11 +51,14 @@ def build(name: str) -> click.Command:
         is_mixture = len(values["data"]) > 1
         for setting in ("data", "data_revision", *READING_SETTINGS):
             values[setting] = "\n".join(values[setting] if is_mixture else values[setting][-1:])
+        values["encoding"] = "\n".join(values["encoding"])
         try:
             settings = DataSettings(**values)
         except ValidationError as error:
             first = error.errors()[0]
-            raise UsageError(f"Invalid value for {first['loc'][0]}: {first['msg']}.") from error
+            raise UsageError(
+                f"Invalid value for {first['loc'][0]}: {first['msg'].removeprefix('Value error, ')}."
+            ) from error
         data = _load(settings, model, revision, trust_remote_code, context)
         click.echo(_as_json(data, examples, is_sample=settings.streaming) if as_json else _as_text(data, examples))
 

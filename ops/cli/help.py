@@ -27,7 +27,7 @@ SHORT_HELP: Final = {
     "data": ShortHelp(
         "isles data train.jsonl --model ./base-model",
         "--model --context --examples --streaming --eval-data --layout --text-column "
-        "--prompt-column --completion-column --json",
+        "--prompt-column --completion-column --encoding --json",
     ),
     "init": ShortHelp(
         "isles init runs/continued --from runs/demo/model.safetensors --tokens 2M",

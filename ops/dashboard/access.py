@@ -27,9 +27,9 @@ COOKIE_SECONDS: Final = 30 * 86_400
 def read_token(file: Path | None = None) -> str:
     """Return the token from `file`, else from the environment, else an empty string. Raises UsageError."""
     try:
-        text = os.environ.get(DASHBOARD_TOKEN_VARIABLE, "") if file is None else decode_text(file.read_bytes())
-    except (OSError, UnicodeError) as error:
-        raise UsageError(f"Cannot read the token file {file}: {error}. Pass a UTF-8 text file.") from error
+        text = os.environ.get(DASHBOARD_TOKEN_VARIABLE, "") if file is None else decode_text(file.read_bytes(), file)
+    except OSError as error:
+        raise UsageError(f"Cannot read the token file {file}: {error}. Check the path.") from error
     token = text.strip()
     if (token or file is not None) and not TOKEN_PATTERN.fullmatch(token):
         raise UsageError(

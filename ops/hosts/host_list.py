@@ -106,4 +106,4 @@ def _read_file(path: Path) -> str:
         raise ConfigError(f"Cannot read the list of hosts {path} ({error.strerror}). Check the path.") from error
     if len(data) > FILE_BYTES_MAX:
         raise ConfigError(f"{path} is too long for a list of hosts. Give a text file with one host per line.")
-    return decode_text(data, "replace")
+    return decode_text(data, path)

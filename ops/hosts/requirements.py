@@ -79,7 +79,7 @@ def _read_lines(path: Path, source: str, parents: tuple[Path, ...]) -> Iterator[
         data = path.read_bytes()
     except OSError as error:
         raise ConfigError(f"{source}: cannot read {path} ({error.strerror}). Check the path.") from None
-    rows = enumerate(decode_text(data, "replace").splitlines(), 1)
+    rows = enumerate(decode_text(data, path).splitlines(), 1)
     for number, row in rows:
         text = _without_comment(row)
         while text.endswith("\\"):

@@ -58,7 +58,8 @@ def _without_eval_data(settings: Mapping[str, str]) -> dict[str, str]:
 def _had_eval_data(folder: RunFolder) -> bool:
     if not folder.config.exists():  # a restored backup
         return False
-    return bool(tomllib.loads(decode_text(folder.config.read_bytes())).get("task", {}).get("eval_data"))
+    text = decode_text(folder.config.read_bytes(), folder.config)
+    return bool(tomllib.loads(text).get("task", {}).get("eval_data"))
 
 
 def _check_sites_agree(config: Config, settings: Mapping[str, str]) -> None:

@@ -122,11 +122,11 @@ def _read(path: Path, model: type[_Model], bytes_max: int, what: str, remedy: st
             f"The {what} {path} only points to {target}, which is missing here. It was written on a disk that ignores "
             "chmod. Copy that file from the machine that wrote it, or create a new key."
         )
-    data = _read_bytes(target, bytes_max, what, is_secret=is_secret)
-    if not decode_text(data, "replace").strip():  # as after an unfinished copy; it would parse as an empty allow-list
+    text = decode_text(_read_bytes(target, bytes_max, what, is_secret=is_secret), f"Invalid {what} {path}")
+    if not text.strip():  # as after an unfinished copy; it would parse as an empty allow-list
         raise ConfigError(f"Invalid {what} {path}: it is empty. {remedy}")
     try:
-        values = tomllib.loads(decode_text(data))
+        values = tomllib.loads(text)
     except TOML_ERRORS:
         raise ConfigError(f"Invalid {what} {path}: it is not TOML. {remedy}") from None
     if kind := _other_kind(model, values):

@@ -256,8 +256,9 @@ def _from_file(path: Path, models: Mapping[str, type[BaseModel]]) -> list[Overri
         raise ConfigError(f"the settings file {path} cannot be read: {error.strerror or error}") from error
     if len(data) > CONFIG_BYTES_MAX:
         raise ConfigError(f"{path} is not a settings file: it is longer than {CONFIG_BYTES_MAX} bytes")
+    text = decode_text(data, path)
     try:
-        tree = tomllib.loads(decode_text(data))
+        tree = tomllib.loads(text)
     except TOML_ERRORS as error:
         raise ConfigError(f"{path} is not valid TOML: {str(error).rstrip('.')}") from error
     stated = []

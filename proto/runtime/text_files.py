@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-import codecs
+from isles.proto.errors import ConfigError
 
 
-def decode_text(data: bytes, errors: str = "strict") -> str:
-    """Decode UTF-8, or UTF-16 with a byte order mark, as PowerShell writes it. The mark is dropped."""
-    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    return data.decode("utf-16" if is_utf16 else "utf-8-sig", errors)
+def decode_text(data: bytes, source: object) -> str:
+    """Decode UTF-8, and drop a byte order mark. Raises ConfigError, which names `source` and shows no content."""
+    try:
+        return data.decode("utf-8-sig")
+    except UnicodeDecodeError as error:
+        line = error.object.count(b"\n", 0, error.start) + 1
+        raise ConfigError(f"{source}, line {line}: the text is not UTF-8. Save the file as UTF-8.") from None

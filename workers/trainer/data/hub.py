@@ -12,7 +12,6 @@ from pathlib import Path, PurePosixPath
 from typing import Final, TypeVar
 
 from isles.proto.errors import IslesError, OfflineError, UnreachableError, UsageError
-from isles.proto.runtime.text_files import decode_text
 from isles.workers.trainer.data.hub_retry import download_error, is_cut_off, is_offline, temporary_error, with_retries
 from isles.workers.trainer.data.notes import Notes
 from isles.workers.trainer.data.storage.cache import cached, fingerprint
@@ -124,7 +123,7 @@ def card_splits(folder: Path, config: str, files: list[Path], notes: Notes) -> d
     card = folder / "README.md"
     content = card.read_bytes() if card.is_file() else b""
     header = re.match(rb"\s*---(.*?)\n---", content, re.DOTALL)
-    if not content.startswith(b"---") and re.match(r"---.*\nconfigs:", decode_text(content, "replace"), re.DOTALL):
+    if re.match(rb"[\xbb-\xff]{2,3}---.*\nconfigs:", content.replace(b"\0", b""), re.DOTALL):
         # Reading it would change the examples of a stored run.
         notes.add(
             "Ignored", "dataset card", "it has a byte order mark", card, "Save it as plain UTF-8 to use its splits."

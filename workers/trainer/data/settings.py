@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import codecs
 import math
 import re
 from collections.abc import Mapping, Sequence
+from pathlib import PurePath
 from typing import Annotated, Any, Final, Self
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field
@@ -27,6 +29,7 @@ Lines = Annotated[str, Field(max_length=65_536, json_schema_extra={"separator": 
 CLASSIFICATION: Final = "classification"
 LAYOUTS: Final = ("auto", "text", "prompt_completion", "instruction", "messages", "sharegpt", "tokens", CLASSIFICATION)
 TOKEN_TYPES: Final = ("uint16", "uint32", "int64")
+UTF_8: Final = "utf-8"
 _EACH: Final = "; one, or one for each --data"
 
 
@@ -41,6 +44,28 @@ def _choice_check(choices: Sequence[str]) -> AfterValidator:
         return value
 
     return AfterValidator(check)
+
+
+def _encodings(value: str) -> dict[str, str]:
+    """Return the codec for each pattern of an `encoding` setting. The empty pattern stands for all other files."""
+    found: dict[str, str] = {}
+    for line in filter(None, split_sources(value)):
+        pattern, _, name = (part.strip() for part in line.rpartition("="))
+        try:
+            "a".encode(name)
+        except (LookupError, ValueError):
+            raise ValueError(f"{name!r} is not a text encoding. Pass one such as cp1252, gbk or utf-16") from None
+        if pattern and not PurePath(pattern).parts:
+            raise ValueError(f"{pattern!r} is not a file name. Pass a name or a pattern such as '*.csv={name}'")
+        codec = codecs.lookup(name).name.removesuffix("-sig")
+        if found.setdefault(pattern, codec) != codec:
+            raise ValueError(f"{found[pattern]} and {name} apply to the same files. Name them, as in 'a.csv={name}'")
+    return found
+
+
+def _check_encodings(value: str) -> str:
+    _encodings(value)
+    return value
 
 
 def split_sources(value: object) -> list[str]:
@@ -109,6 +134,10 @@ class DataSettings(BaseModel):
     token_dtype: Annotated[Lines, _choice_lines(TOKEN_TYPES), _choice_check(TOKEN_TYPES), Trait.PER_SOURCE] = Field(
         default="uint16", description="integer type of token files that have no header" + _EACH
     )
+    encoding: Annotated[Lines, AfterValidator(_check_encodings), Trait.PER_WORKER, Trait.CUSTOM_PER_WORKER] = Field(
+        default=UTF_8,
+        description="encoding of text, JSON and CSV files, such as cp1252, or '*.csv=cp1252' for some; repeatable",
+    )
     chat_template: Annotated[Text, Trait.PATH] = Field(
         default="", description="file with a Jinja chat template that replaces the model's; compared by digest"
     )
@@ -120,6 +149,12 @@ class DataSettings(BaseModel):
     @property
     def data_rules(self) -> DataRules:
         return DataRules(self.data_version)
+
+    def encoding_of(self, path: PurePath) -> tuple[str, bool]:
+        """Return a file's codec, and whether a pattern of `encoding` names the file. The last such pattern counts."""
+        given = _encodings(self.encoding)
+        named = [codec for pattern, codec in given.items() if pattern and path.match(pattern)]
+        return (named[-1], True) if named else (given.get("", UTF_8), False)
 
     def per_source(self) -> list[Self]:
         """Return a copy of the settings for each source of `data`. Raises ConfigError if they are inconsistent."""

@@ -25,7 +25,7 @@ class AnyColumns(Layouts):
     """Lets the readers find the header of a table whose columns are not known."""
 
     def __init__(self, settings: DataSettings) -> None:
-        super().__init__(DataSettings(data_version=settings.data_version))
+        super().__init__(DataSettings(encoding=settings.encoding, data_version=settings.data_version))
         given = (settings.text_column, settings.label_column, "text", "label")
         self._known = {column_key(name) for name in given if name}
 

@@ -232,12 +232,12 @@ class DataTask(MicroBatchTask):
             return (
                 f"The listing of --data {named} has digest {self.corpus_digest[:12]}, but run {run} pins "
                 f"{digest[:12]}. Files were added, removed or changed, or these are other sources. Pass the run's "
-                "--data and --eval-data in its order, restore the files, or start a new run."
+                "--data and --eval-data in its order, and its --encoding; restore the files, or start a new run."
             )
         return (
             f"--data {named} has content digest {self.corpus_digest[:12]}, but the data of run {run} has "
-            f"{digest[:12]}. Pass copies of the run's --data and --eval-data, or start a new run; with --private-data "
-            "each site may have its own."
+            f"{digest[:12]}. Pass copies of the run's --data and --eval-data with their --encoding, or start a new "
+            "run; with --private-data each site may have its own."
         )
 
     @property

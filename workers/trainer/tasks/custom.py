@@ -41,7 +41,8 @@ class CustomTask(TaskAdapter, ConfiguredTask):
         self._obeyed |= frozenset() if defines(own, "schedule") else SCHEDULE_SETTINGS
         ConfiguredTask.__init__(self, parse_settings({name: settings[name] for name in self._obeyed & settings.keys()}))
         self._given = dict(settings)
-        self._shared = {name: value for name, value in settings.items() if name not in CUSTOM_PER_WORKER}
+        unshared = CUSTOM_PER_WORKER - {"encoding"}  # to which a task may give its own meaning, as tiktoken does
+        self._shared = {name: value for name, value in settings.items() if name not in unshared}
 
     @property
     def corpus_digest(self) -> str:

@@ -55,8 +55,8 @@ def test_a_repeated_host_is_refused_with_the_way_to_share_it():
         read_hosts("gpu1,me@gpu1")
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_a_file_may_have_comments_and_any_common_encoding(tmp_path, encoding):
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+def test_a_file_may_have_comments_and_a_byte_order_mark(tmp_path, encoding):
     (tmp_path / "hosts").write_bytes("# mine, all\r\nus=gpu1  # first\r\n\r\ngpu2\r\n".encode(encoding))
     assert list(read_hosts(f"@{tmp_path}/hosts")) == ["us-gpu1", "remote-gpu2"]
 

@@ -43,7 +43,7 @@ def test_a_line_that_names_isles_is_left_out(read, line):
     assert (texts(found), found.paths) == (["isles-extras==1"], [])
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_the_output_of_pip_freeze_loses_what_holds_only_here(read, encoding):
     frozen = "idna @ file:///croot/idna_1714398848350/work\r\nnvidia-cublas-cu12==12.8\r\nnvidia-ml-py==12\r\n"
     frozen += "pkg_resources==0.0.0\r\ntorch==2.9.0+cu128\r\nmine @ file:///on/the/host.whl\r\n"

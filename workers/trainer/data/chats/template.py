@@ -83,11 +83,9 @@ def _read_text(path: str) -> str:
     if len(content) > TEMPLATE_BYTES_MAX:
         raise UsageError(f"{path} has over {TEMPLATE_BYTES_MAX:,} bytes, too many for a chat template. Check the path.")
     try:
-        return content.decode(json.detect_encoding(content))
+        return content.decode("utf-8-sig")
     except UnicodeDecodeError as error:
-        raise UsageError(
-            f"The chat template {path} is not valid {error.encoding.upper()} at byte {error.start}. Save it as UTF-8."
-        ) from error
+        raise UsageError(f"The chat template {path} is not UTF-8 at byte {error.start}. Save it as UTF-8.") from error
 
 
 def template_of(tokenizer: Any) -> str:

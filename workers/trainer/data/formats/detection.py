@@ -1,16 +1,13 @@
-"""Recognise the suffix, compression and encoding of a data file."""
+"""Recognise the suffix and compression of a data file."""
 
 from __future__ import annotations
 
 import bz2
-import codecs
 import gzip
 import io
 import lzma
-import re
 from collections.abc import Iterator
 from contextlib import contextmanager
-from itertools import chain
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
@@ -24,9 +21,6 @@ HEAD_BYTES: Final = 8192
 
 BUFFER_BYTES: Final = 8192
 """A damaged file loses the buffer that holds the damage. Python's default size depends on its version."""
-
-ACCIDENTAL_RATIO: Final = 50
-"""Windows-1252 text forms valid UTF-8 only by accident, in less than one of this many bytes outside ASCII."""
 
 
 def is_compressed(path: Path) -> bool:
@@ -55,49 +49,6 @@ def decompressed(file: BinaryIO) -> Iterator[Any]:
         stream = lzma.LZMAFile(file)  # noqa: SIM115 - closed below
     with stream:
         yield stream
-
-
-def encoding_of(head: bytes) -> str | None:
-    """Return the text encoding of a file that starts with `head`, or None for binary data."""
-    if head.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
-        return "utf-32"
-    if head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return "utf-16"
-    if b"\0" not in head:
-        return "utf-8-sig"
-    for encoding, high_bytes in (("utf-16-le", head[1::2]), ("utf-16-be", head[::2])):
-        if 2 * high_bytes.count(0) > len(high_bytes) and "".join(head.decode(encoding, "ignore").split()).isprintable():
-            return encoding
-    return None
-
-
-def windows_1252_word(path: Path) -> str | None:
-    """If a file is not UTF-8 and looks like Windows-1252, return its first word that is not ASCII.
-
-    In Western European text, letters outside ASCII seldom follow each other. In Cyrillic, Greek or East Asian encodings
-    most do, and in damaged UTF-8 some form valid sequences.
-    """
-    decoder = codecs.getincrementaldecoder("utf-8")("surrogateescape")
-    valid = invalid = in_runs = 0
-    word = ""
-    with path.open("rb") as file, decompressed(file) as stream:
-        for block in chain(iter(lambda: stream.read(1 << 20), b""), [b""]):
-            text = decoder.decode(block, final=not block)
-            if text.isascii():
-                continue
-            size = len(text.encode(errors="ignore"))
-            valid += size - len(text.encode("ascii", "ignore"))
-            if not (first := re.search("[\udc80-\udcff]", text)):
-                continue
-            if re.search("[\udc81\udc8d\udc8f\udc90\udc9d]", text):  # not defined in Windows-1252
-                return None
-            invalid += len(text.encode(errors="surrogateescape")) - size
-            in_runs += sum(map(len, re.findall(rb"[\x80-\xff]{3,}", block)))
-            before = re.split("[^A-Za-z]", text[max(0, first.start() - 20) : first.start()])[-1]
-            word = word or before + re.split("[^A-Za-z\udc80-\udcff]", text[first.start() : first.start() + 20])[0]
-    if invalid <= ACCIDENTAL_RATIO * valid or 2 * in_runs > invalid:
-        return None
-    return word.encode(errors="surrogateescape").decode("cp1252")
 
 
 class _ZstdReader(io.RawIOBase):

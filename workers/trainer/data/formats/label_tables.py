@@ -89,7 +89,8 @@ class LabelTables:
         columns: dict[str, None] = {}
         is_usable, nested = False, NestedColumns(self._settings)
         version = max(3, self._settings.data_version)  # earlier versions read these tables alike
-        layouts = Layouts(DataSettings(text_column=FILE_COLUMNS[0], data_version=version))  # finds a CSV file's header
+        settings = DataSettings(text_column=FILE_COLUMNS[0], encoding=self._settings.encoding, data_version=version)
+        layouts = Layouts(settings)  # finds a CSV file's header
         with reading(path), path.open("rb") as file:
             for place, record in read_records(path, file, layouts, self._notes):
                 if not isinstance(record, dict):

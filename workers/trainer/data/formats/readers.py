@@ -1,12 +1,11 @@
 """Stream the records of data files, each with the place it came from.
 
 JSON and CSV are parsed with the standard library: `datasets` reports no line numbers and needs one schema, format and
-encoding for all files.
+encoding for all files. `ijson` reports none either, refuses NaN and large integers, and alters lone surrogates.
 """
 
 from __future__ import annotations
 
-import codecs
 import csv
 import io
 import json
@@ -25,13 +24,8 @@ from typing import Any, BinaryIO, Final, TextIO
 import zstandard
 
 from isles.proto.errors import UsageError
-from isles.workers.trainer.data.formats.detection import (
-    HEAD_BYTES,
-    decompressed,
-    encoding_of,
-    suffix_of,
-    windows_1252_word,
-)
+from isles.workers.trainer.data.formats.detection import HEAD_BYTES, decompressed, suffix_of
+from isles.workers.trainer.data.formats.encoding import checked_encoding, invalid_byte, is_binary, open_text
 from isles.workers.trainer.data.formats.quoting import JoinedRows, fits, tsv_quoting
 from isles.workers.trainer.data.formats.tokens import token_blocks
 from isles.workers.trainer.data.formats.workbooks import workbook_records
@@ -61,6 +55,8 @@ def reading(path: Path) -> Iterator[None]:
         yield
     except UsageError:
         raise
+    except UnicodeError as error:
+        raise UsageError(f"Cannot read {path}: {error}. Check --encoding, or repair the file.") from error
     except (OSError, EOFError, ValueError, RecursionError, zlib.error, lzma.LZMAError, zstandard.ZstdError) as error:
         raise UsageError(f"Cannot read {path}: {error}. Repair the file or remove it from the data.") from error
 
@@ -75,10 +71,10 @@ def read_text(path: Path, file: BinaryIO, layouts: Layouts, notes: Notes) -> Rec
         if is_web_archive(head, layouts):
             notes.skip("file", WEB_ARCHIVE, path)
             return
-        if not (encoding := encoding_of(head)):
+        if is_binary(path, head, layouts.settings):
             raise BinaryFileError
-        with io.TextIOWrapper(stream, encoding, errors="surrogateescape") as text:
-            if is_json(head.decode(encoding, "ignore"), layouts):
+        with open_text(stream, checked_encoding(path, head, layouts.settings)) as text:
+            if is_json(head.decode(text.encoding, "ignore"), layouts):
                 yield from _json_records(path, text, layouts, notes)
             else:
                 yield str(path), Document(text_blocks(path, text))
@@ -86,20 +82,13 @@ def read_text(path: Path, file: BinaryIO, layouts: Layouts, notes: Notes) -> Rec
 
 def read_json(path: Path, file: BinaryIO, layouts: Layouts, notes: Notes) -> Records:
     for stream, head in _unless_empty(path, file, notes):
-        with io.TextIOWrapper(stream, _record_encoding(path, head), errors="surrogateescape") as text:
+        with _record_text(path, stream, head, layouts) as text:
             yield from _json_records(path, text, layouts, notes)
 
 
 def read_csv(path: Path, file: BinaryIO, layouts: Layouts, notes: Notes) -> Records:
-    """Yield the rows of a table. Excel saves "CSV" in Windows-1252, so that is guessed."""
     for stream, head in _unless_empty(path, file, notes):
-        encoding = _record_encoding(path, head)
-        may_guess = encoding_of(head) == "utf-8-sig" and not head.startswith(codecs.BOM_UTF8)
-        if may_guess and (word := windows_1252_word(path)):
-            remedy = "If these words are wrong, save the data as UTF-8."
-            place, encoding = f"{path}, which has {word!r}", "cp1252"
-            notes.add("Guessed the encoding Windows-1252 for", "file", "not UTF-8", place, remedy)
-        with io.TextIOWrapper(stream, encoding, errors="surrogateescape") as text:
+        with _record_text(path, stream, head, layouts) as text:
             yield from _csv_records(path, text, layouts, notes)
 
 
@@ -131,10 +120,10 @@ def _unless_empty(path: Path, file: BinaryIO, notes: Notes) -> Iterator[tuple[An
             notes.skip("file", "empty", path)
 
 
-def _record_encoding(path: Path, head: bytes) -> str:
+def _record_text(path: Path, stream: Any, head: bytes, layouts: Layouts) -> TextIO:
     if head.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")):
         raise UsageError(f"{path} is a workbook or an archive, despite its name. Save it as .xlsx, or unpack it.")
-    return encoding_of(head) or "utf-8-sig"
+    return open_text(stream, checked_encoding(path, head, layouts.settings))
 
 
 def is_web_archive(head: bytes, layouts: Layouts) -> bool:
@@ -210,20 +199,17 @@ def _check_size(size: int, place: str) -> None:
         )
 
 
-def _check_encoding(text: str, path: Path, line: int) -> None:
+def _check_encoding(text: str, path: Path, line: int, encoding: str) -> None:
     if not text.isascii() and (match := SURROGATE.search(text)):
         line += text.count("\n", 0, match.start())
-        raise UsageError(
-            f"{path}, line {line}: byte {ord(match[0]) & 255:#x} is not UTF-8. The file has another encoding, mixes "
-            "several, or is damaged. Save it as UTF-8."
-        )
+        raise invalid_byte(path, f"{path}, line {line}", ord(match[0]) & 255, encoding)
 
 
 def text_blocks(path: Path, text: TextIO) -> Iterator[str]:
     """Yield a file's text in blocks. Raises UsageError at a byte that could not be decoded."""
     line = 1
     while block := text.read(BLOCK_SIZE):
-        _check_encoding(block, path, line)
+        _check_encoding(block, path, line, text.encoding)
         line += block.count("\n")
         yield block
 
@@ -331,7 +317,7 @@ def _array_records(scanner: _JsonScanner, layouts: Layouts) -> Records:
 def _lines(path: Path, text: TextIO) -> Iterator[str]:
     for number, line in enumerate(iter(lambda: text.readline(RECORD_CHARS_MAX + 1), ""), 1):
         _check_size(len(line), f"{path}, line {number}")
-        _check_encoding(line, path, number)
+        _check_encoding(line, path, number, text.encoding)
         yield line
 
 
@@ -362,11 +348,7 @@ def _most_wide_rows(rows: list[tuple[int, str, list[str]]]) -> int:
 
 def _is_quoted_tsv(path: Path, encoding: str, header_line: int, width: int, notes: Notes) -> bool:
     def read_lines() -> Iterator[str]:
-        with (
-            path.open("rb") as file,
-            decompressed(file) as stream,
-            io.TextIOWrapper(stream, encoding, errors="surrogateescape") as text,
-        ):
+        with path.open("rb") as file, decompressed(file) as stream, open_text(stream, encoding) as text:
             yield from islice(_lines(path, text), header_line, None)
 
     is_quoted, doubtful_line = tsv_quoting(read_lines, width)

@@ -15,7 +15,8 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from isles.proto.errors import IslesError, UsageError
-from isles.workers.trainer.data.formats.detection import HEAD_BYTES, decompressed, encoding_of
+from isles.workers.trainer.data.formats.detection import HEAD_BYTES, decompressed
+from isles.workers.trainer.data.formats.encoding import checked_encoding, invalid_byte, is_binary, open_text
 from isles.workers.trainer.data.formats.readers import (
     BLOCK_SIZE,
     RECORD_CHARS_MAX,
@@ -31,7 +32,7 @@ from isles.workers.trainer.data.formats.tokens import token_header
 from isles.workers.trainer.data.notes import Notes
 from isles.workers.trainer.data.records.fields import Report
 from isles.workers.trainer.data.records.layouts import OTHER_COLUMNS, Document, Layouts, Tokens
-from isles.workers.trainer.data.settings import DataSettings
+from isles.workers.trainer.data.settings import UTF_8, DataSettings
 from isles.workers.trainer.data.streaming.columns import unused_columns
 from isles.workers.trainer.data.streaming.parts import PART_BYTES_MAX, Span
 from isles.workers.trainer.data.streaming.stores import File, Store
@@ -155,9 +156,9 @@ class SpanReader:
         elif (start := self._line_start(file, start, end)) < end:
             with self._open(file, start, self._line_start(file, end, file.size), request_bytes) as opened:
                 if self._form(file).is_json_lines:
-                    yield from self._json_lines(file.name + f" after byte {start:,}" * bool(start), opened, skip)
+                    yield from self._json_lines(path, file.name + f" after byte {start:,}" * bool(start), opened, skip)
                 else:
-                    with io.TextIOWrapper(opened, "utf-8-sig", errors="surrogateescape") as text:
+                    with open_text(opened, UTF_8) as text:
                         yield file.name, Document(text_blocks(path, text))
 
     def is_divisible(self, file: File) -> bool:
@@ -212,7 +213,7 @@ class SpanReader:
             opened.seek(0)
             if is_lines:
                 with decompressed(opened) as stream:
-                    yield from self._json_lines(file.name, stream, skip)
+                    yield from self._json_lines(path, file.name, stream, skip)
             else:
                 yield from file_records(path, opened, self._layouts, notes)
 
@@ -222,16 +223,18 @@ class SpanReader:
 
     def _form_of(self, path: Path, stream: Any) -> _Form:
         head = stream.peek(HEAD_BYTES)[:HEAD_BYTES]
-        encoding = encoding_of(head)
         has_records = format_of(path).holds == "records"
-        if not has_records and not (encoding and is_json(head.decode(encoding, "ignore"), self._layouts)):
-            return _Form(False, encoding == "utf-8-sig" and not is_web_archive(head, self._layouts))
-        is_lines = encoding in (None, "utf-8-sig") and _is_json_lines(path, stream)
+        is_text = has_records or not is_binary(path, head, self._settings)
+        if not is_text or checked_encoding(path, head, self._settings) != UTF_8:
+            return _Form(False, False)
+        if not has_records and not is_json(head.decode("utf-8-sig", "ignore"), self._layouts):
+            return _Form(False, not is_web_archive(head, self._layouts))
+        is_lines = _is_json_lines(path, stream)
         return _Form(is_lines, is_lines)
 
-    def _json_lines(self, name: str, stream: Any, skip: Skip) -> Records:
+    def _json_lines(self, path: Path, name: str, stream: Any, skip: Skip) -> Records:
         """Yield the records of JSONL. A line may hold an array of them, as it may without streaming."""
-        for place, value in _line_values(name, stream, skip):
+        for place, value in _line_values(path, name, stream, skip):
             is_array = isinstance(value, list) and not (value and self._layouts.is_message(value[0]))
             yield from ((place, record) for record in (value if is_array else [value]))
 
@@ -345,7 +348,7 @@ def _is_json_lines(path: Path, stream: Any) -> bool:
     return False
 
 
-def _line_values(name: str, stream: Any, skip: Skip) -> Records:
+def _line_values(path: Path, name: str, stream: Any, skip: Skip) -> Records:
     for number, line in enumerate(iter(lambda: stream.readline(RECORD_CHARS_MAX), b""), 1):
         place = f"{name}, line {number}"
         if len(line) == RECORD_CHARS_MAX and not line.endswith(b"\n"):
@@ -355,6 +358,8 @@ def _line_values(name: str, stream: Any, skip: Skip) -> Records:
         elif line.removeprefix(codecs.BOM_UTF8).strip():
             try:
                 record = json.loads(line)
+            except UnicodeDecodeError as error:
+                skip(invalid_byte(path, place, error.object[error.start], UTF_8))
             except (ValueError, RecursionError) as error:
                 skip(UsageError(f"{place}: invalid JSON ({getattr(error, 'msg', error)}). Fix or remove the record."))
             else:

@@ -31,10 +31,9 @@ def test_the_file_is_kept_for_data_without_chats(tokenizer, write, load):
     [
         TEMPLATE.encode("utf-8-sig"),
         TEMPLATE.replace("\n", "\r\n").encode(),
-        TEMPLATE.replace("\n", "\r\n").encode("utf-16"),
         json.dumps({"chat_template": TEMPLATE}),
     ],
-    ids=["bom", "crlf", "utf-16", "json"],
+    ids=["bom", "crlf", "json"],
 )
 def test_the_way_a_file_was_saved_does_not_matter(content, write):
     assert read_chat_template(write("t.jinja", content)) == TEMPLATE
@@ -51,7 +50,7 @@ def test_the_cache_follows_the_content_and_not_the_path(tokenizer, write, load, 
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        (TEMPLATE.encode("cp1252"), "t.jinja is not valid UTF-8 at byte 37. Save it as UTF-8"),
+        (TEMPLATE.encode("cp1252"), "t.jinja is not UTF-8 at byte 37. Save it as UTF-8"),
         (" \n", "t.jinja holds no chat template"),
         ('{"eos_token": "</s>"}', "t.jinja holds no chat template"),
         ("x" * (2 << 20), "too many for a chat template"),
@@ -91,3 +90,8 @@ def test_a_path_that_is_no_file_is_refused(path):
 def test_the_byte_level_gpt_refuses_a_template(write, load):
     with pytest.raises(UsageError, match="Pass --model, or remove --chat-template"):
         load(write("a.jsonl", RECORDS), chat_template=write("t.jinja", TEMPLATE))
+
+
+def test_a_template_in_utf_16_is_refused(write):
+    with pytest.raises(UsageError, match=r"t.jinja is not UTF-8 at byte 0"):
+        read_chat_template(write("t.jinja", TEMPLATE.encode("utf-16")))

@@ -48,7 +48,9 @@ def labelled(labels):
 @pytest.mark.parametrize("special", [STRAY, ['"Yes," she said.'], ['"open', "b"], ['"Whole"', 'a "word" here']])
 def test_tsv_without_quoting_reads_whole(write, special, encode):
     texts = ["first"] * 100 + special
-    found, warnings = texts_of(write("a.tsv", encode(plain(texts))))
+    found, warnings = texts_of(
+        write("a.tsv", encode(plain(texts))), encoding="utf-8" if encode is str.encode else "utf-16"
+    )
     assert found == texts
     assert ("line 103" in warnings) == (special is STRAY)
 

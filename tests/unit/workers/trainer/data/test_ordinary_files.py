@@ -1,9 +1,7 @@
 """Files as spreadsheets, pandas and other trainers write them give the same examples as clean ones."""
 
-import datetime as dt
 import gzip
 import json
-import zipfile
 from pathlib import Path
 
 import openpyxl
@@ -12,7 +10,6 @@ import pytest
 from pyarrow import feather
 
 from isles.proto.errors import UsageError
-from isles.workers.trainer.data.formats import workbooks
 
 PAIRS = [("Café, s'il vous plaît?", '£3 “net”\nor "4"'), ("Bay?", "007")]
 CHATS = [[{"role": "user", "content": ask}, {"role": "assistant", "content": answer}] for ask, answer in PAIRS]
@@ -69,9 +66,9 @@ FORMS = {
 
 @pytest.mark.parametrize("name", FORMS)
 def test_every_form_of_a_chat_gives_the_same_examples(name, reference, write, load):
-    data = load(write(name, FORMS[name]))
+    data = load(write(name, FORMS[name]), encoding="windows.*=cp1252")
     assert data.digest == reference
-    assert len(data.warnings) == name.startswith("windows")
+    assert not data.warnings
 
 
 def test_chats_that_datasets_wrote_to_csv(datasets, write, load):
@@ -112,82 +109,3 @@ def test_the_arrow_file_format(name, reference, write, load):
     feather.write_feather(pa.table({"messages": CHATS}), name, chunksize=1)
     packed = write(f"d/{name}.gz", gzip.compress(Path(name).read_bytes()))
     assert load(name).digest == load(packed).digest == load("d").digest == reference
-
-
-def test_a_guessed_encoding_is_reported_with_a_word_from_anywhere_in_the_file(write, load):
-    data = load(write("a.csv", ("text\n" + ("a" * 999 + "\n") * 1100 + "une crème\n").encode("cp1252")))
-    assert data.warnings[0].startswith(
-        "Guessed the encoding Windows-1252 for 1 file (not UTF-8): a.csv, which has 'crème'"
-    )
-
-
-@pytest.mark.parametrize(
-    "content",
-    [
-        "Где мой заказ".encode("cp1251"),
-        "我的订单在哪里".encode("gbk"),
-        "注文はどこですか".encode("shift_jis"),
-        "crème\n".encode() + "café".encode("cp1252"),
-    ],
-)
-def test_other_and_mixed_encodings_are_not_guessed(content, write, load):
-    with pytest.raises(UsageError, match=r"a.csv, line \d: byte .* is not UTF-8.*Save it as UTF-8"):
-        load(write("a.csv", b"text\n" + content))
-
-
-def test_a_workbook_reports_the_sheets_that_it_skips(reference, write, load):
-    header = ("Question", "Answer")
-    rows = [["Export of May"], [], (None, *header), (0, *PAIRS[0]), [], (1, *PAIRS[1])]
-    workbook(Notes=[["Made in", "May"]], Old=[header, ("a", "b")], Data=rows, Test=[header, ("c", "d")])
-    data = load("a.xlsx")
-    assert data.digest == reference
-    expected = ["sheet 'Notes' with 'Made in', 'May'", "(hidden): a.xlsx, sheet 'Old'", "'Data', row 1", "sheet 'Test'"]
-    assert [text in warning for text, warning in zip(expected, data.warnings, strict=True)] == [True] * 4
-    write("d/a.xlsx", Path("a.xlsx").read_bytes())
-    write("d/~$a.xlsx", "lock")
-    assert load("d").digest == reference
-
-
-def test_the_cells_of_a_workbook_become_text(load):
-    cells = [4, 0.1 + 0.2, dt.date(2024, 5, 1), False, "a_x000D_\nb", "=1+1", "#N/A"]
-    data = load(
-        workbook(Data=[("question", "answer", "label"), *(("Q", cell, True) for cell in cells), ("Q", "x", False)])
-    )
-    assert answers(data) == ["4", "0.3", "2024-05-01", "FALSE", "a\nb"]
-    expected = ["no stored result", "formula error", "marks the answer as bad", "share their question"]
-    assert [text in warning for text, warning in zip(expected, data.warnings, strict=True)] == [True] * 4
-
-
-def test_the_unpacked_size_of_a_workbook_is_bounded(load, monkeypatch):
-    monkeypatch.setattr(workbooks, "UNPACKED_BYTES_MAX", 1 << 20)
-    with zipfile.ZipFile(workbook(Data=[["text"], ["a"]]), "a", zipfile.ZIP_DEFLATED) as archive:
-        archive.writestr("xl/sharedStrings2.xml", bytes(3 << 20))
-    with pytest.raises(UsageError, match=r"unpacks to 3 MiB, more than the limit of 1 MiB.*CSV"):
-        load("a.xlsx")
-
-
-UNSUPPORTED = {
-    "a.xls": (b"\xd0\xcf\x11\xe0\0", "save it as .xlsx or CSV"),
-    "a.pdf": ("%PDF", "save its text as .txt"),
-    "d/a.zip": (b"PK\3\4\0", "unpack it"),
-    "a.xlsx": (b"\xd0\xcf\x11\xe0\0", "encrypted or not in the .xlsx format"),
-    "workbook.csv": (b"PK\3\4\0", "is a workbook or an archive"),
-    "lfs.txt": ("version https://git-lfs.github.com/spec/v1\n", "git lfs pull"),
-    "prompts.jsonl": ([{"prompt": CHATS[0][:1]}], "a prompt but no answer"),
-    "steps.jsonl": ([{"prompt": "Q", "completions": ["a"], "labels": [False]}], "for reward models"),
-    "segments.jsonl": ([{"segments": [{"label": False, "text": "a"}]}], "pass input_ids and labels"),
-    "segments.json": ([{"segments": [{"label": False, "text": "a"}]}], "pass input_ids and labels"),
-    "reply-apart.jsonl": ([{"messages": CHATS[0][:1], "response": "A"}], "--completion-column response"),
-    "no-role.jsonl": ([{"conversation": [{"human": "Q", "assistant": "A"}]}], "a message has no role"),
-    "misspelt.jsonl": ([{"prompt": [{"role": "usr", "content": "Q"}], "completion": "A"}], "unknown role 'usr'"),
-    "misspelt-list.jsonl": ([[{"role": "usr", "content": "Q"}, CHATS[0][1]]], "unknown role 'usr'"),
-    "no-content.jsonl": ([{"prompt": [{"role": "user"}], "completion": "A"}], "a message has no content"),
-    "single.jsonl": (CHATS[0], "a single message"),
-}
-
-
-@pytest.mark.parametrize("name", UNSUPPORTED)
-def test_unsupported_data_gets_its_cause_and_remedy(name, write, load):
-    content, message = UNSUPPORTED[name]
-    with pytest.raises(UsageError, match=message):
-        load(write(name, content).partition("/")[0])

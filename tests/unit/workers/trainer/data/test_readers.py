@@ -42,6 +42,7 @@ FORMS = {
     "a.jsonl.bz2": bz2.compress(JSONL.encode()),
     "a.txt.xz": lzma.compress(EXPECTED.encode()),
 }
+ENCODINGS = "windows.txt=utf-16\nno-bom.txt=utf-16-be\ntabs.TSV=utf-16\na.csv.gz=utf-16"
 BROKEN = {
     "cut.jsonl": ('{"text": "a"}\n\n{"text": "b"\n{"text": "c"}\n', ", line 3: invalid JSON"),
     "comma.json": ('[\n{"text": "a"}\n{"text": "b"}]', ", line 3: invalid JSON"),
@@ -68,7 +69,7 @@ BROKEN = {
 @pytest.mark.parametrize("name", FORMS)
 def test_every_form_gives_the_same_examples(name, block_size, write, load, monkeypatch):
     monkeypatch.setattr(readers, "BLOCK_SIZE", block_size)
-    data = load(write(name, FORMS[name]))
+    data = load(write(name, FORMS[name]), encoding=ENCODINGS)
     assert data.train[0][0].tolist() == list(EXPECTED.encode())
     assert data.digest == load(write("reference.jsonl", RECORDS)).digest
 

@@ -155,7 +155,7 @@ def test_a_mixed_folder_reports_skipped_files(write, load):
     skipped = [write(f"d/{name}", "x") for name in ("README.md", ".hidden", "make.py", "logo.png")]
     skipped += [write("d/empty.txt", ""), write("d/binary.txt", bytes(9))]
     Path("d/loop").symlink_to(".")
-    data = load("d")
+    data = load("d", encoding="dev-notes.txt=utf-16")
     assert texts(data)[0] == "a\nb\n"
     assert all(name in " ".join(data.warnings) for name in [*skipped, "d/loop"])
 

@@ -166,7 +166,7 @@ def test_a_table_as_a_spreadsheet_saves_it_gives_the_same_examples(tmp_path, mon
     clean = read(tmp_path, monkeypatch, "a.csv", "text,topic\n" + "".join(f'"{a}",{b}\n' for a, b in rows))
     saved = "Text;Topic ;\r\n" + "".join(f'"{a}";{b} ;\r\n' for a, b in rows) + ";;\r\n;;\r\n\r\n"
     (path := tmp_path / "b.csv").write_bytes(saved.encode(encoding))
-    data = load_labelled_text(DataSettings(data=str(path)), None, 99)
+    data = load_labelled_text(DataSettings(data=str(path), encoding=encoding), None, 99)
     assert data.labels == clean.labels == ("café", "thé")
     assert (list(data.train), list(data.validation)) == (list(clean.train), list(clean.validation))
     assert not [warning for warning in data.warnings if "Skipped" in warning]
