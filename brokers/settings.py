@@ -12,6 +12,7 @@ from isles.brokers.base.relay_limits import RelayingSettings
 from isles.brokers.store.condition import ORPHAN_SECONDS
 from isles.brokers.store.urls import BlobsUrl, IndexUrl, is_url
 from isles.proto.config.traits import Flag
+from isles.proto.runtime.advice import advised
 from isles.proto.transport.address import Address, BrokerAddress, WebSocketAddress, is_loopback
 from isles.proto.transport.connection_limits import CONNECTIONS_PER_KEY_MAX, WAITING_BYTES_MAX
 
@@ -95,7 +96,7 @@ class BrokerSettings(RelayingSettings):
     def _check_exposure(self) -> Self:
         if not is_loopback(self.host) and self.keys is None and self.upstream_key is None:
             remedy = (
-                "Create keys with `isles keys new` and set keys to their folder, or listen on tcp://127.0.0.1"
+                f"Create keys with {advised('keys', 'new')} and set keys to their folder, or listen on tcp://127.0.0.1"
                 if self.upstream is None
                 else "Create a key with the role relay in the home broker's key folder, and pass it with --key"
             )
@@ -115,7 +116,7 @@ class BrokerSettings(RelayingSettings):
         if self.keys is None and self.upstream_key is None:
             raise ValueError(
                 f"websocket_port = {self.websocket_port} requires keys, even on loopback, because a proxy can pass on "
-                "any client. Create them with `isles keys new`, and pass --keys, or --key for a relay"
+                f"any client. Create them with {advised('keys', 'new')}, and pass --keys, or --key for a relay"
             )
         if self.websocket_port in (*self.ports, self.health_port):
             raise ValueError(

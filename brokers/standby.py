@@ -29,6 +29,7 @@ from isles.brokers.store.store import INDEX_NAME, Store
 from isles.brokers.store.urls import BlobsUrl, IndexUrl
 from isles.proto.errors import ConfigError, IslesError
 from isles.proto.observability.logs import Logger
+from isles.proto.runtime.advice import advised
 from isles.proto.runtime.clock import SystemClock
 
 POLL_SECONDS: Final = 0.25
@@ -116,8 +117,8 @@ class StandbyLoop:
         folder, url = self._settings.store, self._shared.url
         if (folder / INDEX_NAME).exists() and not (self._shared.exists() and self._shared.value(RUN_RECORD)):
             raise ConfigError(
-                f"{folder} holds a store, but {url} has none, so a new run would start. Move the run with `isles "
-                "store copy`, or choose an empty folder for --store."
+                f"{folder} holds a store, but {url} has none, so a new run would start. Move the run with "
+                f"{advised('store', 'copy')}, or choose an empty folder for --store."
             )
         self._shared.prepare()
         self._is_prepared = self._shared.is_patient = True

@@ -33,7 +33,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-EXPORT_FIRST: Final = "first save its model with `isles export CHECKPOINT_FOLDER --output PATH`"
+from isles.proto.runtime.advice import advised
+
+EXPORT_FIRST: Final = "first save its model with " + advised("export", "CHECKPOINT_FOLDER", "--output", "PATH")
 """Precedes any advice to give up a checkpoint whose run the broker may not have."""
 KEEP_LEDGER: Final = "Keep any privacy*.json, or move it to the new folder: it is a site's privacy ledger."
 """Follows any advice to empty or replace a checkpoint folder, which may hold the only copy."""

@@ -14,6 +14,7 @@ from isles.proto.auth.key_files import ALLOW_LIST_FILE
 from isles.proto.auth.keys import AllowList
 from isles.proto.errors import ConfigError
 from isles.proto.observability.logs import Logger
+from isles.proto.runtime.advice import advised
 from isles.proto.runtime.file_locks import open_folder, try_lock
 
 WATCHED_FILES: Final = (ALLOW_LIST_FILE, REVOKED_FILE)
@@ -81,7 +82,7 @@ class SharedAllowList(AllowListFile):
         if names := self._local.left_out(key for key in before.allowed if self._state.allowed.find(key.public)):
             text = (
                 f"{self._folder / ALLOW_LIST_FILE} no longer lists {', '.join(names)}, but the shared allow-list still "
-                "does. To withdraw a key, use `isles keys revoke`."
+                "does. To withdraw a key, use " + advised("keys", "revoke") + "."
             )
             self._logger.warning("keys.kept", text=text)
         self._state.check_includes(self._local.allowed)

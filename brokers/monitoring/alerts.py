@@ -26,6 +26,7 @@ from isles.proto.observability.alert import Alert
 from isles.proto.run.ids import NAME_LENGTH_MAX, ContributionId
 from isles.proto.run.record import RunRecord, SyncSettings
 from isles.proto.run.script_differences import differing, script_alert
+from isles.proto.runtime.advice import advised
 from isles.proto.transport.link_state import closed_ports_alert
 
 ALONE_CYCLES: Final = 10
@@ -148,8 +149,9 @@ class Alerts:
         for learner in sorted(learners):
             alert = Alert(
                 f"Learner {learner} keeps computing NaN or infinity, so rounds go on without it.",
-                "If the others train well, check its device. Otherwise lower the learning rate (`isles change "
-                "--learning-rate`, or in your script), or check the data.",
+                "If the others train well, check its device. Otherwise lower the learning rate ("
+                + advised("change", "--learning-rate")
+                + ", or in your script), or check the data.",
             )
             logs += self._begin(name, learner, alert, unix, learner=learner)
         return logs
@@ -177,7 +179,9 @@ class Alerts:
             effect = f"The run needs it because of {reason}" if reason else "Any other learners make up for it"
             alert = Alert(
                 f"Learner {learner} sends heartbeats, but its {direction} do not move, so its work is not merged.",
-                f"{effect}. Check its bulk connection (the broker's second port), or its relay's, with `isles doctor`.",
+                f"{effect}. Check its bulk connection (the broker's second port), or its relay's, with "
+                + advised("doctor")
+                + ".",
             )
             logs += self._update(name, learner, alert, unix, learner=learner, direction=direction)
         return logs
@@ -455,8 +459,10 @@ class Alerts:
             return self._end("store.damaged", "", "store.repaired")
         alert = Alert(
             f"Stored blobs are missing or corrupt ({len(digests)} in all: {_few([one[:12] for one in digests])}).",
-            "Check the disk, or remove the bucket's expiry rule, and run `isles check`. The alert ends when they "
-            "have been pruned or uploaded again; restart the broker if you restore them yourself.",
+            "Check the disk, or remove the bucket's expiry rule, and run "
+            + advised("check")
+            + ". The alert ends when they have been pruned or uploaded again; restart the broker if you restore them "
+            "yourself.",
         )
         return self._show("store.damaged", alert, unix, num_blobs=len(digests))
 

@@ -40,6 +40,7 @@ from isles.proto.config.timeouts import check_times, times_of
 from isles.proto.errors import ConfigError, MessageError, refusal_error
 from isles.proto.messages import Welcome, pack, unpack
 from isles.proto.observability.logs import Logger, identify
+from isles.proto.runtime.advice import advised
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.proto.transport.interface import Arrival, BrokerTransport, ClientTransport
 from isles.proto.transport.link_state import LinkState
@@ -313,7 +314,7 @@ def _make_core(
     if key is not None and key.role != "relay":
         raise ConfigError(
             f"Key {settings.upstream_key} belongs to {key.role} {key.name}, but a relay needs one with the role "
-            "relay. Create it with `isles keys new` in the home broker's key folder."
+            f"relay. Create it with {advised('keys', 'new')} in the home broker's key folder."
         )
     name = settings.named("" if key is None else key.name).id
     kept = folder.find()

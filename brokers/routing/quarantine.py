@@ -16,6 +16,7 @@ from isles.brokers.routing.state import State
 from isles.brokers.store.index import QuarantineState, StoredRow
 from isles.proto.messages import Done, Error, Message, Offer, Pardon, Settle, Shards, Upload, WarningInfo
 from isles.proto.observability.alert import Alert
+from isles.proto.runtime.advice import advised
 
 REASON_MAX: Final = 1000
 """Characters of the outer's rejection reason to quote in messages."""
@@ -107,8 +108,9 @@ def _alert(state: State, learner: str, streak: QuarantineState | None) -> Alert:
     return Alert(
         f"Too many consecutive contributions of learner {learner} were rejected (last reason: "
         f"{streak.reason[:REASON_MAX]}).",
-        f"Fix its training or data, then restart it in {minutes:.0f} min or after an operator runs `isles "
-        f"unquarantine {learner}`. The limit is broker.quarantine_rejections.",
+        f"Fix its training or data, then restart it in {minutes:.0f} min or after an operator runs "
+        + advised("unquarantine", learner)
+        + ". The limit is broker.quarantine_rejections.",
     )
 
 

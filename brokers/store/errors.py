@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from isles.proto.errors import ConfigError, StoreError, StoreFullError, UsageError
+from isles.proto.runtime.advice import advised
 
 FULL_ERRORS: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 SQLITE_FREE_BYTES_MIN: Final = 1 << 20
@@ -51,7 +52,7 @@ class StoreIntegrityError(StoreError):
 
 
 def incomplete_copy(place: object) -> UsageError:
-    return UsageError(f"{place} is an incomplete copy. Wait for `isles store copy` to finish, or run it again.")
+    return UsageError(f"{place} is an incomplete copy. Wait for {advised('store', 'copy')} to finish, or run it again.")
 
 
 def store_error(text: str, cause: OSError | sqlite3.Error, folder: Path) -> StoreError:

@@ -20,6 +20,7 @@ from isles.proto.errors import IslesError, UsageError
 from isles.proto.messages import AskStatus, ReportInfo, Status
 from isles.proto.run.local_tensors import missing_tensors
 from isles.proto.run.record import Scalar
+from isles.proto.runtime.advice import advised
 from isles.workers.trainer.models.adapter_files import ADAPTER_CONFIG
 from isles.workers.trainer.tasks.discovery import load_task
 from isles.workers.trainer.tasks.kinds import kind_of
@@ -75,7 +76,7 @@ def read_description(path: Path) -> dict[str, Any]:
         description = read_metadata(path)
     except FileNotFoundError:
         raise UsageError(
-            f"there is no file {path}: a run writes it when it ends, `isles export` writes one while it runs"
+            f"there is no file {path}: a run writes it when it ends, {advised('export')} writes one while it runs"
         ) from None
     except OSError as error:
         raise UsageError(f"{path} cannot be read: {error.strerror or error}") from error
@@ -84,7 +85,7 @@ def read_description(path: Path) -> dict[str, Any]:
             f"{path} is not a safetensors file written by isles ({type(error).__name__}: {error})"
         ) from error
     if not isinstance(description, dict) or not {"task", "task_settings", "seed"} <= description.keys():
-        raise UsageError(f"{path} has no task metadata. Use a file written by `isles export`.")
+        raise UsageError(f"{path} has no task metadata. Use a file written by {advised('export')}.")
     return description
 
 

@@ -41,6 +41,7 @@ from isles.proto.auth.keys import (
 )
 from isles.proto.auth.secret_files import locate_secret, remove_secret
 from isles.proto.errors import ConfigError, UsageError
+from isles.proto.runtime.advice import advised
 from isles.proto.runtime.file_locks import open_folder, wait_for_lock
 
 FOLDER_MODE: Final = 0o700
@@ -116,8 +117,8 @@ class KeyFolder:
             allowed = self._update()
             if allowed.of(name):
                 raise UsageError(
-                    f"{name} already has a key in {self.path}. Replace it with `isles keys rotate {name}`, or choose "
-                    "another name."
+                    f"{name} already has a key in {self.path}. Replace it with {advised('keys', 'rotate', name)}, or "
+                    "choose another name."
                 )
             return self._add(allowed, path, name, role, now_unix, _keys_of_relays(allowed, relays))
 
@@ -288,8 +289,8 @@ class KeyFolder:
     ) -> ClientKey:
         if (num_keys := len(allowed.of(name))) >= KEYS_PER_NAME_MAX:
             raise UsageError(
-                f"{name} already has {num_keys} keys. Revoke the older ones with `isles keys revoke {name} "
-                "--old` first."
+                f"{name} already has {num_keys} keys. Revoke the older ones with "
+                f"{advised('keys', 'revoke', name, '--old')} first."
             )
         pair = generate_pair()
         broker: tuple[str, ...] = (read_broker_key(self.path).public,)
@@ -348,8 +349,8 @@ class KeyFolder:
     def _require(self) -> None:
         if not self.exists:
             raise UsageError(
-                f"There is no key folder at {self.path}. Create one with `isles keys new NAME --role ROLE`, or choose "
-                "another with --keys."
+                f"There is no key folder at {self.path}. Create one with "
+                f"{advised('keys', 'new', 'NAME', '--role', 'ROLE')}, or choose another with --keys."
             )
 
     @contextmanager
@@ -376,7 +377,9 @@ def _keys_of_relays(allowed: AllowList, names: Sequence[str]) -> tuple[str, ...]
     for name in names:
         keys = allowed.of(name)
         if not keys or keys[0].role != "relay":
-            raise UsageError(f"{name} has no relay key. Create one with `isles keys new {name} --role relay`.")
+            raise UsageError(
+                f"{name} has no relay key. Create one with {advised('keys', 'new', name, '--role', 'relay')}."
+            )
         publics += [key.public for key in keys if key.public not in publics]
     if len(publics) > RELAY_KEYS_MAX:
         raise UsageError(

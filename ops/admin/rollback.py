@@ -38,6 +38,7 @@ from isles.proto.messages import LOSS_METRIC, BestValidation
 from isles.proto.observability.site_mean import mean_loss, site_weights
 from isles.proto.observability.validation import EVALUATOR, losses_in
 from isles.proto.run.record import ROLLBACKS_MAX, RunRecord
+from isles.proto.runtime.advice import advised
 from isles.proto.runtime.quantities import bytes_text
 from isles.workers.trainer.training.saved_models import saved_round, sort_results
 
@@ -278,7 +279,7 @@ def _locked(place: Place) -> Iterator[Store]:
             shared.claims().check()
             store = stack.enter_context(shared.hold(is_copying=True))
         elif RunFolder(store_of(place).parent).is_locked():
-            raise StoreLockedError(f"The run in {place} is running. Stop it first, with Ctrl-C or `isles stop`.")
+            raise StoreLockedError(f"The run in {place} is running. Stop it first, with Ctrl-C or {advised('stop')}.")
         else:
             try:
                 store = stack.enter_context(lock_store(store_of(place)))

@@ -11,6 +11,7 @@ from isles.brokers.store.shared import SharedStore
 from isles.brokers.store.urls import BlobsUrl, IndexUrl
 from isles.ops.audit.lost_blobs import compare
 from isles.proto.errors import StoreError, StoreLockedError
+from isles.proto.runtime.advice import advised
 
 if TYPE_CHECKING:
     from isles.brokers.store.cluster.claims import Claims
@@ -50,9 +51,9 @@ def adopt_store(url: IndexUrl, blobs: BlobsUrl | None = None, *, may_roll_back: 
         found = compare(shared)
         if is_behind and found.needed:
             raise StoreError(
-                f"Cannot roll back to the index {url}: {len(found.needed)} blobs that it needs to resume are no longer "
-                f"in {claims.bucket.url}. Use a newer backup of the database, restore those objects, or restore a "
-                "backup made with `isles store copy`. Nothing was changed."
+                f"Cannot roll back to the index {url}: {len(found.needed)} blobs that it needs to resume are no "
+                f"longer in {claims.bucket.url}. Use a newer backup of the database, restore those objects, or "
+                f"restore a backup made with {advised('store', 'copy')}. Nothing was changed."
             )
         shared.adopt()
         return Adopted(claims.bucket.url, is_behind, len(found.lost))
@@ -67,7 +68,7 @@ def _refuse_live_broker(claims: Claims) -> None:
     if claims.activity() != (claim, blobs):
         place = f" (at {', '.join(claim.database.hosts)})" if claim and claim.database.hosts else ""
         raise StoreLockedError(
-            f"A broker with another database{place} is using {claims.bucket.url}, and adopting {claims.url} would stop "
-            "it. For an independent run beside it, use `isles store copy`. To replace it, stop all its brokers first. "
-            "Nothing was changed."
+            f"A broker with another database{place} is using {claims.bucket.url}, and adopting {claims.url} would "
+            f"stop it. For an independent run beside it, use {advised('store', 'copy')}. To replace it, stop all its "
+            "brokers first. Nothing was changed."
         )

@@ -10,6 +10,7 @@ from isles.proto.codec.torch_codec import decode
 from isles.proto.errors import PayloadError, UsageError
 from isles.proto.messages import VersionReply
 from isles.proto.run.manifest import Manifest
+from isles.proto.runtime.advice import advised
 from isles.workers.learner.comm.global_parameters import (
     FETCHES_MAX,
     FragmentValues,
@@ -50,4 +51,4 @@ def _newest(place: Place, fragment: int, num_values: int) -> FragmentValues:
             return FragmentValues(chain.head.version, chain.head.tokens_total, values)
         fault = f"version {chain.head.version} does not match the outer's digest"
         break
-    raise PayloadError(f"Cannot read fragment {fragment} from {place}: {fault}. Run `isles check` on the store.")
+    raise PayloadError(f"Cannot read fragment {fragment} from {place}: {fault}. Run {advised('check')} on the store.")

@@ -13,6 +13,7 @@ from isles.brokers.store.urls import IndexUrl
 from isles.ops.audit.invariants import Finding
 from isles.ops.monitor.history_reader import PAGE_BYTES_MAX, PAGE_VERSIONS_MAX
 from isles.proto.errors import ConfigError
+from isles.proto.runtime.advice import advised
 
 if TYPE_CHECKING:
     from isles.brokers.store.shared import SharedStore
@@ -75,13 +76,17 @@ def check_bucket(url: IndexUrl) -> Finding:
                     return Finding(GUARANTEE, "unknown", "this replica lags behind the bucket: check on the primary")
                 return Finding(GUARANTEE, "broken", str(error))
             except IndexMismatchError:
-                note = "; a broker would need `isles store adopt` to use this database or address"
+                note = f"; a broker would need {advised('store', 'adopt')} to use this database or address"
             found = compare(shared)
         except (ConfigError, StoreUnavailableError) as error:
             return Finding(GUARANTEE, "unknown", str(error))
     faults = []
     if found.lost:
-        outcome = "cannot resume without them" if found.needed else "can resume, and `isles store copy` can back it up"
+        outcome = (
+            "cannot resume without them"
+            if found.needed
+            else f"can resume, and {advised('store', 'copy')} can back it up"
+        )
         first = min(found.needed or found.lost)[:12]
         faults.append(f"{len(found.lost)} of {found.num_blobs} blobs are lost, such as {first}. The run {outcome}")
     if not found.has_marker:

@@ -16,6 +16,7 @@ from isles.proto.auth.keys import KEY_ROLES, RELAYED_ROLES, KeyRole
 from isles.proto.auth.secret_files import locate_secret
 from isles.proto.config.loader import variable_name
 from isles.proto.errors import UsageError
+from isles.proto.runtime.advice import advised
 
 if TYPE_CHECKING:
     from isles.ops.admin.key_dir import BrokerRotation, KeyFolder
@@ -220,7 +221,7 @@ def _rotate(name: str, folder: Path, index: str | None) -> int:
         _print_broker_rotation(keys.rotate_broker(_now()), folder)
         click.echo("next      copy these files to their clients: old copies will fail to connect")
         click.echo("next      restart the broker to use the new key")
-        click.echo("          then `isles keys revoke broker --old`")
+        click.echo(f"          then {advised('keys', 'revoke', 'broker', '--old')}")
         return 0
     path = locate_secret(keys.rotate(name, _now()))
     click.echo(f"wrote     {path}  new key of {name}; the old key is still allowed")
@@ -228,10 +229,10 @@ def _rotate(name: str, folder: Path, index: str | None) -> int:
         for other in others:
             click.echo(f"wrote     {locate_secret(other)}  lists the new key")
         click.echo("next      copy those files to their clients first: old copies will fail to connect to this relay")
-        click.echo(f"          then this one, and restart the relay; then `isles keys revoke {name} --old`")
+        click.echo(f"          then this one, and restart the relay; then {advised('keys', 'revoke', name, '--old')}")
         return 0
     click.echo(f"next      copy it to every machine that uses {name}; a running process reloads it")
-    click.echo(f"          then `isles keys revoke {name} --old`")
+    click.echo(f"          then {advised('keys', 'revoke', name, '--old')}")
     return 0
 
 
@@ -275,8 +276,8 @@ def _revoke(name: str, is_old: bool, folder: Path, index: str | None) -> int:
 def _revoke_broker(keys: KeyFolder, *, is_old: bool) -> int:
     if not is_old:
         raise UsageError(
-            "the broker's own key cannot be revoked, only changed: `isles keys rotate broker`, and after the broker's "
-            "restart `isles keys revoke broker --old`"
+            f"the broker's own key cannot be revoked, only changed: {advised('keys', 'rotate', 'broker')}, and after "
+            f"the broker's restart {advised('keys', 'revoke', 'broker', '--old')}"
         )
     rotation = keys.retire_broker()
     for path in rotation.rewritten:

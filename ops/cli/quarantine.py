@@ -9,6 +9,7 @@ import click
 from isles.ops.cli.options import Timeout
 from isles.ops.monitor.client import find_endpoint, key_option
 from isles.proto.errors import UsageError
+from isles.proto.runtime.advice import advised
 from isles.proto.transport.address import DEFAULT_BROKER
 
 
@@ -37,7 +38,7 @@ def build(name: str) -> click.Command:
         from isles.proto.run.ids import is_name
 
         if not is_name(learner):
-            raise UsageError(f"{learner!r:.80} is not a valid learner ID. `isles status` lists the learners.")
+            raise UsageError(f"{learner!r:.80} is not a valid learner ID. {advised('status')} lists the learners.")
         end_quarantine(find_endpoint(broker, key, run_dir), learner, timeout)
         click.echo(f"learner {learner} is no longer quarantined; restart its worker if it has exited")
         return 0

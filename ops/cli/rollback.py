@@ -15,6 +15,7 @@ import click
 from isles.ops.cli.options import Number
 from isles.ops.cli.store_options import PLACE
 from isles.ops.format import counted, make_table, percent, show
+from isles.proto.runtime.advice import advised
 
 if TYPE_CHECKING:
     from isles.brokers.store.places import Place
@@ -118,6 +119,6 @@ def _distance_to_best(found: PointList) -> str:
     untrained = "" if point.progress else ", the untrained model"
     return (
         f"{text} --to best is round {point.round}{untrained}: {counted(best.round - point.round, 'round')} earlier, "
-        f"at {percent(point.progress)} of the budget instead of {percent(found.best_progress)}."
-        "\nIf the best model was kept, it stays in models/best for `isles export --best`."
+        f"at {percent(point.progress)} of the budget instead of {percent(found.best_progress)}.\nIf the best model "
+        f"was kept, it stays in models/best for {advised('export', '--best')}."
     )

@@ -17,6 +17,7 @@ from isles.ops.cli.run_source import default_run, open_source, source_parameters
 from isles.ops.format import make_console, show
 from isles.ops.monitor.status_json import view_as_json
 from isles.proto.errors import RefusedError, UnreachableError
+from isles.proto.runtime.advice import advised
 
 if TYPE_CHECKING:
     from isles.ops.monitor.source import RunSource
@@ -66,7 +67,9 @@ def build(name: str) -> click.Command:
             except UnreachableError as error:
                 if run is not None or default is None:
                     raise
-                raise UnreachableError(f"{error} For the stopped run here, use `isles status {default}`.") from error
+                raise UnreachableError(
+                    f"{error} For the stopped run here, use {advised('status', default)}."
+                ) from error
             if is_watching:
                 with suppress(KeyboardInterrupt):
                     view = _watch(source, ("finished", "critical") if is_checking else ("finished",), is_json=is_json)

@@ -8,6 +8,7 @@ import click
 
 from isles.ops.cli.store_options import PLACE
 from isles.proto.errors import EXPORT_FIRST, KEEP_LEDGER
+from isles.proto.runtime.advice import advised
 from isles.proto.runtime.quantities import bytes_text
 
 if TYPE_CHECKING:
@@ -49,7 +50,7 @@ def build(name: str) -> click.Command:
         if done.lost:
             click.echo(
                 f"warning: {len(done.lost):,} blobs, such as {min(done.lost)[:12]}, are missing or damaged in "
-                f"{source}. The copy lacks them too. It can resume, but `isles check` reports them.",
+                f"{source}. The copy lacks them too. It can resume, but {advised('check')} reports them.",
                 err=True,
             )
         return 0
@@ -84,7 +85,9 @@ def build(name: str) -> click.Command:
                 f"empty checkpoint folders. {KEEP_LEDGER}"
             )
         if done.num_lost:
-            click.echo(f"warning: {done.num_lost:,} blobs are no longer in the bucket. See `isles check`.", err=True)
+            click.echo(
+                f"warning: {done.num_lost:,} blobs are no longer in the bucket. See {advised('check')}.", err=True
+            )
         return 0
 
     return store

@@ -17,6 +17,7 @@ from isles.proto.client.link_warnings import BBR_COMMAND, tolerates_loss
 from isles.proto.client.protocol import STALL_SECONDS
 from isles.proto.config.timeouts import HEARTBEAT_TIMEOUT_SECONDS
 from isles.proto.messages import PROTOCOL_MAJOR, PROTOCOL_MINOR, Channel, Limits, Status
+from isles.proto.runtime.advice import advised
 
 Verdict = Literal["ok", "warning", "wrong"]
 
@@ -122,7 +123,7 @@ def _judge_mechanisms(mechanisms: set[str], *, has_key: bool) -> list[Finding]:
     if mechanisms == {"CURVE"}:
         if has_key:
             return [Finding("key", "ok", "the broker asks for a key")]
-        advice = "pass --key FILE with a key from `isles keys new`"
+        advice = f"pass --key FILE with a key from {advised('keys', 'new')}"
         return [Finding("key", "wrong", "the broker asks for a key and none was given", advice)]
     if mechanisms == {"NULL"}:
         if has_key:

@@ -15,6 +15,7 @@ from isles.ops.follow.summary import Summary
 from isles.ops.format import amount, percent, seconds_text
 from isles.proto.errors import UsageError
 from isles.proto.run.record import Scalar
+from isles.proto.runtime.advice import advised
 from isles.workers.trainer.tasks.sharing import INPUT_PATHS
 from isles.workers.trainer.training.saved_models import is_result
 
@@ -94,7 +95,7 @@ def render(results: Mapping[str, Result]) -> Iterator[str]:
         yield "Losses on an unknown validation set may not compare."
     if any(one.is_undecayed for one in runs):
         yield "* Ended before its learning rate had decayed, which usually leaves a higher loss."
-        yield "  `isles finish` skips the decay, unless you add `--cooldown 10%`."
+        yield f"  {advised('finish')} skips the decay, unless you add `--cooldown 10%`."
 
 
 def _workers(summary: Summary) -> str:

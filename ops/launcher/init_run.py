@@ -22,6 +22,7 @@ from isles.ops.settings import section_models
 from isles.proto.config.loader import Config, Override, resolve
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import UsageError
+from isles.proto.runtime.advice import advised
 from isles.workers.trainer.tasks.kinds import kind_of
 from isles.workers.trainer.tasks.sharing import ALWAYS_RECORDED
 from isles.workers.trainer.training.run_task import make_task, task_name
@@ -64,11 +65,13 @@ def open_weights(source: Path, requested: Config, say: Callable[[str], None]) ->
         yield source, with_settings_of(source, requested)
         return
     if (rescue := find_rescue(source)) is None:
-        raise UsageError(f"{source} is not a worker's checkpoint folder. Pass one, or a file from `isles export`.")
+        raise UsageError(f"{source} is not a worker's checkpoint folder. Pass one, or a file from {advised('export')}.")
     say(rescue.describe())
     record, own = rescue.parameters.record, local_inputs(requested)
     if not record.task:
-        raise UsageError(f"A script has trained the run {record.run}. Use `isles export`, and load its file there.")
+        raise UsageError(
+            f"A script has trained the run {record.run}. Use {advised('export')}, and load its file there."
+        )
     make_task(record, task_name(requested), own)  # refuses another model, other data, and code that was not named
     settings = rescue.next_settings(own)
     if BUDGET_KEYS & requested.stated.keys():

@@ -40,6 +40,7 @@ from isles.proto.config.loader import Config
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError
 from isles.proto.run.record import Budget, RunRecord
+from isles.proto.runtime.advice import advised
 from isles.workers.trainer.tasks.sharing import SOURCES
 from isles.workers.trainer.training.step_count import counts_in_epochs
 
@@ -192,11 +193,11 @@ def _without_repeated(request: StartRequest, record: RunRecord, last: Mapping[st
     rate = request.config.stated_in("task").get("learning_rate")
     if rate not in (None, record.learning_rate) and LEARNING_RATE not in config.stated:
         text = f"the learning rate stays at {record.learning_rate}, since it was changed after a start with {rate}"
-        click.echo(f"warning: {text}. To go back, use `isles change --learning-rate`.", err=True)
+        click.echo(f"warning: {text}. To go back, use {advised('change', '--learning-rate')}.", err=True)
     is_lowered = bool(record.budget_cuts) and record.budget_cuts[-1].after == record.budget.amount
     if is_lowered and request.states_any(BUDGET_KEYS.difference(config.stated)):
         text = f"the budget stays at {record.budget.amount} {record.budget.unit}, since it was lowered"
-        click.echo(f"warning: {text}. To raise it, use `isles change --{record.budget.unit}`.", err=True)
+        click.echo(f"warning: {text}. To raise it, use {advised('change', f'--{record.budget.unit}')}.", err=True)
     return replace(request, config=config)
 
 

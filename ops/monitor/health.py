@@ -19,6 +19,7 @@ from isles.proto.observability.alert import Alert
 from isles.proto.observability.data_metrics import WAIT_METRIC
 from isles.proto.observability.validation import LossTrend, early_stop_text
 from isles.proto.run.budget_cuts import cooldown_position, is_cooldown_skipped
+from isles.proto.runtime.advice import advised
 
 START_SECONDS: Final = 60.0
 """Time that the other processes get to join after a broker or run has started."""
@@ -75,7 +76,9 @@ def assess(view: RunView, status: Status, trends: Trends, losses: LossTrend) -> 
     ]
     if trends.cycle_seconds is None and trends.roundless_seconds > FIRST_ROUND_SECONDS:
         text = f"Nothing was merged for {seconds_text(trends.roundless_seconds)}."
-        remedy = "Unless a cycle takes that long, check the outer's log and run `isles doctor` on a worker's machine."
+        remedy = (
+            f"Unless a cycle takes that long, check the outer's log and run {advised('doctor')} on a worker's machine."
+        )
         problems.append(Finding("rounds.overdue", "warning", text, remedy))
     age = min(status.uptime_seconds, view.unix - (view.started_unix or 0.0))
     has_merged = view.last_round_seconds is not None and view.last_round_seconds <= age
@@ -169,8 +172,8 @@ def _missing_processes(view: RunView, status: Status) -> Iterator[Finding]:
     yield from _missing_required(view, status)
     if not status.num_required and not _num_working(view, status):
         remedy = (
-            "Start workers, with `isles worker` or `docker compose up --detach`. If they are running, check their logs "
-            "and run `isles doctor` on their machines."
+            "Start workers, with `isles worker` or `docker compose up --detach`. If they are running, check their "
+            f"logs and run {advised('doctor')} on their machines."
         )
         yield Finding("learners.missing", "critical", "No learner is training.", remedy)
     left = {lease.fragment: lease.expires_seconds for lease in status.leases}
@@ -178,7 +181,7 @@ def _missing_processes(view: RunView, status: Status) -> Iterator[Finding]:
     expired = [fragment for fragment, seconds in left.items() if seconds < -TAKEOVER_SECONDS]
     if expired or not any(left.values()):
         which = f" {len(expired)} of the {len(left)} fragments" if 0 < len(expired) < len(left) else ""
-        remedy = "Start `isles outer`, or check its log. Learners keep their work until it is merged."
+        remedy = f"Start {advised('outer')}, or check its log. Learners keep their work until it is merged."
         yield Finding("outer.missing", "critical", f"No outer is merging{which}.", remedy)
 
 
@@ -194,7 +197,7 @@ def _overdue_rounds(status: Status, trends: Trends) -> Iterator[Finding]:
     cycle, waited = max(trends.cycle_seconds, automatic_cycle_seconds(status)), trends.roundless_seconds
     if waited > max(OVERDUE_SECONDS_MIN, OVERDUE_CYCLES * cycle):
         text = f"Nothing was merged for {seconds_text(waited)}; a cycle usually takes {seconds_text(cycle)}."
-        remedy = "Check the outer's log, and run `isles doctor` on a worker's machine to test its uploads."
+        remedy = f"Check the outer's log, and run {advised('doctor')} on a worker's machine to test its uploads."
         yield Finding("rounds.overdue", "critical", text, remedy)
 
 
@@ -217,7 +220,7 @@ def _site_problems(view: RunView) -> Iterator[Finding]:
         text = f"The validation loss of {_few(names, 'site')} is NaN or infinite."
         remedy = (
             "Check the held-out data and the precision there. If all sites are affected, lower the learning rate "
-            "(`isles change --learning-rate`, or in your script)."
+            f"({advised('change', '--learning-rate')}, or in your script)."
         )
         yield Finding("validation.not_finite", "warning", text, remedy, names)
 
@@ -243,8 +246,8 @@ def _learner_problems(view: RunView) -> Iterator[Finding]:
     learners = view.learners
     if names := tuple(one.learner for one in learners if one.state in WORKING_STATES and LOSS_METRIC in one.not_finite):
         remedy = (
-            "Lower the learning rate (`isles change --learning-rate`, or in your script), or check the data and the "
-            "precision."
+            f"Lower the learning rate ({advised('change', '--learning-rate')}, or in your script), or check the data "
+            "and the precision."
         )
         yield Finding("loss.not_finite", "warning", f"The loss of {_few(names)} is NaN or infinite.", remedy, names)
     since = view.unix - REJECTION_SECONDS

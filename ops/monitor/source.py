@@ -20,6 +20,7 @@ from isles.ops.monitor.view import Health, RunView
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import IslesError, UsageError, unanswered
 from isles.proto.run.record import RunRecord
+from isles.proto.runtime.advice import advised
 from isles.proto.runtime.file_locks import is_locked
 
 POLL_SECONDS: Final = 0.5
@@ -137,7 +138,7 @@ class RunSource:
                 break
         if (silent := time.monotonic() - link.poller.answered_at) >= UNREACHABLE_SECONDS:
             text = f"The broker at {link.endpoint.address} has not answered for {seconds_text(silent)}."
-            remedy = "Check that it is running, or run `isles doctor`. Learners keep their work until it is back."
+            remedy = f"Check that it is running, or run {advised('doctor')}. Learners keep their work until it is back."
             health = self.view.health if self.view.health.verdict == "finished" else unreachable(text, remedy)
             self._publish(replace(self.view, health=health, is_live=False, eta_seconds=None))
 

@@ -27,6 +27,7 @@ from isles.ops.monitor.view import RunView
 from isles.ops.monitor.view_builder import ViewBuilder
 from isles.proto.errors import StoreError
 from isles.proto.messages import COUNT_MAX, LEARNERS_MAX, LearnerInfo, Status, Telemetry
+from isles.proto.runtime.advice import advised
 
 NO_BROKER: Final = "0" * 16
 """The broker incarnation in the status of a stored run."""
@@ -39,8 +40,8 @@ def read_stored_run(folder: Path) -> RunView:
             return view_of_index(store.index, str(folder))
         except (sqlite3.Error, DamagedEntryError, ValueError) as error:
             raise StoreError(
-                f"Cannot read the index of {folder} ({type(error).__name__}). Run `isles check` on it, or restore it "
-                "from a backup; nothing in it was changed."
+                f"Cannot read the index of {folder} ({type(error).__name__}). Run {advised('check')} on it, or "
+                "restore it from a backup; nothing in it was changed."
             ) from error
 
 

@@ -8,6 +8,7 @@ from typing import Any, Final
 from isles.ops.format import counted
 from isles.ops.tail.folding import VALUE_MAX
 from isles.ops.tail.records import Record
+from isles.proto.runtime.advice import advised
 
 WRITERS_OF_RESULTS: Final = frozenset({"follower", "up"})
 """The processes that write the model and then log `run.finished`."""
@@ -60,7 +61,7 @@ class Ending:
         if self._final is not None:
             rounds = _rounds(self._final)
             loss = self._validation.get("value") if _rounds(self._validation) == rounds else None
-            export = "The model is in the broker's store. Write it to a folder with `isles export`."
+            export = f"The model is in the broker's store. Write it to a folder with {advised('export')}."
             return [_heading("finished", rounds, loss), export]
         if self._worker_error and not self._training:
             return ["No worker is training. The last one that failed said:", self._worker_error]

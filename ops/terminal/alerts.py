@@ -10,6 +10,7 @@ from isles.ops.monitor.health import broker_alerts
 from isles.ops.monitor.view import Finding
 from isles.ops.monitor.view_builder import ViewBuilder
 from isles.proto.messages import Status
+from isles.proto.runtime.advice import advised
 
 SHOWN_MAX: Final = 4
 """Maximum lines of findings in the live display. `isles status` shows all."""
@@ -27,7 +28,10 @@ def finding_lines(findings: Iterable[Finding], unix: float, *, num_max: int | No
     """Return one line per finding. If there are more than `num_max`, the last line counts the rest."""
     lines = [printable(f"{finding_label(one, unix)}: {one.text} {one.remedy}".rstrip()) for one in findings]
     if num_max is not None and len(lines) > num_max:
-        lines = [*lines[: num_max - 1], f"and {counted(len(lines) - num_max + 1, 'warning')} more: see `isles status`"]
+        lines = [
+            *lines[: num_max - 1],
+            f"and {counted(len(lines) - num_max + 1, 'warning')} more: see {advised('status')}",
+        ]
     return lines
 
 

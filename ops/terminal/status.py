@@ -33,6 +33,7 @@ from isles.proto.messages import LOSS_METRIC, RelayInfo, Status
 from isles.proto.observability.data_metrics import SOURCE_METRIC
 from isles.proto.observability.validation import NOT_FINITE_NAME, coverage_text, examples_of
 from isles.proto.rules.automatic import SCALE_METRIC
+from isles.proto.runtime.advice import advised
 
 METRICS_SHOWN: Final = 5
 EVENTS_SHOWN: Final = 5
@@ -222,7 +223,7 @@ def _totals(view: RunView, status: Status) -> Text:
 
 def _settings_line(epoch: int) -> str:
     times = "once" if epoch == 1 else f"{epoch} times"
-    return reworded(f"settings were changed {times}; `isles history` says how\n") if epoch else ""
+    return reworded(f"settings were changed {times}; {advised('history')} says how\n") if epoch else ""
 
 
 def _metric_lines(view: RunView) -> list[Text]:

@@ -43,6 +43,7 @@ from isles.proto.observability.logs import Logger
 from isles.proto.rules.sizing import CHECKPOINT_VERSIONS, REPLAY_SECONDS_MIN
 from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import RunRecord
+from isles.proto.runtime.advice import advised
 
 FAILURES_MAX: Final = 10
 """Consecutive merges or recoveries of a fragment that may fail on unavailable blobs before the outer exits.
@@ -55,7 +56,9 @@ IDLE_SECONDS: Final = 300.0
 Otherwise the next outer must recompute the head, which is impossible if an input payload is damaged. The value exceeds
 most round times, so that slow rounds do not each store a state, which is several times larger than a payload.
 """
-EXPORT_REMEDY: Final = "save the model with `isles export` and start a new run from it with `isles init`"
+EXPORT_REMEDY: Final = (
+    "save the model with " + advised("export") + " and start a new run from it with " + advised("init")
+)
 RESTORE_REMEDY: Final = f"Restore the store from a backup, or {EXPORT_REMEDY}"
 
 

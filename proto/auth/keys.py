@@ -18,6 +18,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, PrivateAttr, 
 
 from isles.proto.errors import ConfigError, place_of
 from isles.proto.run.ids import Name
+from isles.proto.runtime.advice import advised
 from isles.proto.runtime.digests import digest_of
 from isles.proto.transport.address import BrokerAddress
 
@@ -136,8 +137,9 @@ class ClientKey(KeyPair):
         """Return a copy for connecting to a relay. Raises ConfigError if the key lists no relay."""
         if not self.relays:
             raise ConfigError(
-                f"The key of {self.role} {self.name} names no relay. On the broker's machine, run `isles keys new "
-                f"{self.name} --role {self.role} --relay RELAY --if-missing`, then copy the key file again."
+                f"The key of {self.role} {self.name} names no relay. On the broker's machine, run "
+                f"{advised('keys', 'new', self.name, '--role', self.role, '--relay', 'RELAY', '--if-missing')}, then "
+                "copy the key file again."
             )
         key = self.model_copy(update={"broker": self.relays})
         key._is_for_relay = True  # noqa: SLF001 - same class

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from isles.proto.runtime.advice import advised
+
 
 @dataclass
 class Traffic:
@@ -36,7 +38,7 @@ class Traffic:
             return f"Cannot connect to {' and '.join(self.closed_ports)}: check the firewall, port forwarding or proxy."
         if self.deferral:
             return f"The broker last said: {self.deferral}."
-        return "Check the link with `isles doctor`, and the broker's log."
+        return f"Check the link with {advised('doctor')}, and the broker's log."
 
 
 class StallTimer:

@@ -17,6 +17,7 @@ from isles.proto.codec.chunks import Vector
 from isles.proto.codec.frame import SCALE_EXPONENT_MIN, Buffer, PayloadHeader, refusal
 from isles.proto.codec.registry import SCALE_BYTES, STEP_BLOCK_VALUES, STEP_SCALE_BITS, BlockCodec, Codec, StepCodec
 from isles.proto.errors import NonFiniteError, RangeError
+from isles.proto.runtime.advice import advised
 
 MAGNITUDE_MAX: Final = 2.0**127
 """Largest magnitude that lossy codecs accept: half the float32 maximum, so that rounding up stays finite."""
@@ -65,7 +66,9 @@ def check_magnitudes(codec: Codec, magnitudes: npt.NDArray[np.float32], *, span:
     if codec.name != "fp32" and peak > limit:
         raise RangeError(
             f"The local delta reaches {peak:.3g}, but codec {codec.name} represents at most {limit:.3g}. Nothing was "
-            "encoded. Lower the learning rate (`isles change --learning-rate`, or in your script) or use codec fp32."
+            "encoded. Lower the learning rate ("
+            + advised("change", "--learning-rate")
+            + ", or in your script) or use codec fp32."
         )
 
 

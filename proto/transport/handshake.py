@@ -20,6 +20,7 @@ from typing import Final
 
 from isles.proto.auth.keys import ClientKey
 from isles.proto.messages import Channel
+from isles.proto.runtime.advice import advised
 from isles.proto.transport.link_state import ChannelWatch
 
 REFUSALS_MIN: Final = 3
@@ -216,12 +217,12 @@ class HandshakeState:
         elif outcome is Outcome.REFUSED:
             self.denial = (
                 f"{self._key_label()} is not in the allow-list of this broker. Create a key on the broker's machine "
-                "(`isles keys new`) and restart with its file."
+                f"({advised('keys', 'new')}) and restart with its file."
             )
         elif self._key is None:
             self.denial = (
-                "this broker requires a key. Create one on the broker's machine (`isles keys new`) and pass its file "
-                "with --key."
+                f"this broker requires a key. Create one on the broker's machine ({advised('keys', 'new')}) and pass "
+                "its file with --key."
             )
         else:
             self.denial = (

@@ -20,6 +20,7 @@ from isles.proto.auth.key_files import KeyWatch
 from isles.proto.auth.keys import BrokerKey, ClientKey
 from isles.proto.errors import ConfigError
 from isles.proto.messages import CHUNK_BYTES_MAX, HEADER_BYTES_MAX, Channel
+from isles.proto.runtime.advice import advised
 from isles.proto.transport import connection_limits, tcp_info
 from isles.proto.transport.address import Address, AnyAddress, WebSocketAddress
 from isles.proto.transport.connection_monitor import ConnectionMonitor, Ready
@@ -62,8 +63,8 @@ def websocket_options(address: WebSocketAddress, key: ClientKey | None) -> WebSo
 
     if key is None:
         raise ConfigError(
-            f"The address {address} needs a key, as every WebSocket port does. Pass --key with a file from `isles keys "
-            "new`, or --invite with one from `isles invite`."
+            f"The address {address} needs a key, as every WebSocket port does. Pass --key with a file from "
+            f"{advised('keys', 'new')}, or --invite with one from `isles invite`."
         )
     return WebSocketOptions.of(address, None if key.invite is None else key.invite.ca)
 

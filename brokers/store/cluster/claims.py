@@ -30,6 +30,7 @@ from isles.brokers.store.cluster.connection import fenced, hosts_of
 from isles.brokers.store.cluster.schema import LOCAL
 from isles.brokers.store.errors import BUCKET_ERRORS, IndexBehindError, IndexMismatchError, StoreUnavailableError
 from isles.brokers.store.urls import IndexUrl
+from isles.proto.runtime.advice import advised
 
 FOLDER: Final = "claims"
 NAME: Final = re.compile(rf"{FOLDER}/(?P<number>[0-9]{{10}})\.[0-9a-f]{{16}}")
@@ -127,8 +128,8 @@ class Claims:
             raise IndexMismatchError(
                 f"The index {self.url} is a copy of the one that last used {self.bucket.url} (at "
                 f"{', '.join(known.hosts)}), or its server has a new address. If it is a clone, start no broker on "
-                "it: use `isles store copy` to make an independent run. If the database has moved or was restored, "
-                f"stop the brokers of the old one and run `{self.command}`. No object was deleted."
+                f"it: use {advised('store', 'copy')} to make an independent run. If the database has moved or was "
+                f"restored, stop the brokers of the old one and run `{self.command}`. No object was deleted."
             )
         return is_same_server
 
@@ -156,8 +157,8 @@ class Claims:
         return IndexBehindError(
             f"The index {self.url} is older than its blobs in {self.bucket.url}: {cause}. It may be a clone, a "
             "restored backup or a replica that lagged. Use the current database. For an independent run beside it, "
-            "use `isles store copy`. To give up the later work, stop all brokers and run "
-            f"`{self.command} --roll-back`. No object was deleted."
+            f"use {advised('store', 'copy')}. To give up the later work, stop all brokers and run `{self.command} "
+            "--roll-back`. No object was deleted."
         )
 
     @property

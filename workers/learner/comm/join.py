@@ -50,6 +50,7 @@ from isles.proto.run.local_tensors import recorded_patterns
 from isles.proto.run.manifest import FLOAT_DTYPES, Manifest, TensorSpec
 from isles.proto.run.record import RunRecord, SyncSettings
 from isles.proto.run.script_differences import script_alert
+from isles.proto.runtime.advice import advised
 from isles.proto.runtime.clock import Clock
 from isles.proto.runtime.digests import digest_of
 from isles.proto.runtime.quantities import counted
@@ -239,7 +240,7 @@ class Joiner:
         if ignored := sorted(hello.stated.keys() & automatic_keys(record.features)):
             text = (
                 f"Run {record.run} synchronises automatically, although this worker sets {', '.join(ignored)}. To fix "
-                "these values, give them to the process that creates a run, or use `isles change`."
+                "these values, give them to the process that creates a run, or use " + advised("change") + "."
             )
             self._log.warning("settings.ignored", keys=ignored, text=text)
         if hello.num_examples and PRIVATE_SITES not in record.features:

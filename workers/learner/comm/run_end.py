@@ -9,6 +9,7 @@ from isles.proto.client.progress import StallTimer
 from isles.proto.messages import Workload
 from isles.proto.observability.logs import Logger
 from isles.proto.rules.sizing import blob_bytes_bound
+from isles.proto.runtime.advice import advised
 from isles.proto.runtime.clock import Clock
 from isles.workers.learner.comm.queues import PollRun
 from isles.workers.learner.comm.run_progress import RunProgress
@@ -132,8 +133,9 @@ class RunEnd:
         else:
             cause = "the last work of the other learners was not merged in time. Check that they and the outer run"
         text = (
-            f"Learner {self._session.learner} leaves without the final weights: {cause}. Use `isles export` once the "
-            "run has finished."
+            f"Learner {self._session.learner} leaves without the final weights: {cause}. Use "
+            + advised("export")
+            + " once the run has finished."
         )
         self._log.warning("weights.not_final", learner=self._session.learner, text=text)
         return False

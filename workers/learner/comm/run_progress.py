@@ -12,6 +12,7 @@ from isles.proto.observability.validation_marks import stretches_done
 from isles.proto.rules.round_plan import RoundPlan, RunShape, Speed, plan_rounds
 from isles.proto.run.budget_cuts import BudgetCuts
 from isles.proto.run.record import Budget, RunRecord, raise_budget_command
+from isles.proto.runtime.advice import advised
 from isles.workers.learner.comm.thread import CommThread
 from isles.workers.learner.sync.counters import Counters
 from isles.workers.learner.sync.progress_estimate import REPORTS_PER_BUDGET, Estimate
@@ -193,5 +194,5 @@ def warn_if_ignored(own: Budget, record: RunRecord, broker: str | None, log: Log
     elif own.unit == budget.unit:
         return
     else:
-        text += f" To extend the run, use `isles change` with a larger --{budget.unit}."
+        text += " To extend the run, use " + advised("change") + f" with a larger --{budget.unit}."
     log.warning("budget.ignored", budget=budget.amount, unit=budget.unit, text=text)

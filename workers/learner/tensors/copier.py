@@ -23,6 +23,7 @@ from torch import Tensor
 
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import HangError
+from isles.proto.runtime.advice import advised
 from isles.workers.learner.tensors.fork_safety import keep_after_fork
 
 STREAM_DEVICES: Final = {"cuda"}
@@ -214,5 +215,5 @@ def stalled(device: torch.device) -> HangError:
     """Return the error for another thread's copy that does not end."""
     return HangError(
         f"A copy between the host and {device} did not finish within {WAIT_SECONDS:g} s. Check the GPU with "
-        f"`isles doctor --device {device}`, or set worker.device_copies to blocking."
+        f"{advised('doctor', '--device', device)}, or set worker.device_copies to blocking."
     )

@@ -10,6 +10,7 @@ from typing import Final
 
 from isles.proto.errors import UsageError
 from isles.proto.run.record import Scalar
+from isles.proto.runtime.advice import advised
 from isles.workers.trainer.data.formats.readers import reading
 from isles.workers.trainer.data.formats.table import format_of, read_records
 from isles.workers.trainer.data.notes import Notes
@@ -42,7 +43,7 @@ def inherited_flags(record: Mapping[str, Scalar], site: DataSettings) -> tuple[F
         if flags and not is_implied and not site.data_rules.sites_inherit_flags:
             flags, doubt = {}, f"is read without the run's {as_flags(flags)}, as the run has an earlier data version"
         if doubt:
-            warnings.append(f"{source.data} {doubt}. Check it with `isles data`, and pass the right flags here.")
+            warnings.append(f"{source.data} {doubt}. Check it with {advised('data')}, and pass the right flags here.")
         chosen.append(source.reading() | flags)
     taken = [name for name in names if any(flags[name] != site.reading()[name] for flags in chosen)]
     return {name: "\n".join(flags[name] for flags in chosen) for name in taken}, warnings

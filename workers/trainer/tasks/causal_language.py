@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.run.record import Scalar
+from isles.proto.runtime.advice import advised
 from isles.proto.runtime.digests import digest_of
 from isles.workers.trainer.data.chats.renderer import CHAT_LAYOUTS, DEFAULT_CHAT_TEMPLATE, ChatExamples, ChatRenderer
 from isles.workers.trainer.data.chats.template import read_chat_template
@@ -201,7 +202,7 @@ class CausalLanguageTask(PretrainedTask, TextTask):
     def _stop_warnings(self) -> list[str]:
         own = _end_tokens(self._source.generation_config())
         if self._settings.lora_rank and self.data.stop_token_ids and not own:
-            remedy = "Merge it with `isles export --merge`, or pass eos_token_id to generate()."
+            remedy = f"Merge it with {advised('export', '--merge')}, or pass eos_token_id to generate()."
             return [f"The base model has no eos_token_id, so its adapter will not stop. {remedy}"]
         known = {*own, *self._stop_tokens, *self._replaced_stops, self._tokenizer.eos_token_id}
         if not (unknown := set(self.data.stop_token_ids) - known):

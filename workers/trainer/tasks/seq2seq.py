@@ -14,6 +14,7 @@ from transformers.models.auto import modeling_auto
 
 from isles.proto.errors import UsageError
 from isles.proto.run.record import Scalar
+from isles.proto.runtime.advice import advised
 from isles.workers.learner.tensors.uploads import upload
 from isles.workers.trainer.data.dataset import PreparedData, load_text
 from isles.workers.trainer.data.seq2seq import language_warnings
@@ -60,7 +61,7 @@ class Seq2SeqTask(PretrainedTask, TextTask):
             values = ", ".join(f"{name}={value}" for name, value in self._generation_changes.items())
             warnings.append(
                 "The base model's generation settings do not fit the completions, and an adapter cannot change them. "
-                f"Merge it with `isles export --merge`, or pass {values} to generate()."
+                f"Merge it with {advised('export', '--merge')}, or pass {values} to generate()."
             )
         return warnings
 

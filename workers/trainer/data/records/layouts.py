@@ -13,6 +13,7 @@ from itertools import islice
 from typing import Any, Final
 
 from isles.proto.errors import UsageError, shown
+from isles.proto.runtime.advice import advised
 from isles.workers.trainer.data.notes import Notes, RecordError
 from isles.workers.trainer.data.records.content import (
     IGNORED_LABEL,
@@ -229,7 +230,7 @@ class Layouts:
             _keep_last_answer(content.messages)
         if isinstance(content, Chat | Completion):
             content = replace(content, details=_details(content, found, values, record))
-        kept = " This run keeps the rules that it started with; `isles data` shows what a new run would read."
+        kept = f" This run keeps the rules that it started with; {advised('data')} shows what a new run would read."
         report.ignored("column", row, OTHER_COLUMNS if self._rules.reads_annotations else OTHER_COLUMNS + kept)
         return found, content
 

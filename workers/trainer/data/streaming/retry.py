@@ -13,6 +13,7 @@ from time import monotonic
 from typing import Final, NamedTuple, TypeVar
 
 from isles.proto.errors import UnreachableError, UsageError
+from isles.proto.runtime.advice import advised
 
 FIRST_DELAY_SECONDS: Final = 0.5
 DELAY_SECONDS_MAX: Final = 8.0
@@ -157,5 +158,5 @@ def changed(what: str) -> SourceError:
     """Return the error for a file that is no longer the listed one."""
     return SourceError(
         f"{what} was changed or removed after the run listed it. Restore it, or start a new run from this one's "
-        "weights with `isles init`."
+        "weights with " + advised("init") + "."
     )
