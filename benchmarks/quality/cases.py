@@ -44,6 +44,8 @@ class Sources:
     fine_tuning_text: Path | None
     model: str
     images: Path
+    code: Path | None = None
+    """Folder of the text for the GPTs on code. None for Python's standard library."""
 
 
 @dataclass(frozen=True)

@@ -52,7 +52,7 @@ def settings_of(trial: Trial, sources: Sources) -> dict[str, Any]:
         "model": {"parameters": sum(tensor.numel() for tensor in model.parameters()), "layout": _digest(f"{shapes}")},
         "optimizer": {"name": type(optimizer).__name__, "gradient_norm_max": task.gradient_norm_max},
         "schedule": asdict(task.schedule),
-        **_task_and_data(task),
+        **_task_and_data(task, sources),
     }
     settings["optimizer"] |= optimizer.defaults
     if trial.method != DATA_PARALLEL:
@@ -107,7 +107,7 @@ def differences(stored: Mapping[str, Any], current: Mapping[str, Any], prefix: s
             yield f"{prefix}{name} was {before} and is {now}"
 
 
-def _task_and_data(task: Any) -> dict[str, Any]:
+def _task_and_data(task: Any, sources: Sources) -> dict[str, Any]:
     if isinstance(task, ImageTask):
         files = sorted(task.folder.glob("*-ubyte.gz"))
         return {"task": {"skew": task.skew}, "data": _digest(b"".join(map(Path.read_bytes, files)))}
@@ -115,7 +115,8 @@ def _task_and_data(task: Any) -> dict[str, Any]:
         return {"data": _digest(Path(problems.__file__).read_bytes())}
     described = {"task": task.shared_settings, "data": task.corpus_digest[:16]}
     if isinstance(task, FineTuningTask):
-        described["pretraining"] = {**PRETRAINING, **_task_and_data(gpt_task(None, PRETRAINING_RATE, "adamw"))}
+        pretraining = gpt_task(sources.code, PRETRAINING_RATE, "adamw")
+        described["pretraining"] = {**PRETRAINING, **_task_and_data(pretraining, sources)}
     return described
 
 

@@ -11,9 +11,13 @@ Exits with 1 if a workload is worse, and with 2 if the record lacks it or has ot
 from __future__ import annotations
 
 import argparse
+import io
 import math
 import statistics
+import subprocess
 import sys
+import tempfile
+import zipfile
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -30,6 +34,8 @@ from benchmarks.quality.scorecard_cases import WORKLOADS
 from benchmarks.quality.speed_up import IMAGES
 
 RECORD: Final = Path(__file__).with_suffix(".json")
+CODE_COMMIT: Final = "782301a0c834a662f8ca86ab92f635a05bc5edeb"
+"""Its files never change, whereas Python's standard library does with each patch level."""
 SEEDS: Final = (2, 3, 4)
 LOSS_TOLERANCE: Final = 0.01
 TIME_TOLERANCE: Final = 0.06
@@ -136,10 +142,27 @@ def parse() -> tuple[argparse.Namespace, list[Workload]]:
     return arguments, [replace(one, seeds=SEEDS if arguments.record else tuple(arguments.seeds)) for one in workloads]
 
 
+def write_code(folder: Path) -> None:
+    """Write the text of the GPTs on code: this repository's Python files at CODE_COMMIT."""
+    command = ["git", "-c", "core.autocrlf=false", "archive", "--format=zip", CODE_COMMIT, "*.py"]
+    result = subprocess.run(command, cwd=RECORD.parents[2], stdout=subprocess.PIPE, check=False)
+    if result.returncode:
+        raise SystemExit(f"The scorecard trains on the files of commit {CODE_COMMIT}. Run it in a full clone of isles.")
+    with zipfile.ZipFile(io.BytesIO(result.stdout)) as archive:
+        archive.extractall(folder)
+
+
 def main() -> int:
     arguments, workloads = parse()
     announce()
-    record, sources = Results.load(arguments.json, {}), Sources(arguments.text, None, "", arguments.images)
+    with tempfile.TemporaryDirectory() as folder:
+        write_code(Path(folder))
+        return compare(arguments, workloads, Sources(arguments.text, None, "", arguments.images, Path(folder)))
+
+
+def compare(arguments: argparse.Namespace, workloads: Sequence[Workload], sources: Sources) -> int:
+    """Train the workloads, report or record them, and return the exit code."""
+    record = Results.load(arguments.json, {})
     incomparable = {one.name: why for one in workloads if (why := why_incomparable(one, record, sources))}
     for name, why in incomparable.items():
         print(f"Cannot compare {name}: {why}")

@@ -79,7 +79,7 @@ SHAPES: Final[dict[str, dict[str, int]]] = {
     "tiny": TINY,
     "deep": TINY | {"layers": 4},
 }
-"""The GPTs that learn Python's standard library, by how they differ from TASK."""
+"""The GPTs that learn code, by how they differ from TASK."""
 PRETRAINING: Final = {"num_learners": 2, "num_steps": 600}
 PRETRAINING_RATE: Final = 0.008
 WINDOW: Final = Window(0.25, 0.75, 16)
@@ -88,9 +88,11 @@ WINDOW: Final = Window(0.25, 0.75, 16)
 
 @cache
 def gpt_task(text: Path | None, rate: float, optimizer: str, width: float = TASK["width"], **changes: float) -> Task:
-    """Build the small GPT on a text file, or on Python's standard library."""
+    """Build the small GPT on a text file, a folder of them, or Python's standard library."""
     with tempfile.TemporaryDirectory() as folder:
-        corpus = {} if text is None else {"corpus": str(Path(shutil.copy(text, folder)).parent)}
+        if text and text.is_file():
+            text = Path(shutil.copy(text, folder)).parent
+        corpus = {} if text is None else {"corpus": str(text)}
         settings = {**TASK, **corpus, **changes, "width": width, "learning_rate": rate, "optimizer": optimizer}
         task = load_task("gpt", settings)
         _ = task.corpus_digest  # reads the folder
@@ -98,8 +100,8 @@ def gpt_task(text: Path | None, rate: float, optimizer: str, width: float = TASK
 
 
 @cache
-def pretrained_gpt() -> torch.nn.Module:
-    task, count = gpt_task(None, PRETRAINING_RATE, "adamw"), PRETRAINING["num_learners"]
+def pretrained_gpt(code: Path | None = None) -> torch.nn.Module:
+    task, count = gpt_task(code, PRETRAINING_RATE, "adamw"), PRETRAINING["num_learners"]
     return data_parallel(task, seed=0, shards_each=NUM_SHARDS // count, window=None, **PRETRAINING)[0]
 
 
@@ -115,13 +117,14 @@ def make_task(trial: Trial, sources: Sources) -> Task:
     if workload.data == "gpt":
         return gpt_task(sources.text, trial.rate, workload.optimizer, **changes)
     if workload.data in SHAPES and workload.optimizer == "sgd":
-        task = gpt_task(None, trial.rate, "adamw", **(SHAPES[workload.data] | changes))
+        task = gpt_task(sources.code, trial.rate, "adamw", **(SHAPES[workload.data] | changes))
         return cast("Task", MomentumTask(task))
     if workload.data in SHAPES:
-        return gpt_task(None, trial.rate, workload.optimizer, **(SHAPES[workload.data] | changes))
+        return gpt_task(sources.code, trial.rate, workload.optimizer, **(SHAPES[workload.data] | changes))
     if workload.data in ("adapters", "weights"):
         kind = AdapterTask if workload.data == "adapters" else FineTuningTask
-        return cast("Task", kind(gpt_task(sources.text, trial.rate, workload.optimizer, **changes), pretrained_gpt()))
+        task = gpt_task(sources.text, trial.rate, workload.optimizer, **changes)
+        return cast("Task", kind(task, pretrained_gpt(sources.code)))
     if workload.data in PROBLEMS:
         schedule, batch_size = LearningRateSchedule(trial.rate), workload.batch_size or BATCH_SIZE
         return cast("Task", ProblemTask(PROBLEMS[workload.data], schedule, workload.optimizer, batch_size))

@@ -70,6 +70,13 @@ def test_the_committed_record_has_every_workload_and_seed_from_a_clean_tree(scor
     assert all(run.commit and "dirty" not in run.commit and run.settings["data"] for run in runs)
 
 
+def test_the_text_of_the_gpts_on_code_is_the_recorded_one(scorecard, tmp_path):
+    scorecard.write_code(tmp_path)
+    workload = next(one for one in scorecard.WORKLOADS if one.name == "long-adamw")
+    sources = scorecard.Sources(None, None, "", Path(), tmp_path)
+    assert scorecard.why_incomparable(workload, scorecard.Results.load(scorecard.RECORD, {}), sources) == ""
+
+
 def test_the_regression_on_a_slow_link_keeps_its_recorded_loss(scorecard):
     from benchmarks.quality.training import train
 
