@@ -32,6 +32,7 @@ from isles.proto.errors import UsageError
 from isles.proto.observability.printed_errors import find_error, read_last_lines
 from isles.proto.observability.rotation import part_numbers
 from isles.proto.runtime import atomic_files
+from isles.proto.runtime.advice import advised
 from isles.proto.runtime.file_locks import try_lock
 from isles.proto.transport.address import Address
 
@@ -191,8 +192,8 @@ class RunFolder:
         if not is_ours:
             lock.close()
             raise UsageError(
-                f"Another `isles up` is running in {self.path}. Stop it with `isles stop`, or choose another folder "
-                "with --run-dir."
+                f"Another `isles up` is running in {self.path}. Stop it with {advised('stop')}, or choose another "
+                "folder with --run-dir."
             )
         self._lock = lock
         return self

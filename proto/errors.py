@@ -158,11 +158,11 @@ def unanswered(address: object, timeout_seconds: float) -> UnreachableError:
     from isles.proto.transport.hop_failures import HOP_FAILURES
 
     failure = f"No broker answered at {address} within {timeout_seconds:g} s."
-    doctor = f"isles doctor --broker {address}"
+    doctor = advised("doctor", "--broker", address)
     if cause := HOP_FAILURES.explain(str(address)):
-        return UnreachableError(f"{failure} {cause} `{doctor}` checks each hop.")
+        return UnreachableError(f"{failure} {cause} {doctor} checks each hop.")
     ports = "WebSocket port is" if str(address).lower().startswith(("ws://", "wss://")) else "three ports are"
-    return UnreachableError(f"{failure} Check that it is running and that its {ports} reachable, or run `{doctor}`.")
+    return UnreachableError(f"{failure} Check that it is running and that its {ports} reachable, or run {doctor}.")
 
 
 class OutOfMemoryError(IslesError):

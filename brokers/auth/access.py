@@ -229,7 +229,7 @@ def _holder_error(hello: Hello, key_name: str, holder: Holder) -> Error | None:
         text = (
             f"The id {hello.id} was assigned to another worker with the key {key_name}. Reusing it requires the "
             "rejoin token in that worker's checkpoint folder. Give this worker another id or, if its id was "
-            f"assigned, {EXPORT_FIRST} and then give it an empty checkpoint folder. {KEEP_LEDGER}"
+            "assigned, " + EXPORT_FIRST + f" and then give it an empty checkpoint folder. {KEEP_LEDGER}"
         )
         return Error(code="denied", text=text)
     return None

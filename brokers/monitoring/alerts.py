@@ -26,7 +26,7 @@ from isles.proto.observability.alert import Alert
 from isles.proto.run.ids import NAME_LENGTH_MAX, ContributionId
 from isles.proto.run.record import RunRecord, SyncSettings
 from isles.proto.run.script_differences import differing, script_alert
-from isles.proto.runtime.advice import advised
+from isles.proto.runtime.advice import advised, truncated
 from isles.proto.transport.link_state import closed_ports_alert
 
 ALONE_CYCLES: Final = 10
@@ -450,7 +450,8 @@ class Alerts:
 
     def record_crashes(self, child: str, region: str, error: str, unix: float) -> list[Log]:
         """Record that a process has crashed repeatedly, the last time with this error."""
-        alert = Alert(f"{child} in region {region} keeps crashing.", f"Check its log there. Last crash: {error:.600}")
+        remedy = "Check its log there. Last crash: " + truncated(error, 600)
+        alert = Alert(f"{child} in region {region} keeps crashing.", remedy)
         return self._show_briefly("child.crashing", child[:NAME_LENGTH_MAX], alert, unix, child=child, region=region)
 
     def record_damage(self, digests: Collection[str], unix: float) -> list[Log]:

@@ -250,7 +250,7 @@ class RelayProcess:
                 self._transport.recheck()
             case End(code, text):
                 home = self._settings.upstream
-                raise refusal_error(code)(f"the home broker at {home} refused this relay ({code}): {text}")
+                raise refusal_error(code)(f"the home broker at {home} refused this relay ({code}): " + text)
             case _:
                 self._disk.submit(instruction)
 

@@ -117,7 +117,7 @@ def _alert(state: State, learner: str, streak: QuarantineState | None) -> Alert:
 def handle_unquarantine(state: State, session: Session, arrival: MessageArrived, message: Pardon) -> list[Instruction]:
     """Handle PARDON: end a quarantine and reset the rejection streak."""
     if state.index.quarantine_state(message.learner) is None:
-        text = f"This run has no learner {message.learner}. See isles status for the learner ids."
+        text = f"This run has no learner {message.learner}. See " + advised("status") + " for the learner ids."
         return respond(arrival, Error(code="not-found", text=text))
     state.index.put_quarantine_state(message.learner, QuarantineState())
     if state.quarantined.pop(message.learner, None) is None:

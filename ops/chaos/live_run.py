@@ -21,6 +21,7 @@ from isles.ops.settings import UpSettings, section_models
 from isles.proto.config.loader import resolve
 from isles.proto.errors import UsageError
 from isles.proto.observability.logs import SilentLogger, make_logger
+from isles.proto.runtime.advice import advised
 from isles.proto.runtime.clock import SystemClock
 
 RECOVERY_SECONDS: Final = 180.0
@@ -97,7 +98,7 @@ def inject_into_project(
     try:
         findings = found.check()
     except UsageError as error:
-        findings = [Finding("checks of `isles check`", "unknown", str(error))]
+        findings = [Finding(f"checks of {advised('check')}", "unknown", str(error))]
     requested = plan.model_dump(mode="json", exclude_defaults=True)
     return ChaosResult(as_json(requested, records, measures, findings, []), records, measures, findings)
 

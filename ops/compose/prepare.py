@@ -34,6 +34,7 @@ from isles.proto.errors import ConfigError, OfflineError, StoreLockedError, Usag
 from isles.proto.messages import Status
 from isles.proto.observability.logs import Logger
 from isles.proto.run.record import RunRecord
+from isles.proto.runtime.advice import advised
 from isles.proto.runtime.atomic_files import atomic_write
 from isles.workers.trainer.tasks.discovery import check_task
 from isles.workers.trainer.tasks.kinds import kind_of
@@ -164,7 +165,7 @@ def _other_run_text(cause: str, run: str, store: Place) -> str:
     remedy = f"To keep it and start the next one: {next_run_command(project)}"
     if not isinstance(store, Path):
         remedy = (
-            "`isles export` saves its model. To delete it for good, with the keys but not the results: "
+            f"{advised('export')} saves its model. To delete it for good, with the keys but not the results: "
             f"{compose_command(project)} down --volumes"
         )
     return (

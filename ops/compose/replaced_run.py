@@ -81,4 +81,4 @@ def _export(store: Path, folder: ResultFolder, given: Mapping[str, str]) -> None
     variables = child_environment(1) | {variable_name(key): value for key, value in given.items()}
     done = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=EXPORT_SECONDS, check=False)
     if done.returncode:
-        raise UsageError(find_error(done.stderr.splitlines()) or f"isles export ended with code {done.returncode}")
+        raise UsageError(find_error(done.stderr.splitlines()) or f"The export ended with code {done.returncode}")

@@ -84,7 +84,7 @@ class Finalizer:
         if code == 0:
             self._folder.errors(EXPORTER).unlink(missing_ok=True)
             return Finalized()
-        return Finalized(f"the parameters could not be written: {output or 'isles export timed out'}")
+        return Finalized(f"the parameters could not be written: {output or 'the export timed out'}")
 
     def close(self) -> None:
         """Kill and reap the export process, if any."""

@@ -23,6 +23,7 @@ from isles.ops.settings import UpSettings, section_models
 from isles.proto.auth.key_files import BROKER_FILE, client_file, read_broker_key
 from isles.proto.config.loader import Config, Override, resolve
 from isles.proto.errors import UsageError
+from isles.proto.runtime.advice import advised
 from isles.proto.transport.address import is_loopback
 from isles.workers.learner.identity import LEDGER_NAME
 
@@ -56,7 +57,8 @@ class EarlierRun:
         if read_record(new.store) is not None and new.read_state().num_starts:  # `isles init` is no start
             raise UsageError(f"{new.path} already holds a run. Leave out --after to resume it, or name a new folder.")
         if folder.is_locked():
-            raise UsageError(f"The last run is still running. End it with `isles finish {quote(str(folder.path))}`.")
+            finish = advised("finish", quote(str(folder.path)))
+            raise UsageError(f"The last run is still running. End it with {finish}.")
         _refuse_second_successor(folder, new, lineage)
         config = resolve(section_models(has_own_task=True), known=["broker", "up"], file=folder.config)
         return cls(folder, config, lineage)

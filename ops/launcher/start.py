@@ -24,6 +24,7 @@ from isles.ops.settings import UpSettings
 from isles.proto.config.credentials import redact
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError, IslesError, UsageError
+from isles.proto.runtime.advice import advised
 from isles.proto.runtime.clock import SystemClock
 
 
@@ -140,10 +141,10 @@ def _report_finished(run: ResolvedRun, summary: Mapping[str, Any], folder: RunFo
     if ineffective and summary.get("early_stop"):
         raise ConfigError(
             f"The run in {folder.path} was stopped early, so {' and '.join(ineffective)} would have no effect. First "
-            "go back with `isles rollback`, or also raise --early-stopping-patience."
+            f"go back with {advised('rollback')}, or also raise --early-stopping-patience."
         )
     if ineffective:
-        ended = "has reached its budget" if summary.get("progress", 1) >= 1 else "was ended by `isles finish`"
+        ended = "has reached its budget" if summary.get("progress", 1) >= 1 else f"was ended by {advised('finish')}"
         raise ConfigError(
             f"The run in {folder.path} {ended}, so {' and '.join(ineffective)} would have no "
             "effect. Also raise the budget with --tokens, --rounds or --epochs."

@@ -17,6 +17,7 @@ from isles.proto.auth.secret_files import locate_secret, write_secret
 from isles.proto.config.loader import TOML_ERRORS, toml_value
 from isles.proto.errors import ConfigError
 from isles.proto.run.ids import NAME_LENGTH_MAX, is_name
+from isles.proto.runtime.advice import advised
 from isles.proto.runtime.atomic_files import atomic_write
 from isles.proto.runtime.text_files import decode_text
 
@@ -30,7 +31,7 @@ BROKER_NAME: Final = "broker"
 """Reserved key name: its file holds the broker's own key."""
 PUBLIC_MODE: Final = 0o644
 
-_NEW_KEY: Final = "Restore the file or create a new key with `isles keys`."
+_NEW_KEY: Final = "Restore the file or create a new key with " + advised("keys", "new") + "."
 _INVITE: Final = "invite"
 _NEW_INVITE: Final = "Copy the file again, or create one with `isles invite`."
 _NEW_FOLDER: Final = "Restore the file from a backup, or recreate all keys in an empty folder."
@@ -150,8 +151,8 @@ def _read_bytes(path: Path, bytes_max: int, what: str, *, is_secret: bool) -> by
         # Without O_NONBLOCK, opening a named pipe would block.
         descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     except FileNotFoundError:
-        command = "isles invite" if what == _INVITE else "isles keys new"
-        raise ConfigError(f"There is no {what} at {path}. Check the path, or create one with `{command}`.") from None
+        command = advised("invite") if what == _INVITE else advised("keys", "new")
+        raise ConfigError(f"There is no {what} at {path}. Check the path, or create one with {command}.") from None
     except OSError as error:
         raise ConfigError(f"The {what} {path} cannot be read ({error.strerror}). Check its owner and path.") from None
     try:

@@ -34,6 +34,7 @@ from isles.proto.rules.automatic import AUTO, AUTO_SETTINGS, is_auto
 from isles.proto.run.ids import NAME_PATTERN
 from isles.proto.run.migration import RENAMED_SYNC
 from isles.proto.run.record import SyncSettings
+from isles.proto.runtime.advice import variable_source
 from isles.proto.runtime.text_files import decode_text
 
 VARIABLE_PREFIX: Final = "ISLES_"
@@ -293,7 +294,7 @@ def _from_environment(environment: Mapping[str, str], models: Mapping[str, type[
             raise ConfigError(f"the variable {variable} is not a known setting: {hint}")
         # Compose passes an unset variable as an empty one, which only a free-text setting can mean as a value.
         if environment[variable] or (section != "task" and _may_be_empty(property_schema(model, name))):
-            stated.append(Override(key, environment[variable], f"the variable {variable}"))
+            stated.append(Override(key, environment[variable], variable_source(variable)))
     return stated
 
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from isles.proto.messages import LOSS_METRIC, EarlyStop, ReportInfo
+from isles.proto.runtime.advice import advised
 from isles.proto.runtime.quantities import counted
 
 LOSS_NAME: Final = "validation_loss"
@@ -99,10 +100,11 @@ class LossTrend:
     def problem(self) -> Problem | None:
         """The alert that the newest loss raises, if any."""
         where = "" if self.best_point is None else f" to round {self.best_point}"
-        command = "isles rollback" if self.best_point is None else "isles rollback RUN --to best"
-        go_back = f"back{where} with `{command}` and lower the learning rate (`isles change --learning-rate`)"
+        command = advised("rollback") if self.best_point is None else advised("rollback", "RUN", "--to", "best")
+        lower = " and lower the learning rate (" + advised("change", "--learning-rate") + ")"
+        go_back = f"back{where} with " + command + lower
         if self.is_not_finite:
-            remedy = f"Go {go_back}, or check the validation data and the precision."
+            remedy = "Go " + go_back + ", or check the validation data and the precision."
             return Problem("validation.not_finite", "The validation loss is NaN or infinite.", remedy)
         if self.first is None or self.best is None or self.newest is None:
             return None
@@ -112,6 +114,6 @@ class LossTrend:
             f"The validation loss is {self.newest:.4g}, far above its best of {self.best:.4g} at "
             f"{self.best_tokens:,.0f} tokens."
         )
-        overfits = "If not, the model overfits: `isles export --best` gives the one that patience or --save-best keeps."
-        remedy = f"If the training loss jumped up or down, go {go_back}. {overfits}"
+        best = advised("export", "--best") + " gives the one that patience or --save-best keeps."
+        remedy = "If the training loss jumped up or down, go " + go_back + ". If not, the model overfits: " + best
         return Problem("validation.rising", text, remedy)

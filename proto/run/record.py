@@ -61,6 +61,7 @@ from isles.proto.run.codec_names import CodecName
 from isles.proto.run.ids import Digest, Name, Version
 from isles.proto.run.migration import RENAMED_SYNC, migrate
 from isles.proto.run.presets import PRESETS, QUORUM_MAX, Preset
+from isles.proto.runtime.advice import advised
 from isles.proto.runtime.digests import digest_of
 
 ApplyRule = Literal["rebase", "overwrite", "blend", "hybrid"]
@@ -482,7 +483,7 @@ class RateChange(BaseModel):
 
 def raise_budget_command(budget: Budget, broker: str = "ADDRESS") -> str:
     """Return the command that raises a run's budget to `budget`."""
-    return f"isles change --broker {shlex.quote(broker)} --{budget.unit} {budget.amount}"
+    return advised("change", "--broker", shlex.quote(broker), f"--{budget.unit}", budget.amount)
 
 
 ROLLBACKS_MAX: Final = 200
@@ -652,12 +653,14 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
         if not start < amount <= present:
             raise ConfigError(
                 f"The run {self.run} has done {start} of {present} {unit}, so its budget cannot be lowered to "
-                f"{amount}. Give a number between the two, or end the run with `isles finish`."
+                f"{amount}. Give a number between the two, or end the run with " + advised("finish") + "."
             )
         active = active_cuts(present, self.budget_cuts)
         kept = [cut for cut in active if cut.start < start]  # the others are still ahead, as after a rollback
         if len(kept) >= BUDGET_CUTS_MAX:
-            raise ConfigError(f"A budget can be lowered only {BUDGET_CUTS_MAX} times. End the run with `isles finish`.")
+            raise ConfigError(
+                f"A budget can be lowered only {BUDGET_CUTS_MAX} times. End the run with " + advised("finish") + "."
+            )
         position, cooldown_from = self.schedule_position(start / present), self.cooldown_from
         if is_cooldown and (cooldown_from is None or position < cooldown_from):
             cooldown_from = position
@@ -693,7 +696,7 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
         if budget.unit != self.budget.unit:
             return f"{mine}, and its unit cannot change. Give it with --{self.budget.unit}."
         if self.budget.exceeds(budget):
-            return f"{mine}, which only `isles change --{budget.unit} {budget.amount}` can lower."
+            return f"{mine}, which only " + advised("change", f"--{budget.unit}", budget.amount) + " can lower."
         return None
 
     @property
@@ -812,7 +815,7 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
             if node != stated[key] and key == "task_settings.learning_rate":
                 return (
                     f"{key} is {self.learning_rate!r} in this run and {stated[key]!r} here: omit it, or change it for "
-                    "all workers with `isles change --learning-rate`"
+                    "all workers with " + advised("change", "--learning-rate")
                 )
             if node != stated[key]:
                 text = f"{key} is {node!r} in this run and {stated[key]!r} here: omit it or make them equal"
@@ -826,7 +829,7 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
             or not self.budget.amount < amount <= BUDGET_MAX
         ):
             return ""
-        return f". To extend the run, use `{raise_budget_command(Budget(**{self.budget.unit: amount}))}`"
+        return ". To extend the run, use " + raise_budget_command(Budget(**{self.budget.unit: amount}))
 
 
 StoredRecord = Annotated[RunRecord, BeforeValidator(migrate)]

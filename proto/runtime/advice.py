@@ -71,7 +71,7 @@ class Advice(str):
         return Advice.of((other, *self.parts))
 
 
-def advised(*words: object) -> Advice:
+def advised(*words: object) -> str:
     """Return the command `isles WORDS` in backticks, for a message. Quote any word that a shell would split."""
     return Advice.of([tuple(map(str, words))])
 

@@ -20,6 +20,7 @@ from isles.proto.auth.key_files import check_curve, generate_pair
 from isles.proto.auth.keys import BrokerKey, ClientKey, KeyPair
 from isles.proto.errors import ConfigError
 from isles.proto.messages import Channel
+from isles.proto.runtime.advice import advised
 from isles.proto.transport.address import Address
 from isles.proto.transport.handshake import Outcome
 
@@ -212,7 +213,8 @@ def check_pair(pair: KeyPair, what: str) -> None:
     check_curve()
     if zmq.curve_public(pair.secret.encode()).decode() != pair.public:
         raise ConfigError(
-            f"{what} is damaged: its public and secret keys do not match. Create a new key with `isles keys`."
+            f"{what} is damaged: its public and secret keys do not match. "
+            f"Create a new key with {advised('keys', 'new')}."
         )
 
 

@@ -19,6 +19,7 @@ from isles.proto.features import PRIVATE_SITES
 from isles.proto.run.budget_cuts import budget_fraction
 from isles.proto.run.record import STREAM_SOURCES, Budget, RunRecord, Scalar
 from isles.proto.run.script_differences import LENGTH
+from isles.proto.runtime.advice import advised
 from isles.workers.integrations.epoch_sampler import EpochSampler
 from isles.workers.integrations.leased_batches import LeasedBatches
 from isles.workers.integrations.leased_stream import LeasedStream
@@ -232,9 +233,11 @@ class FrameworkSession:
             remedy = "Other learners, or another start of this script, can finish the run"
             if learner.record.rollbacks:
                 remedy += ". A rollback does not restore the trainer's own step count, so start without its checkpoint"
+            if learner.is_finished:
+                remedy = f"{advised('export')} writes that one"
             warnings.warn(
                 f"Learner {learner.name} left with {learner.merged_progress:.1%} of the run merged, so its model is "
-                f"not the final one. {'`isles export` writes that one' if learner.is_finished else remedy}.",
+                f"not the final one. {remedy}.",
                 stacklevel=2,
             )
 

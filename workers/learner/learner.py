@@ -31,6 +31,7 @@ from isles.proto.run.local_tensors import as_settings, parse_patterns
 from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import Budget, RunRecord, Scalar, SyncSettings
 from isles.proto.run.sites import InferredSize
+from isles.proto.runtime.advice import advised
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.proto.transport.interface import ClientTransport
 from isles.workers.learner.environment import (
@@ -402,8 +403,10 @@ class Learner:
             raise NonFiniteError(
                 f"Learner {self._session.label} keeps computing a loss or gradient that is not finite. These steps "
                 "were not sent. If other learners train well, check this device. Otherwise lower the learning rate "
-                "(for the built-in trainer, with `isles change --learning-rate`), or check the data and the model. In "
-                "fp16, the model may overflow: use bf16 or fp32 (`--precision`)."
+                "(for the built-in trainer, with "
+                + advised("change", "--learning-rate")
+                + "), or check the data and the model. In fp16, the model may overflow: use bf16 or fp32 "
+                "(`--precision`)."
             )
 
     def flush(self, timeout_seconds: float = 0.0) -> bool:

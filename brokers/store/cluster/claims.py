@@ -129,7 +129,7 @@ class Claims:
                 f"The index {self.url} is a copy of the one that last used {self.bucket.url} (at "
                 f"{', '.join(known.hosts)}), or its server has a new address. If it is a clone, start no broker on "
                 f"it: use {advised('store', 'copy')} to make an independent run. If the database has moved or was "
-                f"restored, stop the brokers of the old one and run `{self.command}`. No object was deleted."
+                f"restored, stop the brokers of the old one and run {self._adoption()}. No object was deleted."
             )
         return is_same_server
 
@@ -157,13 +157,12 @@ class Claims:
         return IndexBehindError(
             f"The index {self.url} is older than its blobs in {self.bucket.url}: {cause}. It may be a clone, a "
             "restored backup or a replica that lagged. Use the current database. For an independent run beside it, "
-            f"use {advised('store', 'copy')}. To give up the later work, stop all brokers and run `{self.command} "
-            "--roll-back`. No object was deleted."
+            f"use {advised('store', 'copy')}. To give up the later work, stop all brokers and run "
+            f"{self._adoption('--roll-back')}. No object was deleted."
         )
 
-    @property
-    def command(self) -> str:
-        return f"isles store adopt {shlex.quote(str(self.url))}"
+    def _adoption(self, *flags: str) -> str:
+        return advised("store", "adopt", shlex.quote(str(self.url)), *flags)
 
     def names(self) -> list[str]:
         """List the claims, oldest first."""

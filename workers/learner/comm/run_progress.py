@@ -190,7 +190,7 @@ def warn_if_ignored(own: Budget, record: RunRecord, broker: str | None, log: Log
     )
     if own.exceeds(budget) and own not in record.past_budgets:
         command = raise_budget_command(own, broker) if broker else raise_budget_command(own)
-        text += f" To extend the run, use `{command}`, and add --key with an operator's key if the broker has keys."
+        text += " To extend the run, use " + command + ", and add --key with an operator's key if the broker has keys."
     elif own.unit == budget.unit:
         return
     else:

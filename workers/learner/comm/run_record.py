@@ -55,7 +55,7 @@ def read_run_record(
     on_status(status)
     record = status.run_record
     if record is not None and (difference := record.first_difference(dict(stated or {}))):
-        raise RefusedError(f"Run {record.run} at {route.address} has different settings: {difference}")
+        raise RefusedError(f"Run {record.run} at {route.address} has different settings: " + difference)
     return record
 
 

@@ -14,6 +14,7 @@ from isles.proto.features import PACED_SITES
 from isles.proto.messages import Pace, ShardGroup
 from isles.proto.observability.logs import Logger
 from isles.proto.run.record import RunRecord
+from isles.proto.runtime.advice import advised
 from isles.workers.learner.comm.join_progress import drain_timer
 from isles.workers.learner.comm.queues import RequestShards
 from isles.workers.learner.comm.run_end import RunEnd
@@ -258,8 +259,8 @@ class LocalSession(LearnerSession):
             text = (
                 f"Step scaling has begun: optimizer.step() uses {scaler.factor:.3g} times your learning rate, because "
                 "the learners' steps are averaged. The factor follows their work. To turn it off, pass "
-                "--no-sync.step-scaling to `isles up`, or to `isles change` while the run is stopped. A script that "
-                "starts a new run can set ISLES_SYNC__STEP_SCALING=false."
+                f"--no-sync.step-scaling to `isles up`, or to {advised('change')} while the run is stopped. A script "
+                "that starts a new run can set ISLES_SYNC__STEP_SCALING=false."
             )
             self._progress_log.info("scaling.started", learner=self.label, factor=scaler.factor, text=text)
 

@@ -9,6 +9,7 @@ from typing import Any, Literal
 from isles.proto.errors import EXPORT_FIRST, KEEP_LEDGER
 from isles.proto.messages import Expired, Fenced, Head, Merged, Rejected, Row
 from isles.proto.run.ids import ContributionId
+from isles.proto.runtime.advice import advised
 from isles.proto.runtime.dataclass import value
 from isles.workers.learner.sync.decay import Decay, StepDecay
 
@@ -257,7 +258,7 @@ def log_unused(learner: str) -> Log:
     """Build the warning for work that the broker settled as unused."""
     text = (
         f"The run had already finished when the work of learner {learner} arrived, so that work is not used and the "
-        "run's model is unchanged. To train further, raise the budget with `isles change`."
+        "run's model is unchanged. To train further, raise the budget with " + advised("change") + "."
     )
     return Log("warning", "work.unused", {"learner": learner, "text": text})
 

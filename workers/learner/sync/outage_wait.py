@@ -9,6 +9,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+from isles.proto.runtime.advice import advised
 from isles.workers.learner.sync.events import Log
 from isles.workers.learner.sync.fragment_state import FragmentSyncState
 
@@ -17,9 +18,9 @@ NOTICE_SECONDS: Final = 2.0
 CAUSES: Final[Mapping[str, str]] = {
     "outer": "no outer is running. Start one",
     "learners": "fewer learners are live than outer.require_learners. Start more, or lower that setting",
-    "broker": "the broker does not answer. Check it, the link and any relay with `isles doctor`",
-    "transfers": "its uploads or downloads do not move. Check the link and any relay with `isles doctor`",
-    "overdue": "its round is overdue. `isles status` may say why",
+    "broker": "the broker does not answer. Check it, the link and any relay with " + advised("doctor"),
+    "transfers": "its uploads or downloads do not move. Check the link and any relay with " + advised("doctor"),
+    "overdue": "its round is overdue. " + advised("status") + " may say why",
 }
 
 
@@ -78,6 +79,7 @@ class OutageWait:
         self._explained = cause
         text = (
             f"Learner {learner} waits, so that unmerged work does not spend the run's budget: "
-            f"{CAUSES.get(cause, CAUSES['overdue'])}. Training continues once the work is merged."
+            + CAUSES.get(cause, CAUSES["overdue"])
+            + ". Training continues once the work is merged."
         )
         return [Log("warning", "learner.waiting", {"learner": learner, "cause": cause, "text": text})]

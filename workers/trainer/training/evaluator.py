@@ -504,7 +504,7 @@ class Evaluator:
         problem, before = self._trend.problem, self._alert
         self._alert = problem.name if problem else ""
         if problem and problem.name != before:
-            self._logger.warning(problem.name, text=f"{problem.text} {problem.remedy}")
+            self._logger.warning(problem.name, text=problem.text + " " + problem.remedy)
         elif before and not problem:
             self._logger.info("validation.recovered")
 

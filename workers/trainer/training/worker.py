@@ -357,7 +357,7 @@ class _Worker:
         if record is not None and epochs is not None and not task.private_data:
             tokens = plan_budget(self.config, task).tokens
             if difference := record.first_difference({"budget.tokens": tokens}):
-                raise ConfigError(f"--epochs {epochs:g} is not the budget of run {record.run}: {difference}")
+                raise ConfigError(f"--epochs {epochs:g} is not the budget of run {record.run}: " + difference)
         return task
 
     def _declare_data(self, record: RunRecord | None, task: BaseTask | None = None) -> None:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from isles.proto.errors import UsageError
+from isles.proto.runtime.advice import advised
 from isles.workers.trainer.data.settings import UTF_8, DataSettings
 
 
@@ -37,7 +38,7 @@ def invalid_byte(path: Path, place: str, byte: int, encoding: str) -> UsageError
     return UsageError(
         f"{place}: byte {byte:#x} is not {encoding.removesuffix('-sig').upper()}. Save the file as UTF-8, or pass "
         "--encoding with its own, such as cp1250 (Central European), cp1252 (Western) or cp1254 (Turkish), and check "
-        "the text with `isles data`. To resume a run that read this file without that flag, pass "
+        f"the text with {advised('data')}. To resume a run that read this file without that flag, pass "
         f"{_for_file(path, 'cp1252')}."
     )
 
