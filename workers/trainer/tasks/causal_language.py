@@ -202,8 +202,8 @@ class CausalLanguageTask(PretrainedTask, TextTask):
     def _stop_warnings(self) -> list[str]:
         own = _end_tokens(self._source.generation_config())
         if self._settings.lora_rank and self.data.stop_token_ids and not own:
-            remedy = f"Merge it with {advised('export', '--merge')}, or pass eos_token_id to generate()."
-            return [f"The base model has no eos_token_id, so its adapter will not stop. {remedy}"]
+            remedy = "Merge it with " + advised("export", "--merge") + ", or pass eos_token_id to generate()."
+            return ["The base model has no eos_token_id, so its adapter will not stop. " + remedy]
         known = {*own, *self._stop_tokens, *self._replaced_stops, self._tokenizer.eos_token_id}
         if not (unknown := set(self.data.stop_token_ids) - known):
             return []

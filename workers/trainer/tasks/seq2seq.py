@@ -61,7 +61,7 @@ class Seq2SeqTask(PretrainedTask, TextTask):
             values = ", ".join(f"{name}={value}" for name, value in self._generation_changes.items())
             warnings.append(
                 "The base model's generation settings do not fit the completions, and an adapter cannot change them. "
-                f"Merge it with {advised('export', '--merge')}, or pass {values} to generate()."
+                "Merge it with " + advised("export", "--merge") + f", or pass {values} to generate()."
             )
         return warnings
 
