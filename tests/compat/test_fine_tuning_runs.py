@@ -9,10 +9,9 @@ import torch
 import transformers
 from safetensors.torch import load_file
 
-from isles.proto.run.record import RunRecord
+from isles.proto.run.record import parse_stored_record
 from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.tensors.inspection import describe
-from isles.workers.trainer.tasks.discovery import load_task
 from isles.workers.trainer.training.run_task import make_task, shared_task_settings
 from support.architectures import byte_tokenizer, tiny_architecture
 from support.releases import check_out
@@ -26,14 +25,13 @@ TEMPLATE = (
 RELEASED = """
 import json, sys, pathlib, torch
 from safetensors.torch import save_file
-from isles.proto.errors import ConfigError
 from isles.proto.run_record import Budget, SyncSettings
 from isles.workers.comm.join import NewRun
-from isles.workers.comm.run_record import make_task, shared_task_settings
+from isles.workers.comm.run_record import shared_task_settings
 from isles.workers.tasks.discovery import load_task
 from isles.workers.tensors.inspection import describe
 
-for own, rank, folder, new_settings in json.loads(sys.argv[1]):
+for own, rank, folder in json.loads(sys.argv[1]):
     folder, task = pathlib.Path(folder), load_task("hf", own | {"lora_rank": rank})
     model = task.build_model(1).eval()
     run = NewRun("main", SyncSettings(), Budget(tokens=1), 1, "hf", shared_task_settings(task), task.corpus_digest)
@@ -45,15 +43,11 @@ for own, rank, folder, new_settings in json.loads(sys.argv[1]):
     found = {"record": record.model_dump_json(), "loss": task.validation_loss(model)}
     task.save(model, folder / "old-False")
     task.save(model, folder / "old-True", merge=True)
-    try:
-        make_task(record.model_copy(update={"task_settings": new_settings}), "hf", own)
-    except ConfigError as error:
-        found["refusal"] = str(error)
     (folder / "found.json").write_text(json.dumps(found))
 """
 
 
-def test_stored_runs_continue_and_new_runs_refuse_released_workers(tmp_path, chat_file, monkeypatch):
+def test_stored_runs_continue_and_export_the_same_weights(tmp_path, chat_file, monkeypatch):
     monkeypatch.setenv("HF_HOME", str(tmp_path / "hf-home"))
     runs = []
     for kind, rank in RUNS:
@@ -63,15 +57,14 @@ def test_stored_runs_continue_and_new_runs_refuse_released_workers(tmp_path, cha
         byte_tokenizer(["<|over|>"], TEMPLATE).save_pretrained(folder / "base")
         (folder / "base" / "LICENSE").write_text("not part of the digest")
         own = {"model": str(folder / "base"), "data": str(chat_file())}
-        runs.append([own, rank, str(folder), shared_task_settings(load_task("hf", own | {"data_version": 1}))])
+        runs.append([own, rank, str(folder)])
     environment = check_out("a192928", tmp_path / "release")
     subprocess.run([sys.executable, "-P", "-c", RELEASED, json.dumps(runs)], env=environment, check=True)
 
     for (kind, rank), (own, *_) in zip(RUNS, runs, strict=True):
         folder = tmp_path / f"{kind}-{rank}"
         found = json.loads((folder / "found.json").read_text())
-        assert "there is no setting task.model_version" in found["refusal"]
-        record = RunRecord.model_validate_json(found["record"])
+        record = parse_stored_record(found["record"])
         task = make_task(record, "hf", own)
         assert shared_task_settings(task) == record.task_settings
         model = task.build_model(1).eval()

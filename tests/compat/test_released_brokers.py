@@ -1,4 +1,4 @@
-"""Shared stores that 0.2.0 wrote, and its brokers beside this version's."""
+"""Shared stores that 0.2.0 wrote."""
 
 import subprocess
 import sys
@@ -10,13 +10,10 @@ from isles.brokers.store.errors import IndexBehindError
 from isles.brokers.store.shared import SharedStore
 from isles.brokers.store.urls import BlobsUrl, IndexUrl
 from isles.ops.admin.store_adopt import adopt_store
-from isles.ops.audit.lost_blobs import check_bucket
 from support.broker_harness import blob_of
-from support.broker_pair import BrokerPair, probe
-from support.ports import free_ports
-from support.releases import ARCHIVES, RELEASED_ISLES, check_out, extract
+from support.releases import check_out
 from support.replicas import Dump
-from support.wait import WAIT_SECONDS, until
+from support.wait import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
@@ -55,7 +52,7 @@ def release(tmp_path_factory):
 
 
 class Run:
-    """A shared store that both versions write to."""
+    """A shared store that the release writes, and this version then opens."""
 
     def __init__(self, postgres, s3, folder, release):
         self.s3, self.folder, self.index, self.blobs = s3, folder, postgres.url(), s3.url()
@@ -112,13 +109,10 @@ def test_objects_of_a_released_store_are_deleted_only_after_an_adoption_and_the_
     assert (run.work(orphan_seconds=0).num_swept, run.has(b"pruned"), run.has(b"orphan")) == (2, False, False)
 
 
-@pytest.mark.parametrize("is_claimed", [False, True])
-def test_a_dump_that_a_released_broker_has_outdated_is_refused(run, postgres, is_claimed, monkeypatch):
+def test_a_dump_that_a_released_broker_has_outdated_is_refused(run, postgres, monkeypatch):
     def dump():
         return Dump(postgres, run.index)
 
-    if is_claimed:
-        run.work()
     [of_earlier_epoch] = run.release_works("put old", dump)
     [of_same_epoch] = run.release_works("put a", dump, "put b", "prune a")
     with closing(SharedStore(IndexUrl.parse(run.index))) as shared:
@@ -133,35 +127,3 @@ def test_a_dump_that_a_released_broker_has_outdated_is_refused(run, postgres, is
     monkeypatch.setattr("isles.ops.admin.store_adopt.WATCH_SECONDS", 0)
     adopt_store(IndexUrl.parse(restored := of_earlier_epoch.restore()), may_roll_back=True)
     assert run.work(index=restored).num_kept == 1
-
-
-def test_brokers_of_both_versions_take_turns_on_a_released_run(run, s3, tmp_path):
-    extract((ARCHIVES / "2d94610.tar.xz").read_bytes(), tmp_path)
-    subprocess.run(
-        [*RELEASED_ISLES, "store", "copy", "run", run.index, "--blobs", run.blobs], check=True, **run.options
-    )
-    port, flags = free_ports(4)[0], ("--failover-seconds", "3600")
-
-    def start_release(role):
-        places = "--index", run.index, "--blobs", run.blobs, "--keys", pair.keys.path, "--store", "release-cache"
-        ports = f"--port={port}", f"--health-port={port + 3}"
-        pair.processes.append(subprocess.Popen([*RELEASED_ISLES, "broker", *places, *ports, *flags], **run.options))
-        until(lambda: probe(port + 3, "/healthz") == (200, role), f"the release to be {role}")
-        return pair.processes[-1]
-
-    def stop(process):
-        process.terminate()
-        assert process.wait(WAIT_SECONDS) == 0
-
-    with closing(BrokerPair(tmp_path, run.index, run.blobs, s3.environment)) as pair:
-        old = start_release("active")
-        pair.start_broker("a", *flags)
-        stop(old)
-        assert pair.active() == "a"
-        old = start_release("standby")
-        stop(pair.brokers.pop("a"))
-        until(lambda: probe(port + 3, "/active") == (200, "active"), "the release to take over")
-        stop(old)
-        pair.start_broker("b", *flags)
-        assert pair.active() == "b"
-    assert check_bucket(IndexUrl.parse(run.index)).verdict == "holds"

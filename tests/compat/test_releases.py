@@ -1,4 +1,6 @@
-"""Programs written for a release keep working, and what it stored still opens. See `support.releases`.
+"""Programs that follow the newest release's docs keep working, and what any release stored opens.
+
+See `support.releases`. A name may go if the first section of the changelog has it in backticks.
 
 CI opens and replays every stored run. Replay reads neither data nor workers' checkpoints, so CI also resumes the oldest
 and the newest release, and one run of each data version and kind of checkpoint. The soak resumes the others.
@@ -7,8 +9,8 @@ and the newest release, and one run of each data version and kind of checkpoint.
 import json
 import os
 import pkgutil
+import re
 import shutil
-import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -34,32 +36,29 @@ from support.releases import (
     ENDED,
     ISLES,
     LOWERED,
+    NEWEST,
     NUM_PRIVATE_STEPS,
     ROLLED_BACK,
+    ROOT,
     RUNS,
     STOPPED_EARLY,
     UNEQUAL,
     WHITENED,
-    check_out,
     parameter_names,
     train_private_site,
     unpack,
+    words_in,
 )
 from support.start_barrier import contributors
-from support.wait import until
 
 pytestmark = pytest.mark.timeout(400)
 FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = "2d94610", "a192928", "f0f8e32c", "94fe3828", "c59699b6", "2b818bff"
 SEVENTH, EIGHTH, NINTH, TENTH, ELEVENTH = "de1ead89", "77651d4e", "1f5edb56", "407b2f13", "37463dd6"
-RELEASES = FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH, ELEVENTH
+TWELFTH = "782301a0"
 
 
 def of_releases(*commits):
     return pytest.mark.parametrize("release", commits, indirect=True)
-
-
-def long(*values):
-    return pytest.param(*values, marks=pytest.mark.long)
 
 
 def soak(*values):
@@ -86,34 +85,53 @@ def isles(*arguments):
     return result.stdout
 
 
-@of_releases(FIRST, *map(long, RELEASES[1:]))  # these import frameworks
-def test_released_names_resolve_and_take_their_arguments(interface):
-    assert len(interface["names"]) > 200
-    lost = {
-        name: set(old) - set(parameter_names(pkgutil.resolve_name(name))) for name, old in interface["names"].items()
-    }
-    assert {name: arguments for name, arguments in lost.items() if arguments} == {}
+@pytest.fixture(scope="module")
+def removed():
+    """The names that the first section of the changelog mentions."""
+    section = (ROOT / "CHANGELOG.md").read_text().split("\n## ")[1]
+    return words_in(" ".join(re.findall(r"`([^`]+)`", section)))
 
 
-@of_releases(*RELEASES)
-def test_released_commands_take_their_flags(interface):
+@pytest.mark.long  # it imports frameworks
+@of_releases(NEWEST)
+def test_documented_names_resolve_and_take_their_arguments(interface, removed):
+    assert len(interface["names"]) > 150
+    lost = []
+    for path, arguments in interface["names"].items():
+        owner, name = re.fullmatch(r"(.+)[:.](\w+)", path).groups()
+        found = pkgutil.resolve_name(owner)
+        if hasattr(found, name):
+            known = parameter_names(getattr(found, name))
+            lost += [f"{path}({one})" for one in set(arguments) - {*known, *removed}]
+        elif name not in {*getattr(found, "model_fields", ()), *removed}:
+            lost.append(path)
+    assert lost == []
+
+
+@of_releases(NEWEST)
+def test_documented_commands_take_their_flags(interface, removed):
+    lost = []
     for words, flags in interface["flags"].items():
         command = top_command
         for word in words.split():
-            command = command.get_command(click.Context(command), word)
-        known = {flag for option in command.params for flag in (*option.opts, *option.secondary_opts)}
-        assert set(flags) - known == set(), words
+            command = command and command.get_command(click.Context(command), word)
+        if command:
+            known = {flag for option in command.params for flag in (*option.opts, *option.secondary_opts)}
+            lost += [f"{words} {flag}" for flag in set(flags) - known - removed]
+        elif words.split()[-1] not in removed:
+            lost.append(words)
+    assert lost == []
 
 
-@of_releases(*RELEASES)
-def test_released_settings_and_events_keep_their_fields(interface):
-    for section, names in interface["settings"].items():
-        assert set(names) <= section_models()[section].model_fields.keys()
-    for event, fields in interface["events"].items():
-        assert set(fields) <= set(EVENTS[event]), event
+@of_releases(NEWEST)
+def test_documented_settings_and_events_keep_their_fields(interface, removed):
+    known = {section: model.model_fields for section, model in section_models().items()} | dict(EVENTS)
+    documented = interface["settings"] | {event: one for event, one in interface["events"].items() if event in EVENTS}
+    lost = [f"{owner}: {one}" for owner, names in documented.items() for one in set(names) - {*known[owner], *removed}]
+    assert [*lost, *(interface["events"].keys() - EVENTS.keys() - removed)] == []
 
 
-@of_releases(*RELEASES)
+@of_releases(*RUNS)
 def test_every_stored_run_opens_and_replays(release, tmp_path, capsys):
     for name in RUNS[release]:
         summary = json.loads((tmp_path / name / "summary.json").read_text())
@@ -204,7 +222,17 @@ def test_a_stored_run_that_drops_half_of_its_residual_keeps_its_rules_and_replay
     assert record_and_halved_rounds()[0] == before
 
 
-@of_releases(ELEVENTH)
+@pytest.mark.long
+@of_releases(TWELFTH)
+def test_a_stored_run_with_whitened_rounds_and_separate_weight_decay_resumes(release, tmp_path):
+    with read_store(tmp_path / WHITENED) as store:
+        assert store.index.head(0).recipe.merge_rule == "whitened"
+        assert all(store.index.row(worker, 0).contribution.decay for worker in ("us-0", "us-1"))
+    _, steps = resume(tmp_path / WHITENED)
+    assert steps.keys() == {"us-0", "us-1"}
+
+
+@of_releases(ELEVENTH, TWELFTH)
 def test_a_stored_checkpoint_exports_the_weights_of_its_run_without_the_store(release, tmp_path):
     shutil.copytree(tmp_path / WHITENED / "workers", "saved")
     stopped = (tmp_path / WHITENED).rename("moved")
@@ -290,6 +318,7 @@ def flat_weights(folder):
         (NINTH, "classifier"),
         (TENTH, "lora"),
         (ELEVENTH, "lora"),
+        (TWELFTH, "lora"),
         soak(THIRD, "qlora"),
         soak(EIGHTH, "lora"),
         soak(NINTH, "lora"),
@@ -379,7 +408,7 @@ def test_a_sharded_learner_continues_with_the_optimizer_state_of_its_checkpoint(
 
 
 @pytest.mark.long
-@of_releases(FIRST, soak(SECOND), soak(THIRD))
+@of_releases(NEWEST)
 def test_the_released_example_task_trains(release):
     flags = ("--task=examples.own_task:make", "--run-dir=spirals", "--workers=us=1", "--rounds=60")
     summary = json.loads(isles("up", *flags, "--json"))
@@ -387,7 +416,7 @@ def test_the_released_example_task_trains(release):
 
 
 @pytest.mark.soak
-@of_releases(SECOND)
+@of_releases(NEWEST)
 def test_the_released_minimal_task_trains(release, start_together):
     start_together(2)
     flags = ("--task=examples.minimal_task:Sine", "--workers=2", "--epochs=20", "--batch-size=32")
@@ -396,10 +425,11 @@ def test_the_released_minimal_task_trains(release, start_together):
     assert summary["val_loss_last"] < summary["val_loss_first"] / 10
 
 
-@of_releases(SECOND)
+@of_releases(NEWEST)
 @pytest.mark.parametrize(
     ("script", "loss_max"),
     [
+        soak("own_loop.py", 0.1),
         soak("accelerate_loop.py", 0.1),
         soak("lightning_module.py", 0.1),
         soak("transformers_trainer.py", 1.0),
@@ -430,28 +460,3 @@ def test_a_released_example_script_learns_and_finishes_its_run(release, script, 
             process.kill()
             process.wait()
     assert float(result.stdout.split()[-1]) <= loss_max
-
-
-@pytest.mark.soak  # in CI, test_run_end.py has learners of a release
-@of_releases(FIRST, SECOND, THIRD)
-def test_the_released_example_loop_trains_beside_a_learner_of_the_release(release, tmp_path):
-    address, old = free_address(), check_out(release, tmp_path / "old")
-    services = [
-        ["broker", f"--port={address.control_port}", "--log-file=broker.jsonl"],
-        ["outer", f"--broker={address}"],
-    ]
-    processes = [subprocess.Popen([*ISLES, *arguments]) for arguments in services]
-    try:
-        for name, environment in {"new": None, "old": old}.items():
-            loop = [sys.executable, "examples/own_loop.py", name, str(address), "500000"]
-            processes.append(learner := subprocess.Popen(loop, env=environment, stdout=subprocess.PIPE, text=True))
-            until(lambda name=name: name in contributors(tmp_path / "broker.jsonl"), f"work of {name}", [learner])
-            # The first learner pauses while the second starts, or it would use up the budget alone.
-            processes[2].send_signal(signal.SIGSTOP if name == "new" else signal.SIGCONT)
-        errors = [float(learner.communicate()[0].removeprefix("error ")) for learner in processes[2:]]
-    finally:
-        for process in processes:
-            process.kill()
-            process.wait()
-    assert max(errors) < 0.1
-    assert contributors(tmp_path / "broker.jsonl") == {"old", "new"}

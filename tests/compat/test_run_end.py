@@ -1,4 +1,4 @@
-"""Processes of a release at the end of a run, and when its budget is raised, with today's broker."""
+"""A run that a release has finished keeps its weights, until its budget is raised."""
 
 import json
 import subprocess
@@ -13,10 +13,9 @@ from support.releases import ISLES, RELEASED_ISLES, check_out
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
+RELEASED_IMPORTS = "from isles.proto.agreement import Budget, SyncSettings; from isles.workers.learner import Learner"
 LEARNERS = """
 import json, sys, torch
-from isles.proto.agreement import Budget, SyncSettings
-from isles.workers.learner import Learner
 
 def join(name):
     global learner, model, optimizer
@@ -49,6 +48,7 @@ def test_a_run_that_a_release_finished_changes_only_under_a_raised_budget(releas
     monkeypatch.chdir(tmp_path)
     address, old = free_address(), check_out(release, tmp_path / "old")
     broker = ["broker", f"--port={address.control_port}", "--store=store", "--log-file=broker.jsonl"]
+    outer = ["outer", f"--broker={address}", "--id=outer"]
 
     def isles(*arguments, code=0):
         assert run(list(arguments)) == code, capsys.readouterr()
@@ -64,37 +64,35 @@ def test_a_run_that_a_release_finished_changes_only_under_a_raised_budget(releas
             stack.callback(process.kill)
             return process
 
+        def start_learners(imports, environment):
+            command = [sys.executable, "-P", "-c", imports + LEARNERS, str(address)]
+            return start(command, environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+
         def tell(command):
             print(command, file=learners.stdin, flush=True)
             return json.loads(learners.stdout.readline())
 
-        first = start([*RELEASED_ISLES, *broker], old)
-        start([*RELEASED_ISLES, "outer", f"--broker={address}", "--id=old"], old)
-        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-        learners = start([sys.executable, "-P", "-c", LEARNERS, str(address)], old, **pipes)
+        services = [start([*RELEASED_ISLES, *arguments], old) for arguments in (broker, outer)]
+        learners = start_learners(RELEASED_IMPORTS, old)
         tell("join anna")
         is_drained, is_finished, final = tell("train 20")
         assert (is_drained, is_finished) == (True, True)
-        assert "too old" in isles("change", f"--broker={address}", "--tokens=40", code=2).err
-        first.terminate()
-        first.wait()
-        start([*ISLES, *broker], None)
+        for process in reversed(services):
+            process.terminate()
+            process.wait()
+        for arguments in (broker, outer):
+            start([*ISLES, *arguments], None)
+        learners = start_learners("from isles import Budget, Learner, SyncSettings", None)
 
         tell("join late")
         assert tell("train 3") == [True, True, final]
         assert status()["totals"]["unused"] == 2
 
-        assert tell("join running") == 20
         assert "Nothing was changed" in isles("change", f"--broker={address}", "--set=sync.quorum=2", code=2).err
-        warning = isles("change", f"--broker={address}", "--tokens=40").err
-        assert "keep the old budget" in warning
-        assert "worker running" in warning
-        _, is_finished, versions = tell("train 3")
-        assert is_finished, "it still has the old budget"
-        assert versions > final, "but its work is merged"
-        assert status()["progress"] == 23 / 40
-
+        isles("change", f"--broker={address}", "--tokens=40")
         assert tell("join restarted") == 40
-        assert tell("train 17")[:2] == [True, True]
+        is_drained, is_finished, versions = tell("train 20")
+        assert (is_drained, is_finished) == (True, True)
+        assert versions > final
         isles("replay", f"--broker={address}")
     isles("check", "store", "--log=broker.jsonl")

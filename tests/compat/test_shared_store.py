@@ -8,6 +8,7 @@ import pytest
 from safetensors.numpy import load_file
 
 from isles.ops.cli.main import run
+from isles.proto.run.migration import RENAMED_SYNC
 from support.ports import free_address
 from support.releases import ARCHIVES, ISLES, SHARED_BLOBS, SHARED_SCHEMA, extract, train_on_shared_store, unpack
 from support.replicas import Dump
@@ -105,6 +106,7 @@ def test_a_store_that_a_release_wrote_to_postgres_and_s3_opens_and_finishes(
     index = Dump(postgres, postgres.url(SHARED_SCHEMA), Path("shared/index.sql").read_text()).restore()
 
     before = json.loads(Path("shared/history.json").read_text())
+    before["settings"] = [{RENAMED_SYNC.get(name, name): one[name] for name in one} for one in before["settings"]]
     assert includes(json.loads(isles("history", index, "--json")), before)
     isles("export", index, "--output=half.safetensors")
     assert weights("half.safetensors") == weights("shared/model.safetensors")

@@ -1,10 +1,11 @@
 """Run the code of a release, and record what later versions must keep working.
 
-    PYTHONPATH=tests python -P -m support.releases COMMIT
+    PYTHONPATH=tests python -P -m support.releases ARCHIVE
 
-writes tests/compat/releases/COMMIT.tar.xz: the release's examples, a list of its names, flags, settings and events, and
-the small runs in `RUNS`, which it stopped half-way or early. Their data and base model are generated here, and their
-keys protect nothing. The archive of a release is written once: keys and timing differ each time.
+writes tests/compat/releases/ARCHIVE.tar.xz. The archive named after a commit has the release's examples, a list of the
+names, flags, settings and events that its user docs show, and the small runs in `RUNS`, which it stopped half-way or
+early. Those in `KILLED_RUNS` lost all their processes instead. Their data and base model are generated here, and their
+keys protect nothing. An archive is written once: keys and timing differ each time.
 
 From 0.3.0 on, the archive also has the results with which the release finished its deterministic runs, in `finished/`,
 and that of 0.3.0 has a store in PostgreSQL and S3, in `shared/`. Recording it needs the servers of `make long`.
@@ -15,6 +16,7 @@ import inspect
 import io
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -30,6 +32,7 @@ from support.wait import WAIT_SECONDS, until
 
 ROOT = Path(__file__).resolve().parents[2]
 ARCHIVES = ROOT / "tests" / "compat" / "releases"
+SETTINGS_PAGE = "docs/reference/settings.md"
 ISLES = [sys.executable, "-P", "-c", ENTRY]
 RELEASED_ISLES = [sys.executable, "-P", "-c", RELEASED_ENTRY]
 """The command of a release, for the environment that `check_out` returns."""
@@ -38,43 +41,17 @@ PLACEHOLDER = b"/RELEASE_FOLDER"
 TEXT_SUFFIXES = {".json", ".jsonl", ".md", ".toml"}
 NUM_ROUNDS = 8
 """Committed rounds after which a recorded run is stopped."""
+KEEP_HISTORY = "--set=broker.versions_kept=100000"
+"""The spelling of `--keep-history` that all releases take."""
 
-FIRST_MODULES = """proto.agreement proto.clock proto.codec proto.digests proto.errors proto.logs proto.manifest
-proto.proofs proto.route proto.transport.interface proto.transport.memory workers.data.corpus workers.data.shards
-workers.gpt_task workers.learner workers.models.gpt workers.schedule workers.task"""
-SECOND_MODULES = """integrations proto.auth.proofs proto.client.route proto.observability.logs proto.run_record
-proto.runtime.clock workers.tasks.base workers.tasks.discovery workers.tasks.gpt workers.tasks.settings
-workers.training.lr_schedule"""
-FOURTH_MODULES = "workers.optim.lr_schedule workers.privacy.budget workers.tasks.transformers_task"
-SEVENTH_MODULES = """workers.learner.privacy.budget workers.sampling.shards workers.trainer.data.corpus
-workers.trainer.models.gpt workers.trainer.optim.lr_schedule workers.trainer.tasks.base workers.trainer.tasks.discovery
-workers.trainer.tasks.gpt workers.trainer.tasks.settings workers.trainer.tasks.transformers_task"""
 PUBLIC = {
-    "2d94610": FIRST_MODULES,
-    "a192928": f"{FIRST_MODULES} {SECOND_MODULES}",
-    "f0f8e32c": f"{FIRST_MODULES} {SECOND_MODULES} workers.optim.lr_schedule",
-    "94fe3828": f"{FIRST_MODULES} {SECOND_MODULES} {FOURTH_MODULES}",
-    "c59699b6": f"{FIRST_MODULES} {SECOND_MODULES} {FOURTH_MODULES}",
-    "2b818bff": f"{FIRST_MODULES} {SECOND_MODULES} {FOURTH_MODULES}",
-    "de1ead89": f"{FIRST_MODULES} {SECOND_MODULES} {FOURTH_MODULES} {SEVENTH_MODULES}",
-    "77651d4e": f"{FIRST_MODULES} {SECOND_MODULES} {FOURTH_MODULES} {SEVENTH_MODULES}",
-    "1f5edb56": f"{FIRST_MODULES} {SECOND_MODULES} {FOURTH_MODULES} {SEVENTH_MODULES}",
-    "407b2f13": f"{FIRST_MODULES} {SECOND_MODULES} {FOURTH_MODULES} {SEVENTH_MODULES}",
-    "37463dd6": f"{FIRST_MODULES} {SECOND_MODULES} {FOURTH_MODULES} {SEVENTH_MODULES}",
+    "isles": None,
+    "isles.integrations": None,
+    "isles.proto.errors": None,
+    "isles.proto.client.route": ["Route"],
+    "isles.proto.messages": ["Workload"],
 }
-EVENT_MODULES = {
-    "2d94610": "isles.proto.events",
-    "a192928": "isles.proto.observability.events",
-    "f0f8e32c": "isles.proto.observability.events",
-    "94fe3828": "isles.proto.observability.events",
-    "c59699b6": "isles.proto.observability.events",
-    "2b818bff": "isles.proto.observability.events",
-    "de1ead89": "isles.proto.observability.events",
-    "77651d4e": "isles.proto.observability.events",
-    "1f5edb56": "isles.proto.observability.events",
-    "407b2f13": "isles.proto.observability.events",
-    "37463dd6": "isles.proto.observability.events",
-}
+"""Module -> its public names. None stands for `__all__`, or else for all that it defines."""
 
 GPT = "--tokens=6000 --task.corpus=corpus --task.layers=1 --task.width=8 --task.heads=1 --task.context=8"
 FIXED = "--sync.interval-steps=8 --sync.num-fragments=2"
@@ -91,6 +68,10 @@ LOWERED = "lowered"
 """The run whose budget is lowered to 6,000 tokens after its stop. Its data is private."""
 WHITENED = "whitened"
 """The run with enough rounds, and a high enough rate, for its outer to whiten and to drop half of the residual."""
+KILLED = "killed"
+"""The run whose processes are all killed between two checkpoints of its outer."""
+OUTBOX = "outbox"
+"""The run that is killed while its relay holds offers that the home broker has not acknowledged."""
 NEXT_RUN = """
 from functools import partial
 from pathlib import Path
@@ -103,6 +84,9 @@ volumes.start_next("second", prepare.stated_settings(share), partial(prepare.pre
 """
 OFTEN = "--set=evaluator.every_seconds_min=0.2 --set=evaluator.time_fraction_max=1 --set=evaluator.niceness=0"
 REPEATABLE = f"--workers=us=1 --no-evaluator --model=base --data=chats.jsonl {FIXED} {DETERMINISTIC}"
+PAIR = f"--workers=us=2 {GPT} --task.width=4 --sync.num-fragments=2"
+DECAYING = f"{PAIR} --no-evaluator --tokens=40000 --learning-rate=0.01 --weight-decay=0.5"
+CHECKPOINTS = "--set=outer.checkpoint_versions=8 --set=worker.checkpoint_seconds=0.5"
 RUNS = {
     "2d94610": {"run": f"--workers=us=2 --relays {GPT} {FIXED}"},
     "a192928": {
@@ -157,8 +141,22 @@ RUNS = {
         WHITENED: f"--workers=us=2 --no-evaluator {GPT} --tokens=40000 --learning-rate=0.01 --sync.num-fragments=2",
         "lora": f"{REPEATABLE.replace('chats', 'tasks')} --lora-rank=2 --epochs=1 --learning-rate=0.003",
     },
+    "782301a0": {
+        WHITENED: DECAYING,
+        "lora": f"{REPEATABLE.replace('chats', 'tasks')} --lora-rank=2 --epochs=1 --learning-rate=0.003",
+    },
 }
 """Release -> run folder -> flags of `isles up`."""
+NEWEST = list(RUNS)[-1]
+KILLED_RUNS = {
+    "2d94610-killed": {KILLED: f"{PAIR} --tokens=12000 {FIXED} {CHECKPOINTS}"},
+    "37463dd6-killed": {KILLED: f"{DECAYING} {CHECKPOINTS}"},
+    "782301a0": {
+        KILLED: f"{DECAYING} {CHECKPOINTS}",
+        OUTBOX: f"{PAIR} --relays --no-evaluator --weight-decay=0.5 {FIXED} {CHECKPOINTS}",
+    },
+}
+"""Archive -> run folder -> flags of `isles up`. An archive's name begins with its release."""
 SHARED_STORES = {"f0f8e32c"}
 """Releases that also continued their `run` in PostgreSQL and S3."""
 PRIVACY_LEDGERS = {"94fe3828", "c59699b6"}
@@ -191,9 +189,9 @@ def command_for(environment):
     return ISLES if environment is None else RELEASED_ISLES
 
 
-def unpack(commit, folder):
-    """Unpack the archive of a release, as if its runs had been started in `folder`."""
-    extract((ARCHIVES / f"{commit}.tar.xz").read_bytes(), folder)
+def unpack(archive, folder):
+    """Unpack an archive, as if its runs had been started in `folder`."""
+    extract((ARCHIVES / f"{archive}.tar.xz").read_bytes(), folder)
     replace_in_texts(folder, PLACEHOLDER, bytes(folder))
 
 
@@ -209,40 +207,49 @@ def parameter_names(value):
     return []
 
 
-def command_flags(command, words=()):
+def words_in(text):
+    """Return the names and flags in a text. A dotted name counts whole, and by its parts."""
+    return {*re.findall(r"\w+", text), *re.findall(r"[\w.-]*\w", text)}
+
+
+def command_flags(command, shown, words=()):
     flags = [flag for option in command.params for flag in (*option.opts, *option.secondary_opts) if flag[0] == "-"]
-    yield " ".join(words), flags
+    yield " ".join(words), [flag for flag in flags if flag in shown]
     for name in command.list_commands(None) if hasattr(command, "list_commands") else ():
-        yield from command_flags(command.get_command(None, name), (*words, name))
+        yield from command_flags(command.get_command(None, name), shown, (*words, name))
 
 
-def describe_interface(commit):
-    """List what the imported version of isles offers."""
-    names = {}
-    for path in (f"isles.{name}" for name in PUBLIC[commit].split()):
+def public_values():
+    for path, names in PUBLIC.items():
         module = importlib.import_module(path)
-        exported = {name: getattr(module, name) for name in getattr(module, "__all__", ())}  # may be loaded lazily
-        for name, value in (vars(module) | exported).items():
-            if name[0] != "_" and (name in exported or getattr(value, "__module__", "").startswith(path)):
-                names[f"{path}:{name}"] = parameter_names(value)
-                members = [one for one in vars(value) if one[0] != "_"] if inspect.isclass(value) else []
-                names |= {f"{path}:{name}.{one}": parameter_names(getattr(value, one)) for one in members}
-    sections = importlib.import_module("isles.ops.settings").section_models()
+        own = [name for name, value in vars(module).items() if getattr(value, "__module__", "") == path]
+        for name in names or getattr(module, "__all__", own):
+            yield f"{path}:", name, (value := getattr(module, name))
+            for member in vars(value) if inspect.isclass(value) else ():
+                yield f"{path}:{name}.", member, getattr(value, member)
+
+
+def describe_interface(source):
+    """List what the imported release offers, as far as the user docs in its folder `source` show it."""
+    pages = [source / "README.md", *source.glob("docs/**/*.md"), *source.glob("examples/*.py")]
+    shown = words_in("\n".join(map(Path.read_text, pages)))
+    sections = re.findall(r"^## (\w+)$([\s\S]*?)(?=^## |\Z)", (source / SETTINGS_PAGE).read_text(), re.MULTILINE)
     return {
-        "names": names,
-        "flags": dict(command_flags(importlib.import_module("isles.ops.main").isles)),
-        "settings": {name: list(model.model_fields) for name, model in sections.items()},
-        "events": dict(importlib.import_module(EVENT_MODULES[commit]).EVENTS),
+        "names": {
+            owner + name: [one for one in parameter_names(value) if one in shown]
+            for owner, name, value in public_values()
+            if name[0] != "_" and name in shown
+        },
+        "flags": dict(command_flags(importlib.import_module("isles.ops.cli.main").isles, shown)),
+        "settings": {name: re.findall(r"^\| `(\w+)`", table, re.MULTILINE) for name, table in sections},
+        "events": dict(importlib.import_module("isles.proto.observability.events").EVENTS),
     }
 
 
 def write_inputs(folder):
-    """Write a corpus, chats of unequal lengths, labelled texts and pairs, and a tiny random Llama, BERT and T5."""
+    """Write chats of unequal lengths, labelled texts and pairs, and a tiny random Llama, BERT and T5."""
     import tokenizers
     import transformers
-
-    (folder / "corpus").mkdir()
-    (folder / "corpus" / "lines.txt").write_text("".join(f"line {number} of the corpus\n" for number in range(600)))
 
     words = [f"w{number}" for number in range(40)]
     for name, num_prompts in (("chats", 40), ("tasks", 16)):  # data version 9 divides the larger groups
@@ -283,11 +290,29 @@ def count_rounds(log):
     return log.read_text().count("round.committed") if log.exists() else 0
 
 
+def python_without_scripts(folder):
+    """Link this virtual environment into `folder`, less its scripts, and return its Python.
+
+    The launcher of 0.1.0 starts its children with any `isles` beside its Python, which is the working tree's.
+    """
+    if not (python := folder / "bin" / "python").exists():
+        python.parent.mkdir(parents=True)
+        python.symlink_to(sys.executable)
+        for name in ("pyvenv.cfg", "lib"):
+            (folder / name).symlink_to(Path(sys.prefix, name))
+    return python
+
+
+def start_run(folder, name, flags, environment):
+    command = [python_without_scripts(folder.with_name("venv")), *RELEASED_ISLES[1:], "up", f"--run-dir={name}"]
+    arguments = [KEEP_HISTORY, "--step-seconds=0.05", *flags.split()]
+    return subprocess.Popen([*command, *arguments], cwd=folder, env=environment)
+
+
 def run_half_way(folder, name, flags, environment):
-    command = [*RELEASED_ISLES, "up", f"--run-dir={name}", "--keep-tape", "--step-seconds=0.05", *flags.split()]
     log = folder / name / "logs" / "broker.jsonl"
     num_rounds = count_rounds(log) + NUM_ROUNDS * (5 if name in (UNEQUAL, WHITENED) else 1)
-    with subprocess.Popen(command, cwd=folder, env=environment) as process:
+    with start_run(folder, name, flags, environment) as process:
         try:
             if name == STOPPED_EARLY:
                 process.wait(10 * WAIT_SECONDS)
@@ -296,6 +321,21 @@ def run_half_way(folder, name, flags, environment):
         finally:
             process.terminate()
     assert 0 < json.loads((folder / name / "summary.json").read_text())["progress"] < 1, name
+
+
+def run_until_killed(folder, name, flags, environment):
+    from support import killed_runs
+
+    run, num_rounds = folder / name, NUM_ROUNDS * (1 if name == OUTBOX else 3)
+    with start_run(folder, name, flags, environment) as process:
+        try:
+            until(lambda: count_rounds(run / "logs/broker.jsonl") >= num_rounds, f"the rounds of {name}", [process])
+            if name == OUTBOX:
+                killed_runs.fill_outbox(process, run)
+        finally:
+            killed_runs.kill_all(process)
+    if name == KILLED:
+        assert all(0 < checkpoint < head.version for checkpoint, head in killed_runs.checkpoints_and_heads(run))
 
 
 def train_on_and_roll_back(folder, name, environment):
@@ -399,15 +439,10 @@ def without_owner(entry):
     return entry
 
 
-def record(commit, temporary):
-    environment = check_out(commit, temporary / "code") | {"HF_HOME": str(temporary / "cache")}
-    project = tomllib.loads((temporary / "code" / "isles" / "pyproject.toml").read_text())["project"]
-    if "version" in project:  # the release reads it from the installed metadata, which is that of the working version
-        (metadata := temporary / "code" / "isles.dist-info").mkdir()
-        (metadata / "METADATA").write_text(f"Name: isles\nVersion: {project['version']}\n")
-    folder = temporary / "archive"
-    shutil.copytree(temporary / "code" / "isles" / "examples", folder / "examples")
-    describe = [sys.executable, "-P", "-m", "support.releases", "--interface", commit]
+def record_release(commit, source, folder, environment):
+    """Write all that the archive of a release has, except its killed runs."""
+    shutil.copytree(source / "examples", folder / "examples")
+    describe = [sys.executable, "-P", "-m", "support.releases", "--interface", source]
     paths = {"PYTHONPATH": os.pathsep.join([environment["PYTHONPATH"], str(ROOT / "tests")])}
     (folder / "interface.json").write_bytes(subprocess.check_output(describe, env=environment | paths))
     write_inputs(folder)
@@ -428,20 +463,37 @@ def record(commit, temporary):
         subprocess.run([*RELEASED_ISLES, "invite", *flags], cwd=folder, env=environment, check=True)
     if commit in PRIVACY_LEDGERS:
         train_private_site(folder, NUM_PRIVATE_STEPS, environment)
+
+
+def record(name, temporary):
+    commit, source, folder = name.partition("-")[0], temporary / "code" / "isles", temporary / "archive"
+    packed = ARCHIVES / f"{name}.tar.xz"
+    assert not packed.exists(), f"{packed} exists, and must never change."
+    environment = check_out(commit, source.parent) | {"HF_HOME": str(temporary / "cache")}
+    project = tomllib.loads((source / "pyproject.toml").read_text())["project"]
+    if "version" in project:  # the release reads it from the installed metadata, which is that of the working version
+        (metadata := source.parent / "isles.dist-info").mkdir()
+        (metadata / "METADATA").write_text(f"Name: isles\nVersion: {project['version']}\n")
+    (folder / "corpus").mkdir(parents=True)
+    (folder / "corpus" / "lines.txt").write_text("".join(f"line {number} of the corpus\n" for number in range(600)))
+    if name == commit:
+        record_release(commit, source, folder, environment)
+    for run, flags in KILLED_RUNS.get(name, {}).items():
+        run_until_killed(folder, run, flags, environment)
     replace_in_texts(folder, bytes(folder), PLACEHOLDER)
     for index in folder.rglob("index.sqlite"):  # it names saved models; a text of equal length keeps it valid
         index.write_bytes(index.read_bytes().replace(bytes(folder), PLACEHOLDER.ljust(len(bytes(folder)), b"_")))
     local = (bytes(temporary), bytes(ROOT), os.fsencode(sys.prefix))
     leaks = [path for path in folder.rglob("*") if path.is_file() and any(one in path.read_bytes() for one in local)]
     assert not leaks, f"These files contain a path of this machine: {leaks}"
-    with tarfile.open(ARCHIVES / f"{commit}.tar.xz", "w:xz") as archive:
+    with tarfile.open(packed, "w:xz") as archive:
         for path in sorted(folder.iterdir()):
             archive.add(path, path.name, filter=without_owner)
 
 
 if __name__ == "__main__":
     if sys.argv[1] == "--interface":
-        json.dump(describe_interface(sys.argv[2]), sys.stdout)
+        json.dump(describe_interface(Path(sys.argv[2])), sys.stdout)
     else:
         with tempfile.TemporaryDirectory() as temporary:
             record(sys.argv[1], Path(temporary).resolve())

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from contextlib import ExitStack, contextmanager
 from copy import deepcopy
 
 import torch
@@ -9,7 +10,8 @@ import torch
 from isles import Learner
 from isles.workers.learner.checkpoint import read_verified
 from support.fake_device import DEVICE
-from support.releases import check_out
+from support.ports import free_address
+from support.releases import check_out, command_for
 
 RELEASED_LEARNER = """
 import pathlib, sys, torch
@@ -30,13 +32,22 @@ with Learner(model, optimizer, broker=sys.argv[1], learner="us-0", checkpoint_di
 """
 
 
-def test_rounding_residuals_are_restored_bit_for_bit(tmp_path, pytestconfig, monkeypatch):
-    monkeypatch.syspath_prepend(pytestconfig.rootpath)
-    from benchmarks.scale.processes import Watch, broker_and_outer
+@contextmanager
+def broker_and_outer(store, environment=None):
+    address = free_address()
+    services = [["broker", f"--store={store}", f"--port={address.control_port}"], ["outer", f"--broker={address}"]]
+    with ExitStack() as stack:
+        for arguments in services:
+            process = stack.enter_context(subprocess.Popen([*command_for(environment), *arguments], env=environment))
+            stack.callback(process.terminate)
+        yield str(address)
 
+
+def test_rounding_residuals_are_restored_bit_for_bit(tmp_path):
     folder, environment = tmp_path / "checkpoint", check_out("2d94610", tmp_path)
-    with Watch() as watch, broker_and_outer(tmp_path / "run", watch) as broker:
+    with broker_and_outer(tmp_path / "store", environment) as broker:
         subprocess.run([sys.executable, "-P", "-c", RELEASED_LEARNER, broker, folder], env=environment, check=True)
+    with broker_and_outer(tmp_path / "store") as broker:
         old = deepcopy(read_verified(folder))
         model = torch.nn.Linear(16, 16).to(DEVICE, torch.bfloat16)
         with Learner(model, torch.optim.SGD(model.parameters()), broker=broker, learner="us-0", checkpoint_dir=folder):

@@ -8,7 +8,7 @@ import pytest
 
 from isles.ops.admin.export import read_description
 from isles.ops.cli.main import run
-from support.releases import RUNS, unpack
+from support.releases import KILLED_RUNS, RUNS, unpack
 
 
 @pytest.fixture
@@ -81,7 +81,7 @@ def test_a_released_result_has_the_settings_of_its_model(compare, tmp_path, rele
     text = " ".join(compare("."))
     assert f"learning_rate={read_description(model)['task_settings']['learning_rate']}" in text
     assert ("codec_up" in text) == ("settings" in summary), "only summaries since 0.9.0 have the sync settings"
-    assert "left out" not in text
+    assert text.count("left out") == len(KILLED_RUNS.get(release, ())), "a killed run has no summary"
 
 
 @pytest.mark.parametrize(("peak", "total", "cell"), [(2, 2, "2"), (2, 5, "2 (5 in all)"), (0, 5, "5 in all")])
