@@ -76,7 +76,6 @@ nav:
       - reference/storage.md
       - reference/monitoring.md
       - reference/resources.md
-      - reference/compatibility.md
   - Reference:
       - reference/python.md
       - reference/commands.md
@@ -84,7 +83,6 @@ nav:
       - reference/events.md
       - reference/errors.md
       - reference/messages.md
-      - reference/features.md
   - Develop:
       - repository/CONTRIBUTING.md
       - testing.md

@@ -36,7 +36,7 @@ from isles.ops.planning.goodput.event_driven import GoodputSimulator
 from isles.ops.planning.goodput.results import Outcome
 from isles.ops.planning.goodput.scenario import Scenario
 from isles.ops.planning.goodput.trace import Floats, Stop, Trace
-from isles.proto.features import AUTO_GRACE
+from isles.proto.run.features import AUTO_GRACE
 
 POINTS_MAX = 3.0
 READ_TIMEOUT_SECONDS = 30.0

@@ -70,10 +70,10 @@ from isles.proto.codec import decode, encode
 from isles.proto.codec.frame import pack
 from isles.proto.codec.registry import BlockCodec, StepCodec, codec_named
 from isles.proto.errors import NonFiniteError, RangeError
-from isles.proto.features import FIXED_ORDER_SUMS
 from isles.proto.messages import LearnerInfo, VersionInfo
 from isles.proto.rules.automatic import AUTOMATIC
 from isles.proto.run.decay import pack_decay
+from isles.proto.run.features import merge_features
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.record import SyncSettings
 from isles.workers.trainer.tasks.base import Task
@@ -122,7 +122,7 @@ class HostileSimulator(Simulator):
         if defence == "bounded":  # the outer's state machine, which does not run here, would raise the quorum
             sync = SyncSettings(bounded_influence=True, quorum=majority(NUM_LEARNERS))
         sizes: dict[str, Any] = {"num_learners": NUM_LEARNERS, "num_steps": num_steps, "spread": spread}
-        super().__init__(task, sync, seed=seed, features=(FIXED_ORDER_SUMS, *AUTOMATIC), **sizes)
+        super().__init__(task, sync, seed=seed, features=merge_features(AUTOMATIC), **sizes)
         self.noise = np.random.default_rng(seed)
         self.initial = [state.parameters.copy() for state in self.states]
         self.forged: dict[ContributionId, bytes] = {}

@@ -36,8 +36,9 @@ from isles.outer.merge.backends import open_backend
 from isles.outer.merge.nesterov import FragmentState
 from isles.proto.codec import decode, encode, torch_codec
 from isles.proto.codec.dispatch import encode_contribution
-from isles.proto.features import FEATURES
 from isles.proto.messages import BlobRef, Contribution, MergeInput, MergeRecord
+from isles.proto.rules.automatic import AUTOMATIC
+from isles.proto.run.features import merge_features
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.manifest import TensorSlice
 from isles.proto.run.record import SyncSettings
@@ -112,7 +113,7 @@ def merge_record(count: int) -> MergeRecord:
         fraction=1.0,
         merge_rule=SYNC.merge_rule,
         settings_digest=SYNC.digest,
-        features=FEATURES,
+        features=merge_features(AUTOMATIC),
     )
 
 

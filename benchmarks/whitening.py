@@ -35,16 +35,16 @@ from isles.outer.merge.nesterov import FragmentState, outer_gradient
 from isles.outer.merge.rules import start_merge
 from isles.proto.codec import decode, encode
 from isles.proto.codec.chunks import Vector
-from isles.proto.features import FIXED_ORDER_SUMS, WIDE_WHITENING
 from isles.proto.messages import MergeInput, MergeRecord
 from isles.proto.rules.automatic import AUTOMATIC, WHITENED
 from isles.proto.run.decay import pack_decay
+from isles.proto.run.features import WIDE_WHITENING, merge_features
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.manifest import TensorSlice
 from isles.proto.run.record import Features, SyncSettings
 
 SYNC: Final = SyncSettings()
-WIDE: Final = (FIXED_ORDER_SUMS, *AUTOMATIC)
+WIDE: Final = merge_features(AUTOMATIC)
 NARROW: Final = tuple(feature for feature in WIDE if feature != WIDE_WHITENING)
 CODEC: Final = "step1"
 NUM_LEARNERS: Final = 4

@@ -13,7 +13,6 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from isles import __version__
 from isles.brokers.allocator import keep_freed_memory
 from isles.brokers.auth.allow_list import AllowListFile
 from isles.brokers.auth.shared_keys import embedded_allow_list
@@ -93,6 +92,8 @@ class Broker:
         """Whether the router may hold state that the index lacks."""
         self._worked_at = clock.now()
         self._allow_list = allow_list
+        if allow_list is not None:
+            allow_list.take_denied()  # the keys of the self-test
         self._ticked_at: float | None = None
         self._drops = DropCounter(logger, clock.now())
         self.incarnation = secrets.token_hex(TOKEN_BYTES)
@@ -104,7 +105,6 @@ class Broker:
                 lambda: secrets.token_hex(TOKEN_BYTES),
                 clock.now(),
                 clock.unix(),
-                __version__,
                 allow_list.allowed if allow_list is not None else None,
                 None if verifier is None else verifier.verify,
             )
@@ -177,6 +177,7 @@ class Broker:
                     self._perform(logged)
             if self._allow_list is not None:
                 events += self._poll_allow_list(self._allow_list, now)
+                events += self._allow_list.take_denied()
         return events
 
     def _poll_allow_list(self, allow_list: AllowListFile, now: float) -> list[Event]:

@@ -17,12 +17,11 @@ from typing import Final
 
 from isles.brokers.auth.allow_list import REMIND_SECONDS, AllowListFile
 from isles.brokers.auth.shared_keys import SharedAllowList, check_has_no_keys
-from isles.brokers.core.ledger import RUN_RECORD
 from isles.brokers.lease_keeper import LeaseKeeper
 from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.condition import Standbys
 from isles.brokers.store.errors import StoreFencedError, StoreUnavailableError
-from isles.brokers.store.index import ALLOW_LIST
+from isles.brokers.store.index import ALLOW_LIST, RUN_RECORD
 from isles.brokers.store.local.lock import StoreLock
 from isles.brokers.store.shared import SharedStore
 from isles.brokers.store.store import INDEX_NAME, Store

@@ -32,7 +32,7 @@ from isles.ops.cli.help import SHORT_HELP, option_groups
 from isles.ops.cli.main import COMMANDS, GROUPS, isles
 from isles.ops.exit_codes import HOPELESS_CODES
 from isles.ops.settings import SECTIONS, section_models
-from isles.proto import errors, features, messages
+from isles.proto import errors, messages
 from isles.proto.config.loader import allowed_values, may_be_auto, variable_name
 from isles.proto.observability import events
 from isles.proto.run import ids
@@ -147,7 +147,7 @@ values omitted. Payload bytes follow `CHUNK` in a separate frame. Every message 
 reply to its request (0 if unsolicited), and `session`, the token from WELCOME.
 [Architecture](../concepts/architecture.md) describes the processes that exchange them.
 
-Tags never change. A new field has a default, and an unknown field is ignored.
+All processes of a run have [the same release](../upgrading.md), so messages may change with each release.
 """
 
 
@@ -253,8 +253,7 @@ def type_rows() -> Iterator[tuple[str, str, str]]:
 
 def messages_page() -> str:
     nodes = class_nodes(messages)
-    version = f"{messages.PROTOCOL_MAJOR}.{messages.PROTOCOL_MINOR}"
-    lines = [f"Protocol version {version}.", "", "## Messages", ""]
+    lines = ["## Messages", ""]
     for tag, model in sorted(messages.MESSAGES.items()):
         lines += [f"### {tag} {model.__name__}", "", *model_lines(model, nodes[model.__name__])]
     lines += ["## Values in messages", ""]
@@ -530,31 +529,9 @@ def python_page() -> str:
     return page("Python API", PYTHON_TEXT, lines)
 
 
-FEATURES_TEXT: Final = """
-A *feature* is an addition to the protocol that an older process would get wrong without an error. The broker refuses
-a process that lacks one that it needs, and names the feature. "All" includes operator commands. A run that is created
-through an older worker, relay or broker may lack newer features. [Fixing a setting](../guides/tuning.md#fix-values)
-switches off the automatic parts that it belongs to.
-"""
-
-
-def features_page() -> str:
-    def used_by(row: features.Feature) -> str:
-        fixed = ", ".join(code(f"sync.{name}") for name in row.fixed_by)
-        required = ", ".join(map(code, row.requires))
-        return ". ".join(filter(None, [row.used_by, required and f"Needs {required}", fixed and f"Off with {fixed}"]))
-
-    rows = [
-        (code(row.name), row.effect, used_by(row), row.release, ", ".join(f"{one}s" for one in row.roles) or "all")
-        for row in sorted(features.TABLE.values(), key=lambda row: [int(part) for part in row.release.split(".")])
-    ]
-    return page("Features", FEATURES_TEXT, table(("feature", "effect", "used by", "since", "needed by"), rows))
-
-
 PAGES: Final[dict[str, Callable[[], str]]] = {
     "settings.md": settings_page,
     "messages.md": messages_page,
-    "features.md": features_page,
     "events.md": events_page,
     "errors.md": errors_page,
     "commands.md": commands_page,

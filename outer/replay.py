@@ -23,8 +23,8 @@ from isles.outer.rounds.merge_record import merge_record_error
 from isles.outer.screening.payload_cache import ANY_CODEC, Payload
 from isles.proto.codec import bound_bytes, decode
 from isles.proto.errors import IslesError, PayloadError, RemoteDataError, UsageError
-from isles.proto.features import FIXED_ORDER_SUMS
 from isles.proto.messages import BlobRef, MergeInput, MergeRecord, VersionInfo
+from isles.proto.run.features import FIXED_ORDER_SUMS
 from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import RunRecord, SyncSettings
 from isles.proto.runtime.digests import digest_of

@@ -161,8 +161,7 @@ class OuterSettings(BaseModel):
 
     def limits_for(self, record: RunRecord) -> Limits:
         """Return the thresholds for a run. A given `weight_factor` caps every weight."""
-        is_allowed = record.keeps_fast_steps and not record.sync.bounded_influence
-        return replace(self.limits, credits_speed=is_allowed and self.weight_factor is None)
+        return replace(self.limits, credits_speed=not record.sync.bounded_influence and self.weight_factor is None)
 
     def named(self, host: str, token: str) -> Self:
         """Return these settings with an ID, generated from `host` and the random `token` if none is set."""

@@ -3,15 +3,17 @@
 A message is a msgpack array `[tag, {field: value}]`, validated strictly by the frozen model of its tag. Payload bytes
 follow in a separate frame, and only CHUNK has one.
 
-Compatibility: tags never change and are never reused; a new field has a default; an unknown field is ignored; a new
-tag needs a higher minor protocol version. Golden byte vectors in `tests/conformance` pin all of this.
+All processes of a run have the same release, so messages may change with it. These parts never change, because
+other releases read them: the array, the tags and `release` of `Versioned` messages, the fields that `OtherRelease`
+takes from them, and the fields of ERROR. OFFER, RELAY_ALIVE and the parts that the store holds are stored formats.
+Golden byte vectors in `tests/conformance` pin all of this. Tags are never reused.
 
     client -> broker, control     HELLO INIT PROGRESS OFFER UPLOAD ASK_VERSION ASK_HEADS LEASE LIST SETTLE COMMIT
                                   CHECKPOINT ASK_HISTORY SHARDS REPORT ASK_STATUS LEAVE PARDON RAISE_BUDGET
-                                  LOWER_BUDGET CHANGE_RATE FINISH RELAY_BEAT
+                                  LOWER_BUDGET CHANGE_RATE FINISH RELAY_BEAT OTHER_RELEASE
     broker -> client, control     WELCOME INITIALISED ALIVE GRANT ACCEPTED STORED EXPIRED MERGED REJECTED FENCED
                                   RETRY_AFTER VERSION HEADS LEASED LISTING SETTLED COMMITTED STALE HISTORY
-                                  SHARDS_LEASED DONE STATUS BUDGET_RAISED FINISHED RELAY_ALIVE ERROR
+                                  SHARDS_LEASED DONE STATUS RELAY_ALIVE ERROR
     relay -> client, control          RECEIPT, and all broker replies
     both directions, bulk         CHUNK CREDIT; client -> broker also FETCH, broker -> client also ERROR
     broker -> all clients, events HINT: a lost one costs latency, never correctness
@@ -27,15 +29,13 @@ from pydantic import BaseModel, ConfigDict, Field, GetCoreSchemaHandler, Validat
 from pydantic_core import CoreSchema, core_schema
 
 from isles.proto.auth.keys import ALLOWED_MAX, BROKER_KEYS_MAX, KEY_LENGTH, KeyRole
-from isles.proto.errors import MessageError, place_of
-from isles.proto.features import FEATURES, MORE_FEATURES
+from isles.proto.errors import MessageError, place_of, printable
 from isles.proto.run.budget_cuts import BudgetCuts
 from isles.proto.run.decay import DECAY_CHARACTERS_MAX
 from isles.proto.run.ids import ContributionId, Digest, FragmentId, Name, NameOrNone, Token, Version
 from isles.proto.run.record import (
     INTERVAL_STEPS_MAX,
     Budget,
-    FeatureName,
     Features,
     Fingerprints,
     NotNegative,
@@ -46,25 +46,12 @@ from isles.proto.run.record import (
     Scalar,
     Share,
 )
+from isles.proto.run.release import RELEASE, UNSTATED, is_own_release
 from isles.proto.runtime.advice import Advice
 from isles.proto.runtime.digests import digest_of
 
-PROTOCOL_MAJOR: Final = 3
-PROTOCOL_MINOR: Final = 10
-BUDGET_PROTOCOL: Final = (3, 2)
-"""The first protocol version in which the budget can be raised while the broker runs."""
-RATE_PROTOCOL: Final = (3, 4)
-"""The first protocol version in which the learning rate can be changed."""
-EARLY_END_PROTOCOL: Final = (3, 5)
-"""The first protocol version in which workers obey `RunState.is_stopped_early`, and relays pass it on."""
-FINISH_PROTOCOL: Final = (3, 7)
-"""The first protocol version in which an operator can end a run."""
-CUT_PROTOCOL: Final = (3, 9)
-"""The first protocol version in which the budget can be lowered."""
-SKETCH_PROTOCOL: Final = (3, 9)
-"""The first protocol whose brokers keep `RunRecord.frozen_sketches`."""
-DECAY_PROTOCOL: Final = (3, 10)
-"""The first protocol whose brokers keep the weight decay in contributions and merge records."""
+CLOSED_PROTOCOL: Final = {"protocol_min": (4, 0), "protocol_max": (4, 0)}
+"""Part of every HELLO. Brokers up to 0.12.0 do not read `release`, and would admit a client without these."""
 REPLACED_STORES_MAX: Final = 1024
 """Earlier runs that a store names. A machine that has missed more must empty its checkpoint folder."""
 PACE_SECONDS_MAX: Final = 86_400.0
@@ -151,6 +138,8 @@ Seconds = Annotated[float, Field(ge=0, le=COUNT_MAX)]
 Text = Annotated[str, Field(max_length=2000)]
 AdviceText = Annotated[Text, KeepsCommands]
 """A string, or an array of strings and commands. A command is the array of its words after `isles`."""
+LABEL_MAX: Final = 64
+Label = Annotated[str, Field(max_length=LABEL_MAX)]
 DecayReport = Annotated[str, Field(max_length=DECAY_CHARACTERS_MAX)]
 """The share of each tensor that weight decay took, in the format of `isles.proto.run.decay`."""
 Endpoints = Annotated[tuple[Text, ...], Field(max_length=2, fail_fast=True)]
@@ -200,6 +189,13 @@ class Message(Part):
         return self.changed(request=request, session=session)
 
 
+class Versioned(Message):
+    """Base class of the messages that can be the first that a peer reads. Another release reads `OtherRelease`."""
+
+    release: Label = RELEASE
+    """The sender's version of isles. It is always sent."""
+
+
 # ------------------------------------------------------------------------------------------------- values in messages
 
 
@@ -227,7 +223,7 @@ class Contribution(Part):
     version.
     """
     decay: DecayReport = ""
-    """The weight decay in the delta, where it is known. Before protocol 3.10, relays drop it."""
+    """The weight decay in the delta, where it is known."""
 
     @property
     def first_version(self) -> int:
@@ -243,7 +239,7 @@ class Proof(Part):
     tags: Annotated[tuple[Digest, ...], Field(min_length=1, max_length=BROKER_KEYS_MAX)]
     """One HMAC tag per home broker key known to the sender. One of those keys is current."""
     decay_tags: Annotated[tuple[Digest, ...], Field(max_length=BROKER_KEYS_MAX)] = ()
-    """The same for `Contribution.decay`. A relay that drops that field drops these too, and `tags` still hold."""
+    """The same for `Contribution.decay`. They are separate, because relays store offers from before that field."""
 
 
 class KeyInfo(Part):
@@ -437,9 +433,9 @@ class SyncCosts(Part):
     cycle_bytes: Count = 0
     """Payload bytes of synchronising each fragment once, in the busier direction."""
     link_seconds: CostSeconds | None = None
-    """Time for which one payload of each fragment occupies the slower direction. None if not reported."""
+    """Time for which one payload of each fragment occupies the slower direction. None until measured."""
     payload_seconds: CostSeconds = 0.0
-    """Two uploads and a download of the slowest fragment, without round trips and queueing. Needs `link_seconds`."""
+    """Two uploads and a download of the slowest fragment, without round trips and queueing."""
 
 
 class Timing(Part):
@@ -455,8 +451,8 @@ class Timing(Part):
     """Total time of its steps."""
     waited_seconds: Seconds = 0.0
     """Total time for which it has waited for rounds, including a wait that goes on."""
-    overlapped_seconds: Seconds | None = None
-    """The slowest fragment's round as it would be with overlap. None from a learner that cannot wait first."""
+    overlapped_seconds: Seconds = 0.0
+    """The slowest fragment's round as it would be with overlap."""
     waits_to_whiten: bool = False
     """It has waited first for a whitened version that it holds."""
 
@@ -497,8 +493,7 @@ class LearnerInfo(Part):
     is_draining: bool = False
     """The learner has stopped training and is submitting its remaining work, so rounds need not wait for it."""
     costs: SyncCosts | None = None
-    """From its last PROGRESS to this broker process, like `uses_muon`."""
-    uses_muon: bool = False
+    """From its last PROGRESS to this broker process."""
     site: NameOrNone = ""
     """Empty unless the run has private data."""
     site_weight: NotNegative = 0.0
@@ -509,7 +504,7 @@ class LearnerInfo(Part):
     """Rounds do not wait for it, and its times do not count. Set in LISTING only."""
     is_drained: bool = False
     """Training is over, and it has nothing left to send for this fragment. Set in LISTING only."""
-    tokens_per_step: NotNegative | None = None
+    tokens_per_step: NotNegative = 0.0
     """This incarnation's tokens per step. 0 if unknown or its last contribution was rejected. Set in LISTING only."""
 
 
@@ -526,9 +521,7 @@ class ReportInfo(Part):
     site: Annotated[str, Field(max_length=64)] = ""
     """The site of the worker that reported, from its session. Empty for an evaluator."""
     metrics: Metrics = {}
-    """That site's validation. `value` repeats its loss, or is 0, for readers older than protocol 3.3.
-    An evaluator gives `num_examples` here.
-    """
+    """That site's validation. `value` repeats its loss, or is 0. An evaluator gives `num_examples` here."""
     is_undone: bool = False
     """A rollback has abandoned these versions. Set when the report is read, and never stored."""
 
@@ -653,7 +646,7 @@ class WarningInfo(Part):
     """Human-readable description and remedy."""
     since_unix: NotNegative
     remedy: AdviceText = ""
-    """The end of `text` that says what to do, since protocol 3.8."""
+    """The end of `text` that says what to do."""
 
 
 class StoreInfo(Part):
@@ -755,7 +748,7 @@ class RunState(Part):
     """The last change of the learning rate, if there was any."""
     is_stopped_early: bool = False
     """The run has finished short of its budget, because its validation loss stopped improving. A rollback or a larger
-    patience reopens it. It is also set with `is_ended_by_operator`, so that older workers stop.
+    patience reopens it. It is also set with `is_ended_by_operator`.
     """
     patience: Count = 0
     """The patience of early stopping, or 0 if that is off."""
@@ -787,7 +780,7 @@ class LearnerReport(Part):
     metrics: Annotated[dict[MetricName, MetricValue | None], Field(max_length=METRICS_MAX)] = {}
     """Latest value of each metric. None stands for NaN or infinity."""
     host: Annotated[str, Field(max_length=HOST_MAX)] = ""
-    """Its host name, which under Docker is the container's ID. Empty before protocol 3.10."""
+    """Its host name, which under Docker is the container's ID."""
 
 
 class Straggler(Part):
@@ -870,7 +863,6 @@ class ProcessReport(Part):
     """The state of a process under `isles supervise`. It is sent even before that process joins."""
 
     role: ProcessRole
-    """`outer` needs protocol 3.6."""
     region: Name = "local"
     learner: NameOrNone = ""
     """A worker's ID, once it has one."""
@@ -912,7 +904,7 @@ class LogLine(Part):
 
 
 class LogBatch(Part):
-    """Lines for the home broker's log, since protocol 3.8. They are sent again until the request is answered."""
+    """Lines for the home broker's log. They are sent again until the request is answered."""
 
     number: Count
     """Counts the sender's batches from 1."""
@@ -951,15 +943,13 @@ class Limits(Part):
 # ------------------------------------------------------------------------------------------------ joining and leaving
 
 
-class Hello(Message):
+class Hello(Versioned):
     """Client -> broker: open a session, or replace one that the broker has lost.
 
     Makes this incarnation current and fences older ones with the same ID.
     """
 
     tag = 1
-    protocol_min: tuple[Count, Count] = (PROTOCOL_MAJOR, 0)
-    protocol_max: tuple[Count, Count] = (PROTOCOL_MAJOR, 0)
     run: Annotated[str, Field(max_length=64)] = ""
     """Run name. Empty accepts any run."""
     role: Role
@@ -977,8 +967,6 @@ class Hello(Message):
     """Rejoin token from WELCOME, required to reuse a broker-assigned ID."""
     proof: Proof | None = None
     """Required when a relay forwards the message to a broker that uses keys."""
-    features: Features = ()
-    """Run features that the client implements. A 3.0 relay drops this field, as it drops the run record's."""
     num_examples: Count = 0
     """Number of private training examples at this worker's site. 0 if unknown, or if the data is shared."""
     batch_size: Count = 0
@@ -989,19 +977,23 @@ class Hello(Message):
     """Tokens in one pass over the private data at this worker's site. 0 if unknown."""
     is_size_inferred: bool = False
     """A callback read `num_examples` from the script's loader, whose data may be the same at all sites."""
-    more_features: Annotated[tuple[FeatureName, ...], Field(max_length=ARRAY_VALUES_MAX, fail_fast=True)] = ()
-    """Features for which `features` has no room. Before protocol 3.5, brokers ignore and relays drop them."""
     is_id_request: bool = False
     """The worker only wants an ID. It leaves at once and joins later, so this visit is logged at the debug level."""
     fingerprints: Fingerprints = {}
     """The worker's learning rate, schedule, RoPE and chat template, as numbers and digests."""
 
-    def with_capabilities(self) -> Self:
-        """Fill in this release's protocol version and features, unless set. The defaults describe a 3.0 client."""
-        own: dict[str, object] = {"protocol_max": (PROTOCOL_MAJOR, PROTOCOL_MINOR)}
-        if "features" not in self.model_fields_set:
-            own |= {"features": FEATURES, "more_features": MORE_FEATURES}
-        return self.changed(**{name: value for name, value in own.items() if name not in self.model_fields_set})
+
+class OtherRelease(Message):
+    """What can be read of a `Versioned` message from another release. A relay passes it on to the home broker.
+
+    A broker answers with the error `protocol`, and a client gives up. Names that the sender did not state are empty.
+    """
+
+    tag = 65
+    release: Label
+    role: Label = ""
+    id: Label = ""
+    region: Label = ""
 
 
 class Welcome(Message):
@@ -1009,7 +1001,6 @@ class Welcome(Message):
 
     tag = 2
     new_session: Token
-    protocol: tuple[Count, Count]
     broker_incarnation: Token
     seq: Count
     """Sequence number of the latest notification (HINT)."""
@@ -1031,10 +1022,8 @@ class Welcome(Message):
     """Until the run exists: the payload bytes received, which grow while a worker uploads version 0."""
     sites_awaited: Count = 0
     """Further sites that must join before the first step. A site counts once its HELLO has the manifest's digest."""
-    keeps_privacy: bool = False
-    """The broker has received and accepted the privacy budget in HELLO."""
     scaling: Scaling | None = None
-    """Set for a worker of a run with the feature `shared-scaling`."""
+    """Set for a worker of a run with step scaling."""
 
 
 class Init(Message):
@@ -1072,8 +1061,6 @@ class Progress(Message):
     """For each trained fragment: the version held, and this learner's tokens that are not in it."""
     telemetry: LearnerReport | None = None
     costs: SyncCosts | None = None
-    uses_muon: bool = False
-    """An inner optimizer has Muon in its class name. Outers before 0.11.0 then take another step."""
     is_drained: bool = False
     """All of the learner's work is settled, and it trains no more unless the budget is raised."""
     privacy: PrivacyReport | None = None
@@ -1100,8 +1087,8 @@ class Progress(Message):
     """The bulk and events endpoints that the sender cannot connect to."""
     is_bulk_blocked: bool = False
     """Its bulk port is closed, or its uploads stand still. Behind a relay, the home broker sees no other sign."""
-    cut_number: Count | None = None
-    """The newest budget cut that the learner has heard of, or 0. None from a worker or relay before 0.12.0."""
+    cut_number: Count = 0
+    """The newest budget cut that the learner has heard of, or 0."""
     tokens_before_cut: Count = 0
     """`tokens` when it heard of that cut."""
 
@@ -1117,13 +1104,13 @@ class Alive(Message):
     workload: Workload | None = None
     """Set if PROGRESS had `unmerged`."""
     run_state: RunState | None = None
-    """Set once the run exists, except by a broker or through a relay older than protocol 3.2."""
+    """Set once the run exists."""
     validates_for_site: bool = True
     """False if another worker of the learner's site validates during the run."""
     pace: Pace | None = None
     """Set while the learner's site is too fast for its share of the steps."""
     scaling: Scaling | None = None
-    """Set for a worker of a run with the feature `shared-scaling`."""
+    """Set for a worker of a run with step scaling."""
     lead_steps: Count = 0
     """Steps that the learner may take while a contribution is open. 0 for no lead, as in an outage."""
     waits_first: bool = False
@@ -1376,8 +1363,8 @@ class Listing(Message):
     """Latest version with its full state stored, without its merge record. Later versions are recomputed from it."""
     is_cut_off: bool = False
     """No intact update chain reaches the head, so clients that are behind need a checkpoint of it."""
-    budget: Budget | None = None
-    """The run's current budget. None from a broker older than protocol 3.2."""
+    budget: Budget
+    """The run's current budget."""
     budget_cuts: BudgetCuts = ()
     """As in the run record."""
     checkpoint_wanted: Version = 0
@@ -1493,7 +1480,7 @@ class Shards(Message):
     num_shards: Annotated[int, Field(ge=0, le=SHARDS_MAX)] = 0
     """Number of shards that the data set has; 0 = the broker's `num_shards` setting."""
     groups: Annotated[tuple[ShardGroup, ...], Field(max_length=SHARD_GROUPS_MAX, fail_fast=True)] = ()
-    """Divides `num_wanted` among ranges of shards. Only in a run with the feature `data-sources`."""
+    """Divides `num_wanted` among ranges of shards."""
     data_sample: Fingerprints = {}
     """The length of a script's shared data set, and digests of a few rows. Never sent for private data."""
 
@@ -1525,7 +1512,7 @@ class Done(Message):
     tag = 53
 
 
-class AskStatus(Message):
+class AskStatus(Versioned):
     """Client -> broker: request the run's status. Needs no session."""
 
     tag = 54
@@ -1547,7 +1534,7 @@ class AskStatus(Message):
     """The next lines of `process`."""
 
 
-class Status(Message):
+class Status(Versioned):
     """Broker -> client: the status of the run."""
 
     tag = 55
@@ -1572,8 +1559,6 @@ class Status(Message):
     """Active alerts, oldest first."""
     unix: NotNegative = 0.0
     """The broker's Unix time in seconds. 0 if not given."""
-    version: Annotated[str, Field(max_length=64)] = ""
-    """The broker's isles version. Empty if not given."""
     limits: Limits | None = None
     store: StoreInfo | None = None
     num_required: Count = 0
@@ -1583,7 +1568,7 @@ class Status(Message):
     run_record: RunRecord | None = None
     """Set if requested and the run is initialised."""
     telemetry: Telemetry | None = None
-    """Set if requested, except by a 3.0 broker or through a 3.0 relay."""
+    """Set if requested."""
     sync: SyncInfo | None = None
     """Set once a round has been committed under the present settings."""
     run_state: RunState | None = None
@@ -1636,7 +1621,7 @@ class Pardon(Message):
 
 
 class RaiseBudget(Message):
-    """Operator -> broker, since protocol 3.2: set a larger budget in the same unit. Idempotent.
+    """Operator -> broker: set a larger budget in the same unit. Answered by DONE. Idempotent.
 
     The same budget reopens a run that FINISH has ended.
     """
@@ -1645,18 +1630,10 @@ class RaiseBudget(Message):
     budget: Budget
 
 
-class BudgetRaised(Message):
-    """Broker -> operator: the budget is stored."""
-
-    tag = 58
-    outdated: Annotated[tuple[Text, ...], Field(max_length=LEARNERS_MAX, fail_fast=True)] = ()
-    """Role and ID of the connected processes that are too old to follow the budget before they restart."""
-
-
 class LowerBudget(Message):
-    """Operator -> broker, since protocol 3.9: compress the rest of the schedule. Answered by DONE. Idempotent.
+    """Operator -> broker: compress the rest of the schedule. Answered by DONE. Idempotent.
 
-    It is refused while a process is connected that would not follow it. It reopens a run that FINISH has ended.
+    It reopens a run that FINISH has ended.
     """
 
     tag = 64
@@ -1667,27 +1644,16 @@ class LowerBudget(Message):
 
 
 class ChangeRate(Message):
-    """Operator -> broker, since protocol 3.4: set the built-in trainer's peak learning rate. Answered by DONE.
-
-    It is refused while a worker or relay is connected that would not follow it. Idempotent.
-    """
+    """Operator -> broker: set the built-in trainer's peak learning rate. Answered by DONE. Idempotent."""
 
     tag = 59
     learning_rate: Positive
 
 
 class Finish(Message):
-    """Operator -> broker, since protocol 3.7: end the run short of its budget, unless it has ended. Idempotent."""
+    """Operator -> broker: end the run short of its budget, unless it has ended. Answered by DONE. Idempotent."""
 
     tag = 62
-
-
-class Finished(Message):
-    """Broker -> operator: the end is stored."""
-
-    tag = 63
-    outdated: Annotated[tuple[Text, ...], Field(max_length=LEARNERS_MAX, fail_fast=True)] = ()
-    """Role and ID of the connected processes that are too old to obey."""
 
 
 # -------------------------------------------------------------------------------------------------------------- relays
@@ -1762,7 +1728,7 @@ ErrorCode = Literal[
     "damaged",  # digest mismatch, or a corrupt store entry
     "broken-rule",  # protocol violation
     "too-large",  # exceeds the limit given in the text
-    "protocol",  # no common protocol version
+    "protocol",  # the client has another release
     "run",  # the broker serves a different run
     "manifest",  # the model does not match the run's
     "settings",  # an explicitly set setting differs from the run's
@@ -1776,7 +1742,7 @@ REFUSALS: Final = frozenset({"protocol", "run", "manifest", "settings", "denied"
 """Error codes that are fatal to a client, since an unchanged retry cannot succeed."""
 
 
-class Error(Message):
+class Error(Versioned):
     """Broker -> client: a request failed. `text` gives the cause and the remedy."""
 
     tag = 61
@@ -1794,8 +1760,8 @@ MESSAGES: Final[dict[int, type[Message]]] = {
         Chunk, Credit, Fetch,
         AskVersion, VersionReply, AskHeads, Heads, AskHistory, History,
         Lease, Leased, List, Listing, Settle, Settled, Commit, Committed, Stale, Checkpoint,
-        Shards, ShardsLeased, Report, Done, AskStatus, Status, Pardon, RaiseBudget, BudgetRaised, ChangeRate,
-        Hint, Error, Finish, Finished, LowerBudget,
+        Shards, ShardsLeased, Report, Done, AskStatus, Status, Pardon, RaiseBudget, ChangeRate,
+        Hint, Error, Finish, LowerBudget, OtherRelease,
         Receipt, RelayBeat, RelayAlive,
     )
 }  # fmt: skip
@@ -1803,7 +1769,12 @@ MESSAGES: Final[dict[int, type[Message]]] = {
 
 def pack(message: Message) -> bytes:
     """Serialise a message header, omitting fields that have their default value."""
-    packed: bytes = msgpack.packb([message.tag, message.model_dump(mode="python", exclude_defaults=True)])
+    fields = message.model_dump(mode="python", exclude_defaults=True)
+    if isinstance(message, Versioned):
+        fields["release"] = message.release
+    if isinstance(message, Hello):
+        fields |= CLOSED_PROTOCOL
+    packed: bytes = msgpack.packb([message.tag, fields])
     return packed
 
 
@@ -1829,11 +1800,30 @@ def unpack(header: bytes | memoryview) -> Message:
         raise MessageError("a header is not the pair (tag, fields)")
     cls = MESSAGES.get(outer[0])
     if cls is None:
-        raise MessageError(f"tag {outer[0]} is unknown in protocol {PROTOCOL_MAJOR}.{PROTOCOL_MINOR}")
+        raise MessageError(f"tag {outer[0]} is unknown in isles {RELEASE}")
     try:
+        if issubclass(cls, Versioned) and not is_own_release(_label(outer[1], "release")):
+            return _other_release(outer[1])
         return cls.model_validate(outer[1], strict=True)
     except (ValidationError, RecursionError) as error:
         raise MessageError(f"{cls.__name__}: {_first_fault(error)}") from error
+
+
+def _other_release(fields: dict[Any, Any]) -> OtherRelease:
+    """Read only who sent a message, since another release's other fields may be invalid here."""
+    sender = fields["process"] if isinstance(fields.get("process"), dict) else fields  # as a supervisor reports
+    return OtherRelease(
+        request=fields.get("request", 0),
+        release=_label(fields, "release") or UNSTATED,
+        role=_label(sender, "role"),
+        id=_label(sender, "id") or _label(sender, "learner"),
+        region=_label(sender, "region") or ("local" if "role" in sender else ""),
+    )
+
+
+def _label(fields: dict[Any, Any], name: str) -> str:
+    text = fields.get(name)
+    return printable(text[:LABEL_MAX])[:LABEL_MAX] if isinstance(text, str) else ""
 
 
 class _ValueCounter:

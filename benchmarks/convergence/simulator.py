@@ -36,7 +36,6 @@ from isles.outer.rounds.recorder import ClosedRound, RoundRecorder
 from isles.outer.screening.outliers import Candidate, Limits, OutlierDecision, detect_round_outliers
 from isles.outer.weights import token_weight
 from isles.proto.codec import decode, encode
-from isles.proto.features import AUTO_GRACE, AUTO_INTERVAL, STEP_SCALING
 from isles.proto.messages import (
     Averages,
     BlobRef,
@@ -58,6 +57,7 @@ from isles.proto.rules.round_plan import (
     plan_rounds,
 )
 from isles.proto.rules.stragglers import Delay
+from isles.proto.run.features import AUTO_GRACE, AUTO_INTERVAL, STEP_SCALING
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.manifest import Manifest, TensorSpec
 from isles.proto.run.record import Budget, Features, SyncSettings
@@ -400,7 +400,6 @@ class Simulator:
             self.min_rounds,
             outer_seconds=(self.load.cycle_seconds or 0.0) / len(self.fragments),
             can_merge=self.has_outer,
-            bounds_outages=True,
         )
         review = None
         if self.now >= self.review_at:
@@ -548,7 +547,7 @@ class Simulator:
             tokens=learner.steps[fragment] * learner.num_batches * self.task.tokens_per_batch,
             steps=learner.steps[fragment],
             seconds=learner.steps[fragment] * learner.step_time * self.round_time.step_seconds,
-            decay=report_of(learner.decays[fragment]),
+            decay=report_of(learner.decays[fragment]) if self.separates_decay else "",
         )
         decoded = decode(payload, num_values=unmerged.size)
         learner.opened[fragment] = Open(contribution, decoded, learner.decays[fragment])
@@ -674,7 +673,7 @@ class Simulator:
         unit = self.round_time.step_seconds
         averages = Averages(step_seconds=typical_step_seconds(members) if self.machines else unit)
         if AUTO_GRACE in self.features:
-            follows = follows_fastest(self.sync, self.features, keeps_fast_steps=True) and not self.waits_first
+            follows = follows_fastest(self.sync, self.features) and not self.waits_first
             return automatic.grace_seconds(members, averages, self.sync, self.last_record, follows_fastest=follows)
         return grace_seconds(averages.changed(sync_seconds=self.round_time.link_steps * unit), self.sync)
 
@@ -722,8 +721,6 @@ class Simulator:
         recorder = RoundRecorder(
             sync=self.sync,
             features=self.features,
-            keeps_fast_steps=True,
-            separates_decay=self.separates_decay,
             load=self.load,
             num_values=self.states[fragment].parameters.size,
             num_model_values=self.manifest.num_values,
@@ -767,6 +764,7 @@ class Simulator:
             is_live=learner.is_live,
             last_seen_unix=0.0,
             tokens=learner.num_batches * self.task.tokens_per_batch,
+            tokens_per_step=learner.num_batches * self.task.tokens_per_batch,
             steps=1,
             costs=learner.costs,
             is_straggler=not self.plan.awaits(learner.name),

@@ -23,9 +23,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # `benchmarks` is 
 from benchmarks.convergence.simulator import SHARDS_EACH, Learner, Simulator
 from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core.pacing import plan_paces
-from isles.proto.features import FIXED_ORDER_SUMS, PRIVATE_SITES
 from isles.proto.messages import LearnerInfo
 from isles.proto.rules.automatic import AUTOMATIC
+from isles.proto.run.features import PRIVATE_SITES, merge_features
 from isles.proto.run.record import SyncSettings
 from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 from isles.workers.trainer.tasks.base import Task
@@ -127,7 +127,7 @@ class SitesSimulator(Simulator):
             num_steps=num_steps // len(task.site_of),
             seed=seed,
             spread=0.0,
-            features=(FIXED_ORDER_SUMS, *AUTOMATIC, *[PRIVATE_SITES] * is_weighted),
+            features=merge_features((*AUTOMATIC, *[PRIVATE_SITES] * is_weighted)),
         )
 
     def _site(self, worker: int) -> Site:

@@ -46,8 +46,8 @@ from benchmarks.quality.problems import BATCH_SIZE, PROBLEMS, ProblemTask
 from benchmarks.quality.weighted_sites import WeightedSimulator
 from isles.outer.screening.outliers import Limits
 from isles.proto.errors import NonFiniteError, RangeError
-from isles.proto.features import FIXED_ORDER_SUMS, PRIVATE_SITES, STEP_SCALING, WIDE_WHITENING
 from isles.proto.rules.automatic import AUTOMATIC, without_fixed
+from isles.proto.run.features import PRIVATE_SITES, STEP_SCALING, WIDE_WHITENING, merge_features
 from isles.proto.run.record import SyncSettings
 from isles.workers.sampling.shards import NUM_SHARDS
 from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
@@ -141,7 +141,7 @@ def sync_of(trial: Trial) -> SyncSettings:
 
 
 def features_of(method: str, sync: SyncSettings | None = None) -> tuple[str, ...]:
-    features = without_fixed((FIXED_ORDER_SUMS, *AUTOMATIC), (sync or SYNC[method]).model_fields_set)
+    features = merge_features(without_fixed(AUTOMATIC, (sync or SYNC[method]).model_fields_set))
     if method == SITES:
         return (*features, PRIVATE_SITES)
     return tuple(feature for feature in features if feature != OMITTED.get(method))

@@ -33,15 +33,15 @@ from benchmarks.scale.processes import Cost, read_cost, tail, wait_for_address
 from benchmarks.scale.synthetic import ASK_SECONDS, Vector, contribution, draw, start_run
 from isles.ops.planning.capacity.measure import measure_rates
 from isles.ops.processes.child_process import ChildProcess, child_environment, isles_command
-from isles.proto.features import ADAPTIVE_WHITENING, AUTO_OUTER_STEP, FIXED_ORDER_SUMS, WIDE_WHITENING
 from isles.proto.messages import Accepted, AskStatus, Offer, Status
 from isles.proto.rules.automatic import WHITENED
+from isles.proto.run.features import AUTO_OUTER_STEP
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.manifest import Manifest, TensorSpec
 from isles.proto.run.record import SyncSettings
 
 NUM_LEARNERS: Final = 4
-FEATURES: Final = (FIXED_ORDER_SUMS, AUTO_OUTER_STEP, ADAPTIVE_WHITENING, WIDE_WHITENING)
+FEATURES: Final = (AUTO_OUTER_STEP,)
 DELTA_SCALE: Final = 0.02
 """Large enough that whitening begins with the first version."""
 WARM_UP_ROUNDS: Final = 2

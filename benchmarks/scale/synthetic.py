@@ -13,7 +13,6 @@ import numpy.typing as npt
 
 from benchmarks.scale.pool import LearnerPool, expect
 from isles.proto.codec import encode
-from isles.proto.features import FIXED_ORDER_SUMS
 from isles.proto.messages import BlobRef, Contribution, Init, Initialised, Stored, Upload, VersionInfo
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.manifest import Manifest, TensorSpec
@@ -110,7 +109,7 @@ def start_run(
     *,
     codec: str = "step1.5",
     merge_rule: MergeRule = "rda",
-    features: tuple[str, ...] = (FIXED_ORDER_SUMS,),
+    features: tuple[str, ...] = (),
 ) -> None:
     """Create the run as the first member, with rounds of `quorum` learners and no grace window."""
     member, versions = pool.members[0], []

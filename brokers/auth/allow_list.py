@@ -9,6 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
+from isles.brokers.base.events import KeyDenied
 from isles.proto.auth.key_files import ALLOW_LIST_FILE, read_allow_list
 from isles.proto.auth.keys import AllowList
 from isles.proto.errors import ConfigError
@@ -28,10 +29,20 @@ class AllowListFile:
         self.allowed = read_allow_list(folder)
         """The last valid list."""
         self._error_logged_at: float | None = None
+        self._former_names: dict[str, str] = {}
+        self._denied: set[str] = set()
 
     def is_allowed(self, public: str) -> bool:
-        """Return whether a public key (Z85) is in the list."""
-        return self.allowed.find(public) is not None
+        """Return whether a public key (Z85) is in the list, and remember it if not."""
+        if self.allowed.find(public) is None:
+            self._denied.add(public)
+            return False
+        return True
+
+    def take_denied(self) -> list[KeyDenied]:
+        """Return the keys that `is_allowed` has refused since the last call."""
+        denied, self._denied = self._denied, set()
+        return [KeyDenied(public, self._former_names.get(public, "")) for public in sorted(denied)]
 
     def poll(self) -> AllowList | None:
         """Return the new list, or None if it is unchanged. Raises ConfigError if it is unreadable."""
@@ -66,6 +77,7 @@ class AllowListFile:
         return True
 
     def _replace(self, found: AllowList) -> AllowList | None:
+        self._former_names |= {key.public: key.name for key in self.allowed}
         is_same, self.allowed = found.keys == self.allowed.keys, found
         return None if is_same else found
 

@@ -91,8 +91,16 @@ class AllowListChanged:
     allowed: AllowList | None
 
 
+@value
+class KeyDenied:
+    """The handshake has refused a key. `name` is empty unless this process has seen the key in the allow-list."""
+
+    public: str
+    name: str = ""
+
+
 DiskEvent = ChunkWritten | UploadDurable | UploadFailed | ChunkRead | ReadFailed
-Event = MessageArrived | GarbageArrived | DiskEvent | Tick | AllowListChanged
+Event = MessageArrived | GarbageArrived | DiskEvent | Tick | AllowListChanged | KeyDenied
 
 
 # ------------------------------------------------------------------------------------------------------- instructions

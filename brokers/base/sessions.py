@@ -45,8 +45,6 @@ class Session:
     connections: dict[Channel, bytes] = field(default_factory=dict)
     """Latest connection on each channel. Relayed messages do not update it."""
     has_left: bool = False
-    protocol: tuple[int, int] = (0, 0)
-    """The newest protocol version of the client. Set by the home broker only."""
     last_shards: Shards | None = None
     """Its last SHARDS request that stated a shard count."""
     last_news: AskHeads | None = None
@@ -83,7 +81,7 @@ class Sessions:
             session = Session(token, hello.role, hello.id, hello.incarnation, hello.region, now, key_name)
             self._by_token[token] = self._by_identity[identity] = session
         session.heard_at, session.has_left, session.public, session.via = now, False, public, via
-        session.protocol, session.is_id_request = hello.protocol_max, hello.is_id_request
+        session.is_id_request = hello.is_id_request
         session.connections = {Channel.CONTROL: connection}
         return session, is_new
 

@@ -22,7 +22,7 @@ from isles.brokers.base.events import Log
 from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core.membership import Membership, Presence
 from isles.brokers.core.validations import stored_validations
-from isles.brokers.store.index import FORMAT_WITH_ENDS, Index
+from isles.brokers.store.index import Index
 from isles.proto.messages import RunState, VersionInfo
 from isles.proto.run.record import Budget, RunRecord
 
@@ -165,7 +165,6 @@ class Ending:
         if self.reason in ("budget", "operator"):
             return []
         end = self._end or self._begin_end(record, now)
-        self._index.require_format(FORMAT_WITH_ENDS)
         self._put(end.model_copy(update={"is_ended_by_operator": True}))
         return [Log("info", "run.ended_by_operator", {"num_learners": len(end.learners), "operator": operator})]
 

@@ -55,7 +55,6 @@ class LearnerState:
     timing: Timing = field(default_factory=Timing)
     waited_at: float = -math.inf
     """Time of the last PROGRESS that showed more waiting for rounds."""
-    uses_muon: bool = False
     scale_max: float = 0.0
     measured_at: float | None = None
     measured_tokens: int = 0
@@ -138,7 +137,7 @@ class LearnerState:
         self.step_seconds, self.is_draining, self.is_changed = message.step_seconds, message.is_draining, True
         is_spent = message.privacy is not None and message.privacy.is_spent
         self.unpaced_step_seconds = 0.0 if is_spent else message.unpaced_step_seconds
-        self.costs, self.uses_muon = message.costs, message.uses_muon
+        self.costs = message.costs
         self.scale_max, self.is_bulk_blocked = message.scale_max, message.is_bulk_blocked
         self.is_not_finite, self.checkpoint_error = message.is_not_finite, message.checkpoint_error
         self._measure_throughput(now)
@@ -181,7 +180,7 @@ class LearnerState:
 
     @property
     def speed(self) -> Speed:
-        """From the learner's own step time, which is exact after a few steps. A worker before 0.7.0 reports none."""
+        """From the learner's own step time, which is exact after a few steps."""
         rate = self._rate_at(self.timing.step_seconds) or (self.throughput if self.steps >= INTERVAL_MIN else 0.0)
         return Speed(rate, self.tokens / self.steps, self.timing, self.costs or SyncCosts())
 
@@ -205,7 +204,6 @@ class LearnerState:
             "tokens_per_second": max(0.0, self.tokens_per_second),
             "step_seconds": self.step_seconds,
             "costs": self.costs,
-            "uses_muon": self.uses_muon,
             "scale_max": self.scale_max,
             "num_shards": num_shards,
             "is_draining": self.is_draining,

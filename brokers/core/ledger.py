@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from typing import Final
 
+from isles.brokers.core.migration import migrate_store
 from isles.brokers.core.retention import (
     UPDATES_MAX,
     blob_fault,
@@ -20,7 +21,7 @@ from isles.brokers.core.retention import (
     version_owner,
 )
 from isles.brokers.core.rollback_points import DEFAULT_NUM_POINTS, NUM_POINTS
-from isles.brokers.store.index import FORMAT_WITH_ENDS, FORMAT_WITH_FAST_STEPS, CommitStats, Index, StoredRow
+from isles.brokers.store.index import RUN_RECORD, CommitStats, Index, StoredRow
 from isles.proto.errors import MessageError
 from isles.proto.messages import (
     COUNT_MAX,
@@ -49,7 +50,7 @@ from isles.proto.messages import (
 )
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.manifest import Manifest
-from isles.proto.run.record import RunRecord, parse_stored_record
+from isles.proto.run.record import Budget, RunRecord, parse_stored_record
 
 TEXT_MAX: Final = 1000
 """Characters of externally supplied text to quote in a reply."""
@@ -59,7 +60,6 @@ CONTRIBUTION_BYTES_MAX: Final = 400
 """Packed size of a contribution's metadata, excluding its cursor."""
 
 STORE_NAME = "store_name"
-RUN_RECORD = "run_record"
 INITIALISER = "initialiser"
 NUM_PARAMETERS = "num_parameters"
 EXPIRED_COUNTER = "contributions_expired"
@@ -101,10 +101,10 @@ def run_record(index: Index) -> RunRecord | None:
 
 
 def put_run_record(index: Index, record: RunRecord) -> None:
-    """Store the run record."""
-    index.put_value(RUN_RECORD, record.model_dump_json().encode())
-    if record.needed_features:
-        index.require_features(record.needed_features)
+    """Store the run record, and migrate the store if an earlier release wrote it."""
+    with index.transaction():
+        migrate_store(index)
+        index.put_value(RUN_RECORD, record.model_dump_json().encode())
 
 
 def init(index: Index, message: Init, *, initialiser: str, unix: float) -> Message:
@@ -119,7 +119,6 @@ def init(index: Index, message: Init, *, initialiser: str, unix: float) -> Messa
     if fault := _init_fault(index, message, manifest):
         return Error(code="broken-rule", text=fault)
     put_run_record(index, record)
-    index.require_format(FORMAT_WITH_FAST_STEPS if record.keeps_fast_steps else FORMAT_WITH_ENDS)
     index.put_value(INITIALISER, initialiser.encode())
     index.put_value(DEFAULT_NUM_POINTS, str(NUM_POINTS).encode())
     index.put_value(NUM_PARAMETERS, str(manifest.num_values).encode())
@@ -279,7 +278,7 @@ def row_answer(row: StoredRow) -> Message:
 # ------------------------------------------------------------------------------------------------------------ merging
 
 
-def listing(index: Index, fragment: int, damaged: AbstractSet[str] = frozenset()) -> Listing | None:
+def listing(index: Index, fragment: int, budget: Budget, damaged: AbstractSet[str] = frozenset()) -> Listing | None:
     """Return the inputs of a round, except the learners, or None for an unknown fragment."""
     head = index.head(fragment)
     if head is None:
@@ -289,7 +288,9 @@ def listing(index: Index, fragment: int, damaged: AbstractSet[str] = frozenset()
     if checkpoint is not None:
         checkpoint = checkpoint.changed(recipe=None)
     is_cut_off = bool(damaged) and not has_update_chain(index, fragment, head.version, damaged)
-    return Listing(head=head, pending=tuple(pending), learners=(), checkpoint=checkpoint, is_cut_off=is_cut_off)
+    return Listing(
+        head=head, pending=tuple(pending), learners=(), budget=budget, checkpoint=checkpoint, is_cut_off=is_cut_off
+    )
 
 
 def _that_fit(pending: list[Contribution]) -> list[Contribution]:

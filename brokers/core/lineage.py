@@ -7,7 +7,7 @@ from typing import Final
 from pydantic import BaseModel
 
 from isles.brokers.core.ledger import STORE_NAME
-from isles.brokers.store.index import FORMAT_WITH_ENDS, Index
+from isles.brokers.store.index import Index
 from isles.proto.messages import REPLACED_STORES_MAX
 
 LINEAGE: Final = "lineage"
@@ -33,6 +33,4 @@ class Lineage(BaseModel):
         return cls(name=name, replaced=tuple(stores)[-REPLACED_STORES_MAX:])
 
     def write(self, index: Index) -> None:
-        with index.transaction():
-            index.put_value(LINEAGE, self.model_dump_json().encode())
-            index.require_format(FORMAT_WITH_ENDS)
+        index.put_value(LINEAGE, self.model_dump_json().encode())

@@ -16,8 +16,8 @@ from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core.retention import newest_checkpoint, state_blobs
 from isles.brokers.store.index import Index
 from isles.brokers.store.sql.encoding import decode, encode
-from isles.proto.features import LOCAL_TENSORS
 from isles.proto.messages import BestValidation, BlobRef, Checkpoint, Part, VersionInfo
+from isles.proto.run.local_tensors import recorded_patterns
 from isles.proto.run.record import RunRecord
 from isles.proto.runtime.quantities import bytes_text
 
@@ -171,7 +171,7 @@ class PointKeeper:
         self, record: RunRecord, checkpoint: Checkpoint, disk_free_bytes: int, best: BestValidation | None
     ) -> None:
         """Follow a new checkpoint, and store the point if that completes it."""
-        if LOCAL_TENSORS in record.needed_features:
+        if recorded_patterns(record.task_settings):
             return
         if (fragment := checkpoint.fragment) == 0:
             self._is_early = checkpoint.is_early

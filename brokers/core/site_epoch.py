@@ -39,7 +39,7 @@ class SiteEpoch:
         return record.model_copy(update={"budget": budget, "tokens_per_epoch": total})
 
     def _tokens_of(self, site: str) -> int:
-        """A script or an earlier release declares only examples. Each then counts like the others' mean example."""
+        """A script declares only examples. Each then counts like the others' mean example."""
         complete = [size for size in self._sizes.values() if all(size)]
         mean = sum(tokens for tokens, _ in complete) / max(1, sum(examples for _, examples in complete))
         own = (size for name, size in self._sizes.items() if self._membership.site_of(name) == site)

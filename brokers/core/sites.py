@@ -21,7 +21,6 @@ from isles.brokers.core.ending import ABSENT_HEARTBEATS
 from isles.brokers.core.membership import Membership
 from isles.brokers.core.pacing import plan_paces
 from isles.brokers.store.index import Index
-from isles.proto.features import PACED_SITES
 from isles.proto.messages import LEARNERS_MAX, Hello, LearnerInfo, MergeRecord, Pace, SiteInfo
 from isles.proto.run.record import RunRecord
 from isles.proto.run.sites import AWAY, EQUAL, REVOKED, STEP_EXPONENT, parse_site_weights
@@ -170,7 +169,7 @@ class Sites:
         site_of = {info.learner: self._membership.site_of(info.learner) for info in learners}
         sites, is_bounded = {*self._members(), *site_of.values()}, record.sync.bounded_influence
         weights = self.weights(sites, is_bounded=is_bounded)
-        if PACED_SITES in record.features and (retired := self.retired):  # their accepted work is still merged
+        if retired := self.retired:  # their accepted work is still merged
             remaining = self.weights(sites.difference(retired), is_bounded=is_bounded)
             weights = weights | remaining if remaining else {}
         return tuple(

@@ -11,7 +11,6 @@ from isles.brokers.core.lineage import Lineage
 from isles.brokers.core.undone import marked
 from isles.brokers.store.condition import SharedCondition
 from isles.brokers.store.index import Index
-from isles.proto.features import HALF_RESIDUAL
 from isles.proto.messages import (
     COUNT_MAX,
     HEADER_BYTES_MAX,
@@ -32,6 +31,7 @@ from isles.proto.messages import (
 )
 from isles.proto.observability.validation_marks import STRETCHES_MIN, stretches_done
 from isles.proto.rules.automatic import FIXED_BY, RECENT_CHOICES
+from isles.proto.run.features import RUN_FEATURES
 from isles.proto.run.record import RunRecord
 
 REPORTS_MAX: Final = 4096
@@ -56,7 +56,6 @@ def make_status(
     wants_newest: bool,
     warnings: tuple[WarningInfo, ...],
     unix: float,
-    version: str,
     limits: Limits,
     store: StoreInfo,
     num_required: int,
@@ -83,7 +82,6 @@ def make_status(
         totals=totals,
         warnings=warnings,
         unix=max(0.0, unix),
-        version=version,
         limits=limits,
         store=store,
         num_required=num_required,
@@ -139,7 +137,7 @@ def make_sync_info(record: RunRecord, heads: Sequence[VersionInfo]) -> SyncInfo 
         for head in sorted(heads[: sync.num_fragments], key=lambda head: head.committed_unix)
         if head.recipe
         and head.recipe.settings_digest == sync.digest
-        and {*head.recipe.features, HALF_RESIDUAL} == {*record.features, HALF_RESIDUAL}  # a round may omit that one
+        and set(RUN_FEATURES).intersection(head.recipe.features) == set(record.features)
     ]
     if not recipes:
         return None

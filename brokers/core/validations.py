@@ -28,7 +28,7 @@ from isles.proto.run.record import RunRecord
 STANDING: Final = "validation_standing"
 """Key of the index value that holds a `Standing`."""
 UNVALIDATED_PROGRESS: Final = 0.3
-"""By this part of the budget, even a site from before 0.7.0 has validated a trained model."""
+"""By this part of the budget, every site should have validated a trained model."""
 
 
 class Standing(Part):

@@ -20,9 +20,9 @@ from isles.brokers.monitoring import slow_rounds
 from isles.brokers.monitoring.site_alerts import SITE_ALERTS, site_alerts
 from isles.brokers.store.condition import SharedCondition, Standbys
 from isles.proto.client.protocol import STALL_SECONDS
-from isles.proto.features import AUTO_GRACE, AUTO_INTERVAL
 from isles.proto.messages import Straggler, SyncCosts, Timing, VersionInfo, WarningInfo
 from isles.proto.observability.alert import Alert
+from isles.proto.run.features import AUTO_GRACE, AUTO_INTERVAL
 from isles.proto.run.ids import NAME_LENGTH_MAX, ContributionId
 from isles.proto.run.record import RunRecord, SyncSettings
 from isles.proto.run.script_differences import differing, script_alert
@@ -196,7 +196,7 @@ class Alerts:
             return self._end(name, "", "fragments.caught_up")
         alert = Alert(
             f"Part of the model is hardly trained: fragment {first.fragment} has merged far more tokens than "
-            f"{_few([str(one) for one in lagging])}.",
+            f"{few_names([str(one) for one in lagging])}.",
             "If workers are killed within one interval, lower sync.interval_steps. Otherwise check the outer's log.",
         )
         return self._show(name, alert, unix, fragments=lagging)
@@ -264,7 +264,7 @@ class Alerts:
                 else "check sync.overlap_steps and sync.grace_max_seconds"
             )
             alert = Alert(
-                f"Many rounds have one participant, the last only {learner} although {_few(others)} also trained.",
+                f"Many rounds have one participant, the last only {learner} although {few_names(others)} also trained.",
                 f"Slower learners miss the grace window, and their work goes into later rounds; {remedy}.",
             )
             return self._begin(name, "", alert, unix, **where, learner=learner, num_others=len(others))
@@ -288,9 +288,12 @@ class Alerts:
         if self._num_only < ALONE_CYCLES * cycle:
             return []
         if others:
-            cause, remedy = f"{_few(others)} also trained but submitted nothing", "Check their logs and their uplinks."
+            cause, remedy = (
+                f"{few_names(others)} also trained but submitted nothing",
+                "Check their logs and their uplinks.",
+            )
         elif idle := set(live) - set(learners):
-            cause = f"{_few(idle)} joined but took no steps"
+            cause = f"{few_names(idle)} joined but took no steps"
             remedy = "Their logs say why: they may be starting, or the data may have too few parts for all learners."
         else:
             cause = "no other learner trains"
@@ -359,7 +362,7 @@ class Alerts:
         if not copies:
             return self._end("batches.duplicated", "", "batches.distinct")
         alert = Alert(
-            f"Learners {_few(copies)} train on the same batches, so they repeat each other's work.",
+            f"Learners {few_names(copies)} train on the same batches, so they repeat each other's work.",
             "Seed the data with learner.data_seed, or divide it with LeasedSampler.",
         )
         return self._show("batches.duplicated", alert, unix, learners=copies)
@@ -459,7 +462,7 @@ class Alerts:
         if not digests:
             return self._end("store.damaged", "", "store.repaired")
         alert = Alert(
-            f"Stored blobs are missing or corrupt ({len(digests)} in all: {_few([one[:12] for one in digests])}).",
+            f"Stored blobs are missing or corrupt ({len(digests)} in all: {few_names([one[:12] for one in digests])}).",
             "Check the disk, or remove the bucket's expiry rule, and run "
             + advised("check")
             + ". The alert ends when they have been pruned or uploaded again; restart the broker if you restore them "
@@ -524,7 +527,7 @@ class Alerts:
         return [] if self._active.pop((event, subject), None) is None else [log("info", ending, **fields)]
 
 
-def _few(names: Collection[str]) -> str:
+def few_names(names: Collection[str]) -> str:
     """Format up to three names and the count of the rest."""
     shown = sorted(names)[:3]
     more = len(names) - len(shown)

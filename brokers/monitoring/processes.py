@@ -32,7 +32,7 @@ class Processes:
             self._table = {}
 
     def infos(self) -> tuple[ProcessInfo, ...]:
-        """Return the workers and evaluators. Releases before 0.7.0 cannot read a list with an outer in it."""
+        """Return the workers and evaluators."""
         return tuple(one for one in self._table.values() if one.report.role != "outer")
 
     def outers(self) -> tuple[ProcessInfo, ...]:

@@ -12,6 +12,7 @@ from isles.brokers.base.events import Log
 from isles.brokers.base.replies import log
 from isles.brokers.monitoring.alerts import Alerts
 from isles.brokers.monitoring.recorder import Recorder
+from isles.brokers.monitoring.refusals import Client, Refusals
 from isles.proto.errors import printable
 from isles.proto.messages import PROCESSES_MAX, LogBatch
 from isles.proto.runtime.advice import filtered
@@ -38,8 +39,8 @@ class _Allowance:
 
 
 class RemoteLogs:
-    def __init__(self, alerts: Alerts, recorder: Recorder) -> None:
-        self._alerts, self._recorder = alerts, recorder
+    def __init__(self, alerts: Alerts, refusals: Refusals, recorder: Recorder) -> None:
+        self._alerts, self._refusals, self._recorder = alerts, refusals, recorder
         self._numbers: dict[str, int] = {}
         """A sender's random ID -> its last batch."""
         self._allowances: dict[str, _Allowance] = {}
@@ -63,6 +64,8 @@ class RemoteLogs:
                 times = _put(self._crashes, child, [*self._crashes.get(child, ()), now][-CRASHES_MIN:])
                 if len(times) == CRASHES_MIN and now - times[0] <= CRASH_SECONDS:
                     alerts += self._alerts.record_crashes(child, region, text, unix)
+            if line.event == "client.refused":  # by a relay
+                self._refusals.record(Client(region=region), text, unix)
             reserved = CRASH_LINES if line.level == "error" else RESERVED_LINES
             if allowance.lines < 1 + (0 if line.is_crash else reserved):
                 allowance.num_dropped += 1

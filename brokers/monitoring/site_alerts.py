@@ -6,9 +6,9 @@ from typing import Final
 
 from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core.sites import Sites
-from isles.proto.features import PRIVATE_SITES
 from isles.proto.messages import SiteInfo
 from isles.proto.observability.alert import Alert
+from isles.proto.run.features import PRIVATE_SITES
 from isles.proto.run.record import RunRecord
 from isles.proto.run.sites import BY_EXAMPLES
 

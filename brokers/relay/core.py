@@ -58,6 +58,7 @@ from isles.proto.messages import (
     Hello,
     Leave,
     Offer,
+    OtherRelease,
     RelayBeat,
     RetryAfter,
     Role,
@@ -163,7 +164,7 @@ class Relay:
             return [*refuse(arrival, error)]
         if isinstance(message, Hello) and arrival.channel is Channel.CONTROL:
             return self._handle_hello(arrival, message)
-        if isinstance(message, AskStatus) and arrival.channel is Channel.CONTROL:
+        if isinstance(message, AskStatus | OtherRelease) and arrival.channel is Channel.CONTROL:
             return self._proxy_request(arrival, "")
         session = state.sessions.get(message.session)
         if session is None:

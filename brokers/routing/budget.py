@@ -14,25 +14,17 @@ from isles.brokers.core.ending import work_merged
 from isles.brokers.routing.state import State
 from isles.proto.errors import ConfigError
 from isles.proto.messages import (
-    BUDGET_PROTOCOL,
-    CUT_PROTOCOL,
-    EARLY_END_PROTOCOL,
-    LEARNERS_MAX,
-    RATE_PROTOCOL,
-    BudgetRaised,
     ChangeRate,
     Contribution,
     Done,
     Error,
     Finish,
-    Finished,
     LowerBudget,
     Progress,
     RaiseBudget,
 )
 from isles.proto.run.record import RunRecord
 
-BUDGET_ROLES: Final = ("worker", "relay", "outer", "evaluator")
 NOTICE_HEARTBEATS: Final = 2
 """A cut starts this far ahead, or the rate would jump: reports are a heartbeat old, and the news takes another."""
 NOTICE_FRACTION_MAX: Final = 0.25
@@ -47,8 +39,7 @@ def handle_raise_budget(
     assert record is not None
     if fault := record.budget_fault(budget):
         return respond(arrival, Error(code="settings", text=fault))
-    outdated = _outdated(state, BUDGET_PROTOCOL, BUDGET_ROLES)
-    answer = reply(arrival, BudgetRaised(outdated=outdated))
+    answer = reply(arrival, Done())
     if budget == record.budget and state.ending.reason != "operator":  # a repeated request
         return answer
     state.raise_budget(budget)
@@ -65,8 +56,6 @@ def handle_lower_budget(
     assert record is not None
     if message.amount == record.budget.amount:  # a repeated request
         return reply(arrival, Done())
-    if outdated := _outdated(state, CUT_PROTOCOL, BUDGET_ROLES):
-        return respond(arrival, _too_old(outdated, "budget"))
     try:
         new = _lowered(state, record, message)
     except ConfigError as error:
@@ -76,9 +65,6 @@ def handle_lower_budget(
     if new.cooldown_from is not None and new.budget.tokens and not new.sync.is_deterministic:
         _note_absent(state, record, new, message.cooldown)
     state.extend_run(new)
-    for client in state.sessions:
-        if client.protocol < CUT_PROTOCOL and client.role in BUDGET_ROLES:
-            state.sessions.end(client)  # it is silent now. If it returns, it must join again, and is refused
     action = "started a cooldown, which ends at" if message.cooldown else "lowered the budget to"
     action += f" {new.budget.amount:,} {new.budget.unit}"
     logged = _changed(record, session, action, {f"run.{new.budget.unit}": [record.budget.amount, new.budget.amount]})
@@ -168,10 +154,7 @@ def count_accepted_work(state: State, contribution: Contribution) -> list[Log]:
 
 
 def count_reported_work(state: State, session: Session, report: Progress) -> list[Log]:
-    """Move the cooldown past the work that a learner did before it heard of it. Call it before the reply is built.
-
-    A worker before 0.12.0 confirms nothing, so it is taken to hear the answer to its first report.
-    """
+    """Move the cooldown past the work that a learner did before it heard of it. Call it before the reply is built."""
     learner, cooldown, num_fragments = session.id, state.cooldown, len(report.unmerged)
     if learner not in cooldown.absent or learner in state.membership.blocked:
         return []
@@ -179,9 +162,9 @@ def count_reported_work(state: State, session: Session, report: Progress) -> lis
     has_restarted = cooldown.absent[learner] != session.incarnation
     if has_restarted:  # only its checkpoint predates the cut
         tokens -= report.tokens * num_fragments
-    elif learner in cooldown.counted and (report.cut_number or 0) >= cooldown.first_cut_number:
+    elif learner in cooldown.counted and report.cut_number >= cooldown.first_cut_number:
         tokens -= (report.tokens - report.tokens_before_cut) * num_fragments
-    if has_restarted or report.cut_number is None or report.cut_number >= cooldown.first_cut_number:
+    if has_restarted or report.cut_number >= cooldown.first_cut_number:
         del cooldown.absent[learner]
         cooldown.counted.pop(learner, None)
     elif tokens > counted:
@@ -218,8 +201,6 @@ def handle_change_rate(
     assert record is not None
     if rate == record.learning_rate:  # a repeated request
         return reply(arrival, Done())
-    if outdated := _outdated(state, RATE_PROTOCOL, ("worker", "relay")):
-        return respond(arrival, _too_old(outdated, "rate"))
     try:
         state.change_rate(rate)
     except ConfigError as error:
@@ -237,25 +218,4 @@ def handle_finish(state: State, session: Session, arrival: MessageArrived, _mess
     """Handle FINISH: store the end, which workers learn from the answer to their next heartbeat."""
     assert state.record is not None
     logs = state.ending.finish_now(state.record, session.id, state.now)
-    answer = Finished(outdated=_outdated(state, EARLY_END_PROTOCOL, ("worker", "relay")))
-    return [*reply(arrival, answer), *logs, *state.review_ending()]
-
-
-def _too_old(outdated: tuple[str, ...], setting: str) -> Error:
-    others = f" and {len(outdated) - 1} more" if outdated[1:] else ""
-    text = f"{outdated[0]}{others} would keep the old {setting}. Upgrade isles there, or stop those processes."
-    return Error(code="settings", text=text)
-
-
-def _outdated(state: State, protocol: tuple[int, int], roles: tuple[str, ...]) -> tuple[str, ...]:
-    """Name the connected clients that are too old to follow a change, or hide it from others."""
-    heard_after = state.now - state.settings.learner_lease_seconds
-    names = {
-        str(client.owner)
-        for client in state.sessions
-        if client.protocol < protocol
-        and client.role in roles
-        and not client.has_left
-        and client.heard_at >= heard_after
-    }
-    return tuple(sorted(names)[:LEARNERS_MAX])
+    return [*reply(arrival, Done()), *logs, *state.review_ending()]

@@ -21,8 +21,6 @@ REVIEW_SECONDS: Final = 0.5
 """Interval between reviews: half a default heartbeat."""
 LAST_ROUNDS_PROGRESS: Final = 0.8
 """Beyond this merged share of the budget, a learner that drains has finished. Before, it pauses."""
-WAIT_FIRST_PROTOCOL: Final = (3, 7)
-"""An older outer would close its rounds before the learners have finished their intervals."""
 OUTER_START_SECONDS: Final = 30.0
 """Time that a connected outer may take for its first lease. It loads its libraries once it has the run record."""
 
@@ -75,20 +73,16 @@ def renew_plan(state: State, review: Review | None = None) -> list[Log]:
 
 
 def _run_shape(state: State, record: RunRecord) -> RunShape:
-    old_outers = (one for one in state.sessions if one.role == "outer" and one.protocol < WAIT_FIRST_PROTOCOL)
-    has_old_outer = any(state.now - one.heard_at < state.settings.outer_lease_seconds for one in old_outers)
     return RunShape(
         record.sync,
         record.features,
         record.budget.tokens or 0,
         record.min_rounds,
         has_bandwidth_cap=bool(record.bandwidth_mbit),
-        may_wait_first=record.may_wait_first and not has_old_outer,
         num_required=state.num_required,
         outer_seconds=state.merge_seconds,
         can_merge=not state.membership.outage,
         is_finished=state.ending.is_finished,
-        bounds_outages=record.bounds_outages,
     )
 
 

@@ -15,19 +15,14 @@ from isles.brokers.base.replies import joined_log, left_log, log, reply, respond
 from isles.brokers.base.sessions import Session
 from isles.brokers.core import ledger, retention
 from isles.brokers.core.status import count_repeats
+from isles.brokers.monitoring.refusals import Client
 from isles.brokers.routing.budget import count_reported_work
 from isles.brokers.routing.fleet import renew_plan, review_fleet
 from isles.brokers.routing.quarantine import quarantine_error
+from isles.brokers.routing.refusal import refuse_hello, refused_log
 from isles.brokers.routing.state import State
 from isles.proto.errors import EXPORT_FIRST, KEEP_LEDGER
-from isles.proto.features import (
-    EARLY_STOPPING,
-    SHARED_SCALING,
-    is_needed_by,
-)
 from isles.proto.messages import (
-    PROTOCOL_MAJOR,
-    PROTOCOL_MINOR,
     Alive,
     Done,
     Error,
@@ -43,12 +38,11 @@ from isles.proto.messages import (
     Welcome,
 )
 from isles.proto.observability.alert import Alert
-from isles.proto.rules.round_plan import FIRST_LEAD_PROTOCOL, Lead
+from isles.proto.rules.round_plan import Lead
+from isles.proto.run.features import STEP_SCALING
 from isles.proto.run.record import RunRecord
 from isles.proto.run.sites import site_name
 
-PROTOCOL_MIN: Final = (PROTOCOL_MAJOR, 0)
-PROTOCOL_MAX: Final = (PROTOCOL_MAJOR, PROTOCOL_MINOR)
 STARTS_COUNTER: Final = "starts"
 """Counts the incarnations stored in the index, per key name."""
 
@@ -61,24 +55,21 @@ def handle_hello(state: State, arrival: MessageArrived, hello: Hello) -> list[In
     if not isinstance(named, Error) and hello.store not in ("", state.store) and not follows:
         named, warned = _refuse_other_store(state, named.hello)
     if isinstance(named, Error):
-        refused = log("warning", "client.refused", role=hello.role, id=hello.id, code=named.code, text=named.text)
-        return [*reply(arrival, named), refused, *warned]
+        return [*refuse_hello(state, arrival, hello, named), *warned]
     principal = _principal(state, arrival, hello)
     key_name = principal.key_name
     is_assigned, hello = not hello.id, named.hello
     # Operators are observers and are not fenced, so several may share a name.
     if hello.role != "operator" and ledger.is_retired(state.index, hello.role, hello.id, hello.incarnation):
         text = f"incarnation {hello.incarnation[:8]} was replaced by a newer one"
-        refused = log("warning", "client.refused", role=hello.role, id=hello.id, code="fenced", text=text)
-        return [*reply(arrival, Fenced()), refused]
+        return [*reply(arrival, Fenced()), refused_log(hello.role, hello.id, "fenced", text)]
     # A worker that only asks for an ID, or reconnects, brings no news about its privacy budget.
     is_start = (
         hello.role == "worker" and not is_assigned and not state.membership.is_current(hello.id, hello.incarnation)
     )
     privacy_error = state.privacy.join_error(hello, key_name) if is_start else None
     if error := _starts_error(state, hello, key_name) or _site_error(state, hello, key_name) or privacy_error:
-        refused = log("warning", "client.refused", role=hello.role, id=hello.id, code=error.code, text=error.text)
-        return [*reply(arrival, error), refused]
+        return refuse_hello(state, arrival, hello, error)
     opened = state.sessions.open(
         hello, arrival.connection, state.now, key_name=key_name, public=principal.public, via=principal.via
     )
@@ -92,6 +83,7 @@ def handle_hello(state: State, arrival: MessageArrived, hello: Hello) -> list[In
     if hello.role == "outer":
         state.leases.release_older(hello.id, hello.incarnation)
     session, is_new = opened
+    state.refusals.admit(Client(hello.role, hello.id, hello.region), key_name)
     session.rejoin, session.is_assigned = named.rejoin, session.is_assigned or is_assigned
     older = state.uploads.drop_older(session.owner, session.incarnation)
     abandoned = [AbandonUpload(upload.transfer, upload.blob) for upload in older]
@@ -114,7 +106,7 @@ def handle_hello(state: State, arrival: MessageArrived, hello: Hello) -> list[In
     if is_start:
         state.privacy.join(hello)
         started += state.review_ending()
-    return [*abandoned, *reply(arrival, _welcome(state, session, hello)), *joined, *started]
+    return [*abandoned, *reply(arrival, _welcome(state, session)), *joined, *started]
 
 
 def _site_error(state: State, hello: Hello, key_name: str) -> Error | None:
@@ -191,11 +183,10 @@ def _refuse_other_store(state: State, hello: Hello) -> tuple[Error, list[Log]]:
     return Error(code="run", text=alert.text), warned
 
 
-def _welcome(state: State, session: Session, hello: Hello) -> Welcome:
+def _welcome(state: State, session: Session) -> Welcome:
     is_worker = session.role == "worker"
     return Welcome(
         new_session=session.token,
-        protocol=_common_protocol(hello) or (0, 0),
         broker_incarnation=state.incarnation,
         seq=state.seq,
         limits=state.settings.limits,
@@ -206,7 +197,6 @@ def _welcome(state: State, session: Session, hello: Hello) -> Welcome:
         store=state.store,
         learner=session.id if is_worker else "",
         rejoin=session.rejoin,
-        keeps_privacy=hello.privacy is not None,
         bytes_starting=state.uploads.bytes_received if state.record is None else 0,
         sites_awaited=state.sites.num_awaited if state.has_sites else 0,
         scaling=state.membership.scaling if _shares_scaling(state, session) else None,
@@ -217,8 +207,6 @@ def _check_hello(state: State, arrival: MessageArrived, hello: Hello) -> Resolve
     """Validate a HELLO and resolve its ID, or return why the client cannot join."""
     holder = state.sessions.find(hello.role, hello.id, hello.incarnation)
     if error := state.access.hello_error(arrival.key, hello, holder) or _hello_fault(hello, state.record):
-        return error
-    if state.validations.patience and (error := _feature_fault(hello, (EARLY_STOPPING,), "This run")):
         return error
     if hello.role != "worker":
         text = f"A process with the role {hello.role} needs an id. Only workers may join without an id."
@@ -283,12 +271,7 @@ def handle_progress(state: State, session: Session, arrival: MessageArrived, mes
     ended += state.review_ending() if message.is_drained else []
     ended += renew_plan(state) if is_plan_due else []
     lead = membership.plan.lead(session.id) if session.role == "worker" else Lead()
-    if (
-        session.role == "worker"
-        and not message.steps
-        and session.protocol >= FIRST_LEAD_PROTOCOL
-        and len(membership.live) > 1
-    ):
+    if session.role == "worker" and not message.steps and len(membership.live) > 1:
         lead = membership.plan.first_lead
     alive = Alive(
         typical_step_seconds=(membership.census if session.role == "worker" else membership).typical_step_seconds,
@@ -307,7 +290,7 @@ def handle_progress(state: State, session: Session, arrival: MessageArrived, mes
 
 
 def _shares_scaling(state: State, session: Session) -> bool:
-    return session.role == "worker" and state.record is not None and SHARED_SCALING in state.record.features
+    return session.role == "worker" and state.record is not None and STEP_SCALING in state.record.features
 
 
 def _validates_for_site(state: State, session: Session) -> bool:
@@ -349,27 +332,13 @@ def handle_shards(state: State, session: Session, arrival: MessageArrived, messa
     return [*reply(arrival, ShardsLeased(shards=held, first_sample=first)), logged]
 
 
-def _common_protocol(hello: Hello) -> tuple[int, int] | None:
-    """Return the highest protocol version that both sides support."""
-    newest = min(PROTOCOL_MAX, hello.protocol_max)
-    return newest if newest >= max(PROTOCOL_MIN, hello.protocol_min) else None
-
-
 def _hello_fault(hello: Hello, record: RunRecord | None) -> Error | None:
-    """Return the first incompatibility between the client and this broker or run, or None."""
-    if _common_protocol(hello) is None:
-        return Error(
-            code="protocol",
-            text=f"this broker speaks protocol {_range(PROTOCOL_MIN, PROTOCOL_MAX)}, {hello.role} {hello.id} speaks "
-            f"{_range(hello.protocol_min, hello.protocol_max)}: install the same isles on both",
-        )
+    """Return the first incompatibility between the client and this run, or None."""
     if record is None:
         return None
     if hello.run and hello.run != record.run:
         text = f"this broker serves run {record.run}, {hello.role} {hello.id} wants {hello.run}: check the address"
         return Error(code="run", text=text)
-    if error := _feature_fault(hello, record.needed_features, f"Run {record.run}"):
-        return error
     if hello.manifest_digest and hello.manifest_digest != record.manifest_digest:
         return Error(
             code="manifest",
@@ -379,19 +348,3 @@ def _hello_fault(hello: Hello, record: RunRecord | None) -> Error | None:
     if difference := record.first_difference(dict(hello.stated)):
         return Error(code="settings", text=difference[: ledger.TEXT_MAX])
     return None
-
-
-def _feature_fault(hello: Hello, needed: tuple[str, ...], subject: str) -> Error | None:
-    implemented = {*hello.features, *hello.more_features}
-    for feature in needed:
-        if feature not in implemented and is_needed_by(feature, hello.role):
-            return Error(
-                code="protocol",
-                text=f"{subject} uses the feature {feature}, which {hello.role} {hello.id} lacks. Upgrade isles "
-                "there, and on its relay if it uses one.",
-            )
-    return None
-
-
-def _range(low: tuple[int, int], high: tuple[int, int]) -> str:
-    return f"{low[0]}.{low[1]}" if low == high else f"{low[0]}.{low[1]} to {high[0]}.{high[1]}"

@@ -9,6 +9,7 @@ from isles.brokers.base.events import (
 from isles.brokers.base.replies import log, named, reply, respond
 from isles.brokers.base.sessions import Session
 from isles.brokers.core import ledger, retention
+from isles.brokers.core.migration import take_migration_log
 from isles.brokers.routing.fleet import renew_plan
 from isles.brokers.routing.quarantine import record_rejections
 from isles.brokers.routing.state import BYTES_PER_VALUE_MAX, State
@@ -48,17 +49,17 @@ def handle_lease(state: State, session: Session, arrival: MessageArrived, messag
     if not is_new:
         return reply(arrival, leased)
     logged = log("info", "outer.leased", outer=session.id, fragments=sorted(epochs), epoch=max(epochs.values()))
-    return [*reply(arrival, leased), logged]
+    return [*reply(arrival, leased), logged, *take_migration_log(state.index)]  # from here on, the new rules apply
 
 
 def handle_list(state: State, _: Session, arrival: MessageArrived, message: List) -> list[Instruction]:
     """Handle LIST: return the inputs of a round."""
-    listing = ledger.listing(state.index, message.fragment, state.damaged)
+    assert state.record is not None
+    listing = ledger.listing(state.index, message.fragment, state.record.budget, state.damaged)
     if listing is None:
         text = f"there is no fragment {message.fragment} in this run"
         return respond(arrival, Error(code="not-found", text=text))
     contributors = {contribution.id.learner for contribution in listing.pending}
-    assert state.record is not None
     learners = state.membership.infos_for_round(contributors)
     if _is_training_over(state, state.record):
         learners = tuple(_for_last_round(state, one, message.fragment) for one in learners)
@@ -69,7 +70,7 @@ def handle_list(state: State, _: Session, arrival: MessageArrived, message: List
         wanted = listing.head.version  # now, since the broker may be stopped before the outer
     logs = renew_plan(state)
     plan = state.membership.plan
-    listing = listing.changed(budget=state.record.budget, budget_cuts=state.record.budget_cuts)
+    listing = listing.changed(budget_cuts=state.record.budget_cuts)
     listing = listing.changed(learners=learners, rounds_wanted=plan.rounds)
     return [*reply(arrival, listing.changed(checkpoint_wanted=wanted, waits_first=plan.waits_first)), *logs]
 
@@ -146,7 +147,7 @@ def handle_commit(state: State, session: Session, arrival: MessageArrived, messa
     if state.has_sites and message.fragment < state.record.sync.num_fragments:
         state.sites.record_commit(message.recipe)
     excused = state.membership.unawaited | state.membership.blocked  # their absence is reported already
-    if follows_fastest(state.record.sync, state.record.features, keeps_fast_steps=state.record.keeps_fast_steps):
+    if follows_fastest(state.record.sync, state.record.features):
         # These are meant to miss rounds. Their upload can take the other half of the window.
         excused |= state.membership.with_steps_over(message.recipe.grace_seconds / 2)
     warned = state.alerts.record_commit(

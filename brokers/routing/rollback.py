@@ -14,7 +14,6 @@ from isles.brokers.core.ending import RUN_END
 from isles.brokers.core.rollback_points import Point, newest_point, put_points, stored_points, with_point
 from isles.brokers.monitoring.recorder import forget_learner_reports
 from isles.brokers.store.index import CommitStats, Index
-from isles.proto.features import ROLLBACK
 from isles.proto.messages import LEARNERS_MAX, ROLLBACK_REASON, VersionInfo
 from isles.proto.run.record import Rollback, RunRecord
 
@@ -45,7 +44,6 @@ def roll_back(index: Index, record: RunRecord, point: Point, *, unix: float, kee
             keeps_best=keeps_best,
         )
         ledger.put_run_record(index, record.model_copy(update={"rollbacks": (*record.rollbacks, rollback)}))
-        index.require_features((ROLLBACK,))
         forget_learner_reports(index)
         index.delete_value(RUN_END)
     return undo

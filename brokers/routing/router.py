@@ -26,6 +26,7 @@ from isles.brokers.base.events import (
     Event,
     GarbageArrived,
     Instruction,
+    KeyDenied,
     Log,
     MessageArrived,
     ReadFailed,
@@ -58,6 +59,7 @@ from isles.brokers.routing.queries import (
     handle_ask_version,
     handle_report,
 )
+from isles.brokers.routing.refusal import handle_key_denied, handle_other_release
 from isles.brokers.routing.relay import PROXIED_MESSAGES, handle_relay_beat
 from isles.brokers.routing.revocation import apply_allow_list
 from isles.brokers.routing.state import State
@@ -94,6 +96,7 @@ from isles.proto.messages import (
     LowerBudget,
     Message,
     Offer,
+    OtherRelease,
     Pardon,
     PortReport,
     Progress,
@@ -168,17 +171,16 @@ class Router:
         draw_token: Callable[[], str],
         now: float,
         unix: float,
-        version: str = "",
         allowed: AllowList | None = None,
         verify: Callable[[Proof, bytes], bool] | None = None,
     ) -> None:
         """Load the broker's state from the index.
 
         `incarnation` is random per process start, and `draw_token` generates unguessable session tokens. `now` is
-        monotonic time and `unix` is the wall time to store, both in seconds. `version` is the isles version. `allowed`
-        is the allow-list, or None without keys. `verify` checks proofs, or is None if they cannot be checked.
+        monotonic time and `unix` is the wall time to store, both in seconds. `allowed` is
+        the allow-list, or None without keys. `verify` checks proofs, or is None if they cannot be checked.
         """
-        self.state = State(index, settings, incarnation, draw_token, now, unix, version=version)
+        self.state = State(index, settings, incarnation, draw_token, now, unix)
         self.state.access.verify = verify
         self._flushed_at = self._reviewed_at = now
         self._retired: dict[str, str] = {}
@@ -211,6 +213,8 @@ class Router:
                 return refuse(event, error or Error(code="bad-message", text=event.text))
             case AllowListChanged():
                 return [*apply_allow_list(self.state, event), *self._review_sites()]
+            case KeyDenied():
+                return handle_key_denied(self.state, event)
             case ChunkWritten():
                 return chunk_written(self.state, event)
             case UploadDurable():
@@ -225,13 +229,19 @@ class Router:
                 return self._tick(event)
 
     def _handle_message(self, arrival: MessageArrived) -> list[Instruction]:
-        state, message, kind = self.state, arrival.message, type(arrival.message)
+        state, message = self.state, arrival.message
         if error := state.access.key_error(arrival.key):
             return refuse(arrival, error)
+        if type(message) is OtherRelease:
+            return handle_other_release(state, arrival, message)
         if type(message) is Hello and arrival.channel is Channel.CONTROL:
             return [*handle_hello(state, arrival, message), *self._review_sites()]
         if type(message) is AskStatus and arrival.channel is Channel.CONTROL:
             return handle_ask_status(state, arrival, message)
+        return self._handle_in_session(arrival)
+
+    def _handle_in_session(self, arrival: MessageArrived) -> list[Instruction]:
+        state, message, kind = self.state, arrival.message, type(arrival.message)
         session = state.sessions.get(message.session)
         if session is None:
             text = "Unknown session; the broker may have restarted. Send HELLO."

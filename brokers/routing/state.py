@@ -17,6 +17,7 @@ from isles.brokers.core.ending import Ending
 from isles.brokers.core.leases import Leases
 from isles.brokers.core.lineage import Lineage
 from isles.brokers.core.membership import Membership
+from isles.brokers.core.migration import migrate_store
 from isles.brokers.core.pinned_chains import PinnedChains
 from isles.brokers.core.privacy import PrivacyBudgets
 from isles.brokers.core.relay_registry import RelayRegistry
@@ -28,14 +29,15 @@ from isles.brokers.core.validations import Validations
 from isles.brokers.monitoring.alerts import Alerts
 from isles.brokers.monitoring.processes import Processes
 from isles.brokers.monitoring.recorder import Recorder
+from isles.brokers.monitoring.refusals import Refusals
 from isles.brokers.monitoring.remote_logs import RemoteLogs
 from isles.brokers.store.index import DamagedEntryError, Index
 from isles.brokers.transfer.downloads import Downloads
 from isles.brokers.transfer.quotas import MemoryQuota, OfferRates, UnusedBlobs, shares_of
 from isles.brokers.transfer.uploads import Uploads
 from isles.proto.auth.keys import AllowList
-from isles.proto.features import PACED_SITES, PRIVATE_SITES
 from isles.proto.messages import Channel, Hint, Message, Pace, RunState, SyncCosts
+from isles.proto.run.features import PRIVATE_SITES
 from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import Budget, RunRecord
 
@@ -75,8 +77,7 @@ class State:
     """The same blobs, by the key name that uploaded them to this process."""
     chains: PinnedChains = field(default_factory=PinnedChains)
     access: AccessControl = field(default_factory=AccessControl)
-    version: str = ""
-    """The broker's isles version."""
+    refusals: Refusals = field(default_factory=Refusals)
     num_required: int = 0
     """Live learners that the leading outer requires for a merge, from its last LEASE."""
     merge_seconds: float = 0.0
@@ -120,6 +121,7 @@ class State:
         self.alerts = Alerts(settings)
         self.site_reports = SiteReports(self.index)
         with self.index.transaction():
+            migrate_store(self.index)
             self.store = ledger.store_name(self.index, self.incarnation)
             self.replaced_stores = Lineage.read(self.index).replaced
             self.quarantined = self.index.quarantined()
@@ -133,7 +135,7 @@ class State:
             self.cooldown = Cooldown.read(self.index)
             self.processes = Processes(self.index)
             self.recorder = Recorder(self.index, self.membership, self.relays, settings.heartbeat_seconds, now)
-        self.remote_logs = RemoteLogs(self.alerts, self.recorder)
+        self.remote_logs = RemoteLogs(self.alerts, self.refusals, self.recorder)
         self.ending = Ending(self.index, self.membership, settings, now)
         self.points = PointKeeper(self.index, settings, self.damaged)
         self.validations = Validations(self.index, settings.early_stopping_patience)
@@ -167,7 +169,7 @@ class State:
     @property
     def paces(self) -> dict[str, Pace]:
         """The pace of each learner whose site is too fast for its share of the steps."""
-        if self.record is None or PACED_SITES not in self.record.features:
+        if self.record is None or PRIVATE_SITES not in self.record.features:
             return {}
         return self.sites.paces(self.record, self.now)
 

@@ -10,16 +10,15 @@ from typing import Final, Protocol
 from isles.proto.errors import StoreError
 from isles.proto.messages import COUNT_MAX, BlobRef, Contribution, ReportInfo, Row, RowState, VersionInfo
 from isles.proto.run.ids import ContributionId
-from isles.proto.run.record import Features
 
 ALLOW_LIST: Final = "allow_list"
 """Key of the value that holds the allow-list of a shared store."""
-FORMAT_WITH_ENDS: Final = 10
-"""The store format of a run that began under protocol 3.7, or that an operator has ended. An older broker would drop
-fields of its record, or reopen it. The formats that features imply are in `isles.proto.features`.
-"""
-FORMAT_WITH_FAST_STEPS: Final = 11
-"""The format of a run that began under protocol 3.8. An older broker would drop fields of its record."""
+RUN_RECORD: Final = "run_record"
+FORMAT_KEY: Final = "format"
+FORMAT: Final = 14
+"""The store format. Use a new number whenever an earlier release would drop or misread what this one stores."""
+OLDEST_FORMAT: Final = 5
+"""All formats since have the same tables. `brokers.core.migration` brings their content up to date."""
 
 
 class DamagedEntryError(StoreError):
@@ -135,12 +134,6 @@ class Index(Protocol):
 
     def close(self) -> None:
         """Close the index. Idempotent."""
-
-    def require_features(self, features: Features) -> None:
-        """Make releases that cannot store a run with these features refuse this index."""
-
-    def require_format(self, number: int) -> None:
-        """Make releases from before this store format refuse this index."""
 
     # small values
 

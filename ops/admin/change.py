@@ -43,8 +43,6 @@ class ChangeResult(NamedTuple):
     record: RunRecord
     """The run record after the change."""
     changes: Changes
-    outdated: Sequence[str] = ()
-    """Clients of an older release, which keep the old budget until they are restarted."""
 
 
 def change_stopped(store: Place, requested: Config, *, is_budget_flag: bool = True) -> ChangeResult:
@@ -96,7 +94,9 @@ def change_running(
         is_raised = new.budget != broker.record.budget
         if not is_raised and requested.stated.keys() & BUDGETS and broker.run_state().is_ended_by_operator:
             is_raised, changes = True, changes | REOPENED
-        return ChangeResult(new, changes, broker.raise_budget(new.budget).outdated if is_raised else ())
+        if is_raised:
+            broker.raise_budget(new.budget)
+        return ChangeResult(new, changes)
 
 
 def _split_budget(record: RunRecord, requested: Config, *, is_flag: bool) -> tuple[Config, Budget | None]:

@@ -21,24 +21,19 @@ from isles.proto.client.protocol import as_error
 from isles.proto.config.loader import Config, Override
 from isles.proto.config.settings import RunSettings
 from isles.proto.errors import ConfigError, StoreError, UsageError
-from isles.proto.features import AUTO_CODEC, AUTO_INTERVAL, STEP_SCALING
 from isles.proto.messages import (
-    BUDGET_PROTOCOL,
-    CUT_PROTOCOL,
-    FINISH_PROTOCOL,
-    RATE_PROTOCOL,
     AskHeads,
-    BudgetRaised,
     ChangeRate,
     Done,
     Finish,
-    Finished,
     Heads,
     LowerBudget,
+    Message,
     RaiseBudget,
     RunState,
 )
 from isles.proto.rules.automatic import AUTO, CHOSEN_KEYS, FIXED_BY, automatic_keys, without_fixed
+from isles.proto.run.features import AUTO_CODEC, AUTO_INTERVAL, STEP_SCALING
 from isles.proto.run.record import SETTINGS_EPOCHS_MAX, Budget, RunRecord, SyncSettings
 
 SOURCE: Final = "the run's record"
@@ -195,54 +190,30 @@ class RunningBroker:
     """An operator's session with the broker of a running run."""
 
     def __init__(self, connection: Connection, address: str, timeout_seconds: float) -> None:
-        """Join the broker. Raises UsageError if it has no run or is too old, and what `Connection` raises."""
+        """Join the broker. Raises UsageError if it has no run, and what `Connection` raises."""
         self._connection, self._address, self._timeout_seconds = connection, address, timeout_seconds
         welcome = connection.wait_for_welcome(timeout_seconds, address=address).welcome
         if welcome.run_record is None:
             raise UsageError(f"The broker at {address} has no run yet. The first worker starts one, with its budget.")
-        if welcome.protocol < BUDGET_PROTOCOL:
-            raise UsageError(
-                f"The broker at {address} is too old to change its run while it runs. Stop it and pass --store."
-            )
         self.record: Final = welcome.run_record
-        self._protocol = welcome.protocol
 
     def change_rate(self, learning_rate: float) -> None:
-        """Return once the broker has stored the learning rate. Raises UsageError if it refuses."""
-        failure = f"The broker at {self._address} cannot change the learning rate"
-        if self._protocol < RATE_PROTOCOL:
-            raise UsageError(f"{failure}: it is too old. Upgrade isles there, and on the workers.")
-        request = ChangeRate(learning_rate=learning_rate)
-        answer = self._connection.ask_and_wait(request, self._timeout_seconds, address=self._address)
-        if not isinstance(answer, Done):
-            raise UsageError(f"{failure}: {as_error(answer).text}")
+        self._change(ChangeRate(learning_rate=learning_rate), "change the learning rate")
 
-    def raise_budget(self, budget: Budget) -> BudgetRaised:
-        """Return once the broker has stored the budget. Raises UsageError if it refuses."""
-        request = RaiseBudget(budget=budget)
-        answer = self._connection.ask_and_wait(request, self._timeout_seconds, address=self._address)
-        if not isinstance(answer, BudgetRaised):
-            raise UsageError(f"The broker at {self._address} cannot raise the budget: {as_error(answer).text}")
-        return answer
+    def raise_budget(self, budget: Budget) -> None:
+        self._change(RaiseBudget(budget=budget), "raise the budget")
 
     def lower_budget(self, request: LowerBudget) -> None:
-        """Return once the broker has stored the budget. Raises UsageError if it refuses."""
-        failure = f"The broker at {self._address} cannot lower the budget"
-        if self._protocol < CUT_PROTOCOL:
-            raise UsageError(f"{failure}: it is too old. Upgrade isles there, and on all other machines.")
+        self._change(request, "lower the budget")
+
+    def finish(self) -> None:
+        self._change(Finish(), "end the run")
+
+    def _change(self, request: Message, action: str) -> None:
+        """Return once the broker has stored a change. Raises UsageError if it refuses."""
         answer = self._connection.ask_and_wait(request, self._timeout_seconds, address=self._address)
         if not isinstance(answer, Done):
-            raise UsageError(f"{failure}: {as_error(answer).text}")
-
-    def finish(self) -> Finished:
-        """Return once the broker has stored the end of the run. Raises UsageError if it refuses."""
-        failure = f"The broker at {self._address} cannot end the run"
-        if self._protocol < FINISH_PROTOCOL:
-            raise UsageError(f"{failure}: it is too old. Upgrade isles there.")
-        answer = self._connection.ask_and_wait(Finish(), self._timeout_seconds, address=self._address)
-        if not isinstance(answer, Finished):
-            raise UsageError(f"{failure}: {as_error(answer).text}")
-        return answer
+            raise UsageError(f"The broker at {self._address} cannot {action}: {as_error(answer).text}")
 
     def run_state(self) -> RunState:
         answer = self._connection.ask_and_wait(AskHeads(), self._timeout_seconds, address=self._address)

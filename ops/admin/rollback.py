@@ -33,10 +33,10 @@ from isles.brokers.store.urls import IndexUrl
 from isles.ops.monitor.history_reader import NO_RUN, index_snapshot
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import IslesError, PayloadError, RemoteDataError, StoreError, StoreLockedError, UsageError
-from isles.proto.features import LOCAL_TENSORS
 from isles.proto.messages import LOSS_METRIC, BestValidation
 from isles.proto.observability.site_mean import mean_loss, site_weights
 from isles.proto.observability.validation import EVALUATOR, losses_in
+from isles.proto.run.local_tensors import recorded_patterns
 from isles.proto.run.record import ROLLBACKS_MAX, RunRecord
 from isles.proto.runtime.advice import advised
 from isles.proto.runtime.quantities import bytes_text
@@ -222,7 +222,7 @@ def _read_record(index: Index, place: Place) -> RunRecord:
         raise StoreError(f"The run record in {place} is damaged. Restore the store from a backup.") from error
     if record is None:
         raise UsageError(f"The store {place} {NO_RUN}")
-    if LOCAL_TENSORS in record.needed_features:
+    if recorded_patterns(record.task_settings):
         raise UsageError(
             f"The run {record.run} cannot be rolled back: its local tensors exist only on the workers, and would not "
             "match earlier weights. Start another run."

@@ -16,9 +16,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from isles.brokers.core.ledger import RUN_RECORD
 from isles.brokers.store.blobs import BlobStore, DiskFullError, FolderBlobs, MissingBlobError
-from isles.brokers.store.index import ALLOW_LIST
+from isles.brokers.store.index import ALLOW_LIST, RUN_RECORD
 from isles.brokers.store.local.files import DiskFiles
 from isles.brokers.store.local.lock import StoreLock
 from isles.brokers.store.places import Place, read_store

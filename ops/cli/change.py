@@ -36,7 +36,6 @@ from isles.proto.run.record import RunRecord
 from isles.proto.transport.address import DEFAULT_BROKER
 
 SECTIONS: Final = ("run", "sync", "log")
-NAMES_SHOWN: Final = 10
 TEXT: Final = """Change the budget or learning rate of a run, or the sync settings of a stopped one.
 
 RUN is the folder of `isles up`, running or stopped. For other runs, pass --broker, or --store if the broker is stopped.
@@ -119,17 +118,13 @@ def _change(
     folder = RunFolder(run_dir) if run_dir is not None and broker is None else None
     if folder is not None and folder.store.is_dir() and not folder.is_locked():
         with folder:  # so that no `isles up` starts in between
-            record, changes, outdated = change_stopped(folder.store, requested, is_budget_flag=is_flag)
+            record, changes = change_stopped(folder.store, requested, is_budget_flag=is_flag)
     elif store is not None:
-        record, changes, outdated = change_stopped(store, requested, is_budget_flag=is_flag)
+        record, changes = change_stopped(store, requested, is_budget_flag=is_flag)
     else:
         endpoint = find_endpoint(broker, key, run_dir)
-        record, changes, outdated = change_running(endpoint, requested, timeout, is_budget_flag=is_flag)
+        record, changes = change_running(endpoint, requested, timeout, is_budget_flag=is_flag)
     _report(record, changes, requested)
-    if outdated:
-        more = f" and {len(outdated) - NAMES_SHOWN} more" if len(outdated) > NAMES_SHOWN else ""
-        names = ", ".join(outdated[:NAMES_SHOWN]) + more
-        click.echo(f"warning: these run an older isles, and keep the old budget until restarted: {names}", err=True)
     return 0
 
 

@@ -81,7 +81,7 @@ def _request_end(endpoint: BrokerEndpoint, source: str, cooldown: float | None) 
         if cooldown is not None:
             _cool_down(broker, source, cooldown)
             return
-        outdated = broker.finish().outdated
+        broker.finish()
     click.echo(f"Run {broker.record.run} has ended. Its workers submit their remaining work and stop.")
     budget = broker.record.budget
     advice = (
@@ -91,8 +91,6 @@ def _request_end(endpoint: BrokerEndpoint, source: str, cooldown: float | None) 
         "After either, start again the processes that have exited."
     )
     click.echo(reworded(advice))
-    if outdated:
-        click.echo(f"warning: these run an older isles, and must be stopped by hand: {', '.join(outdated)}", err=True)
 
 
 def _cool_down(broker: RunningBroker, source: str, fraction: float) -> None:

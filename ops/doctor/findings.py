@@ -16,7 +16,7 @@ from isles.ops.terminal.alerts import alert_lines
 from isles.proto.client.link_warnings import BBR_COMMAND, tolerates_loss
 from isles.proto.client.protocol import STALL_SECONDS
 from isles.proto.config.timeouts import HEARTBEAT_TIMEOUT_SECONDS
-from isles.proto.messages import PROTOCOL_MAJOR, PROTOCOL_MINOR, Channel, Limits, Status
+from isles.proto.messages import Channel, Limits, Status
 from isles.proto.runtime.advice import advised
 
 Verdict = Literal["ok", "warning", "wrong"]
@@ -157,17 +157,11 @@ def judge_answer(measured: LinkMeasurements, timeout_seconds: float, *, is_relay
 
 
 def judge_versions(measured: LinkMeasurements, own: str) -> list[Finding]:
-    """Compare the isles versions of both ends and report the protocol version."""
+    """Report both versions. A broker of another release would have refused this client."""
     assert measured.status is not None
-    theirs = measured.status.version
-    protocol = f"{PROTOCOL_MAJOR}.{PROTOCOL_MINOR}"
-    if measured.welcome is not None:
-        protocol = f"{measured.welcome.protocol[0]}.{measured.welcome.protocol[1]}"
-    if theirs == own:
-        return [Finding("versions", "ok", f"isles {own} on both sides, protocol {protocol}")]
-    text = f"isles {own} here, {theirs or 'an older one'} at the broker, protocol {protocol}"
-    advice = "the versions are compatible; install the same isles on both to get the same features"
-    return [Finding("versions", "warning", text, advice)]
+    theirs = measured.status.release
+    text = f"isles {own} on both sides" if theirs == own else f"isles {own} here and {theirs} at the broker"
+    return [Finding("versions", "ok", text)]
 
 
 def judge_round_trip(measured: LinkMeasurements, limits: Limits) -> list[Finding]:

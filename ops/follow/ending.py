@@ -97,8 +97,8 @@ def _final_round(status: Status) -> int:
 
 
 def _finished_key(status: Status) -> str:
-    """Name the final model. A broker before 0.3.0 does not say when a model is final."""
-    is_final = status.has_ended if status.run_state is None else bool(status.run_state.final_versions)
+    """Name the final model."""
+    is_final = status.run_state is not None and status.run_state.final_versions
     return f"finished in round {_final_round(status)}" if is_final else ""
 
 

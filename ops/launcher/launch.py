@@ -46,9 +46,9 @@ from isles.proto.auth.key_files import client_file
 from isles.proto.config.loader import Config
 from isles.proto.config.settings import RunSettings
 from isles.proto.config.timeouts import check_times
-from isles.proto.features import PRIVATE_SITES
 from isles.proto.observability.logs import Logger, identify, make_logger
 from isles.proto.rules.automatic import automatic_keys
+from isles.proto.run.features import PRIVATE_SITES
 from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.proto.runtime.clock import SystemClock
 from isles.proto.transport.address import Address, is_loopback

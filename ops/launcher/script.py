@@ -16,8 +16,8 @@ from isles.ops.settings import UpSettings
 from isles.proto.auth.key_files import client_file
 from isles.proto.config.loader import Config, variable_name
 from isles.proto.errors import ConfigError
-from isles.proto.features import PRIVATE_SITES
 from isles.proto.rules.automatic import automatic_keys
+from isles.proto.run.features import PRIVATE_SITES
 from isles.proto.run.record import RunRecord
 from isles.workers.trainer.training.run_task import RECORD_KEYS
 

@@ -99,8 +99,8 @@ def stop_run(folder: RunFolder) -> None:
     request.unlink(missing_ok=True)
     if not is_seen:
         raise UnreachableError(
-            f"`isles up` in {folder.path} did not answer in {ANSWER_SECONDS:g} s. It may be suspended, or older than "
-            "0.5.0. Send it SIGCONT and SIGTERM."
+            f"`isles up` in {folder.path} did not answer in {ANSWER_SECONDS:g} s. It may be suspended. "
+            "Send it SIGCONT and SIGTERM."
         )
     if not _wait(lambda: not folder.is_locked(), STOP_SECONDS):
         raise UnreachableError(f"The run is still stopping after {seconds_text(STOP_SECONDS)}. See {folder.logs}.")

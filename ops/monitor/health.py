@@ -13,12 +13,12 @@ from isles.ops.format import counted, percent, seconds_text
 from isles.ops.monitor.processes import abandoned, running
 from isles.ops.monitor.series import Trends
 from isles.ops.monitor.view import WORKING_STATES, Finding, Health, RunView
-from isles.proto.features import AUTO_GRACE, AUTO_INTERVAL
 from isles.proto.messages import LOSS_METRIC, RunState, Status
 from isles.proto.observability.alert import Alert
 from isles.proto.observability.data_metrics import WAIT_METRIC
 from isles.proto.observability.validation import LossTrend, early_stop_text
 from isles.proto.run.budget_cuts import cooldown_position, is_cooldown_skipped
+from isles.proto.run.features import AUTO_GRACE, AUTO_INTERVAL
 from isles.proto.runtime.advice import advised
 
 START_SECONDS: Final = 60.0

@@ -8,8 +8,8 @@ from itertools import islice
 from textwrap import indent
 from typing import TYPE_CHECKING, Any, Final
 
-from isles.proto.features import AUTO_INTERVAL
 from isles.proto.rules.automatic import FIXED_BY
+from isles.proto.run.features import AUTO_INTERVAL
 
 if TYPE_CHECKING:
     from isles.ops.monitor.history_reader import HistoryReader

@@ -88,6 +88,6 @@ def as_json(status: Status, unix: float) -> dict[str, Any]:
         "warnings": [warning.model_dump(mode="json") for warning in status.warnings],
         "num_required": status.num_required,
         "store": None if status.store is None else status.store.model_dump(mode="json"),
-        "version": status.version,
+        "version": status.release,
         "sync": None if status.sync is None else status.sync.model_dump(mode="json"),
     }

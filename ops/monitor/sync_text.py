@@ -9,9 +9,9 @@ from typing import Final, NamedTuple
 from isles.brokers.monitoring.slow_rounds import cause_text
 from isles.ops.format import brief, counted, percent
 from isles.ops.monitor.view import RoundsView, WorkerShare
-from isles.proto.features import AUTO_CODEC, AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP
 from isles.proto.messages import SyncInfo
 from isles.proto.rules.round_plan import MODE_TEXTS
+from isles.proto.run.features import AUTO_CODEC, AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP
 
 LIMITS: Final = {
     "schedule": "the run's progress",

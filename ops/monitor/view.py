@@ -233,7 +233,7 @@ class StragglerView:
 
 @dataclass(frozen=True)
 class RoundsView:
-    """The rounds so far. The times are None until a worker of release 0.7.0 or later has measured a round."""
+    """The rounds so far. The times are None until a worker has measured a round."""
 
     per_fragment: int
     steps: float | None = None

@@ -313,8 +313,7 @@ class ProcessSupervisor:
             return status is not None and status.outer_failure is None
         if self._process.role != "worker" or status is None:
             return self._process.role != "worker"
-        # Before 0.7.0, a broker does not tell a supervisor the run's state.
-        return not status.run if status.run_state is None else not status.run_state.is_finished
+        return status.run_state is None or not status.run_state.is_finished
 
     def _is_informed(self) -> bool:
         """Return whether the broker has answered since the process ended, or cannot be expected to."""

@@ -44,6 +44,6 @@ def draw_costs(incarnation: str, num_steps: int, step_seconds: float) -> SyncCos
         download_seconds=step_seconds * rng.uniform(0.0, 1.0),
         cycle_seconds=step_seconds * rng.uniform(0.0, 0.4),
         cycle_bytes=CYCLE_BYTES,
-        link_seconds=rng.choice((None, step_seconds * rng.uniform(0.0, 4.0))),  # None is from an older worker
+        link_seconds=rng.choice((None, step_seconds * rng.uniform(0.0, 4.0))),
         payload_seconds=step_seconds * rng.uniform(0.0, 3.0),
     )

@@ -14,7 +14,7 @@ from isles.proto.client.protocol import Answered, Client, Instruction, Send
 from isles.proto.messages import (
     Alive,
     AskHeads,
-    BudgetRaised,
+    Done,
     Heads,
     Hello,
     LowerBudget,
@@ -81,7 +81,7 @@ class OperatorActor:
 
     def _acknowledge(self, ask: Message, reply: Message) -> None:
         assert isinstance(ask, RaiseBudget)
-        assert isinstance(reply, BudgetRaised), f"a larger budget was refused: {reply}"
+        assert isinstance(reply, Done), f"a larger budget was refused: {reply}"
         self.budget, self._num_final = ask.budget, 0
 
     def _choose(self, state: RunState) -> Message | None:

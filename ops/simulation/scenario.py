@@ -18,8 +18,8 @@ from isles.ops.simulation.sites_scenario import is_sites_seed, with_wait
 from isles.ops.simulation.values import LEARNERS_MAX
 from isles.ops.simulation.waiting_scenario import WAITING_BUDGET, is_waiting_seed, with_waiting
 from isles.outer.settings import OuterSettings
-from isles.proto.features import AUTO_GRACE, AUTO_INTERVAL
-from isles.proto.messages import CHUNK_BYTES, PROTOCOL_MAJOR, PROTOCOL_MINOR, Limits
+from isles.proto.messages import CHUNK_BYTES, Limits
+from isles.proto.run.features import AUTO_GRACE, AUTO_INTERVAL
 from isles.proto.run.manifest import Manifest, TensorSpec
 from isles.proto.run.record import ApplyRule, RunRecord, SyncSettings
 from isles.workers.learner.comm.new_run import NewRun
@@ -47,9 +47,6 @@ LIST_SECONDS: Final = 4.0
 """Maximum interval between an outer's polls of the store. Polls without a notification rarely find work."""
 QUORUM_LARGE: Final = 3
 """Quorum from which rounds are slow enough that more of them must run concurrently."""
-STORED_PERIOD: Final = 11
-STORED_OFFSETS: Final = (4, 7)
-"""With STORED_PERIOD, selects the seeds that follow the rules of a run from before 0.9.0."""
 
 
 class _Routing(RoutingSettings):
@@ -120,7 +117,6 @@ class Scenario:
             f"{routing.versions_kept} versions kept",
             f"chunks of {routing.chunk_bytes} bytes",
             f"credit {routing.credit_chunks}",
-            *(["rules of a stored run"] if is_stored_seed(self.seed) else []),
             *(["budget reached and raised"] if is_ending_seed(self.seed) else []),
             *(["budget lowered, with cooldowns"] if is_cooldown_seed(self.seed) else []),
             *(["learners wait for rounds"] if is_waiting_seed(self.seed) else []),
@@ -132,12 +128,8 @@ class Scenario:
         return f"seed {self.seed}: {', '.join(parts)}\n{self.faults.num_faults} faults: {kinds}"
 
 
-def is_stored_seed(seed: int) -> bool:
-    return seed % STORED_PERIOD in STORED_OFFSETS
-
-
 def _build_record(seed: int, drawn: SyncSettings) -> RunRecord:
-    """Build the run record as a run's first worker does, so that every new rule applies."""
+    """Build the run record as a run's first worker does."""
     sync = with_automatic_sync(seed, drawn) if is_automatic_seed(seed) or is_waiting_seed(seed) else drawn
     budget = ENDLESS
     if is_waiting_seed(seed):
@@ -146,14 +138,8 @@ def _build_record(seed: int, drawn: SyncSettings) -> RunRecord:
         sync = sync.model_copy(update={"interval_steps": drawn.interval_steps, "bandwidth_mbit": None})
         budget = BUDGETS[0]
     specs = [TensorSpec(f"t{number}", (1,), "float32", "parameter") for number in range(sync.num_fragments)]
-    protocol = PROTOCOL_MAJOR, PROTOCOL_MINOR
-    new_run = NewRun("trial", sync, budget, seed, broker_protocol=protocol, private_data=is_sites_seed(seed))
-    record = new_run.record(Manifest.build(specs, {}, sync.num_fragments))
-    if not is_stored_seed(seed):
-        return record
-    # Each switch for a newer rule is false in the runs that predate it.
-    switches = {name: False for name, value in record if value is True}
-    return record.model_copy(update=switches | {"may_wait_first": seed % 2 == 0})  # as in 0.8.0 or 0.7.0
+    new_run = NewRun("trial", sync, budget, seed, private_data=is_sites_seed(seed))
+    return new_run.record(Manifest.build(specs, {}, sync.num_fragments))
 
 
 def _draw_sync(seed: int, rng: random.Random) -> SyncSettings:

@@ -25,7 +25,7 @@ OUTERS_AWAY_SECONDS: Final = 45.0
 DISK_FULL_SECONDS: Final = 180.0
 """Length of an outage that no learner is told of, so that only the bound ends its wait."""
 NOTICE_SECONDS: Final = 20.0
-"""Longest wait in a run from before 0.9.0 while the outers are away: a lease, a heartbeat and a network fault."""
+"""Longest wait for a round while the outers are away: a lease, a heartbeat and a network fault."""
 OUTAGE_STEPS_MAX: Final = 4 * STEPS_PER_ROUND
 """The limit in an outage of a learner that trains alone."""
 STANDSTILL_SECONDS_MAX: Final = 150.0
@@ -51,8 +51,7 @@ class WaitChecker:
     """Checks that no schedule of faults leaves everyone waiting, and that learners follow the rule for outages."""
 
     def __init__(self, record: RunRecord) -> None:
-        self._bounds_outages = record.bounds_outages
-        self._can_reach_bound = record.bounds_outages and is_waiting_seed(record.seed)
+        self._can_reach_bound = is_waiting_seed(record.seed)
         self._steps_in_vain: dict[str, int] = {}
         """Incarnation -> its step count when it had to wait for the outers. It may owe each fragment a step."""
         self._outer_seen_at = 0.0
@@ -75,7 +74,7 @@ class WaitChecker:
         elif self._can_reach_bound and is_ahead and now - self._outer_seen_at > NOTICE_SECONDS:
             steps = machine.num_steps - self._steps_in_vain.setdefault(machine.incarnation, machine.num_steps)
             assert steps <= NUM_FRAGMENTS, f"{slot.name} trains on although no outer runs"
-        if machine.wait_until is None or (self._bounds_outages and not (has_outer and has_disk)):
+        if machine.wait_until is None or (machine.has_reached_outage_limit and not (has_outer and has_disk)):
             self._stepped_at = now
             return
         self.num_waits += 1

@@ -41,6 +41,7 @@ from isles.proto.messages import (
 )
 from isles.proto.observability.logs import Logger
 from isles.proto.rules.sizing import CHECKPOINT_VERSIONS, REPLAY_SECONDS_MIN
+from isles.proto.run.features import merge_features
 from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import RunRecord
 from isles.proto.runtime.advice import advised
@@ -91,10 +92,8 @@ class FragmentDriver:
             list_seconds=settings.list_seconds,
             num_required=settings.require_learners,
             limits=settings.limits_for(record),
-            keeps_fast_steps=record.keeps_fast_steps,
-            separates_decay=record.separates_decay,
             is_buffers=manifest.fragments[fragment].is_buffers,
-            features=record.features,
+            features=merge_features(record.features),
             bandwidth_mbit=record.bandwidth_mbit,
             num_values=manifest.fragments[fragment].num_values,
             num_model_values=manifest.num_values,

@@ -13,8 +13,8 @@ import numpy as np
 
 from isles.outer.weights import normalise_weights
 from isles.proto.codec.chunks import Vector
-from isles.proto.features import ABSOLUTE_BUFFERS
 from isles.proto.messages import MergeRecord
+from isles.proto.run.features import ABSOLUTE_BUFFERS
 from isles.proto.run.manifest import TensorSlice
 
 

@@ -26,10 +26,10 @@ from isles.proto.codec.compiled_codec import Levels, read_levels
 from isles.proto.codec.dispatch import encode_state_view
 from isles.proto.codec.parallel import run_all
 from isles.proto.errors import NonFiniteError, PayloadError, RangeError
-from isles.proto.features import ADAPTIVE_WHITENING, FIXED_ORDER_SUMS
 from isles.proto.messages import Contribution, MergeRecord
 from isles.proto.rules.automatic import WHITENED
 from isles.proto.rules.sizing import VALUE_BYTES
+from isles.proto.run.features import ADAPTIVE_WHITENING, FIXED_ORDER_SUMS
 from isles.proto.run.manifest import TensorSlice
 from isles.proto.run.record import SyncSettings
 

@@ -22,9 +22,9 @@ from isles.outer.merge.whitening.tiles import whiten
 from isles.proto.codec import decode, encode
 from isles.proto.codec.parallel import vector_digest
 from isles.proto.errors import NonFiniteError
-from isles.proto.features import ADAPTIVE_WHITENING, FIXED_ORDER_SUMS, HALF_RESIDUAL, WIDE_WHITENING
 from isles.proto.messages import MergeRecord
 from isles.proto.rules.automatic import WHITENED
+from isles.proto.run.features import ADAPTIVE_WHITENING, FIXED_ORDER_SUMS, HALF_RESIDUAL, WIDE_WHITENING
 from isles.proto.run.manifest import TensorSlice, codecs_of
 from isles.proto.run.record import SyncSettings
 

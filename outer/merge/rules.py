@@ -40,9 +40,9 @@ import numpy.typing as npt
 from isles.outer.merge.buffers import interpolate, is_absolute
 from isles.outer.weights import normalise_weights
 from isles.proto.codec.sums import sum_of_squares
-from isles.proto.features import ADAPTIVE_WHITENING, AUTO_OUTER_STEP, FIXED_ORDER_SUMS
 from isles.proto.messages import MergeRecord
 from isles.proto.rules.automatic import WHITENED
+from isles.proto.run.features import ADAPTIVE_WHITENING, AUTO_OUTER_STEP, FIXED_ORDER_SUMS
 from isles.proto.run.manifest import TensorSlice
 from isles.proto.run.record import SyncSettings
 

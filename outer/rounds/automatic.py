@@ -17,15 +17,6 @@ from isles.outer.rounds.grace_window import fastest_step_seconds
 from isles.outer.rounds.outer_step import GAIN_MAX, OuterStep, RunFacts, outer_step
 from isles.outer.rounds.schedule import fragment_progress
 from isles.outer.weights import median_of_known
-from isles.proto.features import (
-    ADAPTIVE_WHITENING,
-    AUTO_CODEC,
-    AUTO_INTERVAL,
-    AUTO_OUTER_STEP,
-    HALF_RESIDUAL,
-    SHARED_SCALING,
-    TIMELY_WHITENING,
-)
 from isles.proto.messages import Averages, Contribution, LearnerInfo, MergeRecord, SyncCosts, VersionInfo
 from isles.proto.rules.automatic import (
     CODECS,
@@ -39,6 +30,13 @@ from isles.proto.rules.automatic import (
     effective_learners,
 )
 from isles.proto.rules.sizing import FRAGMENT_VALUES, UNSPLIT_FRAGMENTS, bits_of
+from isles.proto.run.features import (
+    AUTO_CODEC,
+    AUTO_INTERVAL,
+    AUTO_OUTER_STEP,
+    HALF_RESIDUAL,
+    STEP_SCALING,
+)
 from isles.proto.run.record import INTERVAL_STEPS_MAX, Budget, SyncSettings
 
 FREE_INTERVAL_MAX: Final = 48
@@ -58,8 +56,6 @@ GRACE_INTERVAL_SHARE: Final = 0.25
 """Part of the fastest learners' interval for which a round may wait for slower ones."""
 BITS_PER_STEP: Final = 0.29
 """Mean traffic per value, step and direction: 1/100 of fp32's, less a tenth for rounds that start early."""
-MOMENTUM_MIN: Final = 0.05
-"""Adaptive whitening compares each delta with the momentum, so it needs some."""
 MOSTLY_ONE: Final = 1.5
 """Below this many effective learners, the outer takes the plain mean. Token rates lag, so step times must agree."""
 WHITENING_DISTANCE: Final = 0.004
@@ -141,8 +137,6 @@ class RunMeasurements:
     """They do not count as learners, so the outer step is the same in the rounds that have their work."""
     waits_first: bool = False
     """Whether they take their steps only after the versions have arrived."""
-    keeps_fast_steps: bool = False
-    """Whether learners count by their speed, as in runs since 0.9.0."""
     versions_undone: int = 0
     """Versions that `head` leaves out because of rollbacks. The contributions' bases include them."""
 
@@ -168,7 +162,7 @@ class RunMeasurements:
     def _tokens_per_fastest_step(self) -> float:
         """The tokens of all learners in one step of the fastest. Absent ones count, so the choices do not alternate."""
         listed = [one for one in self.learners if one.learner in self.active and one.steps]
-        batches = {one.learner: _batch_tokens(one) for one in listed}
+        batches = {one.learner: one.tokens_per_step for one in listed}
         batches.update((one.id.learner, one.tokens / one.steps) for one in self.contributions if one.steps)
         typical = max(1.0, median_of_known(batches.values()))
         timed = {name: (batches.get(name) or typical) * rate for name, rate in self.step_rates.items()}
@@ -179,7 +173,7 @@ class RunMeasurements:
     def step_rates(self) -> dict[str, float]:
         """Each learner's step rate over the fastest one's. A learner without an entry counts as 1."""
         timed = [one for one in self.learners if one.learner in self.active and one.step_seconds]
-        if not self.keeps_fast_steps or not timed or self.sync.has_dynamic_interval or self.sync.bounded_influence:
+        if not timed or self.sync.has_dynamic_interval or self.sync.bounded_influence:
             return {}
         quickest = min(one.step_seconds for one in timed)
         return {one.learner: quickest / one.step_seconds for one in timed}
@@ -284,20 +278,16 @@ class IntervalRule:
 
     @property
     def _round_trips_seconds(self) -> float:
-        return _slowest(self.run.learners, _latency_seconds) - _slowest(self.run.learners, _payload_seconds)
+        return _slowest(self.run.learners, _latency_seconds) - _slowest(
+            self.run.learners, lambda costs: costs.payload_seconds
+        )
 
     @property
     def busiest_link_seconds(self) -> float:
         """Time for which one payload of each fragment occupies the slowest learner's slower direction."""
-
-        def seconds(costs: SyncCosts) -> float:
-            if costs.link_seconds is None:  # an older worker reports only its slowest fragment
-                return _transfer_seconds(costs) / self.run.largest_share
-            return costs.link_seconds
-
         num_parts = min(1 / self.run.largest_share, max(UNSPLIT_FRAGMENTS, self.run.num_model_values / FRAGMENT_VALUES))
         tolerated = num_parts * SLOW_LINK_SECONDS  # a finer split excuses no slower link
-        return _slowest(self.run.learners, seconds, tolerated)
+        return _slowest(self.run.learners, lambda costs: costs.link_seconds or 0.0, tolerated)
 
 
 @dataclass(frozen=True)
@@ -328,7 +318,9 @@ class CodecRule:
         """
         limits = IntervalRule(self.run)
         available_steps = math.ceil(min(interval, max(limits.bounds_without_payloads().values())))
-        link_seconds = max(_slowest(self.run.learners, _payload_seconds), limits.busiest_link_seconds)
+        link_seconds = max(
+            _slowest(self.run.learners, lambda costs: costs.payload_seconds), limits.busiest_link_seconds
+        )
         measured_steps = max(WIDE_HEADROOM * link_seconds / self.run.step_seconds, limits.cap_limit())
         return measured_bits * available_steps / measured_steps if measured_steps else math.inf
 
@@ -340,10 +332,9 @@ class OuterStepRule:
     run: RunMeasurements
 
     def choose(self, interval: int, features: Collection[str]) -> OuterStep:
-        """Measure the facts that the run's features use, and choose the step from them."""
+        """Measure the run's facts, and choose the step from them."""
         active = [info for info in self.run.learners if info.learner in self.run.active]
         num_rounds = self.run.run_steps / interval
-        is_adaptive, is_timely = ADAPTIVE_WHITENING in features, TIMELY_WHITENING in features
         effective = effective_learners([info.tokens_per_second for info in active])
         facts = RunFacts(
             num_learners=len(self.run.active),
@@ -351,11 +342,10 @@ class OuterStepRule:
             is_mostly_one=self._counts_by_speed and max(effective, self._num_like_fastest) < MOSTLY_ONE,
             counts_by_speed=self._counts_by_speed,
             num_rounds=num_rounds,
-            scale_max=self._scale_max if SHARED_SCALING in features else 1.0,
-            momentum_min=MOMENTUM_MIN if is_adaptive else 0.0,
+            scale_max=self._scale_max if STEP_SCALING in features else 1.0,
             has_barely_moved=self._has_barely_moved(),
-            lacks_rounds_to_whiten=is_timely and (self._has_too_few_rounds() or self._would_cost_rounds()),
-            is_first_of_few_rounds=is_adaptive and self._is_first_of_few_rounds(num_rounds, features),
+            lacks_rounds_to_whiten=self._has_too_few_rounds() or self._would_cost_rounds(),
+            is_first_of_few_rounds=self._is_first_of_few_rounds(num_rounds, features),
         )
         return outer_step(facts)
 
@@ -395,8 +385,7 @@ class OuterStepRule:
     @property
     def _counts_by_speed(self) -> bool:
         """Whether a faster learner has more weight in the merge."""
-        is_weighed_otherwise = self.run.sync.bounded_influence or any(one.site_weight for one in self.run.learners)
-        return self.run.keeps_fast_steps and not is_weighed_otherwise
+        return not (self.run.sync.bounded_influence or any(one.site_weight for one in self.run.learners))
 
     @property
     def _num_like_fastest(self) -> float:
@@ -417,11 +406,6 @@ def _cycle_bytes(learners: Sequence[LearnerInfo]) -> list[int]:
     return [one.costs.cycle_bytes for one in learners if one.is_live and one.costs and one.costs.cycle_bytes]
 
 
-def _batch_tokens(info: LearnerInfo) -> float:
-    """Return a learner's tokens per step, or 0 if unknown. An older broker lists only its totals."""
-    return info.tokens / info.steps if info.tokens_per_step is None else info.tokens_per_step
-
-
 def _mean_scheduled(run_steps: float) -> float:
     """Return the mean H of a run that the schedule alone limits. Early rounds need precision most, so they borrow."""
     growth_start, growth_end = (min(run_steps, (2 * interval) ** 2) for interval in (INTERVAL_MIN, FREE_INTERVAL_MAX))
@@ -432,20 +416,10 @@ def _mean_scheduled(run_steps: float) -> float:
     return run_steps / rounds if rounds else INTERVAL_MIN
 
 
-def _transfer_seconds(costs: SyncCosts) -> float:
-    """Time for which one payload occupies the slower direction."""
-    return max(costs.upload_seconds, costs.download_seconds) - TRANSFER_ROUND_TRIPS * costs.round_trip_seconds
-
-
-def _payload_seconds(costs: SyncCosts) -> float:
-    """The part of `_latency_seconds` that grows with the payloads."""
-    return 3 * _transfer_seconds(costs) if costs.link_seconds is None else costs.payload_seconds
-
-
 def _latency_seconds(costs: SyncCosts) -> float:
     """Time on a free link from a round's first delta to its version: two uploads in turn, then a download."""
     measured = 2 * costs.upload_seconds + costs.download_seconds
-    return min(measured, 3 * TRANSFER_ROUND_TRIPS * costs.round_trip_seconds + _payload_seconds(costs))
+    return min(measured, 3 * TRANSFER_ROUND_TRIPS * costs.round_trip_seconds + costs.payload_seconds)
 
 
 def _slowest(

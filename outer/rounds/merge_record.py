@@ -20,10 +20,10 @@ from isles.outer.weights import (
     staleness_discount,
     token_weight,
 )
-from isles.proto.features import AUTO_CODEC, AUTO_OUTER_STEP, FEATURES, PRIVATE_SITES
 from isles.proto.messages import Averages, Contribution, LearnerInfo, MergeInput, MergeRecord
 from isles.proto.rules.automatic import CODECS, WHITENED, effective_learners
 from isles.proto.rules.round_plan import counts_tokens_equally
+from isles.proto.run.features import AUTO_CODEC, AUTO_OUTER_STEP, PRIVATE_SITES
 from isles.proto.run.ids import Name, Version
 from isles.proto.run.record import Features, SyncSettings
 
@@ -47,14 +47,13 @@ def make_merge_record(
     grace_seconds: float,
     waited_seconds: float,
     decision: OutlierDecision = ACCEPT_ALL,
-    keeps_fast_steps: bool = False,
 ) -> MergeRecord:
     """Build the merge record of version `head_version` + 1 from one or more contributions of distinct learners.
 
     Inputs are sorted by ID because float32 sums depend on order. A `learning_rate` of None selects the configured
     constant. `decision` supplies the limits, the clip factors and the next round's screening statistics.
 
-    In a run with private data, the sites' weights replace the token weights and their cap. With `keeps_fast_steps`,
+    In a run with private data, the sites' weights replace the token weights and their cap. Beside stragglers,
     the other learners take the step that they would take alone, and the stragglers' deltas are added to it.
 
     Buffers always scale the step by the fraction of learners in the round. With full steps, the last or stalest
@@ -93,12 +92,7 @@ def make_merge_record(
     )
     stragglers = {info.learner for info in learners if info.is_straggler}
     is_member = [one.id.learner not in stragglers for one in merged]
-    if (
-        keeps_fast_steps
-        and stragglers
-        and not is_buffers
-        and any(one.weight for one in compress(ingredients, is_member))
-    ):
+    if stragglers and not is_buffers and any(one.weight for one in compress(ingredients, is_member)):
         learners = [info for info in learners if not info.is_straggler]
         ingredients = _add_stragglers(ingredients, is_member, discounts, learners)
         contributions = list(compress(merged, is_member))
@@ -183,8 +177,6 @@ def merge_record_error(recipe: MergeRecord, sync: SyncSettings) -> str | None:
         return f"the merge record uses rule {recipe.merge_rule!r}, but the run uses {sync.merge_rule!r}"
     if recipe.settings_digest != sync.digest:
         return f"the merge record was computed under other settings (digest {recipe.settings_digest[:12]})"
-    if unknown := [feature for feature in recipe.features if feature not in FEATURES]:
-        return f"the merge record uses the feature {unknown[0]!r}, which this release lacks: upgrade isles"
     if recipe.codec and (AUTO_CODEC not in recipe.features or recipe.codec not in CODECS):
         return f"the merge record uses the codec {recipe.codec!r}, which this run cannot choose"
     if recipe.fraction == 0:

@@ -11,6 +11,8 @@ from typing import Final, NamedTuple
 
 from isles.proto.rules.automatic import WHITENED
 
+MOMENTUM_MIN: Final = 0.05
+"""Adaptive whitening compares each delta with the momentum, so it needs some."""
 MOMENTUM_MAX: Final = 0.7
 MOMENTUM_ROUNDS_MIN: Final = 9
 """Rounds per fragment that a run needs before momentum pays off."""
@@ -32,7 +34,7 @@ class OuterStep(NamedTuple):
 
 @dataclass(frozen=True)
 class RunFacts:
-    """What the choice depends on. A fact that only a later feature uses has its neutral value in older runs."""
+    """What the choice depends on."""
 
     num_learners: int
     effective_learners: float
@@ -40,7 +42,6 @@ class RunFacts:
     """Rounds per fragment, if the present interval lasted for the whole run."""
     scale_max: float
     """The largest factor that step scaling allows at the run's inner rate."""
-    momentum_min: float
     has_barely_moved: bool
     """The weights are near their start, where the directions that whitening slows matter most."""
     lacks_rounds_to_whiten: bool
@@ -55,7 +56,7 @@ class RunFacts:
     @property
     def momentum(self) -> float:
         momentum = 1 - math.sqrt(MOMENTUM_ROUNDS_MIN / max(MOMENTUM_ROUNDS_MIN, self.num_rounds))
-        return round(min(MOMENTUM_MAX, max(self.momentum_min, momentum)), 2)
+        return round(min(MOMENTUM_MAX, max(MOMENTUM_MIN, momentum)), 2)
 
     @property
     def has_low_inner_rate(self) -> bool:
@@ -74,7 +75,7 @@ def outer_step(run: RunFacts) -> OuterStep:
     if run.has_barely_moved:
         return _usual_step(run, "rda", run.momentum)
     if run.lacks_rounds_to_whiten:
-        return _usual_step(run, "rda", run.momentum_min)  # more would overshoot in the dominant directions
+        return _usual_step(run, "rda", MOMENTUM_MIN)  # more would overshoot in the dominant directions
     if run.is_first_of_few_rounds:
         return _usual_step(run, "rda", run.momentum)
     return _usual_step(run, WHITENED, run.momentum)

@@ -14,9 +14,9 @@ from isles.outer.rounds.merge_record import make_merge_record
 from isles.outer.rounds.quorum import members_of
 from isles.outer.rounds.schedule import BUFFER_RATE, fragment_progress, net_head, outer_rate
 from isles.outer.screening.outliers import OutlierDecision
-from isles.proto.features import AUTO_OUTER_STEP
 from isles.proto.messages import Averages, Contribution, LearnerInfo, MergeRecord, VersionInfo
 from isles.proto.run.budget_cuts import BudgetCuts, schedule_position
+from isles.proto.run.features import AUTO_OUTER_STEP
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.record import Budget, Features, Rollback, SyncSettings
 
@@ -47,14 +47,12 @@ class RoundRecorder:
 
     sync: SyncSettings
     features: Features
-    keeps_fast_steps: bool
     load: OuterLoad
     num_values: int
     num_model_values: int
     is_buffers: bool = False
     bandwidth_mbit: float | None = None
     rollback: Rollback | None = None
-    separates_decay: bool = False
 
     def record(self, closed: ClosedRound) -> MergeRecord:
         """Return the merge record of the version that follows `closed.head`."""
@@ -73,7 +71,6 @@ class RoundRecorder:
             grace_seconds=closed.grace_seconds,
             waited_seconds=closed.waited_seconds,
             decision=closed.decision,
-            keeps_fast_steps=self.keeps_fast_steps,
         )
         if self.is_buffers:
             return recipe
@@ -97,12 +94,11 @@ class RoundRecorder:
             rounds_wanted=closed.rounds_wanted,
             waits_first=closed.waits_first,
             stragglers=stragglers,
-            keeps_fast_steps=self.keeps_fast_steps,
             versions_undone=closed.head.version - scheduled_head.version,
         )
         recipe = automatic.complete(recipe, run)
         # The plain mean hardly lengthens the deltas, and one learner's run must follow its loop.
-        if not self.separates_decay or AUTO_OUTER_STEP not in self.features or recipe.merge_rule == "mean":
+        if AUTO_OUTER_STEP not in self.features or recipe.merge_rule == "mean":
             return recipe
         reports = {one.id: one.decay for one in closed.contributions}
         return recipe.changed(ingredients=tuple(one.changed(decay=reports[one.id]) for one in recipe.ingredients))

@@ -60,7 +60,6 @@ from isles.outer.rounds.recorder import ClosedRound, RoundRecorder
 from isles.outer.screening.influence import LEARNERS_MIN, bound_influence, majority, required_learners
 from isles.outer.screening.outliers import DEFAULT_LIMITS, Candidate, Limits, OutlierDecision, detect_round_outliers
 from isles.outer.weights import by_name, token_weight
-from isles.proto.features import AUTO_GRACE
 from isles.proto.messages import (
     Averages,
     Committed,
@@ -75,6 +74,7 @@ from isles.proto.messages import (
 )
 from isles.proto.rules.round_plan import counts_tokens_equally, follows_fastest
 from isles.proto.run.budget_cuts import BudgetCuts
+from isles.proto.run.features import AUTO_GRACE
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.record import Budget, Features, Rollback, SyncSettings
 
@@ -179,8 +179,6 @@ class RoundStateMachine:
         *,
         is_buffers: bool = False,
         features: Features = (),
-        keeps_fast_steps: bool = False,
-        separates_decay: bool = False,
         bandwidth_mbit: float | None = None,
         num_values: int = 1,
         num_model_values: int = 1,
@@ -206,12 +204,10 @@ class RoundStateMachine:
         self._list_seconds = list_seconds
         self._limits = limits
         self._by_tokens = counts_tokens_equally(sync, features)
-        self._follows_fastest = follows_fastest(sync, features, keeps_fast_steps=keeps_fast_steps)
+        self._follows_fastest = follows_fastest(sync, features)
         self._recorder = RoundRecorder(
             sync=sync,
             features=features,
-            keeps_fast_steps=keeps_fast_steps,
-            separates_decay=separates_decay,
             load=self._load,
             num_values=num_values,
             num_model_values=num_model_values,
@@ -354,7 +350,7 @@ class RoundStateMachine:
         out: list[Instruction] = self._list(now) if self._should_list_again else []
         if listing.head.version < self._version_min:
             return out or self._list(now)
-        self._learners, self.budget = listing.learners, listing.budget or self.budget
+        self._learners, self.budget = listing.learners, listing.budget
         self._budget_cuts = listing.budget_cuts
         self._rounds_wanted, self._waits_first = listing.rounds_wanted, listing.waits_first
         out += self._check_required_learners()

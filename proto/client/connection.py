@@ -126,7 +126,7 @@ class Connection:
                 message = unpack(arrival.header)
             except MessageError:
                 self._dropped.unread += 1
-                continue  # a newer broker may send message types that this client does not need
+                continue
             if self.warnings is not None:
                 self.warnings.see(message)
             self._execute(self.client.handle(message, self._clock.now(), arrival.payload))

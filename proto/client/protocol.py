@@ -42,6 +42,7 @@ from isles.proto.messages import (
     Merged,
     Message,
     Offer,
+    OtherRelease,
     PortReport,
     Progress,
     Receipt,
@@ -50,6 +51,7 @@ from isles.proto.messages import (
     Welcome,
 )
 from isles.proto.run.record import Rollback
+from isles.proto.run.release import broker_mismatch
 from isles.proto.runtime.dataclass import value
 from isles.proto.transport.link_state import LinkState
 
@@ -319,6 +321,8 @@ class Client:
                 return self._handle_chunk(message, payload or b"", now)
             case Credit():
                 return self._handle_credit(message, now)
+            case OtherRelease():
+                return self._refuse("protocol", broker_mismatch(message.release))
         if type(message) in FAILURE_REPLIES and (instructions := self._handle_failure(message, now)) is not None:
             return instructions
         if (ask := self._superseded.pop(message.request, None)) is not None and type(message) not in FAILURE_REPLIES:
@@ -365,7 +369,7 @@ class Client:
     def _send_hello(self, now: float) -> list[Instruction]:
         self._hello_deadline = now + self._hello_retry_seconds
         self._hello_retry_seconds = min(2 * self._hello_retry_seconds, JOIN_RETRY_SECONDS_MAX)
-        hello = self._proved(self.hello.with_capabilities())
+        hello = self._proved(self.hello)
         return [Send(Channel.CONTROL, hello.addressed(request=self._hello_request))]
 
     def _proved(self, message: Message) -> Message:

@@ -21,9 +21,7 @@ class Alert(NamedTuple):
 
     @classmethod
     def from_info(cls, info: WarningInfo) -> Alert:
-        """Read an alert of a status. Brokers and relays before 0.9.0 send only its text."""
-        if not info.remedy:
-            return cls.from_text(info.text)
+        """Read an alert of a status."""
         return cls(info.text.removesuffix(info.remedy).rstrip(), info.remedy)
 
     @property

@@ -10,14 +10,33 @@ from collections.abc import Collection, Iterable, Mapping
 from types import MappingProxyType
 from typing import Final
 
-from isles.proto.features import AUTO_GRACE, AUTO_INTERVAL, LISTINGS, TABLE
+from isles.proto.run.features import AUTO_CODEC, AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP, STEP_SCALING
 
 FIXED_BY: Final[Mapping[str, frozenset[str]]] = MappingProxyType(
-    {name: frozenset(row.fixed_by) for name, row in TABLE.items() if row.fixed_by}
+    {
+        AUTO_INTERVAL: frozenset({"preset", "interval_steps"}),
+        AUTO_OUTER_STEP: frozenset(  # the values of an outer step only work together
+            {
+                "preset",
+                "merge_rule",
+                "outer_learning_rate",
+                "outer_momentum",
+                "outer_schedule",
+                "outer_warmup_share",
+                "outer_final_share",
+                "has_fractional_steps",
+                "apply_rule",
+            }
+        ),
+        AUTO_GRACE: frozenset({"preset", "overlap_steps", "grace_share", "grace_max_seconds"}),
+        AUTO_CODEC: frozenset({"preset", "codec_up", "codec_down"}),
+    }
 )
 """Feature -> the sync settings that switch it off."""
-AUTOMATIC: Final = tuple(name for name in LISTINGS if TABLE[name].fixed_by or TABLE[name].requires)
-"""The automatic features that the record of a new run without sync settings lists."""
+REQUIRES: Final[Mapping[str, str]] = MappingProxyType({AUTO_CODEC: AUTO_INTERVAL, STEP_SCALING: AUTO_OUTER_STEP})
+"""Feature -> the feature with which it is switched off."""
+AUTOMATIC: Final = (*FIXED_BY, STEP_SCALING)
+"""The features of a new run that has a budget in tokens, and no sync settings."""
 
 AUTO: Final = "auto"
 """The value of a setting that is left to isles. Giving it is the same as giving none."""
@@ -85,7 +104,7 @@ def without_fixed(
     """Return the features that remain if the sync settings named in `explicit` are given."""
     timed = (AUTO_INTERVAL, AUTO_GRACE) if is_deterministic else ()
     kept = [one for one in features if one not in timed and FIXED_BY.get(one, frozenset()).isdisjoint(explicit)]
-    return tuple(one for one in kept if one not in TABLE or set(TABLE[one].requires).issubset(kept))
+    return tuple(one for one in kept if REQUIRES.get(one, one) in kept)
 
 
 def automatic_names(features: Iterable[str]) -> set[str]:

@@ -14,11 +14,11 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final, Literal, NamedTuple
 
-from isles.proto.features import AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP, PRIVATE_SITES
 from isles.proto.messages import COUNT_MAX, Straggler, SyncCosts, Timing
 from isles.proto.rules.automatic import HEADROOM, TRANSFER_ROUND_TRIPS
 from isles.proto.rules.lead import WaitOrder, allowed_lead, rounds_wanted
 from isles.proto.rules.stragglers import Delay, RunLength, StragglerWatch
+from isles.proto.run.features import AUTO_GRACE, AUTO_INTERVAL, AUTO_OUTER_STEP, PRIVATE_SITES
 from isles.proto.run.record import SyncSettings
 
 Mode = Literal["free", "overlap", "wait_first"]
@@ -30,8 +30,6 @@ MODE_TEXTS: Final[Mapping[str, str]] = {
 """Description of each mode, for `isles status` and `isles plan`."""
 STRAGGLERS_SHARE_MAX: Final = 0.1
 """The stragglers' joint share of a round's tokens. Their work is stale, and adds little at a high learning rate."""
-FIRST_LEAD_PROTOCOL: Final = (3, 8)
-"""An older worker would shorten its interval to `RoundPlan.first_lead`."""
 OUTAGE_PARTS: Final = 5
 """In an outage, a learner trains on for 1 / OUTAGE_PARTS of its steps in the run."""
 
@@ -45,13 +43,10 @@ class RunShape(NamedTuple):
     """The budget, or 0 if it is in rounds."""
     min_rounds: int | Literal["auto"] = "auto"
     has_bandwidth_cap: bool = False
-    may_wait_first: bool = True
-    """False if the run or one of its outers predates that mode."""
     num_required: int = 0
     outer_seconds: float = 0.0
     can_merge: bool = True
     is_finished: bool = False
-    bounds_outages: bool = False
 
 
 class Speed(NamedTuple):
@@ -120,14 +115,13 @@ def counts_tokens_equally(sync: SyncSettings, features: Collection[str]) -> bool
     return AUTO_OUTER_STEP in features and not sync.bounded_influence
 
 
-def follows_fastest(sync: SyncSettings, features: Collection[str], *, keeps_fast_steps: bool) -> bool:
+def follows_fastest(sync: SyncSettings, features: Collection[str]) -> bool:
     """Return whether overlapping rounds keep the pace of the fastest learners, so that much slower ones miss some.
 
-    Without `keeps_fast_steps`, such rounds would take too short a step. A dynamic interval keeps the median's pace,
-    and so does private data, of which the fastest learners have only a part.
+    A dynamic interval keeps the median's pace, and so does private data, of which the fastest have only a part.
     """
     is_automatic = AUTO_GRACE in features and sync.sync_requests and not sync.has_dynamic_interval
-    return keeps_fast_steps and is_automatic and PRIVATE_SITES not in features and counts_tokens_equally(sync, features)
+    return is_automatic and PRIVATE_SITES not in features and counts_tokens_equally(sync, features)
 
 
 def plan_rounds(run: RunShape, speeds: Mapping[str, Speed], last: RoundPlan, review: Review | None = None) -> RoundPlan:
@@ -140,10 +134,9 @@ def plan_rounds(run: RunShape, speeds: Mapping[str, Speed], last: RoundPlan, rev
         review: Without one, the stragglers stay the same.
     """
     plan = last if review is None else _with_stragglers(run, speeds, last, review)
-    if run.bounds_outages:
-        parts = 0 if _why_never_waits(run) else OUTAGE_PARTS
-        plan = replace(plan, outage_steps=_lead_steps(run._replace(can_merge=True), speeds, parts))
-        plan = replace(plan, first_lead=Lead(1 if parts and not run.is_finished else 0))
+    parts = 0 if _why_never_waits(run) else OUTAGE_PARTS
+    plan = replace(plan, outage_steps=_lead_steps(run._replace(can_merge=True), speeds, parts))
+    plan = replace(plan, first_lead=Lead(1 if parts and not run.is_finished else 0))
     members = {name: speed for name, speed in speeds.items() if plan.awaits(name)}
     order = _next_order(run, members, last.order)
     mode, reason = _mode(run, members, order)
@@ -186,17 +179,14 @@ def _why_free(run: RunShape, speeds: Mapping[str, Speed]) -> str:
         return reason
     if len(speeds) <= 1:
         return "at most one trains and keeps up"
-    return "" if any(one.timing.can_wait for one in speeds.values()) else "they share threads or predate 0.7.0"
+    return "" if any(one.timing.can_wait for one in speeds.values()) else "they share threads"
 
 
 def _why_overlap(run: RunShape, speeds: Mapping[str, Speed]) -> str:
     """Return what rules out waiting first. The staggered rounds of one learner that overlaps hold up the others."""
-    if not run.may_wait_first:
-        return "the run or an outer predates 0.8.0"
     if AUTO_GRACE not in run.features:  # it may end before the others' intervals do
         return "the grace window is fixed"
-    can_all = all(one.timing.can_wait and one.timing.overlapped_seconds is not None for one in speeds.values())
-    return "" if can_all else "one shares a thread, or it or its relay predates 0.8.0"
+    return "" if all(one.timing.can_wait for one in speeds.values()) else "one shares a thread"
 
 
 def _can_wait_first(run: RunShape, speeds: Mapping[str, Speed]) -> bool:
@@ -218,7 +208,7 @@ def _overlapped_seconds(speed: Speed) -> float:
     """Return the time of a round with overlap. A learner discounts a whitened round, but its transfers would remain."""
     timing, costs = speed.timing, speed.costs
     transfers = 2 * TRANSFER_ROUND_TRIPS * costs.round_trip_seconds + (costs.link_seconds or 0.0)
-    return max(timing.overlapped_seconds or 0.0, min(transfers, timing.round_seconds))
+    return max(timing.overlapped_seconds, min(transfers, timing.round_seconds))
 
 
 def _rounds(run: RunShape, speeds: Mapping[str, Speed], mode: Mode) -> int:

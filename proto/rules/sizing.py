@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
-from isles.proto.features import AUTO_CODEC, AUTO_OUTER_STEP
 from isles.proto.rules.automatic import CODECS
 from isles.proto.run.codec_names import step_hundredths
+from isles.proto.run.features import AUTO_CODEC, AUTO_OUTER_STEP
 from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import SyncSettings
 from isles.proto.runtime.quantities import bytes_text as bytes_text  # noqa: PLC0414

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from isles.proto.run.features import AUTO_OUTER_STEP, RUN_FEATURES
+
 RENAMED_SYNC: Final = {"books": "accounting", "has_cues": "sync_requests", "horizon_versions": "max_staleness"}
 """Name of a sync setting up to 0.12.0 -> its name today."""
 
 
 def migrate(record: Any) -> Any:
     """Return the parsed JSON of a stored run record as this release writes it. The argument is not modified.
+
+    It drops the features that now follow from others, and adds none: an absent one may be the user's choice, and
+    decides how stored contributions are read. Validation drops the switches of earlier synchronisation rules.
 
     A current record is returned unchanged. So is anything malformed, which validation then reports.
     """
@@ -20,7 +25,14 @@ def migrate(record: Any) -> Any:
         migrated["sync"] = _renamed(record["sync"])
     if isinstance(record.get("past_sync"), list):
         migrated["past_sync"] = [_renamed(sync) for sync in record["past_sync"]]
+    if isinstance(record.get("features"), list):
+        migrated["features"] = [name for name in record["features"] if name in RUN_FEATURES]
     return migrated
+
+
+def multiplied_weight_decay(record: dict[str, Any]) -> bool:
+    """Return whether an earlier release's record is of a run whose outer step multiplied the weight decay."""
+    return AUTO_OUTER_STEP in record.get("features", ()) and not record.get("separates_decay")
 
 
 def _renamed(sync: Any) -> Any:

@@ -13,7 +13,6 @@ from functools import lru_cache
 from typing import Annotated, Any, Final, Literal, Self
 
 from pydantic import (
-    AfterValidator,
     BaseModel,
     BeforeValidator,
     ConfigDict,
@@ -29,16 +28,6 @@ from pydantic import (
 
 from isles.proto.config.traits import Flag
 from isles.proto.errors import ConfigError
-from isles.proto.features import (
-    AUTO_INTERVAL,
-    BOUNDED_INFLUENCE,
-    LISTED_FEATURES_MAX,
-    MORE_FEATURES,
-    PRIVATE_SITES,
-    SHARED_SCALING,
-    STEP_SCALING,
-    derived_features,
-)
 from isles.proto.rules.automatic import (
     AUTO,
     AUTO_SETTINGS,
@@ -58,6 +47,7 @@ from isles.proto.run.budget_cuts import (
     schedule_position,
 )
 from isles.proto.run.codec_names import CodecName
+from isles.proto.run.features import AUTO_INTERVAL, PRIVATE_SITES, STEP_SCALING
 from isles.proto.run.ids import Digest, Name, Version
 from isles.proto.run.migration import RENAMED_SYNC, migrate
 from isles.proto.run.presets import PRESETS, QUORUM_MAX, Preset
@@ -121,26 +111,16 @@ behaviour, must never change, and must not be overridden by a preset.
 """
 
 KEPT_ELSEWHERE: Final = ("bandwidth_mbit", "min_rounds", "step_scaling")
-"""Sync settings that a run record holds outside `sync`, where an older process would refuse them."""
+"""Sync settings that a run record holds outside `sync`, so that they do not enter its digest."""
 
 STREAM_SOURCES: Final = "script_stream_sources"
 """The task setting that counts the streams that a script interleaves, if there are several."""
 
 
-def _listable(features: tuple[str, ...]) -> tuple[str, ...]:
-    """Admit only the first features of the table to a list, so that no combination of them outgrows it."""
-    for feature in MORE_FEATURES:
-        if feature in features:
-            raise ValueError(
-                f"The feature {feature} is not among the first {LISTED_FEATURES_MAX}, so it cannot be listed. "
-                "Declare it as derived, so that RunRecord.needed_features has it."
-            )
-    return features
+FEATURES_MAX: Final = 32
 
-
-FeatureName = Annotated[str, StringConstraints(max_length=32)]
 Features = Annotated[
-    tuple[FeatureName, ...], Field(max_length=LISTED_FEATURES_MAX, fail_fast=True), AfterValidator(_listable)
+    tuple[Annotated[str, StringConstraints(max_length=32)], ...], Field(max_length=FEATURES_MAX, fail_fast=True)
 ]
 Positive = Annotated[float, Field(gt=0, allow_inf_nan=False)]
 NotNegative = Annotated[float, Field(ge=0, allow_inf_nan=False)]
@@ -351,7 +331,7 @@ class SyncSettings(BaseModel):
     def _write_out(self, handler: SerializerFunctionWrapHandler, info: SerializationInfo) -> dict[str, Any]:
         """Serialise all values even with `exclude_defaults`, since presets and other releases have other defaults."""
         values = {**{name: getattr(self, name) for name in type(self).model_fields}, **handler(self)}
-        if self.bandwidth_mbit is None:  # protocol 3.0 refuses unknown keys here
+        if self.bandwidth_mbit is None:
             del values["bandwidth_mbit"]
         if self.min_rounds is None:
             del values["min_rounds"]
@@ -548,19 +528,11 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
     past_sync: Annotated[tuple[_RecordedSync, ...], Field(max_length=SETTINGS_EPOCHS_MAX, fail_fast=True)] = ()
     """Earlier sync settings, oldest first. `sync` belongs to settings epoch `len(past_sync)`."""
     features: Features = ()
-    """Additions to protocol 3.0 that this run was created with. A client that lacks one it needs is refused."""
+    """The automatic parts, and the other choices that the run began with."""
     bandwidth_mbit: Positive | None = None
-    """The value of `sync.bandwidth_mbit`. It is kept outside `sync`, which a 3.0 process could not read otherwise."""
+    """The value of `sync.bandwidth_mbit`."""
     min_rounds: MinRounds | Literal["auto"] = 0
-    """The value of `sync.min_rounds`, kept like the cap. The learners of a run from before 0.7.0 never wait."""
-    may_wait_first: bool = False
-    """Whether learners that mostly wait take their steps after each round. Runs from before 0.8.0 always overlap."""
-    keeps_fast_steps: bool = False
-    """Whether merges keep slow learners from shortening the others' steps. False in runs from before 0.9.0."""
-    bounds_outages: bool = False
-    """Whether learners limit the work that cannot be merged. False in runs from before 0.9.0."""
-    separates_decay: bool = False
-    """Whether the automatic outer step keeps the weight decay out of the merge. False in runs from before 0.12.0."""
+    """The value of `sync.min_rounds`. A run from before 0.7.0 has 0."""
     past_budgets: Annotated[tuple[Budget, ...], Field(max_length=PAST_BUDGETS_MAX, fail_fast=True)] = ()
     """Budgets that the run had before, oldest first. A process that still states one of them may join."""
     epochs: Positive | None = None
@@ -751,10 +723,7 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
                 "stays off once it is off. Leave it out, or start another run."
             )
         stored = self._marked(sync.model_copy(update=dict.fromkeys(KEPT_ELSEWHERE)))
-        is_added = sync.bounded_influence and BOUNDED_INFLUENCE not in self.features
-        features = (*self.features, BOUNDED_INFLUENCE) if is_added else self.features
-        if sync.step_scaling is False:  # only the features record it, so that older processes can read the settings
-            features = tuple(feature for feature in features if feature not in (STEP_SCALING, SHARED_SCALING))
+        features = tuple(one for one in self.features if one != STEP_SCALING or sync.step_scaling is not False)
         return self.model_copy(
             update={
                 "sync": stored,
@@ -768,11 +737,6 @@ class RunRecord(BaseModel):  # noqa: PLW1641 - it holds a dict
     def has_private_data(self) -> bool:
         """Whether each site has its own data. A run from before 0.4.0 says so only in its task's settings."""
         return PRIVATE_SITES in self.features or bool(self.task_settings.get("private_data"))
-
-    @property
-    def needed_features(self) -> tuple[str, ...]:
-        """`features`, and those that follow from the rest of the record."""
-        return (*self.features, *derived_features(self))
 
     @property
     def every_sync(self) -> tuple[SyncSettings, ...]:

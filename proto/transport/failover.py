@@ -7,7 +7,7 @@ from typing import Final
 
 from isles.proto.client.failover import RouteKind, RouteSelector
 from isles.proto.errors import MessageError
-from isles.proto.messages import COUNT_MAX, AskStatus, Channel, Status, pack, unpack
+from isles.proto.messages import COUNT_MAX, AskStatus, Channel, Message, OtherRelease, Status, pack, unpack
 from isles.proto.runtime.clock import Clock
 from isles.proto.transport.interface import Arrival, Bytes, ClientTransport
 from isles.proto.transport.link_state import LinkState
@@ -90,7 +90,10 @@ class FailoverTransport:
             self._probed_at = now - PROBE_RETRY_SECONDS
         if now - self._probed_at >= PROBE_RETRY_SECONDS and self._other.send(Channel.CONTROL, pack(PROBE_REQUEST)):
             self._probed_at = now
-        return any(_is_status(arrival) for arrival in self._other.poll(0.0))
+        # A home of another release must be joined, so that both sides report the mismatch. A relay need not be.
+        is_home = self.selector.active is RouteKind.RELAY
+        answers = (Status, OtherRelease) if is_home else (Status,)
+        return any(_is_one_of(arrival, answers) for arrival in self._other.poll(0.0))
 
     def _disconnect(self) -> None:
         if self._other is not None:
@@ -98,8 +101,8 @@ class FailoverTransport:
             self._other = None
 
 
-def _is_status(arrival: Arrival) -> bool:
+def _is_one_of(arrival: Arrival, kinds: tuple[type[Message], ...]) -> bool:
     try:
-        return arrival.channel is Channel.CONTROL and isinstance(unpack(arrival.header), Status)
+        return arrival.channel is Channel.CONTROL and isinstance(unpack(arrival.header), kinds)
     except MessageError:
         return False

@@ -3,7 +3,7 @@
 import pytest
 
 from isles.proto import features
-from isles.proto.features import FEATURES, LISTINGS, MORE_FEATURES, TABLE
+from isles.proto.run.features import FEATURES, LISTINGS, MORE_FEATURES, TABLE
 
 HELLO_ORDER = """
     fixed-order-sums absolute-buffers simultaneous-fragments bounded-influence data-sources lr-scheduler data-version-3

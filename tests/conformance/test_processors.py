@@ -20,8 +20,8 @@ from isles.outer.rounds.recovery import Recovery
 from isles.outer.screening.payload_cache import PayloadCache
 from isles.proto.codec import encode
 from isles.proto.codec.sums import row_sums, sum_of_squares
-from isles.proto.features import FEATURES
 from isles.proto.messages import History, MergeInput, MergeRecord, VersionInfo
+from isles.proto.run.features import FEATURES
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.manifest import TensorSlice
 from isles.proto.run.record import SyncSettings

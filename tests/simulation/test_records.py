@@ -5,9 +5,9 @@ import random
 import pytest
 
 from isles.ops.simulation.scenario import RULES, Scenario, is_stored_seed
-from isles.proto.features import AUTO_OUTER_STEP
 from isles.proto.messages import PROTOCOL_MAJOR, PROTOCOL_MINOR
 from isles.proto.rules.automatic import AUTOMATIC
+from isles.proto.run.features import AUTO_OUTER_STEP
 from isles.proto.run.manifest import Manifest, TensorSpec
 from isles.proto.run.record import Budget, SyncSettings
 from isles.workers.learner.comm.new_run import NewRun

@@ -8,8 +8,8 @@ import numpy as np
 
 from isles.proto.codec import dispatch
 from isles.proto.errors import IslesError
-from isles.proto.features import FEATURES
 from isles.proto.messages import MergeInput, MergeRecord
+from isles.proto.run.features import FEATURES
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.manifest import TensorSlice
 

@@ -55,7 +55,7 @@ class HeldShards:
             shard: lease for shard, lease in self.leases.items() if shard in leased and leased[shard] <= lease.cursor
         }
         for shard in sorted(leased.keys() - self.leases.keys()):
-            if shard >= self.order.num_shards:  # from an older broker; see ExampleSampler.replace
+            if shard >= self.order.num_shards:  # see ExampleSampler.replace
                 self.leases[shard] = Lease(shard, range(0), COUNT_MAX, COUNT_MAX)
             else:
                 rest, per_pass = self.order.rest_of_pass(shard, leased[shard]), self.order.slots_per_pass

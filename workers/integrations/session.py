@@ -15,8 +15,8 @@ from torch import distributed
 from torch.utils.data import DataLoader
 
 from isles.proto.errors import UsageError
-from isles.proto.features import PRIVATE_SITES
 from isles.proto.run.budget_cuts import budget_fraction
+from isles.proto.run.features import PRIVATE_SITES
 from isles.proto.run.record import STREAM_SOURCES, Budget, RunRecord, Scalar
 from isles.proto.run.script_differences import LENGTH
 from isles.proto.runtime.advice import advised

@@ -24,9 +24,9 @@ from torch.optim import Optimizer
 
 from isles.proto.client.route import Route
 from isles.proto.errors import BrokerLostError, NonFiniteError, UsageError
-from isles.proto.features import SHARED_SCALING, STEP_SCALING
 from isles.proto.messages import Hello, ShardGroup, Workload
 from isles.proto.observability.logs import Logger
+from isles.proto.run.features import AUTO_OUTER_STEP, STEP_SCALING
 from isles.proto.run.local_tensors import as_settings, parse_patterns
 from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import Budget, RunRecord, Scalar, SyncSettings
@@ -728,12 +728,12 @@ class Learner:
     def _start_hooks(self) -> None:
         """Watch the weight decay and scale the rate, if the run has these features. All ranks see the same record."""
         record = self._session.record
-        if record.separates_decay:
+        if AUTO_OUTER_STEP in record.features:
             self._local.decay.start(Manifest.from_text(record.manifest), self._session.parameters)
         if STEP_SCALING in record.features:
             unscaled = find_local_tensors(self._options.model, self._options.local_tensors)
             limit = rate_limit(Manifest.from_text(record.manifest))
-            self._scaler.start(limit, unscaled, is_legacy=SHARED_SCALING not in record.features)
+            self._scaler.start(limit, unscaled)
             self._scaler.follow(*self._session.view.scaling)
 
     def _stop_hooks(self) -> None:

@@ -115,7 +115,7 @@ class ExampleSampler(DataStream):
         cursors, ends = {}, {}
         for shard, cursor in leased.items():
             if shard >= self.num_shards:
-                # An older broker ignores the shard count. Once returned with this cursor, the shard is leased last.
+                # A stored run may hold such a lease. Once returned with this cursor, the shard is leased last.
                 cursors[shard] = ends[shard] = COUNT_MAX
             else:
                 cursors[shard] = self._skip_empty_slot(shard, max(cursor, self._cursors.get(shard, 0)))

@@ -7,7 +7,8 @@ import secrets
 from typing import Final
 
 from isles.brokers.store.cluster.connection import FENCED, Connection
-from isles.brokers.store.sql.schema import FORMAT, META, SCHEMA
+from isles.brokers.store.index import FORMAT
+from isles.brokers.store.sql.schema import META, SCHEMA
 from isles.proto.errors import ConfigError
 
 LOCAL: Final = "shared/"

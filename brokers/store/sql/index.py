@@ -10,9 +10,7 @@ from isles.brokers.store.sql.encoding import BLOBS, blob_ref, decode, decode_ver
 from isles.brokers.store.sql.learners import LearnerTables
 from isles.brokers.store.sql.schema import tables
 from isles.brokers.store.sql.transactions import Database, Transactions
-from isles.proto.features import store_format_for
 from isles.proto.messages import BlobRef, Contribution, ReportInfo, VersionInfo
-from isles.proto.run.record import Features
 
 
 class SqlIndex(LearnerTables):
@@ -22,12 +20,6 @@ class SqlIndex(LearnerTables):
         self._transactions = Transactions(database)
         self._current: set[tuple[str, str, str]] = set()
         """Cache of incarnations known to be current, since every message is checked."""
-
-    def require_features(self, features: Features) -> None:
-        self.require_format(store_format_for(features))
-
-    def require_format(self, number: int) -> None:
-        self.put_value("format", str(max(number, int(self.value("format") or 0))).encode())
 
     def load(self, source: SqlIndex) -> None:
         """Replace all rows with those of another index. Small values that only this index has are kept."""

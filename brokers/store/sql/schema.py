@@ -7,16 +7,8 @@ from contextlib import closing
 from functools import cache
 from typing import Final, NamedTuple
 
+from isles.brokers.store.index import FORMAT, OLDEST_FORMAT
 from isles.proto.errors import StoreError
-from isles.proto.features import (
-    TABLE,
-    store_format_for,
-)
-
-FORMAT: Final = 5
-"""Schema version. Use a new number for every change that an older broker cannot read."""
-FORMATS: Final = tuple(range(FORMAT, store_format_for(TABLE) + 1))
-"""The later ones have the same schema. They keep out brokers that would drop what a run's features store."""
 
 META: Final = "CREATE TABLE IF NOT EXISTS meta (key TEXT PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID;"
 SCHEMA: Final = """
@@ -107,9 +99,9 @@ def upsert(table: str, columns: tuple[str, ...] = ()) -> str:
 def check_format(value: bytes, place: object) -> None:
     """Raise StoreError unless this build can read an index with this `format` value."""
     found = int(value) if value.isdigit() else -1
-    if found not in FORMATS:
+    if not OLDEST_FORMAT <= found <= FORMAT:
         raise StoreError(
-            f"The index {place} has format {found}, but this build of isles supports only {FORMAT} to "
-            f"{FORMATS[-1]}. Use the build that started the run, or start a new run in an empty folder. "
+            f"The index {place} has format {found}, but this release of isles supports only {OLDEST_FORMAT} to "
+            f"{FORMAT}. Use the release that last opened the run, or start a new run in an empty folder. "
             "The index was not changed."
         )

@@ -11,8 +11,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from isles.brokers.store.errors import StoreIntegrityError, store_error
+from isles.brokers.store.index import FORMAT, FORMAT_KEY
 from isles.brokers.store.sql.index import SqlIndex
-from isles.brokers.store.sql.schema import FORMAT, META, SCAN_ROWS, SCHEMA, check_format, tables
+from isles.brokers.store.sql.schema import META, SCAN_ROWS, SCHEMA, check_format, tables
 from isles.proto.errors import StoreError
 
 IN_MEMORY: Final = ":memory:"
@@ -58,8 +59,8 @@ class SqliteIndex(SqlIndex):
         """Return the file's format version. A new file gets FORMAT, atomically with its first table."""
         with self.transaction():
             self._do(META)
-            if (found := self.value("format")) is None:
-                self.put_value("format", found := str(FORMAT).encode())
+            if (found := self.value(FORMAT_KEY)) is None:
+                self.put_value(FORMAT_KEY, found := str(FORMAT).encode())
         return found
 
     def _read(self, sql: str, *arguments: Any) -> Iterable[Any]:

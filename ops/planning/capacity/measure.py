@@ -18,9 +18,9 @@ from isles.outer.merge.vector_pool import VectorPool
 from isles.proto.codec import add_decoded, decode
 from isles.proto.codec.dispatch import encode_contribution
 from isles.proto.codec.parallel import vector_digest
-from isles.proto.features import FIXED_ORDER_SUMS
 from isles.proto.messages import BlobRef, Contribution, MergeInput, MergeRecord
 from isles.proto.rules.automatic import AUTOMATIC, WHITENED
+from isles.proto.run.features import merge_features
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.manifest import Manifest, TensorSpec
 from isles.proto.run.record import SyncSettings
@@ -82,7 +82,7 @@ class _Fragment:
             fraction=1.0,
             merge_rule=rule,
             settings_digest=sync.digest,
-            features=(FIXED_ORDER_SUMS, *AUTOMATIC),
+            features=merge_features(AUTOMATIC),
         )
         offer = Contribution(id=ids[0], base_version=0, blob=blob, codec=sync.codec_up, tokens=1, steps=1, seconds=1.0)
         with self._timing("contributions"):  # the merge sums as many as these at once, without waiting for `finish`

@@ -323,7 +323,7 @@ class LearnerActor:
                 case Welcomed(welcome):
                     self._is_admitted = True
                     self._dispatch(events.Welcomed(welcome.heads, welcome.rows), now)
-                    if welcome.run_record is not None and welcome.run_record.bounds_outages:
+                    if welcome.run_record is not None:
                         self.session.assume_outage_steps(OUTAGE_STEPS_GUESS)
                     if welcome.run_record is not None and (rollback := welcome.run_record.last_rollback):
                         self._dispatch(events.RolledBack(rollback.versions), now)

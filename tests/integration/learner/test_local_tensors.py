@@ -17,9 +17,9 @@ from isles.ops.admin.sampling import read_parameters
 from isles.ops.follow.hints import Hints
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import ConfigError, ManifestError, ManifestMismatchError, NonFiniteError, UsageError
-from isles.proto.features import FEATURES, LOCAL_TENSORS
 from isles.proto.messages import Hello
 from isles.proto.observability.logs import ListLogger
+from isles.proto.run.features import FEATURES, LOCAL_TENSORS
 from isles.proto.run.manifest import Manifest
 from isles.workers.trainer.training.run_task import make_task
 

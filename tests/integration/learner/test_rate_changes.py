@@ -11,8 +11,8 @@ from isles.ops.admin.reconfigure import read_record
 from isles.ops.cli import change, history
 from isles.proto.client.connection import Connection
 from isles.proto.errors import RefusedError
-from isles.proto.features import FEATURES, RATE_CHANGES
 from isles.proto.messages import ChangeRate, Done, Hello
+from isles.proto.run.features import FEATURES, RATE_CHANGES
 from isles.proto.runtime.clock import SystemClock
 from support.wait import WAIT_SECONDS
 

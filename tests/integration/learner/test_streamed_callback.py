@@ -12,7 +12,7 @@ import pytest
 from datasets.distributed import split_dataset_by_node
 
 from isles.proto.errors import UsageError
-from isles.proto.features import DATA_SOURCES
+from isles.proto.run.features import DATA_SOURCES
 from isles.workers.integrations.leased_stream import LeasedStream
 from isles.workers.integrations.stream_files import DividedStream
 from support.framework_scripts import BATCH_SIZE, Net, TransformersScript, make_rows

@@ -7,7 +7,7 @@ import pytest
 from isles.outer.drivers import preflight
 from isles.outer.merge import vector_pool
 from isles.proto.codec import dispatch
-from isles.proto.features import FIXED_ORDER_SUMS
+from isles.proto.run.features import FIXED_ORDER_SUMS
 from isles.proto.run.record import SyncSettings
 from tests.support.kernels import compiled
 

@@ -20,7 +20,6 @@ from isles.ops.cli.main import run
 from isles.ops.monitor.stored_run import view_of_index
 from isles.ops.monitor.view_builder import ViewBuilder
 from isles.proto.errors import StoreError, StoreLockedError
-from isles.proto.features import EARLY_STOPPING, FEATURES, ROLLBACK
 from isles.proto.messages import (
     ROLLBACK_REASON,
     Alive,
@@ -37,6 +36,7 @@ from isles.proto.messages import (
     SiteInfo,
     Status,
 )
+from isles.proto.run.features import EARLY_STOPPING, FEATURES, ROLLBACK
 from isles.proto.run.record import Budget, SyncSettings
 from support.wait import WAIT_SECONDS
 

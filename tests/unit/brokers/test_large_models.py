@@ -13,7 +13,6 @@ from isles.brokers.base.relay_limits import RelayingSettings
 from isles.brokers.relay.state import RelayState
 from isles.proto.codec import bound_bytes
 from isles.proto.codec.dispatch import LARGE_VALUES
-from isles.proto.features import FEATURES
 from isles.proto.messages import (
     BlobRef,
     Channel,
@@ -30,6 +29,7 @@ from isles.proto.messages import (
     unpack,
 )
 from isles.proto.rules.sizing import ModelSize, blob_bytes_bound, choose_num_fragments
+from isles.proto.run.features import FEATURES
 from isles.proto.run.presets import PRESETS
 from isles.proto.run.record import Budget, SyncSettings
 from isles.workers.learner.comm.new_run import NewRun

@@ -26,7 +26,6 @@ from isles.proto.errors import (
     RefusedError,
     UnreachableError,
 )
-from isles.proto.features import PRIVATE_SITES, SIMULTANEOUS_FRAGMENTS
 from isles.proto.messages import (
     COUNT_MAX,
     AskStatus,
@@ -46,6 +45,7 @@ from isles.proto.rules.automatic import (
     automatic_keys,
 )
 from isles.proto.rules.sizing import ModelSize
+from isles.proto.run.features import PRIVATE_SITES, SIMULTANEOUS_FRAGMENTS
 from isles.proto.run.local_tensors import recorded_patterns
 from isles.proto.run.manifest import FLOAT_DTYPES, Manifest, TensorSpec
 from isles.proto.run.record import RunRecord, SyncSettings
@@ -171,7 +171,7 @@ class Joiner:
             if welcome.run_record is None and self._new_run is not None:
                 of_script = {} if self._new_run.task else self._connection.client.hello.fingerprints
                 new_run = replace(self._new_run, labels=self._labels, fingerprints=self._fingerprints | of_script)
-                fault = self._start_run(replace(new_run, broker_protocol=welcome.protocol))
+                fault = self._start_run(new_run)
                 welcome = self._say_hello()
                 if welcome.run_record is None and fault:
                     self._log.warning("message.refused", code="init", text=fault)

@@ -12,8 +12,8 @@ from typing import Final
 from torch import nn
 
 from isles.proto.errors import ManifestMismatchError, shown
-from isles.proto.features import PACED_SITES
 from isles.proto.observability.logs import Logger
+from isles.proto.run.features import PRIVATE_SITES
 from isles.proto.run.record import LABELS_CHARACTERS_MAX, RunRecord
 from isles.proto.runtime.digests import digest_of
 from isles.workers.learner.task_names import BUILT_IN_TASKS
@@ -43,7 +43,7 @@ def check_labels(record: RunRecord, own: str, log: Logger) -> None:
         return
     if own and record.labels:
         raise ManifestMismatchError(_difference(record.run, record.labels.split("\n"), own.split("\n")))
-    if PACED_SITES in record.features:  # earlier runs of private sites could not record their labels
+    if PRIVATE_SITES in record.features:
         named, unnamed = ("This site's model", "the run") if own else ("The run", "this site's model")
         listed = _listed((own or record.labels).split("\n"))
         text = (

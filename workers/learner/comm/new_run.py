@@ -3,24 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
-from isles.proto.errors import ConfigError
-from isles.proto.features import AUTO_OUTER_STEP, RunStart, listed_features
-from isles.proto.messages import DECAY_PROTOCOL, SKETCH_PROTOCOL
-from isles.proto.rules.automatic import AUTO, without_fixed
+from isles.proto.rules.automatic import AUTO, AUTOMATIC, without_fixed
 from isles.proto.rules.sizing import choose_num_fragments
+from isles.proto.run.features import ABSOLUTE_BUFFERS, AUTO_INTERVAL, PRIVATE_SITES, SIMULTANEOUS_FRAGMENTS
 from isles.proto.run.manifest import Manifest
-from isles.proto.run.record import STREAM_SOURCES, Budget, RunRecord, Scalar, SyncSettings
+from isles.proto.run.record import Budget, RunRecord, Scalar, SyncSettings
 from isles.workers.learner.task_names import BUILT_IN_TASKS
 
 if TYPE_CHECKING:
     from isles.workers.learner.tensors.inspection import ModelTensors
-
-BOUNDED_PROTOCOL: Final = (3, 2)
-"""The first protocol whose brokers can store `sync.bounded_influence`. Older ones drop the INIT."""
-GROUPS_PROTOCOL: Final = (3, 2)
-"""The first protocol whose brokers lease shards in groups. Older ones ignore the groups."""
 
 
 @dataclass(frozen=True)
@@ -34,8 +27,6 @@ class NewRun:
     task: str = ""
     task_settings: dict[str, Scalar] = field(default_factory=dict)
     corpus_digest: str = ""
-    broker_protocol: tuple[int, int] = (3, 4)
-    """The protocol version of the broker that will store the run."""
     private_data: bool = False
     epochs: float | None = None
     tokens_per_epoch: int = 0
@@ -48,7 +39,7 @@ class NewRun:
         """Admit the frozen weights in other types too. The built-in tasks load them in one type everywhere."""
         from isles.workers.learner.tensors.sketches import frozen_sketches  # loads torch
 
-        if self.task in BUILT_IN_TASKS or self.broker_protocol < SKETCH_PROTOCOL:
+        if self.task in BUILT_IN_TASKS:
             return self
         return replace(self, frozen_sketches=frozen_sketches(manifest, tensors.read_frozen))
 
@@ -62,33 +53,16 @@ class NewRun:
 
     def record(self, manifest: Manifest) -> RunRecord:
         """Build the run record for a model with this manifest. Raises ConfigError for conflicting settings."""
-        if self.sync.bounded_influence and self.broker_protocol < BOUNDED_PROTOCOL:
-            major, minor = self.broker_protocol
-            raise ConfigError(
-                f"The broker speaks protocol {major}.{minor}, which lacks sync.bounded_influence. Upgrade isles there."
-            )
-        is_mixed = any(map(self.task_settings.get, ("streaming", "data_weights"))) or "\n" in str(
-            self.task_settings.get("data")
-        )
-        has_sources = (self.task in BUILT_IN_TASKS and bool(is_mixed)) or STREAM_SOURCES in self.task_settings
-        if has_sources and self.broker_protocol < GROUPS_PROTOCOL:
-            major, minor = self.broker_protocol
-            raise ConfigError(
-                f"The broker speaks protocol {major}.{minor}, which lacks --streaming and repeated --data, and "
-                "cannot divide interleaved streams. Upgrade isles there."
-            )
         has_averages = any(spec.is_merged_buffer and spec.role == "buffer_average" for spec in manifest.tensors)
         count = manifest.num_parameter_fragments
-        start = RunStart(
-            self.task,
-            self.task_settings,
-            has_token_budget=self.budget.rounds is None,
-            has_averaged_buffers=has_averages,
-            has_split_fragment=self.sync.num_fragments == 1 < count,
-            has_sources=has_sources,
-            has_private_data=self.private_data,
-        )
-        listed = listed_features(start, self.broker_protocol)
+        chosen = {
+            **dict.fromkeys(AUTOMATIC, True),
+            AUTO_INTERVAL: self.budget.rounds is None,  # otherwise H decides how long the training is
+            PRIVATE_SITES: self.private_data,
+            SIMULTANEOUS_FRAGMENTS: self.sync.num_fragments == 1 < count,
+            ABSOLUTE_BUFFERS: has_averages,
+        }
+        listed = [feature for feature, is_used in chosen.items() if is_used]
         used = without_fixed(listed, self.sync.model_fields_set, is_deterministic=self.sync.is_deterministic)
         return RunRecord(
             run=self.run,
@@ -101,10 +75,6 @@ class NewRun:
             task_settings=self.task_settings,
             corpus_digest=self.corpus_digest,
             min_rounds=AUTO,
-            may_wait_first=True,
-            keeps_fast_steps=True,
-            bounds_outages=True,
-            separates_decay=AUTO_OUTER_STEP in used and self.broker_protocol >= DECAY_PROTOCOL,
             epochs=self.epochs,
             tokens_per_epoch=self.tokens_per_epoch,
             stretch_tokens=self.stretch_tokens,

@@ -23,11 +23,6 @@ QUIET_SECONDS: Final = 2.0
 PEER_STEP_SECONDS_MAX: Final = 1800.0
 """Longest wait for one step of a live peer. The broker usually marks a hung peer as stalled sooner."""
 
-OLD_BROKER: Final = (
-    "The broker, or a relay, is too old to say when the model is final. This learner takes the newest weights, which a "
-    "learner that wakes up later could still change. Upgrade the broker and relays."
-)
-
 
 class RunEnd:
     """One such wait. Use it only on the training thread."""
@@ -67,9 +62,6 @@ class RunEnd:
         # A fragment whose delta was all zeros is encoded again after each new version, and is not drained meanwhile.
         while not (self._session.is_drained and self._holds_final()):
             is_quiet = self._is_quiet() and self._session.is_drained
-            if is_quiet and self._progress.merged_progress >= 1.0:
-                self._log.warning("weights.unconfirmed", learner=self._session.learner, text=OLD_BROKER)
-                return True
             if should_stop():
                 return False
             left = min(timer.left(), deadline - clock.now())
@@ -105,15 +97,9 @@ class RunEnd:
         return self._session.versions == dict(enumerate(state.final_versions))
 
     def _is_quiet(self) -> bool:
-        """Return whether the versions held are the last ones to expect, in the cases that the broker does not decide.
-
-        These are an unfinished run without other learners, and a finished one at an old broker.
-        """
-        watch, workload, versions = self._comm_thread.watch, self._workload, self._session.versions
-        if not self._progress.is_training_over:
-            is_idle = not workload.num_peers
-        else:
-            is_idle = watch.state is None and not workload.num_training and not workload.tokens_peers
+        """Return whether the versions held are the last ones to expect, in an unfinished run without other learners."""
+        watch, versions = self._comm_thread.watch, self._session.versions
+        is_idle = not self._progress.is_training_over and not self._workload.num_peers
         if not is_idle or versions != self._quiet_versions:
             self._quiet_since, self._quiet_versions = self._clock.now(), versions
         heads = watch.heads

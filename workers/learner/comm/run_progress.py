@@ -5,12 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from isles.proto.features import PRIVATE_SITES
 from isles.proto.messages import SyncCosts, Timing, Workload
 from isles.proto.observability.logs import Logger
 from isles.proto.observability.validation_marks import stretches_done
 from isles.proto.rules.round_plan import RoundPlan, RunShape, Speed, plan_rounds
 from isles.proto.run.budget_cuts import BudgetCuts
+from isles.proto.run.features import PRIVATE_SITES
 from isles.proto.run.record import Budget, RunRecord, raise_budget_command
 from isles.proto.runtime.advice import advised
 from isles.workers.learner.comm.thread import CommThread
@@ -140,7 +140,7 @@ class RunProgress:
         share = math.ceil((record.budget.tokens or 0) / (1 + (estimate.workload.num_peers if estimate else 0)))
         run = RunShape(record.sync, record.features, share, record.min_rounds, bool(record.bandwidth_mbit))
         speeds = {"own": Speed(0.0, step_tokens, Timing(can_wait=True), SyncCosts())}
-        return plan_rounds(run._replace(bounds_outages=True), speeds, RoundPlan()).outage_steps.get("own", 0)
+        return plan_rounds(run, speeds, RoundPlan()).outage_steps.get("own", 0)
 
     def warn_if_short(self, watch: ShortRunWatch, scale_max: float) -> None:
         """Log a warning if the live learners get too few steps each.

@@ -29,7 +29,7 @@ class RunWatch:
         self.rollbacks: tuple[Rollback, ...] = ()
         """Both are the newest reported since the join."""
         self.state: RunState | None = None
-        """None until the first answer, and for ever if the broker or a relay is too old to report it."""
+        """None until the first answer."""
         self.heads: SeenHeads | None = None
         self.validates_for_site = True
         self.pace: Pace | None = None

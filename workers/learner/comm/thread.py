@@ -32,7 +32,6 @@ from isles.proto.errors import (
     RefusedError,
     refusal_error,
 )
-from isles.proto.features import AUTO_CODEC
 from isles.proto.messages import (
     Accepted,
     Alive,
@@ -58,6 +57,7 @@ from isles.proto.messages import (
 )
 from isles.proto.observability.logs import Logger
 from isles.proto.rules.automatic import CODECS
+from isles.proto.run.features import AUTO_CODEC
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.record import Features, SyncSettings
 from isles.proto.runtime.clock import Clock
@@ -146,7 +146,7 @@ class CommThread:
         self.payloads: dict[ContributionId, bytes] = dict(payloads)
         """Payloads of open contributions; other threads only read."""
         self.estimate: Estimate | None = None
-        """From the broker's last answer to PROGRESS; None if it or a relay is too old to give one."""
+        """From the broker's last answer to PROGRESS; None until the first."""
         self.answered_request: RequestShards | None = None
         """The last request whose answer is in `shards`."""
         self.untrained: dict[int, tuple[int, int]] = {}
@@ -502,9 +502,8 @@ class CommThread:
                 f"store. If the run is lost, {EXPORT_FIRST}. Then restart all workers with empty checkpoint folders. "
                 f"{KEEP_LEDGER}"
             )
-        features = welcome.run_record.features  # a 3.0 relay drops them
         has_other_values = welcome.run_record.sync.fixed_values() != self._sync.fixed_values()
-        if has_other_values or (features and self._features and features != self._features):
+        if has_other_values or welcome.run_record.features != self._features:
             raise RefusedError(
                 f"The settings of the run were changed while the broker at {self._address} was down. Restart this "
                 "worker; it resumes from its checkpoint."

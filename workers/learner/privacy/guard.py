@@ -12,8 +12,8 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from isles.proto.errors import ConfigError, RefusedError, UsageError
-from isles.proto.messages import PrivacyReport, Welcome
+from isles.proto.errors import ConfigError, UsageError
+from isles.proto.messages import PrivacyReport
 from isles.proto.runtime.clock import Clock
 from isles.workers.learner.privacy.accounting import Account
 from isles.workers.learner.privacy.batches import BatchStream
@@ -75,15 +75,12 @@ class PrivacyGuard:
         self._is_spent = not self._allows_step()
         return ledger
 
-    def start(self, welcome: Welcome, num_steps: int, is_budget_reached: Callable[[], bool]) -> None:
+    def start(self, num_steps: int, is_budget_reached: Callable[[], bool]) -> None:
         """Guard the optimizer. Call it before anything is submitted. `num_steps` are those of a restored checkpoint.
 
         Raises:
             ConfigError: If the checkpoint is newer than the ledger.
-            RefusedError: If the broker does not keep track of privacy budgets.
         """
-        if not welcome.keeps_privacy:
-            raise RefusedError("The broker or a relay is too old for a privacy budget. Upgrade isles there.")
         if num_steps > self._account.num_steps:
             raise ConfigError(
                 f"The checkpoint has {num_steps} steps, but the privacy ledger {self._account.ledger.path} has only "

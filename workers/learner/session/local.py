@@ -10,9 +10,9 @@ from typing import Final, SupportsInt
 from torch import nn
 
 from isles.proto.errors import UsageError
-from isles.proto.features import PACED_SITES
 from isles.proto.messages import Pace, ShardGroup
 from isles.proto.observability.logs import Logger
+from isles.proto.run.features import PRIVATE_SITES
 from isles.proto.run.record import RunRecord
 from isles.proto.runtime.advice import advised
 from isles.workers.learner.comm.join_progress import drain_timer
@@ -150,7 +150,7 @@ class LocalSession(LearnerSession):
         self._parts = startup.join(wanted_budget, self._must_stop)
         self._parts.run_progress.counts_peers = self._counts_peers
         self._parts.own_progress.thread.claim()
-        if PACED_SITES in self.record.features:
+        if PRIVATE_SITES in self.record.features:
             self._parts.own_progress.pacer = Pacer(
                 self._read_pace, access.poll_stop, self._options.clock, startup.progress_log
             )
@@ -184,7 +184,7 @@ class LocalSession(LearnerSession):
         step.tokens = parts.faults.check_step(step, self._has_bad_metrics)
         if self._is_flushing:
             self._end_flush()
-        if step.tokens and not own_progress.counters.tokens and self.record.bounds_outages:
+        if step.tokens and not own_progress.counters.tokens:
             parts.machine.assume_outage_steps(parts.run_progress.guess_outage_steps(step.tokens))
         step.seconds = own_progress.count_step(step, begun)
         parts.checkpoints.has_unsaved_steps = True

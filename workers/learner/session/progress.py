@@ -17,7 +17,6 @@ from isles.workers.learner.sync.events import Reading, StepReport
 from isles.workers.learner.sync.short_run import ShortRunWatch
 from isles.workers.learner.sync.state_machine import SyncStateMachine
 from isles.workers.learner.telemetry import Reporter
-from isles.workers.learner.tensors.optimizers import uses_muon
 from isles.workers.learner.tensors.snapshots import Snapshotter
 
 
@@ -138,7 +137,6 @@ class OwnProgress:
         return progress.changed(
             telemetry=self._reporter.report,
             timing=self._timing(),
-            uses_muon=uses_muon(self._optimizers),
             peak_rate=self.peak_rate,
             scale_max=min(self.scale_max, LEARNERS_MAX),
             is_drained=self.is_drained,

@@ -9,10 +9,10 @@ from isles.proto.auth.key_files import read_client_key
 from isles.proto.client.blob_cache import BlobCache
 from isles.proto.client.connection import Connection
 from isles.proto.client.link_warnings import LinkWarnings
-from isles.proto.features import AUTO_INTERVAL
 from isles.proto.observability.declaration import declare
 from isles.proto.observability.disclosure import DataUse
 from isles.proto.observability.logs import identify, make_logger
+from isles.proto.run.features import AUTO_INTERVAL
 from isles.proto.run.manifest import summarize_roles
 from isles.proto.run.record import Budget, RunRecord
 from isles.proto.transport.hop_failures import HOP_FAILURES
@@ -159,7 +159,7 @@ class Startup:
         """Start the threads and hooks, and wait for the versions that were newest when this learner joined."""
         options, joined = self._options, self._joined
         if options.privacy is not None:
-            options.privacy.start(joined.welcome, parts.machine.num_steps, parts.run_progress.ends_loop)
+            options.privacy.start(parts.machine.num_steps, parts.run_progress.ends_loop)
             parts.run_progress.is_site_spent = options.privacy.is_spent
         parts.comm_thread.watch.scaling = joined.welcome.scaling
         parts.comm_thread.start()

@@ -6,11 +6,11 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from isles.proto.features import PRIVATE_SITES
 from isles.proto.messages import METRIC_VALUE_MAX, METRICS_MAX, Report
 from isles.proto.observability.logs import Logger
 from isles.proto.observability.validation import SITE_REPORT_NAME
 from isles.proto.observability.validation_marks import ValidationSchedule
+from isles.proto.run.features import PRIVATE_SITES
 from isles.proto.run.record import RunRecord
 from isles.workers.learner.comm.queues import SendReport
 from isles.workers.learner.comm.run_progress import RunProgress

@@ -109,10 +109,8 @@ class View:
     @property
     def scaling(self) -> tuple[float, float]:
         """The number of learners and the run's peak rate, for step scaling. `Learner` has no such property."""
-        if (scaling := self._parts.comm_thread.watch.scaling) is not None:
-            return scaling.num_learners, scaling.peak_rate
-        estimate = self._parts.comm_thread.estimate  # the run or a relay is older than `shared-scaling`
-        return 1.0 if estimate is None else 1.0 + estimate.workload.num_training, 0.0
+        scaling = self._parts.comm_thread.watch.scaling
+        return (1.0, 0.0) if scaling is None else (scaling.num_learners, scaling.peak_rate)
 
     @property
     def seconds_blocked(self) -> float:

@@ -18,7 +18,7 @@ from isles.proto.run.decay import pack_decay
 StepDecay = Mapping[int, float]
 """A set of tensors, as a sum of `tensor_bit` -> the decay of each of them."""
 Decay = Annotated[tuple[float, ...], Field(exclude_if=lambda decay: not decay)]
-"""The decay of each tensor of a fragment, or of its first ones. Checkpoints omit it if empty, for older releases."""
+"""The decay of each tensor of a fragment, or of its first ones."""
 NO_DECAY: Final[StepDecay] = MappingProxyType({})
 
 

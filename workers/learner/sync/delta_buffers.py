@@ -23,7 +23,7 @@ import torch
 from isles.proto.codec.chunks import spans
 from isles.proto.codec.torch_codec import add_decoded
 from isles.proto.errors import HangError
-from isles.proto.features import ABSOLUTE_BUFFERS
+from isles.proto.run.features import ABSOLUTE_BUFFERS
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.manifest import Manifest, TensorSlice
 from isles.proto.run.record import SyncSettings

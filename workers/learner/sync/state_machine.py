@@ -260,6 +260,11 @@ class SyncStateMachine:
         """Cancel a drain: contributions follow the sync interval again."""
         self._is_draining = False
 
+    @property
+    def has_reached_outage_limit(self) -> bool:
+        """Whether the learner holds as much unmerged work as an outage allows."""
+        return self._outage.is_waiting
+
     def assume_outage_steps(self, steps: int) -> None:
         """Set the limit in an outage, unless the broker has given one."""
         if self._outage.steps_max is None:

@@ -86,31 +86,22 @@ class StepScaler:
         """The factor that any number of learners could have given that step."""
         self._optimizers = optimizers
         self._limit = 0.0
-        self._is_legacy = True
         self._unscaled: list[tuple[dict[str, Any], float, float]] = []
         """Each group that is scaled at the moment, with its own rate and the scaled one."""
         self._local_ids: set[int] = set()
         self._split: list[tuple[Optimizer, dict[str, Any], list[Tensor]]] = []
         """Each group that is split at the moment, with its optimizer and all its tensors."""
         self._undo: list[Callable[[], None]] = []
-        self._legacy_peaks = [self._highest([group], "lr", *DECLARED_KEYS) for group in self._groups()]
 
-    def start(self, limit: float, local_tensors: Iterable[Tensor] = (), *, is_legacy: bool = False) -> None:
-        """Scale all but `local_tensors` up to the rate `limit`, unless one of the optimizers is of another kind.
-
-        `is_legacy` keeps the arithmetic of a run without `shared-scaling`: rates count toward the peak even if no step
-        used them, and only Python floats in the outermost optimizer are scaled.
-        """
-        self._local_ids, self._is_legacy = set(map(id, local_tensors)), is_legacy
+    def start(self, limit: float, local_tensors: Iterable[Tensor] = ()) -> None:
+        """Scale all but `local_tensors` up to the rate `limit`, unless one of the optimizers is of another kind."""
+        self._local_ids = set(map(id, local_tensors))
         nested = nested_optimizers(self._optimizers)
-        if is_legacy:
-            peaks = zip(self._groups(), self._legacy_peaks, strict=False)  # groups may have been added since
-            self.peak = max((peak for group, peak in peaks if self._is_shared(group)), default=0.0)
-        elif not uses_muon(self._optimizers):  # SAM and containers may step these without a step of their own
+        if not uses_muon(self._optimizers):  # SAM and containers may step these without a step of their own
             self._optimizers = [optimizer for optimizer, is_wrapper in nested if not is_wrapper]
         shared = filter(self._is_shared, self._groups())
         hookable = [with_step_hooks(optimizer) for optimizer in self._optimizers]
-        is_adam = all("betas" in group and self._is_rate(group.get("lr")) for group in shared)
+        is_adam = all("betas" in group and isinstance(group.get("lr"), Real) for group in shared)
         if not is_adam or uses_muon(self._optimizers) or None in hookable:
             return
         self._limit = limit
@@ -136,12 +127,9 @@ class StepScaler:
     def _is_shared(self, group: dict[str, Any]) -> bool:
         return not self._local_ids or not self._local_ids.issuperset(map(id, group["params"]))
 
-    def _is_rate(self, value: Any) -> bool:
-        return isinstance(value, float) or (not self._is_legacy and isinstance(value, Real))
-
     def _highest(self, groups: list[dict[str, Any]], *keys: str) -> float:
         values = [group.get(key, 0.0) for group in groups if self._is_shared(group) for key in keys]
-        return max([0.0, *(float(value) for value in values if self._is_rate(value) and value < math.inf)])
+        return max([0.0, *(float(value) for value in values if isinstance(value, Real) and value < math.inf)])
 
     def _before_step(
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -163,11 +151,11 @@ class StepScaler:
 
     def _scale(self, optimizer: Optimizer) -> None:
         self._restore()  # a subclass's step may run the hooks again
-        used = self._highest(self._groups() if self._is_legacy else optimizer.param_groups, "lr")
+        used = self._highest(optimizer.param_groups, "lr")
         self.peak = max(self.peak, used, self._highest(self._groups(), *DECLARED_KEYS))
         if not (shared := [group for group in optimizer.param_groups if self._is_shared(group)]):
             return
-        scalable = [group for group in shared if self._is_rate(group["lr"])]
+        scalable = [group for group in shared if isinstance(group["lr"], Real)]
         self.factor_max = max(1.0, self._limit / self.peak) if scalable and self.peak else 1.0
         self.factor = max(1.0, min(self.num_learners, self.factor_max))
         for group in scalable if self.factor > 1 else ():

@@ -9,7 +9,6 @@ from itertools import chain, repeat
 from typing import Final
 
 from isles.proto.config.traits import Trait, names_with
-from isles.proto.features import MODEL_KIND, SEQ2SEQ
 from isles.proto.run.record import RunRecord, Scalar
 from isles.workers.trainer.data.settings import split_sources
 from isles.workers.trainer.models.adapter_files import ADAPTER_FOLDER
@@ -19,6 +18,8 @@ from isles.workers.trainer.tasks.sharing import (
     CONTINUES_ADAPTER,
     FROM_QLORA_MERGE,
     HUB_PREFIXES,
+    MODEL_KIND,
+    SEQ2SEQ,
     SOURCES,
     implied,
     recorded_system_prompt,

@@ -9,7 +9,6 @@ from typing import Any, Final
 from transformers.models.auto import modeling_auto
 
 from isles.proto.errors import UsageError
-from isles.proto.features import SEQ2SEQ
 from isles.workers.trainer.data.settings import CLASSIFICATION, split_sources
 from isles.workers.trainer.models.adapter_source import AdaptedSource
 from isles.workers.trainer.models.pretrained import (
@@ -24,6 +23,7 @@ from isles.workers.trainer.tasks import seq2seq, text_classification
 from isles.workers.trainer.tasks.causal_language import CausalLanguageTask
 from isles.workers.trainer.tasks.image_classification import ImageClassificationTask
 from isles.workers.trainer.tasks.pretrained_base import PretrainedTask
+from isles.workers.trainer.tasks.sharing import SEQ2SEQ
 
 
 @dataclass(frozen=True)

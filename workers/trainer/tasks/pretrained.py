@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from typing import Final
 
 from isles.proto.errors import ConfigError
-from isles.proto.features import MODEL_KIND
 from isles.proto.run.record import Scalar
 from isles.workers.trainer.models.adapter_source import AdaptedSource, Adapter, open_model
 from isles.workers.trainer.models.pretrained import ModelSource
@@ -15,7 +14,7 @@ from isles.workers.trainer.tasks.model_kinds import choose_kind
 from isles.workers.trainer.tasks.pretrained_base import DTYPES, PretrainedTask
 from isles.workers.trainer.tasks.qlora_merges import check_quantisable
 from isles.workers.trainer.tasks.settings import TaskSettings, parse_settings
-from isles.workers.trainer.tasks.sharing import GPT_ONLY, LORA_ONLY
+from isles.workers.trainer.tasks.sharing import GPT_ONLY, LORA_ONLY, MODEL_KIND
 
 METADATA_PREFIX: Final = "meta_"
 """Marks entries of the run record that the first worker derived from the model and the data."""

@@ -14,7 +14,6 @@ import torch
 from torch import nn
 
 from isles.proto.errors import ConfigError, UsageError
-from isles.proto.features import MODEL_KIND
 from isles.proto.run.record import Scalar
 from isles.workers.learner.tensors.names import renamer
 from isles.workers.trainer.data.prepared import PreparedData
@@ -54,6 +53,7 @@ from isles.workers.trainer.tasks.settings import TaskSettings
 from isles.workers.trainer.tasks.sharing import (
     CONTINUES_ADAPTER,
     GPT_ONLY,
+    MODEL_KIND,
     SOURCES,
     SYSTEM_PROMPT,
     from_pieces,

@@ -16,7 +16,9 @@ from typing import Any, Final
 from isles.proto.config.traits import HubSource, Trait, marks_of, names_with
 from isles.proto.errors import ConfigError, RefusedError
 from isles.proto.run.record import Scalar
+from isles.workers.learner.task_names import BUILT_IN_TASKS
 from isles.workers.trainer.data.settings import split_sources
+from isles.workers.trainer.data.versions import DATA_VERSION
 from isles.workers.trainer.tasks.settings import TaskSettings
 
 _HUB_SOURCES: Final = marks_of(TaskSettings, HubSource)
@@ -40,6 +42,10 @@ MODEL_ONLY: Final = LORA_ONLY.union(names_with(TaskSettings, Trait.NEEDS_MODEL))
 INPUT_PATHS: Final = tuple(name for name in names_with(TaskSettings, Trait.PATH) if name not in GPT_ONLY)
 """Settings that may name a local model, data or a template."""
 
+MODEL_KIND: Final = "meta_model_kind"
+"""In the record: the kind of model, where its checkpoint alone does not decide it."""
+SEQ2SEQ: Final = "seq2seq"
+"""The kind with an encoder and a decoder."""
 DEFAULT_BATCH_SIZE: Final = "meta_batch_size"
 """In the record of a custom task: the batch size of workers that are given none."""
 CONTINUES_ADAPTER: Final = "meta_continues_adapter"
@@ -56,7 +62,7 @@ ALWAYS_RECORDED: Final = frozenset(
         "weight_decay", "beta1", "beta2", "gradient_norm_max", "validation_windows",
     }
 )  # fmt: skip
-"""The settings that wire 3.0 workers know. Others are recorded only if they differ from `implied`."""
+"""The settings that every record holds. Others are recorded only if they differ from `implied`."""
 FORMER_DEFAULTS: Final[Mapping[str, Scalar]] = {"dtype": "fp32", "data_version": 1, "model_version": 1}
 """Values of settings that a run record omits, where new runs have another default."""
 
@@ -66,6 +72,17 @@ COMMIT: Final = re.compile(r"[0-9a-f]{40}")
 def implied(name: str) -> Scalar:
     """Return the value of a setting in a run whose record does not list it."""
     return FORMER_DEFAULTS.get(name, TaskSettings.model_fields[name].default)
+
+
+def older_data_rules(task: str, record: Mapping[str, Scalar]) -> str:
+    """Return a warning if a run of a built-in task reads its data by the rules of an earlier release, or else ""."""
+    version = record.get("data_version", implied("data_version"))
+    if task not in BUILT_IN_TASKS or "data" not in record or version == DATA_VERSION:
+        return ""
+    return (
+        f"This run keeps data version {version}, so that its examples stay the same. Version {DATA_VERSION} corrects "
+        "faults that may affect it: see docs/upgrading.md. To get that one, start a new run from an export."
+    )
 
 
 def from_pieces(name: str, record: Mapping[str, Scalar]) -> list[Any]:

@@ -14,7 +14,6 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from isles.proto.errors import ConfigError, shown
-from isles.proto.features import MODEL_KIND
 from isles.proto.run.record import Scalar
 from isles.workers.learner.tensors.uploads import upload
 from isles.workers.trainer.data.dataset import PreparedData, load_labelled_text
@@ -23,6 +22,7 @@ from isles.workers.trainer.tasks.classification import ClassificationTask
 from isles.workers.trainer.tasks.configured import Batch
 from isles.workers.trainer.tasks.micro_batches import MicroBatchLimit, WeightedBatch, group_by_length
 from isles.workers.trainer.tasks.settings import TaskSettings
+from isles.workers.trainer.tasks.sharing import MODEL_KIND
 
 NAME: Final = "text-classification"
 LAYOUT: Final = "meta_layout"

@@ -20,7 +20,6 @@ from isles.proto.client.protocol import Notified
 from isles.proto.config.loader import Config
 from isles.proto.config.timeouts import broker_timeouts, check_times, times_of
 from isles.proto.errors import PayloadError, UnreachableError
-from isles.proto.features import PRIVATE_SITES
 from isles.proto.messages import (
     COUNT_MAX,
     SAVED_MODELS_MAX,
@@ -44,6 +43,7 @@ from isles.proto.observability.validation import (
     LossTrend,
 )
 from isles.proto.observability.validation_marks import QUARTER, stretches_done
+from isles.proto.run.features import PRIVATE_SITES
 from isles.proto.run.ids import FRAGMENTS_MAX, FragmentId, Version
 from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import RunRecord

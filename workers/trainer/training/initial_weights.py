@@ -69,7 +69,6 @@ def start_run(
         task_name(config),
         shared_task_settings(task),
         task.corpus_digest,
-        welcome.protocol,
         private_data=task.private_data,
         epochs=plan_epochs(config, task) if task.private_data else None,
         tokens_per_epoch=site_tokens(task),

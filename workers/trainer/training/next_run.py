@@ -15,10 +15,10 @@ from pydantic import BaseModel, ValidationError
 
 from isles.proto.config.loader import Config
 from isles.proto.errors import ConfigError, RefusedError, UsageError
-from isles.proto.features import PRIVATE_SITES
 from isles.proto.messages import Status
 from isles.proto.observability.disclosure import OTHER_CODE_TEXT, PRIVATE_RUN_TEXT
 from isles.proto.observability.logs import Logger
+from isles.proto.run.features import PRIVATE_SITES
 from isles.proto.run.record import RunRecord
 from isles.proto.runtime.atomic_files import atomic_write
 from isles.proto.runtime.digests import digest_of

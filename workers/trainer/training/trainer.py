@@ -21,8 +21,8 @@ from typing import Any, Final
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from isles.proto.features import SHARED_SCALING
 from isles.proto.observability.logs import Logger
+from isles.proto.run.features import STEP_SCALING
 from isles.proto.run.record import Budget
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.workers.learner import Learner
@@ -240,7 +240,7 @@ class Trainer:
         if (change := self._learner.record.last_rate_change) is not None:
             rate = change.learning_rate * (rate / self._first_peak)
         for group, share in zip(self._optimizer.param_groups, self._rate_fractions, strict=True):
-            if SHARED_SCALING in self._learner.record.features:  # declare the peak, as torch's schedulers do
+            if STEP_SCALING in self._learner.record.features:  # declare the peak, as torch's schedulers do
                 group["initial_lr"] = float(self._first_peak * share)
             if isinstance(group.get("lr"), Tensor):
                 group["lr"].fill_(rate * share)

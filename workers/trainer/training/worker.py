@@ -18,11 +18,11 @@ from isles.proto.config.loader import Config
 from isles.proto.config.settings import RunSettings
 from isles.proto.config.traits import Trait, names_with
 from isles.proto.errors import ConfigError, FencedError, ManifestMismatchError, RefusedError, UnreachableError
-from isles.proto.features import PRIVATE_SITES
 from isles.proto.observability.declaration import declare
 from isles.proto.observability.disclosure import DataUse
 from isles.proto.observability.forwarding import HOME_VARIABLE
 from isles.proto.observability.logs import Logger, identify
+from isles.proto.run.features import PRIVATE_SITES
 from isles.proto.run.record import KEPT_ELSEWHERE, Budget, RunRecord, SyncSettings
 from isles.workers.learner import Learner
 from isles.workers.learner.comm.learner_id import acquire_identity
@@ -37,6 +37,7 @@ from isles.workers.learner.tensors.optimizers import single_optimizer
 from isles.workers.sampling.stream import DataStream, as_stream
 from isles.workers.trainer.models.overflow import Fp16OverflowError
 from isles.workers.trainer.tasks.base import BaseTask
+from isles.workers.trainer.tasks.sharing import older_data_rules
 from isles.workers.trainer.training.await_run import read_or_await
 from isles.workers.trainer.training.batch_advice import BatchShape, batch_size_advice
 from isles.workers.trainer.training.device_memory import release_cache
@@ -252,8 +253,7 @@ class _Worker:
                 return "another run"
             if record is None:
                 self.next_run.note_created(found)
-            if found.budget != budget:
-                log_steps(self.config, task, found.budget, self.ranks.size, self.logger, found)
+            self._log_run(task, learner, budget)
             if record is None:
                 self._suggest_batch_size(task, found.budget, fit)
             own_seed = worker_seed(found, self.identity.name, learner.num_steps, is_private=is_private)
@@ -290,6 +290,14 @@ class _Worker:
             if learner.is_finished:
                 self.next_run.note_finished()
             return "unfinished" if budget_reached and not learner.is_finished else "done"
+
+    def _log_run(self, task: BaseTask, learner: Learner, planned: Budget) -> None:
+        """Say where the joined run differs from what a new one would be."""
+        found = learner.record
+        if any(learner.versions.values()) and (text := older_data_rules(found.task, found.task_settings)):
+            self.logger.warning("data.older_rules", text=text)
+        if found.budget != planned:
+            log_steps(self.config, task, found.budget, self.ranks.size, self.logger, found)
 
     def _reorder(self, task: BaseTask, learner: Learner, batches: DataStream, public_seed: int) -> DataStream:
         """Return the data in the order of this start. Only the join shows whether a checkpoint applies."""

@@ -4,9 +4,9 @@ import pytest
 from pydantic import ValidationError
 
 from isles.brokers.core.site_reports import HISTORY_SECONDS_MIN
-from isles.proto.features import FEATURES, PRIVATE_SITES
 from isles.proto.messages import METRICS_MAX, AskStatus, Done, Leave, PrivacyReport, Progress, Report
 from isles.proto.observability.validation import SITE_REPORT_NAME
+from isles.proto.run.features import FEATURES, PRIVATE_SITES
 
 STEPPING = Progress(steps=5, tokens=50, step_seconds=0.1)
 

@@ -5,8 +5,8 @@ from itertools import permutations
 import pytest
 
 from isles.brokers.base.limits import RoutingSettings
-from isles.proto.features import FEATURES, PRIVATE_SITES
 from isles.proto.messages import BudgetRaised, Leave, RaiseBudget
+from isles.proto.run.features import FEATURES, PRIVATE_SITES
 from isles.proto.run.record import BUDGET_MAX, Budget
 from support.broker_harness import BrokerHarness
 

@@ -8,7 +8,6 @@ from pydantic import ValidationError
 from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core import ledger
 from isles.brokers.monitoring.site_alerts import CYCLES_MIN
-from isles.proto.features import FEATURES, PACED_SITES, PRIVATE_SITES
 from isles.proto.messages import (
     AskStatus,
     Committed,
@@ -21,6 +20,7 @@ from isles.proto.messages import (
     Upload,
     Welcome,
 )
+from isles.proto.run.features import FEATURES, PACED_SITES, PRIVATE_SITES
 from isles.proto.run.record import Budget
 from isles.proto.run.sites import site_name
 from support.broker_harness import BrokerHarness, blob_of

@@ -19,10 +19,10 @@ from isles.brokers.monitoring.alerts import (
     WARNINGS_MAX,
     Alerts,
 )
-from isles.proto.features import AUTO_GRACE, AUTO_OUTER_STEP
 from isles.proto.messages import AskStatus, Contribution, Error, Lease, Offer, Progress, Status, Upload, Welcome
 from isles.proto.observability.events import EVENTS
 from isles.proto.rules.automatic import FIXED_BY, automatic_keys
+from isles.proto.run.features import AUTO_GRACE, AUTO_OUTER_STEP
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.record import SyncSettings
 from support.broker_harness import BrokerHarness, FakeClient

@@ -7,7 +7,6 @@ import pytest
 from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core.deliveries import BLOCKED_SECONDS
 from isles.brokers.routing.join import PROTOCOL_MAX
-from isles.proto.features import FEATURES, PRIVATE_SITES
 from isles.proto.messages import (
     Accepted,
     AskStatus,
@@ -25,6 +24,7 @@ from isles.proto.messages import (
     Upload,
 )
 from isles.proto.rules.automatic import AUTOMATIC
+from isles.proto.run.features import FEATURES, PRIVATE_SITES
 from isles.proto.run.record import Budget
 from support.broker_harness import BrokerHarness, blob_of
 

@@ -11,10 +11,10 @@ from isles.brokers.routing.join import PROTOCOL_MAX
 from isles.ops.monitor.rounds import rounds_view
 from isles.ops.monitor.sync_text import describe_sync
 from isles.ops.monitor.view_builder import ViewBuilder
-from isles.proto.features import AUTO_GRACE, AUTO_INTERVAL, FEATURES
 from isles.proto.messages import AskStatus, Lease, Leave, List, Offer, Progress, Shards, SyncCosts, Timing, Upload
 from isles.proto.rules.automatic import AUTOMATIC
 from isles.proto.rules.round_plan import plan_rounds
+from isles.proto.run.features import AUTO_GRACE, AUTO_INTERVAL, FEATURES
 from isles.proto.run.record import Budget
 from support.broker_harness import BrokerHarness, blob_of
 

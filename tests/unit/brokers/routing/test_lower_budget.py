@@ -6,8 +6,8 @@ from unit.brokers.core.test_ending import Run, drained, finish
 from isles.brokers.core import ledger
 from isles.ops.follow.ending import early_end_text
 from isles.ops.monitor.stored_run import view_of_index
-from isles.proto.features import BUDGET_CUTS, FEATURES
 from isles.proto.messages import CUT_PROTOCOL, AskHeads, Done, Error, Lease, List, LowerBudget, Progress, Welcome
+from isles.proto.run.features import BUDGET_CUTS, FEATURES
 
 NEW = {"protocol_max": CUT_PROTOCOL, "features": FEATURES}
 OLD = {"protocol_max": (3, 8), "features": tuple(one for one in FEATURES if one != BUDGET_CUTS)}

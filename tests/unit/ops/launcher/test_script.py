@@ -20,7 +20,7 @@ from isles.ops.launcher.restart_policy import (
 from isles.ops.launcher.script import default_run_dir, plan_script
 from isles.ops.run_dir import RunFolder, State
 from isles.ops.settings import section_models
-from isles.proto.features import PRIVATE_SITES
+from isles.proto.run.features import PRIVATE_SITES
 from isles.workers.learner import environment
 
 

@@ -24,7 +24,6 @@ from isles.ops.monitor.stored_run import read_stored_run
 from isles.ops.monitor.view_builder import ViewBuilder
 from isles.ops.terminal.history import sync_lines
 from isles.ops.terminal.status import render_line, render_screen
-from isles.proto.features import AUTO_GRACE
 from isles.proto.messages import (
     LearnerActivity,
     LearnerInfo,
@@ -38,6 +37,7 @@ from isles.proto.messages import (
     VersionInfo,
 )
 from isles.proto.rules.automatic import FIXED_BY
+from isles.proto.run.features import AUTO_GRACE
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.record import Budget, RunRecord, SyncSettings
 

@@ -10,9 +10,9 @@ from isles.outer.merge.backends import open_backend
 from isles.outer.merge.nesterov import FragmentState
 from isles.outer.merge.vector_pool import VectorPool
 from isles.proto.codec import encode, parallel
-from isles.proto.features import FIXED_ORDER_SUMS
 from isles.proto.messages import MergeInput, MergeRecord
 from isles.proto.rules.automatic import AUTOMATIC, WHITENED
+from isles.proto.run.features import FIXED_ORDER_SUMS
 from isles.proto.run.manifest import TensorSlice
 from isles.proto.run.record import SyncSettings
 

@@ -22,8 +22,8 @@ from isles.outer.merge.nesterov import (
 from isles.outer.merge.rules import CHUNK_VALUES
 from isles.proto.codec import decode
 from isles.proto.errors import NonFiniteError, RangeError
-from isles.proto.features import HALF_RESIDUAL
 from isles.proto.messages import MergeInput, MergeRecord
+from isles.proto.run.features import HALF_RESIDUAL
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.manifest import TensorSlice
 from isles.proto.run.record import SyncSettings

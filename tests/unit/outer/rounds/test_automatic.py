@@ -7,10 +7,10 @@ from isles.outer.merge.nesterov import residual_share
 from isles.outer.rounds.events import LeaseGranted, Listed, Merge, Merged, PayloadScreened
 from isles.outer.rounds.merge_record import merge_record_error
 from isles.outer.rounds.state_machine import RoundStateMachine
-from isles.proto.features import AUTO_CODEC, AUTO_OUTER_STEP, TIMELY_WHITENING
 from isles.proto.messages import Committed, SyncCosts
 from isles.proto.rules.automatic import AUTOMATIC, FIXED_BY
 from isles.proto.rules.sizing import bits_of
+from isles.proto.run.features import AUTO_CODEC, AUTO_OUTER_STEP, TIMELY_WHITENING
 from isles.proto.run.record import Budget, RunRecord, SyncSettings
 
 SYNC = SyncSettings()

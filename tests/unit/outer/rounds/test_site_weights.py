@@ -7,8 +7,8 @@ from isles.outer.merge.rules import start_merge
 from isles.outer.rounds.merge_record import clipped, make_merge_record
 from isles.outer.rounds.site_weights import SCALE_MAX
 from isles.outer.screening.outliers import Candidate, Limits, OutlierDecision, detect_outliers
-from isles.proto.features import PRIVATE_SITES
 from isles.proto.messages import Averages, BlobRef, Contribution, LearnerInfo, MergeRecord, ScreeningStats
+from isles.proto.run.features import PRIVATE_SITES
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.manifest import Manifest, TensorSpec
 from isles.proto.run.record import SyncSettings

@@ -5,8 +5,8 @@ import pytest
 from isles.outer.rounds.automatic import JITTER_SECONDS, IntervalRule, OuterStepRule, RunMeasurements
 from isles.outer.rounds.events import LeaseGranted, Listed, Merge, PayloadScreened
 from isles.outer.rounds.state_machine import RoundStateMachine
-from isles.proto.features import PRIVATE_SITES
 from isles.proto.rules.automatic import AUTOMATIC, without_fixed
+from isles.proto.run.features import PRIVATE_SITES
 from isles.proto.run.record import Budget, SyncSettings
 
 FAST, SLOW, ACCUMULATING = (0.1, 1), (1.0, 1), (0.8, 8)

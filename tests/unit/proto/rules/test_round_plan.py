@@ -5,12 +5,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from isles.proto.features import AUTO_INTERVAL
 from isles.proto.messages import SyncCosts, Timing
 from isles.proto.rules.automatic import AUTOMATIC
 from isles.proto.rules.lead import allowed_lead
 from isles.proto.rules.round_plan import Review, RoundPlan, RunShape, Speed, plan_rounds
 from isles.proto.rules.stragglers import CONFIRM_SECONDS, Delay
+from isles.proto.run.features import AUTO_INTERVAL
 from isles.proto.run.record import SyncSettings
 
 RUN = RunShape(SyncSettings(), AUTOMATIC, tokens=2400, min_rounds=20)

@@ -1,7 +1,7 @@
 """Estimates of a store's size."""
 
-from isles.proto.features import AUTO_OUTER_STEP
 from isles.proto.rules.sizing import ModelSize
+from isles.proto.run.features import AUTO_OUTER_STEP
 from isles.proto.run.record import SyncSettings
 
 

@@ -8,7 +8,8 @@ from isles.ops.run_dir import RunFolder, State
 from isles.ops.settings import section_models
 from isles.proto.config.loader import resolve
 from isles.proto.errors import ConfigError
-from isles.proto.features import (
+from isles.proto.rules.automatic import FIXED_BY
+from isles.proto.run.features import (
     ADAPTIVE_WHITENING,
     AUTO_CODEC,
     AUTO_GRACE,
@@ -20,7 +21,6 @@ from isles.proto.features import (
     TIMELY_WHITENING,
     WIDE_WHITENING,
 )
-from isles.proto.rules.automatic import FIXED_BY
 from isles.proto.run.manifest import Manifest, TensorSpec
 from isles.proto.run.record import SETTINGS_ALWAYS_IN_DIGEST, Budget, RunRecord, SyncSettings
 from isles.workers.learner.comm.new_run import NewRun

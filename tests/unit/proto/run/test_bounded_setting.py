@@ -6,7 +6,7 @@ from isles.ops.admin.reconfigure import changed, differences, record_overrides
 from isles.ops.settings import section_models
 from isles.proto.config.loader import Override, resolve
 from isles.proto.errors import ConfigError
-from isles.proto.features import BOUNDED_INFLUENCE
+from isles.proto.run.features import BOUNDED_INFLUENCE
 from isles.proto.run.manifest import Manifest, TensorSpec
 from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.workers.learner.comm.new_run import NewRun

@@ -14,8 +14,8 @@ from isles.outer.merge.numpy_backend import NumpyBackend
 from isles.outer.merge.whitening import tiles as whitening
 from isles.proto.codec import decode, encode
 from isles.proto.errors import NonFiniteError
-from isles.proto.features import AUTO_OUTER_STEP, FIXED_ORDER_SUMS
 from isles.proto.rules.automatic import WHITENED
+from isles.proto.run.features import AUTO_OUTER_STEP, FIXED_ORDER_SUMS
 from isles.proto.run.manifest import TensorSlice
 from isles.proto.run.record import SyncSettings
 from isles.proto.runtime.digests import digest_of

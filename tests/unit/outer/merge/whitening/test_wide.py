@@ -15,8 +15,8 @@ from isles.outer.merge.whitening import tiles as whitening
 from isles.outer.merge.whitening.adaptive import whiten_adaptively
 from isles.proto.codec import parallel
 from isles.proto.errors import NonFiniteError
-from isles.proto.features import FEATURES, WIDE_WHITENING
 from isles.proto.rules.automatic import WHITENED
+from isles.proto.run.features import FEATURES, WIDE_WHITENING
 from isles.proto.run.manifest import TensorSlice
 from isles.proto.run.record import SyncSettings
 from isles.proto.runtime.digests import digest_of

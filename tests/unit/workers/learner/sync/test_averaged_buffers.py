@@ -8,8 +8,8 @@ from torch import nn
 
 from isles.outer.merge.nesterov import FragmentState, make_version
 from isles.proto.codec import decode
-from isles.proto.features import FEATURES, FIXED_ORDER_SUMS
 from isles.proto.messages import MergeInput, MergeRecord
+from isles.proto.run.features import FEATURES, FIXED_ORDER_SUMS
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import Budget, SyncSettings

@@ -11,10 +11,10 @@ from isles.ops.monitor.data_sources import data_sources
 from isles.ops.monitor.view import LearnerView, Point, SourceView
 from isles.proto.config.credentials import redact, redact_sources
 from isles.proto.errors import ConfigError
-from isles.proto.features import (
+from isles.proto.observability.data_metrics import source_metrics
+from isles.proto.run.features import (
     DATA_SOURCES,
 )
-from isles.proto.observability.data_metrics import source_metrics
 from isles.proto.run.record import Budget, SyncSettings
 from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.tensors.inspection import describe

@@ -8,7 +8,7 @@ import torch
 import transformers
 
 from isles.proto.errors import UsageError
-from isles.proto.features import MODEL_KIND
+from isles.proto.run.features import MODEL_KIND
 from isles.workers.learner.settings import WorkerSettings
 from isles.workers.trainer.data.dataset import load_text
 from isles.workers.trainer.models.pretrained import ModelHead

@@ -7,8 +7,8 @@ import torch
 
 from isles.brokers.routing.join import _hello_fault
 from isles.proto.errors import ConfigError
-from isles.proto.features import FEATURES, LR_SCHEDULER
 from isles.proto.messages import Hello
+from isles.proto.run.features import FEATURES, LR_SCHEDULER
 from isles.proto.run.record import Budget, SyncSettings
 from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.tensors.inspection import describe

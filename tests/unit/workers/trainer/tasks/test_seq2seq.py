@@ -10,7 +10,7 @@ import transformers
 from tokenizers import processors
 
 from isles.proto.errors import UsageError
-from isles.proto.features import SEQ2SEQ
+from isles.proto.run.features import SEQ2SEQ
 from isles.proto.run.record import Budget, SyncSettings
 from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.settings import WorkerSettings

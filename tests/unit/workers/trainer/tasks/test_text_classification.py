@@ -11,7 +11,7 @@ import torch
 import transformers
 
 from isles.proto.errors import ConfigError, UsageError
-from isles.proto.features import TEXT_CLASSIFICATION
+from isles.proto.run.features import TEXT_CLASSIFICATION
 from isles.proto.run.record import Budget, SyncSettings
 from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.settings import WorkerSettings

@@ -14,12 +14,12 @@ from torch import nn
 
 from isles.ops.monitor.loss_curve import LossCurve
 from isles.proto.errors import ManifestMismatchError, RefusedError
-from isles.proto.features import PRIVATE_SITES
 from isles.proto.messages import (
     Leave,
     RunState,
 )
 from isles.proto.observability.logs import ListLogger, Logger, SilentLogger
+from isles.proto.run.features import PRIVATE_SITES
 from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import Budget
 from isles.workers.learner.settings import EvaluatorSettings

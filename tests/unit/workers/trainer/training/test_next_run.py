@@ -8,7 +8,7 @@ import pytest
 
 from isles.ops.cli.options import load_config
 from isles.proto.errors import ConfigError, RefusedError
-from isles.proto.features import PRIVATE_SITES
+from isles.proto.run.features import PRIVATE_SITES
 from isles.workers.learner.settings import HELD_VARIABLE
 from isles.workers.trainer.training import await_run, next_run
 
