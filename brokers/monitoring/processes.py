@@ -11,6 +11,7 @@ from isles.brokers.base.events import Log
 from isles.brokers.store.index import Index
 from isles.proto.errors import printable
 from isles.proto.messages import PROCESSES_MAX, ProcessInfo, ProcessReport
+from isles.proto.runtime.advice import filtered
 
 PROCESSES: Final = "processes"
 """Key of the index value that holds the table."""
@@ -75,7 +76,8 @@ class Processes:
         self._save()
         if report.state != "abandoned":
             return []
-        fields = {"child": report.name, "region": report.region, "code": report.code, "text": printable(report.text)}
+        text = filtered(report.text, printable)
+        fields = {"child": report.name, "region": report.region, "code": report.code, "text": text}
         return [Log("warning", "child.abandoned", fields)]
 
     def _save(self) -> None:

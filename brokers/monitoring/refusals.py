@@ -9,6 +9,7 @@ from isles.brokers.monitoring.alerts import few_names
 from isles.proto.errors import printable
 from isles.proto.messages import WarningInfo
 from isles.proto.observability.alert import Alert
+from isles.proto.runtime.advice import filtered, truncated
 
 SHOWN_SECONDS: Final = 3600.0
 """How long a refusal is shown after the last attempt. A refused process exits, and may never come back."""
@@ -72,5 +73,6 @@ def _info(role: str, region: str, refusals: dict[str, _Refusal]) -> WarningInfo:
     who = f"{kind} {few_names(names)}" if names else f"{'an' if kind[0] in 'aeiou' else 'a'} {kind}"
     where = f" in region {region}" if region else ""
     newest = max(refusals, key=lambda name: (bool(name), refusals[name].last_unix))
-    alert = Alert(printable(f"The broker refused {who}{where}."), printable(refusals[newest].reason)[:REASON_MAX])
+    reason = truncated(filtered(refusals[newest].reason, printable), REASON_MAX)
+    alert = Alert(printable(f"The broker refused {who}{where}."), reason)
     return alert.info("client.refused", region, min(one.since_unix for one in refusals.values()))

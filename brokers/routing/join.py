@@ -42,6 +42,7 @@ from isles.proto.rules.round_plan import Lead
 from isles.proto.run.features import STEP_SCALING
 from isles.proto.run.record import RunRecord
 from isles.proto.run.sites import site_name
+from isles.proto.runtime.advice import truncated
 
 STARTS_COUNTER: Final = "starts"
 """Counts the incarnations stored in the index, per key name."""
@@ -162,7 +163,7 @@ def _refuse_other_store(state: State, hello: Hello) -> tuple[Error, list[Log]]:
         remedy = following if hello.role == "worker" else "Start it again."
         return Error(code="run", text=f"A new run has replaced that of {hello.role} {hello.id}. {remedy}"), []
     emptying = (
-        f"{EXPORT_FIRST} on the machine of {hello.id}, which may have the last copy. Then give it an empty "
+        EXPORT_FIRST + f" on the machine of {hello.id}, which may have the last copy. Then give it an empty "
         f'checkpoint folder. {KEEP_LEDGER} For Compose, see "If home is lost" in docs/guides/storage.md.'
     )
     remedy = emptying if hello.role == "worker" else f"start {hello.id} again, as Compose does by itself."
@@ -170,14 +171,14 @@ def _refuse_other_store(state: State, hello: Hello) -> tuple[Error, list[Log]]:
         run = f"the run {hello.run}" if hello.run else "a run"
         text = (
             f"This broker's store is new, but the state of {hello.role} {hello.id} belongs to {run} in another store "
-            f"({hello.store[:8]}). Give this broker the old store. If that run is lost, {remedy}"
+            f"({hello.store[:8]}). Give this broker the old store. If that run is lost, " + remedy
         )
         return Error(code="run", text=text), []
     run = state.record.run
     alert = Alert(
         f"There are two runs with the name {run}: this broker's in store {state.store[:8]}, and that of {hello.role} "
         f"{hello.id} in store {hello.store[:8]}.",
-        f"Check the address. If the other run is over or lost, {remedy}",
+        "Check the address. If the other run is over or lost, " + remedy,
     )
     warned = state.alerts.record_other_store(hello.role, hello.id, run, hello.store, alert, state.unix)
     return Error(code="run", text=alert.text), warned
@@ -346,5 +347,5 @@ def _hello_fault(hello: Hello, record: RunRecord | None) -> Error | None:
             f"{record.run} has {record.manifest_digest[:12]}: build the model from the run's task and settings",
         )
     if difference := record.first_difference(dict(hello.stated)):
-        return Error(code="settings", text=difference[: ledger.TEXT_MAX])
+        return Error(code="settings", text=truncated(difference, ledger.TEXT_MAX))
     return None

@@ -12,13 +12,13 @@ from typing import Final
 import click
 
 from isles.ops.admin.reconfigure import RunningBroker
-from isles.ops.advice import reworded
 from isles.ops.cli.run_source import source_parameters
 from isles.ops.launcher.temporary_broker import POLL_SECONDS, broker_of
 from isles.ops.monitor.client import BrokerEndpoint, find_endpoint
 from isles.ops.processes.child_process import isles_command
 from isles.ops.run_dir import RunFolder
 from isles.proto.messages import LowerBudget
+from isles.proto.runtime.advice import advised
 
 TIMEOUT_SECONDS: Final = 60.0
 TEXT: Final = """End a run on all of its machines, now or after a cooldown. The workers submit their work and stop.
@@ -86,11 +86,11 @@ def _request_end(endpoint: BrokerEndpoint, source: str, cooldown: float | None) 
     budget = broker.record.budget
     advice = (
         "Any remaining decay of the learning rate is skipped. "
-        f"To train on, use `isles change {source} --{budget.unit} {budget.amount}`. "
-        f"To add only a decay, use `isles finish {source} --cooldown 10%`. "
+        f"To train on, use {advised('change', source, f'--{budget.unit}', budget.amount)}. "
+        f"To add only a decay, use {advised('finish', source, '--cooldown', '10%')}. "
         "After either, start again the processes that have exited."
     )
-    click.echo(reworded(advice))
+    click.echo(advice)
 
 
 def _cool_down(broker: RunningBroker, source: str, fraction: float) -> None:
@@ -100,4 +100,4 @@ def _cool_down(broker: RunningBroker, source: str, fraction: float) -> None:
     if not record.task:
         click.echo(SCRIPT_NOTE)
     earlier = max(cut.before, cut.after + 1)  # any raise ends the cooldown
-    click.echo(reworded(f"To train on instead, use `isles change {source} --{record.budget.unit} {earlier}`."))
+    click.echo(f"To train on instead, use {advised('change', source, f'--{record.budget.unit}', earlier)}.")

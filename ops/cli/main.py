@@ -33,10 +33,11 @@ from typing import Final, NamedTuple
 import click
 
 from isles import __version__
-from isles.ops.advice import reworded
+from isles.ops.advice import own_forms
 from isles.ops.cli.help import add_help
 from isles.ops.cli.spellings import add_spellings
 from isles.ops.processes import container_log
+from isles.proto.runtime.advice import shown_with
 from isles.proto.runtime.exit_collection import skip_last_collection
 
 EXIT_FAILED: Final = 1
@@ -160,6 +161,11 @@ def run(arguments: Sequence[str] | None = None, hints: object = None) -> int:
 
     `hints` makes a summary's hints from a broker's endpoint, in place of the usual ones.
     """
+    with shown_with(own_forms()):
+        return _run(arguments, hints)
+
+
+def _run(arguments: Sequence[str] | None, hints: object) -> int:
     from isles.proto.errors import IslesError
 
     try:
@@ -199,7 +205,7 @@ def main() -> None:
 def _report_error(text: str, code: int) -> int:
     from isles.proto.config.credentials import redact
 
-    text = reworded(redact(" ".join(text.split())))
+    text = redact(" ".join(text.split()))
     if not container_log.logged("error", "process.failed", error=type(sys.exception()).__name__, text=text):
         with suppress(OSError):  # the exit code still reports the failure
             click.echo(f"isles: {text}", err=True)

@@ -36,6 +36,7 @@ from isles.proto.observability.declaration import declare
 from isles.proto.observability.disclosure import DataUse
 from isles.proto.observability.forwarding import HOME_VARIABLE
 from isles.proto.observability.logs import Logger, make_logger
+from isles.proto.runtime.advice import Forms, shown_with
 from isles.proto.runtime.cores import available_cores, has_thread_variable, visible_cores
 from isles.proto.runtime.file_locks import try_lock, wait_for_lock
 from isles.workers.learner.settings import (
@@ -264,8 +265,8 @@ def _deliver_flags(logger: Logger, own_region: Region | None = None) -> None:
     """Check `.env` and FLAGS before any other service starts, and write each service's share."""
     from isles.ops.compose.env import ENV_FILE, dropped_text, given_variables, hide_file, unused_variables
     from isles.ops.compose.flags import parse_flags
+    from isles.ops.compose.forms import forms_of
     from isles.ops.compose.results import share_folder
-    from isles.ops.compose.wordings import variable_wordings, wordings_of
     from isles.workers.trainer.training.run_task import task_kind
 
     clone, given, compose = Clone.at(PROJECT_DIR), given_variables(PROJECT_DIR), compose_command(project_name())
@@ -276,10 +277,8 @@ def _deliver_flags(logger: Logger, own_region: Region | None = None) -> None:
     for name, remedy in unused_variables(PROJECT_DIR).items():
         logger.warning("settings.ignored", keys=[name], text=f"{name} in .env has no effect. {remedy}.")
     counts = dict(entry.split("=") for entry in os.environ["REGIONS"].split())
-    try:
+    with shown_with(Forms(sources=given)):  # this service has no share
         flags = parse_flags(os.environ.get("FLAGS", ""), {region: int(count or 0) for region, count in counts.items()})
-    except ConfigError as error:  # this service has no share to take the wordings from
-        raise ConfigError(advice.reworded(str(error), variable_wordings(given))) from error
     if own_region is not None:  # which has no service `prepare`
         variables = dict(os.environ)
         flags.share_of(f"worker-{own_region.invite.region}").apply(variables)
@@ -297,7 +296,7 @@ def _deliver_flags(logger: Logger, own_region: Region | None = None) -> None:
         elif folder.name.startswith("worker-"):
             share.settings.append(Setting("worker.follow_any_run", "true", "the machine that defines the run"))
         share.replicas = os.environ.get("REPLICAS", "")
-        share.wordings = wordings_of(folder.name, share, given, compose)
+        share.forms = forms_of(folder.name, share, given, compose)
         share.write(folder)
     if os.geteuid() == 0 and RESULT_DIR.is_dir():
         share_folder(RESULT_DIR, PROJECT_DIR, USER, os.environ.get("RESULT_DIR", "RESULT_DIR"))
@@ -410,4 +409,5 @@ if __name__ == "__main__":
     # A supervised child's lines pass through its supervisor.
     is_child = SUPERVISED_VARIABLE in os.environ
     container_log.start(sys.argv[2:], is_entry_point=True, observe=None if is_child else foreground.send_event)
-    sys.exit(main(sys.argv[2:]))  # `isles` stays on the command line, where `ps` and `isles chaos` look for it
+    with shown_with(advice.own_forms()):
+        sys.exit(main(sys.argv[2:]))  # `isles` stays on the command line, where `ps` and `isles chaos` look for it

@@ -51,8 +51,8 @@ def unused_variables(project: Path) -> dict[str, str]:
 
 
 def given_variables(project: Path) -> dict[str, str]:
-    """Return each variable of isles that the compose file fills from `.env`, with its name there."""
-    return dict(_FILLED.findall(_read(project / "docker-compose.yml")))
+    """Return each variable of isles that the compose file fills from `.env`, with the words that name it there."""
+    return {own: f"the variable {given}" for own, given in _FILLED.findall(_read(project / "docker-compose.yml"))}
 
 
 def dropped_text(project: Path) -> list[tuple[str, str]]:

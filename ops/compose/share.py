@@ -12,6 +12,7 @@ from pydantic import BaseModel
 from isles.ops.advice import SHARE_NAME
 from isles.ops.compose.owner import Clone
 from isles.proto.config.loader import FORMER_KEYS, variable_name
+from isles.proto.runtime.advice import Forms
 from isles.proto.runtime.atomic_files import atomic_write
 
 FILE_NAME: Final = SHARE_NAME
@@ -47,8 +48,8 @@ class Share(BaseModel):
     """For a relay: its region is set to have no workers."""
     replicas: str = ""
     """The variable REPLICAS of the service `keys`. If the workers had it, Compose would replace them all to add one."""
-    wordings: dict[str, str] = {}
-    """The phrases in this service's advice that Compose needs otherwise, and their replacements."""
+    forms: Forms = Forms()
+    """How this service's messages name commands and variables."""
     worker_devices: list[str] = []
     """The device setting of each region on this machine, in the order of the variable REPLICAS."""
     evaluator_device: str = "auto"

@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any
 
-from isles.ops.advice import reworded
 from isles.ops.monitor.sync_text import describe_rounds, describe_shares, describe_sync
 from isles.ops.monitor.view import History, RegionView, RunView, Series, TimelineEvent
 
@@ -36,7 +35,7 @@ def history_document(history: History) -> dict[str, Any]:
 
 def events_document(events: tuple[TimelineEvent, ...]) -> list[dict[str, Any]]:
     """Return the timeline, newest first."""
-    return [_scalars(one) | {"text": reworded(one.text)} for one in reversed(events)]
+    return [_scalars(one) for one in reversed(events)]
 
 
 def _region(region: RegionView, view: RunView) -> dict[str, Any]:

@@ -8,9 +8,6 @@ client: `wait` raises the error, and callers of `poll` find it in `refusal`.
 
 from __future__ import annotations
 
-from dataclasses import replace
-
-from isles.ops.advice import reworded
 from isles.ops.monitor.client import BrokerEndpoint, operator_hello
 from isles.ops.monitor.loss_curve import LossCurve
 from isles.ops.monitor.view import RunView
@@ -140,17 +137,11 @@ class StatusPoller:
         if is_restarted or not self._builder.take(status):
             self._due_at = self._clock.now()
             return False
-        self.view, self.curve = _reworded(self._builder.build(status)), self._builder.losses
+        self.view, self.curve = self._builder.build(status), self._builder.losses
         self.reports = tuple(report for report in self._builder.reports if report.seq > self._last_seq)
         self._last_seq = self._builder.request().reports_after
         self.status_asked_at, self.status_at = self._asked_at, self._clock.now()
         return True
-
-
-def _reworded(view: RunView) -> RunView:
-    health = view.health
-    findings = tuple(replace(one, text=reworded(one.text), remedy=reworded(one.remedy)) for one in health.findings)
-    return replace(view, health=replace(health, summary=reworded(health.summary), findings=findings))
 
 
 def poll_broker(endpoint: BrokerEndpoint) -> StatusPoller:

@@ -22,8 +22,6 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, BinaryIO, Final, cast
 
-from isles.ops.advice import reworded
-
 SERVICES: Final = {
     "broker": "broker",
     "dashboard": "dashboard",
@@ -43,7 +41,6 @@ PENDING_BYTES_MAX: Final = 1 << 16
 TERMINAL_CODES: Final = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 REDRAWN: Final = re.compile(rb"(?m)^.*\r(?=[^\r\n])")
 """The earlier states of a line that a progress bar draws again."""
-ADVICE_FIELDS: Final = ("text", "remedy")
 
 Observer = Callable[[dict[str, Any]], None]
 
@@ -105,9 +102,6 @@ class _Log:
 
     def write(self, line: bytes) -> None:
         self._last, event = line, json.loads(line)
-        advice = {key: reworded(event[key]) for key in ADVICE_FIELDS if isinstance(event.get(key), str)}
-        if any(event[key] != text for key, text in advice.items()):
-            line = json.dumps(event := event | advice).encode() + b"\n"
         with suppress(OSError):  # logging must not crash the process
             while line:
                 line = line[os.write(2, line) :]

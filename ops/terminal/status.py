@@ -11,7 +11,6 @@ from rich.console import Console, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from isles.ops.advice import reworded
 from isles.ops.format import (
     amount,
     brief,
@@ -223,7 +222,7 @@ def _totals(view: RunView, status: Status) -> Text:
 
 def _settings_line(epoch: int) -> str:
     times = "once" if epoch == 1 else f"{epoch} times"
-    return reworded(f"settings were changed {times}; {advised('history')} says how\n") if epoch else ""
+    return f"settings were changed {times}; {advised('history')} says how\n" if epoch else ""
 
 
 def _metric_lines(view: RunView) -> list[Text]:
@@ -267,7 +266,7 @@ def _finding(finding: Finding, view: RunView) -> Text:
 
 
 def _event(event: TimelineEvent) -> Text:
-    return Text.assemble((_clock_text(event.unix), "dim"), " ", _plain(reworded(event.text), event.level))
+    return Text.assemble((_clock_text(event.unix), "dim"), " ", _plain(event.text, event.level))
 
 
 def _learner_table(learners: Iterable[LearnerView], left: Sequence[str], right: Sequence[str]) -> Table:

@@ -272,4 +272,4 @@ class Connection:
 def raise_if_refused(event: ClientEvent, address: str) -> None:
     """Raise the matching RefusedError if the event is a refusal."""
     if isinstance(event, Refused):
-        raise refusal_error(event.code)(f"The broker at {address} refused this process ({event.code}): {event.text}")
+        raise refusal_error(event.code)(f"The broker at {address} refused this process ({event.code}): " + event.text)

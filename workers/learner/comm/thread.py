@@ -382,7 +382,7 @@ class CommThread:
             case Answered(ask=ask, reply=reply):
                 self._handle_reply(ask, reply)
             case Refused(code=code, text=text):
-                raise refusal_error(code)(f"the broker at {self._address} refused this worker ({code}): {text}")
+                raise refusal_error(code)(f"the broker at {self._address} refused this worker ({code}): " + text)
         self._confirm_cut()
 
     def _deliver(self, built: BuiltVersion) -> None:
