@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from isles.proto.auth.keys import ClientKey
 
 EXIT_CHECK_FAILED: Final = 1
-"""Usage of the cgroup. In a container, the remaining limit counts rather than the host's free memory."""
 COLOURS: Final = {"ok": "green", "warning": "yellow", "wrong": "bold red"}
 
 

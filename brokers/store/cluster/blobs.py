@@ -19,13 +19,15 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, TypeVar
 
+import tenacity
+
 from isles.brokers.base.events import Bytes
 from isles.brokers.store.blobs import DiskFullError, MissingBlobError
 from isles.brokers.store.cluster.bucket import PART_BYTES, Bucket
 from isles.brokers.store.cluster.cache import BlobCache
 from isles.brokers.store.cluster.upkeep import Upkeep
 from isles.brokers.store.condition import BucketCondition, Survey
-from isles.brokers.store.errors import BUCKET_ERRORS, BucketRefusedError, StoreUnavailableError
+from isles.brokers.store.errors import BUCKET_ERRORS, BucketUnavailableError, StoreUnavailableError
 from isles.proto.errors import PayloadError, StoreError
 from isles.proto.messages import BlobRef
 
@@ -167,21 +169,24 @@ class S3Blobs:
         return 0, 0
 
     def _retry(self, request: Callable[[], _Result]) -> _Result:
-        thread, num_tries = threading.get_ident(), 0
+        thread = threading.get_ident()
+        retrying = tenacity.Retrying(
+            sleep=self._is_interrupted.wait,
+            wait=tenacity.wait_fixed(RETRY_SECONDS),
+            stop=tenacity.stop_never if self._is_patient else tenacity.stop_after_attempt(COMMAND_TRIES_MAX),
+            retry=tenacity.retry_if_exception_type(BUCKET_ERRORS if self._is_patient else BucketUnavailableError),
+            before=self._check_open,
+            after=lambda state: self._failures.update({thread: str(state.outcome and state.outcome.exception())}),
+            reraise=True,
+        )
         try:
-            while not self._is_interrupted.is_set():
-                try:
-                    return request()
-                except BUCKET_ERRORS as error:
-                    num_tries += 1
-                    is_final = num_tries == COMMAND_TRIES_MAX or isinstance(error, BucketRefusedError)
-                    if is_final and not self._is_patient:
-                        raise
-                    self._failures[thread] = str(error)
-                self._is_interrupted.wait(RETRY_SECONDS)
+            return retrying(request)
         finally:
             self._failures.pop(thread, None)
-        raise StoreUnavailableError(f"The blob store {self._bucket.url} is being closed.")
+
+    def _check_open(self, _: tenacity.RetryCallState) -> None:
+        if self._is_interrupted.is_set():
+            raise StoreUnavailableError(f"The blob store {self._bucket.url} is being closed.")
 
     def free_bytes(self) -> int:
         return self._cache.free_bytes()

@@ -144,7 +144,7 @@ def _read(root: Path, paths: list[str], notes: Notes) -> Corpus:
             if format_of(Path(path)).holds != "text" or Path(path).suffix in COMPRESSION_SUFFIXES:
                 notes.add("Training on the raw bytes of", "structured file", "use --data to read records", path)
         elif text:
-            notes.skip("file", "binary; use --data for parquet, compressed and UTF-16 files", path)
+            notes.skip("file", "binary; use --data for parquet and compressed files, with --encoding for UTF-16", path)
         else:
             notes.skip("file", "empty or not a regular file", path)
     if not texts:

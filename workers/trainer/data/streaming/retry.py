@@ -10,7 +10,7 @@ from concurrent.futures import Future, wait
 from contextvars import ContextVar, copy_context
 from threading import Event, Thread, current_thread, main_thread
 from time import monotonic
-from typing import Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from isles.proto.errors import UnreachableError, UsageError
 from isles.proto.runtime.advice import advised
@@ -93,27 +93,34 @@ def repeat(
     Raises:
         UnreachableError: If the errors outlast `pauses` or `seconds`.
     """
+    import tenacity  # the command line imports this module without the extra `train`
+
     failed_at = monotonic() if is_first_contact else math.inf  # otherwise, the first call may be a long download
-    slept = log_at = 0.0
-    while True:
-        try:
-            return call()
-        except TemporaryError as error:
-            failed_at = min(failed_at, monotonic())
-            waited = max(slept, monotonic() - failed_at)
-            is_first_contact = is_first_contact and not error.has_answered
-            pause = max(error.asked_seconds, next(pauses, math.inf))
-            if waited + pause > (FIRST_CONTACT_SECONDS if is_first_contact else seconds):
-                remedy = "Check the server and the network."
-                if error.asked_seconds:
-                    remedy = f"Try again in {error.asked_seconds:.0f} s."
-                text = f"{failure} ({error}), after trying for {waited:.0f} s. {remedy}"
-                raise UnreachableError(text) from error.__cause__
-            if waited >= log_at or error.asked_seconds > DELAY_SECONDS_MAX:
-                log_at = waited + LOG_SECONDS
-                logging.getLogger(__name__).warning("%s (%s). Retrying in %.0f s.", failure, error, pause)
-        sleep(pause)
-        slept += pause
+    log_at = 0.0
+
+    def log_or_give_up(state: Any) -> bool:
+        nonlocal failed_at, is_first_contact, log_at
+        error, pause = state.outcome.exception(), state.upcoming_sleep
+        failed_at = min(failed_at, monotonic())
+        waited = max(state.idle_for, monotonic() - failed_at)
+        is_first_contact = is_first_contact and not error.has_answered
+        if waited + pause > (FIRST_CONTACT_SECONDS if is_first_contact else seconds):
+            remedy = "Check the server and the network."
+            if error.asked_seconds:
+                remedy = f"Try again in {error.asked_seconds:.0f} s."
+            text = f"{failure} ({error}), after trying for {waited:.0f} s. {remedy}"
+            raise UnreachableError(text) from error.__cause__
+        if waited >= log_at or error.asked_seconds > DELAY_SECONDS_MAX:
+            log_at = waited + LOG_SECONDS
+            logging.getLogger(__name__).warning("%s (%s). Retrying in %.0f s.", failure, error, pause)
+        return False
+
+    return tenacity.Retrying(
+        sleep=sleep,
+        retry=tenacity.retry_if_exception_type(TemporaryError),
+        wait=tenacity.wait_exception(lambda error: max(getattr(error, "asked_seconds", 0), next(pauses, math.inf))),
+        stop=log_or_give_up,  # `stop_before_delay` would count the time of the first call
+    )(call)
 
 
 def _pauses() -> Iterator[float]:

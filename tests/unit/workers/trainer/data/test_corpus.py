@@ -150,5 +150,5 @@ def test_skipped_and_structured_files_are_named(tmp_path):
         "Skipped 1 file (hidden): .hidden.",
         "Training on the raw bytes of 1 structured file (use --data to read records): chats.jsonl.",
         "Skipped 1 file (empty or not a regular file): empty.txt.",
-        "Skipped 1 file (binary; use --data for parquet, compressed and UTF-16 files): wide.txt.",
+        "Skipped 1 file (binary; use --data for parquet and compressed files, with --encoding for UTF-16): wide.txt.",
     )
