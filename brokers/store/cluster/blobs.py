@@ -171,7 +171,7 @@ class S3Blobs:
     def _retry(self, request: Callable[[], _Result]) -> _Result:
         thread = threading.get_ident()
         retrying = tenacity.Retrying(
-            sleep=self._is_interrupted.wait,
+            sleep=self._is_interrupted.wait,  # type: ignore[arg-type]  # its result is ignored
             wait=tenacity.wait_fixed(RETRY_SECONDS),
             stop=tenacity.stop_never if self._is_patient else tenacity.stop_after_attempt(COMMAND_TRIES_MAX),
             retry=tenacity.retry_if_exception_type(BUCKET_ERRORS if self._is_patient else BucketUnavailableError),

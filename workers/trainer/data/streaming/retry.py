@@ -76,7 +76,7 @@ def repeat(
     failure: str,
     pauses: Iterator[float],
     seconds: float,
-    sleep: Callable[[float], object],
+    sleep: Callable[[float], Any],
     *,
     is_first_contact: bool = False,
 ) -> _Result:
@@ -115,10 +115,13 @@ def repeat(
             logging.getLogger(__name__).warning("%s (%s). Retrying in %.0f s.", failure, error, pause)
         return False
 
+    def pause_after(error: Any) -> float:
+        return float(max(error.asked_seconds, next(pauses, math.inf)))
+
     return tenacity.Retrying(
         sleep=sleep,
         retry=tenacity.retry_if_exception_type(TemporaryError),
-        wait=tenacity.wait_exception(lambda error: max(getattr(error, "asked_seconds", 0), next(pauses, math.inf))),
+        wait=tenacity.wait_exception(pause_after),
         stop=log_or_give_up,  # `stop_before_delay` would count the time of the first call
     )(call)
 
