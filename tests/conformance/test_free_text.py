@@ -7,7 +7,7 @@ CLASSES = {
     "passed through `disclosed`": """
         LogLine.text LogLine.traceback ProcessReport.obstacle ProcessReport.text Progress.checkpoint_error""",
     "words of isles": """
-        Contribution.codec Hello.features Hello.more_features LogLine.event MergeRecord.codec MergeRecord.features
+        Contribution.codec AskStatus.release Hello.release LogLine.event MergeRecord.codec MergeRecord.features
         MergeRecord.interval_limit MergeRecord.merge_rule Report.name RunRecord.features SyncSettings.codec_down
         SyncSettings.codec_up""",
     "names, addresses and settings that the site has configured": """

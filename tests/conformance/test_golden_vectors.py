@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import msgpack
 import pytest
 
 from isles.proto.messages import (
@@ -15,7 +16,6 @@ from isles.proto.messages import (
     AskStatus,
     AskVersion,
     BlobRef,
-    BudgetRaised,
     Checkpoint,
     Chunk,
     Commit,
@@ -36,6 +36,7 @@ from isles.proto.messages import (
     MergeRecord,
     Message,
     Offer,
+    OtherRelease,
     Pardon,
     ProcessReport,
     Progress,
@@ -54,6 +55,7 @@ from isles.proto.messages import (
     ShardGroup,
     Shards,
     Status,
+    Versioned,
     VersionInfo,
     VersionReply,
     WarningInfo,
@@ -62,6 +64,7 @@ from isles.proto.messages import (
 )
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.record import Budget
+from isles.proto.run.release import RELEASE, UNSTATED
 
 ID = ContributionId("us-0", 3, "0123456789abcdef", 17)
 BLOB = BlobRef(digest="5e" * 32, size_bytes=99)
@@ -103,7 +106,6 @@ MESSAGES_BY_NAME: dict[str, Message] = {
     "relay_alive": RelayAlive(
         request=2, keys_digest="5e" * 32, keys=(KeyInfo(name="us-1", role="worker", public="0" * 40),)
     ),
-    "hello_more_features": Hello(role="worker", id="us-1", incarnation="aa" * 8, features=("a",), more_features=("b",)),
     "hello_with_proof": Hello(
         role="worker", id="us-1", incarnation="aa" * 8, proof=Proof(public="0" * 40, tags=("5e" * 32,))
     ),
@@ -149,7 +151,6 @@ MESSAGES_BY_NAME: dict[str, Message] = {
     "progress_drained": Progress(request=2, session="aa" * 8, steps=24, is_draining=True, is_drained=True),
     "rejected_unused": Rejected(request=3, id=ID, reason=UNUSED_REASON),
     "raise_budget": RaiseBudget(request=8, session="aa" * 8, budget=Budget(rounds=200)),
-    "budget_raised": BudgetRaised(request=8, outdated=("worker us-0",)),
     "settle": Settle(
         request=8,
         session="bb" * 8,
@@ -195,24 +196,52 @@ TAGS = {
     40: "Lease", 41: "Leased", 42: "List", 43: "Listing", 44: "Settle", 45: "Settled",
     46: "Commit", 47: "Committed", 48: "Stale", 49: "Checkpoint",
     50: "Shards", 51: "ShardsLeased", 52: "Report", 53: "Done", 54: "AskStatus", 55: "Status", 56: "Pardon",
-    57: "RaiseBudget", 58: "BudgetRaised", 59: "ChangeRate", 62: "Finish", 63: "Finished", 64: "LowerBudget",
+    57: "RaiseBudget", 59: "ChangeRate", 62: "Finish", 64: "LowerBudget", 65: "OtherRelease",
     60: "Hint", 61: "Error", 70: "Receipt", 71: "RelayBeat", 72: "RelayAlive",
 }  # fmt: skip
+RETIRED_TAGS = {58, 63}
 
 
 GOLDEN: dict[str, str] = json.loads((Path(__file__).parent / "golden_vectors.json").read_text())
 """Name -> header bytes in hexadecimal."""
+VERSIONED = [name for name, message in MESSAGES_BY_NAME.items() if isinstance(message, Versioned)]
+"""Their golden bytes are from before messages stated a release."""
+UNVERSIONED = [name for name in MESSAGES_BY_NAME if name not in VERSIONED]
+SENDERS = {
+    "hello": {"role": "worker", "id": "us-0", "region": "us"},
+    "hello_given": {"role": "worker", "region": "local"},
+    "hello_more_features": {"role": "worker", "id": "us-1", "region": "local"},
+    "hello_with_proof": {"role": "worker", "id": "us-1", "region": "local"},
+    "ask_status_logs": {"role": "worker", "region": "local"},
+}
 
 
-@pytest.mark.parametrize("name", MESSAGES_BY_NAME)
+@pytest.mark.parametrize("name", UNVERSIONED)
 def test_message_packs_to_golden_bytes(name: str) -> None:
     assert pack(MESSAGES_BY_NAME[name]).hex() == GOLDEN[name]
 
 
-@pytest.mark.parametrize("name", MESSAGES_BY_NAME)
+@pytest.mark.parametrize("name", UNVERSIONED)
 def test_golden_bytes_unpack_to_message(name: str) -> None:
     assert unpack(bytes.fromhex(GOLDEN[name])) == MESSAGES_BY_NAME[name]
 
 
+@pytest.mark.parametrize("name", sorted(GOLDEN.keys() - UNVERSIONED))
+def test_golden_bytes_without_a_release_unpack_to_their_sender(name: str) -> None:
+    header = bytes.fromhex(GOLDEN[name])
+    request = msgpack.unpackb(header)[1].get("request", 0)
+    assert unpack(header) == OtherRelease(request=request, release=UNSTATED, **SENDERS.get(name, {}))
+
+
+@pytest.mark.parametrize("name", VERSIONED)
+def test_a_versioned_message_adds_only_its_release_to_the_golden_fields(name: str) -> None:
+    message = MESSAGES_BY_NAME[name]
+    tag, fields = msgpack.unpackb(bytes.fromhex(GOLDEN[name]))
+    closed = {"protocol_min": [4, 0], "protocol_max": [4, 0]} if isinstance(message, Hello) else {}
+    assert msgpack.unpackb(pack(message)) == [tag, fields | closed | {"release": RELEASE}]
+    assert unpack(pack(message)) == message
+
+
 def test_tags_are_unchanged() -> None:
     assert {tag: cls.__name__ for tag, cls in MESSAGES.items()} == TAGS
+    assert RETIRED_TAGS.isdisjoint(MESSAGES)

@@ -21,7 +21,7 @@ from isles.outer.screening.payload_cache import PayloadCache
 from isles.proto.codec import encode
 from isles.proto.codec.sums import row_sums, sum_of_squares
 from isles.proto.messages import History, MergeInput, MergeRecord, VersionInfo
-from isles.proto.run.features import FEATURES
+from isles.proto.run.features import RUN_FEATURES, merge_features
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.manifest import TensorSlice
 from isles.proto.run.record import SyncSettings
@@ -44,6 +44,7 @@ DELTA = boundary_blocks()
 START = FragmentState(np.zeros_like(DELTA))
 SLICES = (TensorSlice("a", 0, DELTA.size, DELTA.shape),)
 SYNC = SyncSettings(outer_learning_rate=1.0, outer_momentum=0.0)
+FEATURES = merge_features(RUN_FEATURES)
 
 
 def merge_record_of(features, sync=SYNC, fraction=1.0):

@@ -9,7 +9,7 @@ from isles.brokers.core import privacy, rollback_points
 from isles.brokers.core.ending import StoredEnd
 from isles.brokers.core.lineage import Lineage
 from isles.brokers.core.validations import Standing
-from isles.brokers.store.sql.schema import FORMATS
+from isles.brokers.store.index import FORMAT
 from isles.proto.messages import Contribution, ReportInfo, VersionInfo
 from isles.proto.run.record import RunRecord
 
@@ -24,6 +24,6 @@ def stored_fields():
 
 
 def test_the_stored_models_have_the_fields_of_the_newest_format():
-    assert {"format": FORMATS[-1], **stored_fields()} == json.loads(GOLDEN.read_text()), (
-        f"Add a format if the newest is released, require it where the field is set, and edit {GOLDEN.name}."
+    assert {"format": FORMAT, **stored_fields()} == json.loads(GOLDEN.read_text()), (
+        f"Raise FORMAT if it is released, and edit {GOLDEN.name}."
     )

@@ -221,7 +221,7 @@ class RefusingBroker(MemoryBroker):
         reply = self._refusal
         if isinstance(message, Hello) and self._is_welcoming:
             limits = Limits()
-            reply = Welcome(new_session="cd" * 8, protocol=(1, 0), broker_incarnation="ee" * 8, seq=0, limits=limits)
+            reply = Welcome(new_session="cd" * 8, broker_incarnation="ee" * 8, seq=0, limits=limits)
         reply = reply.model_copy(update={"request": message.request})
         self.send(arrival.channel, arrival.connection, pack(reply))
 

@@ -82,6 +82,7 @@ import resource, sys
 import msgpack
 from isles.proto.errors import MessageError
 from isles.proto.messages import HEADER_BYTES_MAX, unpack
+from isles.proto.run.release import RELEASE
 
 SIZE = HEADER_BYTES_MAX - 200
 def array(item, num):
@@ -106,7 +107,7 @@ wrong = {"cursor": {str(n): [] for n in range(4000)}}
 for tag, fields in ((2, {"rows": [wrong] * 14 + [{}] * 4000}), (10, {"contribution": wrong}),
                     (46, {"recipe": {"ingredients": [{}] * 4000}}), (1, {"stated": {str(n): [] for n in range(4000)}})):
     try:
-        unpack(msgpack.packb([tag, fields]))
+        unpack(msgpack.packb([tag, fields | {"release": RELEASE}]))
     except MessageError:
         pass
 print((resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) << (0 if sys.platform == "darwin" else 10))

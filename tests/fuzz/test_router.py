@@ -15,13 +15,13 @@ from isles.proto.errors import MessageError
 from isles.proto.messages import (
     Accepted,
     BlobRef,
-    BudgetRaised,
     Channel,
     Chunk,
     Commit,
     Committed,
     Contribution,
     Credit,
+    Done,
     Error,
     Fetch,
     Init,
@@ -177,7 +177,7 @@ class HonestClients:
     def reopen_run(self) -> None:
         admin = self.broker.client("operator", "admin", key="a" * 40)
         admin.join()
-        assert isinstance(admin.ask(RaiseBudget(budget=self.broker.router.state.record.budget)), BudgetRaised)
+        assert isinstance(admin.ask(RaiseBudget(budget=self.broker.router.state.record.budget)), Done)
 
     def run_round(self) -> None:
         answer = self.outer.ask(Lease(fragments=(0, 1)))

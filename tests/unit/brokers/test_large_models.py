@@ -29,7 +29,6 @@ from isles.proto.messages import (
     unpack,
 )
 from isles.proto.rules.sizing import ModelSize, blob_bytes_bound, choose_num_fragments
-from isles.proto.run.features import FEATURES
 from isles.proto.run.presets import PRESETS
 from isles.proto.run.record import Budget, SyncSettings
 from isles.workers.learner.comm.new_run import NewRun
@@ -73,7 +72,7 @@ def test_a_large_model_passes_every_default_limit(billions, preset):
 
     def upload_all(client, part):
         """Announce every fragment at its worst size under a key, and account for it as if it had arrived."""
-        client.join(features=FEATURES)
+        client.join()
         state.sessions.get(client.session).key_name = "site"
         for one in manifest.fragments:
             blob = BlobRef(digest=f"{part}{one.fragment_id:063x}", size_bytes=bound_bytes("fp32", one.num_values))
@@ -86,7 +85,7 @@ def test_a_large_model_passes_every_default_limit(billions, preset):
     versions = tuple(upload_all(worker, 0))
     assert state.unused.num_bytes("site") > 4 * manifest.num_values
     assert isinstance(worker.ask(unpack(pack(Init(run_record=record, versions=versions)))), Initialised)
-    assert unpack(pack(broker.client("worker", "late").join(features=FEATURES))).run_record == record
+    assert unpack(pack(broker.client("worker", "late").join())).run_record == record
     broker.advance(broker.settings.flush_seconds)  # version 0 leaves the quota
     for part in (1, 2, 3):  # a checkpoint of everything
         list(upload_all(outer, part))

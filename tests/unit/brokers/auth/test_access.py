@@ -381,7 +381,6 @@ def test_a_denied_client_stops(broker: BrokerHarness, worker: FakeClient, allow:
     welcome = Welcome(
         request=hello.message.request,  # type: ignore[union-attr]
         new_session="ab" * 8,
-        protocol=(1, 1),
         broker_incarnation="cd" * 8,
         seq=0,
         limits=broker.settings.limits,

@@ -6,7 +6,7 @@ from pydantic import ValidationError
 from isles.brokers.core.site_reports import HISTORY_SECONDS_MIN
 from isles.proto.messages import METRICS_MAX, AskStatus, Done, Leave, PrivacyReport, Progress, Report
 from isles.proto.observability.validation import SITE_REPORT_NAME
-from isles.proto.run.features import FEATURES, PRIVATE_SITES
+from isles.proto.run.features import PRIVATE_SITES
 
 STEPPING = Progress(steps=5, tokens=50, step_seconds=0.1)
 
@@ -16,7 +16,7 @@ def join(empty_broker, join_as, first_init, initialise):
     """Start a run with sites. Return a function that joins a worker with the key of site us-1 (u) or eu-1 (e)."""
     first_init.__dict__["run_record"] = first_init.run_record.model_copy(update={"features": (PRIVATE_SITES,)})
     initialise(join_as("a", "operator", "founder"))
-    return lambda letter, name, **fields: join_as(letter, "worker", name, features=FEATURES, **fields)
+    return lambda letter, name, **fields: join_as(letter, "worker", name, **fields)
 
 
 def report(loss=1.0, **fields):
@@ -37,7 +37,7 @@ def test_a_report_is_filed_under_the_key_whatever_the_worker_calls_itself_or_the
 
 
 def test_a_worker_key_cannot_join_as_the_evaluator(join, join_as):
-    client = join_as("u", "evaluator", "evaluator", features=FEATURES)
+    client = join_as("u", "evaluator", "evaluator")
     assert not isinstance(client.ask(report(name="validation_loss")), Done)
     assert not join("e", "eu-0").ask(AskStatus()).reports
 

@@ -13,8 +13,8 @@ from isles.proto.messages import (
     AskHeads,
     AskStatus,
     AskVersion,
-    BudgetRaised,
     Committed,
+    Done,
     Finish,
     Lease,
     Leave,
@@ -303,7 +303,7 @@ def test_a_run_that_a_release_finished_is_final_before_anyone_joins(run):
 
 
 def test_a_raised_budget_is_stored_and_reopens_the_run(final):
-    assert final.raise_budget(tokens=1500) == BudgetRaised(request=2, outdated=("outer outer-1",))
+    assert final.raise_budget(tokens=1500) == Done(request=2)
     final.restart()
     assert (final.state, final.status.progress) == (RunState(budget=Budget(tokens=1500)), pytest.approx(2 / 3))
     assert final.outer.ask(List(fragment=0)).budget == Budget(tokens=1500)
@@ -328,7 +328,7 @@ def test_a_budget_raised_in_the_stopped_store_reopens_the_run(final, record):
 
 
 def test_a_repeated_request_does_not_reopen_the_run(final):
-    assert isinstance(final.raise_budget(tokens=1000), BudgetRaised)
+    assert isinstance(final.raise_budget(tokens=1000), Done)
     assert final.state.final_versions
     assert "run.changed" not in final.broker.events()
 
@@ -366,7 +366,7 @@ def stored_reason(run):
 def test_an_operator_ends_the_run_until_it_is_given_a_budget_again(run, tokens):
     anna = run.learner("anna")
     run.train(anna, 300)
-    assert finish(run).outdated == ("worker anna",)  # the harness speaks protocol 3.0
+    assert isinstance(finish(run), Done)
     assert (run.state.is_stopped_early, run.state.num_awaited) == (True, 1)
     run.train(anna, 100)
     assert drained(anna).final_versions == (2, 2)
@@ -378,15 +378,6 @@ def test_an_operator_ends_the_run_until_it_is_given_a_budget_again(run, tokens):
     assert stored_reason(run) == "operator"
     run.raise_budget(tokens=tokens)
     assert (run.state.is_finished, stored_reason(run)) == (False, None)
-
-
-def test_finishing_raises_the_format_of_a_released_run_and_opening_does_not(run):
-    run.broker.index.put_value("format", b"7")
-    run.restart()
-    run.raise_budget(tokens=2000)
-    assert run.broker.index.value("format") == b"7"
-    finish(run)
-    assert run.broker.index.value("format") == b"10"
 
 
 def test_a_spent_budget_stays_the_reason_and_is_derived_if_no_end_is_stored(final):

@@ -5,8 +5,8 @@ from itertools import permutations
 import pytest
 
 from isles.brokers.base.limits import RoutingSettings
-from isles.proto.messages import BudgetRaised, Leave, RaiseBudget
-from isles.proto.run.features import FEATURES, PRIVATE_SITES
+from isles.proto.messages import Done, Leave, RaiseBudget
+from isles.proto.run.features import PRIVATE_SITES
 from isles.proto.run.record import BUDGET_MAX, Budget
 from support.broker_harness import BrokerHarness
 
@@ -21,12 +21,12 @@ def start(first_init, initialise):
         record = first_init.run_record.model_copy(update={"features": (PRIVATE_SITES,), **fields, **changes})
         first_init.__dict__["run_record"] = record
         founder = broker.client("worker", "founder")
-        founder.join(features=FEATURES)
+        founder.join()
         initialise(founder)
         founder.ask(Leave())
 
         def join(name, tokens, **own):
-            hello = {"manifest_digest": record.manifest_digest, "features": FEATURES, "region": name[:2], **own}
+            hello = {"manifest_digest": record.manifest_digest, "region": name[:2], **own}
             return broker.client("worker", name).join(tokens_per_epoch=tokens, **hello).run_record
 
         return broker, join
@@ -72,8 +72,8 @@ def test_tokens_that_the_operator_gives_during_the_wait_stay(start):
     broker, join = start(100)
     join("us", 100)
     operator = broker.client("operator", "operator")
-    operator.join(features=FEATURES)
-    assert isinstance(operator.ask(RaiseBudget(budget=Budget(tokens=200))), BudgetRaised)
+    operator.join()
+    assert isinstance(operator.ask(RaiseBudget(budget=Budget(tokens=200))), Done)
     assert join("eu", 900).budget.tokens == 200
 
 

@@ -6,7 +6,6 @@ import pytest
 from pydantic import ValidationError
 
 from isles.brokers.base.limits import RoutingSettings
-from isles.brokers.core import ledger
 from isles.brokers.monitoring.site_alerts import CYCLES_MIN
 from isles.proto.messages import (
     AskStatus,
@@ -20,12 +19,11 @@ from isles.proto.messages import (
     Upload,
     Welcome,
 )
-from isles.proto.run.features import FEATURES, PACED_SITES, PRIVATE_SITES
+from isles.proto.run.features import PRIVATE_SITES
 from isles.proto.run.record import Budget
 from isles.proto.run.sites import site_name
 from support.broker_harness import BrokerHarness, blob_of
 
-PACED = (PRIVATE_SITES, PACED_SITES)
 UNSPENT = PrivacyReport(ledger="ab" * 8, steps=5, epsilon=1.0, delta=1e-5)
 SPENT = UNSPENT.changed(is_spent=True)
 
@@ -40,19 +38,19 @@ class Consortium:
         record = first_init.run_record.model_copy(update={"features": features, "budget": Budget(tokens=10**9)})
         self.record = first_init.__dict__["run_record"] = record.with_sync(record.sync.model_copy(update=sync))
         founder = self.broker.client("worker", "founder")
-        founder.join(features=FEATURES)
+        founder.join()
         initialise(founder)
         founder.ask(Leave())
         self.outer = self.broker.client("outer", "outer", "b1" * 8)
         self.lead()
 
     def lead(self):
-        self.outer.join(features=FEATURES)
+        self.outer.join()
         self.outer.ask(Lease(fragments=(0, 1)))
 
     def join(self, name, num_examples=0, **fields):
         client = self.broker.client("worker", name)
-        fields = {"manifest_digest": self.record.manifest_digest, "features": FEATURES, **fields}
+        fields = {"manifest_digest": self.record.manifest_digest, **fields}
         client.answer = client.join(region=name.partition("-")[0], num_examples=num_examples, **fields)
         return client
 
@@ -186,15 +184,6 @@ def test_shares_and_passes_survive_a_restart_and_raise_alerts(consortium):
     assert shown == [(10, pytest.approx(0.95), 40), (90, pytest.approx(0.05), pytest.approx(40 / 90))]
 
 
-def test_an_older_worker_is_told_the_feature_and_an_older_broker_cannot_open_the_store(consortium):
-    run = consortium()
-    older = tuple(feature for feature in FEATURES if feature != PRIVATE_SITES)
-    assert "the feature private-sites" in run.join("north-1", features=older).answer.text
-    run.broker.index.put_value("format", b"5")  # a new run has a higher one anyway
-    ledger.put_run_record(run.broker.index, ledger.run_record(run.broker.index))
-    assert run.broker.index.value("format") == b"8"
-
-
 def test_a_run_without_private_data_ignores_sites_and_says_so(consortium):
     run = consortium(features=(), min_sites=2)
     answer = run.join("north-1", 300).answer
@@ -204,7 +193,7 @@ def test_a_run_without_private_data_ignores_sites_and_says_so(consortium):
 
 
 def test_a_fast_site_gets_the_pace_of_the_slow_one_and_the_status_names_that(consortium):
-    run = consortium(features=PACED)
+    run = consortium()
     fast, slow = run.join("north-1", 100), run.join("south-1", 300)
     assert run.beat(fast, 0.125) is None
     assert run.beat(slow) is None
@@ -222,7 +211,7 @@ def test_a_fast_site_gets_the_pace_of_the_slow_one_and_the_status_names_that(con
     ],
 )
 def test_nobody_waits_for_a_site_that_has_stopped(consortium, stop):
-    run = consortium(features=PACED)
+    run = consortium()
     fast, slow = run.join("north-1", 100), run.join("south-1", 300)
     run.beat(slow)
     assert run.beat(fast, 0.125)
@@ -233,7 +222,6 @@ def test_nobody_waits_for_a_site_that_has_stopped(consortium, stop):
 @pytest.mark.parametrize(
     ("settings", "sizes", "is_inferred", "is_paced"),
     [
-        pytest.param({"features": (PRIVATE_SITES,)}, (100, 300), False, False, id="stored run"),
         pytest.param({"max_site_slowdown": 1}, (100, 300), False, False, id="switched off"),
         pytest.param({}, (0, 0), False, False, id="streams"),
         pytest.param({}, (100, 101), True, False, id="own samplers"),
@@ -242,23 +230,22 @@ def test_nobody_waits_for_a_site_that_has_stopped(consortium, stop):
         pytest.param({"min_sites": 2}, (100, 101), True, True, id="operator expects sites"),
     ],
 )
-def test_only_new_runs_with_real_sites_are_paced(consortium, settings, sizes, is_inferred, is_paced):
-    run = consortium(**{"features": PACED, **settings})
+def test_only_runs_with_real_sites_are_paced(consortium, settings, sizes, is_inferred, is_paced):
+    run = consortium(**settings)
     fast = run.join("north-1", sizes[0], is_size_inferred=is_inferred)
     run.beat(run.join("south-1", sizes[1], is_size_inferred=is_inferred))
     assert bool(run.beat(fast, 0.125)) == is_paced
 
 
-@pytest.mark.parametrize(("features", "limit"), [(PACED, 300), ((PRIVATE_SITES,), 100)])
-def test_a_site_is_retired_while_long_away_and_a_stored_run_keeps_its_weights(consortium, features, limit):
-    run = consortium(features=features, sync={"bounded_influence": True}, site_absence_seconds=6)
+def test_a_site_is_retired_while_long_away(consortium):
+    run = consortium(sync={"bounded_influence": True}, site_absence_seconds=6)
     north, south = run.join("north-1", 300), run.join("south-1", 100)
     run.merge(north, south)
     south.ask(Leave())
     run.go_on(3, north)
     assert (run.retired, run.weights) == ({}, {"north-1": 100})
     run.go_on(5, north)
-    assert (run.retired, run.weights) == ({"south": "away"}, {"north-1": limit})
+    assert (run.retired, run.weights) == ({"south": "away"}, {"north-1": 300})
     assert [site.intended_share for site in run.status.sites] == [1, 0]
     run.join("south-2", 100)
     assert (run.retired, run.weights) == ({}, {"north-1": 100, "south-2": 100})

@@ -259,7 +259,7 @@ def test_an_alert_is_shown_in_the_status_and_logged_once(
 class TestRoundsThatFollowTheFastest:
     @pytest.fixture
     def record(self, record):
-        return record.model_copy(update={"features": (AUTO_OUTER_STEP, AUTO_GRACE), "keeps_fast_steps": True})
+        return record.model_copy(update={"features": (AUTO_OUTER_STEP, AUTO_GRACE)})
 
     def test_only_a_learner_whose_step_fits_the_window_is_missed(
         self, broker, worker, offered, commit_of, record, monkeypatch, step_seconds, expected
@@ -268,7 +268,7 @@ class TestRoundsThatFollowTheFastest:
         other = broker.client("worker", "eu-1", "e1" * 8)
         other.join()
         outer = broker.client("outer", "outer-1", "b1" * 8)
-        outer.join(features=record.features)
+        outer.join()
         outer.ask(Lease(fragments=(0, 1)))
         worker.ask(Progress(steps=1, tokens=1, step_seconds=0.2))
         other.ask(Progress(steps=1, tokens=1, step_seconds=step_seconds))

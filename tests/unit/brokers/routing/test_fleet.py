@@ -6,7 +6,6 @@ import pytest
 
 from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core.deliveries import BLOCKED_SECONDS
-from isles.brokers.routing.join import PROTOCOL_MAX
 from isles.proto.messages import (
     Accepted,
     AskStatus,
@@ -24,7 +23,7 @@ from isles.proto.messages import (
     Upload,
 )
 from isles.proto.rules.automatic import AUTOMATIC
-from isles.proto.run.features import FEATURES, PRIVATE_SITES
+from isles.proto.run.features import PRIVATE_SITES
 from isles.proto.run.record import Budget
 from support.broker_harness import BrokerHarness, blob_of
 
@@ -58,7 +57,7 @@ class Run:
 
     def join(self, role, name):
         client = self.broker.client(role, name)
-        client.join(features=FEATURES, protocol_max=PROTOCOL_MAX)
+        client.join()
         return client
 
     def train(self, seconds):
@@ -242,7 +241,7 @@ def test_the_learners_behind_a_relay_share_the_fate_of_its_connections(run, is_m
     shared = dict.fromkeys(("b", "c"), "relay")  # relayed messages come over the relay's connection
     monkeypatch.setattr(type(relay), "connection", property(lambda one: shared.get(one.id, one.id).encode()))
     for client in (relay, run.workers["b"], run.workers["c"]):
-        client.join(features=FEATURES, protocol_max=PROTOCOL_MAX)
+        client.join()
     offer, payload = run.offer("c")
     transfer = second_link.ask(offer).transfer
     for offset in range(LONG_SECONDS):
@@ -274,7 +273,7 @@ def test_the_final_model_does_not_wait_for_a_blocked_learner(run):
 
 
 def test_the_final_model_waits_for_a_far_learners_work_but_not_for_its_downloads(request):
-    run = Run(request, may_wait_first=True)
+    run = Run(request)
     run.costs["c"], run.held["c"], run.timing = SyncCosts(download_seconds=60), (0, 0), {"overlapped_seconds": 0.1}
     run.train(3)
     assert [one.waits_first for one in run.alive.values()] == [False, False, True]

@@ -8,8 +8,6 @@ import pytest
 
 from isles.proto.client.protocol import Client, Refused
 from isles.proto.messages import (
-    PROTOCOL_MAJOR,
-    PROTOCOL_MINOR,
     Alive,
     AskHeads,
     AskStatus,
@@ -71,8 +69,6 @@ def test_an_operator_can_create_the_run_without_becoming_a_learner(
 @pytest.mark.parametrize(
     ("fields", "code", "word"),
     [
-        ({"protocol_min": (99, 0), "protocol_max": (99, 3)}, "protocol", "99.0 to 99.3"),
-        ({"protocol_min": (0, 1), "protocol_max": (0, 9)}, "protocol", "0.1 to 0.9"),
         ({"run": "other"}, "run", "serves run trial"),
         ({"manifest_digest": "d" * 64}, "manifest", "dddddddddddd"),
         ({"stated": {"sync.interval_steps": 7}}, "settings", "sync.interval_steps is 48"),
@@ -88,17 +84,6 @@ def test_a_mismatched_hello_is_refused_with_the_reason(
     assert word in answer.text
     assert broker.events()[-1] == "client.refused"
     assert isinstance(worker.ask(AskHeads()), Heads), "the incarnation before it is still current"
-
-
-def test_the_newest_common_protocol_is_chosen(broker: BrokerHarness) -> None:
-    answer = broker.client("worker", "us-1").join(
-        protocol_min=(PROTOCOL_MAJOR, 0), protocol_max=(PROTOCOL_MAJOR + 1, 5)
-    )
-    assert isinstance(answer, Welcome)
-    assert answer.protocol == (PROTOCOL_MAJOR, PROTOCOL_MINOR)
-    older = broker.client("worker", "us-2").join(protocol_min=(PROTOCOL_MAJOR, 0), protocol_max=(PROTOCOL_MAJOR, 0))
-    assert isinstance(older, Welcome)
-    assert older.protocol == (PROTOCOL_MAJOR, 0)
 
 
 def test_a_repeated_hello_keeps_the_session(worker: FakeClient) -> None:
@@ -298,35 +283,3 @@ def test_a_refusal_of_a_very_long_setting_still_fits_its_message(broker: BrokerH
     answer = broker.client("worker", "us-1").join(stated={"sync.merge_rule": "x" * 4000})
     assert isinstance(answer, Error)
     assert answer.code == "settings"
-
-
-@pytest.mark.parametrize("role", ["worker", "outer", "relay", "evaluator", "operator"])
-@pytest.mark.parametrize(
-    ("feature", "roles"),
-    [
-        ("fixed-order-sums", {"outer"}),
-        ("half-residual", {"outer"}),
-        ("absolute-buffers", {"outer", "worker", "relay"}),
-        ("data-sources", {"outer", "worker", "relay", "evaluator"}),
-        ("data-version-3", {"outer", "worker", "evaluator"}),
-        ("data-version-7", {"outer", "worker", "evaluator"}),
-        ("data-version-8", {"outer", "worker", "evaluator"}),
-        ("data-version-9", {"outer", "worker", "evaluator"}),
-        ("bounded-influence", {"outer", "worker", "relay", "evaluator", "operator"}),
-    ],
-)
-def test_a_client_is_told_which_feature_of_the_run_it_lacks(empty_broker, first_init, initialise, feature, roles, role):
-    creator = empty_broker.client("worker", "founder")
-    creator.join()
-    object.__setattr__(first_init.run_record, "features", (feature,))
-    initialise(creator)
-    for fields in ({}, {"protocol_max": (3, 1)}):  # a 3.0 client, and a newer one behind a 3.0 relay
-        answer = empty_broker.client(role, "old").join(**fields)
-        if role in roles:
-            assert answer.code == "protocol"
-            assert feature in answer.text
-        else:
-            assert isinstance(answer, Welcome)
-    [sent] = Client(Hello(role=role, id="new", incarnation="ab" * 8)).start(0.0)
-    assert sent.message.protocol_max == (PROTOCOL_MAJOR, PROTOCOL_MINOR)
-    assert empty_broker.client(role, "new").join(features=sent.message.features).run_record.features == (feature,)

@@ -7,14 +7,13 @@ import pytest
 from isles.brokers.base.limits import RoutingSettings
 from isles.brokers.core.census import CENSUSES_PER_HEARTBEAT
 from isles.brokers.routing.fleet import OUTER_START_SECONDS
-from isles.brokers.routing.join import PROTOCOL_MAX
 from isles.ops.monitor.rounds import rounds_view
 from isles.ops.monitor.sync_text import describe_sync
 from isles.ops.monitor.view_builder import ViewBuilder
 from isles.proto.messages import AskStatus, Lease, Leave, List, Offer, Progress, Shards, SyncCosts, Timing, Upload
 from isles.proto.rules.automatic import AUTOMATIC
 from isles.proto.rules.round_plan import plan_rounds
-from isles.proto.run.features import AUTO_GRACE, AUTO_INTERVAL, FEATURES
+from isles.proto.run.features import AUTO_GRACE, AUTO_INTERVAL
 from isles.proto.run.record import Budget
 from support.broker_harness import BrokerHarness, blob_of
 
@@ -37,7 +36,7 @@ class Run:
 
     def join(self, role, name):
         client = self.broker.client(role, name)
-        client.join(features=FEATURES, protocol_max=PROTOCOL_MAX)
+        client.join()
         return client
 
     def lease(self, **fields):
@@ -92,7 +91,7 @@ def order_after(run, seconds, **timing):
 
 
 def test_learners_that_would_mostly_wait_do_so_first_and_for_ten_rounds_once_these_are_whitened(make_run):
-    run = make_run(may_wait_first=True)
+    run = make_run()
     assert order_after(run, 1.9) == (50, False)
     assert order_after(run, 2.1) == (50, True)
     assert order_after(run, 1.9, round_seconds=3.8, waits_to_whiten=True) == (100, True)
@@ -100,59 +99,49 @@ def test_learners_that_would_mostly_wait_do_so_first_and_for_ten_rounds_once_the
 
 
 def test_the_order_does_not_alternate(make_run):
-    run = make_run(may_wait_first=True)
+    run = make_run()
     orders = [order_after(run, seconds)[1] for seconds in (2.5, 1.25, 2.5, 1.25, 2.5, 4.5, 2.25)]
     assert orders == [True, False, False, False, False, True, True]
 
 
 def test_a_former_straggler_that_waited_first_does_not_set_the_order(make_run):
-    run = make_run(may_wait_first=True)
+    run = make_run()
     order_after(run, 1.7)
     assert not run.beat("b", 0.02, overlapped_seconds=1.7, waits_to_whiten=True).waits_first
 
 
 def test_a_restarted_broker_keeps_the_order_and_a_set_number_of_rounds_holds(make_run):
-    assert order_after(make_run(may_wait_first=True, min_rounds=20), 1.7, waits_to_whiten=True) == (50, True)
+    assert order_after(make_run(min_rounds=20), 1.7, waits_to_whiten=True) == (50, True)
 
 
-@pytest.mark.parametrize(
-    "changes",
-    [{}, {"may_wait_first": True, "features": tuple(one for one in AUTOMATIC if one != AUTO_GRACE)}],
-    ids=["stored", "fixed grace window"],
-)
-def test_some_runs_always_overlap(make_run, changes):
-    assert order_after(make_run(**changes), 5) == (50, False)
-
-
-def test_the_learners_overlap_while_a_released_outer_runs(make_run):
-    run = make_run(may_wait_first=True)
-    run.broker.client("outer", "old").join(features=FEATURES, protocol_max=(3, 6))
+def test_a_run_with_a_fixed_grace_window_always_overlaps(make_run):
+    run = make_run(features=tuple(one for one in AUTOMATIC if one != AUTO_GRACE))
     assert order_after(run, 5) == (50, False)
 
 
 def test_whitening_does_not_end_waiting_first_if_the_link_sets_the_rounds(make_run):
-    run, fields = make_run(may_wait_first=True), {"costs": SyncCosts(round_trip_seconds=0.6)}
+    run, fields = make_run(), {"costs": SyncCosts(round_trip_seconds=0.6)}
     assert order_after(run, 2.8, fields=fields)[1]
     assert order_after(run, 1.4, fields=fields, round_seconds=2.8, waits_to_whiten=True)[1]
 
 
 def test_one_learner_that_waited_first_as_a_straggler_does_not_change_the_order(make_run):
-    run = make_run(may_wait_first=True)
+    run = make_run()
     run.beat("c", 0.2, round_seconds=1.7, overlapped_seconds=1.7, waits_to_whiten=True)
     assert not order_after(run, 1.7)[1]
 
 
-def test_the_learners_overlap_while_a_released_worker_trains(make_run):
-    run = make_run(may_wait_first=True)
+def test_the_learners_overlap_while_one_that_shares_a_thread_trains(make_run):
+    run = make_run()
     assert order_after(run, 5)[1]
-    assert run.beat("c", 0.02).lead_steps
+    run.beat("c", 0.02, can_wait=False)
     assert not order_after(run, 5)[1]
     run.workers["c"].ask(Leave())
     assert order_after(run, 5)[1]
 
 
 def test_a_straggler_does_not_wait_first_and_is_not_waited_for(make_run):
-    run = make_run(may_wait_first=True)
+    run = make_run()
     for _ in range(3):
         run.broker.advance(1)
         run.lease()
@@ -184,7 +173,7 @@ def test_a_single_learner_never_waits(make_run):
     assert (run.leads(0.1), run.listing.rounds_wanted) == ([0], 0)
 
 
-def test_a_released_worker_gets_no_limit_but_counts_in_the_shares(make_run):
+def test_a_worker_without_timing_gets_no_limit_but_counts_in_the_shares(make_run):
     run = make_run()
     assert run.beat("a", 0.05, fields={"timing": None}).lead_steps == 0
     assert run.beat("b", 0.15).lead_steps == 25
@@ -200,9 +189,7 @@ def test_there_is_no_lead_while_the_outer_is_away_or_lacks_its_learners(make_run
     assert run.leads(0.1, 0.1) == [50, 50]
 
 
-@pytest.mark.parametrize(
-    ("fields", "steps"), [({"bounds_outages": True}, 300), ({"bounds_outages": True, "min_rounds": 0}, 0), ({}, None)]
-)
+@pytest.mark.parametrize(("fields", "steps"), [({}, 300), ({"min_rounds": 0}, 0)])
 def test_a_learner_is_told_its_limit_in_an_outage_and_the_cause(make_run, fields, steps):
     run = make_run(**fields)
     run.leads(0.1, 0.3)
@@ -215,7 +202,7 @@ def test_a_learner_is_told_its_limit_in_an_outage_and_the_cause(make_run, fields
 
 
 def test_a_restarted_broker_does_not_lift_the_limit_of_learners_that_wait(make_run):
-    run = make_run(bounds_outages=True)
+    run = make_run()
     names = [f"w{number}" for number in range(2 * CENSUSES_PER_HEARTBEAT)]
     for name in names:
         run.workers[name] = run.join("worker", name)
@@ -223,12 +210,12 @@ def test_a_restarted_broker_does_not_lift_the_limit_of_learners_that_wait(make_r
     run.broker.advance(6)  # which stores their steps
     run.broker.restart()
     for name in names:
-        run.workers[name].join(features=FEATURES, protocol_max=PROTOCOL_MAX)
+        run.workers[name].join()
     assert [run.beat(name).outage_steps for name in names] == [400 // len(names)] * len(names)
 
 
 def test_a_blocked_learner_that_waits_keeps_its_limit_but_not_the_data_that_others_need(make_run):
-    run = make_run(bounds_outages=True)
+    run = make_run()
     wanted = Shards(num_wanted=1, num_shards=1)
     assert run.workers["a"].ask(wanted).shards
     for waited_seconds in (0, 1):
@@ -324,7 +311,7 @@ def test_one_message_explains_a_large_share_of_waiting(make_run, waited_seconds,
 def test_a_slow_store_is_named(
     make_run, contribute, payload, commit_of, write_seconds, link_seconds, limit, shown, words
 ):
-    run = make_run()
+    run = make_run(features=tuple(one for one in AUTOMATIC if one != AUTO_GRACE))
     broker, worker, record = run.broker, run.workers["a"], run.broker.router.state.record
     run.outer.send(Upload(blob=blob_of(b"update")), b"update")
     broker.is_disk_slow = True
@@ -340,7 +327,7 @@ def test_a_slow_store_is_named(
         broker.advance(0.4)
     status = run.outer.ask(AskStatus(telemetry_after=(0, 0)))
     assert status.sync.interval_limit == shown
-    assert describe_sync(status.sync)[-1] == ("workers", "train during rounds", "the run or an outer predates 0.8.0")
+    assert describe_sync(status.sync)[-1] == ("workers", "train during rounds", "the grace window is fixed")
     assert words in run.alerts["rounds.slow"]
     assert words in rounds_view(status).advice
 
@@ -374,9 +361,9 @@ def test_a_large_fleet_shares_its_plans_but_counts_work_exactly_and_answers_a_ne
     assert [alive.workload.tokens_peers for alive in replies] == list(range(37))
 
 
-@pytest.mark.parametrize(("fields", "lead"), [({}, 1), ({"min_rounds": 0}, 0), ({"bounds_outages": False}, 0)])
-def test_a_learner_of_a_new_run_has_a_lead_before_its_first_step(make_run, fields, lead):
-    run = make_run(**{"bounds_outages": True} | fields)
+@pytest.mark.parametrize(("fields", "lead"), [({}, 1), ({"min_rounds": 0}, 0)])
+def test_a_learner_has_a_lead_before_its_first_step(make_run, fields, lead):
+    run = make_run(**fields)
     assert [run.beat("a", steps=steps).lead_steps for steps in (0, 1)] == [lead, 0]
 
 

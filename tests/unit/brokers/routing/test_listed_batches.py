@@ -25,7 +25,7 @@ def run_steps(outer):
     """Return the steps of each of two learners, as the interval of a run with one round, which both miss."""
     listing = outer.ask(List(fragment=1))
     run = SyncSettings(), Budget(tokens=2 * 10 * RUN_STEPS), listing.head, (), listing.learners
-    return IntervalRule(RunMeasurements(*run, keeps_fast_steps=True, waits_first=True, rounds_wanted=1)).choose()[0]
+    return IntervalRule(RunMeasurements(*run, waits_first=True, rounds_wanted=1)).choose()[0]
 
 
 def test_a_batch_does_not_count_from_a_rejection_until_the_next_merge(broker, worker, peer, outer, offered, merge):

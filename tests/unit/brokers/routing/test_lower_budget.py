@@ -1,4 +1,4 @@
-"""LOWER_BUDGET at the broker: where the cut starts, who may take part, and how the run ends."""
+"""LOWER_BUDGET at the broker: where the cut starts, and how the run ends."""
 
 import pytest
 from unit.brokers.core.test_ending import Run, drained, finish
@@ -6,11 +6,7 @@ from unit.brokers.core.test_ending import Run, drained, finish
 from isles.brokers.core import ledger
 from isles.ops.follow.ending import early_end_text
 from isles.ops.monitor.stored_run import view_of_index
-from isles.proto.messages import CUT_PROTOCOL, AskHeads, Done, Error, Lease, List, LowerBudget, Progress, Welcome
-from isles.proto.run.features import BUDGET_CUTS, FEATURES
-
-NEW = {"protocol_max": CUT_PROTOCOL, "features": FEATURES}
-OLD = {"protocol_max": (3, 8), "features": tuple(one for one in FEATURES if one != BUDGET_CUTS)}
+from isles.proto.messages import Done, Lease, List, LowerBudget, Progress, Welcome
 
 
 @pytest.fixture
@@ -25,9 +21,9 @@ def run(broker, outer, contribute, payload, commit_of):
 
 def restart(run):
     run.broker.restart()
-    run.outer.join(**NEW)
+    run.outer.join()
     run.outer.ask(Lease(fragments=(0, 1)))
-    run.anna.join(**NEW)
+    run.anna.join()
 
 
 def lower(run, **fields):
@@ -48,8 +44,7 @@ def test_the_run_ends_at_the_new_budget_after_a_repeated_request_and_a_restart(r
     (cut,) = run.state.budget_cuts
     assert (cut.number, cut.start, cut.after, cut.cooldown_from) == (1, 200, 220, cooldown_from)
     assert run.outer.ask(List(fragment=0)).budget_cuts == (cut,)
-    assert run.broker.index.value("format") == b"12"
-    assert isinstance(run.anna.join(stated={"budget.tokens": 1000}, **NEW), Welcome)
+    assert isinstance(run.anna.join(stated={"budget.tokens": 1000}), Welcome)
     report(run, run.anna, 0)
     run.train(run.anna, 20)
     assert drained(run.anna).final_versions
@@ -84,19 +79,6 @@ def test_a_budget_that_is_spent_or_larger_is_refused(run, amount):
     assert run.state.budget.tokens == 1000
 
 
-@pytest.mark.parametrize("role", ["worker", "relay", "outer", "evaluator"])
-def test_a_released_process_never_runs_under_a_lowered_budget(run, role):
-    old = run.broker.client(role, "old")
-    old.join(**OLD)
-    before = run.state
-    assert f"{role} old would keep the old budget" in lower(run, cooldown=0.1).text
-    assert (run.state, run.broker.index.value("format")) == (before, b"10")
-    run.wait(11)
-    assert isinstance(lower(run, cooldown=0.1), Done)
-    assert isinstance(old.ask(AskHeads()), Error)
-    assert BUDGET_CUTS in old.join(**OLD).text
-
-
 @pytest.mark.parametrize(
     ("fields", "action", "end"),
     [
@@ -126,7 +108,7 @@ def test_returning_work_moves_the_cooldown_once_also_across_restarts(run):
     for unmerged in (100, 110):
         restart(run)
         assert report(run, run.anna, unmerged) == [(300, 330)]
-    assert isinstance(run.anna.join(stated={"budget.tokens": 220}, **NEW), Welcome)
+    assert isinstance(run.anna.join(stated={"budget.tokens": 220}), Welcome)
     run.train(run.anna, 110)
     assert (run.state.is_finished, run.state.budget_cuts[0].cooldown_from) == (False, 0.2)
     report(run, run.anna, 0)
@@ -159,8 +141,8 @@ def cooling(run):
 @pytest.mark.parametrize("fails", [restart, lambda run: run.wait(5)], ids=["broker", "link"])
 @pytest.mark.parametrize(
     "heard",
-    [{"cut_number": 0}, {"cut_number": 1, "tokens_before_cut": 201}, {}],
-    ids=["not told", "told at the join", "released worker"],
+    [{"cut_number": 0}, {"cut_number": 1, "tokens_before_cut": 201}],
+    ids=["not told", "told at the join"],
 )
 def test_a_failure_as_the_cooldown_begins_does_not_spend_it(cooling, fails, heard):
     fails(cooling)
@@ -218,7 +200,7 @@ def test_only_a_checkpoint_counts_for_a_learner_that_starts_in_the_cooldown(run)
     lower(run, cooldown=0.5)
     new, resumed = run.broker.client("worker", "ben"), run.broker.client("worker", "anna", "b2" * 8)
     for client in (new, resumed):
-        client.join(**NEW)
+        client.join()
     assert report(run, new, 50) == [(200, 300)]
     assert report(run, resumed, 110, tokens=10) == [(275, 425)], "still halfway, at 350 tokens"
 

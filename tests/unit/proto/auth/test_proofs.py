@@ -166,7 +166,7 @@ def test_a_low_order_public_key_is_refused() -> None:
 
 
 def test_signed_bytes_are_golden() -> None:
-    """They are part of the wire format: older brokers would refuse proofs of other bytes."""
+    """They are a stored format: relays keep offers with their proofs."""
     digests = [hashlib.sha256(signed_bytes(message)).hexdigest() for message in (HELLO, OFFER)]
     assert digests == [
         "d7ea41439f01ca09dfaf094b6c8cd822554de6f30089e39916494fb0a14257a9",
@@ -214,7 +214,7 @@ def test_missing_pynacl_says_what_to_install() -> None:
     ]
 
 
-def test_the_decay_has_tags_of_its_own_so_that_an_older_relay_may_drop_both():
+def test_the_decay_has_tags_of_its_own_so_that_an_offer_stored_without_it_stays_valid():
     offer = Offer(contribution=CONTRIBUTION.changed(decay="abc"))
     proof = prove(KEY, offer, STORE).proof
     assert proof.changed(decay_tags=()) == prove(KEY, OFFER, STORE).proof

@@ -29,7 +29,7 @@ from isles.proto.transport.interface import Arrival
 from isles.proto.transport.memory import MemoryBroker, MemoryClient
 
 HELLO = Hello(role="operator", id="me", incarnation="ab" * 8)
-WELCOME = Welcome(new_session="cd" * 8, protocol=(1, 0), broker_incarnation="ee" * 8, seq=0, limits=Limits())
+WELCOME = Welcome(new_session="cd" * 8, broker_incarnation="ee" * 8, seq=0, limits=Limits())
 
 
 class ScriptedBroker(MemoryBroker):

@@ -264,7 +264,7 @@ def test_a_route_change_repeats_the_hello(harness: FailoverHarness) -> None:
     limits = connection.client.limits
     relay.answers = [
         Welcome(
-            request=sent.request, new_session="5e" * 8, protocol=(1, 2), broker_incarnation="ab" * 8, seq=0,
+            request=sent.request, new_session="5e" * 8, broker_incarnation="ab" * 8, seq=0,
             limits=limits,
         )
     ]  # fmt: skip

@@ -56,9 +56,7 @@ def make_client() -> Client:
 
 def welcome(request: int, session: str = "cd" * 8, credit_chunks: int = 2) -> Welcome:
     limits = Limits(chunk_bytes=CHUNK_BYTES, credit_chunks=credit_chunks)
-    return Welcome(
-        request=request, new_session=session, protocol=(1, 0), broker_incarnation="ee" * 8, seq=0, limits=limits
-    )
+    return Welcome(request=request, new_session=session, broker_incarnation="ee" * 8, seq=0, limits=limits)
 
 
 def sent(instructions: list[Instruction]) -> list[Message]:

@@ -58,7 +58,7 @@ def welcome(client: Client, **fields: object) -> list[Any]:
     """Complete the join, and return the messages that the client then sends."""
     [sent] = client.start(0.0)
     answer = Welcome(
-        request=sent.message.request, new_session="5e" * 8, protocol=(1, 2), broker_incarnation="ab" * 8, seq=0,
+        request=sent.message.request, new_session="5e" * 8, broker_incarnation="ab" * 8, seq=0,
         limits=client.limits, **fields,
     )  # fmt: skip
     return sent_in(client.handle(answer, 0.0))

@@ -19,7 +19,7 @@ from support.ports import free_ports
 from support.wait import until
 
 HELLO = Hello(role="operator", id="me", incarnation="ab" * 8)
-WELCOME = Welcome(new_session="cd" * 8, protocol=(1, 0), broker_incarnation="ee" * 8, seq=0, limits=Limits())
+WELCOME = Welcome(new_session="cd" * 8, broker_incarnation="ee" * 8, seq=0, limits=Limits())
 PAYLOAD = bytes(range(256)) * 600
 
 

@@ -39,7 +39,6 @@ class Uploader:
         welcome = Welcome(
             request=hello.message.request,
             new_session=SESSION,
-            protocol=(1, 0),
             broker_incarnation="ee" * 8,
             seq=0,
             limits=self.limits,

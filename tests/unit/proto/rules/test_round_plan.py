@@ -70,7 +70,7 @@ def test_planning_leaves_the_last_plan_as_it_was():
 
 
 def test_a_straggler_that_cannot_wait_first_does_not_keep_another_from_it():
-    fleet, plan = speeds("abc") | {"d": Speed(10.0, 1.0, Timing(can_wait=True), SyncCosts())}, RoundPlan()
+    fleet, plan = speeds("abc") | {"d": Speed(10.0, 1.0, Timing(), SyncCosts())}, RoundPlan()
     for now in (0, CONFIRM_SECONDS):
         plan = plan_rounds(RUN, fleet, plan, Review(now, delays("ab", "cd")))
     assert [plan.lead(name).waits_first for name in "cd"] == [True, False]

@@ -33,7 +33,7 @@ CASES = {
     "a far majority that overlaps": ([FAST, FAR, FAR, FAR], run_of(1200), {}),
     "a far majority that waits first": (
         [FAST, FAR, FAR, FAR],
-        run_of(1200)._replace(may_wait_first=True),
+        run_of(1200)._replace(),
         dict.fromkeys("bcd", "link"),
     ),
     "a long run": ([FAST, SLOW, FAR], LONG, {}),
@@ -86,7 +86,7 @@ def test_stragglers_become_members_at_once_when_the_fast_learner_leaves():
     [
         ({"link_seconds": 8.0, "payload_seconds": 1.5}, 8),  # the transfers queued behind other fragments
         ({"link_seconds": 10.0, "payload_seconds": 30.0}, 20),  # one fragment holds the model
-        ({}, 20),  # an older worker cannot tell
+        ({}, 20),  # the link is not measured yet
         ({"link_seconds": 0.0, "round_trip_seconds": 6.0}, 24),
     ],
 )

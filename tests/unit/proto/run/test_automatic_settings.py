@@ -16,10 +16,9 @@ from isles.proto.run.features import (
     AUTO_INTERVAL,
     AUTO_OUTER_STEP,
     HALF_RESIDUAL,
-    SHARED_SCALING,
     STEP_SCALING,
-    TIMELY_WHITENING,
     WIDE_WHITENING,
+    merge_features,
 )
 from isles.proto.run.manifest import Manifest, TensorSpec
 from isles.proto.run.record import SETTINGS_ALWAYS_IN_DIGEST, Budget, RunRecord, SyncSettings
@@ -32,6 +31,11 @@ TOKENS = Budget(tokens=1000)
 def create(budget=TOKENS, **settings):
     sync = SyncSettings(**settings).with_fallbacks({"interval_steps": 9, "outer_momentum": 0.0})
     return RunRecord.model_validate_json(NewRun("main", sync, budget).record(MANIFEST).model_dump_json())
+
+
+def lost(old, new):
+    """Return the features that the merge records of one run have, and those of another lack."""
+    return set(merge_features(old.features)) - set(merge_features(new.features))
 
 
 @pytest.mark.parametrize(
@@ -55,7 +59,7 @@ def test_explicit_settings_win_even_at_their_default(settings, fixed):
     record = create(**settings)
     stated = {f"sync.{name}": value for name, value in settings.items() if name != "budget"}
     assert FIXED_BY.keys() - record.features == fixed
-    assert (ADAPTIVE_WHITENING in record.features) == (AUTO_OUTER_STEP in record.features)
+    assert (ADAPTIVE_WHITENING in merge_features(record.features)) == (AUTO_OUTER_STEP in record.features)
     assert (STEP_SCALING in record.features) == (AUTO_OUTER_STEP in record.features)
     assert record.first_difference(stated) is None
 
@@ -70,7 +74,7 @@ def test_a_joiner_may_state_the_stored_values_as_in_the_first_release():
     assert record.first_difference({f"sync.{name}": one for name, one in record.sync.model_dump().items()}) is None
 
 
-def test_a_cap_adds_no_key_that_the_first_release_would_refuse():
+def test_a_cap_stays_out_of_the_settings_and_their_digest():
     record = create(bandwidth_mbit=20)
     assert record.model_dump()["sync"].keys() == SETTINGS_ALWAYS_IN_DIGEST
     assert (record.bandwidth_mbit, record.sync.digest) == (20, create().sync.digest)
@@ -88,37 +92,30 @@ def test_a_cap_without_effect_is_refused(settings):
     "settings", [{"preset": "decoupled"}, {"codec_down": "step2"}, {"interval_steps": 8}, {"outer_momentum": 0.5}]
 )
 def test_presets_and_explicit_settings_keep_the_whole_residual(settings):
-    assert HALF_RESIDUAL in set(create().features) - set(create(**settings).features)
+    assert HALF_RESIDUAL in lost(create(), create(**settings))
 
 
 def test_a_change_fixes_only_its_part():
     old = create()
     assert changed(old, old.sync, TOKENS) == old
     new = changed(old, old.sync, TOKENS, ["interval_steps"])
-    assert set(old.features) - set(new.features) == {AUTO_INTERVAL, AUTO_CODEC, HALF_RESIDUAL}
+    assert lost(old, new) == {AUTO_INTERVAL, AUTO_CODEC, HALF_RESIDUAL}
     codecs = {f"sync.codec_{direction}": ["automatic", "step1.5"] for direction in ("up", "down")}
     assert differences(old, new) == {"sync.interval_steps": ["automatic", 9], **codecs}
     assert differences(old, changed(old, old.sync, TOKENS, ["codec_up"])) == codecs
     new = changed(old, old.sync, TOKENS, ["merge_rule"])
-    assert set(old.features) - set(new.features) == {
+    assert lost(old, new) == {
         AUTO_OUTER_STEP,
         ADAPTIVE_WHITENING,
         STEP_SCALING,
-        SHARED_SCALING,
-        TIMELY_WHITENING,
         WIDE_WHITENING,
         HALF_RESIDUAL,
     }
 
 
-def test_a_run_on_a_broker_that_would_drop_the_chosen_codec_has_fixed_codecs():
-    record = NewRun("main", SyncSettings(), TOKENS, broker_protocol=(3, 1)).record(MANIFEST)
-    assert set(create().features) - set(record.features) == {AUTO_CODEC, SHARED_SCALING, HALF_RESIDUAL}
-
-
 def test_step_scaling_has_a_switch_that_leaves_the_rest_automatic():
     on, off = create(), create(step_scaling=False)
-    assert set(on.features) - set(off.features) == {STEP_SCALING, SHARED_SCALING}
+    assert set(on.features) - set(off.features) == {STEP_SCALING}
     assert off.model_dump()["sync"] == on.model_dump()["sync"]
     assert changed(on, on.sync.model_copy(update={"step_scaling": False}), TOKENS, ["step_scaling"]) == off
     assert changed(off, off.sync, TOKENS) == off

@@ -1,12 +1,8 @@
 """The setting `sync.bounded_influence` in the run record."""
 
-import pytest
-
 from isles.ops.admin.reconfigure import changed, differences, record_overrides
 from isles.ops.settings import section_models
 from isles.proto.config.loader import Override, resolve
-from isles.proto.errors import ConfigError
-from isles.proto.run.features import BOUNDED_INFLUENCE
 from isles.proto.run.manifest import Manifest, TensorSpec
 from isles.proto.run.record import Budget, RunRecord, SyncSettings
 from isles.workers.learner.comm.new_run import NewRun
@@ -27,16 +23,11 @@ def test_a_run_without_the_setting_does_not_mention_it():
     assert "is False in this run" in record.first_difference({"sync.bounded_influence": True})
 
 
-def test_the_setting_adds_its_feature_and_leaves_the_run_automatic():
+def test_the_setting_leaves_the_run_automatic():
     record = create(bounded_influence=True)
     assert record.sync.bounded_influence
-    assert record.features == (*create().features, BOUNDED_INFLUENCE)
+    assert record.features == create().features
     assert record.first_difference({"sync.bounded_influence": True}) is None
-
-
-def test_an_older_broker_is_named_before_anything_is_uploaded():
-    with pytest.raises(ConfigError, match=r"protocol 3\.1, which lacks sync\.bounded_influence"):
-        NewRun("main", SyncSettings(bounded_influence=True), TOKENS, broker_protocol=(3, 1)).record(MANIFEST)
 
 
 def test_each_version_keeps_its_rule_when_the_setting_changes():
@@ -47,7 +38,7 @@ def test_each_version_keeps_its_rule_when_the_setting_changes():
     assert differences(second, third) == {"sync.bounded_influence": [True, False]}
     assert not second.sync_of(first.sync.digest).bounded_influence
     assert third.sync_of(second.sync.digest).bounded_influence
-    assert third.features == second.features == (*first.features, BOUNDED_INFLUENCE)
+    assert third.features == second.features == first.features
 
 
 def test_another_preset_does_not_switch_the_setting_off():
