@@ -273,7 +273,7 @@ def test_garbage_on_every_socket_is_harmless(broker: BrokerProcess, connect: Cal
 
 @pytest.mark.parametrize(
     "fields",
-    [{"protocol_min": (9, 0), "protocol_max": (9, 1)}, {"run": "other"}, {"manifest_digest": "d" * 64}],
+    [{"release": "9.0.0"}, {"run": "other"}, {"manifest_digest": "d" * 64}],
 )
 def test_incompatible_client_is_refused(
     broker: BrokerProcess, connect: Callable[..., Connection], fields: dict[str, Any]

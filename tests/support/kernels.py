@@ -9,10 +9,11 @@ import numpy as np
 from isles.proto.codec import dispatch
 from isles.proto.errors import IslesError
 from isles.proto.messages import MergeInput, MergeRecord
-from isles.proto.run.features import FEATURES
+from isles.proto.run.features import RUN_FEATURES, merge_features
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.manifest import TensorSlice
 
+FEATURES = merge_features(RUN_FEATURES)
 KINDS = ("gaussian", "sparse", "flat", "ties", "outliers", "binades", "tiny", "huge", "zeros")
 
 

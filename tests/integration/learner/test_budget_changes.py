@@ -4,7 +4,7 @@ import pytest
 from integration.learner.test_epochs import Worker, count, flush_until
 
 from isles import Budget
-from isles.proto.messages import Finish, RaiseBudget
+from isles.proto.messages import Done, Finish, RaiseBudget
 from isles.proto.observability.logs import ListLogger
 from support.wait import until
 
@@ -51,7 +51,7 @@ def test_a_script_stops_when_an_operator_ends_the_run_and_its_work_is_merged(mak
     cluster = make_cluster()
     with cluster.make(budget=Budget(tokens=10_000)) as toy:
         toy.train(10)
-        assert cluster.ask(Finish()).outdated == ()
+        assert isinstance(cluster.ask(Finish()), Done)
         flush_until(toy.learner, lambda: toy.learner.budget_reached)
         assert toy.learner.load_final_weights()
     assert cluster.status().totals.tokens_merged == 100

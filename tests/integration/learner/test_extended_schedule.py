@@ -3,7 +3,7 @@
 import pytest
 from integration.learner.test_epochs import Worker, flush_until
 
-from isles.proto.messages import BudgetRaised, RaiseBudget
+from isles.proto.messages import Done, RaiseBudget
 from isles.proto.run.record import Budget
 from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 
@@ -25,7 +25,7 @@ def test_the_first_worker_and_a_later_one_keep_the_warm_up_of_the_first_budget(m
     first = Worker(cluster, "us-0", 100)
     assert [rate for _, rate in train(first, 8)] == pytest.approx([0.001, 0.0028])
     for tokens in (1000, 5000):
-        assert isinstance(cluster.ask(RaiseBudget(budget=Budget(tokens=tokens))), BudgetRaised)
+        assert isinstance(cluster.ask(RaiseBudget(budget=Budget(tokens=tokens))), Done)
         flush_until(first.learner, lambda tokens=tokens: first.learner.record.budget.tokens == tokens)
     assert [rate for _, rate in train(first, 20)] == pytest.approx([0.0046, 0.0064, 0.0082, 0.01, 0.01])
     assert first.learner.drain()

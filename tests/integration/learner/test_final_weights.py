@@ -8,7 +8,6 @@ import torch
 from torch import nn
 
 from isles import Budget
-from isles.brokers.routing.state import State
 from isles.proto.errors import UsageError
 from isles.proto.messages import RaiseBudget
 from isles.proto.observability.logs import ListLogger
@@ -79,10 +78,7 @@ def test_all_learners_hold_the_export_bit_for_bit(make_cluster, dtype, sync):
     assert warnings_of(log) == []
 
 
-@pytest.mark.parametrize("is_old_broker", [False, True])
-def test_final_weights_wait_for_a_slow_peer(make_cluster, monkeypatch, is_old_broker):
-    if is_old_broker:
-        monkeypatch.setattr(State, "run_state", None)
+def test_final_weights_wait_for_a_slow_peer(make_cluster, monkeypatch):
     cluster, log, is_waiting = make_cluster(interval_steps=1000), ListLogger(), on_wait(monkeypatch)
     with cluster.make("slow", budget=BUDGET) as slow, cluster.make(budget=BUDGET, log=log) as fast:
         slow.train()
@@ -95,7 +91,7 @@ def test_final_weights_wait_for_a_slow_peer(make_cluster, monkeypatch, is_old_br
             assert result.result()
     assert cluster.status().totals.tokens_merged == 230
     assert holds_export(cluster, fast)
-    assert [event for event, _ in warnings_of(log)] == ["weights.unconfirmed"] * is_old_broker
+    assert not warnings_of(log)
 
 
 @pytest.mark.parametrize("is_hung", [False, True])

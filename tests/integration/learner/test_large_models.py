@@ -19,14 +19,12 @@ from isles.ops.cli import export
 from isles.ops.monitor.client import BrokerEndpoint, operator_hello
 from isles.proto.client import blob_cache
 from isles.proto.client.connection import Connection
-from isles.proto.errors import ConfigError, RefusedError, UnreachableError
-from isles.proto.messages import Hello
+from isles.proto.errors import ConfigError, UnreachableError
 from isles.proto.observability.logs import SilentLogger
 from isles.proto.rules import sizing
 from isles.proto.rules.sizing import ModelSize
 from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import Budget, SyncSettings
-from isles.proto.runtime.clock import SystemClock
 from isles.workers.learner.comm import version_builder
 from isles.workers.learner.comm.global_parameters import ParameterFetcher
 from isles.workers.learner.comm.new_run import NewRun
@@ -232,13 +230,11 @@ def test_the_memory_estimate_counts_the_simultaneous_snapshots_of_a_split_preset
 
 
 @pytest.mark.long
-def test_a_split_preset_refuses_an_old_learner(link, cluster):
+def test_a_split_preset_submits_its_fragments_together(link):
     log = Log()
-    with link.make(sync=SyncSettings(preset="diloco"), log=log):
+    with link.make(sync=SyncSettings(preset="diloco"), log=log) as toy:
         assert f"gets {NUM_LAYERS + 1}." in log.texts["fragments.chosen"][0]
-    old = Hello(role="worker", id="old", incarnation="ab" * 8, features=(), protocol_max=(3, 0))
-    with pytest.raises(RefusedError, match="feature simultaneous-fragments"):
-        Connection(old, cluster.transport.connect(), SystemClock()).wait_for_welcome(30, address="memory")
+        assert "simultaneous-fragments" in toy.learner.record.features
 
 
 def test_a_model_with_one_tensor_trains_with_default_settings(cluster):

@@ -11,15 +11,12 @@ from safetensors.torch import load_file
 from torch import nn
 
 from isles import Budget, SyncSettings
-from isles.brokers.routing.join import _hello_fault
 from isles.ops.admin.export import write_model, write_parameters
 from isles.ops.admin.sampling import read_parameters
 from isles.ops.follow.hints import Hints
 from isles.ops.run_dir import RunFolder
 from isles.proto.errors import ConfigError, ManifestError, ManifestMismatchError, NonFiniteError, UsageError
-from isles.proto.messages import Hello
 from isles.proto.observability.logs import ListLogger
-from isles.proto.run.features import FEATURES, LOCAL_TENSORS
 from isles.proto.run.manifest import Manifest
 from isles.workers.trainer.training.run_task import make_task
 
@@ -208,15 +205,6 @@ def test_every_reader_says_what_the_global_parameters_lack(cluster, tmp_path):
         with pytest.raises(UsageError) as caught:
             read()
         assert lack in str(caught.value)
-
-
-def test_outers_workers_and_evaluators_need_the_feature(cluster):
-    with site(cluster) as toy:
-        record = toy.learner.record
-    older = tuple(feature for feature in FEATURES if feature != LOCAL_TENSORS)
-    for role in ("worker", "evaluator", "outer", "relay", "operator"):
-        fault = _hello_fault(Hello(role=role, id="old", incarnation="aa" * 8, features=older), record)
-        assert LOCAL_TENSORS in fault.text if role in ("outer", "worker", "evaluator") else fault is None
 
 
 def test_step_scaling_leaves_the_head_at_its_rate(cluster):

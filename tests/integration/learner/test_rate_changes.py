@@ -9,12 +9,7 @@ from integration.learner.test_epochs import Worker, count, flush_until
 
 from isles.ops.admin.reconfigure import read_record
 from isles.ops.cli import change, history
-from isles.proto.client.connection import Connection
-from isles.proto.errors import RefusedError
-from isles.proto.messages import ChangeRate, Done, Hello
-from isles.proto.run.features import FEATURES, RATE_CHANGES
-from isles.proto.runtime.clock import SystemClock
-from support.wait import WAIT_SECONDS
+from isles.proto.messages import ChangeRate, Done
 
 pytestmark = pytest.mark.long
 
@@ -48,22 +43,6 @@ def test_a_live_worker_and_a_later_one_scale_their_schedule(make_cluster, monkey
 def test_a_script_is_told_to_change_its_own_rate(cluster):
     with cluster.make():
         assert "Change it in the script" in cluster.ask(ChangeRate(learning_rate=0.1)).text
-
-
-def test_a_released_worker_never_trains_at_the_old_rate(cluster):
-    features = tuple(feature for feature in FEATURES if feature != RATE_CHANGES)
-    hello = Hello(role="worker", id="old", incarnation="ab" * 8)
-    old = Connection(hello, cluster.transport.connect(), SystemClock())
-    old.client.hello = hello.changed(protocol_max=(3, 3), features=features)
-    with cluster.make(**RUN):
-        welcome = old.wait_for_welcome(WAIT_SECONDS, address="memory").welcome
-        assert "worker old would keep the old rate" in cluster.ask(ChangeRate(learning_rate=0.1)).text
-        old.leave_and_wait(welcome.new_session, WAIT_SECONDS)
-        assert isinstance(cluster.ask(ChangeRate(learning_rate=0.1)), Done)
-        old.start()
-        with pytest.raises(RefusedError, match="rate-changes"):
-            old.wait_for_welcome(WAIT_SECONDS, address="memory")
-    old.close()
 
 
 def test_the_command_changes_a_stopped_run_and_the_history_shows_it(cluster):

@@ -12,7 +12,6 @@ import pytest
 from datasets.distributed import split_dataset_by_node
 
 from isles.proto.errors import UsageError
-from isles.proto.run.features import DATA_SOURCES
 from isles.workers.integrations.leased_stream import LeasedStream
 from isles.workers.integrations.stream_files import DividedStream
 from support.framework_scripts import BATCH_SIZE, Net, TransformersScript, make_rows
@@ -212,11 +211,6 @@ def test_loader_workers_are_ignored_with_a_warning(make_cluster, tmp_path):
     with pytest.warns(UserWarning, match="ignores dataloader_num_workers"):
         script = TransformersScript(tmp_path, make_cluster(), rows=rows(8)).train(2, workers=2)
     assert script.net.seen == list(range(8))
-
-
-def test_a_run_with_interleaved_streams_needs_brokers_and_relays_that_lease_in_groups(make_cluster, tmp_path):
-    stream = datasets.interleave_datasets([rows(8), rows(8)])
-    assert DATA_SOURCES in TransformersScript(tmp_path, make_cluster(), rows=stream).train(1).learner.record.features
 
 
 @pytest.mark.filterwarnings("ignore:Learner .* left with")

@@ -11,8 +11,8 @@ from isles.proto.errors import BrokerLostError
 from isles.proto.messages import Finish, Lease
 from isles.proto.observability.logs import ListLogger
 from isles.proto.rules import lead
-from isles.proto.run.record import RunRecord, SyncSettings
-from isles.workers.learner.comm import new_run, thread
+from isles.proto.run.record import SyncSettings
+from isles.workers.learner.comm import thread
 from isles.workers.learner.sync import outage_wait
 from support.wait import WAIT_SECONDS, until
 
@@ -81,13 +81,11 @@ class HungOuter:
         self._connection.ask_and_wait(Lease(fragments=(0, 1)), WAIT_SECONDS, address="memory")
 
 
-@pytest.mark.parametrize("ending", ["stop", "outer", "broker", "peer"])
-def test_a_wait_ends_with_a_stop_request_or_in_a_stored_run_when_no_round_can_come(cluster, monkeypatch, ending):
-    if ending in {"outer", "broker"}:
-        monkeypatch.setattr(new_run, "RunRecord", lambda **fields: RunRecord(**fields | {"bounds_outages": False}))
+@pytest.mark.parametrize("ending", ["stop", "peer"])
+def test_a_wait_ends_with_a_stop_request_or_when_the_peer_leaves(cluster, monkeypatch, ending):
     cluster.kill_broker()
     cluster.lease_seconds = 600.0
-    cluster.start_broker(outer_lease_seconds=2.0 if ending == "outer" else 600.0, session_idle_seconds=6000.0)
+    cluster.start_broker(outer_lease_seconds=600.0, session_idle_seconds=6000.0)
     monkeypatch.setattr(thread, "LOST_SECONDS", 600.0)
     monkeypatch.setattr("isles.workers.learner.sync.round_wait.FIRST_WAIT_SECONDS", 10 * WAIT_SECONDS)
     stop, together = threading.Event(), threading.Barrier(1)
@@ -106,14 +104,10 @@ def test_a_wait_ends_with_a_stop_request_or_in_a_stored_run_when_no_round_can_co
             training = pool.submit(train_together, a, together, stop.is_set)
             until(lambda: a.learner.num_steps > 1 and a.learner.seconds_waited, "a wait", between=outer.renew)
             assert not training.done()
-            match ending:  # the outer's lease is no longer renewed, and short only if that is the ending
-                case "stop":
-                    stop.set()
-                case "broker":
-                    monkeypatch.setattr(thread, "LOST_SECONDS", 0.2)
-                    cluster.kill_broker()
-                case "peer":
-                    b.learner.drain()
+            if ending == "stop":
+                stop.set()
+            else:
+                b.learner.drain()
             training.result(WAIT_SECONDS)
             assert (a.learner.num_steps < STEPS / 2) == (ending == "stop")
         finally:

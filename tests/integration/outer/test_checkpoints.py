@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from isles.brokers.core.ledger import RUN_RECORD
+from isles.brokers.store.index import RUN_RECORD
 from isles.outer.drivers.context import Unavailable
 from isles.outer.service import Outer
 from isles.proto.errors import StoreError

@@ -6,14 +6,12 @@ import signal
 import subprocess
 import sys
 from contextlib import contextmanager
-from types import SimpleNamespace
 
 import pytest
 
 from isles.brokers.core import ledger
 from isles.brokers.core.rollback_points import DEFAULT_NUM_POINTS, PointKeeper, stored_points
 from isles.brokers.core.site_reports import SiteReports
-from isles.brokers.routing.join import _check_hello, _hello_fault
 from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.store import Store
 from isles.ops.cli.main import run
@@ -26,8 +24,6 @@ from isles.proto.messages import (
     AskStatus,
     Done,
     EarlyStop,
-    Error,
-    Hello,
     LearnerReport,
     Leave,
     Progress,
@@ -36,7 +32,7 @@ from isles.proto.messages import (
     SiteInfo,
     Status,
 )
-from isles.proto.run.features import EARLY_STOPPING, FEATURES, ROLLBACK
+from isles.proto.run.local_tensors import as_settings
 from isles.proto.run.record import Budget, SyncSettings
 from support.wait import WAIT_SECONDS
 
@@ -326,27 +322,6 @@ def test_early_stopping_ends_the_run_until_the_patience_is_raised_or_it_is_rolle
     assert not is_stopped()
 
 
-def test_a_released_worker_is_refused_only_under_early_stopping(trial):
-    hello = Hello(role="worker", id="old", incarnation="ab" * 8, features=tuple(set(FEATURES) - {EARLY_STOPPING}))
-    arrival = SimpleNamespace(key=None, connection=b"old")
-    assert not isinstance(_check_hello(trial.cluster.broker.router.state, arrival, hello), Error)
-    trial.restart(early_stopping_patience=2)
-    assert "feature early-stopping" in _check_hello(trial.cluster.broker.router.state, arrival, hello).text
-
-
-def test_released_processes_are_refused_only_after_a_rollback(trial):
-    features = tuple(set(FEATURES) - {ROLLBACK})
-    hellos = [
-        Hello(role=role, id="old", incarnation="ab" * 8, features=features) for role in ("worker", "outer", "relay")
-    ]
-    trial.train(4)
-    assert not any(_hello_fault(hello, ledger.run_record(trial.index)) for hello in hellos)
-    trial.index.put_value("format", b"7")  # as in a run that a release began
-    trial.roll_back(0)
-    assert all("feature rollback" in _hello_fault(hello, ledger.run_record(trial.index)).text for hello in hellos)
-    assert trial.index.value("format") == b"9"
-
-
 def test_an_older_run_keeps_points_only_on_request(trial):
     trial.index.delete_value(DEFAULT_NUM_POINTS)
     trial.cluster.restart_broker()
@@ -381,7 +356,7 @@ def test_a_refused_rollback_changes_nothing(trial):
             file.write(b"bit rot!")
         assert "round 8 is damaged" in trial.isles("rollback", "--to=8", code=StoreError.exit_code)
     record = ledger.run_record(trial.index)
-    ledger.put_run_record(trial.index, record.model_copy(update={"features": ("local-tensors",)}))
+    ledger.put_run_record(trial.index, record.model_copy(update={"task_settings": as_settings(("head.*",))}))
     with trial.stopped():
         assert "local tensors" in trial.isles("rollback", "--to=0", code=2)
     assert trial.index.heads() == heads

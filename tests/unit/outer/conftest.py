@@ -12,10 +12,12 @@ from isles.outer.drivers.state_cache import StateCache
 from isles.outer.screening.payload_cache import Payload, PayloadCache
 from isles.proto.messages import BlobRef, Contribution, LearnerInfo, Listing, Message, VersionInfo
 from isles.proto.run.ids import ContributionId
+from isles.proto.run.record import Budget
 from isles.proto.runtime.clock import ManualClock
 from isles.proto.runtime.digests import digest_of
 
 INCARNATION = "ab" * 8
+BUDGET = Budget(rounds=100)
 
 
 def _digest(text: str) -> str:
@@ -51,6 +53,8 @@ def make_learner() -> Callable[..., LearnerInfo]:
             "tokens_per_second": 1000.0,
             "step_seconds": 0.1,
         }
+        if fields.get("steps"):
+            values["tokens_per_step"] = fields.get("tokens", 0) / fields["steps"]
         return LearnerInfo(**(values | fields))
 
     return make
@@ -72,9 +76,17 @@ def make_head() -> Callable[..., VersionInfo]:
 
 @pytest.fixture
 def make_listing(make_head: Callable[..., VersionInfo]) -> Callable[..., Listing]:
-    def make(pending: list[Contribution], learners: list[LearnerInfo], version: int = 0, **head_fields: Any) -> Listing:
+    def make(
+        pending: list[Contribution],
+        learners: list[LearnerInfo],
+        version: int = 0,
+        budget: Budget = BUDGET,
+        **head_fields: Any,
+    ) -> Listing:
         instructions = tuple(sorted(pending, key=lambda contribution: contribution.id))
-        return Listing(head=make_head(version, **head_fields), pending=instructions, learners=tuple(learners))
+        return Listing(
+            head=make_head(version, **head_fields), pending=instructions, learners=tuple(learners), budget=budget
+        )
 
     return make
 

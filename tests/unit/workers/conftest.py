@@ -150,7 +150,7 @@ class ReadingBroker:
         fields: dict[str, Any]
         match message:
             case Hello():
-                fields = {"new_session": TOKEN, "protocol": (1, 0), "broker_incarnation": TOKEN, "seq": 0}
+                fields = {"new_session": TOKEN, "broker_incarnation": TOKEN, "seq": 0}
                 welcome = Welcome.model_validate({**fields, "limits": Limits(), "run_record": self.record})
                 return [(welcome, None)]
             case AskVersion():

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from isles.brokers.core.ledger import RUN_RECORD
+from isles.brokers.store.index import RUN_RECORD
 from isles.brokers.store.store import Store
 from isles.ops.admin.reconfigure import (
     changed,

@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from isles.brokers.core.ledger import REJECTED_COUNTER, RUN_RECORD
-from isles.brokers.store.index import CommitStats, StoredLearner, StoredRow
+from isles.brokers.core.ledger import REJECTED_COUNTER
+from isles.brokers.store.index import RUN_RECORD, CommitStats, StoredLearner, StoredRow
 from isles.brokers.store.store import Store
 from isles.ops.admin.reconfigure import read_record
 from isles.ops.cli.replay import exit_code, format_result

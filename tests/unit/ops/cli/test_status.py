@@ -38,6 +38,7 @@ from isles.proto.messages import (
     VersionInfo,
     WarningInfo,
 )
+from isles.proto.observability.alert import Alert
 
 
 @pytest.fixture
@@ -275,7 +276,7 @@ def healthy(status):
 
 
 def with_alert(status, name):
-    alert = WarningInfo(name=name, text="S3 says ExpiredToken. Renew the key.", since_unix=990.0)
+    alert = Alert("S3 says ExpiredToken.", "Renew the key.").info(name, "", 990.0)
     store = StoreInfo(stored_bytes=1, disk_free_bytes=9, num_standbys=1, num_deletions_waiting=88)
     return status.changed(warnings=(alert,), store=store)
 
@@ -301,11 +302,6 @@ def test_a_cause_of_several_sentences_is_not_taken_for_the_remedy(healthy):
     [finding] = view_of(healthy.changed(warnings=(alert,))).health.findings
     assert finding.text == "The outer cannot checkpoint fragment 0: No space. Errno 28."
     assert alert.text == logged.fields["text"] == f"{finding.text} {finding.remedy}"
-
-
-def test_the_remedy_of_a_released_broker_follows_the_first_sentence(healthy):
-    [finding] = view_of(with_alert(healthy, "store.unavailable")).health.findings
-    assert (finding.text, finding.remedy) == ("S3 says ExpiredToken.", "Renew the key.")
 
 
 @pytest.mark.parametrize(("name", "verdict"), [("store.unavailable", "critical"), ("store.deletes_refused", "warning")])

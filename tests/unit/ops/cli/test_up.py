@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from isles.brokers.core.ending import RUN_END, StoredEnd
-from isles.brokers.core.ledger import RUN_RECORD
+from isles.brokers.store.index import RUN_RECORD
 from isles.brokers.store.store import Store
 from isles.ops.cli import main
 from isles.ops.cli.options import load_config

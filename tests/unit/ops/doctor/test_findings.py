@@ -37,13 +37,11 @@ def status(**fields: Any) -> Status:
 
 def welcome() -> Welcome:
     heads = (Head(fragment=0, version=3),)
-    return Welcome(
-        new_session="cd" * 8, protocol=(1, 0), broker_incarnation="ab" * 8, seq=1, limits=LIMITS, heads=heads
-    )
+    return Welcome(new_session="cd" * 8, broker_incarnation="ab" * 8, seq=1, limits=LIMITS, heads=heads)
 
 
 def measured(**fields: Any) -> LinkMeasurements:
-    return LinkMeasurements(**{"status": status(version="1"), "welcome": welcome(), **fields})
+    return LinkMeasurements(**{"status": status(release="1"), "welcome": welcome(), **fields})
 
 
 def one(findings: list[Finding]) -> Finding:
@@ -134,7 +132,7 @@ def test_the_advised_chunk_size_is_small_enough() -> None:
 
 
 def test_a_model_that_takes_minutes_to_download_is_a_warning() -> None:
-    large = measured(status=status(version="1", num_parameters=10**9), bytes_moved=8 * MIB, seconds_moving=1.0)
+    large = measured(status=status(release="1", num_parameters=10**9), bytes_moved=8 * MIB, seconds_moving=1.0)
     findings = judge_bandwidth(large, LIMITS)
     assert [finding.verdict for finding in findings] == ["ok", "warning"]
     assert "relay" in findings[1].advice
@@ -202,7 +200,7 @@ def test_a_refusal_is_the_only_error_reported() -> None:
 
 def test_broker_alerts_become_warnings() -> None:
     warning = WarningInfo(name="round.alone", text="a round held only us-0", since_unix=1.0)
-    troubled = measured(status=status(version="1", warnings=(warning,)), round_trips=[0.1], has_notification=True)
+    troubled = measured(status=status(release="1", warnings=(warning,)), round_trips=[0.1], has_notification=True)
     findings = judge_broker(troubled, LocalMachine("1", None, None), 5.0)
     assert "round.alone" in findings[-1].text
     assert findings[-1].verdict == "warning"

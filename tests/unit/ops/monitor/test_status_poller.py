@@ -124,7 +124,6 @@ def test_run_record_is_fetched_only_on_request(harness: Harness) -> None:
     welcome = Welcome(
         request=unpack(arrival.header).request,
         new_session="cd" * 8,
-        protocol=(1, 0),
         broker_incarnation="ee" * 8,
         seq=0,
         limits=Limits(),

@@ -11,10 +11,9 @@ from isles.outer.merge.numpy_backend import NumpyBackend
 from isles.outer.merge.vector_pool import VectorPool
 from isles.proto.codec import encode, parallel
 from isles.proto.rules.automatic import WHITENED
-from isles.proto.run.features import FEATURES
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.record import SyncSettings
-from tests.support.kernels import KINDS, compiled, draw, matrix_slices, merge_record_of, merged, slices_of
+from tests.support.kernels import FEATURES, KINDS, compiled, draw, matrix_slices, merge_record_of, merged, slices_of
 
 pytestmark = pytest.mark.long
 

@@ -12,7 +12,7 @@ from isles.outer.merge.vector_pool import VectorPool
 from isles.proto.codec import encode, parallel
 from isles.proto.messages import MergeInput, MergeRecord
 from isles.proto.rules.automatic import AUTOMATIC, WHITENED
-from isles.proto.run.features import FIXED_ORDER_SUMS
+from isles.proto.run.features import merge_features
 from isles.proto.run.manifest import TensorSlice
 from isles.proto.run.record import SyncSettings
 
@@ -37,7 +37,7 @@ def test_concurrent_merges_give_the_digest_of_a_serial_one(shape, make_contribut
         learning_rate=0.6,
         momentum=0.7,
         settings_digest=SYNC.digest,
-        features=(FIXED_ORDER_SUMS, *AUTOMATIC),
+        features=merge_features(AUTOMATIC),
     )
 
     def version():

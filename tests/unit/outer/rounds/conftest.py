@@ -53,7 +53,11 @@ class RoundHarness:
         self.instructions: list[events.Instruction] = []
         self.logged: list[Log] = []
         self.timer_at: float | None = None
-        self.make_listing = make_listing
+        self._make_listing = make_listing
+
+    def make_listing(self, *arguments: Any, **head: Any) -> Listing:
+        """Return a listing with the state machine's budget."""
+        return self._make_listing(*arguments, budget=self.rounds.budget, **head)
 
     def handle(self, event: events.Event) -> list[events.Instruction]:
         self.instructions = self.rounds.handle(event, self.clock.now())

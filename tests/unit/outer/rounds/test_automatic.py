@@ -10,7 +10,7 @@ from isles.outer.rounds.state_machine import RoundStateMachine
 from isles.proto.messages import Committed, SyncCosts
 from isles.proto.rules.automatic import AUTOMATIC, FIXED_BY
 from isles.proto.rules.sizing import bits_of
-from isles.proto.run.features import AUTO_CODEC, AUTO_OUTER_STEP, TIMELY_WHITENING
+from isles.proto.run.features import AUTO_CODEC, AUTO_OUTER_STEP, STEP_SCALING, merge_features
 from isles.proto.run.record import Budget, RunRecord, SyncSettings
 
 SYNC = SyncSettings()
@@ -23,7 +23,7 @@ def start(make_harness):
     def make(tokens=10**9, sync=SYNC, features=tuple(FIXED_BY), **options):
         harness = make_harness(has_lease=False)
         harness.rounds = RoundStateMachine(
-            0, sync, Budget(tokens=tokens), features=features, list_seconds=1e6, **options
+            0, sync, Budget(tokens=tokens), features=merge_features(features), list_seconds=1e6, **options
         )
         harness.handle(LeaseGranted(1))
         return harness
@@ -154,7 +154,7 @@ def test_a_slow_outer_lengthens_the_interval(start, rows, learners):
         ({"steps": 80}, ("whitened", 1.0, 0.25)),
         ({"steps": 5}, ("whitened", 1.0, 0.0)),
         ({"sync": SyncSettings(interval_steps=400), "features": (AUTO_OUTER_STEP,)}, ("whitened", 1.0, 0.4)),
-        ({"every": {"uses_muon": True}, "features": AUTOMATIC}, ("whitened", 0.6, 0.7)),
+        ({"features": AUTOMATIC}, ("whitened", 0.6, 0.7)),
         ({"steps": 5, "features": AUTOMATIC}, ("rda", 1.0, 0.05)),
         ({"features": ()}, ("rda", None, None)),
         ({"is_buffers": True}, ("rda", 1.0, None)),
@@ -209,33 +209,27 @@ def test_the_status_shows_the_choices_of_a_round_that_keeps_the_whole_residual(c
     assert make_sync_info(run, [head]).outer_momentum == 0.45
 
 
-STORED = tuple(feature for feature in AUTOMATIC if feature != TIMELY_WHITENING)
-
-
-@pytest.mark.parametrize(
-    ("steps", "features", "rule"), [(80, AUTOMATIC, "whitened"), (79, AUTOMATIC, "rda"), (79, STORED, "whitened")]
-)
-def test_a_round_with_over_an_eighth_of_a_new_run_is_not_whitened(start, rows, learners, steps, features, rule):
-    harness = start(100 * steps * len(learners), features=features)  # each contribution has ten steps
+@pytest.mark.parametrize(("steps", "rule"), [(80, "whitened"), (79, "rda")])
+def test_a_round_with_over_an_eighth_of_the_run_is_not_whitened(start, rows, learners, steps, rule):
+    harness = start(100 * steps * len(learners), features=AUTOMATIC)  # each contribution has ten steps
     record = harness.merge_all(rows, learners, version=3).recipe
     assert (record.merge_rule, record.momentum) == (rule, 0.25 if rule == "whitened" else 0.05)
 
 
 @pytest.mark.parametrize(
-    ("last_rule", "seconds", "features", "rule"),
+    ("last_rule", "seconds", "rule"),
     [
-        ("whitened", 9.9, AUTOMATIC, "whitened"),
-        ("whitened", 10.1, AUTOMATIC, "rda"),
-        ("rda", 10.1 / 2.2, AUTOMATIC, "rda"),
-        ("rda", 9.9 / 3, AUTOMATIC, "whitened"),
-        ("whitened", 10.1, STORED, "whitened"),
+        ("whitened", 9.9, "whitened"),
+        ("whitened", 10.1, "rda"),
+        ("rda", 10.1 / 2.2, "rda"),
+        ("rda", 9.9 / 3, "whitened"),
     ],
-    ids=["quick", "slow", "quicker only without whitening", "quick again", "stored run"],
+    ids=["quick", "slow", "quicker only without whitening", "quick again"],
 )
-def test_a_new_run_is_not_whitened_if_that_would_leave_no_time_for_ten_rounds(
-    start, choose, rows, learners, last_rule, seconds, features, rule
+def test_a_round_is_not_whitened_if_that_would_leave_no_time_for_ten_rounds(
+    start, choose, rows, learners, last_rule, seconds, rule
 ):
-    harness = start(100 * 1000 * len(learners), features=features)  # the steps take 100 s
+    harness = start(100 * 1000 * len(learners), features=AUTOMATIC)  # the steps take 100 s
     commit(harness, rows, learners, seconds)
     harness.deliver_listing(rows, learners, 2, recipe=choose().changed(merge_rule=last_rule))
     harness.pass_screen(*rows)
@@ -273,10 +267,9 @@ def test_that_window_covers_the_merges_and_is_recorded(start, rows, learners):
     assert harness.one(Merge).plan.recipe.grace_seconds == pytest.approx(0.5 + 20 * 0.1 + 3)
 
 
-@pytest.mark.parametrize(("is_new", "interval"), [(True, 80), (False, 50)])
-def test_a_new_run_divides_its_budget_by_speed(choose, is_new, interval):
+def test_a_run_divides_its_budget_by_speed(choose):
     fleet = {"count": 2, "every": {"costs": SyncCosts(upload_seconds=99)}, "last": {"step_seconds": 0.4}}
-    assert choose(steps=500, **fleet, keeps_fast_steps=is_new).interval_steps == interval
+    assert choose(steps=500, **fleet).interval_steps == 80
 
 
 def test_a_fixed_run_records_no_choice_and_refuses_a_whitened_record(choose):
@@ -331,24 +324,21 @@ def test_deltas_at_a_low_rate_are_not_lengthened_twice(choose, count, scale_max,
 
 
 @pytest.mark.parametrize(
-    ("count", "scale_max", "is_stored"), [(4, 1, False), (8, 13, False), (48, 20, False), (4, 100, True)]
+    ("count", "scale_max", "is_scaled"), [(4, 1, True), (8, 13, True), (48, 20, True), (4, 100, False)]
 )
-def test_other_rates_and_stored_runs_keep_the_usual_outer_step(choose, count, scale_max, is_stored):
-    features = tuple(feature for feature in AUTOMATIC if not (is_stored and feature == "shared-scaling"))
+def test_other_rates_and_unscaled_runs_keep_the_usual_outer_step(choose, count, scale_max, is_scaled):
+    features = tuple(feature for feature in AUTOMATIC if is_scaled or feature != STEP_SCALING)
     record = choose(count=count, every={"scale_max": scale_max}, features=features)
     assert (record.merge_rule, record.learning_rate, record.momentum) == ("whitened", 0.6, 0.7)
 
 
-@pytest.mark.parametrize(
-    ("is_new", "site", "rate"), [(True, {}, 0.31), (True, {"site_weight": 1.0}, 0.6), (False, {}, 0.6)]
-)
-def test_slow_learners_hardly_raise_the_outer_gain_of_a_new_run(choose, is_new, site, rate):
+@pytest.mark.parametrize(("site", "rate"), [({}, 0.31), ({"site_weight": 1.0}, 0.6)])
+def test_slow_learners_hardly_raise_the_outer_gain(choose, site, rate):
     fleet = {"every": {"tokens_per_second": 20, **site}, "last": {"tokens_per_second": 1000}}
-    assert choose(**fleet, keeps_fast_steps=is_new).learning_rate == rate
+    assert choose(**fleet).learning_rate == rate
 
 
-@pytest.mark.parametrize(("is_new", "step"), [(True, ("mean", 1.05, 0)), (False, ("whitened", 0.42, 0.7))])
-def test_a_learner_that_does_nearly_all_the_work_follows_its_own_loop(choose, is_new, step):
+def test_a_learner_that_does_nearly_all_the_work_follows_its_own_loop(choose):
     fleet = {"every": {"tokens_per_second": 1000}, "last": {"tokens_per_second": 50, "step_seconds": 2}}
-    record = choose(count=2, **fleet, keeps_fast_steps=is_new)
-    assert (record.merge_rule, record.learning_rate, record.momentum) == step
+    record = choose(count=2, **fleet)
+    assert (record.merge_rule, record.learning_rate, record.momentum) == ("mean", 1.05, 0)

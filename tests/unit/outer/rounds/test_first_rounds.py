@@ -7,8 +7,10 @@ from isles.outer.rounds.load import OuterLoad
 from isles.outer.rounds.state_machine import RoundStateMachine
 from isles.proto.messages import SyncCosts
 from isles.proto.rules.automatic import AUTOMATIC
+from isles.proto.run.features import merge_features
 from isles.proto.run.record import Budget, SyncSettings
 
+FEATURES = merge_features(AUTOMATIC)
 WINDOW = 4.1
 """Four steps of 1 s. The three learners need 1000 s for a budget of 3000 tokens."""
 
@@ -20,7 +22,7 @@ def fleet(learners):
 
 @pytest.fixture
 def waited(make_harness, rows):
-    def measure(learners, *, version=0, budget=None, features=AUTOMATIC, load=None, opens_at=0):
+    def measure(learners, *, version=0, budget=None, features=FEATURES, load=None, opens_at=0):
         """Return the time for which a round with only the first learner's work stays open."""
         harness = make_harness(has_lease=False)
         budget = budget or Budget(tokens=3000)
@@ -74,7 +76,7 @@ def test_the_first_of_few_rounds_is_whitened_if_the_link_sets_the_interval(
     make_harness, rows, fleet, link_seconds, limit, rule
 ):
     harness = make_harness(has_lease=False)
-    harness.rounds = RoundStateMachine(0, SyncSettings(), Budget(tokens=3000), features=AUTOMATIC)
+    harness.rounds = RoundStateMachine(0, SyncSettings(), Budget(tokens=3000), features=FEATURES)
     harness.handle(LeaseGranted(1))
     fleet = [one.changed(costs=SyncCosts(link_seconds=link_seconds), tokens_per_second=1.0) for one in fleet]
     recipe = harness.merge_all([one.changed(tokens=5, steps=5) for one in rows], fleet).recipe

@@ -7,9 +7,11 @@ from isles.outer.rounds.load import OuterLoad
 from isles.outer.rounds.state_machine import RoundStateMachine
 from isles.proto.messages import Committed, SyncCosts
 from isles.proto.rules.automatic import AUTOMATIC
+from isles.proto.run.features import merge_features
 from isles.proto.run.record import Budget, Rollback, SyncSettings
 from isles.workers.learner.sync.costs import CostMeter
 
+FEATURES = merge_features(AUTOMATIC)
 EMBEDDING = [73] + [1] * 23
 MODELS = [[24] * 4, [4] * 24, [1] * 96, EMBEDDING]
 """Each has 96 values, which take 12 s."""
@@ -23,7 +25,7 @@ def make_outer(make_harness):
         for fragment in range(len(sizes)):
             harness = make_harness(has_lease=False)
             harness.rounds = RoundStateMachine(
-                fragment, sync, Budget(tokens=10**9), features=AUTOMATIC, load=load, **options
+                fragment, sync, Budget(tokens=10**9), features=FEATURES, load=load, **options
             )
             harness.handle(LeaseGranted(1))
             if fragment % num_outers:

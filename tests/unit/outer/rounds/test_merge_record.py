@@ -174,13 +174,12 @@ def test_unordered_inputs_are_an_error(record: MergeRecord) -> None:
 @pytest.mark.parametrize(
     ("options", "scale_max", "parts"),
     [
-        ({}, 20, [1 / 3, 1 / 3, 1 / 3]),
-        ({"keeps_fast_steps": True, "is_buffers": True}, 20, [1 / 3, 1 / 3, 1 / 3]),
-        ({"keeps_fast_steps": True}, 20, [0.5, 0.5, 0.5]),
-        ({"keeps_fast_steps": True}, 2.8, [0.5, 0.5, 0.4]),
-        ({"keeps_fast_steps": True}, 1, [0.5, 0.5, 1 / 3]),
+        ({"is_buffers": True}, 20, [1 / 3, 1 / 3, 1 / 3]),
+        ({}, 20, [0.5, 0.5, 0.5]),
+        ({}, 2.8, [0.5, 0.5, 0.4]),
+        ({}, 1, [0.5, 0.5, 1 / 3]),
     ],
-    ids=["stored run", "buffers", "low rate", "near the limit", "high rate"],
+    ids=["buffers", "low rate", "near the limit", "high rate"],
 )
 def test_a_straggler_adds_to_the_step_as_far_as_the_rate_allows(
     make_contribution, make_learner, options, scale_max, parts
@@ -196,12 +195,12 @@ def test_a_straggler_adds_to_the_step_as_far_as_the_rate_allows(
 def test_a_little_work_of_a_straggler_counts_in_full_at_any_rate(make_contribution, make_learner):
     merged = [make_contribution(name, tokens=steps, steps=steps) for name, steps in {"a": 9, "b": 1}.items()]
     learners = [make_learner(name, steps=10, scale_max=1, is_straggler=name == "b") for name in "ab"]
-    record = make_merge_record(merged, learners, SYNC, **TIMES, keeps_fast_steps=True)
+    record = make_merge_record(merged, learners, SYNC, **TIMES)
     assert [one.factor * one.weight / 10 for one in record.ingredients] == pytest.approx([1, 1])
 
 
 def test_a_straggler_with_an_impossible_speed_adds_nothing(make_contribution, make_learner):
     merged = [make_contribution("a"), make_contribution("b", seconds=1e-158)]
     learners = [make_learner(name, steps=10, tokens_per_second=100, is_straggler=name == "b") for name in "ab"]
-    _, straggler = make_merge_record(merged, learners, SYNC, **TIMES, keeps_fast_steps=True).ingredients
+    _, straggler = make_merge_record(merged, learners, SYNC, **TIMES).ingredients
     assert straggler.factor * straggler.weight == pytest.approx(0)

@@ -27,6 +27,7 @@ from isles.proto.run.record import Budget, SyncSettings
 pytestmark = pytest.mark.long
 
 NUM_LEARNERS = 4
+BUDGET = Budget(rounds=100)
 BLOBS = events.NewBlobs(
     parameters_digest="1" * 64, optimizer_digest="3" * 64, update=BlobRef(digest="2" * 64, size_bytes=10)
 )
@@ -45,7 +46,7 @@ class FakeStore:
 
     def list(self) -> Listing:
         pending = tuple(sorted(self.pending.values(), key=lambda contribution: contribution.id))
-        return Listing(head=self.head, pending=pending, learners=tuple(self.learners))
+        return Listing(head=self.head, pending=pending, learners=tuple(self.learners), budget=BUDGET)
 
     def settle(self, instruction: events.RejectContributions) -> Message:
         if instruction.epoch != self.epoch:
@@ -82,7 +83,7 @@ class Schedule:
         self.poisoned: set[str] = set()
         self.in_flight: list[events.Event] = []
         quorum = self.random.randint(1, NUM_LEARNERS + 1)
-        self.rounds = RoundStateMachine(0, SyncSettings(quorum=quorum, grace_max_seconds=0.3), Budget(rounds=100))
+        self.rounds = RoundStateMachine(0, SyncSettings(quorum=quorum, grace_max_seconds=0.3), BUDGET)
         self.handle(events.LeaseGranted(1))
 
     def handle(self, event: events.Event) -> None:

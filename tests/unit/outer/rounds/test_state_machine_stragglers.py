@@ -6,7 +6,10 @@ from isles.outer.rounds.events import LeaseGranted, Merge
 from isles.outer.rounds.state_machine import RoundStateMachine, State
 from isles.proto.messages import SyncCosts
 from isles.proto.rules.automatic import AUTOMATIC
+from isles.proto.run.features import merge_features
 from isles.proto.run.record import Budget, SyncSettings
+
+FEATURES = merge_features(AUTOMATIC)
 
 
 @pytest.fixture
@@ -18,7 +21,7 @@ def fleet(learners):
 def test_a_round_is_the_same_as_if_the_absent_straggler_did_not_exist(make_harness, rows, fleet):
     def recipe(learners):
         harness = make_harness(has_lease=False)
-        harness.rounds = RoundStateMachine(0, SyncSettings(), Budget(tokens=10**7), features=AUTOMATIC)
+        harness.rounds = RoundStateMachine(0, SyncSettings(), Budget(tokens=10**7), features=FEATURES)
         harness.handle(LeaseGranted(1))
         return harness.merge_all(rows[:1], learners).recipe
 

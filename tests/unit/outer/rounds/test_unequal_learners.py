@@ -6,7 +6,7 @@ from isles.outer.rounds.automatic import JITTER_SECONDS, IntervalRule, OuterStep
 from isles.outer.rounds.events import LeaseGranted, Listed, Merge, PayloadScreened
 from isles.outer.rounds.state_machine import RoundStateMachine
 from isles.proto.rules.automatic import AUTOMATIC, without_fixed
-from isles.proto.run.features import PRIVATE_SITES
+from isles.proto.run.features import PRIVATE_SITES, merge_features
 from isles.proto.run.record import Budget, SyncSettings
 
 FAST, SLOW, ACCUMULATING = (0.1, 1), (1.0, 1), (0.8, 8)
@@ -16,7 +16,7 @@ SLOW_MAJORITY = FAST, SLOW, SLOW
 
 @pytest.fixture
 def merge(make_harness, make_learner, make_contribution):
-    def close_round(fleet, last=None, *, report=(), more_features=(), is_new=True, waits_first=False, **settings):
+    def close_round(fleet, last=None, *, report=(), more_features=(), waits_first=False, **settings):
         """Return the record of 8 s of everyone's work. `report` changes the last learner's heartbeat."""
         rows, learners = [], []
         for number, (seconds, batches) in enumerate(fleet):
@@ -27,7 +27,7 @@ def merge(make_harness, make_learner, make_contribution):
         learners[-1] = learners[-1].changed(**dict(report))
         harness, features = make_harness(has_lease=False), (*without_fixed(AUTOMATIC, settings), *more_features)
         harness.rounds = RoundStateMachine(
-            0, SyncSettings(**settings), Budget(tokens=10**9), features=features, keeps_fast_steps=is_new
+            0, SyncSettings(**settings), Budget(tokens=10**9), features=merge_features(features)
         )
         harness.handle(LeaseGranted(1))
         harness.handle(Listed(harness.make_listing(rows, learners, 1, recipe=last).changed(waits_first=waits_first)))
@@ -84,7 +84,6 @@ def test_a_fast_learner_that_rounds_do_not_await_sets_no_pace(merge, report):
     "run",
     [
         {"waits_first": True},
-        {"is_new": False},
         {"bounded_influence": True},
         {"more_features": (PRIVATE_SITES,)},
         {"has_dynamic_interval": True},
@@ -115,7 +114,7 @@ def run_steps(make_learner, make_head):
             for number, (seconds, batches) in enumerate(fleet)
         ]
         run = SyncSettings(**settings), Budget(tokens=tokens), make_head(0), (), learners
-        return IntervalRule(RunMeasurements(*run, keeps_fast_steps=True, waits_first=True, rounds_wanted=1)).choose()[0]
+        return IntervalRule(RunMeasurements(*run, waits_first=True, rounds_wanted=1)).choose()[0]
 
     return count
 
@@ -145,7 +144,7 @@ def test_the_false_batch_of_a_rejected_learner_does_not_shorten_the_run(make_har
         rows = list(map(make_contribution, "abcd"))
         learners = [make_learner(name, steps=1, tokens=tokens if name == "d" else 100) for name in "abcd"]
         harness, budget = make_harness(has_lease=False), Budget(tokens=800_000)
-        harness.rounds = RoundStateMachine(0, SyncSettings(), budget, features=AUTOMATIC, keeps_fast_steps=True)
+        harness.rounds = RoundStateMachine(0, SyncSettings(), budget, features=merge_features(AUTOMATIC))
         harness.handle(LeaseGranted(1))
         harness.deliver_listing(rows, learners, tokens_total=400_000)
         for row, norm in zip(rows, (1, 1, 1, 1000), strict=True):
@@ -184,10 +183,12 @@ def test_the_choices_are_the_same_in_a_round_that_the_slow_learners_miss(
         rows.append(make_contribution(name, **work))
         learners.append(make_learner(name, step_seconds=2.0, tokens_per_second=50 * batches, **work))
     run = SyncSettings(), Budget(tokens=tokens), make_head(9, tokens_total=tokens // 2)
-    full, partial = (RunMeasurements(*run, merged, learners, keeps_fast_steps=True) for merged in (rows, rows[:1]))
+    full, partial = (RunMeasurements(*run, merged, learners) for merged in (rows, rows[:1]))
     assert IntervalRule(full).choose() == IntervalRule(partial).choose() == (10, "schedule")
-    assert OuterStepRule(full).choose(40, AUTOMATIC) == OuterStepRule(partial).choose(40, AUTOMATIC)
-    assert OuterStepRule(partial).choose(40, AUTOMATIC).merge_rule == "whitened"
+    assert OuterStepRule(full).choose(40, merge_features(AUTOMATIC)) == OuterStepRule(partial).choose(
+        40, merge_features(AUTOMATIC)
+    )
+    assert OuterStepRule(partial).choose(40, merge_features(AUTOMATIC)).merge_rule == "whitened"
 
 
 def test_a_last_round_does_not_wait_for_a_drained_learner_and_merges_the_same(make_harness, rows, learners):

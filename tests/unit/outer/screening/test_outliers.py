@@ -402,12 +402,11 @@ def test_merged_tokens_accumulate() -> None:
     [
         ({}, {}, True),
         ({}, {"weight_factor": 4}, False),
-        ({"keeps_fast_steps": False}, {}, False),
         ({"sync": SyncSettings(bounded_influence=True)}, {}, False),
     ],
 )
-def test_only_quick_steps_raise_the_default_caps_of_a_new_run(make_learner, run, given, is_credited):
-    record = RunRecord.model_construct(**{"keeps_fast_steps": True, "sync": SyncSettings()} | run)
+def test_only_quick_steps_raise_the_default_caps(make_learner, run, given, is_credited):
+    record = RunRecord.model_construct(**{"sync": SyncSettings()} | run)
     large = [candidate(name, 24.0, 25_000, steps=250, tokens=2500) for name in ("fast", "false-steps")]
     large.append(candidate("other-unit", weight=25_000))
     names = [one.contribution.id.learner for one in (*honest(), *large)]

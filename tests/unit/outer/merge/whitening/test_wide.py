@@ -16,11 +16,11 @@ from isles.outer.merge.whitening.adaptive import whiten_adaptively
 from isles.proto.codec import parallel
 from isles.proto.errors import NonFiniteError
 from isles.proto.rules.automatic import WHITENED
-from isles.proto.run.features import FEATURES, WIDE_WHITENING
+from isles.proto.run.features import WIDE_WHITENING
 from isles.proto.run.manifest import TensorSlice
 from isles.proto.run.record import SyncSettings
 from isles.proto.runtime.digests import digest_of
-from tests.support.kernels import KINDS, draw, merge_record_of
+from tests.support.kernels import FEATURES, KINDS, draw, merge_record_of
 
 GOLDEN = "6e4f9829ae2b26f20bd52fae2db1d8bcf688ecfe533c566f7fd0a59b6896c88b"
 """Stored versions depend on these bits. Never changed."""

@@ -330,9 +330,7 @@ def test_dropped_messages_are_logged_except_during_an_outage(harness: Any) -> No
 
 
 def make_welcome(**fields: Any) -> Welcome:
-    return Welcome(
-        new_session="cccccccc", protocol=(1, 0), broker_incarnation="bbbbbbbb", seq=5, limits=Limits(), **fields
-    )
+    return Welcome(new_session="cccccccc", broker_incarnation="bbbbbbbb", seq=5, limits=Limits(), **fields)
 
 
 def test_broker_restart_without_the_run_stops_the_learner(harness: Any) -> None:
@@ -346,11 +344,13 @@ def test_broker_restart_with_other_settings_stops_the_learner(harness: Any) -> N
         harness.comm_thread._handle(ClientWelcomed(make_welcome(run_record=record)))
 
 
-def test_a_record_that_lost_its_features_in_an_old_relay_does_not_stop_the_learner(harness: Any) -> None:
+def test_broker_restart_with_other_features_stops_the_learner(harness: Any) -> None:
     record = make_record(SYNC)
-    assert record.sync != SYNC  # without the features, nothing is marked as automatic
     harness.comm_thread._handle(ClientWelcomed(make_welcome(run_record=record)))
     assert harness.comm_thread._last_seq == 5
+    changed = record.model_copy(update={"features": ("step-scaling",)})
+    with pytest.raises(RefusedError, match="settings of the run were changed"):
+        harness.comm_thread._handle(ClientWelcomed(make_welcome(run_record=changed)))
 
 
 def make_record(sync: SyncSettings) -> RunRecord:

@@ -154,7 +154,7 @@ class Harness:
         match message:
             case Hello():
                 limits = Limits(heartbeat_seconds=0.01)
-                fields = {"new_session": "cc" * 8, "protocol": (1, 0), "broker_incarnation": "bb" * 8, "seq": 0}
+                fields = {"new_session": "cc" * 8, "broker_incarnation": "bb" * 8, "seq": 0}
                 fields |= {"limits": limits, "run_record": self.record}
                 self.reply(message, Welcome.model_validate(fields))
             case Progress():

@@ -9,7 +9,7 @@ from torch import nn
 from isles.outer.merge.nesterov import FragmentState, make_version
 from isles.proto.codec import decode
 from isles.proto.messages import MergeInput, MergeRecord
-from isles.proto.run.features import FEATURES, FIXED_ORDER_SUMS
+from isles.proto.run.features import ABSOLUTE_BUFFERS, FIXED_ORDER_SUMS
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.manifest import Manifest
 from isles.proto.run.record import Budget, SyncSettings
@@ -83,7 +83,7 @@ class Site:
 
 
 class Run:
-    def __init__(self, dtype=torch.float32, features=FEATURES):
+    def __init__(self, dtype=torch.float32, features=(FIXED_ORDER_SUMS, ABSOLUTE_BUFFERS)):
         self.features, self.held, self.version = features, [1.0], 0
         self.sites = [Site(self, name, dtype) for name in "abc"]
         self.state = FragmentState(self.sites[0].flat.gather(BUFFERS).numpy())
@@ -132,7 +132,7 @@ def test_values_stay_in_range_under_any_schedule(dtype, random):
         run.check()
 
 
-@pytest.mark.parametrize(("features", "expected"), [(FEATURES, 0.3), ((), -0.6)])
+@pytest.mark.parametrize(("features", "expected"), [((FIXED_ORDER_SUMS, ABSOLUTE_BUFFERS), 0.3), ((), -0.6)])
 def test_a_paused_learner_adopts_current_statistics_in_new_runs_only(features, expected):
     run = Run(features=features)
     busy, paused, _ = run.sites
@@ -180,19 +180,8 @@ def test_an_idle_learner_ends_at_the_version_with_nothing_to_send(dtype):
     assert second.payload is None
 
 
-@pytest.mark.parametrize(
-    ("model", "features"),
-    [(nn.Linear(1, 1), (FIXED_ORDER_SUMS,)), (nn.BatchNorm1d(1), (FIXED_ORDER_SUMS, "absolute-buffers"))],
-)
+@pytest.mark.parametrize(("model", "features"), [(nn.Linear(1, 1), ()), (nn.BatchNorm1d(1), ("absolute-buffers",))])
 def test_a_new_run_uses_absolute_buffers_only_if_it_has_some(model, features):
     manifest = Manifest.build(describe(model).specs, {}, 1)
-    assert NewRun("run", SYNC, Budget(rounds=1)).record(manifest).features == (
-        *features,
-        "auto-outer-step",
-        "auto-grace",
-        "adaptive-whitening",
-        "step-scaling",
-        "wide-whitening",
-        "shared-scaling",
-        "timely-whitening",
-    )
+    record = NewRun("run", SYNC, Budget(rounds=1)).record(manifest)
+    assert record.features == ("auto-outer-step", "auto-grace", "step-scaling", *features)

@@ -150,14 +150,13 @@ def test_a_local_group_keeps_its_rate_and_does_not_limit_the_others():
     assert [movement(body), movement(head)] == pytest.approx([4e-4, 0.1], rel=1e-3)
 
 
-@pytest.mark.parametrize(("given", "legacy_factor"), [(2e-5, 4), (1e-3, 1), (0, 1)])
-@pytest.mark.parametrize("is_legacy", [False, True])
-def test_the_constructors_rate_counts_only_in_older_runs(given, legacy_factor, is_legacy):
+@pytest.mark.parametrize("given", [2e-5, 1e-3, 0])
+def test_the_constructors_rate_does_not_count(given):
     optimizer = adam(given)
-    scaler = scaled([optimizer], is_legacy=is_legacy)
+    scaler = scaled([optimizer])
     optimizer.param_groups[0]["lr"] = 2e-5
-    assert movement(optimizer) == pytest.approx(2e-5 * scaler.factor, rel=1e-4)
-    assert scaler.factor == (legacy_factor if is_legacy else 4)
+    assert movement(optimizer) == pytest.approx(4 * 2e-5, rel=1e-4)
+    assert scaler.factor == 4
 
 
 class Wrapper(torch.optim.Optimizer):
@@ -180,13 +179,12 @@ class Wrapper(torch.optim.Optimizer):
     ],
     ids=["np.float32", "SAM", "list", "tuple", "dict"],
 )
-@pytest.mark.parametrize(("is_legacy", "factor"), [(False, 4), (True, 1)])
-def test_the_reported_factor_is_the_applied_one(make, is_legacy, factor):
+def test_the_reported_factor_is_the_applied_one(make):
     optimizer = make()
     rate = optimizer.param_groups[0]["lr"]
-    scaler = scaled([optimizer], is_legacy=is_legacy)
-    assert movement(optimizer) == pytest.approx(factor * 1e-4, rel=1e-4)
-    assert scaler.factor == factor
+    scaler = scaled([optimizer])
+    assert movement(optimizer) == pytest.approx(4 * 1e-4, rel=1e-4)
+    assert scaler.factor == 4
     assert optimizer.param_groups[0]["lr"] is rate
 
 

@@ -12,9 +12,6 @@ from isles.ops.monitor.view import LearnerView, Point, SourceView
 from isles.proto.config.credentials import redact, redact_sources
 from isles.proto.errors import ConfigError
 from isles.proto.observability.data_metrics import source_metrics
-from isles.proto.run.features import (
-    DATA_SOURCES,
-)
 from isles.proto.run.record import Budget, SyncSettings
 from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.tensors.inspection import describe
@@ -122,28 +119,22 @@ def test_a_worker_takes_only_hub_names_from_the_run():
         adopt(RECORD, {"data": "a\nb\nc"})
 
 
-def record_of(settings, **options):
+def record_of(settings):
     task = load_task("gpt", {"layers": 1, "width": 8, "heads": 1, **settings})
     shared = {"task_settings": shared_task_settings(task), "corpus_digest": task.corpus_digest}
-    run = NewRun("run", SyncSettings(), Budget(tokens=10), task="gpt", **shared, **options)
+    run = NewRun("run", SyncSettings(), Budget(tokens=10), task="gpt", **shared)
     return run.record(run.manifest(describe(task.build_model(0))))
 
 
-def test_only_a_run_that_streams_or_mixes_has_the_feature(sources):
-    plain = record_of({"data": sources[0]})
-    assert DATA_SOURCES not in plain.features
-    assert plain.task_settings.keys().isdisjoint({"streaming", "data_weights", "data_revision"})
-    for settings in ({"data": sources[0], "streaming": True}, {"data": "\n".join(sources)}):
-        assert DATA_SOURCES in record_of(settings).features
-        with pytest.raises(ConfigError, match=r"protocol 3\.1, which lacks --streaming"):
-            record_of(settings, broker_protocol=(3, 1))
+def test_a_run_that_neither_streams_nor_mixes_records_no_such_settings(sources):
+    assert (
+        record_of({"data": sources[0]}).task_settings.keys().isdisjoint({"streaming", "data_weights", "data_revision"})
+    )
 
 
 def test_a_new_run_has_data_version_10_and_a_stored_run_keeps_its_own(sources):
     own = {"data": sources[0]}
     records = [record_of(own), *(record_of(own | {"data_version": version}) for version in (9, 8, 7, 6, 5, 4, 3, 2))]
-    features = [[name for name in record.needed_features if name.startswith("data-version")] for record in records]
-    assert features == [*([f"data-version-{version}"] for version in range(10, 2, -1)), []]
     assert [make_task(record, "gpt", own).settings["data_version"] for record in records] == [*range(10, 1, -1)]
 
 

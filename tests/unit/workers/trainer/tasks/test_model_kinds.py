@@ -8,7 +8,6 @@ import torch
 import transformers
 
 from isles.proto.errors import UsageError
-from isles.proto.run.features import MODEL_KIND
 from isles.workers.learner.settings import WorkerSettings
 from isles.workers.trainer.data.dataset import load_text
 from isles.workers.trainer.models.pretrained import ModelHead
@@ -16,6 +15,7 @@ from isles.workers.trainer.tasks import model_kinds
 from isles.workers.trainer.tasks.configured import TextTask
 from isles.workers.trainer.tasks.discovery import load_task
 from isles.workers.trainer.tasks.pretrained_base import PretrainedTask
+from isles.workers.trainer.tasks.sharing import MODEL_KIND
 from isles.workers.trainer.training.step import InnerStep
 from support.text_classifiers import save_classifier
 

@@ -262,7 +262,7 @@ def test_the_built_in_gpt_trains_on_data_and_asks_a_joining_worker_for_it(chat_f
         make_task(record_of(task, "gpt"), "gpt", {})
 
 
-def test_a_plain_gpt_run_records_only_settings_that_wire_3_0_workers_know():
+def test_a_plain_gpt_run_records_only_the_usual_settings():
     assert " ".join(sorted(shared_task_settings(load_task("gpt")))) == (
         "batch_size beta1 beta2 context corpus floor_fraction gradient_norm_max heads layers learning_rate "
         "validation_windows warmup_fraction weight_decay width"

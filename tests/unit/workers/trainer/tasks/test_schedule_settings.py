@@ -3,15 +3,8 @@
 from types import SimpleNamespace
 
 import pytest
-import torch
 
-from isles.brokers.routing.join import _hello_fault
 from isles.proto.errors import ConfigError
-from isles.proto.messages import Hello
-from isles.proto.run.features import FEATURES, LR_SCHEDULER
-from isles.proto.run.record import Budget, SyncSettings
-from isles.workers.learner.comm.new_run import NewRun
-from isles.workers.learner.tensors.inspection import describe
 from isles.workers.trainer.optim.lr_schedule import LearningRateSchedule
 from isles.workers.trainer.tasks.custom import CustomTask
 from isles.workers.trainer.tasks.discovery import load_task
@@ -46,13 +39,3 @@ def test_a_custom_task_follows_the_setting_unless_it_has_its_own_schedule():
     assert (task.schedule.kind, shared_task_settings(task)) == ("wsd", WSD)
     own = CustomTask(SimpleNamespace(schedule=LearningRateSchedule(1.0)), {"lr_scheduler_type": "polynomial"})
     assert own.schedule == LearningRateSchedule(1.0)
-
-
-@pytest.mark.parametrize("kind", ["cosine", "linear", "constant", "wsd"])
-def test_a_worker_that_knows_only_the_cosine_is_told_at_the_join(kind):
-    run = NewRun("main", SyncSettings(), Budget(tokens=9), task="own:Task", task_settings={"lr_scheduler_type": kind})
-    record = run.record(run.manifest(describe(torch.nn.Linear(64, 64))))
-    older = tuple(feature for feature in FEATURES if feature != LR_SCHEDULER)
-    fault = _hello_fault(Hello(role="worker", id="old", incarnation="aa" * 8, features=older), record)
-    assert fault is None if kind == "cosine" else "feature lr-scheduler, which worker old lacks" in fault.text
-    assert _hello_fault(Hello(role="worker", id="new", incarnation="aa" * 8, features=FEATURES), record) is None

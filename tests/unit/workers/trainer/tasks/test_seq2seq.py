@@ -10,7 +10,6 @@ import transformers
 from tokenizers import processors
 
 from isles.proto.errors import UsageError
-from isles.proto.run.features import SEQ2SEQ
 from isles.proto.run.record import Budget, SyncSettings
 from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.settings import WorkerSettings
@@ -20,6 +19,7 @@ from isles.workers.trainer.tasks.discovery import load_task
 from isles.workers.trainer.tasks.micro_batches import MicroBatchLimit
 from isles.workers.trainer.tasks.model_card import model_card
 from isles.workers.trainer.tasks.seq2seq import Seq2SeqTask
+from isles.workers.trainer.tasks.sharing import MODEL_KIND, SEQ2SEQ
 from isles.workers.trainer.tasks.text_classification import TextClassificationTask
 from isles.workers.trainer.training.run_task import make_task, shared_task_settings
 from isles.workers.trainer.training.step import InnerStep
@@ -114,7 +114,7 @@ def test_the_published_model_starts_and_the_trained_one_loads(tmp_path, kind, is
 def test_a_run_samples_without_its_data_as_transformers_generates(tmp_path):
     base = save_model(tmp_path / "base", is_tied=False)
     record = record_of(task_for(base, tmp_path, lora_rank=4))
-    assert SEQ2SEQ in record.features
+    assert record.task_settings[MODEL_KIND] == SEQ2SEQ
     assert "AutoModelForSeq2SeqLM" in model_card(record, 9, 1.0, is_adapter=True)
     task, tokenizer = load_task("hf", record.task_settings | {"model": base}), byte_tokenizer()
     written = AUTO.from_pretrained(base).generate(**tokenizer("Bay</s>", return_tensors="pt"), max_new_tokens=8)

@@ -11,7 +11,6 @@ import torch
 import transformers
 
 from isles.proto.errors import ConfigError, UsageError
-from isles.proto.run.features import TEXT_CLASSIFICATION
 from isles.proto.run.record import Budget, SyncSettings
 from isles.workers.learner.comm.new_run import NewRun
 from isles.workers.learner.settings import WorkerSettings
@@ -140,7 +139,6 @@ def test_the_run_declares_the_labels(encoder, tmp_path):
     task = load_task("hf", {"model": encoder, "data": write_table(tmp_path / "a.csv"), "private_data": True})
     run = NewRun("main", SyncSettings(), Budget(tokens=9), 1, "hf", shared_task_settings(task))
     record = run.record(run.manifest(describe(task.build_model(1))))
-    assert TEXT_CLASSIFICATION in record.features
     site = make_task(record, "hf", {"model": encoder, "data": write_table(tmp_path / "b.csv", {"tool": "saw"})})
     assert set(site.batches({0: 0}, 1).next_batch()["labels"].tolist()) == {2}
     other = write_table(tmp_path / "c.csv", {"secret": "x"})
