@@ -16,6 +16,7 @@ from isles.ops.cli.extras import require
 from isles.ops.cli.options import Timeout
 from isles.ops.monitor.client import find_endpoint, key_option
 from isles.proto.errors import ConfigError
+from isles.proto.runtime.advice import advised
 from isles.proto.transport.address import DEFAULT_BROKER, Address, AnyAddress, WebSocketAddress
 
 if TYPE_CHECKING:
@@ -199,7 +200,7 @@ def _examine_hops(address: WebSocketAddress, key: ClientKey | None, timeout_seco
 
     findings = check_hops(options, timeout_seconds)
     if key is None:
-        advice = "pass --key FILE with an invite, or a key from `isles keys new`"
+        advice = f"pass --key FILE with an invite, or a key from {advised('keys', 'new')}"
         findings.append(Finding("key", "wrong", "a WebSocket port always asks for a key, and none was given", advice))
     return findings
 
