@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 from collections import defaultdict
 from typing import Final
@@ -74,10 +75,12 @@ class WaitChecker:
         elif self._can_reach_bound and is_ahead and now - self._outer_seen_at > NOTICE_SECONDS:
             steps = machine.num_steps - self._steps_in_vain.setdefault(machine.incarnation, machine.num_steps)
             assert steps <= NUM_FRAGMENTS, f"{slot.name} trains on although no outer runs"
-        if machine.wait_until is None or (machine.has_reached_outage_limit and not (has_outer and has_disk)):
+        if machine.wait_until is not None and not machine.has_reached_outage_limit:
+            assert machine.wait_until < math.inf, f"{slot.name} waits for a round without a bound"
+            self._seconds_in_vain[slot.name] += slot.step_seconds
+            assert self._seconds_in_vain[slot.name] <= NOTICE_SECONDS, f"{slot.name} waits although no outer runs"
+        if machine.wait_until is None or not (has_outer and has_disk):
             self._stepped_at = now
             return
         self.num_waits += 1
         assert now - self._stepped_at <= STANDSTILL_SECONDS_MAX, "every learner waits for a round that does not come"
-        self._seconds_in_vain[slot.name] += slot.step_seconds
-        assert self._seconds_in_vain[slot.name] <= NOTICE_SECONDS, f"{slot.name} waits although no outer runs"

@@ -39,9 +39,9 @@ BLOCKS = 4
 SOAK_SEEDS = 3_000
 FEW_SEEDS = 10
 SEEDS_PER_MUTATION = 100
-"""Every mutation is detected within this many seeds, except those of STORED_RULES."""
-STORED_RULES = {"wait-bound", "wait-for-outer"}
-"""Only waiting seeds of stored runs detect these, since a new run's learners may wait through an outage."""
+"""Every mutation is detected within this many seeds, except those of WAITING_RULES."""
+WAITING_RULES = {"wait-bound", "wait-for-outer"}
+"""Only waiting seeds detect these."""
 COSTLY_RULES = {"live-quorum", "reset", "settle", "way-to-head"}
 """Even their quickest seed takes seconds to fail."""
 QUICK_SEEDS = {
@@ -254,8 +254,8 @@ def test_learners_that_are_cut_off_from_the_head_get_a_checkpoint(monkeypatch: p
 def test_mutation_violates_an_invariant(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if rule == "way-to-head":
         cut_all_learners_off(monkeypatch)
-    stored = (seed for seed in range(SOAK_SEEDS) if is_waiting_seed(seed) and scenario.is_stored_seed(seed))
-    seeds = (QUICK_SEEDS[rule], *(stored if rule in STORED_RULES else range(SEEDS_PER_MUTATION)))
+    waiting = (seed for seed in range(SOAK_SEEDS) if is_waiting_seed(seed))
+    seeds = (QUICK_SEEDS[rule], *(waiting if rule in WAITING_RULES else range(SEEDS_PER_MUTATION)))
     fault = next(filter(None, (run_seed(seed, rule).fault for seed in seeds)), "")
     assert fault
     assert not any(name in fault for name in ("AttributeError", "NameError", "TypeError")), "the mutation is stale"

@@ -108,7 +108,9 @@ def test_shortened_listing_gives_the_same_decisions(first_seed: int) -> None:
             contributors = [info.learner for info in all_infos if rng.random() < 0.3]
             listed = churn.membership.infos_for_round(contributors)
             pending = tuple(contribution(name, rng) for name in sorted(contributors))
-            listing = Listing(head=head(churn.names[::2]), pending=pending, learners=all_infos)
+            listing = Listing(
+                head=head(churn.names[::2]), pending=pending, learners=all_infos, budget=Budget(rounds=100)
+            )
             whole, short = (
                 decisions(RoundStateMachine(0, sync, Budget(rounds=100), num_required=num_required), one, churn.now)
                 for one in (listing, listing.changed(learners=listed))

@@ -69,7 +69,8 @@ class Fragment:
         match instruction:
             case outer_events.List():
                 pending = tuple(sorted(self.pending.values(), key=lambda one: one.id))
-                later(0.0, self.handle, outer_events.Listed(Listing(head=self.head, pending=pending, learners=INFOS)))
+                listing = Listing(head=self.head, pending=pending, learners=INFOS, budget=self.rounds.budget)
+                later(0.0, self.handle, outer_events.Listed(listing))
             case outer_events.FetchPayloads(contributions):
                 for one in contributions:
                     later(0.0, self.handle, outer_events.PayloadScreened(one.id))

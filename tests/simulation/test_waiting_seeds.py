@@ -5,13 +5,12 @@ import pytest
 from isles.brokers.routing import router
 from isles.brokers.routing.fleet import review_fleet
 from isles.ops.simulation.mixed_scenario import is_mixed_seed
-from isles.ops.simulation.scenario import is_stored_seed
 from isles.ops.simulation.simulator import Simulator
 from isles.ops.simulation.waiting_scenario import is_waiting_seed
 from isles.workers.learner.sync.joint_submission import JointSubmission
 
 SEEDS = [seed for seed in range(100) if is_waiting_seed(seed)]
-CI_SEEDS = SEEDS[0], next(seed for seed in SEEDS if not is_stored_seed(seed))
+CI_SEEDS = SEEDS[:2]
 
 
 @pytest.mark.long
@@ -45,7 +44,7 @@ def test_the_work_of_slow_and_half_connected_learners_is_merged_exactly_once(mon
     monkeypatch.setattr(router, "review_fleet", review)
     wanted = {"learner.straggling", "learner.blocked", "learner.unblocked"}
     for seed in range(500):  # not every history blocks a learner for long enough
-        if is_waiting_seed(seed) and is_mixed_seed(seed) and not is_stored_seed(seed) and not events >= wanted:
+        if is_waiting_seed(seed) and is_mixed_seed(seed) and not events >= wanted:
             events.clear()
             assert not Simulator(seed).run().fault
     assert events >= wanted
