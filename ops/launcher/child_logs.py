@@ -27,6 +27,8 @@ DATA_NOTICES_MAX: Final = 20
 DATA_WARNINGS_KEPT: Final = 4096
 """Texts that are remembered to recognise a repetition."""
 NOTICE_CHARACTERS_MAX: Final = 1000
+STORED_RUN_EVENTS: Final = frozenset({"run.migrated", "data.older_rules"})
+"""They concern the whole run, so each is shown once, in full, and stays in the terminal."""
 
 
 class ChildLogs:
@@ -52,9 +54,10 @@ class ChildLogs:
         self.choices: dict[str, str] = {}
         """Each distinct choice that a process has made about its model, device or memory -> its text, in order."""
         self.notices: list[str] = []
-        """Lines about data problems that were found during training, until the reader removes them."""
+        """Lines that stay in the terminal, until the reader removes them."""
         self._num_notices = 0
         self._data_warnings: set[str] = set()
+        self._shown_events: set[str] = set()
 
     def follow(self, child: str, path: Path) -> None:
         """Follow one more file from its current end, unless it is followed already."""
@@ -82,6 +85,8 @@ class ChildLogs:
                     self.choices.setdefault(f"{child} {line.get('peak_bytes')}", f"{child}: {line.get('text')}")
                 elif line["event"] == "data.warning":
                     warnings += self._note_data_warning(child, line)
+                elif line["event"] in STORED_RUN_EVENTS:
+                    self._note_stored_run(line)
                 elif (warned := _warned(child, line)) is not None:
                     warnings.append(warned)
         return warnings
@@ -93,6 +98,12 @@ class ChildLogs:
         if size := _size(line, "tokens_per_step"):
             self.tokens_per_step[child] = size
             self.batching[child] = Batching(_size(line, "batch_size") or 1, _size(line, "gradient_accumulation") or 1)
+
+    def _note_stored_run(self, line: Line) -> None:
+        if line["event"] not in self._shown_events:
+            self._shown_events.add(line["event"])
+            text = printable(_shortened(str(line.get("text")), NOTICE_CHARACTERS_MAX))
+            self.notices.append(f"warning: {text}" if line.get("level") in LEVELS else text)
 
     def _note_data_warning(self, child: str, line: Line) -> list[LoggedWarning]:
         """Show each text once for all workers. `isles up` has printed those of a worker's start itself."""

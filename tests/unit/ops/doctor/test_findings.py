@@ -164,9 +164,12 @@ def test_a_failed_fetch_is_an_error_but_a_missing_run_is_not() -> None:
     assert one(judge_bandwidth(measured(welcome=None), LIMITS)).verdict == "ok"
 
 
-@pytest.mark.parametrize(("theirs", "verdict"), [("1", "ok"), ("2", "warning"), ("", "warning")])
-def test_different_versions_are_a_warning(theirs: str, verdict: str) -> None:
-    assert one(judge_versions(measured(status=status(version=theirs)), "1")).verdict == verdict
+@pytest.mark.parametrize(
+    ("theirs", "text"), [("1.2.0", "isles 1.2.0 on both sides"), ("1.2.1", "isles 1.2.0 here and 1.2.1 at the broker")]
+)
+def test_patch_versions_may_differ(theirs: str, text: str) -> None:
+    finding = one(judge_versions(measured(status=status(release=theirs)), "1.2.0"))
+    assert (finding.verdict, finding.text) == ("ok", text)
 
 
 @pytest.mark.parametrize(

@@ -122,6 +122,17 @@ def test_a_data_warning_from_training_is_shown_once_for_all_workers(tmp_path):
     assert logs.notices == [r"warning of us-0: Skipped a\x1b.jsonl"]
 
 
+@pytest.mark.parametrize(("level", "prefix"), [("warning", "warning: "), ("info", "")])
+def test_the_notes_on_a_stored_run_are_shown_once_and_in_full(tmp_path, level, prefix):
+    paths = {name: tmp_path / f"{name}.jsonl" for name in ("broker", "us-0", "us-1")}
+    logs, long = ChildLogs(paths), "x" * 2 * CHARACTERS_MAX
+    write_event(paths["broker"], level=level, event="run.migrated", text=long)
+    for worker in ("us-0", "us-1", "us-0"):
+        write_event(paths[worker], level="warning", event="data.older_rules", text="older data")
+        assert logs.poll() == []
+    assert logs.notices == [prefix + long, "warning: older data"]
+
+
 def test_many_data_warnings_do_not_fill_the_terminal(log):
     logs = ChildLogs({"us-0": log})
     for number in range(DATA_NOTICES_MAX + 1):

@@ -66,7 +66,7 @@ def test_an_alert_the_status_and_the_dashboard_say_where_a_learner_runs(host, pl
     assert state_document(view)["regions"][0]["learners"][0]["host"] == host
 
 
-def test_a_learner_of_an_older_release_has_no_place():
+def test_a_learner_without_a_host_name_has_no_place():
     assert view_of("silent").health.findings[0].remedy.endswith("go on without it.")
 
 

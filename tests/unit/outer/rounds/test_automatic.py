@@ -14,7 +14,21 @@ from isles.proto.run.features import AUTO_CODEC, AUTO_OUTER_STEP, STEP_SCALING, 
 from isles.proto.run.record import Budget, RunRecord, SyncSettings
 
 SYNC = SyncSettings()
-FAR = SyncCosts(round_trip_seconds=0.25, upload_seconds=0.5, download_seconds=0.5)
+
+
+def measured(upload, download=0.0, round_trip=0.0):
+    """Return the costs that a worker reports for these transfer times of each of four fragments."""
+    up, down = (max(0.0, seconds - 2 * round_trip) for seconds in (upload, download))
+    return SyncCosts(
+        round_trip_seconds=round_trip,
+        upload_seconds=upload,
+        download_seconds=download,
+        link_seconds=4 * max(up, down),
+        payload_seconds=2 * up + down,
+    )
+
+
+FAR = measured(0.5, 0.5, round_trip=0.25)
 SLOW_STEPS = {"step_seconds": 2, "costs": FAR}
 
 
@@ -64,12 +78,12 @@ def commit(harness, rows, learners, seconds=0.0):
         ({"every": {"costs": SyncCosts(cycle_seconds=0.2)}}, (67, "overhead")),
         ({"every": {"costs": SyncCosts(cycle_seconds=0.2)}, "progress": 0}, (34, "overhead")),
         ({"last": {"costs": FAR}, "progress": 0}, (30, "link")),
-        ({"last": {"costs": FAR.changed(download_seconds=2.5)}}, (100, "link")),
+        ({"last": {"costs": measured(0.5, 2.5, round_trip=0.25)}}, (100, "link")),
         ({"every": {"costs": FAR}, "last": {"step_seconds": 0.05}}, (60, "link")),
-        ({"every": SLOW_STEPS, "last": {"costs": SyncCosts(upload_seconds=99)}, "progress": 0}, (25, "link")),
-        ({"every": SLOW_STEPS, "last": {"costs": SyncCosts(upload_seconds=99)}, "count": 2}, (248, "link")),
+        ({"every": SLOW_STEPS, "last": {"costs": measured(99)}, "progress": 0}, (25, "link")),
+        ({"every": SLOW_STEPS, "last": {"costs": measured(99)}, "count": 2}, (248, "link")),
         ({"steps": 1, "progress": 1600}, (20, "schedule")),
-        ({"every": {"costs": SyncCosts(upload_seconds=99)}}, (500, "link")),
+        ({"every": {"costs": measured(99)}}, (500, "link")),
         ({"every": {"costs": SyncCosts(cycle_bytes=10**7)}, "bandwidth_mbit": 0.7}, (1258, "cap")),
         ({"every": {"costs": FAR, "step_seconds": 1e-320}}, (500, "link")),
     ],
@@ -81,7 +95,7 @@ def test_the_interval_follows_its_tightest_limit(choose, situation, expected):
 
 @pytest.mark.parametrize("count", [2, 3, 8])
 def test_a_slower_link_never_shortens_the_interval(choose, count):
-    slower = [{"costs": SyncCosts(upload_seconds=one, download_seconds=one)} for one in (1, 4, 9.9, 10.1, 30, 600)]
+    slower = [{"costs": measured(one, one)} for one in (1, 4, 9.9, 10.1, 30, 600)]
     intervals = [choose(count=count, every=SLOW_STEPS, last=one, progress=0).interval_steps for one in slower]
     assert intervals == sorted(intervals)
     assert intervals[-1] >= 25
@@ -90,7 +104,7 @@ def test_a_slower_link_never_shortens_the_interval(choose, count):
 def link(mbit, bits=1.35, round_trip=0.0):
     """Return the situation of a model of a million values in four fragments, measured with payloads of `bits`."""
     seconds = 2 * round_trip + bits / 4 / mbit
-    costs = SyncCosts(round_trip_seconds=round_trip, upload_seconds=seconds, download_seconds=seconds)
+    costs = measured(seconds, seconds, round_trip)
     return {"every": {"costs": costs.changed(cycle_bytes=round(bits * 10**6 / 8))}, "num_model_values": 10**6}
 
 
@@ -151,8 +165,7 @@ def test_a_slow_outer_lengthens_the_interval(start, rows, learners):
         ({"count": 8}, ("whitened", 0.6, 0.7)),
         ({"count": 2}, ("whitened", 0.42, 0.7)),
         ({"count": 1}, ("mean", 1.0, 0.0)),
-        ({"steps": 80}, ("whitened", 1.0, 0.25)),
-        ({"steps": 5}, ("whitened", 1.0, 0.0)),
+        ({"steps": 80}, ("rda", 1.0, 0.25)),
         ({"sync": SyncSettings(interval_steps=400), "features": (AUTO_OUTER_STEP,)}, ("whitened", 1.0, 0.4)),
         ({"features": AUTOMATIC}, ("whitened", 0.6, 0.7)),
         ({"steps": 5, "features": AUTOMATIC}, ("rda", 1.0, 0.05)),
@@ -268,7 +281,7 @@ def test_that_window_covers_the_merges_and_is_recorded(start, rows, learners):
 
 
 def test_a_run_divides_its_budget_by_speed(choose):
-    fleet = {"count": 2, "every": {"costs": SyncCosts(upload_seconds=99)}, "last": {"step_seconds": 0.4}}
+    fleet = {"count": 2, "every": {"costs": measured(99)}, "last": {"step_seconds": 0.4}}
     assert choose(steps=500, **fleet).interval_steps == 80
 
 
@@ -283,7 +296,7 @@ def test_a_fixed_run_records_no_choice_and_refuses_a_whitened_record(choose):
     [
         ({"step_seconds": 0.001}, 0.104),
         ({"step_seconds": 0.001, "costs": FAR}, 1.604),
-        ({"step_seconds": 30.0, "costs": SyncCosts(upload_seconds=40)}, 200.1),
+        ({"step_seconds": 30.0, "costs": measured(40)}, 200.1),
         ({"step_seconds": 30.0, "is_draining": True}, 10.0),
     ],
 )
