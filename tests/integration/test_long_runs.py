@@ -8,6 +8,7 @@ import torch
 from isles.ops.planning.capacity.forecast import forecast, planned_round
 from isles.ops.planning.capacity.settings import PlanSettings
 from isles.proto.rules.automatic import AUTOMATIC
+from isles.proto.run.features import merge_features
 from isles.proto.run.record import SyncSettings
 
 pytestmark = pytest.mark.long
@@ -27,7 +28,8 @@ def simulate(round_time, num_steps):
 
     task = ProblemTask(Problem(network, vectors, torch.tanh), LearningRateSchedule(0.001), "adamw")
     sizes = {"num_learners": 2, "num_steps": num_steps, "seed": 0, "spread": 0}
-    simulator = Simulator(task, SyncSettings(num_fragments=16), features=AUTOMATIC, round_time=round_time, **sizes)
+    features = merge_features(AUTOMATIC)
+    simulator = Simulator(task, SyncSettings(num_fragments=16), features=features, round_time=round_time, **sizes)
     simulator.run()
     return simulator
 
