@@ -9,7 +9,7 @@ from isles.proto import messages
 from isles.proto.messages import Part
 
 GOLDEN: dict[str, str] = json.loads((Path(__file__).parent / "golden_defaults.json").read_text())
-"""Field -> its default. Lines are added, never changed."""
+"""Field -> its default. Never change a line of a part that is stored."""
 RELEASED_NAMES = {
     "MergeRecord": "Recipe",
     "MergeInput": "Ingredient",
@@ -31,7 +31,7 @@ def defaults() -> dict[str, str]:
         else repr(field.default)
         for part in parts
         for name, field in part.model_fields.items()
-        if not field.is_required()
+        if not field.is_required() and name != "release"  # which is always sent
     }
 
 

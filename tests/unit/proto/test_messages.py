@@ -25,6 +25,7 @@ from isles.proto.messages import (
     unpack,
 )
 from isles.proto.run.ids import ContributionId
+from isles.proto.run.release import RELEASE
 
 CONTRIBUTION = Contribution(
     id=ContributionId("us-0", 3, "ab" * 8, 17),
@@ -96,7 +97,7 @@ def test_peer_text_is_escaped_in_errors(key: str) -> None:
 @pytest.mark.parametrize("name", ["../etc", "/root", "a/b", " ", "A", "-a", "a" * 65, "a\n", "a\x00", "é"])
 def test_a_learner_cannot_be_named_like_a_path(name: str) -> None:
     with pytest.raises(MessageError):
-        unpack(msgpack.packb([1, {"role": "worker", "id": name, "incarnation": "ab" * 8}]))
+        unpack(msgpack.packb([1, {"role": "worker", "id": name, "incarnation": "ab" * 8, "release": RELEASE}]))
     tag, fields = msgpack.unpackb(pack(Offer(contribution=CONTRIBUTION)), strict_map_key=False)
     fields["contribution"]["id"][0] = name
     with pytest.raises(MessageError):
@@ -141,8 +142,9 @@ _FIELD_NAMES = sorted({name for cls in MESSAGES.values() for name in cls.model_f
 
 @given(st.sampled_from(sorted(MESSAGES)), st.dictionaries(st.sampled_from(_FIELD_NAMES), _ANYTHING, max_size=6))
 def test_fields_of_any_type_never_crash(tag: int, fields: dict[str, object]) -> None:
-    with suppress(MessageError):
-        unpack(msgpack.packb([tag, fields]))
+    for release in ({}, {"release": RELEASE}):
+        with suppress(MessageError):
+            unpack(msgpack.packb([tag, fields | release]))
 
 
 def test_messages_are_immutable() -> None:

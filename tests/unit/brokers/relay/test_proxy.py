@@ -60,7 +60,7 @@ def test_proxied_requests_per_key_are_bounded(monkeypatch: pytest.MonkeyPatch) -
 def test_proxied_bytes_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proxy, "PROXIED_BYTES_MAX", 10_000)
     waiting = RequestProxy()
-    hello = Hello(role="worker", id="us-1", incarnation="ab" * 8, stated={"key": "x" * 1900})
+    hello = Hello(role="worker", id="us-1", incarnation="ab" * 8, stated={"key": "x" * 1850})
     taken = [waiting.forward(arrival(number, message=hello), "", 0.0) for number in range(8)]
     assert sum(message is not None for message in taken) == 5
     waiting.forget_old(2 * PROXIED_SECONDS)

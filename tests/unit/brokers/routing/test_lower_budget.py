@@ -97,9 +97,13 @@ def test_the_status_tells_a_cooldown_from_a_lower_budget(run, fields, action, en
 
 
 def report(run, client, unmerged, tokens=None):
-    """Report unmerged tokens, and return the cooldown's start and end in the answer."""
+    """Report unmerged tokens, confirm the answer, and return the cooldown's start and end in it."""
     held = tuple((version, unmerged) for version in run.versions)
-    state = client.ask(Progress(steps=1, tokens=unmerged if tokens is None else tokens, unmerged=held)).run_state
+    progress = Progress(steps=1, tokens=unmerged if tokens is None else tokens, unmerged=held)
+    state = client.ask(progress).run_state
+    for cut in state.budget_cuts[-1:]:
+        confirmed = client.ask(progress.changed(cut_number=cut.number, tokens_before_cut=progress.tokens))
+        assert confirmed.run_state.budget_cuts == state.budget_cuts
     return [(cut.start, state.budget.tokens) for cut in state.budget_cuts]
 
 

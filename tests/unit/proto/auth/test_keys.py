@@ -197,7 +197,7 @@ def test_a_killed_writers_leftovers_do_not_block_the_next(tmp_path: Path, monkey
 
 def test_a_binary_file_is_refused(key_file: Path) -> None:
     key_file.write_bytes(b"\xff\xfe\x00")
-    with pytest.raises(ConfigError, match="not TOML"):
+    with pytest.raises(ConfigError, match="not UTF-8"):
         read_client_key(key_file)
 
 

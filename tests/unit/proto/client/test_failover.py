@@ -194,6 +194,22 @@ def test_only_the_status_is_an_answer(harness: FailoverHarness) -> None:
     assert harness.transport.selector.active is RouteKind.RELAY
 
 
+def test_a_home_of_another_release_is_joined_but_such_a_relay_is_not(harness: FailoverHarness) -> None:
+    other = STATUS.changed(release="99.0.0")
+    harness.poll(TIMEOUT + 1)
+    home = harness.last
+    home.answers = [other]
+    harness.poll(0.5)
+    assert harness.transport.selector.active is RouteKind.HOME
+    while harness.last is home:
+        home.answers = [STATUS]
+        harness.poll(0.5)
+    for answer, route in ((other, RouteKind.HOME), (STATUS, RouteKind.RELAY)):
+        harness.last.answers = [answer]
+        harness.transport.poll(0.0)
+        assert harness.transport.selector.active is route
+
+
 def test_an_unneeded_probe_connection_is_closed(harness: FailoverHarness) -> None:
     relay = harness.last
     harness.poll(TIMEOUT + 1)

@@ -279,7 +279,7 @@ def test_a_missing_file_is_reported(tmp_path: Path) -> None:
 def test_a_file_that_is_no_text_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "settings.toml"
     path.write_bytes(b"\xff\xfe\x00")
-    assert "is not valid TOML" in error_message(file=path)
+    assert "the text is not UTF-8" in error_message(file=path)
 
 
 def test_a_huge_file_is_not_read(tmp_path: Path) -> None:

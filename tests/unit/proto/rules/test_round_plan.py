@@ -48,7 +48,7 @@ def test_stragglers_add_one_pass_over_the_fleet_to_a_plan(monkeypatch):
     last = plan_rounds(RUN, speeds("abcde"), RoundPlan(), Review(0, delays("ab", "cde")))
     monkeypatch.setattr("isles.proto.rules.round_plan.allowed_lead", counted := Mock(wraps=allowed_lead))
     plan = plan_rounds(RUN, speeds("abcde"), last, Review(CONFIRM_SECONDS, delays("ab", "cde")))
-    assert counted.call_count == 2 + 5
+    assert counted.call_count == 5 + 2 + 5, "the limits in an outage, the members, and the pass"
     assert [plan.lead(name) for name in "ac"] == [(60, False), (4, True)]
 
 

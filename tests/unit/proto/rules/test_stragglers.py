@@ -33,7 +33,7 @@ CASES = {
     "a far majority that overlaps": ([FAST, FAR, FAR, FAR], run_of(1200), {}),
     "a far majority that waits first": (
         [FAST, FAR, FAR, FAR],
-        run_of(1200)._replace(),
+        run_of(1200)._replace(may_wait_first=True),
         dict.fromkeys("bcd", "link"),
     ),
     "a long run": ([FAST, SLOW, FAR], LONG, {}),

@@ -16,6 +16,7 @@ from isles.proto.observability.alert import Alert
 from isles.proto.observability.disclosure import WITHHELD, DataUse
 from isles.proto.observability.forwarding import LogOutbox, Start
 from isles.proto.observability.logs import make_logger
+from isles.proto.run.release import RELEASE
 from isles.proto.runtime.advice import Forms, advised, shown_with, variable_source
 
 HOME = Forms({"change": "home change", "export": "home export", "export --best": "home best"}, {"ISLES_A__B": "--b"})
@@ -110,4 +111,4 @@ def test_a_longer_form_does_not_break_a_length_limit():
 @pytest.mark.parametrize("parts", [[1], [["change", 5]], [[["change"]]], ["x" * 2000, ["change"]], {"a": "b"}])
 def test_malformed_or_long_parts_are_refused(parts):
     with pytest.raises(MessageError, match="text"):
-        unpack(msgpack.packb([Error.tag, {"code": "settings", "text": parts}]))
+        unpack(msgpack.packb([Error.tag, {"code": "settings", "text": parts, "release": RELEASE}]))
