@@ -295,7 +295,7 @@ def test_unknown_store_format_is_refused_by_every_reader(store: Path) -> None:
         database.execute("UPDATE meta SET value = x'31' WHERE key = 'format'")
     messages = set()
     for open_it in (StoreHistoryReader, read_record, Store.open):
-        with pytest.raises(StoreError, match="has format 1, but this build of isles supports only") as caught:
+        with pytest.raises(StoreError, match="has format 1, but this release of isles supports only") as caught:
             open_it(store)
         messages.add(str(caught.value))
     assert len(messages) == 1

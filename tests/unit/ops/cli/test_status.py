@@ -344,6 +344,6 @@ def test_a_diverged_validation_loss_is_a_finding(healthy, progress, losses, find
 
 def test_with_the_key_of_a_container_a_change_needs_no_address_either(monkeypatch):
     monkeypatch.setenv("ISLES_OPERATOR__KEY", "operator.key")
-    with mock.patch("isles.ops.cli.change.change_running", return_value=(mock.Mock(), {}, ())) as change:
+    with mock.patch("isles.ops.cli.change.change_running", return_value=(mock.Mock(), {})) as change:
         assert main.run(["change", "--tokens", "5"]) == 0
     assert change.call_args.args[0].flags == ["--broker", "tcp://127.0.0.1:7700", "--key", "operator.key"]
