@@ -94,4 +94,5 @@ def test_a_stored_run_keeps_its_examples_and_warns(write):
 
 def test_no_other_data_setting_can_be_lost():
     refused_with_private_data = {"streaming", "data_weights"}
-    assert TaskSettings.data_fields() - LOCAL == {*READING_SETTINGS, *refused_with_private_data, "data_version"}
+    shared = TaskSettings.data_fields() - LOCAL - {"encoding"}  # each site names that of its own files
+    assert shared == {*READING_SETTINGS, *refused_with_private_data, "data_version"}
