@@ -56,6 +56,9 @@ class Refusals:
             if is_same or (key_name and one.name == key_name and not one.region):
                 del self._refused[one]
 
+    def forget(self, client: Client) -> None:
+        self._refused.pop(client, None)
+
     def infos(self, unix: float) -> list[WarningInfo]:
         """Return one alert for each role in each region, with its newest reason."""
         self._forget_old(unix)

@@ -5,9 +5,11 @@ Sessions opened through a revoked relay end without an error, so that their clie
 
 from __future__ import annotations
 
+from isles.brokers.auth.access import SHOWN_CHARACTERS
 from isles.brokers.base.events import AbandonUpload, AllowListChanged, Instruction, Send
 from isles.brokers.base.replies import log
 from isles.brokers.base.sessions import Session
+from isles.brokers.monitoring.refusals import Client
 from isles.brokers.routing.state import State
 from isles.proto.messages import Channel, Error
 
@@ -19,6 +21,8 @@ def apply_allow_list(state: State, event: AllowListChanged) -> list[Instruction]
     state.share_memory(event.allowed)
     if event.allowed is None:
         return []
+    for key in event.allowed:  # one that was denied while it had no name will join under a name
+        state.refusals.forget(Client(name=f"{key.public[:SHOWN_CHARACTERS]}.."))
     instructions: list[Instruction] = []
     for session in state.sessions:
         if state.access.is_revoked(session):

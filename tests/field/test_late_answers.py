@@ -16,6 +16,7 @@ from isles.proto.errors import UnreachableError
 from isles.proto.messages import AskStatus, Channel, Hello, Hint, Status, pack, unpack
 from isles.proto.runtime.clock import ManualClock
 from isles.proto.transport.interface import Arrival, Bytes, ClientTransport
+from isles.proto.transport.link_state import LinkState
 from isles.workers.learner.comm.run_record import read_run_record
 from support.broker_harness import BrokerHarness
 
@@ -39,6 +40,7 @@ class SlowBroker:
     harness: BrokerHarness = field(default_factory=BrokerHarness)
     num_asked: int = 0
     denial: str | None = None
+    link: LinkState = field(default_factory=LinkState)
     _is_free_at: float = 0.0
     _in_flight: list[tuple[float, Arrival]] = field(default_factory=list)
 

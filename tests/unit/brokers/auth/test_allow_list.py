@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from isles.brokers.auth.allow_list import REMIND_SECONDS, AllowListFile
+from isles.brokers.base.events import MessageArrived
 from isles.brokers.service import Broker
 from isles.brokers.settings import BrokerSettings
 from isles.brokers.store.store import Store
@@ -18,7 +19,7 @@ from isles.proto.auth.keys import AllowList
 from isles.proto.client.connection import Connection
 from isles.proto.client.protocol import Refused, Welcomed
 from isles.proto.errors import ConfigError
-from isles.proto.messages import AskHeads, Hello, Role
+from isles.proto.messages import AskHeads, AskStatus, Channel, Hello, Role
 from isles.proto.observability.logs import ListLogger
 from isles.proto.runtime.clock import ManualClock
 from isles.proto.transport.memory import MemoryBroker
@@ -101,6 +102,29 @@ def test_an_added_key_works_without_a_restart(folder: Path, allow: Allow) -> Non
     assert is_admitted(harness.step(harness.join_as("e", name="eu-1")))
     assert harness.logged("keys.changed") == [{"num_keys": 3, "num_names": 3}]
     assert harness.transport.num_rechecks == 0, "subscribers need no recheck"
+
+
+@pytest.mark.parametrize(("letter", "name"), [("u", "us-1"), ("e", "eeeeeeee..")], ids=["revoked", "unknown"])
+def test_the_status_names_a_key_that_the_handshake_denied_until_it_joins(folder, allow, letter, name) -> None:
+    def alerts():
+        asked = MessageArrived(Channel.CONTROL, b"reader", AskStatus(), None, "a" * 40)
+        [sent] = harness.broker.router.handle(asked, harness.clock.now(), harness.clock.unix())
+        return [one.text for one in sent.message.warnings if one.name == "client.refused"]
+
+    harness = ServiceHarness(folder)
+    write_allow_list(folder, allow("a"))
+    harness.tick()
+    for _ in range(2):
+        assert not harness.allow_list.is_allowed(letter * 40)
+        harness.tick()
+    [text] = alerts()
+    assert text.startswith(f"The broker refused process {name}")
+    assert f"Its key {name} is not in the allow-list" in text
+    assert len(harness.logged("client.refused")) == 1
+    write_allow_list(folder, allow("uae"))
+    harness.tick()
+    assert is_admitted(harness.step(harness.join_as(letter, name="eu-1" if letter == "e" else name)))
+    assert alerts() == []
 
 
 def test_a_removed_key_loses_its_sessions_at_the_next_poll(folder: Path, allow: Allow) -> None:
