@@ -1119,6 +1119,8 @@ class Alive(Message):
     """Steps that the learner may take while its work cannot be merged. 0 for no limit; None keeps the last value."""
     outage: Annotated[str, Field(max_length=16)] = ""
     """Cause of an outage: no `outer`, too few `learners`, or blocked `transfers`. Empty without an outage."""
+    same_batches_as: Text = ""
+    """A live learner that reported the same `batches_checksum` earlier. The receiver must stop."""
 
 
 class Leave(Message):

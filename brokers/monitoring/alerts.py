@@ -6,7 +6,6 @@ persisted; a restarted broker detects them again.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
@@ -88,8 +87,10 @@ class Alerts:
     """Consecutive rounds with only that contributor."""
     _expired: dict[str, tuple[ContributionId, int]] = field(default_factory=dict)
     """Learner -> its last expired contribution and the number of consecutive expiries."""
-    _batches: dict[str, int | None] = field(default_factory=dict)
+    _batches: dict[str, int] = field(default_factory=dict)
     """Live learner -> the checksum of its first batches."""
+    _copies: set[str] = field(default_factory=set)
+    """The live learners that were told to stop, because they repeat one of those."""
     _scripts: dict[str, Mapping[str, str]] = field(default_factory=dict)
     """Learner -> the fingerprints in its last HELLO."""
     _script_alerts: dict[str, Alert | None] = field(default_factory=dict)
@@ -328,12 +329,19 @@ class Alerts:
         self._expired.pop(learner, None)
         return self._end("learner.outdated", learner, "learner.caught_up", learner=learner)
 
-    def record_batches(self, learner: str, checksum: int | None, unix: float) -> list[Log]:
-        """Record the checksum of a learner's first batches, from its heartbeat."""
-        if self._batches.get(learner) == checksum:
-            return []
-        self._batches[learner] = checksum
-        return self._check_batches(unix)
+    def record_batches(self, learner: str, checksum: int | None) -> tuple[str, list[Log]]:
+        """Record the checksum of a learner's first batches. Return any other learner that had it first."""
+        if checksum is None:
+            self._batches.pop(learner, None)
+            self._copies.discard(learner)
+        elif self._batches.get(learner) != checksum:
+            if first := next((name for name, other in self._batches.items() if other == checksum), ""):
+                text = f"Learner {learner} is stopped, because it trains on the same batches as {first}."
+                is_new = learner not in self._copies
+                self._copies.add(learner)
+                return first, [log("warning", "batches.duplicated", learners=[first, learner], text=text)] * is_new
+            self._batches[learner] = checksum
+        return "", []
 
     def record_script(self, learner: str, own: Mapping[str, str], record: RunRecord | None) -> list[Log]:
         """Record the fingerprints in a learner's HELLO, and log how they differ from the run's."""
@@ -355,17 +363,6 @@ class Alerts:
                 self._begin("script.differs", learner, alert, unix)
             else:
                 self._active.pop(("script.differs", learner), None)
-
-    def _check_batches(self, unix: float) -> list[Log]:
-        counts = Counter(checksum for checksum in self._batches.values() if checksum is not None)
-        copies = sorted(name for name, checksum in self._batches.items() if checksum and counts[checksum] > 1)
-        if not copies:
-            return self._end("batches.duplicated", "", "batches.distinct")
-        alert = Alert(
-            f"Learners {few_names(copies)} train on the same batches, so they repeat each other's work.",
-            "Seed the data with learner.data_seed, or divide it with LeasedSampler.",
-        )
-        return self._show("batches.duplicated", alert, unix, learners=copies)
 
     # ----------------------------------------------------------------------------------------------------------- sites
 
@@ -391,11 +388,10 @@ class Alerts:
             del self._expired[learner]
             self._active.pop(("learner.outdated", learner), None)
         self._check_scripts(live, unix)
-        departed = self._batches.keys() - set(live)
-        for learner in departed:
+        for learner in self._batches.keys() - set(live):
             del self._batches[learner]
-        logs = self._check_batches(unix) if departed else []
-        return [*logs, *self._check_disk(disk_free_bytes, unix), *self._check_stored(stored_bytes, unix)]
+        self._copies &= set(live)
+        return [*self._check_disk(disk_free_bytes, unix), *self._check_stored(stored_bytes, unix)]
 
     def _check_disk(self, free: int, unix: float) -> list[Log]:
         limit = self.settings.disk_free_bytes_min

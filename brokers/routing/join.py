@@ -267,8 +267,10 @@ def handle_progress(state: State, session: Session, arrival: MessageArrived, mes
     ended: list[Log] = []
     if session.role == "worker" and message.privacy is not None:
         ended += state.privacy.hear(session.id, message.privacy, is_drained=message.is_drained)
+    same_batches_as = ""
     if session.role == "worker" and not session.has_left:
-        ended += state.alerts.record_batches(session.id, message.batches_checksum, state.unix)
+        same_batches_as, logs = state.alerts.record_batches(session.id, message.batches_checksum)
+        ended += logs
     ended += state.review_ending() if message.is_drained else []
     ended += renew_plan(state) if is_plan_due else []
     lead = membership.plan.lead(session.id) if session.role == "worker" else Lead()
@@ -286,6 +288,7 @@ def handle_progress(state: State, session: Session, arrival: MessageArrived, mes
         waits_first=lead.waits_first,
         outage_steps=0 if state.ending.is_finished else membership.plan.outage_steps.get(session.id),
         outage="transfers" if session.id in membership.blocked else membership.outage,
+        same_batches_as=same_batches_as,
     )
     return [*reply(arrival, alive), *moved, *ended]
 

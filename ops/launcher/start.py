@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, nullcontext
 from dataclasses import replace
 from typing import Any
+
+import click
 
 from isles.ops.admin.reconfigure import format_changes, write_record
 from isles.ops.follow.end_lock import await_end_command
@@ -18,6 +20,7 @@ from isles.ops.launcher.orphans import await_orphans
 from isles.ops.launcher.resolve import ResolvedRun, StartRequest, remember_given, resolve_run
 from isles.ops.launcher.run_config import bind_to_folder
 from isles.ops.launcher.script import plan_script
+from isles.ops.launcher.script_version import check_unchanged, recording_script
 from isles.ops.launcher.stop_requests import StopRequests
 from isles.ops.run_dir import RunFolder
 from isles.ops.settings import UpSettings
@@ -83,6 +86,8 @@ def _start(request: StartRequest, folder: RunFolder, logins: Logins, stops: Stop
         request = replace(request, config=earlier.with_address(request.config))
     run = resolve_run(request, folder, logins)
     if run.final_summary is not None:
+        if request.script:
+            check_unchanged(request.script, folder)
         return _report_finished(run, run.final_summary, folder, is_json=request.is_json)
     stops.drain_seconds = run.config.section("up", UpSettings).drain_seconds
     check_before_launch(run.config, folder, logins)
@@ -128,7 +133,8 @@ def _launch(
         logins=logins,
         token_unit=run.token_unit,
     )
-    return launch.run()
+    with recording_script(request.script, folder) if request.script else nullcontext():
+        return launch.run()
 
 
 def _report_finished(run: ResolvedRun, summary: Mapping[str, Any], folder: RunFolder, *, is_json: bool) -> int:
@@ -149,4 +155,5 @@ def _report_finished(run: ResolvedRun, summary: Mapping[str, Any], folder: RunFo
             f"The run in {folder.path} {ended}, so {' and '.join(ineffective)} would have no "
             "effect. Also raise the budget with --tokens, --rounds or --epochs."
         )
+    click.echo(f"Nothing ran: the run in {folder.path} had already finished. This is its summary.", err=True)
     return print_saved_summary(folder, summary, run.config.section("run", RunSettings).budget, is_json=is_json)

@@ -1,4 +1,4 @@
-"""Compare the fingerprints in which copies of a script may differ on purpose. A learner and its broker both warn. Pure.
+"""Compare the fingerprints of copies of a script. A learner and its broker both warn of a difference. Pure.
 
 The values hold only numbers, digests and fixed words. Runs store them, so their form is fixed.
 """

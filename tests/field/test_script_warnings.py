@@ -14,9 +14,9 @@ from transformers.models.llama.modeling_llama import LlamaRotaryEmbedding
 from isles import Budget, Learner
 from isles.proto.observability.logs import ListLogger
 from isles.proto.run.script_differences import DECAY, RATE, ROPE, TEMPLATE, WARMUP, differing
-from isles.workers.integrations.schedulers import DrivenScheduler
 from isles.workers.learner.comm.run_record import read_status
 from isles.workers.learner.comm.script_fingerprints import script_fingerprints
+from isles.workers.learner.loop.schedulers import DrivenScheduler
 from support.wait import WAIT_SECONDS, until
 
 

@@ -1,4 +1,4 @@
-"""Copies of a script with another LoRA scale, other token IDs or other data are told so."""
+"""Copies of a script with another LoRA scale, other token IDs or other data are refused."""
 
 import random
 from collections import Counter
@@ -9,7 +9,8 @@ import torch
 from peft import LoraConfig, get_peft_model
 from tokenizers import Tokenizer, models
 from torch import nn
-from torch.utils.data import DataLoader, get_worker_info
+from torch.utils.data import DataLoader, Subset, get_worker_info
+from transformers import PreTrainedTokenizerFast
 
 from isles import Budget, Learner
 from isles.integrations import LeasedSampler
@@ -99,23 +100,89 @@ def test_local_embeddings_and_adapters_may_differ(join):
         assert not join(net(words, alpha_pattern={"head": alpha}), local_tensors=["*.table", "*.head"])
 
 
-def test_other_rows_are_warned_of_once(join):
+def test_other_rows_are_refused(join):
     assert join(net(), ROWS) == []
-    [text] = join(net(), ROWS[::-1])
-    assert all(part in text for part in ("in: field ids. ", "max_length", "seed any split"))
-    [text] = join(net(), ROWS[:-1])
-    assert "in: length" in text
-    assert "split" not in text
+    with pytest.raises(ManifestMismatchError, match=r"in: field ids\. .*seed to any split"):
+        join(net(), ROWS[::-1])
+    with pytest.raises(ManifestMismatchError, match="in: length"):
+        join(net(), ROWS[:-1])
     assert join(net(), [{"ids": torch.tensor(row["ids"]), "of_a_later_release": 1} for row in ROWS]) == []
 
 
-def test_the_fields_that_agree_are_named(join):
-    join(net(), [row | {"mask": 0} for row in ROWS])
-    assert "in: field mask. It agrees in: field ids." in join(net(), [row | {"mask": 1} for row in ROWS])[0]
+def test_other_labels_for_the_same_rows_are_refused(join):
+    join(net(), [row | {"label": 0} for row in ROWS])
+    with pytest.raises(ManifestMismatchError, match=r"in: field label\. "):
+        join(net(), [row | {"label": 1} for row in ROWS])
 
 
-def test_another_corpus_digest_is_warned_of(join):
-    assert [len(join(net(), corpus_digest=digest)) for digest in ("a", "a", "", "b")] == [0, 0, 0, 1]
+def test_another_split_of_floats_is_refused(join):
+    points = torch.rand(100, 2)
+    join(net(), Subset(points, range(90)))
+    with pytest.raises(ManifestMismatchError, match="in: split"):
+        join(net(), Subset(points, range(10, 100)))
+
+
+def chats(date, seed=0, masked=0.0):
+    """Return rows as a chat template with a date gives them, with a share of their tokens masked."""
+    words, masks = random.Random(0), random.Random(seed)
+    texts = [[words.randrange(10, 5000) for _ in range(40)] for _ in range(100)]
+    rows = [[1, *date, 2, *(3 if masks.random() < masked else word for word in text)] for text in texts]
+    return [{"ids": row, "attention_mask": [1] * len(row)} for row in rows]
+
+
+def test_a_date_or_stored_augmentation_is_not_refused_and_hides_no_other_split(join):
+    join(net(), chats([5, 6], masked=0.15))
+    for rows in (chats([7, 8, 9], masked=0.15), chats([5, 6], seed=1, masked=0.15)):
+        [text] = join(net(), rows)
+        assert "The rows are the same, but edited" in text
+    with pytest.raises(ManifestMismatchError, match="seed to any split"):
+        join(net(), chats([5, 6], masked=0.15)[::-1])
+
+
+class RarelyFlipped(list):
+    """Flips the label of the first row in some readings."""
+
+    def __init__(self, readings):
+        super().__init__(ROWS)
+        self.flips = (number in readings for number in range(1000))
+
+    def __getitem__(self, index):
+        return {"label": int(index == 0 and next(self.flips))}
+
+
+@pytest.mark.parametrize(("first", "later"), [({0, 1}, {20}), ((), {0, 1})])
+def test_a_rare_augmentation_that_two_readings_share_is_not_refused(join, first, later):
+    join(net(), RarelyFlipped(first))
+    assert join(net(), RarelyFlipped(later)) == []
+
+
+def test_another_corpus_digest_is_refused(join):
+    assert [join(net(), corpus_digest=digest) for digest in ("a", "a", "")] == [[]] * 3
+    with pytest.raises(ManifestMismatchError, match="corpus_digest is b, but that of run main is a"):
+        join(net(), corpus_digest="b")
+
+
+def test_another_chat_template_is_refused_but_not_its_date(join):
+    def chat_model(start):
+        model = net("abc")
+        model.tokenizer = PreTrainedTokenizerFast(tokenizer_object=model.tokenizer)
+        model.tokenizer.chat_template = start + "{% for one in messages %}{{ one.content }}{% endfor %}"
+        return model
+
+    for _ in range(2):
+        join(chat_model("{{ strftime_now('%f') }}"))
+    with pytest.raises(ManifestMismatchError, match="use one chat template"):
+        join(chat_model("<start>"))
+
+
+def test_another_rope_is_refused(join):
+    def with_rope(frequency):
+        (model := net()).register_buffer("inv_freq", torch.full([2], frequency), persistent=False)
+        return model
+
+    join(with_rope(0.5))
+    with pytest.raises(ManifestMismatchError, match="the same rope_parameters"):
+        join(with_rope(0.25))
 
 
 @pytest.mark.parametrize("is_run_private", [False, True])
@@ -136,7 +203,7 @@ def test_only_fields_that_are_equal_on_every_machine_are_sampled_and_no_generato
         return random.getstate(), np.random.get_state()[2], torch.get_rng_state().tolist()
 
     before = states()
-    assert list(sample_data(DataLoader(Augmented(ROWS)))) == ["length", "field 7", "field 8"]
+    assert list(sample_data(DataLoader(Augmented(ROWS)))) == ["length", "field 7", "field 8", "rows of field 8"]
     assert states() == before
 
 

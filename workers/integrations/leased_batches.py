@@ -20,9 +20,10 @@ from typing import Any, Final
 
 from torch.utils.data import DataLoader
 
+from isles.proto.errors import ManifestMismatchError
 from isles.proto.messages import COUNT_MAX
 from isles.workers.integrations.batch_rules import BatchRule
-from isles.workers.integrations.data_sample import sample_data
+from isles.workers.integrations.data_sample import compare_samples, sample_data
 from isles.workers.integrations.held_shards import HeldShards, Lease, Slot, put_back
 from isles.workers.learner import Learner
 from isles.workers.learner.leases import STEPS_AHEAD, PeerStallWatch, ShardLeases
@@ -96,12 +97,32 @@ class LeasedBatches:
         self._own_key = f"{learner.name} {learner.num_steps} {learner.merged_progress}"
         self._own_position = 0
         self._is_compared = False
+        self._awaited: tuple[DataLoader[Any], dict[str, str]] | None = None
+        """The loader and its sample, until the broker has answered with the run's."""
 
     def compare_data(self, loader: DataLoader[Any]) -> None:
-        """Log a warning, once, if the loader's data set is not that of the other learners. Call it before `draw`."""
-        if not self._is_compared:
+        """Raise ManifestMismatchError if the loader's rows are not the other learners'. Call it before `draw`."""
+        learner = self._learner
+        if not self._is_compared and learner._has_shared_data:  # noqa: SLF001
             self._is_compared = True
-            self._learner._compare_data(lambda: sample_data(loader))  # noqa: SLF001
+            self._awaited = loader, sample_data(loader)  # on every rank, so that an unreadable row fails them all
+            learner._offer_sample(self._awaited[1])  # noqa: SLF001
+            learner.request_shards(len(learner.shards), total=self._order.num_shards)
+            self._await_answer()
+        self._check_data()
+
+    def _check_data(self) -> None:
+        """Compare the samples once the broker has answered, which an outage may put off."""
+        learner = self._learner
+        if self._awaited is None or (first := learner.broadcast(learner._first_sample)) is None:  # noqa: SLF001
+            return
+        loader, own = self._awaited
+        is_other, text = learner.broadcast(compare_samples(first, own, loader))
+        if is_other:
+            raise ManifestMismatchError(text)
+        self._awaited = None
+        if text:
+            learner._warn("data.differs", text)  # noqa: SLF001
 
     def draw(self, batch_size: int) -> list[int]:
         """Return this rank's next `batch_size` indices, or fewer if the rule allows short batches.
@@ -151,6 +172,7 @@ class LeasedBatches:
 
     def step(self, tokens: int, *, metrics: Mapping[str, Any] | None = None) -> None:
         """Call `Learner.step` with the cursors after the delivered batches, and exchange finished shards."""
+        self._check_data()
         trained, self._delivered = self._delivered, []
         for lease, cursor in trained:
             if lease is not None:

@@ -19,15 +19,15 @@ from lightning.pytorch.utilities.model_helpers import is_overridden
 
 from isles.proto.errors import UsageError
 from isles.workers.integrations.loaders import batch_rule, count_text_tokens, indivisible
-from isles.workers.integrations.reshuffling import reshuffle, warn_of_fixed_order
-from isles.workers.integrations.schedulers import DrivenScheduler
 from isles.workers.integrations.script import Script, ScriptData
 from isles.workers.integrations.session import FrameworkSession, check_options, own_folder
-from isles.workers.integrations.sigterm import DeferredSigterm
 from isles.workers.integrations.site_size import describe_site
 from isles.workers.learner import Learner
 from isles.workers.learner.comm.fingerprints import find_tokenizer
 from isles.workers.learner.loader_signals import protect_loader_workers
+from isles.workers.learner.loop.reshuffling import reshuffle, warn_of_fixed_order
+from isles.workers.learner.loop.schedulers import DrivenScheduler, follows_metric
+from isles.workers.learner.loop.signals import DeferredSignals, signal_exit
 from isles.workers.learner.private_names import LIGHTNING_CHECKPOINT, LIGHTNING_TRAINER, member
 
 STRATEGIES: Final = (strategies.SingleDeviceStrategy, strategies.DDPStrategy, strategies.ModelParallelStrategy)
@@ -68,7 +68,7 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
         self._count_tokens = count_tokens or count_text_tokens
         self._options = options
         self._session: FrameworkSession | None = None
-        self._sigterm: DeferredSigterm | None = None
+        self._signals: DeferredSignals | None = None
         self._global_step = self._first_step = 0
         self._is_validated = False
         """Whether a validation has seen the present weights."""
@@ -81,7 +81,7 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
 
     def __getstate__(self) -> dict[str, Any]:
         """Omit the learner, so that the trainer can be copied or sent to a spawned process."""
-        return {**vars(self), "_session": None, "_sigterm": None}
+        return {**vars(self), "_session": None, "_signals": None}
 
     @property
     def learner(self) -> Learner:
@@ -105,10 +105,11 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
         _check_supported(trainer, module)
         limit = trainer.estimated_stepping_batches
         num_steps = int(limit) if 0 < limit < math.inf else 0
+        counting = [config for config in trainer.lr_scheduler_configs if not follows_metric(config.scheduler)]
         script = Script(
             module,
             trainer.optimizers[0],
-            [_drive(trainer, config, num_steps) for config in trainer.lr_scheduler_configs],
+            [_drive(trainer, config, num_steps) for config in counting],
             None if self._private_data else _describe_data(trainer),
             first_step=trainer.global_step,
             num_steps=num_steps,
@@ -118,12 +119,13 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
         )
         # Lightning's own handler stops the ranks at different points, from which they cannot submit their work.
         script_handler = trainer._signal_connector._original_handlers.get(signal.SIGTERM)
-        self._sigterm = sigterm = DeferredSigterm(inspect.unwrap(type(trainer.fit_loop).run).__code__, script_handler)
-        sigterm.install()  # Lightning restores the script's handler when `fit` ends
+        self._signals = signals = DeferredSignals(inspect.unwrap(type(trainer.fit_loop).run).__code__)
+        signals.replace_sigterm(script_handler)  # Lightning restores the script's handlers when `fit` ends
         options = _describe_site(trainer) | self._options if self._private_data else self._options
         self._session = session = FrameworkSession(
-            script, options, self._count_tokens, lambda: sigterm.is_received or trainer.received_sigterm
+            script, options, self._count_tokens, lambda: signals.received or signal.SIGTERM * trainer.received_sigterm
         )
+        signals.install()
         self._global_step = self._first_step = trainer.global_step
         self._tokens = None
         if session.loader is not None:
@@ -151,7 +153,7 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
             loss = sum(losses) / len(losses) if losses else None
             session.step(self._tokens, {**trainer.callback_metrics, "loss": loss})
             self._global_step, self._tokens, self._is_validated = trainer.global_step, None, False
-            if session.is_terminated:  # Lightning now raises SIGTERMException, at the same point on all ranks
+            if session.stop_signal:  # Lightning now raises SIGTERMException, at the same point on all ranks
                 trainer._signal_connector.received_sigterm = True
             else:
                 trainer.should_stop |= session.is_over
@@ -173,13 +175,13 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
         session = self._started
         was_over = session.is_over
         session.leave()
-        if session.is_terminated:
+        if session.stop_signal:
             raise SIGTERMException
         if self.learner.budget_reached and trainer.global_step > self._first_step:
             self._validate_and_save(trainer, has_new_weights=not was_over)
         session.validation.end()
         session.close()
-        if self._sigterm is not None and self._sigterm.is_received:  # it came after the last step
+        if self._signals is not None and self._signals.received:  # it came after the last step
             raise SIGTERMException
 
     def on_exception(self, trainer: Any, module: Any, exception: BaseException) -> None:
@@ -188,6 +190,9 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
             if isinstance(exception, SIGTERMException) and trainer.world_size == 1:
                 self._session.leave()
             self._session.close()
+            number = self._session.stop_signal or (self._signals.received if self._signals else 0)
+            if isinstance(exception, SIGTERMException) and number:  # it would exit with 0, as if it had finished
+                exception.code = signal_exit(number).code
 
     @property
     def _started(self) -> FrameworkSession:

@@ -36,8 +36,8 @@ class LeasedSampler(Sampler[list[int]]):
 
     Args:
         learner: A started learner.
-        dataset: A map-style data set, the same on all learners. `batches` reads 32 rows twice, and warns if they
-            differ from those of the first learner.
+        dataset: A map-style data set, the same on all learners. `batches` reads 32 rows twice, and compares
+            them with those of the first learner.
         batch_size: Examples per batch on each rank. Every batch is full.
         batch_sampler: The script's own batch sampler, instead of `batch_size`. Batches then have its size and its
             property, and some may be short unless it has `drop_last`. It may be sentence-transformers'
@@ -92,6 +92,7 @@ class LeasedSampler(Sampler[list[int]]):
         Raises:
             UsageError: If the loader does not return this sampler's batches in order, or the loop calls
                 `Learner.step` itself.
+            ManifestMismatchError: If the data set has other rows than that of the run's first learner.
         """
         learner = self._learner
         if loader.batch_sampler is not self or hasattr(loader, "base_dataloader"):

@@ -14,8 +14,8 @@ from torch.utils.data import DataLoader
 
 from isles.workers.integrations.batch_rules import BatchRule
 from isles.workers.integrations.loaders import dataset_size
-from isles.workers.integrations.schedulers import DrivenScheduler
 from isles.workers.integrations.script_stream import ScriptStream
+from isles.workers.learner.loop.schedulers import DrivenScheduler
 
 
 @dataclass(frozen=True)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import math
 import time
 import warnings
 from collections.abc import Callable, Mapping
@@ -15,7 +14,6 @@ from torch import distributed
 from torch.utils.data import DataLoader
 
 from isles.proto.errors import UsageError
-from isles.proto.run.budget_cuts import budget_fraction
 from isles.proto.run.features import PRIVATE_SITES
 from isles.proto.run.record import STREAM_SOURCES, Budget, RunRecord, Scalar
 from isles.proto.run.script_differences import LENGTH
@@ -31,7 +29,6 @@ from isles.workers.integrations.loaders import (
     mean_tokens,
     with_batches,
 )
-from isles.workers.integrations.schedulers import cool_rates, restore_rates
 from isles.workers.integrations.script import Script, ScriptData
 from isles.workers.integrations.script_stream import ScriptStream
 from isles.workers.integrations.site_validation import CallbackValidation
@@ -39,7 +36,10 @@ from isles.workers.integrations.stream_files import RULES
 from isles.workers.learner import Learner
 from isles.workers.learner.environment import default_budget, worker_settings
 from isles.workers.learner.loader_signals import shield_spawned_workers
-from isles.workers.learner.seeding import generator_digest, script_seed
+from isles.workers.learner.loop.generators import ScriptGenerators
+from isles.workers.learner.loop.run_schedule import RunSchedule
+from isles.workers.learner.loop.schedulers import restore_rates
+from isles.workers.learner.seeding import script_seed
 from isles.workers.learner.session.last_work import await_last_work
 from isles.workers.learner.tensors.optimizers import as_optimizers
 
@@ -64,6 +64,7 @@ def own_folder(folder: str) -> str:
 class _ScriptLearner(Learner):
     """A learner whose budget may come from a script, and then covers only the steps that the script has left."""
 
+    _is_own_loop = False
     script_examples = 0
     """The examples of the whole script, or 0 if the budget was given."""
 
@@ -73,6 +74,7 @@ class _ScriptLearner(Learner):
         if self.script_examples:
             schedule[LENGTH] = f"{self.script_examples} examples"
         self._options.tokenizer, self._options.schedule = script.tokenizer, schedule
+        self._options.is_resumed_by_script = script.first_step > 0
 
     def _await_peers(self) -> None:
         """Do nothing: the session calls `await_last_work` between its steps."""
@@ -93,7 +95,7 @@ class FrameworkSession:
         script: What the framework is about to train.
         options: Keyword arguments of `Learner`.
         count_tokens: Counts the tokens of a batch.
-        is_terminated: Returns whether this process has received SIGTERM. It is added to the option `should_stop`.
+        read_signal: Returns the stop signal that this process has received, or 0. One acts as `should_stop` does.
     """
 
     def __init__(  # noqa: PLR0915 - one statement per attribute
@@ -101,21 +103,21 @@ class FrameworkSession:
         script: Script,
         options: Mapping[str, Any],
         count_tokens: TokenCounter = count_text_tokens,
-        is_terminated: Callable[[], bool] = lambda: False,
+        read_signal: Callable[[], int] = lambda: 0,
     ) -> None:
         if hasattr(script.optimizer, "eval"):
             raise UsageError(
                 f"The schedule-free optimizer {type(script.optimizer).__name__} swaps the weights for evaluation, "
                 "which a callback cannot tell from training. Use another optimizer, or a Learner in your own loop."
             )
-        self._script, self._optimizers = script, as_optimizers(script.optimizer)
-        self._restore_rates()  # the framework's checkpoint may be from a cooldown
+        self._script, optimizers = script, as_optimizers(script.optimizer)
+        for optimizer in optimizers:
+            restore_rates(optimizer)  # the framework's checkpoint may be from a cooldown
         is_derived = "budget" not in options and default_budget() is None
         options = _with_new_run(script, options, count_tokens)
-        self._has_own_stop = "should_stop" in options
         should_stop = options.get("should_stop", lambda: False)
-        options["should_stop"] = lambda: is_terminated() or should_stop()
-        self._is_terminated = is_terminated
+        options["should_stop"] = lambda: bool(read_signal()) or should_stop()
+        self._read_signal = read_signal
         if script.world_size > 1:
             options.setdefault("process_group", distributed.group.WORLD)
         default_timeout = inspect.signature(Learner).parameters["drain_timeout_seconds"].default
@@ -129,17 +131,15 @@ class FrameworkSession:
         self.is_over = False
         """Whether the learner has left the run, so that the framework must stop."""
         self.holds_final_weights = False
-        self.is_terminated = False
-        """Whether it has left because some rank received SIGTERM. Equal on all ranks."""
+        self.stop_signal = 0
+        """The signal, to any rank, because of which it has left, or 0. Equal on all ranks."""
         self.loader: DataLoader[Any] | None = None
         """The loader to use instead of the script's."""
         self._leased: LeasedBatches | None = None
         self._sampler: EpochSampler | None = None
         self._stream: LeasedStream | None = None
         self._examples = 0
-        self._num_rollbacks = 0
-        self._step = math.inf
-        """The schedulers' last input. The framework's checkpoint may have restored any later state."""
+        self._schedule: RunSchedule | None = None
         self._steps_left = script.num_steps - script.first_step
         self.validation = CallbackValidation(learner)
         self._can_validate = PRIVATE_SITES in learner.record.features
@@ -148,15 +148,13 @@ class FrameworkSession:
             self.tokens_per_example = 0 if script.data is None else int(recorded.get(EXAMPLE_TOKENS) or 0)
             """What every example counts for if the budget came from a script; 0 if the batches must be counted."""
             self._start_fraction = float(recorded.get(START_FRACTION) or 0)
-            self._tokens_of_others = _tokens_at(learner.progress, learner.record) - learner.tokens
-            self._script_randomness: str = learner.broadcast(generator_digest(script.model))
+            self._generators = ScriptGenerators(script.model, learner.broadcast)
             self.order_seed = self._choose_order()
             """The seed for reshuffling the script's own loader, equal on all ranks; 0 to keep its order."""
             self.reseed()
             if script.data is not None:
                 self._divide(script.data)
-            for scheduler in script.schedulers:
-                scheduler.attach()
+            self._schedule = RunSchedule(learner, optimizers, script.schedulers, self._step_at, script.on_rollback)
             self._follow_run(step_min=0)
         except BaseException:
             self.close()
@@ -171,12 +169,15 @@ class FrameworkSession:
         return int(self.learner.broadcast(self.learner.data_seed if saved is None else saved))
 
     def reseed(self) -> None:
-        """Give each learner, data rank and restart its own dropout masks, as secret as the script's own seed."""
+        """Give each learner, data rank and restart its own random numbers, as secret as the script's own seed."""
         learner = self.learner
         step = max(learner.num_steps, self._script.first_step)
         is_private = self._script.data is None
-        seed = script_seed(learner.record, learner.name, step, self._script_randomness, is_private=is_private)
-        torch.manual_seed(seed + self.order_seed + learner.data_rank)
+
+        def derive(state: str) -> int:
+            return script_seed(learner.record, learner.name, step, state, is_private=is_private) + self.order_seed
+
+        self._generators.reseed(derive, learner.data_rank)
 
     def begin_validation(self) -> None:
         """Let the framework's next evaluation see the global model, if the run has sites. End it with `validation`."""
@@ -222,12 +223,11 @@ class FrameworkSession:
                 self.holds_final_weights = learner.load_final_weights()  # logs a warning if it cannot
             else:
                 learner.drain(0.0 if is_stalled and not learner.is_connected else None)  # an upload may be under way
-            if learner.stop_requested:  # which may have happened during that wait
-                self.is_terminated = not self._has_own_stop or self.on_any_rank(self._is_terminated())
+            self.stop_signal = learner._shared_signal(self._read_signal())  # noqa: SLF001 - it may come in that wait
         finally:
             self._stop_training()
             awaits_last_evaluation = self.holds_final_weights and self._can_validate
-            if not awaits_last_evaluation or self.is_terminated:
+            if not awaits_last_evaluation or self.stop_signal:
                 self.close()
         if not is_ending and not learner.stop_requested:
             remedy = "Other learners, or another start of this script, can finish the run"
@@ -249,10 +249,9 @@ class FrameworkSession:
         self.validation.abandon()
 
     def _stop_training(self) -> None:
-        if not self.is_over:
-            self.is_over = True
-            for scheduler in self._script.schedulers:
-                scheduler.detach()
+        self.is_over = True
+        if self._schedule is not None:
+            self._schedule.close()
 
     def on_any_rank(self, is_true: bool) -> bool:
         """Return whether any rank passes True. Collective, and it may wait for the GPU."""
@@ -304,46 +303,11 @@ class FrameworkSession:
             return
         if learner.is_finished or learner.stop_requested:
             self.leave()
-            return
-        progress = learner.progress
-        self._restore_rates()
-        if (num_rollbacks := len(learner.record.rollbacks)) > self._num_rollbacks:
-            self._num_rollbacks = num_rollbacks
-            self._tokens_of_others = _tokens_at(progress, learner.record) - learner.tokens
-            self._script.on_rollback()
-            for scheduler in self._script.schedulers:
-                scheduler.rewind()
-        record = learner.record
-        if budget := record.budget.tokens:  # in a deterministic run, `progress` moves only once per round
-            progress = max(progress, record.schedule_position((self._tokens_of_others + learner.tokens) / budget))
-        self._set_rates(record, progress, step_min)
-
-    def _set_rates(self, record: RunRecord, progress: float, step_min: int) -> None:
-        """Follow the script's schedule. In a cooldown, stop it and fall linearly from there."""
-        step, start = max(step_min, self._step_at(progress)), record.cooldown_from
-        if start is not None:
-            step = min(step, max(1, self._step_at(start)))
-        for scheduler in self._script.schedulers:
-            if record.budget_cuts and step < self._step:
-                scheduler.rewind()  # a lowered budget was raised again, or a cooldown began earlier
-            scheduler.advance_to(step)
-        self._step = step
-        if start is not None and progress > start:
-            for optimizer in self._optimizers:
-                cool_rates(optimizer, (1 - progress) / (1 - start))
-        for scheduler in self._script.schedulers if record.budget_cuts else ():
-            scheduler.show_rates()
-
-    def _restore_rates(self) -> None:
-        for optimizer in self._optimizers:
-            restore_rates(optimizer)
+        elif self._schedule is not None:
+            self._schedule.follow(step_min)
 
     def _step_at(self, progress: float) -> int:
         return self._script.step_at(self._start_fraction + progress * (1 - self._start_fraction))
-
-
-def _tokens_at(progress: float, record: RunRecord) -> float:
-    return budget_fraction(progress, record.budget.amount, record.budget_cuts) * (record.budget.tokens or 0)
 
 
 def _is_legacy(record: RunRecord) -> bool:

@@ -18,11 +18,11 @@ from torchtitan.trainer import Trainer
 
 from isles.proto.errors import BrokerLostError, UsageError
 from isles.workers.integrations.packed_stream import PackedStream, RankDocuments
-from isles.workers.integrations.schedulers import DrivenScheduler
 from isles.workers.integrations.script import Script
 from isles.workers.integrations.session import FrameworkSession, own_folder
-from isles.workers.integrations.sigterm import SIGTERM_EXIT_CODE, DeferredSigterm
 from isles.workers.learner import private_names
+from isles.workers.learner.loop.schedulers import DrivenScheduler
+from isles.workers.learner.loop.signals import DeferredSignals, signal_exit
 from isles.workers.learner.tensors.dtensors import local
 
 MAP_STYLE_SHARDS: Final = 256
@@ -57,7 +57,7 @@ class IslesTrainer(Trainer):  # type: ignore[misc]
         self._batches = self.batch_generator(self._data.loader)
         self._schedulers = [DrivenScheduler(scheduler) for scheduler in self.lr_schedulers]
         self._session: FrameworkSession | None = None
-        self._sigterm = DeferredSigterm(IslesTrainer.train.__code__)
+        self._signals = DeferredSignals(IslesTrainer.train.__code__)
         self._loss: Tensor | None = None
         self._exit: BaseException | None = None
         """Raised once torchtitan has saved its checkpoint."""
@@ -67,7 +67,7 @@ class IslesTrainer(Trainer):  # type: ignore[misc]
             super().train()
             self.checkpointer.maybe_wait_for_saving()
         finally:
-            self._sigterm.restore()
+            self._signals.restore()
             if self._session is not None:
                 self._session.close()
         if self._exit is not None:
@@ -80,8 +80,8 @@ class IslesTrainer(Trainer):  # type: ignore[misc]
         session = self._session or self._join()  # only now has torchtitan loaded its checkpoint
         if not session.is_over:
             self._take_step(session)
-        if session.is_terminated:
-            self._exit = SystemExit(SIGTERM_EXIT_CODE)
+        if session.stop_signal:
+            self._exit = signal_exit(session.stop_signal)
         if session.holds_final_weights:  # make this the last step, which torchtitan then saves and validates
             self.config.training.steps = self.step
             if self.config.validator.enable:
@@ -107,8 +107,8 @@ class IslesTrainer(Trainer):  # type: ignore[misc]
             world_size=distributed.get_world_size(),
             tokenizer=self.tokenizer,
         )
-        self._session = session = FrameworkSession(script, {}, is_terminated=lambda: self._sigterm.is_received)
-        self._sigterm.install()
+        self._session = session = FrameworkSession(script, {}, read_signal=lambda: self._signals.received)
+        self._signals.install()
         session.tokens_per_example = 0  # count tokens, because learners may differ in their sequence length
         self.config.training.steps = sys.maxsize  # the run decides which step is the last
         return session

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import math
-import signal
 import warnings
 from pathlib import Path
 from typing import Any, Final
@@ -19,15 +18,15 @@ from isles.workers.integrations.batch_rules import BatchRule
 from isles.workers.integrations.loaders import batch_rule, check_replaceable, indivisible, warn_if_sequential
 from isles.workers.integrations.loss_parameters import with_loss_parameters
 from isles.workers.integrations.own_samplers import is_from, is_plain
-from isles.workers.integrations.reshuffling import reshuffle, warn_of_fixed_order
-from isles.workers.integrations.schedulers import DrivenScheduler
 from isles.workers.integrations.script import Groups, Script, ScriptData
 from isles.workers.integrations.script_stream import ScriptStream
 from isles.workers.integrations.session import FrameworkSession, check_options, own_folder
-from isles.workers.integrations.sigterm import SIGTERM_EXIT_CODE, DeferredSigterm
 from isles.workers.integrations.site_size import describe_site
 from isles.workers.learner import Learner, private_names
 from isles.workers.learner.comm.fingerprints import find_tokenizer
+from isles.workers.learner.loop.reshuffling import reshuffle, warn_of_fixed_order
+from isles.workers.learner.loop.schedulers import DrivenScheduler, follows_metric
+from isles.workers.learner.loop.signals import DeferredSignals, signal_exit
 
 UNREPORTED_SUFFIXES: Final = (
     "epoch",
@@ -69,7 +68,7 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
         """What the trainer has logged since the last step. Callbacks see the loss only there."""
         self._tokens: _TokenCounter | None = None
         """None if examples are counted."""
-        self._sigterm: DeferredSigterm | None = None
+        self._signals: DeferredSignals | None = None
         self._exit: BaseException | None = None
         """Raised once the trainer has saved its checkpoint, so that the script does not go on as if it had finished."""
 
@@ -84,7 +83,7 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
     def on_train_begin(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         if self._session is not None:  # the trainer tells no callback of an exception
             self._session.close()
-        self._restore_sigterm()
+        self._restore_signals()
         self._exit = None
         model, optimizer, loader = objects["model"], objects["optimizer"], objects["train_dataloader"]
         while isinstance(optimizer, AcceleratedOptimizer):
@@ -96,7 +95,7 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
         script = Script(
             with_loss_parameters(model, optimizer, _calling_trainer(), args.world_size),
             optimizer,
-            [DrivenScheduler(objects["lr_scheduler"])],
+            [] if follows_metric(objects["lr_scheduler"]) else [DrivenScheduler(objects["lr_scheduler"])],
             None if self._private_data else _describe_data(args, loader),
             first_step=state.global_step,
             num_steps=state.max_steps,
@@ -107,11 +106,10 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
             ),
             order_seed=state.stateful_callbacks.get(ORDER_KEY, 0) if has_position else None,
         )
-        self._sigterm = sigterm = DeferredSigterm(inspect.unwrap(Trainer.train).__code__)
+        self._signals = signals = DeferredSignals(inspect.unwrap(Trainer.train).__code__)
         options = _describe_site(args, loader) | self._options if self._private_data else self._options
-        self._session = session = FrameworkSession(script, options, is_terminated=lambda: sigterm.is_received)
-        if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:  # a script with its own handler decides when to stop
-            sigterm.install()
+        self._session = session = FrameworkSession(script, options, read_signal=lambda: signals.received)
+        signals.install()
         if session.loader is not None:
             loader.base_dataloader = session.loader
             args.ignore_data_skip = True  # the broker knows the position
@@ -148,8 +146,8 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
                 session.step(self._count_tokens(args, state), logged)
             except BrokerLostError as error:
                 self._exit = error
-        if session.is_terminated:
-            self._exit = SystemExit(SIGTERM_EXIT_CODE)
+        if session.stop_signal:
+            self._exit = signal_exit(session.stop_signal)
         if self._exit is not None:
             control.should_training_stop, control.should_evaluate = True, False
             control.should_save = args.save_strategy != "no"
@@ -168,7 +166,7 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
     def on_epoch_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         if self._exit is not None:
             self._started.close()
-            self._restore_sigterm()
+            self._restore_signals()
             raise self._exit
         self._started.validation.end()
         if self._started.is_over and self.learner.budget_reached:
@@ -199,9 +197,9 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
         session.validation.end()
         session.leave()
         session.close()
-        self._restore_sigterm()
-        if self._sigterm is not None and self._sigterm.is_received:  # it came after the last step
-            raise SystemExit(SIGTERM_EXIT_CODE)
+        self._restore_signals()
+        if self._signals is not None and self._signals.received:  # it came after the last step
+            raise signal_exit(self._signals.received)
 
     @property
     def _started(self) -> FrameworkSession:
@@ -214,9 +212,9 @@ class IslesCallback(TrainerCallback):  # type: ignore[misc]
         if control.should_training_stop and self._session is not None:
             self._session.leave()
 
-    def _restore_sigterm(self) -> None:
-        if self._sigterm is not None:
-            self._sigterm.restore()
+    def _restore_signals(self) -> None:
+        if self._signals is not None:
+            self._signals.restore()
 
     def _count_tokens(self, args: Any, state: Any) -> int | None:
         if self._tokens is None:

@@ -13,11 +13,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
+from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any, NoReturn, Self, SupportsFloat, SupportsInt
+from typing import Any, Literal, NoReturn, Self, SupportsFloat, SupportsInt
 
 import msgpack
+import torch
 from torch import nn
 from torch.distributed import ProcessGroup
 from torch.optim import Optimizer
@@ -44,12 +46,17 @@ from isles.workers.learner.environment import (
 )
 from isles.workers.learner.identity import new_incarnation
 from isles.workers.learner.loader_signals import protect_loader_workers
+from isles.workers.learner.loop.generators import ScriptGenerators
+from isles.workers.learner.loop.loader_hooks import LoaderHooks
+from isles.workers.learner.loop.own_schedule import OwnSchedule
+from isles.workers.learner.loop.signals import DeferredSignals, signal_exit
 from isles.workers.learner.privacy.budget import PrivacyBudget
 from isles.workers.learner.privacy.guard import PrivacyGuard
-from isles.workers.learner.seeding import DATA_SEEDS
+from isles.workers.learner.seeding import DATA_SEEDS, script_seed
 from isles.workers.learner.session.components import Components
 from isles.workers.learner.session.interface import LearnerSession
 from isles.workers.learner.session.local import LocalSession
+from isles.workers.learner.session.local_checks import missing_folder
 from isles.workers.learner.session.options import (
     Options,
     check_names,
@@ -81,6 +88,13 @@ class Learner:
     then equal on all ranks, except `data_rank` and `data_seed`, and change only in those calls. The first rank leads:
     it talks to the broker and logs.
 
+    Joining gives each learner its own random numbers, so that copies of a seeded script train on different batches. It
+    reseeds torch, NumPy and `random`, and reshuffles each `DataLoader` that has a seed of its own. Make what must be
+    equal on all learners, such as a validation split, before that. A learner whose batches still equal another's stops.
+
+    Unless the script handles SIGTERM or SIGINT itself, the next `step` submits the remaining work, writes a checkpoint,
+    and exits with 143 or 130.
+
     In a new run, a low learning rate of Adam is multiplied by the effective number of learners inside
     `optimizer.step()`, so that they move the weights as far as one would on the same data.
     `sync=SyncSettings(step_scaling=False)` turns that off.
@@ -102,9 +116,15 @@ class Learner:
     Args:
         model: The model to train, already on its device.
         optimizer: The inner optimizer, or a list of all of them. They must train only parameters of `model`.
+        scheduler: The script's torch scheduler, or a list of all of them. The learner steps it by the run's progress,
+            and the script's own `scheduler.step()` has no effect. `ReduceLROnPlateau` is left to the script.
+        scheduler_steps: How often the script would step the scheduler on one machine: its number of steps or epochs.
+            A list has one number for each scheduler. `"own"` leaves all schedulers to the script, which has sized
+            them for this learner's own steps.
         local_tensors: Names or shell-style patterns of modules, parameters and buffers that never leave this learner,
             such as `["head", "*.norm"]`. They train with `optimizer`, may differ in shape between learners, and are
-            saved only in `checkpoint_dir`. All learners of a run must give the same patterns.
+            saved only in `checkpoint_dir`. Pass None for that if the script saves them itself, with `state_dict`. All
+            learners of a run must give the same patterns.
         process_group: The ranks that form this learner. Defaults to those of the model's DDP wrapper or device meshes,
             or else this process alone. Required for pipeline stages.
         invite: File from `isles invite`, which provides `broker`, `key` and `region`. Defaults to
@@ -122,7 +142,7 @@ class Learner:
         sync: Sync settings of a new run. Defaults to the `ISLES_SYNC__*` variables, or else automatic ones.
         budget: Length of a new run. Defaults to `ISLES_RUN__TOKENS` or `ISLES_RUN__ROUNDS`. Without a budget, the
             learner waits for another one to start the run.
-        seed: Seed to record for a new run. Defaults to `ISLES_RUN__SEED`, or else 1. No generator is seeded.
+        seed: Seed to record for a new run. Defaults to `ISLES_RUN__SEED`, or else 1.
         num_shards: Number of data shards to request on joining. See `shards`.
         private_data: Each site trains on its own data. A new run then weighs sites by `num_examples`, whatever their
             speed, and slows one that would take more than its share of the steps. A site is the workers
@@ -148,7 +168,7 @@ class Learner:
         rejoin: Token issued with a broker-assigned ID, required to pass that ID as `learner`.
         task: Task name to record for a new run, so that workers and evaluators can build the same model.
         task_settings: Task settings to record for a new run.
-        corpus_digest: Digest of the training data. A new run records it, and a learner with another one is warned.
+        corpus_digest: Digest of the training data. A new run records it, and a learner with another one is refused.
         stated: Values that an existing run must match, by dotted key of the run record, such as
             `sync.interval_steps`.
         device_copies: `async` copies between a GPU and the host in the background, and `blocking` in the training
@@ -157,14 +177,20 @@ class Learner:
         clock: Source of time. Defaults to the system clock.
 
     Raises:
-        ConfigError: If `learner`, `region` or `run` is not a valid name, or a variable that is read is invalid.
+        ConfigError: If `learner`, `region` or `run` is not a valid name, a variable that is read or `scheduler_steps`
+            is invalid, or nothing would save `local_tensors`.
     """
+
+    _is_own_loop = True
+    """False for the callbacks and the built-in trainer, which see to generators, schedulers and signals themselves."""
 
     def __init__(
         self,
         model: nn.Module,
         optimizer: Optimizer | Sequence[Optimizer],
         *,
+        scheduler: Any = None,
+        scheduler_steps: int | Sequence[int] | Literal["own"] | None = None,
         local_tensors: str | Sequence[str] = (),
         process_group: ProcessGroup | None = None,
         invite: Path | str | FromEnv | None = FROM_ENV,
@@ -204,6 +230,13 @@ class Learner:
         patterns = parse_patterns(local_tensors)
         task_settings = {**(task_settings or {}), **as_settings(patterns)}
         clock = clock or SystemClock()
+        folder = resolve_checkpoint_dir(checkpoint_dir)
+        if patterns and folder is None and checkpoint_dir is not None:
+            raise missing_folder(patterns)
+        self._schedule = OwnSchedule(
+            as_optimizers(optimizer), scheduler, scheduler_steps if self._is_own_loop else "own"
+        )
+        self._signals = signals = DeferredSignals()
         guard = None if privacy is None else PrivacyGuard(privacy, model, as_optimizers(optimizer), clock)
         if guard is not None:
             optimizer, private_data = guard.inner_optimizer, True
@@ -231,13 +264,13 @@ class Learner:
                 run, sync, budget, seed, task, task_settings, corpus_digest, private_data=private_data
             ),
             num_shards=num_shards,
-            checkpoint_dir=resolve_checkpoint_dir(checkpoint_dir),
+            checkpoint_dir=folder,
             owns_checkpoint_dir=isinstance(learner, str) and not isinstance(checkpoint_dir, FromEnv),
             checkpoint_seconds=checkpoint_seconds,
             join_timeout_seconds=join_timeout_seconds,
             drain_timeout_seconds=drain_timeout_seconds,
             broker_timeout_seconds=resolve_broker_timeout(broker_timeout_seconds),
-            should_stop=should_stop,
+            should_stop=lambda: bool(signals.received) or should_stop(),
             log=log,
             connect=connect,
             clock=clock,
@@ -249,7 +282,8 @@ class Learner:
         self._session: LearnerSession = self._local
         """Replaced by a `RankSession` around `_local` if the model turns out to have other ranks."""
         self._scaler = StepScaler(self._options.optimizers)
-        self._is_validating = False
+        self._loader_hooks = LoaderHooks()
+        self._is_validating = self._watches_signals = False
         protect_loader_workers(self)
 
     # ---------------------------------------------------------------------------------------------- joining and leaving
@@ -275,17 +309,21 @@ class Learner:
             RefusedError: If the broker refuses this learner.
             FencedError: If a newer process has the same learner ID.
             ManifestError: If the model or optimizer cannot be synchronised.
-            ManifestMismatchError: If the model, its LoRA scale or its token IDs differ from the run's.
+            ManifestMismatchError: If the model, or its LoRA scale, RoPE, token IDs or chat template, differ from the
+                run's.
             ConfigError: If the checkpoint belongs to another learner, run or model, or the model exceeds a broker's
-                limit, its disk or this machine's memory.
+                limit, its disk or this machine's memory, or the checkpoint with `local_tensors` is lost.
             UsageError: If the learner was already started, or its checkpoint subfolder is locked or not writable,
-                or another rank of the model starts no learner.
+                another rank of the model starts no learner, or the optimizer has a scheduler that was not passed.
         """
         self._check_not_started("Create a new Learner to join again.")
         try:
+            self._options.schedule = self._schedule.prepare() or self._options.schedule
             self._choose_session()
             self._session.start(self._wanted_budget)
             self._start_hooks()
+            if self._is_own_loop:
+                self._start_own_loop()
         except BaseException:
             self.close()
             raise
@@ -305,7 +343,9 @@ class Learner:
         """
         self._check_not_validating()
         self._stop_hooks()
-        return self._session.drain(timeout_seconds)
+        is_settled = self._session.drain(timeout_seconds)
+        self._exit_if_signalled()
+        return is_settled
 
     def load_final_weights(self, timeout_seconds: float | None = None) -> bool:
         """Drain, wait for the other learners' last work, and load the run's final weights. Call it instead of `drain`.
@@ -332,14 +372,20 @@ class Learner:
                 )
             self._stop_hooks()
             session.drain(timeout_seconds, is_final_wanted=True)
+            self._exit_if_signalled()
         return bool(session.holds_final)
 
     def close(self) -> None:
         """Stop the background threads without submitting work. Idempotent; call `drain` first to keep the work."""
         self._stop_hooks()
+        self._watches_signals = False
+        self._signals.restore()
         self._session.close()
         if not self._session.is_started:  # another `start` connects the ranks again
             self._session = self._local
+        if number := self._signals.received:
+            self._signals.received = 0
+            raise signal_exit(number)
 
     # --------------------------------------------------------------------------------------------------------- training
 
@@ -376,27 +422,29 @@ class Learner:
             UnreachableError: If a background thread hangs, or a version that is due does not arrive.
             BrokerLostError: If the broker has not answered for `broker_timeout_seconds`. The learner has then written
                 its checkpoint and left the run.
-            UsageError: If an argument is out of range, other weights were loaded, the learner is not in a run, or the
-                model was wrapped for several ranks after `start`.
+            UsageError: If an argument is out of range, other weights were loaded, the learner is not in a run, the
+                model was wrapped for several ranks or got a scheduler after `start`, or another learner has the same
+                batches.
+            SystemExit: After SIGTERM or SIGINT, if the script has no handler. The learner has then left.
             ConfigError: If a checkpoint is due and the optimizer's state cannot be stored.
             NonFiniteError: If a parameter in `local_tensors` has become NaN or infinite, or if the other parameters or
                 the `loss` of skipped steps keep doing so for 100 steps or more, or a `GradScaler` keeps skipping them.
                 Except for `local_tensors`, the learner has then left.
         """
         self._check_not_validating()
+        self._schedule.check()
         if (privacy := self._options.privacy) is not None:
             tokens, cursor, metrics = privacy.take_tokens(), None, metrics if "metrics" in privacy.share else None
             # How often a loop calls this between noisy steps may depend on the size of the batch.
             if not tokens and not self._session.has_left:
                 self._session.poll()
+                self._exit_if_signalled()
                 return
         self._local.note_scaling(self._scaler)
         reading = self._local.metrics.add(metrics, self._options.clock.now())
         self._session.step(lambda: self._local.report_step(tokens, cursor, reading))
         self._await_peers()
-        self._scaler.follow(*self._session.view.scaling)
-        if self._session.has_lost_broker():
-            self._abandon_run()
+        self._follow_run()
         if self._session.view.stays_not_finite:
             self.drain()
             self.close()
@@ -422,9 +470,7 @@ class Learner:
         """
         self._check_not_validating()
         is_merged = self._session.flush(timeout_seconds)
-        self._scaler.follow(*self._session.view.scaling)
-        if self._session.has_lost_broker():
-            self._abandon_run()
+        self._follow_run()
         return is_merged
 
     @contextmanager
@@ -653,7 +699,7 @@ class Learner:
 
     @property
     def data_seed(self) -> int:
-        """A 32-bit seed for drawing batches, which differs between learners, restarts and data ranks.
+        """A 32-bit seed for the script's own generators, which differs between learners, restarts and data ranks.
 
         It is available after `start`, and constant from then on. It is random, except that in a deterministic run it
         follows from the run's seed. For a sampler that needs one seed on all ranks, pass it through `broadcast`.
@@ -706,12 +752,26 @@ class Learner:
         """Return the budget that the run would need for this learner's purpose. The callbacks override it."""
         return own
 
-    def _compare_data(self, sample: Callable[[], dict[str, str]]) -> None:
-        """Have the next shard request compare the data with the run's, unless it is private. For the integrations."""
-        if not self._options.has_private_data(self.record):
-            found = sample()  # on every rank, so that an unreadable row fails them all
-            if self._local.is_started:
-                self._running.comm_thread.data_sample = found
+    def _shared_signal(self, number: int) -> int:
+        """See `LearnerSession.shared_signal`. Call it on all ranks."""
+        return self._session.shared_signal(number)
+
+    @property
+    def _has_shared_data(self) -> bool:
+        return not self._options.has_private_data(self.record)
+
+    def _offer_sample(self, sample: dict[str, str]) -> None:
+        """Have the next shard request carry this sample of the data, and fetch `_first_sample`."""
+        if self._local.is_started:
+            self._running.comm_thread.data_sample = sample
+
+    @property
+    def _first_sample(self) -> dict[str, str] | None:
+        """The run's sample of the data. Only the leader has it, once the broker has answered."""
+        return self._running.comm_thread.first_sample if self._local.is_started else None
+
+    def _warn(self, event: str, text: str) -> None:
+        self._local.warn(event, text)
 
     @property
     def _running(self) -> Components:
@@ -736,7 +796,47 @@ class Learner:
             self._scaler.start(limit, unscaled)
             self._scaler.follow(*self._session.view.scaling)
 
+    def _start_own_loop(self) -> None:
+        if self._options.privacy is None:  # whose guard keeps the generators secret
+            self._reseed()
+        self._schedule.start(self)
+        self._signals.install()
+        self._watches_signals = True
+
+    def _reseed(self) -> None:
+        """Give this learner its own numbers. The rounds make them new after a restart without a checkpoint."""
+        record, is_private, state = self.record, not self._has_shared_data, torch.get_rng_state()
+        rounds = 0 if record.sync.is_deterministic else sum(self.versions.values())
+        start = f"{self.name} {self._session.view.data_seed if is_private else rounds}"
+        derive = partial(script_seed, record, start, self.num_steps, is_private=is_private)
+        seed = ScriptGenerators(self._options.model, self.broadcast).reseed(derive, self.data_rank)
+        self._loader_hooks.start(state, seed % DATA_SEEDS, self.data_world_size)
+
+    def _follow_run(self) -> None:
+        """Set the rates of the next step, or leave because of a signal or a lost broker."""
+        self._scaler.follow(*self._session.view.scaling)
+        self._schedule.follow()
+        if self._session.has_lost_broker():
+            self._abandon_run()
+        self._exit_if_signalled()
+
+    def _exit_if_signalled(self) -> None:
+        """Leave and raise SystemExit if any rank has deferred a signal, before the script saves an unfinished model."""
+        if not self._watches_signals:
+            return
+        if number := self._session.shared_signal(self._signals.received):
+            self._signals.received = number
+            self._stop_hooks()
+            self._session.drain(None)
+        if self._session.has_left:
+            self._watches_signals = False
+            self._signals.restore()
+            if self._signals.received:
+                self.close()
+
     def _stop_hooks(self) -> None:
+        self._schedule.close()
+        self._loader_hooks.close()
         self._local.decay.close()
         self._scaler.close()
 

@@ -44,6 +44,7 @@ GLOBALS: Final = {
     "set_cuda_allocator_settings": "torch.cuda.memory:_set_allocator_settings",
     "set_dynamo_lru_cache": "torch._C:_dynamo.eval_frame._set_lru_cache",
     "set_tensor_data": "torch._C:TensorBase.data.__set__",
+    "split_permutation": "torch.utils.data.dataset:randperm",
     "to_copy_operator": "torch:ops.aten._to_copy.default",
     "tree_leaves": "torch.utils._pytree:tree_leaves",
     "tree_map_only": "torch.utils._pytree:tree_map_only",
@@ -91,7 +92,11 @@ FALLBACKS: Final[dict[str, Any]] = {
     "loader_worker_loop": object(),  # no process runs it, so a loader's workers keep their own signal handling
     "set_allocator_settings": lambda text: __getattr__("set_cuda_allocator_settings")(text),  # noqa: PLW0108
     "set_dynamo_lru_cache": lambda _: None,  # releases without it do not reorder compiled variants
+    "split_permutation": None,  # its replacement is never called, so a split after the start differs between learners
 }
+
+SCHEDULER_MARK: Final = "_wrapped_by_lr_sched"
+"""The attribute that torch's schedulers give their optimizer's `step`."""
 
 LIGHTNING_TRAINER: Final = (
     "_signal_connector._original_handlers",

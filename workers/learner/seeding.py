@@ -31,7 +31,7 @@ def generator_digest(model: nn.Module) -> str:
 
 
 def script_seed(record: RunRecord, name: str, num_steps: int, randomness: str, *, is_private: bool) -> int:
-    """Return a callback's seed, which is as secret and as repeatable as `randomness`, the script's `generator_digest`.
+    """Return a script's new seed, which is as secret and as repeatable as `randomness`, a digest of its generator.
 
     A deterministic run on shared data must repeat from the run's seed alone, even if its script sets none.
     """

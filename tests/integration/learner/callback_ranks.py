@@ -2,10 +2,12 @@
 
 import json
 import os
+import random
 import signal
 from contextlib import contextmanager
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 from accelerate import Accelerator
@@ -15,7 +17,7 @@ from torch import distributed
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, DistributedSampler
 
 from isles import Budget, Learner
 from isles.integrations import LeasedSampler
@@ -64,6 +66,26 @@ def run_sampler(accelerator, case):
     return describe(net, learner)
 
 
+def run_own_loop(accelerator):
+    """The ranks share the seeds of torch and `random`, but not NumPy's. Only the second one gets a signal."""
+    net = Net().to(accelerator.device)
+    model, optimizer = accelerator.prepare(net, torch.optim.AdamW(net.parameters()))
+    for seed, value in ((torch.manual_seed, 0), (random.seed, 0), (np.random.seed, RANK)):
+        seed(value)
+    rows = make_rows(SIZE)
+    with new_cluster("own loop") as cluster:
+        options = {"connect": cluster.transport.connect, "sync": cluster.sync, "budget": Budget(tokens=10**6)}
+        with Learner(model, optimizer, learner="us-0", **options) as learner:
+            draws = [torch.rand(()).item(), np.random.rand(), random.random()]
+            for batch in DataLoader(rows, SIZE // 2, sampler=DistributedSampler(rows)):
+                model(**batch)["loss"].backward()
+            if RANK == 1:
+                signal.raise_signal(signal.SIGINT)
+            with pytest.raises(SystemExit) as raised:
+                learner.step(tokens=1)
+    return {"own loop": {"draws": draws, "seen": net.seen, "code": raised.value.code, "tokens": learner.tokens}}
+
+
 def run_script(kind, case, **arguments):
     options = {"budget": Budget(tokens=100)} if "budget" in case else {}
     with new_cluster(case) as cluster:
@@ -110,6 +132,7 @@ def main():
         results |= run_private_twice(kind, f"{kind.__name__} private")
     results |= run_terminated(TransformersScript, "TransformersScript sigterm", should_stop=lambda: False)
     results |= run_terminated(LightningScript, "LightningScript sigterm")
+    results |= run_own_loop(accelerator)
     results |= run_grpo()
     Module.configure_model = shard
     strategy = ModelParallelStrategy(data_parallel_size=2, tensor_parallel_size=1)

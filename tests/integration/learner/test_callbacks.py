@@ -105,15 +105,16 @@ def test_a_script_of_another_length_is_warned(script, make_cluster):
     assert "its length is 8 examples, not 16 examples" in text
 
 
-def test_other_token_ids_are_refused_and_other_rows_are_warned_of(script, scripts, make_cluster):
+def test_other_token_ids_and_other_rows_are_refused(script, scripts, make_cluster):
     cluster, log, rows = make_cluster(), ListLogger(), scripts.make_rows(50)
     script(cluster, log=log).train(steps=2, collate=Collator("ab"))
     with pytest.raises(ManifestMismatchError, match="other token IDs"):
         script(cluster, "eu-0").train(collate=Collator("ba"))
     assert "data.differs" not in log.events()
     cluster.ask(RaiseBudget(budget=Budget(tokens=48)))
-    script(cluster, "eu-0", rows=rows[::-1], log=log).train(collate=Collator("ab"))
-    assert log.events().count("data.differs") == 1
+    with pytest.raises(ManifestMismatchError, match="seed to any split"):
+        script(cluster, "eu-0", rows=rows[::-1], log=log).train(collate=Collator("ab"))
+    assert cluster.status().totals.tokens_merged == 8
 
 
 def test_a_late_learner_continues_the_data_and_the_schedule(script, make_cluster):
@@ -357,12 +358,11 @@ def test_loading_the_best_checkpoint_is_not_submitted(scripts, make_cluster, tmp
     assert torch.equal(*weights)
 
 
-def test_unsupported_data_and_schedulers_are_refused(script, scripts, make_cluster):
+def test_unsupported_data_is_refused(script, scripts, make_cluster):
     cluster = make_cluster()
     for options, text in [
         ({"rows": Stream(scripts.make_rows(8))}, "IterableDataset.*private_data"),
         ({"private_data": True}, "Cannot derive the run's budget"),
-        ({"scheduler": lr_scheduler.ReduceLROnPlateau}, "ReduceLROnPlateau cannot follow"),
     ]:
         with pytest.raises(UsageError, match=text):
             script(cluster, **options).train(steps=4)
@@ -430,12 +430,16 @@ def test_two_ranks_form_one_learner(tmp_path):
     generated = [own + other for own, other in zip(*prompts, strict=True)]
     assert all(rows == [prompt for prompt in rows[::4] for _ in range(4)] for rows in generated), "a group is split"
     assert sorted(prompt for rows in generated for prompt in rows[::4]) == list(range(12))
-    for case, code in (("TransformersScript sigterm", 143), ("LightningScript sigterm", None)):
+    for case, code in (("TransformersScript sigterm", 143), ("LightningScript sigterm", 143)):
         assert first.pop(case) == second.pop(case) == {"code": code, "merged": pytest.approx(3 * 8 / 72)}
     for case in ("TransformersScript private", "LightningScript private"):
         starts = [own + other for own, other in zip(first.pop(case), second.pop(case), strict=True)]
         assert starts[0] != starts[1], case
         assert sorted(starts[0]) == sorted(starts[1]) == list(range(72)), case
+    own, other = first.pop("own loop"), second.pop("own loop")
+    assert [one == two for one, two in zip(own["draws"], other["draws"], strict=True)] == [False, False, True]
+    assert sorted(own["seen"] + other["seen"]) == list(range(72))
+    assert [(one["code"], one["tokens"]) for one in (own, other)] == [(130, 2)] * 2
     assert len(first) == 7
     for case, result in first.items():
         seen = result.pop("seen") + second[case].pop("seen")
@@ -585,6 +589,25 @@ def test_sigterm_to_a_job_with_loader_workers_keeps_every_step(script, scripts, 
     second = script(cluster, size=144).train(accumulation=12)
     assert sorted(first.net.seen + second.net.seen) == list(range(144))
     assert second.learner.is_finished
+
+
+def test_ctrl_c_keeps_the_last_step_and_exits_with_130(script, make_cluster):
+    cluster, before = make_cluster(), signal.signal(signal.SIGINT, signal.default_int_handler)
+    first = script(cluster)
+    first.net.register_forward_pre_hook(lambda net, _: None if net.seen else signal.raise_signal(signal.SIGINT))
+    try:
+        with pytest.raises((SystemExit, KeyboardInterrupt)) as raised:
+            first.train()
+    finally:
+        signal.signal(signal.SIGINT, before)
+    assert (raised.value.code, cluster.status().totals.tokens_merged) == (130, first.learner.tokens)
+    assert first.learner.num_steps == 1
+
+
+def test_a_plateau_scheduler_is_left_to_the_framework(script, make_cluster):
+    trained = script(make_cluster(), scheduler=lr_scheduler.ReduceLROnPlateau).train(steps=4)
+    assert trained.learner.is_finished
+    assert len(set(trained.rates)) == 1
 
 
 @pytest.mark.usefixtures("default_sigterm")

@@ -1,37 +1,87 @@
-"""Learners that draw the same batches raise an alert, and `data_seed` prevents that."""
+"""Each learner draws its own batches, and one that cannot is stopped."""
 
+import itertools
+import random
+
+import numpy as np
 import pytest
 import torch
+from torch.utils.data import DataLoader, DistributedSampler, random_split
 
-from isles.workers.learner.tensors.batch_watch import WATCHED_STEPS
+from isles.proto.errors import UsageError
+from isles.workers.learner.tensors.batch_watch import WATCHED_BATCHES
 from support.wait import until
 
 pytestmark = pytest.mark.long
 
-STEPS = WATCHED_STEPS + 1
+STEPS = WATCHED_BATCHES + 1
+ROWS = range(100)
 
 
-def alerts(cluster):
-    return [alert.text for alert in cluster.status().warnings if alert.name == "batches.duplicated"]
+def draws(cluster, name, seed=0, *, steps=0, **options):
+    """Run a script that sets this seed, or none, and return what each source of randomness gives after the join."""
+    toy = cluster.make(name, **options)
+    for seed_generator in (torch.manual_seed, np.random.seed, random.seed):
+        seed_generator(random.SystemRandom().getrandbits(32) if seed is None else seed)
+    loaders = [
+        DataLoader(ROWS, 100, shuffle=True),
+        DataLoader(ROWS, 100, shuffle=True, generator=torch.Generator().manual_seed(0)),
+    ]
+    with toy:
+        loaders.append(DataLoader(ROWS, 100, sampler=DistributedSampler(ROWS, 1, 0)))
+        found = [torch.rand(4).tolist(), np.random.rand(), random.random()]
+        found += [next(iter(loader)).tolist() for loader in loaders]
+        toy.train(steps)
+    return found
 
 
-def test_a_fixed_seed_raises_the_alert_even_for_a_learner_that_joins_later(make_cluster):
+def all_differ(*results):
+    return all(one != other for pair in itertools.combinations(results, 2) for one, other in zip(*pair, strict=True))
+
+
+@pytest.mark.parametrize("private_data", [False, True])
+def test_copies_of_a_seeded_script_and_a_restart_draw_other_numbers(make_cluster, private_data):
+    cluster, iterate = make_cluster(), DataLoader.__iter__
+    assert all_differ(*(draws(cluster, name, steps=4, private_data=private_data) for name in "aba"))
+    assert DataLoader.__iter__ is iterate
+
+
+def test_a_seeded_script_repeats_and_an_unseeded_one_does_not(cluster):
+    assert draws(cluster, "a") == draws(cluster, "a")
+    assert all_differ(draws(cluster, "a", None), draws(cluster, "a", None))
+
+
+def test_a_deterministic_run_repeats_without_a_seed(make_cluster):
+    first, second = (make_cluster(is_deterministic=True, overlap_steps=1.0) for _ in range(2))
+    assert draws(first, "a", None) == draws(second, "a", None)
+
+
+@pytest.mark.parametrize("later_seed", [None, 5])
+def test_a_seeded_split_after_the_start_is_that_of_one_machine(cluster, later_seed):
+    toy = cluster.make()
+    torch.manual_seed(later_seed or 3)
+    alone = random_split(ROWS, [90, 10])[1].indices
+    torch.manual_seed(3)
+    with toy:
+        if later_seed:
+            torch.manual_seed(later_seed)
+        assert random_split(ROWS, [90, 10])[1].indices == alone
+
+
+def test_the_later_of_two_learners_with_the_same_batches_is_stopped(make_cluster):
     cluster = make_cluster()
-    with cluster.make("a") as first, cluster.make("b") as second, cluster.make("c") as third:
-        for toy in (second, third):
-            torch.manual_seed(toy.learner.data_seed)
-            toy.train(STEPS)
+    with cluster.make("a") as first, cluster.make("b") as other:
+        other.train(STEPS)
         torch.manual_seed(1)
         first.train(STEPS)
-        first.train_to(2)
-        with cluster.make("late") as late:
+        until(lambda: all(info.steps >= STEPS for info in cluster.status().learners), "the heartbeats")
+        with (  # noqa: PT012 - the block must be left by the error
+            pytest.raises(UsageError, match=r"late trains on the same batches as a,.*LeasedSampler"),
+            cluster.make("late") as late,
+        ):
             torch.manual_seed(1)
-            late.train(STEPS)
-            until(lambda: all(info.steps >= STEPS for info in cluster.status().learners), "the heartbeats")
-            [text] = alerts(cluster)
-            assert text.startswith("Learners a, late train on the same batches")
-            assert "data_seed" in text
-        until(lambda: not alerts(cluster), "the end of the alert")
+            late.train_until(lambda: False)
+        first.train_to(first.version + 1)
 
 
 @pytest.mark.parametrize(("is_deterministic", "num_seeds"), [(False, 2), (True, 1)])

@@ -35,7 +35,9 @@ def network(width=3, dtype=torch.float32):
 
 def site(cluster, name="us-0", *, seed=0, model=None, **arguments):
     torch.manual_seed(seed)
-    return cluster.make(name, model=model or network(), **{"local_tensors": PATTERNS, **arguments})
+    return cluster.make(
+        name, model=model or network(), **{"local_tensors": PATTERNS, "checkpoint_dir": None, **arguments}
+    )
 
 
 def local_values(toy):
@@ -117,9 +119,30 @@ def test_lost_training_is_never_silent(make_cluster, tmp_path):
     shutil.copytree(own, backup)
     assert start(own)[2] == []
     assert start(backup)[1:] == (local_values(first), ["checkpoint.behind"])
-    assert start(tmp_path / "empty")[2] == ["checkpoint.missing"]
-    assert start(None)[2] == ["checkpoint.missing", "checkpoint.disabled"]
+    for folder in (None, tmp_path / "empty"):
+        with pytest.raises(ConfigError, match="has no checkpoint, so its local tensors would lose"):
+            start(folder)
     assert start(None, first.learner.state_dict())[2] == []
+    (tmp_path / "empty" / "start-over").touch()
+    assert start(tmp_path / "empty")[2] == []
+    assert not (tmp_path / "empty" / "start-over").exists()
+
+
+def test_local_tensors_that_nothing_would_save_are_refused(cluster):
+    with pytest.raises(ConfigError, match="Pass checkpoint_dir="):
+        cluster.make(model=network(), local_tensors=PATTERNS)
+
+
+@pytest.mark.long
+def test_a_crash_before_the_first_periodic_checkpoint_does_not_prevent_a_restart(make_cluster, tmp_path):
+    cluster, options = make_cluster(), {"checkpoint_dir": tmp_path / "own", "checkpoint_seconds": 3600.0}
+    with site(cluster, **options) as first:
+        initial = local_values(first)
+        first.train_to(1)
+        first.learner.close()
+    with site(cluster, seed=1, log=(log := ListLogger()), **options) as again:
+        assert local_values(again) == initial
+    assert warned(log) == ["checkpoint.behind"]
 
 
 @pytest.mark.long

@@ -1,4 +1,4 @@
-"""Compare what the manifest does not show with the run's: the LoRA scale, the token IDs and the training data.
+"""Compare what the manifest does not show with the run's: the LoRA scale, token IDs, template, RoPE and data.
 
 Learners that differ in these have tensors of the same shapes, so they would merge into a wrong model without an error.
 Only effective values are compared, never a whole config, which changes with a library's release.
@@ -12,9 +12,9 @@ from typing import Any, Final
 
 from torch import nn
 
-from isles.proto.errors import ManifestMismatchError
-from isles.proto.observability.logs import Logger
+from isles.proto.errors import ManifestMismatchError, UsageError, printable
 from isles.proto.run.record import RunRecord
+from isles.proto.run.script_differences import REMEDIES, ROPE, TEMPLATE, differing
 from isles.proto.runtime.digests import digest_of
 from isles.workers.learner.tensors.inspection import ModelTensors
 from isles.workers.learner.tensors.local_tensors import find_local_tensors
@@ -50,20 +50,34 @@ def check_fingerprints(record: RunRecord, own: Mapping[str, str]) -> None:
             raise ManifestMismatchError(REFUSALS[key].format(run=record.run, own=value, expected=expected))
 
 
-def warn_of_other_data(first: Mapping[str, str], own: Mapping[str, str], log: Logger) -> None:
-    """Warn if two descriptions of the training data differ in a part that both have."""
-    if parts := [part for part, value in own.items() if first.get(part, value) != value]:
-        text = f"This learner's training data differs from that of the run's first learner in: {', '.join(parts)}. "
-        if "length" in parts or "corpus_digest" in parts:
-            text += "Give every learner the same files, filters, max_length and packing."
-        else:
-            if equal := sorted((own.keys() & first.keys()) - {"length", *parts}):
-                text += f"It agrees in: {', '.join(equal)}. "
-            text += (
-                "If the rows are the same, compare max_length, the loss mask, and the chat template with its date. "
-                "Otherwise seed any split or shuffle, or learners train on each other's validation rows."
-            )
-        log.warning("data.differs", text=text)
+def check_corpus(record: RunRecord, digest: str) -> None:
+    """Raise ManifestMismatchError if this learner and the run state different digests of their shared data."""
+    if digest and record.corpus_digest and digest != record.corpus_digest:
+        raise ManifestMismatchError(
+            f"This learner's corpus_digest is {digest[:12]}, but that of run {record.run} is "
+            f"{record.corpus_digest[:12]}. Give every learner the same data, or pass private_data=True."
+        )
+
+
+def check_script(record: RunRecord, script: Mapping[str, str]) -> None:
+    """Raise ManifestMismatchError if a learner's `script_fingerprints` give the same weights another meaning."""
+    # Learners with token IDs of their own may have their own templates, and a second stage may extend the context.
+    is_binding = {TEMPLATE: VOCABULARY in record.fingerprints, ROPE: not record.past_budgets}
+    for key in filter(is_binding.get, differing(record.fingerprints, script)):
+        raise ManifestMismatchError(
+            f"This learner's {key} is {script[key]}, but that of run {record.run} is "
+            f"{printable(record.fingerprints[key])}, so the learners would train different models. On every learner, "
+            f"{REMEDIES[key]}."
+        )
+
+
+def same_batches(learner: str, other: str) -> UsageError:
+    """Return the error for a learner whose first batches equal those of another."""
+    return UsageError(
+        f"Learner {learner} trains on the same batches as {printable(other)}, so it would only repeat that work. "
+        "Divide the data with LeasedSampler, or shuffle it after the learner has started. Set the script's seed before "
+        "the start, and seed a generator of your own with learner.data_seed."
+    )
 
 
 def find_tokenizer(*holders: object) -> Any:

@@ -62,7 +62,7 @@ from isles.proto.run.ids import ContributionId
 from isles.proto.run.record import Features, SyncSettings
 from isles.proto.runtime.clock import Clock
 from isles.workers.learner.comm.delta_encoding import Encode, Encoded, encode_delta
-from isles.workers.learner.comm.fingerprints import warn_of_other_data
+from isles.workers.learner.comm.fingerprints import same_batches
 from isles.workers.learner.comm.queues import (
     Command,
     DropPayload,
@@ -174,6 +174,8 @@ class CommThread:
         self._shard_request = RequestShards(0, {})
         self.data_sample: dict[str, str] = {}
         """Goes with the shard requests until one is answered. Any thread may replace it."""
+        self.first_sample: dict[str, str] | None = None
+        """The run's sample of the data, from that answer."""
         self._connection = connection
         self._sync = sync
         self._flat = flat
@@ -442,8 +444,7 @@ class CommThread:
                 self._compare(reply.heads, reply.rows)
             case Shards(), ShardsLeased():
                 if ask.data_sample:
-                    self.data_sample = {}
-                    warn_of_other_data(reply.first_sample, ask.data_sample, self._log)
+                    self.data_sample, self.first_sample = {}, reply.first_sample
                 self._returning = {
                     shard: cursor for shard, cursor in self._returning.items() if ask.returned.get(shard) != cursor
                 }
@@ -460,6 +461,8 @@ class CommThread:
                 self._log.warning("message.refused", code=reply.code, text=reply.text)
 
     def _handle_alive(self, report: Progress, alive: Alive) -> None:
+        if alive.same_batches_as:
+            raise same_batches(self._learner, alive.same_batches_as)
         if self._timed_report is not None and self._timed_report[0] is report:
             self.costs.add("round_trip", self._clock.now() - self._timed_report[1])
         self._unanswered_since, self.is_connected = None, True

@@ -66,6 +66,9 @@ class LearnerSession(Protocol):
     def broadcast(self, pack: Callable[[], bytes]) -> bytes:
         """Call `pack` on the leader, and return its result on all ranks."""
 
+    def shared_signal(self, number: int) -> int:
+        """Return the highest of the ranks' signal numbers, or 0 until one has made `should_stop` true."""
+
     def request_shards(
         self, num_wanted: int, returned: Mapping[int, int], total: int, groups: Sequence[ShardGroup] = ()
     ) -> None: ...

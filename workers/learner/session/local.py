@@ -306,6 +306,9 @@ class LocalSession(LearnerSession):
     def broadcast(self, pack: Callable[[], bytes]) -> bytes:
         return pack()
 
+    def shared_signal(self, number: int) -> int:
+        return number
+
     def request_shards(
         self, num_wanted: int, returned: Mapping[int, int], total: int, groups: Sequence[ShardGroup] = ()
     ) -> None:
@@ -419,6 +422,11 @@ class LocalSession(LearnerSession):
         if has_unsent and can_send_soon and parts.executor.is_capture_blocking:
             return False
         return parts.checkpoints.try_write()
+
+    def warn(self, event: str, text: str) -> None:
+        """Log a warning, if this process is the one that talks to the broker."""
+        if self.is_started:
+            self._log.warning(event, text=text)
 
     def log_broker_timeout(self, text: str) -> None:
         """Log that the learner has stopped without its broker, if this process is the one that talked to it."""

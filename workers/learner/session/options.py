@@ -73,7 +73,9 @@ class Options:
     tokenizer: object = None
     """Set by a callback whose framework has one."""
     schedule: Mapping[str, str] = field(default_factory=dict)
-    """Set by a callback: the fingerprints of its script's schedule."""
+    """The fingerprints of the script's schedule."""
+    is_resumed_by_script: bool = False
+    """Set by a callback whose framework has loaded its own checkpoint, and with it the local tensors."""
     planned_steps: StepCount | None = None
     """Set by the built-in trainer, which knows the size of its steps and the flags that change it."""
 

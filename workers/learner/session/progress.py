@@ -64,7 +64,7 @@ class OwnProgress:
         self._snapshots = snapshots
         self._reporter = reporter
         self._faults = faults
-        self._has_reported_failure = False
+        self._reported_faults: tuple[bool, int | None] = False, None
         self._seconds_in_step = self._seconds_paced = self._stepped_at = self._report_at_tokens = 0.0
 
     @property
@@ -74,8 +74,12 @@ class OwnProgress:
 
     @property
     def is_report_due(self) -> bool:
-        """Whether the broker should not wait for the next heartbeat: after many tokens, or if NaN began or ended."""
-        return self.tokens >= self._report_at_tokens or self._has_reported_failure != self._faults.non_finite.is_failing
+        """Whether the broker should not wait for the next heartbeat: after many tokens, or if a watch has news."""
+        return self.tokens >= self._report_at_tokens or self._reported_faults != self._present_faults
+
+    @property
+    def _present_faults(self) -> tuple[bool, int | None]:
+        return self._faults.non_finite.is_failing, self._faults.batch_watch.checksum
 
     @property
     def has_bad_metrics(self) -> bool:
@@ -122,7 +126,7 @@ class OwnProgress:
     def report(self, comm_thread: CommThread, run: RunProgress) -> None:
         """Make the communication thread send `message` now, and warn if the run has proved too short."""
         self._report_at_tokens = self.tokens + run.tokens_between_reports
-        self._has_reported_failure = self._faults.non_finite.is_failing
+        self._reported_faults = self._present_faults
         comm_thread.submit(ReportProgress())
         run.warn_if_short(self._short_run, self.scale_max)
 

@@ -137,6 +137,9 @@ class RankSession(LearnerSession):
     def broadcast(self, pack: Callable[[], bytes]) -> bytes:
         return bytes(self._call("broadcast", lambda _: pack()))
 
+    def shared_signal(self, number: int) -> int:
+        return int(self._call("signal", max, lambda: int(number))) if self.stop_requested else 0
+
     def request_shards(
         self, num_wanted: int, returned: Mapping[int, int], total: int, groups: Sequence[ShardGroup] = ()
     ) -> None:

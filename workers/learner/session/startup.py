@@ -24,7 +24,7 @@ from isles.workers.learner.checkpoint import (
     read_checkpoint,
     write_record,
 )
-from isles.workers.learner.comm.fingerprints import warn_of_other_data
+from isles.workers.learner.comm.fingerprints import check_corpus, check_script
 from isles.workers.learner.comm.join import Joined, Joiner, check_learner_times, with_origin
 from isles.workers.learner.comm.join_progress import await_heads
 from isles.workers.learner.comm.learner_id import acquire_identity
@@ -39,7 +39,7 @@ from isles.workers.learner.session.checkpoint_schedule import CheckpointSchedule
 from isles.workers.learner.session.components import Components
 from isles.workers.learner.session.executor import SyncExecutor
 from isles.workers.learner.session.faults import FaultDetector
-from isles.workers.learner.session.local_notices import warn_of_lost_training
+from isles.workers.learner.session.local_checks import START_OVER, check_training_is_kept
 from isles.workers.learner.session.model_access import ModelAccess
 from isles.workers.learner.session.options import Options
 from isles.workers.learner.session.progress import OwnProgress
@@ -104,6 +104,7 @@ class Startup:
             self._open_ledger(options.privacy, identity)
         self._connection: Connection
         self._joined: Joined
+        self._has_checkpoint = False
 
     def _open_ledger(self, privacy: PrivacyGuard, identity: IdentityLock) -> None:
         options, key = self._options, self._options.route.key
@@ -180,6 +181,10 @@ class Startup:
             self._connection.cache.delete()
         parts.own_progress.restart_step_timer()
         parts.checkpoints.start()
+        if options.local_tensors and self._folder is not None and not self._has_checkpoint:
+            parts.checkpoints.write(is_last=True)  # so that a restart without one proves a loss
+            parts.checkpoints.wait()
+            (self._folder / START_OVER).unlink(missing_ok=True)
         fields = {"versions": parts.machine.versions, "progress": round(parts.run_progress.progress, 4)}
         identify(self.log, run=joined.record.run)
         self.log.info("learner.joined", learner=self._name, region=self._hello.region, **fields)
@@ -198,7 +203,7 @@ class Startup:
         )
 
     def _check_settings(self, wanted_budget: WantedBudget) -> None:
-        """Compare this learner's timeouts, data and budget with those of the run."""
+        """Compare this learner's timeouts, script, data and budget with those of the run."""
         options, record = self._options, self._joined.record
         times = {
             "join_timeout": options.join_timeout_seconds,
@@ -206,9 +211,9 @@ class Startup:
             "checkpoint": options.checkpoint_seconds,
         }
         check_learner_times(self._joined, times, self.log)
-        if options.corpus_digest and record.corpus_digest and not options.has_private_data(record):
-            first, own = ({"corpus_digest": one.corpus_digest} for one in (record, options))
-            warn_of_other_data(first, own, self.log)
+        check_script(record, self._hello.fingerprints)
+        if not options.has_private_data(record):
+            check_corpus(record, options.corpus_digest)
         if options.new_run is not None:
             warn_if_ignored(wanted_budget(options.new_run.budget, record), record, options.route.broker, self.log)
 
@@ -217,7 +222,11 @@ class Startup:
         options, joined, record = self._options, self._joined, self._joined.record
         reporter = Reporter(options.model, self._name, self.log, options.clock.now())
         checkpoint = self._read_checkpoint()
+        self._has_checkpoint = checkpoint is not None
         counted = checkpoint or self._loaded
+        is_restored_by_script = checkpoint is None and (self._loaded is not None or options.is_resumed_by_script)
+        if options.local_tensors and not is_restored_by_script:
+            check_training_is_kept(self._name, checkpoint, joined.welcome.rows, self._folder, self.log)
         instructions: list[Instruction] = []
         if is_abandoned := self._may_predate_rollback(checkpoint):
             checkpoint = None  # only its counters and data position still hold
@@ -245,10 +254,6 @@ class Startup:
             executor.adopt_copies(self._loaded.is_copy_by_key)
         if is_abandoned:
             executor.drop_optimizer_state()  # which the script may have loaded
-        is_restored_by_user = checkpoint is None and self._loaded is not None
-        if options.local_tensors and not is_restored_by_user:
-            rows, has_folder = joined.welcome.rows, self._folder is not None
-            warn_of_lost_training(self._name, checkpoint, rows, self.log, has_folder=has_folder)
         tokens = self._tokens if counted is None else counted.tokens
         is_private = options.has_private_data(record)
         faults = FaultDetector(options, joined.tensors, executor, model_watch, is_private=is_private)

@@ -1,4 +1,4 @@
-"""Hash a learner's first batches, so that the broker can tell when two learners train on the same ones.
+"""Hash a learner's first batches, so that the broker can stop one that trains on those of another.
 
 The deltas cannot show this. Learners that start a few steps apart send different deltas for the same batches, and
 sites with large batches send nearly equal deltas for different ones.
@@ -19,8 +19,10 @@ from torch.utils.hooks import RemovableHandle
 from isles.workers.learner.tensors.dtensors import local
 from isles.workers.learner.tensors.module_hook import ModuleHook
 
-WATCHED_STEPS: Final = 4
-"""Steps whose batches are hashed. With fewer, learners that draw from a tiny data set could agree by chance."""
+WATCHED_BATCHES: Final = 8
+"""Different batches that are hashed. With fewer, learners that draw from a tiny data set could agree by chance."""
+WATCHED_STEPS_MAX: Final = 64
+"""Steps in which to find them. A loop may repeat each batch, and each hash waits for the device."""
 TENSORS_MAX: Final = 16
 VALUES_MAX: Final = 1 << 16
 """Limits of the inputs that are hashed in one step, and of the values that are copied from each."""
@@ -34,9 +36,9 @@ class BatchWatch:
 
     def __init__(self, model: nn.Module) -> None:
         self.checksum: int | None = None
-        """Set after the last watched step, unless the inputs were constant: the labels may differ then."""
+        """Set after the last watched batch. Never if the inputs hardly vary: all learners may need all of those."""
         self._model = model
-        self._steps_left = WATCHED_STEPS
+        self._steps_left = WATCHED_STEPS_MAX
         self._checksums: list[int] = []
         self._hooks: list[RemovableHandle] = []
 
@@ -68,7 +70,8 @@ class BatchWatch:
                 sample = sample.to("cpu", copy=True, memory_format=torch.contiguous_format)
                 checksum = zlib.crc32(sample.view(torch.uint8).numpy().tobytes(), checksum)
             self._checksums.append(checksum)
-        if len(self._checksums) == WATCHED_STEPS and len(set(self._checksums)) > 1:
+        if len(set(self._checksums)) == WATCHED_BATCHES:
+            self._steps_left = 0
             self.checksum = zlib.crc32(str(self._checksums).encode())
 
     def _remove_hooks(self) -> None:

@@ -129,6 +129,8 @@ def _share_identity(
 class _TaskLearner(Learner):
     """The learner of a task, which unlike a script can count its data in tokens."""
 
+    _is_own_loop = False
+
     def _await_peers(self) -> None:
         """Do nothing: the trainer calls `await_last_work` between its steps."""
 

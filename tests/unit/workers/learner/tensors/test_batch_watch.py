@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from isles.workers.learner.tensors.batch_watch import VALUES_MAX, WATCHED_STEPS, BatchWatch
+from isles.workers.learner.tensors.batch_watch import VALUES_MAX, WATCHED_STEPS_MAX, BatchWatch
 
 
 class Net(nn.Module):
@@ -21,7 +21,7 @@ class Net(nn.Module):
 def checksum(seed, call=lambda model, batch: model(batch), model=None, rows=3):
     model = Net() if model is None else model
     watch, generator = BatchWatch(model), torch.Generator().manual_seed(seed)
-    for _ in range(1 + WATCHED_STEPS):
+    for _ in range(1 + WATCHED_STEPS_MAX):
         with torch.no_grad():
             model(torch.ones(3, 2))  # a validation
         call(model, torch.randn(rows, 2, generator=generator))
@@ -73,3 +73,7 @@ def test_a_compiled_model_is_not_compiled_again(is_wrapper_watched):
 
 def test_a_shared_dummy_batch_before_each_step_gives_no_checksum():
     assert checksum(1, lambda model, batch: (model(torch.ones(3, 2)), model(batch))) is None
+
+
+def test_few_batches_in_a_random_order_give_no_checksum_because_learners_could_agree_by_chance():
+    assert checksum(1, lambda model, batch: model(batch[:1].sign())) is None

@@ -1,4 +1,4 @@
-"""Give a script's own loader another order, so that a restarted site does not train on its first rows again."""
+"""Give a script's own loader another order, so that neither other learners nor a restart repeat its batches."""
 
 from __future__ import annotations
 
@@ -23,6 +23,9 @@ def reshuffle(loader: Any, seed: int, num_ranks: int) -> bool:
         return False  # the common seed divides the data among learners
     shares_order = hasattr(loader, "base_dataloader")  # Accelerate deals out the batches of one order to the ranks
     reseeded = [one for one in samplers if getattr(one, "shuffle", True) and _reseed(one, seed, shares_order)]
+    generator = getattr(loader, "generator", None)  # seeds its workers
+    if generator is not None and all(getattr(one, "generator", None) is not generator for one in reseeded):
+        _shift(generator, seed)
     return bool(reseeded)
 
 
@@ -43,6 +46,11 @@ def _samplers(owner: Any) -> Iterator[Any]:
             yield from _samplers(sampler)
 
 
+def _shift(generator: torch.Generator, seed: int) -> None:
+    if generator is not torch.default_generator:  # which the learner reseeds
+        generator.manual_seed((generator.initial_seed() + seed) % DATA_SEEDS)
+
+
 def _reseed(sampler: Any, seed: int, shares_order: bool) -> bool:
     """Change the sources of randomness that torch's samplers and their imitations have. Return whether it has any."""
     fields = getattr(sampler, "__dict__", {})
@@ -53,7 +61,7 @@ def _reseed(sampler: Any, seed: int, shares_order: bool) -> bool:
     if "generator" not in fields:
         return has_seed and hasattr(sampler, "set_epoch")  # otherwise only its constructor may have read the seed
     if isinstance(generator := fields["generator"], torch.Generator):
-        generator.manual_seed((generator.initial_seed() + seed) % DATA_SEEDS)
+        _shift(generator, seed)
     elif generator is None and shares_order:  # torch's default generator differs between ranks, and after resuming
         fields["generator"] = torch.Generator(torch.get_default_device()).manual_seed(seed)
     return isinstance(generator, torch.Generator | None)

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch.optim import lr_scheduler as lr
 
-from isles.workers.integrations.schedulers import DrivenScheduler, cool_rates, restore_rates
+from isles.workers.learner.loop.schedulers import DrivenScheduler, cool_rates, restore_rates
 
 SCHEDULERS = {
     "lambda": lambda optimizer: lr.LambdaLR(optimizer, lambda step: step / 20),

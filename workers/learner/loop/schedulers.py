@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import inspect
 import warnings
 from contextlib import nullcontext
 from statistics import fmean
@@ -27,8 +28,19 @@ COOLED_SHARE_MIN: Final = 0.01
 """Steps at a rate of 0 would yield no delta, and so could not make up for lost work."""
 
 
+def follows_metric(scheduler: object) -> bool:
+    """Return whether a scheduler reacts to a validation instead of counting steps. The script keeps stepping it."""
+    return isinstance(scheduler, ReduceLROnPlateau) or "metrics" in _step_arguments(scheduler)
+
+
+def _step_arguments(scheduler: object) -> list[str]:
+    """Return the required arguments of a torch scheduler's `step`."""
+    parameters = inspect.signature(scheduler.step).parameters.values() if isinstance(scheduler, LRScheduler) else ()
+    return [one.name for one in parameters if one.default is one.empty]
+
+
 class DrivenScheduler:
-    """Steps a scheduler in the framework's place. Create it before the learner starts.
+    """Steps a scheduler in the script's place. Create it before the learner starts.
 
     Args:
         scheduler: The script's scheduler, possibly restored from the framework's checkpoint.
@@ -39,11 +51,12 @@ class DrivenScheduler:
     """
 
     def __init__(self, scheduler: Any, period: int = 1) -> None:
-        if not isinstance(scheduler, LRScheduler) or isinstance(scheduler, ReduceLROnPlateau):
+        if not isinstance(scheduler, LRScheduler) or follows_metric(scheduler):
             raise UsageError(
                 f"The scheduler {type(scheduler).__name__} cannot follow the run's progress. Use a torch LRScheduler "
                 "that depends only on its step count, such as a linear or cosine schedule."
             )
+        self.optimizer = scheduler.optimizer
         self._scheduler = scheduler
         self._class = type(scheduler)
         self._period = period
@@ -57,6 +70,15 @@ class DrivenScheduler:
             {key: copy.deepcopy(group[key]) for key in SCHEDULED_KEYS if key in group}
             for group in scheduler.optimizer.param_groups
         ]
+
+    @property
+    def has_stepped(self) -> bool:
+        return self._position > 0
+
+    @property
+    def next_step(self) -> int:
+        """The optimizer step of the script at which the rate changes next."""
+        return (self._position + 1) * self._period
 
     def fingerprints(self, num_steps: int) -> dict[str, str]:
         """Describe the schedule of a script of this length, as far as it can be foreseen. Call it before `attach`."""
@@ -77,7 +99,7 @@ class DrivenScheduler:
         return found
 
     def attach(self) -> None:
-        """Disable the framework's calls of `step`. Call it after the learner has started."""
+        """Disable the script's calls of `step`. Call it after the learner has started."""
         # The learner's checkpoint restores a later rate, and many schedulers compute each rate from the last.
         restore_rates(self._scheduler.optimizer)
         _set_groups(self._scheduler, self._groups)
@@ -87,7 +109,7 @@ class DrivenScheduler:
     def advance_to(self, step: int) -> None:
         """Go on to the script's rate after `step` optimizer steps."""
         while self._position < step // self._period:
-            # A late learner catches up before its first optimizer step, which torch warns of.
+            # The optimizer may have taken no step yet, which torch warns of.
             with nullcontext() if self._position else warnings.catch_warnings(action="ignore", category=UserWarning):
                 self._class.step(self._scheduler)
             self._position += 1
@@ -96,16 +118,19 @@ class DrivenScheduler:
         """Make `get_last_lr`, which the frameworks log, return the optimizer's rates."""
         vars(self._scheduler)["_last_lr"] = [copy.deepcopy(one["lr"]) for one in self._scheduler.optimizer.param_groups]
 
-    def rewind(self) -> None:
-        """Go back to the start of the schedule, from where `advance_to` reaches an earlier point."""
-        if self._position:
-            attached = type(self._scheduler)
-            self.detach()
-            _restart(self._scheduler)
-            self._scheduler.__class__, self._position = attached, 0
+    def rewind(self, *, keeps_rates: bool = False) -> None:
+        """Go back to the start of the schedule, from where `advance_to` reaches an earlier point.
+
+        Args:
+            keeps_rates: Start from the rates that another scheduler of the optimizer has just set.
+        """
+        attached = type(self._scheduler)
+        self.detach()
+        _restart(self._scheduler, keeps_rates=keeps_rates)
+        self._scheduler.__class__, self._position = attached, 0
 
     def detach(self) -> None:
-        """Give the scheduler back to the framework."""
+        """Give the scheduler back to the script."""
         self._scheduler.__class__ = self._class
 
 

@@ -2,7 +2,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, RandomSampler, WeightedRandomSampler
 
-from isles.workers.integrations.reshuffling import reshuffle
+from isles.workers.learner.loop.reshuffling import reshuffle
 
 ROWS = range(40)
 

@@ -1,0 +1,76 @@
+"""Without a handler of the script, a signal makes `Learner` submit, save and exit."""
+
+import signal
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+
+from isles.workers.learner.loop.signals import DEFAULT_HANDLERS
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture(autouse=True)
+def default_handlers():
+    before = {number: signal.signal(number, handler) for number, handler in DEFAULT_HANDLERS.items()}
+    yield
+    for number, handler in before.items():
+        signal.signal(number, handler)
+
+
+def handlers():
+    return {number: signal.getsignal(number) for number in DEFAULT_HANDLERS}
+
+
+def send(number):
+    assert handlers()[number] != DEFAULT_HANDLERS[number], "the signal would end pytest"
+    signal.raise_signal(number)
+
+
+@pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)])
+def test_the_next_step_submits_saves_and_exits(make_cluster, tmp_path, number, code):
+    cluster = make_cluster()
+    with cluster.make(checkpoint_dir=tmp_path / "own") as toy:
+        toy.train(2)
+        send(number)
+        with pytest.raises(SystemExit) as raised:
+            toy.train(5)
+    assert (raised.value.code, cluster.status().totals.tokens_merged, handlers()) == (code, 30, DEFAULT_HANDLERS)
+    assert isinstance(raised.value, KeyboardInterrupt) == (number == signal.SIGINT)
+    with cluster.make(checkpoint_dir=tmp_path / "own") as again:
+        assert again.learner.num_steps == 3
+        assert torch.equal(again.optimizer.state[again.model[0].bias]["step"], torch.tensor(3.0))
+
+
+@pytest.mark.parametrize("method", ["flush", "drain", "load_final_weights", "close"])
+def test_a_signal_after_the_last_step_is_not_swallowed(make_cluster, method):
+    with make_cluster().make() as toy:
+        toy.train()
+        send(signal.SIGTERM)
+        with pytest.raises(SystemExit, match="143"):
+            getattr(toy.learner, method)()
+
+
+def test_a_second_ctrl_c_acts_at_once(cluster):
+    with cluster.make():
+        send(signal.SIGINT)
+        with pytest.raises(KeyboardInterrupt):
+            send(signal.SIGINT)
+
+
+def test_the_handler_of_a_script_stays_in_charge(make_cluster):
+    received = []
+    signal.signal(signal.SIGTERM, lambda number, _: received.append(number))
+    with make_cluster().make(should_stop=lambda: bool(received)) as toy:
+        send(signal.SIGTERM)
+        toy.train(2)
+        assert toy.learner.stop_requested
+
+
+def test_a_learner_that_another_thread_has_closed_holds_no_signal_back(cluster):
+    with cluster.make() as toy, ThreadPoolExecutor(1) as pool:
+        pool.submit(toy.learner.close).result()
+        with pytest.raises(KeyboardInterrupt):
+            send(signal.SIGINT)
+    assert handlers() == DEFAULT_HANDLERS

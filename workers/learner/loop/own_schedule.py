@@ -1,0 +1,128 @@
+"""The schedulers of a script's own loop: drive those that `Learner` was given, and refuse the others."""
+
+from __future__ import annotations
+
+import gc
+import math
+import operator
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, Final, SupportsIndex
+
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from isles.proto.errors import ConfigError, UsageError
+from isles.workers.learner.loop.run_schedule import Run, RunSchedule
+from isles.workers.learner.loop.schedulers import DrivenScheduler, follows_metric
+from isles.workers.learner.private_names import SCHEDULER_MARK
+from isles.workers.learner.tensors.optimizer_copies import nested_optimizers
+
+OWN_STEPS: Final = "own"
+"""The value of `scheduler_steps` with which the script steps its schedulers itself."""
+
+
+class OwnSchedule:
+    """The arguments `scheduler` and `scheduler_steps` of `Learner`. Raises ConfigError if they are invalid."""
+
+    def __init__(self, optimizers: Sequence[Optimizer], scheduler: Any, steps: object) -> None:
+        is_own = isinstance(steps, str) and steps == OWN_STEPS
+        listed = scheduler if isinstance(scheduler, list | tuple) else [] if scheduler is None else [scheduler]
+        self._given = [] if is_own else [_unwrap(one) for one in listed]
+        self._counted = [] if is_own else _with_counts(self._given, steps)
+        self._unchecked = [] if is_own else [one for one, _ in nested_optimizers(optimizers)]
+        """The optimizers that no step has seen with a scheduler."""
+        self._num_steps = math.lcm(*(count for _, count in self._counted))
+        """The length of the script, in a unit of which every scheduler's step is a multiple."""
+        self._driven: list[DrivenScheduler] = []
+        self._schedule: RunSchedule | None = None
+
+    def prepare(self) -> dict[str, str]:
+        """Note the schedulers' state before the join, and return the schedule's fingerprints. Raises UsageError."""
+        self._refuse_others()
+        self._driven = [DrivenScheduler(one, self._num_steps // count) for one, count in self._counted]
+        return self._driven[0].fingerprints(self._num_steps) if len(self._driven) == 1 else {}
+
+    def start(self, run: Run) -> None:
+        """Take over the schedulers, and set the rates of the first step."""
+        if self._driven:
+            optimizers = list(dict.fromkeys(one.optimizer for one in self._driven))
+            self._schedule = RunSchedule(run, optimizers, self._driven, self._step_at)
+            self._schedule.follow(step_min=0)
+
+    def follow(self) -> None:
+        """Set the rates of the next step."""
+        if self._schedule is not None:
+            # A warm-up may start at rate 0, and progress may wait for a round, which needs a change of the weights.
+            is_idle = not any(group["lr"] for one in self._driven for group in one.optimizer.param_groups)
+            is_first = is_idle and not any(one.has_stepped for one in self._driven)
+            self._schedule.follow(step_min=min(one.next_step for one in self._driven) if is_first else 0)
+
+    def close(self) -> None:
+        """Give the schedulers back. Idempotent."""
+        if self._schedule is not None:
+            self._schedule.close()
+            self._schedule = None
+
+    def check(self) -> None:
+        """Raise UsageError for a scheduler that the script has created since the start. Call it at each step."""
+        if marked := self._refuse_others():
+            self._unchecked = [one for one in self._unchecked if one not in marked]
+
+    def _refuse_others(self) -> list[Optimizer]:
+        """Raise UsageError if a scheduler would count only this learner's steps. Return the optimizers with any."""
+        marked = [one for one in self._unchecked if hasattr(getattr(one, "step", None), SCHEDULER_MARK)]
+        if marked and self._find_others(marked):
+            gc.collect()  # it may be left over from an earlier phase of the script
+            if names := self._find_others(marked):
+                raise UsageError(
+                    f"The optimizer has a scheduler that Learner was not given: {', '.join(names)}. Each learner takes "
+                    "only a share of the steps, so the schedule would not reach its end. Pass scheduler=scheduler and "
+                    "scheduler_steps=N to Learner, where N is the number of scheduler.step() calls on one machine: "
+                    f"the steps, or the epochs. If the schedule is meant for this learner's own steps, pass "
+                    f"scheduler_steps={OWN_STEPS!r}."
+                )
+        return marked
+
+    def _find_others(self, optimizers: Sequence[Optimizer]) -> list[str]:
+        """Name the schedulers that were not given. An optimizer has no reference to them, so the heap is searched."""
+        given = set(map(id, _with_parts(self._given)))
+        found = [
+            one
+            for one in gc.get_objects()
+            if issubclass(type(one), LRScheduler) and id(one) not in given and not follows_metric(one)
+            if any(getattr(one, "optimizer", None) is optimizer for optimizer in optimizers)
+        ]
+        return sorted({type(one).__name__ for one in found})
+
+    def _step_at(self, progress: float) -> int:
+        return min(self._num_steps - 1, int(progress * self._num_steps * (1 + 1e-12)))  # rounding must not lose a step
+
+
+def _unwrap(scheduler: Any) -> Any:
+    """Return the torch scheduler in a wrapper such as Accelerate's."""
+    return scheduler if isinstance(scheduler, LRScheduler) else getattr(scheduler, "scheduler", scheduler)
+
+
+def _with_parts(values: Iterable[Any], depth: int = 8) -> Iterator[LRScheduler]:
+    """Yield the schedulers among `values`, and those that they hold and step. `depth` ends a cycle."""
+    for value in values if depth else ():
+        if isinstance(value, LRScheduler):
+            yield value
+            yield from _with_parts(vars(value).values(), depth - 1)
+        elif isinstance(value, list | tuple):
+            yield from _with_parts(value, depth - 1)
+
+
+def _with_counts(schedulers: Sequence[Any], steps: object) -> list[tuple[Any, int]]:
+    """Pair each scheduler that depends on its step count with its number of steps."""
+    if steps is not None and not schedulers:
+        raise ConfigError(f"scheduler_steps = {steps!r:.80} describes a scheduler. Pass scheduler= too.")
+    counts = list(steps) if isinstance(steps, list | tuple) else [steps] * len(schedulers)
+    pairs = [(one, count) for one, count in zip(schedulers, counts, strict=False) if not follows_metric(one)]
+    valid = [(one, operator.index(count)) for one, count in pairs if isinstance(count, SupportsIndex)]
+    if len(counts) != len(schedulers) or len(valid) != len(pairs) or any(count < 1 for _, count in valid):
+        raise ConfigError(
+            f"scheduler_steps = {steps!r:.80} is invalid. Pass the number of scheduler.step() calls that the script "
+            "makes on one machine: its steps, or its epochs. Several schedulers may have a list with one number each."
+        )
+    return valid
