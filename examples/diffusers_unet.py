@@ -29,7 +29,7 @@ def load_images(paths: list[Path]) -> torch.Tensor:
 
 
 def main(model_name: str, data: str, output_dir: str) -> None:
-    accelerator = Accelerator()  # no set_seed: every learner must draw its own noise
+    accelerator = Accelerator()
     paths = sorted(Path(data).glob("*.png"))
     unet, scheduler = UNet2DModel.from_pretrained(model_name).train(), DDPMScheduler()
     model, optimizer = accelerator.prepare(unet, torch.optim.AdamW(unet.parameters(), lr=RATE))

@@ -37,7 +37,6 @@ def main(parallel: str, device: str) -> float:
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
 
     with Learner(model, optimizer) as learner:
-        torch.manual_seed(learner.data_seed)
         while not learner.budget_reached:
             x = 2 * math.pi * torch.rand(BATCH_SIZE, 1, device=device)
             loss = functional.mse_loss(model(x), x.sin())

@@ -31,7 +31,6 @@ def main(name: str, broker: str, tokens: int) -> float:
     with Learner(
         model, optimizer, broker=broker, learner=name, sync=sync, budget=budget, checkpoint_dir=folder
     ) as learner:
-        torch.manual_seed(learner.data_seed)  # other points for each learner and restart
         while not learner.budget_reached:
             x = 2 * math.pi * torch.rand(BATCH_SIZE, 1)
             loss = functional.mse_loss(model(x), x.sin())
