@@ -354,6 +354,10 @@ class MergeRecord(Part):
     """Codec of this version's update, and of the deltas after it. Empty means those in the settings."""
     is_by_sites: bool = False
     """The weights are those of the sites. `rda` then takes the direction of the weighted mean."""
+    brake: Share = 1.0
+    """Factor in `learning_rate` that shortens an oscillating step. The next round continues from it."""
+    boost: NotNegative = 1.0
+    """Factor in `learning_rate` that lengthens a step whose direction persists. The next round continues from it."""
 
     def digest(self) -> str:
         """Hash the packed fields. Defaults are omitted, so adding a field leaves existing digests unchanged."""

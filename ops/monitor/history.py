@@ -57,6 +57,8 @@ def describe(record: RunRecord, info: VersionInfo) -> dict[str, Any]:
         "settings_epoch": None if merge is None else record.settings_epoch_of(merge.settings_digest),
         "merge_rule": None if merge is None else merge.merge_rule,
         "learning_rate": None if merge is None else _outer_rate(record, merge),
+        "brake": None if merge is None else merge.brake,
+        "boost": None if merge is None else merge.boost,
         "momentum": None if merge is None or is_buffers else _momentum(record, merge),
         "interval_steps": None if merge is None else _interval_steps(record, merge),
         "interval_limit": None if merge is None else merge.interval_limit,
