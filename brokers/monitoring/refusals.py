@@ -44,7 +44,10 @@ class Refusals:
         self._forget_old(unix)
         before = self._refused.get(client)
         if before is None and len(self._refused) >= CLIENTS_MAX:
-            return False
+            unknown = next((one for one in self._refused if not one.role), None)
+            if unknown is None or not client.role:
+                return False
+            del self._refused[unknown]  # anyone can present keys, which must not hide a refused worker
         self._refused[client] = _Refusal(reason, before.since_unix if before else unix, unix)
         return before is None or before.reason != reason
 

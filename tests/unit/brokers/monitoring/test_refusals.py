@@ -54,3 +54,11 @@ def test_clients_alerts_and_reasons_are_limited(refusals):
     assert len(infos) == ALERTS_MAX
     assert (len(infos[0].remedy), infos[0].text.isprintable()) == (REASON_MAX, True)
     assert refusals.record(clients[-1], "Reason.", SHOWN_SECONDS)
+
+
+def test_unknown_keys_do_not_hide_a_refused_worker():
+    refusals = Refusals()
+    for number in range(CLIENTS_MAX):
+        refusals.record(Client(name=f"key-{number}"), "Unknown key.", 0)
+    assert refusals.record(Client("worker", "tokyo-1", "tokyo"), "Another release.", 0)
+    assert any("tokyo-1" in one.text for one in refusals.infos(0))
