@@ -336,9 +336,8 @@ def test_an_older_run_keeps_points_only_on_request(trial):
 
 def test_a_full_store_gives_up_points_and_goes_on(trial):
     trial.train(16)
-    trial.cluster.broker_settings = {
-        "stored_bytes_max": 4 * sum(blob.size_bytes for blob in stored_points(trial.index)[0].blobs)
-    }
+    point_bytes = sum(blob.size_bytes for blob in stored_points(trial.index)[0].blobs)
+    trial.cluster.broker_settings = {"stored_bytes_max": trial.index.stored_bytes() - point_bytes}
     trial.cluster.restart_broker()
     trial.train(1)
     assert any(event == "rollback.point_dropped" for _, event, _ in trial.cluster.broker_logger.records)
