@@ -81,7 +81,6 @@ class Start:
     def own_loop(self):
         optimizer = self.make_optimizer(model := Net(self))
         with Learner(model, optimizer, **self.options) as learner:
-            torch.manual_seed(learner.data_seed)
             counter, batches = learner, DataLoader(ROWS, BATCH_SIZE, shuffle=True)
             if not self.is_private:
                 counter = LeasedSampler(learner, ROWS, BATCH_SIZE)

@@ -73,6 +73,11 @@ def test_rope_is_compared_by_its_frequencies():
     assert [differing(rope(), other) for other in others] == [[], [], [ROPE]]
 
 
+def test_random_frequencies_are_no_rope():
+    (model := nn.Identity()).register_buffer("inv_freq", torch.tensor([0.3, 0.9, 0.1]))
+    assert script_fingerprints(model, [], [], None) == {}
+
+
 def test_templates_are_compared_by_a_chat_without_the_date():
     def stated(start):
         tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=Tokenizer(models.WordLevel({"a": 0}, "a")))

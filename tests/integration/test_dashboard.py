@@ -39,7 +39,6 @@ model = torch.nn.Linear(64, 64)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.001)
 run = dict(sync=SyncSettings(num_fragments=1, interval_steps=10), budget=Budget(tokens=1_000_000))
 with Learner(model, optimizer, broker=broker, learner=name, region=name[:2], **run) as learner:
-    torch.manual_seed(learner.data_seed)
     while not select.select([sys.stdin], [], [], 0.1)[0]:
         model(torch.randn(8, 64)).square().mean().backward()
         optimizer.step()

@@ -108,6 +108,7 @@ class IslesTrainer(Trainer):  # type: ignore[misc]
             tokenizer=self.tokenizer,
         )
         self._session = session = FrameworkSession(script, {}, read_signal=lambda: self._signals.received)
+        self._signals.replace_sigterm(None)
         self._signals.install()
         session.tokens_per_example = 0  # count tokens, because learners may differ in their sequence length
         self.config.training.steps = sys.maxsize  # the run decides which step is the last

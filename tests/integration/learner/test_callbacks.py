@@ -114,7 +114,7 @@ def test_other_token_ids_and_other_rows_are_refused(script, scripts, make_cluste
     cluster.ask(RaiseBudget(budget=Budget(tokens=48)))
     with pytest.raises(ManifestMismatchError, match="seed to any split"):
         script(cluster, "eu-0", rows=rows[::-1], log=log).train(collate=Collator("ab"))
-    assert cluster.status().totals.tokens_merged == 8
+    assert cluster.status().totals.tokens_merged == 24
 
 
 def test_a_late_learner_continues_the_data_and_the_schedule(script, make_cluster):
@@ -605,8 +605,10 @@ def test_ctrl_c_keeps_the_last_step_and_exits_with_130(script, make_cluster):
 
 
 def test_a_plateau_scheduler_is_left_to_the_framework(script, make_cluster):
-    trained = script(make_cluster(), scheduler=lr_scheduler.ReduceLROnPlateau).train(steps=4)
-    assert trained.learner.is_finished
+    trained = script(make_cluster(), scheduler=lr_scheduler.ReduceLROnPlateau)
+    monitored = {"loss": torch.ones(())}
+    trained.net.register_forward_pre_hook(lambda *_: getattr(trained.trainer, "callback_metrics", {}).update(monitored))
+    assert trained.train(steps=4).learner.is_finished
     assert len(set(trained.rates)) == 1
 
 

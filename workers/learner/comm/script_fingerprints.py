@@ -55,7 +55,8 @@ def _wavelengths(model: nn.Module) -> Iterator[float]:
         may_follow_input = name.removesuffix("inv_freq") + "original_inv_freq" in buffers
         if name.endswith("inv_freq") and not may_follow_input and has_memory(table):
             values = table.cpu().double()
-            yield float(math.tau / values[values > 0].log().mean().exp())
+            if values.ndim and bool((values.diff() <= 0).all()):  # random frequencies may differ until the join
+                yield float(math.tau / values[values > 0].log().mean().exp())
 
 
 def _template(tokenizer: Any) -> str:

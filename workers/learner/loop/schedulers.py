@@ -99,12 +99,14 @@ class DrivenScheduler:
         return found
 
     def attach(self) -> None:
-        """Disable the script's calls of `step`. Call it after the learner has started."""
+        """Disable the script's calls of `step`, except in a saved copy. Call it after the learner has started."""
         # The learner's checkpoint restores a later rate, and many schedulers compute each rate from the last.
         restore_rates(self._scheduler.optimizer)
         _set_groups(self._scheduler, self._groups)
         # An instance attribute would end up in the scheduler's state_dict, and so in the framework's checkpoints.
-        self._scheduler.__class__ = type(self._class.__name__, (self._class,), {"step": lambda *_, **__: None})
+        own = self._class
+        members = {"step": lambda *_, **__: None, "__reduce_ex__": lambda one, _: (object.__new__, (own,), vars(one))}
+        self._scheduler.__class__ = type(own.__name__, (own,), members)
 
     def advance_to(self, step: int) -> None:
         """Go on to the script's rate after `step` optimizer steps."""

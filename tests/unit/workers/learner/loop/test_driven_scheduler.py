@@ -1,5 +1,7 @@
 """A script's scheduler goes back after a rollback, and goes on unchanged after a cooldown."""
 
+import copy
+
 import pytest
 import torch
 from torch.optim import lr_scheduler as lr
@@ -57,6 +59,13 @@ def test_a_cooled_rate_is_logged_and_leaves_no_trace_in_the_schedule(name, make_
         return float(group["lr"])
 
     assert rate_after(0.5, 0.25, 0.0) == rate_after()
+
+
+def test_a_script_can_save_its_whole_scheduler():
+    scheduler = SCHEDULERS["exponential"](torch.optim.AdamW([torch.nn.Parameter(torch.zeros(1))]))
+    DrivenScheduler(scheduler).attach()
+    loaded = copy.deepcopy(scheduler)  # by the same protocol as torch.save
+    assert (type(loaded), loaded.state_dict()) == (lr.ExponentialLR, scheduler.state_dict())
 
 
 def test_a_rate_that_the_script_sets_during_a_cooldown_is_cooled_from_then_on():
