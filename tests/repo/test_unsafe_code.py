@@ -69,7 +69,7 @@ NAMES_BY_VALUE = {
     "workers/trainer/models/casting.py": "methods of the loaded model's layers",
     "workers/integrations/stream_stages.py": "what datasets asks of a stage of its own pipeline",
     "workers/integrations/lightning_callback.py": "two fixed attributes of the script's own loader",
-    "workers/integrations/reshuffling.py": "two fixed attributes of the script's own loader",
+    "workers/learner/loop/reshuffling.py": "two fixed attributes of the script's own loader",
     "ops/cli/main.py": "modules of the table of commands",
     "ops/settings.py": "modules and models of the table of sections",
     "ops/simulation/mutations.py": "functions that a test replaces",
