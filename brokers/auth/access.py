@@ -73,6 +73,11 @@ class AccessControl:
         key = self._find(public)
         return "" if key is None else key.name
 
+    def key_role(self, public: str) -> KeyRole | None:
+        """Return the role of an allowed key; None on a broker without keys."""
+        key = self._find(public)
+        return None if key is None else key.role
+
     def key_error(self, public: str) -> Error | None:
         """Return an error if the key is not in the allow-list."""
         if self.allowed is None or self.allowed.find(public) is not None:

@@ -23,10 +23,11 @@ def refuse_hello(state: State, arrival: MessageArrived, hello: Hello, error: Err
 
 def handle_other_release(state: State, arrival: MessageArrived, message: OtherRelease) -> list[Instruction]:
     """Refuse a process of another release, before anything else is read from it."""
-    error = Error(code="protocol", text=client_mismatch(message.role, message.id, message.release))
-    if message.role in ("", "operator"):  # a command shows the error to whoever ran it
+    client = Client(message.role, message.id, message.region) if message.role else _unnamed_client(state, arrival)
+    error = Error(code="protocol", text=client_mismatch(client.role, client.name, message.release))
+    if client.role in ("", "operator"):  # a command shows the error to whoever ran it
         return reply(arrival, error)
-    return [*reply(arrival, error), *_record(state, Client(message.role, message.id, message.region), error)]
+    return [*reply(arrival, error), *_record(state, client, error)]
 
 
 def handle_key_denied(state: State, event: KeyDenied) -> list[Instruction]:
@@ -40,6 +41,15 @@ def handle_key_denied(state: State, event: KeyDenied) -> list[Instruction]:
 
 def refused_log(role: str, name: str, code: str, text: str) -> Log:
     return log("warning", "client.refused", role=role, id=name, code=code, text=text)
+
+
+def _unnamed_client(state: State, arrival: MessageArrived) -> Client:
+    """Know a worker by its key or its relay. It asks for the run before it joins, and states no name then."""
+    if state.access.key_role(arrival.key) == "worker":
+        return Client("worker", state.access.key_name(arrival.key))
+    relay = state.sessions.relay_at(arrival.connection)
+    regions = (one.region for one in state.sessions if (one.role, one.id) == ("relay", relay))
+    return Client("worker", region=next(regions)) if relay else Client()
 
 
 def _record(state: State, client: Client, error: Error) -> list[Instruction]:

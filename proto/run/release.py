@@ -18,7 +18,7 @@ def is_own_release(release: str) -> bool:
 
 def client_mismatch(role: str, name: str, release: str) -> str:
     """Word a broker's refusal of a client."""
-    who = f"{role} {name}".strip() or "this process"
+    who = f"{role} {name}" if name else f"this {role or 'process'}"
     failure = f"This broker runs isles {RELEASE}, but {who} runs {release}."
     if role == "worker":
         return f"{failure} Install {RELEASE} there and on its relay, then start it again. Keep its checkpoint folder."

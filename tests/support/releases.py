@@ -201,6 +201,10 @@ def replace_in_texts(folder, old, new):
             path.write_bytes(text.replace(old, new))
 
 
+def file_bytes(*folders):
+    return {path: path.read_bytes() for folder in folders for path in Path(folder).rglob("*") if path.is_file()}
+
+
 def parameter_names(value):
     with suppress(TypeError, ValueError):
         return [*inspect.signature(value).parameters]
