@@ -23,7 +23,7 @@ from isles.ops.admin.rescue import Rescue, find_rescue
 from isles.ops.cli.options import Number, Timeout
 from isles.ops.cli.rescue_hint import train_the_rest
 from isles.ops.cli.store_options import PLACE
-from isles.ops.launcher.temporary_broker import broker_of
+from isles.ops.launcher.temporary_broker import live_broker
 from isles.ops.monitor.client import BrokerEndpoint, key_option
 from isles.proto.config.loader import variable_name
 from isles.proto.messages import ReportInfo
@@ -207,6 +207,6 @@ def _open(
     if isinstance(source, Rescue):
         click.echo(source.describe())
         return source.parameters, tuple
-    if isinstance(source, Path) and (source / "store").is_dir():  # a run folder is read through its broker
-        source = stack.enter_context(broker_of(source, timeout))
+    if isinstance(source, Path) and (source / "store").is_dir():
+        source = live_broker(source, timeout) or source
     return stack.enter_context(open_parameters(source, timeout, partial(click.echo, err=True)))

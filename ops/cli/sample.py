@@ -11,11 +11,11 @@ from typing import Any, Final
 import click
 
 from isles.ops.admin.best_model import chosen_model
-from isles.ops.admin.export import stream_parameters, write_parameters
+from isles.ops.admin.export import open_parameters, write_parameters
 from isles.ops.admin.rollback import is_model_outdated
 from isles.ops.admin.sampling import continuation
 from isles.ops.cli.options import Number
-from isles.ops.launcher.temporary_broker import broker_of
+from isles.ops.launcher.temporary_broker import live_broker
 from isles.ops.run_dir import RunFolder
 from isles.workers.trainer.training.saved_models import MODEL_FILE
 
@@ -119,7 +119,8 @@ def _current_model(folder: RunFolder) -> Iterator[Path]:
         return
     click.echo("The run was rolled back since its model was saved. Using its present weights.", err=True)
     with TemporaryDirectory(prefix="isles-") as temporary:
-        with broker_of(folder.path, FETCH_SECONDS) as broker, stream_parameters(broker, FETCH_SECONDS) as parameters:
+        source = live_broker(folder.path, FETCH_SECONDS) or folder.path
+        with open_parameters(source, FETCH_SECONDS) as (parameters, _):
             write_parameters(parameters, file := Path(temporary, MODEL_FILE))
         yield file
 

@@ -22,18 +22,24 @@ POLL_SECONDS: Final = 0.5
 """Interval between liveness checks while waiting for a broker."""
 
 
+def live_broker(run_dir: Path, timeout: float) -> BrokerEndpoint | None:
+    """Return the broker of a run folder, or None if the run is stopped."""
+    folder = RunFolder(run_dir)
+    if not folder.is_locked():
+        return None
+    endpoint = BrokerEndpoint(folder.read_state().address, key_in(run_dir))
+    return endpoint if _wait_for_broker(endpoint, folder.is_locked, timeout) else None  # a command may lock it briefly
+
+
 @contextmanager
 def broker_of(run_dir: Path, timeout: float) -> Iterator[BrokerEndpoint]:
-    """Yield the broker of a run folder, starting a temporary one if the run is stopped."""
+    """Yield the broker of a run folder, starting a temporary one if the run is stopped. That one migrates the store."""
     if not (run_dir / "store").is_dir():
         raise UsageError(f"{run_dir} is not a run folder: it has no store. Pass the --run-dir of `isles up`.")
-    folder = RunFolder(run_dir)
-    if folder.is_locked():
-        endpoint = BrokerEndpoint(folder.read_state().address, key_in(run_dir))
-        if _wait_for_broker(endpoint, folder.is_locked, timeout):
-            yield endpoint
-            return  # otherwise another command held the lock briefly
-    with folder, temporary_broker(folder, timeout) as endpoint:
+    if endpoint := live_broker(run_dir, timeout):
+        yield endpoint
+        return
+    with (folder := RunFolder(run_dir)), temporary_broker(folder, timeout) as endpoint:
         yield endpoint
 
 

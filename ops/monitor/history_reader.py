@@ -16,8 +16,9 @@ from isles.brokers.core import retention
 from isles.brokers.core.ledger import REJECTED_COUNTER, run_record
 from isles.brokers.store.blobs import MissingBlobError
 from isles.brokers.store.index import DamagedEntryError
-from isles.brokers.store.places import Place, lock_store, read_store, store_of
-from isles.brokers.store.sqlite.snapshot import connect_read_only
+from isles.brokers.store.local.lock import keep_writers_out
+from isles.brokers.store.places import Place, read_store, store_of
+from isles.brokers.store.sqlite.snapshot import connect_in_place
 from isles.brokers.store.store import BLOBS_NAME, INDEX_NAME
 from isles.brokers.store.urls import IndexUrl
 from isles.ops.monitor.client import BrokerEndpoint, key_in
@@ -87,15 +88,17 @@ class StoreHistoryReader:
     """Reads a run from its store. Not thread-safe."""
 
     def __init__(self, place: Place, *, is_snapshot: bool = False) -> None:
-        """Open a snapshot of the store, or else lock it until `close`.
+        """Open a snapshot of the index. Unless `is_snapshot`, also keep the folder's blobs as they are until `close`.
 
         Raises StoreLockedError if a broker has the lock, StoreError or UsageError if the store has no run.
         """
         self.place = str(place)
         self._source = place
         self._opened = ExitStack()
-        self._store = self._opened.enter_context(read_store(place) if is_snapshot else lock_store(place))
         try:
+            if isinstance(place, Path) and not is_snapshot:
+                self._opened.enter_context(keep_writers_out(place))
+            self._store = self._opened.enter_context(read_store(place))
             record = self._entry("the run record", lambda: run_record(self._store.index))
             if record is None:
                 raise UsageError(f"The store {place} {NO_RUN}")
@@ -252,7 +255,7 @@ def check_index(run: Path) -> None:
     store = store_of(run)
     path = (store / INDEX_NAME).resolve()
     try:
-        with closing(connect_read_only(path)) as database:
+        with closing(connect_in_place(path)) as database:
             found = str(database.execute("PRAGMA integrity_check(1)").fetchone()[0])
     except sqlite3.OperationalError:
         return  # cannot be opened or read: the next reader reports a more specific error

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import socket
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -46,6 +47,16 @@ class StoreLock:
         if self._handle is not None:
             os.close(self._handle)
             self._handle = None
+
+
+@contextmanager
+def keep_writers_out(folder: Path) -> Iterator[None]:
+    """Share the lock with other readers, and write nothing. Raises StoreLockedError if a writer has it."""
+    with ExitStack() as stack:
+        with suppress(OSError):  # no broker has used this copy, or none can
+            if not try_lock(stack.enter_context((folder / "lock").open(encoding="utf-8")), is_shared=True):
+                raise StoreLockedError(f"A broker is using the store folder {folder}.")
+        yield
 
 
 def refuse_remote_holder(folder: Path) -> None:

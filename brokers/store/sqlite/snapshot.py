@@ -17,6 +17,13 @@ def connect_read_only(index: Path) -> sqlite3.Connection:
     return sqlite3.connect(f"{index.resolve().as_uri()}?mode=ro", uri=True)
 
 
+def connect_in_place(index: Path) -> sqlite3.Connection:
+    """Connect for reading, and create no files beside a closed index. A broker that starts meanwhile goes unseen."""
+    if index.with_name(f"{index.name}-wal").exists():
+        return connect_read_only(index)
+    return sqlite3.connect(f"{index.resolve().as_uri()}?immutable=1", uri=True)
+
+
 def copy_index(index: Path, copy: Path) -> None:
     """Write a snapshot of the index to a new file. Raises UsageError if it cannot be read or written."""
     try:
