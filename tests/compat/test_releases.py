@@ -22,6 +22,7 @@ from safetensors.numpy import load_file
 
 from isles.brokers.core import ledger
 from isles.brokers.core.lineage import Lineage
+from isles.brokers.store.index import RUN_RECORD
 from isles.brokers.store.places import read_store
 from isles.ops.cli.main import isles as top_command
 from isles.ops.cli.main import run as run_command
@@ -30,6 +31,7 @@ from isles.ops.settings import section_models
 from isles.proto.auth.key_files import read_allow_list
 from isles.proto.messages import HEADER_BYTES_MAX
 from isles.proto.observability.events import EVENTS
+from isles.proto.run.features import ADAPTIVE_WHITENING, FIXED_ORDER_SUMS, HALF_RESIDUAL, WIDE_WHITENING
 from isles.workers.learner.identity import learner_seed
 from support.ports import free_address
 from support.releases import (
@@ -168,30 +170,49 @@ def test_a_stored_run_resumes_with_its_settings_and_replays(release, tmp_path):
     resume(tmp_path / "run")
 
 
+def stored_record(folder):
+    """Return the JSON of a run's record as it is on disk, without the migration of readers."""
+    with read_store(folder) as store:
+        return json.loads(store.index.value(RUN_RECORD))
+
+
+def merge_records(folder):
+    with read_store(folder) as store:
+        return [
+            [one.recipe for one in store.index.versions(fragment, 1, 1000, HEADER_BYTES_MAX)] for fragment in (0, 1)
+        ]
+
+
+def resume_with_todays_rules(folder):
+    """Finish a stored run. Check that it keeps its choices and its rounds, and return the new merge records."""
+    with read_store(folder) as store:
+        record = ledger.run_record(store.index)
+    before = merge_records(folder)
+    resume(folder)
+    assert stored_record(folder) == record.model_dump(mode="json")
+    after = merge_records(folder)
+    assert [new[: len(old)] for old, new in zip(before, after, strict=True)] == before
+    added = [one for old, new in zip(before, after, strict=True) for one in new[len(old) :]]
+    assert added
+    assert all(set(one.features) >= {FIXED_ORDER_SUMS, ADAPTIVE_WHITENING, WIDE_WHITENING} for one in added)
+    return added
+
+
 @pytest.mark.soak
 @of_releases(SEVENTH, EIGHTH)
-def test_a_stored_run_that_waits_for_rounds_keeps_its_rules(release, tmp_path):
-    def record():
-        with read_store(tmp_path / "run") as store:
-            return ledger.run_record(store.index)
-
-    before = record()
-    assert (before.min_rounds, before.may_wait_first) == (12, release == EIGHTH)
-    resume(tmp_path / "run")
-    assert record() == before
+def test_a_stored_run_that_waits_for_rounds_goes_on_with_todays_rules(release, tmp_path):
+    assert stored_record(tmp_path / "run").get("may_wait_first", False) == (release == EIGHTH)
+    resume_with_todays_rules(tmp_path / "run")
+    after = stored_record(tmp_path / "run")
+    assert (after["min_rounds"], "may_wait_first" in after) == (12, False)
 
 
 @pytest.mark.soak
 @of_releases(NINTH)
-def test_a_stored_run_with_a_straggler_keeps_its_rules_and_replays(release, tmp_path):
-    with read_store(tmp_path / UNEQUAL) as store:
-        before = ledger.run_record(store.index)
-        versions = [one for fragment in (0, 1) for one in store.index.versions(fragment, 1, 100, HEADER_BYTES_MAX)]
-    assert (before.keeps_fast_steps, before.bounds_outages) == (True, True)
-    assert any(merged.scale > 1 for one in versions for merged in one.recipe.ingredients)
-    resume(tmp_path / UNEQUAL)
-    with read_store(tmp_path / UNEQUAL) as store:
-        assert ledger.run_record(store.index) == before
+def test_a_stored_run_with_a_straggler_goes_on_with_todays_rules(release, tmp_path):
+    recipes = [one for fragment in merge_records(tmp_path / UNEQUAL) for one in fragment]
+    assert any(merged.scale > 1 for one in recipes for merged in one.ingredients)
+    resume_with_todays_rules(tmp_path / UNEQUAL)
 
 
 @pytest.mark.long
@@ -207,29 +228,32 @@ def test_a_stored_run_keeps_its_lowered_budget_and_the_order_of_its_private_data
     assert "optimizer.differs" not in (tmp_path / LOWERED / "logs/us-0.jsonl").read_text()
 
 
+def decays(folder):
+    """Return whether each worker's newest contribution keeps its weight decay apart from its delta."""
+    with read_store(folder) as store:
+        return [bool(store.index.row(worker, 0).contribution.decay) for worker in ("us-0", "us-1")]
+
+
 @pytest.mark.long
 @of_releases(ELEVENTH)
-def test_a_stored_run_that_drops_half_of_its_residual_keeps_its_rules_and_replays(release, tmp_path):
-    def record_and_halved_rounds():
-        with read_store(tmp_path / WHITENED) as store:
-            recipes = [one.recipe for one in store.index.versions(0, 1, 1000, HEADER_BYTES_MAX)]
-            halved = sum(one.merge_rule == "whitened" and "half-residual" in one.features for one in recipes)
-            return ledger.run_record(store.index), halved
-
-    before, num_halved = record_and_halved_rounds()
-    assert num_halved >= 2
-    resume(tmp_path / WHITENED)
-    assert record_and_halved_rounds()[0] == before
+def test_a_stored_run_with_whitened_rounds_goes_on_with_a_single_weight_decay(release, tmp_path):
+    folder = tmp_path / WHITENED
+    assert sum(one.merge_rule == "whitened" and HALF_RESIDUAL in one.features for one in merge_records(folder)[0]) >= 2
+    assert decays(folder) == [False, False]
+    assert any(HALF_RESIDUAL in one.features for one in resume_with_todays_rules(folder))
+    assert decays(folder) == [True, True]
+    [line] = (one for one in (folder / "logs/broker.jsonl").read_text().splitlines() if "run.migrated" in one)
+    assert "is now applied once" in line
 
 
 @pytest.mark.long
 @of_releases(TWELFTH)
 def test_a_stored_run_with_whitened_rounds_and_separate_weight_decay_resumes(release, tmp_path):
-    with read_store(tmp_path / WHITENED) as store:
-        assert store.index.head(0).recipe.merge_rule == "whitened"
-        assert all(store.index.row(worker, 0).contribution.decay for worker in ("us-0", "us-1"))
-    _, steps = resume(tmp_path / WHITENED)
-    assert steps.keys() == {"us-0", "us-1"}
+    folder = tmp_path / WHITENED
+    assert (merge_records(folder)[0][-1].merge_rule, decays(folder)) == ("whitened", [True, True])
+    resume_with_todays_rules(folder)
+    assert decays(folder) == [True, True]
+    assert "is now applied once" not in (folder / "logs/broker.jsonl").read_text()
 
 
 @of_releases(ELEVENTH, TWELFTH)

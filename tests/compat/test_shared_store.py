@@ -10,15 +10,20 @@ from safetensors.numpy import load_file
 from isles.ops.cli.main import run
 from isles.proto.run.migration import RENAMED_SYNC
 from support.ports import free_address
-from support.releases import ARCHIVES, ISLES, SHARED_BLOBS, SHARED_SCHEMA, extract, train_on_shared_store, unpack
+from support.releases import (
+    ARCHIVES,
+    ISLES,
+    SHARED_BLOBS,
+    SHARED_SCHEMA,
+    extract,
+    file_bytes,
+    train_on_shared_store,
+    unpack,
+)
 from support.replicas import Dump
 from support.wait import WAIT_SECONDS
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
-
-
-def files(folder):
-    return {path: path.read_bytes() for path in Path(folder).rglob("*") if path.is_file()}
 
 
 def weights(file):
@@ -41,9 +46,9 @@ def test_a_released_run_finishes_in_postgres_and_s3(postgres, s3, tmp_path, monk
 
     extract((ARCHIVES / "2d94610.tar.xz").read_bytes(), tmp_path)
     monkeypatch.chdir(tmp_path)
-    index, blobs, before, processes = postgres.url(), s3.url(), files("run"), []
+    index, blobs, before, processes = postgres.url(), s3.url(), file_bytes("run"), []
     isles("store", "copy", "run", index, "--blobs", blobs)
-    assert files("run") == before
+    assert file_bytes("run") == before
     assert isles("history", index, "--json") == isles("history", "run/store", "--json")
     isles("export", index, "--output=half.safetensors")
     assert weights("half.safetensors") == weights("run/model.safetensors")
@@ -78,7 +83,7 @@ def test_a_released_run_finishes_in_postgres_and_s3(postgres, s3, tmp_path, monk
     assert weights("shared.safetensors") == weights("backup.safetensors") != weights("half.safetensors")
     isles("store", "copy", "backup", index, "--blobs", blobs, code=2)
     secrets = [secret.encode() for secret in (postgres.password, s3.key, s3.secret)]
-    assert [path for path, data in files(".").items() if any(secret in data for secret in secrets)] == []
+    assert [path for path, data in file_bytes(".").items() if any(secret in data for secret in secrets)] == []
 
 
 def includes(new, old):
@@ -101,7 +106,7 @@ def test_a_store_that_a_release_wrote_to_postgres_and_s3_opens_and_finishes(
     unpack("f0f8e32c", tmp_path)
     monkeypatch.chdir(tmp_path)
     objects = Path("shared/objects")
-    for path, content in files(objects).items():
+    for path, content in file_bytes(objects).items():
         s3.client(SHARED_BLOBS).put(path.relative_to(objects).as_posix(), content)
     index = Dump(postgres, postgres.url(SHARED_SCHEMA), Path("shared/index.sql").read_text()).restore()
 
