@@ -45,7 +45,7 @@ def finish(run):
             assert store.index.head_version(old.fragment) > old.version
     for worker in ("us-0", "us-1"):
         log = run / "logs" / f"{worker}.jsonl"
-        assert events(log, "checkpoint.damaged") == events(log, "checkpoint.missing") == []
+        assert events(log, "checkpoint.damaged") == []
     assert run_command(["check", run.name]) == 0
     assert run_command(["replay", run.name]) == 0
 

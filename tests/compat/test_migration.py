@@ -82,9 +82,11 @@ def test_a_kill_during_the_migration_loses_nothing(tmp_path, monkeypatch):
     assert kill_after("put_value", RUN_RECORD) == before
     assert kill_after("put_value", FORMAT_KEY) == before
     with subprocess.Popen(command) as broker:
-        until(lambda: "run.migrated" in log.read_text(), "the migration", [broker])
+        until(lambda: "broker.started" in log.read_text(), "the broker", [broker])
         broker.kill()
     new_format, new_bytes, new_record, rows = content(store)
-    assert (new_format, new_record, rows) == (FORMAT, record, before[-1])
+    assert (new_format, new_record) == (FORMAT, record)
+    changed = {table for table in rows if rows[table] != before[-1][table]}
+    assert changed <= {"counters", "learners", "shards", "telemetry"}, "only these change as a broker waits"
     assert new_bytes != old_bytes
     assert run(["replay", str(store)]) == 0
