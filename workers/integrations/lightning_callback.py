@@ -22,6 +22,7 @@ from isles.workers.integrations.loaders import batch_rule, count_text_tokens, in
 from isles.workers.integrations.script import Script, ScriptData
 from isles.workers.integrations.session import FrameworkSession, check_options, own_folder
 from isles.workers.integrations.site_size import describe_site
+from isles.workers.integrations.staged_training import check_stages
 from isles.workers.learner import Learner
 from isles.workers.learner.comm.fingerprints import find_tokenizer
 from isles.workers.learner.loader_signals import protect_loader_workers
@@ -103,6 +104,7 @@ class IslesLightningCallback(Callback):  # type: ignore[misc]
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
         _check_supported(trainer, module)
+        check_stages(trainer, module)
         limit = trainer.estimated_stepping_batches
         num_steps = int(limit) if 0 < limit < math.inf else 0
         counting = [config for config in trainer.lr_scheduler_configs if not follows_metric(config.scheduler)]
