@@ -516,3 +516,10 @@ def test_a_few_contributions_after_each_restart_do_not_save_a_nan_worker(num_goo
             run.handle(Observed(0.5, rounds, run.now, **fields))
         run.fails("us-0")
     assert bool(run.policy.children["us-0"].failure) == is_given_up
+
+
+def test_a_model_that_the_run_cannot_follow_fails_the_run_without_a_restart() -> None:
+    harness = Harness()
+    message = "isles.proto.errors.ManifestError: Parameter 'bias' is a tensor that was frozen or absent"
+    assert Start("us-0") not in harness.handle(ChildExited("us-0", 1, message))
+    assert (harness.policy.status, harness.policy.culprit) == ("failed", "us-0")
