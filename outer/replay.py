@@ -22,6 +22,7 @@ from isles.outer.merge.nesterov import (
 from isles.outer.rounds.merge_record import merge_record_error
 from isles.outer.screening.payload_cache import ANY_CODEC, Payload
 from isles.proto.codec import bound_bytes, decode
+from isles.proto.codec.buffer_changes import payload_values
 from isles.proto.errors import IslesError, PayloadError, RemoteDataError, UsageError
 from isles.proto.messages import BlobRef, MergeInput, MergeRecord, VersionInfo
 from isles.proto.run.features import FIXED_ORDER_SUMS
@@ -301,7 +302,7 @@ class Replay:
         return decode(self._read(blob, fragment, what), num_values=self._manifest.fragments[fragment].num_values)
 
     def _read(self, blob: BlobRef, fragment: int, what: str) -> Payload:
-        bytes_max = bound_bytes(ANY_CODEC, self._manifest.fragments[fragment].num_values)
+        bytes_max = bound_bytes(ANY_CODEC, payload_values(self._manifest.slices(fragment)))
         try:
             return self.history.read(blob, bytes_max=bytes_max)
         except PayloadError as error:

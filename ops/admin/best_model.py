@@ -58,6 +58,7 @@ class KeptModel(ABC):
         from safetensors import SafetensorError, safe_open
 
         from isles.workers.learner.comm.global_parameters import FragmentValues, StreamedParameters
+        from isles.workers.learner.tensors.slots import values_of
 
         try:
             record = self._read_record()
@@ -71,7 +72,7 @@ class KeptModel(ABC):
             versions = dict(enumerate(saved["versions"]))
 
             def fetch(fragment: int) -> FragmentValues:
-                pieces = [tensors.get_tensor(piece.name).flatten().float() for piece in manifest.slices(fragment)]
+                pieces = [values_of(tensors.get_tensor(piece.name), piece) for piece in manifest.slices(fragment)]
                 return FragmentValues(versions[fragment], round(saved["tokens"]), torch.cat(pieces))
 
             yield StreamedParameters(record, fetch), lambda: self._reports(record, versions)

@@ -20,6 +20,7 @@ from isles.outer.merge.rules import CHUNK_VALUES, Accumulator, spans, start_merg
 from isles.outer.merge.whitening.adaptive import AdaptBands, limit_lengthening, whiten_adaptively
 from isles.outer.merge.whitening.tiles import whiten
 from isles.proto.codec import decode, encode
+from isles.proto.codec.buffer_changes import marked
 from isles.proto.codec.parallel import vector_digest
 from isles.proto.errors import NonFiniteError
 from isles.proto.messages import MergeRecord
@@ -76,6 +77,7 @@ def gradient_and_decay(
 ) -> tuple[Vector, Shares]:
     """End a merge. Return the outer gradient, and the weight decay that was taken out of it."""
     merged = merge.result()
+    merge.changes.write_targets(state.parameters, merged)
     contained, decay = find_decay(merge, state.parameters, recipe, slices)
     remove_decay(merged, state.parameters, contained, slices)
     return outer_gradient(merged, merge.agreements, state, recipe, slices), decay
@@ -126,7 +128,8 @@ def finish_version(
 
     lr and mu come from the merge record, falling back to the settings. With f = 1 this is Nesterov momentum as in
     `torch.optim.SGD`. Buffers use no momentum, and their merge records have lr = 1. Those sent as values step as in
-    `isles.outer.merge.buffers`. Recovery passes the committed `update`, which replaces Q.
+    `isles.outer.merge.buffers`, and for marked ones D is the new value. Recovery passes the committed `update`, which
+    replaces Q.
 
     Raises NonFiniteError if a new value is NaN or infinite, and RangeError if the codec cannot encode the update.
     Raises PayloadError if `update` is invalid.
@@ -134,10 +137,11 @@ def finish_version(
     for_wanted, for_decoded = (*spares, None, None)[:2]
     absolute = [slice(one.start, one.stop) for one in slices if is_absolute(one, recipe)]
     share = step_share(recipe) if absolute else 0.0
-    moves = [update_toward(state.parameters[span], gradient[span], share) for span in absolute]
+    shares = [*((span, share) for span in absolute), *((slice(one.start, one.stop), 1.0) for one in marked(slices))]
+    moves = [(span, update_toward(state.parameters[span], gradient[span], part)) for span, part in shares]
     momentum, wanted = take_step(state, gradient, recipe, sync, slices, for_wanted)
     subtract_shares(wanted, state.parameters, decay)
-    for span, move in zip(absolute, moves, strict=True):
+    for span, move in moves:
         wanted[span] = move  # without the downlink residual, which could carry a value out of its range
     if update is None:
         codec = recipe.codec or codecs_of(slices[0], sync).down

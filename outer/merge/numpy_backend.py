@@ -25,6 +25,7 @@ from isles.outer.screening.outliers import reason_of
 from isles.outer.screening.payload_cache import ANY_CODEC, Payload
 from isles.outer.screening.sketch import sketch
 from isles.proto.codec import bound_bytes, decode, inspect
+from isles.proto.codec.buffer_changes import Mode, marked, mode_of, payload_values
 from isles.proto.codec.dispatch import encode_state_view
 from isles.proto.errors import NonFiniteError, PayloadError, RangeError
 from isles.proto.messages import Contribution, MergeRecord
@@ -56,7 +57,8 @@ class NumpyBackend:
         self._slices, self._sync, self._past = slices, sync, past
         self._has_sketches = has_sketches
         self._num_values = slices[-1].stop
-        self.payload_bytes_max = bound_bytes(ANY_CODEC, self._num_values)
+        self._payload_values = payload_values(slices)
+        self.payload_bytes_max = bound_bytes(ANY_CODEC, self._payload_values)
         self.part_bytes_max = bound_bytes(STATE_CODEC, self._num_values)
         self.state_bytes = STATE_BYTES_PER_VALUE * self._num_values
 
@@ -75,7 +77,7 @@ class NumpyBackend:
         return TensorMerge(recipe, sync, self._slices)
 
     def start_peaks(self) -> TensorPeaks:
-        return TensorPeaks(self._num_values)
+        return TensorPeaks(self._payload_values)
 
     def decode_part(self, payload: Payload) -> Vector:
         return decode(payload, num_values=self._num_values)
@@ -132,14 +134,15 @@ class TensorMerge(DeltaDecoder):
         """Start the merge. Raises ValueError if the merge record does not fit the model."""
         self._recipe, self._sync, self._slices = recipe, sync, slices
         self._merge = start_merge(recipe, slices, sync)
-        super().__init__(self._merge, slices[-1].stop)
+        super().__init__(self._merge, payload_values(slices))
 
     def finish(self, start: FragmentState, update: bytes | None = None) -> NewVersion | str:
         """Apply the outer step to `start`, or return the failure reason. The new version reuses the buffers."""
         gradient, decay = gradient_and_decay(self._merge, start, self._recipe, self._slices)
+        spares = [one[: gradient.size] for one in self.take_memory()]
         try:
             return finish_version(
-                start, gradient, self._recipe, self._sync, self._slices, self.take_memory(), update=update, decay=decay
+                start, gradient, self._recipe, self._sync, self._slices, spares, update=update, decay=decay
             )
         except (NonFiniteError, PayloadError, RangeError) as error:
             return str(error)
@@ -171,15 +174,14 @@ def screen_payload(
 
     `slices` give the fragment's size and tensor layout. Codecs from the run's `past` settings are also accepted.
     """
-    num_values = slices[-1].stop
+    num_values = payload_values(slices)
     try:
         if fault := codec_error("its payload", inspect(payload).codec, slices, sync, past):
             return Screening(reason_of(contribution.id, fault), "payload")
         vector = decode(payload, num_values=num_values, allow_nonfinite=True)
     except PayloadError as error:
         return Screening(reason_of(contribution.id, str(error)), "payload")
-    tensor = _first_not_finite(vector, slices)
-    if tensor:
+    if tensor := _first_not_finite(vector, slices):
         return Screening(reason_of(contribution.id, f"tensor {tensor} is {NOT_FINITE}"), "finite")
     return Screening(
         norm=_norm(vector, slices), sketch=sketch(vector) if has_sketch and not slices[0].is_buffers else b""
@@ -191,11 +193,13 @@ def _first_not_finite(vector: Vector, slices: Sequence[TensorSlice]) -> str:
     for part in slices:
         if not np.isfinite(vector[part.start : part.stop]).all():
             return part.name
-    return ""
+    marks = zip(marked(slices), vector[slices[-1].stop :], strict=True)
+    return next((part.name for part, mark in marks if not np.isfinite(mark)), "")
 
 
 def _norm(vector: Vector, slices: Sequence[TensorSlice]) -> float:
-    """Return the L2 norm without counters, which grow with every step and are not summed in a merge."""
-    return math.hypot(
-        *(fixed_order_norm(vector[one.start : one.stop]) for one in slices if one.role != "buffer_maximum")
-    )
+    """Return the L2 norm without what a merge does not sum, such as counters, which grow with every step."""
+    marks = zip(marked(slices), vector[slices[-1].stop :].tolist(), strict=True)
+    whole = {one.name for one, mark in marks if one.role == "buffer_bits" or mode_of(mark) != Mode.MEAN}
+    summed = (one for one in slices if one.role != "buffer_maximum" and one.name not in whole)
+    return math.hypot(*(fixed_order_norm(vector[one.start : one.stop]) for one in summed))

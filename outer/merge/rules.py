@@ -20,7 +20,8 @@ toward the largest site, whose small gradient would count as much as the large g
 
     rda    D = (sum of s_m c_m |d_m|) u / |u|,   u = sum of s_m c_m d_m
 
-For buffers that are sent as values, the result is their mean with weights s_m c_m (see `buffers`).
+For buffers that are sent as values, the result is their mean with weights s_m c_m (see `buffers`). Those that learners
+mark are left to `buffer_changes`.
 
 Sums use one float32 vector for any number of deltas. The same order gives bit-identical results regardless of how the
 deltas are batched.
@@ -37,17 +38,19 @@ from typing import Final, Literal, NamedTuple, Protocol
 import numpy as np
 import numpy.typing as npt
 
+from isles.outer.merge.buffer_changes import ChangeMerge
 from isles.outer.merge.buffers import interpolate, is_absolute
 from isles.outer.weights import normalise_weights
+from isles.proto.codec.buffer_changes import payload_values
 from isles.proto.codec.sums import sum_of_squares
 from isles.proto.messages import MergeRecord
 from isles.proto.rules.automatic import WHITENED
 from isles.proto.run.features import ADAPTIVE_WHITENING, AUTO_OUTER_STEP, FIXED_ORDER_SUMS
-from isles.proto.run.manifest import TensorSlice
+from isles.proto.run.manifest import MARKED_ROLES, TensorSlice
 from isles.proto.run.record import SyncSettings
 
 Vector = npt.NDArray[np.float32]
-Rule = Literal["mean", "bounded mean", "rda", "advance", "absolute"]
+Rule = Literal["mean", "bounded mean", "rda", "advance", "absolute", "marked"]
 NORMALISED: Final = ("bounded mean", "rda")
 """The rules that sum unit vectors, and so need the norm of each tensor."""
 
@@ -97,6 +100,10 @@ class Accumulator(DeltaSink, Protocol):
     """
 
     @property
+    def changes(self) -> ChangeMerge:
+        """The marked buffers, which are zeros in `result`."""
+
+    @property
     def agreements(self) -> Mapping[int, float]:
         """After `result`, each `rda` tensor's offset -> the norm of the mean direction of its nonzero deltas."""
 
@@ -135,6 +142,8 @@ def tensor_rule(one: TensorSlice, merge_rule: str) -> Rule:
     """Return a tensor's merge rule. Counters use `advance`, which selects the largest increase."""
     if one.role == "buffer_maximum":
         return "advance"
+    if one.role in MARKED_ROLES:
+        return "marked"
     return "rda" if one.role == "parameter" and merge_rule in ("rda", WHITENED) else "mean"
 
 
@@ -178,15 +187,19 @@ class NumpyAccumulator:
         }
         """A tensor's offset -> its region, and the terms of u."""
         self.agreements: dict[int, float] = {}
+        self.changes = ChangeMerge(recipe, slices, is_bounded=sync.bounded_influence)
+        self._payload_values = payload_values(slices)
 
     def add(self, *deltas: Vector) -> None:
         for delta in deltas:
-            if delta.shape != self._vector.shape or delta.dtype != np.float32:
+            if delta.shape != (self._payload_values,) or delta.dtype != np.float32:
                 raise ValueError(
-                    f"a delta of {self._vector.size} float32 values was expected, not {delta.dtype} of shape "
+                    f"a delta of {self._payload_values} float32 values was expected, not {delta.dtype} of shape "
                     f"{delta.shape}"
                 )
         first = self._count(len(deltas))
+        for number, delta in enumerate(deltas, first):
+            self.changes.add(number, delta)
         with np.errstate(over="ignore", invalid="ignore"):  # the caller checks the result for non-finite values
             for index, region in enumerate(self._regions):
                 running = self._vector[region.start : region.stop]
@@ -196,6 +209,8 @@ class NumpyAccumulator:
                         np.minimum(running, part, out=running) if number else np.copyto(running, part)
                     if self._is_fixed_order:
                         running += 0  # processors disagree on the minimum of 0 and -0
+                elif region.rule == "marked":
+                    running[:] = 0
                 elif region.rule == "absolute":
                     for number, part in enumerate(parts, first):
                         self._add_to_mean(running, number, part)

@@ -13,7 +13,7 @@ import heapq
 import json
 import math
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import pairwise
@@ -26,16 +26,23 @@ from isles.proto.run.ids import FRAGMENTS_MAX
 from isles.proto.run.record import MANIFEST_CHARACTERS_MAX, SyncSettings
 from isles.proto.runtime.digests import digest_of
 
-Role = Literal["parameter", "embedding", "frozen", "buffer_average", "buffer_maximum", "buffer_skip"]
+Role = Literal[
+    "parameter", "embedding", "frozen", "buffer_average", "buffer_maximum", "buffer_value", "buffer_bits", "buffer_skip"
+]
 """How a tensor is synchronised.
 
 A `parameter` is merged by the run's merge rule. An `embedding`, of which a step updates few rows, is always merged by
 mean. A `frozen` tensor is identical on all learners and never sent. Buffers are merged by weighted mean
-(`buffer_average`) or largest increase (`buffer_maximum`), or stay local (`buffer_skip`).
+(`buffer_average`) or largest increase (`buffer_maximum`), or as each learner marks them (`buffer_value`,
+`buffer_bits`), or stay local (`buffer_skip`).
+
+Vectors hold a `buffer_bits` tensor as its bytes, in whole numbers of up to 16 bits. Float32 adds those exactly, so
+infinity and 64-bit integers arrive unchanged.
 """
 
 PARAMETER_ROLES: Final[frozenset[Role]] = frozenset({"parameter", "embedding"})
-BUFFER_ROLES: Final[frozenset[Role]] = frozenset({"buffer_average", "buffer_maximum"})
+MARKED_ROLES: Final[frozenset[Role]] = frozenset({"buffer_value", "buffer_bits"})
+BUFFER_ROLES: Final[frozenset[Role]] = MARKED_ROLES | {"buffer_average", "buffer_maximum"}
 """Roles of the buffers that are merged."""
 
 FORMAT_VERSION: Final = 2
@@ -73,6 +80,22 @@ DTYPES: Final = (
 )
 """Types that a tensor of a manifest may have, named as torch does, without the prefix."""
 
+NUM_WORDS: Final[Mapping[str, int]] = {
+    **dict.fromkeys(("bool", "uint8", "int8", "float8_e4m3fn", "float8_e5m2"), 1),
+    **dict.fromkeys(("int16", "uint16", "float16", "bfloat16"), 1),
+    **dict.fromkeys(("int32", "uint32", "float32"), 2),
+    **dict.fromkeys(("int64", "uint64", "float64", "complex64"), 4),
+}
+"""The types that `buffer_bits` may have, which are those of safetensors, and the words of one element."""
+
+ROLE_DTYPES: Final[Mapping[Role, Collection[str]]] = {
+    **dict.fromkeys(PARAMETER_ROLES | BUFFER_ROLES, FLOAT_DTYPES),
+    "buffer_maximum": INTEGER_DTYPES,
+    "buffer_bits": NUM_WORDS.keys(),
+    "buffer_skip": DTYPES,
+    "frozen": DTYPES,
+}
+
 _DIGEST_PATTERN: Final = re.compile(rf"[0-9a-f]{{{VALUES_DIGEST_CHARACTERS}}}")
 _ROLES: Final = frozenset(get_args(Role))
 
@@ -104,8 +127,7 @@ class TensorSpec:
             raise ManifestError(
                 f"tensor {self.name!r} has role {self.role!r:.80}; expected one of {', '.join(sorted(_ROLES))}"
             )
-        mergeable = INTEGER_DTYPES if self.role == "buffer_maximum" else FLOAT_DTYPES
-        if self.role in PARAMETER_ROLES | BUFFER_ROLES and self.dtype not in mergeable:
+        if self.dtype not in (mergeable := ROLE_DTYPES[self.role]):
             raise ManifestError(
                 f"tensor {self.name!r} of type {self.dtype} cannot be merged as {self.role}, which requires one of "
                 f"{', '.join(sorted(mergeable))}; freeze it or keep it as a buffer that is skipped"
@@ -122,6 +144,11 @@ class TensorSpec:
     def num_values(self) -> int:
         """Product of the shape; 1 for a scalar, 0 for an empty tensor."""
         return math.prod(self.shape)
+
+    @property
+    def vector_shape(self) -> tuple[int, ...]:
+        """The shape of the tensor's part of a fragment's vector."""
+        return (*self.shape, NUM_WORDS[self.dtype]) if self.role == "buffer_bits" else self.shape
 
     @property
     def is_synchronised(self) -> bool:
@@ -241,6 +268,11 @@ class Manifest:
         return frozenset((*self._by_name, *self.aliases))
 
     @property
+    def roles(self) -> dict[str, Role]:
+        """Each tensor's role, by the name of its owner."""
+        return {spec.name: spec.role for spec in self.tensors}
+
+    @property
     def num_parameter_fragments(self) -> int:
         """Number of parameter fragments, P. The buffer fragment, if any, has ID P."""
         return sum(not fragment.is_buffers for fragment in self.fragments)
@@ -252,8 +284,8 @@ class Manifest:
         slices, start = [], 0
         for name in self.fragments[fragment_id].tensor_names:
             spec = self._by_name[name]
-            slices.append(TensorSlice(name, start, start + spec.num_values, spec.shape, spec.role))
-            start += spec.num_values
+            slices.append(TensorSlice(name, start, start + math.prod(spec.vector_shape), spec.vector_shape, spec.role))
+            start = slices[-1].stop
         return tuple(slices)
 
     def mismatch(self, specs: Iterable[TensorSpec], aliases: Mapping[str, str]) -> str | None:
@@ -353,7 +385,7 @@ def _fragments(tensors: tuple[TensorSpec, ...], fragment_of: Mapping[str, int]) 
         Fragment(
             fragment_id,
             tuple(spec.name for spec in specs),
-            sum(spec.num_values for spec in specs),
+            sum(math.prod(spec.vector_shape) for spec in specs),
             any(spec.is_merged_buffer for spec in specs),
         )
         for fragment_id, specs in enumerate(members)
@@ -466,6 +498,8 @@ NAMES_MAX: Final = 3
 BUFFERS: Final[Mapping[str, Role]] = {
     "averaged": "buffer_average",
     "maximum": "buffer_maximum",
+    "by_behaviour": "buffer_value",
+    "copied": "buffer_bits",
     "skipped": "buffer_skip",
 }
 """Buffer roles by log field name."""

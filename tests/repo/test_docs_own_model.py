@@ -42,6 +42,12 @@ def embedding(kind: type[nn.Embedding | nn.EmbeddingBag]) -> nn.Module:
     return nn.ModuleDict({"one": kind(3, 2)})
 
 
+def norm_with(one: torch.Tensor) -> nn.Module:
+    norm = nn.BatchNorm1d(2)
+    norm.register_buffer("one", one)
+    return norm
+
+
 KINDS: dict[str, list[nn.Module]] = {
     "trainable parameter": [parameter(torch.ones(2)), parameter(torch.tensor(1.0)), parameter(torch.ones(2, 3).t())],
     "trainable parameter of an `nn.Embedding` or `nn.EmbeddingBag`": [
@@ -50,18 +56,19 @@ KINDS: dict[str, list[nn.Module]] = {
     ],
     "trainable parameter without values": [parameter(torch.ones(0, 3))],
     "frozen parameter": [parameter(torch.ones(2), is_frozen=True), parameter(torch.tensor([1, 2]), is_frozen=True)],
-    "persistent buffer, floating": [ModuleWithTensor(torch.ones(2)), ModuleWithTensor(torch.ones(2).bfloat16())],
-    "persistent buffer, one integer without dimensions": [
+    "statistic of torch's `BatchNorm`": [norm_with(torch.ones(2))],
+    "counter of torch's `BatchNorm`": [norm_with(torch.tensor(1))],
+    "other buffer of finite floats": [ModuleWithTensor(torch.ones(2)), ModuleWithTensor(torch.ones(2).bfloat16())],
+    "buffer of integers, booleans or complex numbers, or with NaN or infinity at the start": [
         ModuleWithTensor(torch.tensor(1)),
-        ModuleWithTensor(torch.tensor(1).to(torch.uint8)),
-    ],
-    "persistent buffer, floating, with NaN or infinity when the learner starts": [
-        ModuleWithTensor(torch.tensor([1.0, torch.inf]))
-    ],
-    "persistent buffer, any other integer, boolean or complex": [
-        ModuleWithTensor(torch.arange(3)),
+        ModuleWithTensor(torch.tensor([1.0, torch.inf])),
         ModuleWithTensor(torch.tensor(True)),
         ModuleWithTensor(torch.ones(2, dtype=torch.complex64)),
+    ],
+    "such a buffer that is [very large](#buffers)": [ModuleWithTensor(torch.zeros(4_200_000, dtype=torch.bool))],
+    "buffer that is sparse, a wrapper tensor or of a rare type, such as `complex128`": [
+        ModuleWithTensor(torch.ones(2, 2).to_sparse()),
+        ModuleWithTensor(torch.ones(2, dtype=torch.complex128)),
     ],
     "buffer that is not persistent": [ModuleWithTensor(torch.ones(2), is_persistent=False)],
 }

@@ -2,13 +2,15 @@
 
 import copy
 import threading
+from contextlib import nullcontext
+from functools import partial
 
 import pytest
 import torch
 from torch import nn
 
 from isles.proto.errors import ManifestError, UsageError
-from isles.workers.learner.tensors import flat, inspection, model_watch
+from isles.workers.learner.tensors import flat, frozen_watch, inspection
 
 
 @pytest.fixture
@@ -30,6 +32,7 @@ CHANGES = {
     "remove": (lambda model: model.pop(2), "'2.weight' was removed"),
     "resize": (lambda model: setattr(model[2].bias, "data", torch.ones(3)), r"'2.bias'.*shape \(3,\)"),
     "cast": (lambda model: model.bfloat16(), "'0.weight'.*has become torch.bfloat16"),
+    "buffer": (lambda model: model[1].register_buffer("mean", torch.ones(2)), "'1.mean' appeared.*persistent=False"),
     "assign": (lambda model: model.load_state_dict(model.state_dict(), assign=True), "'0.weight'"),
 }
 
@@ -50,6 +53,7 @@ def test_harmless_changes_are_accepted(toy, cluster):
     toy.model[1] = nn.ReLU()
     toy.model[2] = torch.compile(toy.model[2], backend="eager")
     toy.model[0].requires_grad_(False)
+    toy.model[0].register_buffer("cache", torch.ones(2), persistent=False)
     assert toy.learner.drain()
 
 
@@ -96,7 +100,7 @@ def test_copies_of_the_model_are_independent_and_no_hook_outlives_the_learner(to
 
 def test_a_device_that_is_not_thread_safe_is_read_and_checked_on_the_training_thread(request, monkeypatch):
     assert not inspection.allows_threads(torch.device("mps"))
-    for module in (flat, inspection, model_watch):
+    for module in (flat, inspection, frozen_watch):
         monkeypatch.setattr(module, "allows_threads", lambda _: False)
     readers = set()
 
@@ -112,11 +116,100 @@ def test_a_device_that_is_not_thread_safe_is_read_and_checked_on_the_training_th
     assert readers == {threading.current_thread()}
 
 
+def test_a_frozen_parameter_that_a_fused_optimizer_trains_is_refused(cluster):
+    model = nn.Sequential(nn.Linear(4, 8).requires_grad_(False), nn.Linear(8, 1))
+    toy = cluster.make(model=model, optimizer=partial(torch.optim.Adam, fused=True))
+    toy.learner.start()
+    model[0].requires_grad_(True)
+    model(torch.ones(4)).backward()
+    toy.optimizer.step()
+    model[0].requires_grad_(False)
+    with pytest.raises(ManifestError, match=r"'0.bias' is frozen and was changed.*An optimizer trains it: unfreeze"):
+        toy.train(8)
+    toy.learner.close()
+
+
+@pytest.mark.parametrize(("factor", "is_refused"), [(1 + 1e-6, False), (1.01, True)])
+def test_a_change_through_data_is_refused_unless_it_is_a_rounding_error(toy, factor, is_refused):
+    watch = toy.learner._running.faults.model_watch
+    toy.model[0].bias.data.mul_(factor)
+    with pytest.raises(ManifestError, match="frozen and was changed") if is_refused else nullcontext():
+        for _ in range(frozen_watch.CHECKS_PER_COMPARISON):
+            watch.check_structure()
+
+
+def test_a_change_through_data_is_found_at_the_end_of_a_short_run(toy):
+    toy.model[0].bias.data.add_(1)
+    with pytest.raises(ManifestError, match=r"frozen and was changed.*local_tensors"):
+        toy.learner.drain()
+
+
+def test_a_buffer_that_is_too_large_to_send_may_not_change(cluster):
+    model = nn.Linear(4, 1)
+    model.register_buffer("codes", torch.zeros(inspection.COPIED_WORDS_MIN + 1, dtype=torch.uint8))
+    toy = cluster.make(model=model)
+    toy.learner.start()
+    watch = toy.learner._running.faults.model_watch
+    model.codes = model.codes.clone()
+    watch.check_frozen()
+    toy.train()
+    model.codes = model.codes + 1
+    watch.check_frozen()
+    with pytest.raises(ManifestError, match="Buffer 'codes' was changed, but is too large"):
+        toy.train()
+    toy.learner.close()
+
+
+def test_an_empty_buffer_may_not_grow(cluster):
+    model = nn.Linear(4, 1)
+    model.register_buffer("ranges", torch.empty(0))
+    toy = cluster.make(model=model)
+    toy.learner.start()
+    model.ranges.resize_(3)
+    with pytest.raises(ManifestError, match=r"'ranges' was .* \(0,\) and has become .* \(3,\).*forward pass"):
+        toy.train(8)
+    toy.learner.close()
+
+
+def test_an_optimizer_that_was_left_out_is_refused_before_its_first_step(cluster):
+    model = nn.Linear(4, 1)
+    toy = cluster.make(model=model, optimizer=lambda _, lr: torch.optim.SGD([model.weight], lr))
+    left_out, before = torch.optim.Adam([model.bias]), model.bias.item()
+    toy.learner.start()
+    toy.train()
+    torch.optim.SGD(nn.Linear(1, 1).parameters(), 1).step()  # that of another model
+    model(torch.ones(4)).backward()
+    with pytest.raises(UsageError, match="'bias' is trained by an optimizer, Adam, that the learner was not given"):
+        left_out.step()
+    assert model.bias.item() == before
+    toy.learner.close()
+    left_out.step()
+
+
+def test_a_restart_does_not_forget_that_the_script_unfreezes_a_layer(cluster, tmp_path):
+    def start():
+        model = nn.Sequential(nn.Linear(4, 2), nn.Linear(2, 1))
+        nn.init.zeros_(model[0].bias).requires_grad_(False)
+        toy = cluster.make(model=model, checkpoint_dir=tmp_path / "own")
+        toy.learner.start()
+        return toy
+
+    first = start()
+    first.model.requires_grad_(True)
+    with pytest.raises(ManifestError, match="frozen or absent"):
+        first.train(8)
+    first.learner.close()
+    with pytest.raises(ManifestError, match=r"failed before: Parameter '0.bias'.*delete .*refused-change.txt"):
+        start()
+    (tmp_path / "own" / "refused-change.txt").unlink()
+    start().learner.close()
+
+
 def test_a_background_check_during_a_swap_of_frozen_values_is_harmless(toy):
     watch, own = toy.learner._running.faults.model_watch, copy.deepcopy(toy.model.state_dict())
     load(toy.model, {name: values + 1 for name, values in own.items()})
     watch.check_frozen()
-    assert watch.suspects == {"0.bias"}
+    assert watch.frozen.suspects == {"0.bias"}
     load(toy.model, own)
     toy.train()
     toy.model[0].bias.add_(1)

@@ -224,7 +224,7 @@ KINDS = [
     Kind(
         "buffers of all kinds",
         Buffers,
-        {"buffer_average": "moved wide narrow", "buffer_maximum": "steps", "buffer_skip": "pointer phase seen mask"},
+        {"buffer_value": "moved wide narrow", "buffer_bits": "steps pointer phase seen mask"},
     ),
 ]
 by_name = pytest.mark.parametrize("kind", KINDS, ids=[kind.name.replace(" ", "-") for kind in KINDS])
@@ -317,7 +317,7 @@ def reference(role: Role, first: Tensor, work: Mapping[str, Tensor], records: li
             mean = mean + one.weight / total * delta
         if role == "buffer_maximum":
             step = part * torch.stack(deltas).amin(0)
-        elif role == "buffer_average":
+        elif role in ("buffer_average", "buffer_value"):
             step = part * (values[-1] - (first - mean))  # toward the mean of the values that the learners held
         else:
             buffer = MOMENTUM**part * buffer + part * mean
@@ -353,6 +353,10 @@ def check_versions(cluster: Any, pair: Pair, manifest: Manifest, merged: GlobalP
         assert sum(len(record.ingredients) for record in records) == 2
         for tensor_slice in manifest.slices(fragment.fragment_id):
             first, name = pair.first[0][tensor_slice.name], tensor_slice.name
+            if tensor_slice.role == "buffer_bits":
+                found = merged.tensors()[name]
+                assert any(torch.equal(found, last[name].to(found.dtype)) for last in pair.last), name
+                continue
             work = {toy.name: first - last[name] for toy, last in zip(pair.toys, pair.last, strict=True)}
             values[name] = reference(tensor_slice.role, first, work, records)
             found = (
@@ -361,7 +365,9 @@ def check_versions(cluster: Any, pair: Pair, manifest: Manifest, merged: GlobalP
                 .view(tensor_slice.shape)
             )
             assert_close(found, values[name][-1], name)
-        assert any(bool((values[name][-1] != pair.first[0][name]).any()) for name in fragment.tensor_names)
+        assert any(
+            bool((values[name][-1] != pair.first[0][name]).any()) for name in values.keys() & fragment.tensor_names
+        )
     return values
 
 
@@ -382,7 +388,8 @@ def test_round_matches_float64_reference(make_pair: Callable[[Kind], tuple[Any, 
     merged = cluster.parameters(pair.toys[0].learner.record)
     values = check_versions(cluster, pair, manifest, merged)
     exported = merged.tensors()
-    assert exported.keys() == values.keys() | {alias for alias, owner in kind.aliases.items() if owner in values}
+    held = values.keys() | kind.roles.get("buffer_bits", "").split()
+    assert exported.keys() == held | {alias for alias, owner in kind.aliases.items() if owner in held}
     for toy, log, last in zip(pair.toys, pair.logs, pair.last, strict=True):
         state = toy.model.state_dict()
         for name, versions in values.items():

@@ -280,6 +280,22 @@ def test_a_site_that_has_contributed_without_noise_gets_no_budget(site, cluster)
 # --------------------------------------------------------------------------------------------------- what leaves a site
 
 
+def test_a_site_receives_the_masks_of_an_open_run_and_never_sends_them(site, cluster):
+    def build(mask):
+        model = nn.Sequential(nn.Linear(4, 2))
+        model.register_buffer("mask", torch.tensor(mask))
+        return model
+
+    with cluster.make(model=build([True, False]), private_data=True) as first:
+        record = first.learner.record
+    model = build([False, False])
+    north = site(model=model, run="toy")
+    assert model.mask.tolist() == [True, False]
+    model.mask.fill_(True)
+    leave(north, 12)
+    assert cluster.parameters(record).tensors()["mask"].tolist() == [True, False]
+
+
 @pytest.mark.parametrize("share", [(), ("buffers", "metrics")])
 def test_only_nominal_counts_leave_unless_the_site_shares_more(site, cluster, share):
     model = nn.Sequential(Scaled(), nn.Linear(4, 2))

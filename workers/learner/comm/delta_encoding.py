@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 import torch
 
+from isles.proto.codec.buffer_changes import Mode, marked
 from isles.proto.codec.dispatch import encode_contribution
 from isles.proto.codec.torch_codec import encode_with_stats
 from isles.proto.messages import BlobRef, Contribution
@@ -52,16 +53,29 @@ def encode_delta(command: Encode, flat: FlatModel, sync: SyncSettings) -> Encode
     codec = codecs_of(flat.fragments[fragment], sync).up
     theta = command.theta
     if command.delta.absolute is not None:
-        change = command.delta.contribution(theta)
-        if not change.any():
+        if (values := _buffer_values(command, flat)) is None:
             return None
-        payload = encode_with_stats(codec, torch.where(command.delta.absolute, theta, change)).payload
+        payload = encode_with_stats(codec, values).payload
         return Encoded(_contribution(command.take, codec, payload), payload)
     residual = None if command.delta.residual is None else command.delta.residual.numpy()
     encoded = encode_contribution(codec, theta.numpy(), command.delta.anchor.numpy(), residual)
     if encoded.is_zero and (flat.fragments[fragment].is_buffers or not command.take.tokens):
         return None
     return Encoded(_contribution(command.take, codec, encoded.payload), encoded.payload)
+
+
+def _buffer_values(command: Encode, flat: FlatModel) -> torch.Tensor | None:
+    """Return the payload of buffers that are sent as values, or None if no round needs it."""
+    delta = command.delta
+    assert delta.absolute is not None
+    change = delta.contribution(command.theta)
+    values = torch.where(delta.absolute, command.theta, change)
+    if delta.marks is None:
+        return values if change.any() else None
+    for place, mark in zip(marked(flat.places(command.take.fragment)), delta.marks.tolist(), strict=True):
+        if mark == Mode.KEEP:
+            values[place.start : place.stop] = change[place.start : place.stop] = 0
+    return torch.cat([values, delta.marks]) if command.take.is_awaited or change.any() else None
 
 
 def _contribution(take: SubmitDelta, codec: CodecName, payload: bytes) -> Contribution:

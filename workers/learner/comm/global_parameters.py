@@ -27,11 +27,12 @@ from isles.proto.messages import (
     VersionReply,
 )
 from isles.proto.run.ids import FragmentId, Version
-from isles.proto.run.manifest import Manifest
+from isles.proto.run.manifest import MARKED_ROLES, Manifest
 from isles.proto.run.record import RunRecord
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.workers.learner.tensors.names import named_tensors
-from isles.workers.learner.tensors.slots import fit
+from isles.workers.learner.tensors.observers import size_observers
+from isles.workers.learner.tensors.slots import tensor_of
 
 _Reply = TypeVar("_Reply", bound=Message)
 
@@ -109,9 +110,13 @@ class GlobalParameters:
         for fragment in (one for one in self.manifest.fragments if one.fragment_id not in skipped):
             values = self._values(fragment.fragment_id)
             for piece in self.manifest.slices(fragment.fragment_id):
-                tensor = fit(values[piece.start : piece.stop].view(piece.shape), getattr(torch, types[piece.name]))
+                tensor = tensor_of(values[piece.start : piece.stop], piece, getattr(torch, types[piece.name]))
                 for name in (piece.name, *aliases.get(piece.name, ())):
                     yield name, tensor
+        for spec in self.manifest.tensors:
+            if spec.role in MARKED_ROLES and not spec.num_values:  # in no fragment, but a strict load needs it
+                for name in (spec.name, *aliases.get(spec.name, ())):
+                    yield name, torch.empty(spec.shape, dtype=getattr(torch, spec.dtype), device=HOST)
 
     def _values(self, fragment: FragmentId) -> Tensor:
         return self.fragments[fragment].values
@@ -127,6 +132,7 @@ class GlobalParameters:
     @torch.no_grad()
     def load_into(self, model: nn.Module, skipped: Container[FragmentId] = ()) -> None:
         """Copy the values into a model by name. Raises ManifestMismatchError if the model differs."""
+        size_observers(model)
         own = named_tensors(model, self.manifest.names)
         for name, values in self.each_tensor(skipped):
             tensor = own.get(name)
@@ -136,6 +142,8 @@ class GlobalParameters:
                     f"Tensor {name!r} of run {self.record.run} has the shape {tuple(values.shape)}, but the local "
                     f"model has {what}. Build it from the run's task and task settings."
                 )
+            if tensor.dim() and not tensor.is_contiguous() and torch.equal(tensor.cpu(), values.to(tensor.dtype)):
+                continue  # an expanded constant cannot be written
             tensor.copy_(values)
 
 

@@ -222,8 +222,8 @@ class Joiner:
             )
         check_labels(record, self._labels, self._log)
         tensors, manifest = self._tensors, Manifest.from_text(record.manifest)
-        if manifest.mismatch(tensors.specs, tensors.aliases):  # the run may be stored with wrapper prefixes
-            tensors = self._describe(tensors.model, manifest.names)
+        if manifest.mismatch(tensors.specs, tensors.aliases):  # the run may have wrapper prefixes, or other roles
+            tensors = self._describe(tensors.model, manifest.names, manifest.roles)
         specs = matched_specs(tensors.specs, tensors.read_frozen, manifest, record.frozen_sketches)
         if difference := manifest.mismatch(specs, tensors.aliases):
             advice = _mismatch_advice(record, manifest, specs)

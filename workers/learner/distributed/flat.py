@@ -99,6 +99,8 @@ class GroupFlatModel(FlatModel):
         lives, residuals = {}, {}
         for name in self.names(fragment):
             spec = self._layout.specs[name]
+            if spec.role == "buffer_bits":  # the vector holds them exactly
+                continue
             if (dtype := dtype_named(spec.dtype)) != torch.float32:
                 lives[name] = torch.empty(spec.shape, dtype=dtype, device=HOST)
                 self._read("live", spec.dtype, {name: lives[name]})

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from tempfile import NamedTemporaryFile
@@ -12,8 +12,8 @@ from torch import nn
 from torch.optim import Optimizer
 
 from isles.proto.codec.torch_codec import HOST
-from isles.proto.errors import ConfigError
-from isles.proto.run.manifest import Manifest, TensorSpec
+from isles.proto.errors import ConfigError, ManifestError
+from isles.proto.run.manifest import Manifest, Role, TensorSpec
 from isles.workers.learner.distributed.calls import Calls
 from isles.workers.learner.distributed.channel import Channel
 from isles.workers.learner.distributed.flat import GroupFlatModel
@@ -21,7 +21,7 @@ from isles.workers.learner.distributed.layout import Layout, RankReport
 from isles.workers.learner.distributed.rank_model import RankModel, dtype_named
 from isles.workers.learner.distributed.topology import Topology
 from isles.workers.learner.tensors.copier import BLOCKING, Copier
-from isles.workers.learner.tensors.inspection import ModelTensors, values_digest
+from isles.workers.learner.tensors.inspection import NO_ROLES, ModelTensors, values_digest
 
 
 class RankGroup:
@@ -45,9 +45,11 @@ class RankGroup:
         self.flat: GroupFlatModel
         self.folder: Path
 
-    def describe(self, model: nn.Module, stored: Collection[str] = ()) -> ModelTensors:
+    def describe(
+        self, model: nn.Module, stored: Collection[str] = (), roles: Mapping[str, Role] = NO_ROLES
+    ) -> ModelTensors:
         """Describe the whole model, as a single process would. The tensors themselves stay with the ranks."""
-        reports = self.calls.ask(self.rank.report, list(stored))
+        reports = self.calls.ask(self.rank.report, list(stored), dict(roles))
         self.layout = layout = Layout([RankReport.model_validate_json(one) for one in reports])
         self.calls.ask(self.rank.assign, layout.parts, layout.data_ranks, layout.data_world_size)
         return ModelTensors(
@@ -64,7 +66,16 @@ class RankGroup:
         )
 
     def flatten(self, manifest: Manifest) -> GroupFlatModel:
-        """Return the flat view of the model that was last described."""
+        """Return the flat view of the model that was last described. Raises ManifestError if its ranks differ."""
+        if unequal := [
+            one.name
+            for one in manifest.tensors
+            if one.role == "buffer_bits" and one.name in self.layout.unequal_buffers
+        ]:
+            raise ManifestError(
+                f"Buffer {unequal[0]!r} differs between the ranks, which would all get the first one's. Build them "
+                "from the same seed or file. If each rank needs its own, register it with persistent=False."
+            )
         self.flat = GroupFlatModel(self.calls, self.rank, self.layout, manifest)
         return self.flat
 

@@ -25,6 +25,8 @@ class RankReport(BaseModel):
     boxes: dict[str, list[list[int]]]
     fingerprints: dict[str, str]
     """Name -> digest of the values that must be equal on all ranks with the same box."""
+    buffer_digests: dict[str, str] = {}
+    """The same for the buffers that may be copied bit for bit."""
     linked: list[int]
     data_index: int
     num_data_ranks: int
@@ -52,6 +54,8 @@ class Layout:
         self.aliases = {alias: owner for report in reports for alias, owner in report.aliases.items()}
         self.local = {name for report in reports for name in report.local}
         self.parts: list[dict[str, Part]] = []
+        self.unequal_buffers: set[str] = set()
+        """Those of `buffer_digests` that differ between ranks."""
         self._owners: dict[str, dict[str, RankReport]] = {}
         for report in reports:
             self.parts.append({spec.name: self._add(report, spec) for spec in report.specs})
@@ -87,6 +91,8 @@ class Layout:
             raise ManifestError(f"Tensor {name!r} is {found} on rank {report.rank}, but {expected} elsewhere. {remedy}")
         if report.fingerprints.get(name) != owner.fingerprints.get(name):
             raise ManifestError(f"Tensor {name!r} differs between ranks {owner.rank} and {report.rank}. {remedy}")
+        if report.buffer_digests.get(name) != owner.buffer_digests.get(name):
+            self.unequal_buffers.add(name)
         return Part(box, owner is report)
 
 

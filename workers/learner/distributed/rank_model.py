@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 
 from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import ManifestError, StoreError
-from isles.proto.run.manifest import Manifest
+from isles.proto.run.manifest import Manifest, Role
 from isles.proto.runtime.clock import SystemClock
 from isles.workers.learner.checkpoint import read_verified, write_shard
 from isles.workers.learner.distributed.calls import Calls
@@ -31,6 +31,7 @@ from isles.workers.learner.tensors.load_watch import LoadWatch, sample
 from isles.workers.learner.tensors.local_tensors import check_finite, check_saved, restore_parameters
 from isles.workers.learner.tensors.model_watch import ModelWatch
 from isles.workers.learner.tensors.names import named_tensors
+from isles.workers.learner.tensors.optimizer_watch import OptimizerWatch
 from isles.workers.learner.tensors.optimizers import InnerOptimizers
 from isles.workers.learner.tensors.slots import TensorSlot, add_residuals, read_exact, subtract_exact, write_exact
 from isles.workers.learner.tensors.snapshots import BackgroundCopies
@@ -72,6 +73,7 @@ class RankModel:
         self.slots: dict[str, TensorSlot] = {}
         """The synchronised tensors of which this rank holds values."""
         self._loads: LoadWatch | None = None
+        self._others: OptimizerWatch | None = None
         self.tensors: ModelTensors
         self.data_place: tuple[int, int] | None = None
         """The data rank and the number of data ranks."""
@@ -87,12 +89,12 @@ class RankModel:
 
     # --------------------------------------------------------------------------------------------------------- starting
 
-    def report(self, stored: Sequence[str]) -> str:
-        """Inspect the model, and return a `RankReport` as JSON. See `describe` for `stored`."""
+    def report(self, stored: Sequence[str], roles: Mapping[str, Role]) -> str:
+        """Inspect the model, and return a `RankReport` as JSON. See `describe` for the arguments."""
         if any(is_a(one, "ZeroRedundancyOptimizer") for one in self._optimizers):
             raise ManifestError("ZeroRedundancyOptimizer is not supported. Shard with fully_shard (FSDP2) instead.")
         self._reshard()
-        self.tensors = tensors = describe(self._model, stored, local_tensors=self._local_tensors)
+        self.tensors = tensors = describe(self._model, stored, roles, local_tensors=self._local_tensors)
         check_optimizer(self._model, *self._optimizers)
         named = named_tensors(self._model, stored)
         self._frozen = {spec.name: named[spec.name] for spec in tensors.specs if spec.role == "frozen"}
@@ -107,6 +109,9 @@ class RankModel:
             local=[spec.name for spec in tensors.local_specs],
             boxes={spec.name: list(map(list, box_of(spec.name, named[spec.name]))) for spec in specs},
             fingerprints=plain | {spec.name: spec.values_digest for spec in tensors.specs if spec.role == "frozen"},
+            buffer_digests={
+                spec.name: values_digest(named[spec.name]) for spec in tensors.specs if spec.role == "buffer_bits"
+            },
             linked=self._topology.linked,
             data_index=self._topology.data_index,
             num_data_ranks=len(self._topology.data_ranks),
@@ -124,6 +129,10 @@ class RankModel:
     def bind(self, manifest_text: str) -> None:
         """Adopt the run's fragments."""
         self._manifest = manifest = Manifest.from_text(manifest_text)
+        for spec in (one for one in manifest.tensors if one.role == "buffer_bits"):
+            for parts in (one for one in self._parts_by_rank.values() if spec.name in one):
+                box = parts[spec.name].box[: len(spec.shape)]
+                parts[spec.name] = parts[spec.name]._replace(box=[*box, [0, spec.vector_shape[-1]]])
         sources: dict[str, nn.Parameter | BufferSlot] = {**self.tensors.parameters, **self.tensors.buffers}
         dtypes = {spec.name: dtype_named(spec.dtype) for spec in manifest.tensors}
         self.slots = {
@@ -132,7 +141,7 @@ class RankModel:
             for one in manifest.slices(fragment.fragment_id)
             if one.name in self._parts and box_size(self._parts[one.name].box)
         }
-        self._watch = ModelWatch(self.tensors, self._optimizers)
+        self._watch = ModelWatch(self.tensors, self._optimizers, self._local_tensors)
 
     def prepare_transfers(self, wait_factor: float) -> None:
         """Set up the background transfers, after the last `bind`."""
@@ -148,6 +157,8 @@ class RankModel:
         self.inner.start()
         self._loads = LoadWatch(self.tensors, self._optimizers, self.finish_sending)
         self._loads.start()
+        self._others = OptimizerWatch(self.tensors.parameters, self._optimizers)
+        self._others.start()
 
     def close(self) -> None:
         """Remove the hooks. Idempotent."""
@@ -156,6 +167,8 @@ class RankModel:
             self._copies.close()
         if self._loads is not None:
             self._loads.close()
+        if self._others is not None:
+            self._others.close()
 
     # ---------------------------------------------------------------------------------------------------------- syncing
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final, cast
@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.messages import PrivacyReport
+from isles.proto.run.manifest import Role
 from isles.proto.runtime.clock import Clock
 from isles.workers.learner.privacy.accounting import Account
 from isles.workers.learner.privacy.batches import BatchStream
@@ -193,12 +194,22 @@ class PrivacyGuard:
         level = round(TIME_LEVELS_PER_DOUBLING * math.log2(self._seconds / self._num_timed))
         return math.pow(2, level / TIME_LEVELS_PER_DOUBLING)
 
-    def withhold_buffers(self, tensors: ModelTensors) -> ModelTensors:
-        """Mark all buffers as not synchronised, unless the site shares them."""
+    def withhold_buffers(self, tensors: ModelTensors, roles: Mapping[str, Role]) -> ModelTensors:
+        """Keep all buffers at the site, unless it shares them. `roles` are those of an existing run.
+
+        Other sites may have started that run with masks and the like, which this one then receives, but never sends.
+        """
         if "buffers" in self.share:
             return tensors
-        specs = [replace(spec, role="buffer_skip") if spec.is_merged_buffer else spec for spec in tensors.specs]
-        return replace(tensors, specs=tuple(specs))
+        received = frozenset(name for name in tensors.buffers if roles.get(name) in ("buffer_bits", "frozen"))
+        kept = tensors.buffers.keys() - received
+        specs = [
+            replace(spec, role="buffer_skip", values_digest="")
+            if spec.name in kept and (spec.num_values or spec.name not in roles)
+            else spec
+            for spec in tensors.specs
+        ]
+        return replace(tensors, specs=tuple(specs), withheld=received)
 
     def report(self) -> PrivacyReport:
         """Describe the ledger for the broker. Any thread may call this after `open`."""

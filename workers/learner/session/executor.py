@@ -174,7 +174,9 @@ class SyncExecutor:
         if not self._mailbox.is_quiet:
             self.dispatch_events()
         self.non_finite.count_step(step, self._machine.cursor, self._comm_thread.shards)
-        if not step.tokens:
+        if step.tokens:
+            self.deltas.observe_step()
+        else:
             self._check_buffers()
         if step.decay and any(self._optimizers.is_copy_by_key.values()):  # Lookahead, for one, undoes part of the decay
             step.decay = NO_DECAY

@@ -359,8 +359,7 @@ class LocalSession(LearnerSession):
         machine, executor = parts.machine, parts.executor
         if self.has_left:
             return machine.is_drained
-        parts.faults.load_watch.check()
-        executor.check_model()
+        parts.faults.check_end()
         executor.snapshots.finish()
         executor.close()  # no more optimizer steps follow
         if self._options.privacy is not None and not self.stop_requested:

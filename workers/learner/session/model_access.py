@@ -12,18 +12,19 @@ from torch import nn
 from torch.optim import Optimizer
 
 from isles.proto.observability.logs import Logger
-from isles.proto.run.manifest import Manifest
+from isles.proto.run.manifest import Manifest, Role
 from isles.workers.learner.checkpoint import Checkpoint
 from isles.workers.learner.comm.join import Joined
 from isles.workers.learner.distributed.group import RankGroup
 from isles.workers.learner.distributed.shard_files import for_this_rank
 from isles.workers.learner.session.executor import SyncExecutor
+from isles.workers.learner.session.failed_plan import remembering
 from isles.workers.learner.session.options import Options
 from isles.workers.learner.sync.events import ApplyVersion
 from isles.workers.learner.sync.state_machine import SyncStateMachine
 from isles.workers.learner.tensors.dtensors import is_dtensor
 from isles.workers.learner.tensors.flat import FlatModel
-from isles.workers.learner.tensors.inspection import ModelTensors, describe
+from isles.workers.learner.tensors.inspection import NO_ROLES, ModelTensors, describe
 from isles.workers.learner.tensors.model_watch import ModelWatch
 
 
@@ -36,7 +37,9 @@ class ModelAccess(Protocol):
     def use_folder(self, folder: Path) -> None:
         """Set the checkpoint folder. Raises ConfigError if a process cannot use it."""
 
-    def describe(self, model: nn.Module, stored: Collection[str] = ()) -> ModelTensors:
+    def describe(
+        self, model: nn.Module, stored: Collection[str] = (), roles: Mapping[str, Role] = NO_ROLES
+    ) -> ModelTensors:
         """Describe the whole model. See `inspection.describe`."""
 
     def flatten(self, tensors: ModelTensors, manifest: Manifest) -> FlatModel:
@@ -56,16 +59,22 @@ class LocalAccess(ModelAccess):
 
     def __init__(self, options: Options) -> None:
         self._options = options
+        self._folder: Path | None = None
 
     def poll_stop(self) -> bool:
         return self._options.should_stop()
 
     def use_folder(self, folder: Path) -> None:
-        """Do nothing, since no other process needs the folder."""
+        self._folder = folder
 
-    def describe(self, model: nn.Module, stored: Collection[str] = ()) -> ModelTensors:
-        tensors, privacy = describe(model, stored, local_tensors=self._options.local_tensors), self._options.privacy
-        return tensors if privacy is None else privacy.withhold_buffers(tensors)
+    def describe(
+        self, model: nn.Module, stored: Collection[str] = (), roles: Mapping[str, Role] = NO_ROLES
+    ) -> ModelTensors:
+        tensors, privacy = (
+            describe(model, stored, roles, local_tensors=self._options.local_tensors),
+            self._options.privacy,
+        )
+        return tensors if privacy is None else privacy.withhold_buffers(tensors, roles)
 
     def flatten(self, tensors: ModelTensors, manifest: Manifest) -> FlatModel:
         return FlatModel(tensors, manifest)
@@ -74,14 +83,15 @@ class LocalAccess(ModelAccess):
         self, joined: Joined, machine: SyncStateMachine, should_stop: Callable[[], bool], log: Logger
     ) -> tuple[FlatModel, SyncExecutor, ModelWatch]:
         options, tensors = self._options, joined.tensors
-        flat, watch = FlatModel(tensors, joined.manifest, options.copier), ModelWatch(tensors, options.optimizers)
+        flat = FlatModel(tensors, joined.manifest, options.copier)
+        watch = ModelWatch(tensors, options.optimizers, options.local_tensors)
         executor = SyncExecutor(
             machine,
             flat,
             options.optimizers,
             tensors.buffers,
             local_parameters=tensors.local_parameters,
-            check_model=watch.check_structure,
+            check_model=remembering(watch.check_structure, self._folder, joined.welcome.store),
             should_stop=should_stop,
             clock=options.clock,
             log=log,
@@ -99,15 +109,19 @@ class GroupAccess(ModelAccess):
     def __init__(self, options: Options, group: RankGroup) -> None:
         self._options = options
         self._group = group
+        self._folder: Path | None = None
 
     def poll_stop(self) -> bool:
         return self._group.calls.poll_stop()
 
     def use_folder(self, folder: Path) -> None:
         self._group.use_folder(folder)
+        self._folder = folder
 
-    def describe(self, model: nn.Module, stored: Collection[str] = ()) -> ModelTensors:
-        return self._group.describe(model, stored)
+    def describe(
+        self, model: nn.Module, stored: Collection[str] = (), roles: Mapping[str, Role] = NO_ROLES
+    ) -> ModelTensors:
+        return self._group.describe(model, stored, roles)
 
     def flatten(self, tensors: ModelTensors, manifest: Manifest) -> FlatModel:
         return self._group.flatten(manifest)
@@ -118,7 +132,13 @@ class GroupAccess(ModelAccess):
         options, flat = self._options, self._group.flatten(joined.manifest)
         self._group.calls.ask(self._group.rank.prepare_transfers, flat.wait_factor)
         executor = GroupExecutor(
-            self._group, machine, options.optimizers, should_stop=should_stop, clock=options.clock, log=log
+            self._group,
+            machine,
+            options.optimizers,
+            check_model=remembering(self._group.check, self._folder, joined.welcome.store),
+            should_stop=should_stop,
+            clock=options.clock,
+            log=log,
         )
         return flat, executor, None
 
@@ -139,7 +159,6 @@ class GroupExecutor(SyncExecutor):
             optimizers,
             tensors.buffers,
             local_parameters=tensors.local_parameters,
-            check_model=group.check,
             **arguments,
         )
         self._group, self._ask, self._rank = group, group.calls.ask, group.rank

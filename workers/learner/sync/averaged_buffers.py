@@ -31,38 +31,56 @@ class AveragedBuffers:
         self.version = version
         """The last version applied to the live values."""
         self.mask = torch.zeros(flat.num_values[fragment], dtype=torch.bool, device=HOST)
-        """True for averaged values, False for counters."""
+        """True for what is sent as values, False for the deltas of counters."""
         for buffer in slices:
             self.mask[buffer.start : buffer.stop] = True
         self._moved: torch.Tensor | float = 0.0
         """How far versions have moved the live values since the last contribution. A restart loses it, which affects
         one update, but not its bounds."""
 
-    def begin_contribution(self, delta: PendingDelta[torch.Tensor]) -> None:
-        """Drop the rounding residuals of changed values: that of a variance of 1 can exceed one that has shrunk."""
+    def begin_contribution(self, delta: PendingDelta[torch.Tensor]) -> torch.Tensor:
+        """Drop the rounding residuals of changed values: that of a variance of 1 can exceed one that has shrunk.
+
+        Return the values that the contribution will have.
+        """
         self._moved = 0.0
         exact = self._flat.gather(self._fragment)
-        self._write(exact, torch.where(exact == delta.anchor, exact, self._live(exact)))
+        sent = torch.where(exact == delta.anchor, exact, self._live(exact))
+        self._write(exact, sent)
+        return sent
 
     def residual_on(self, delta: PendingDelta[torch.Tensor], newer: torch.Tensor, own: bytes) -> torch.Tensor:
         """Return the residual relative to the version `newer`, which contains the payload `own`."""
-        sent = decode(own, num_values=newer.numel())
-        return torch.where(self.mask, sent + self._moved - newer, delta.residual_on(newer, sent))
+        return self._residual_after(delta, newer, decode(own, num_values=newer.numel()))
 
     def follow(self, delta: PendingDelta[torch.Tensor]) -> None:
-        """Rebase, but keep each averaged value between its live value and the anchor."""
+        """Move the live values toward the anchor."""
         if delta.residual is None:
             return
-        before, anchor = self._flat.gather(self._fragment), delta.anchor
-        live, rebased = self._live(before), before - delta.residual
+        before = self._flat.gather(self._fragment)
+        after = self._followed(delta, before)
+        delta.residual, self.version = None, delta.version
+        self._moved = after - before + self._moved
+        self._write(before, after)
+
+    def reset(self, version: int) -> None:
+        """Note that the live values were set to this version."""
+        self.version = version
+
+    def _residual_after(
+        self, delta: PendingDelta[torch.Tensor], newer: torch.Tensor, sent: torch.Tensor
+    ) -> torch.Tensor:
+        return torch.where(self.mask, sent + self._moved - newer, delta.residual_on(newer, sent))
+
+    def _followed(self, delta: PendingDelta[torch.Tensor], before: torch.Tensor) -> torch.Tensor:
+        """Rebase, but keep each averaged value between its live value and the anchor."""
+        assert delta.residual is not None
+        anchor, live, rebased = delta.anchor, self._live(before), before - delta.residual
         low, high = torch.minimum(live, anchor), torch.maximum(live, anchor)
         bounded = rebased.clamp(low, high)
         if (num_missed := delta.version - self.version - 1) > 0:
             bounded = torch.lerp(anchor, bounded, KEPT_PER_MISSED_VERSION**num_missed).clamp_(low, high)
-        after = torch.where(self.mask, bounded, rebased)
-        delta.residual, self.version = None, delta.version
-        self._moved = after - before + self._moved
-        self._write(before, after)
+        return torch.where(self.mask, bounded, rebased)
 
     def _live(self, exact: torch.Tensor) -> torch.Tensor:
         """Return `exact` with the averaged values as the model holds them, without rounding residuals."""

@@ -82,6 +82,8 @@ class PendingDelta(Generic[V]):
     """The contribution to subtract once a version contains it."""
     absolute: V | None = None
     """Mask of the values whose payload is theta instead of U (see `averaged_buffers`)."""
+    marks: V | None = None
+    """What the next payload says about each marked buffer (see `changing_buffers`)."""
 
     @classmethod
     def under(cls, sync: SyncSettings, anchor: V, residual: V | None = None, version: int = 0) -> PendingDelta[V]:

@@ -20,6 +20,7 @@ from typing import Final
 
 import torch
 
+from isles.proto.codec.buffer_changes import marked
 from isles.proto.codec.chunks import spans
 from isles.proto.codec.torch_codec import add_decoded
 from isles.proto.errors import HangError
@@ -28,6 +29,7 @@ from isles.proto.run.ids import ContributionId
 from isles.proto.run.manifest import Manifest, TensorSlice
 from isles.proto.run.record import SyncSettings
 from isles.workers.learner.sync.averaged_buffers import AveragedBuffers
+from isles.workers.learner.sync.changing_buffers import ChangingBuffers
 from isles.workers.learner.sync.delta import PendingDelta, Replace
 from isles.workers.learner.tensors.flat import FlatModel, FlatViews
 
@@ -87,6 +89,7 @@ class DeltaBuffers:
         self._absolute: list[TensorSlice] = []
         """The buffers that are sent as values."""
         self._averaged: dict[int, AveragedBuffers] = {}
+        self._changing: ChangingBuffers | None = None
 
     def use_features(self, features: Sequence[str], manifest: Manifest) -> None:
         """Adopt the features of the run record. Call before any delta is opened."""
@@ -117,8 +120,12 @@ class DeltaBuffers:
         delta = PendingDelta.under(self._sync, anchor, residual, version)
         if self._flat.fragments[fragment].is_buffers:  # buffer changes that other rules defer would go stale
             delta.rule = "rebase"
-            if self._absolute:
+            if marked(self._flat.places(fragment)):
+                self._changing = ChangingBuffers(self._flat, fragment, self._absolute, version)
+                self._averaged[fragment] = self._changing
+            elif self._absolute:
                 self._averaged[fragment] = AveragedBuffers(self._flat, fragment, self._absolute, version)
+            if fragment in self._averaged:
                 delta.absolute = self._averaged[fragment].mask
         delta.open = own
         self._deltas[fragment] = delta
@@ -173,6 +180,11 @@ class DeltaBuffers:
 
     # ------------------------------------------------------------------------------------------- the training thread
 
+    def observe_step(self) -> None:
+        """Note what an inner step has done to the buffers, if that is wanted."""
+        if self._changing is not None and self._changing.is_comparing:
+            self._changing.observe_step()
+
     def borrow(self, named: ContributionId) -> PendingDelta[torch.Tensor]:
         """Return a snapshot to encode as contribution `named`. It stays unchanged until `release`."""
         with self._locks[named.fragment]:
@@ -206,7 +218,7 @@ class DeltaBuffers:
             self._corrections.pop(fragment, None)
             self._flat.scatter(fragment, self._deltas[fragment].reset().values)
             if fragment in self._averaged:
-                self._averaged[fragment].version = self._deltas[fragment].version
+                self._averaged[fragment].reset(self._deltas[fragment].version)
 
     def swap_in(self) -> dict[int, int]:
         """Swap the anchors into the model (see `FlatModel.swap_in`). Return fragment -> the version that it holds."""

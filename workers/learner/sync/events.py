@@ -170,6 +170,8 @@ class SubmitDelta:
     since_version: int | None = None
     """The version on which the oldest of this work was done, if it is not the base."""
     decay: Decay = ()
+    is_awaited: bool = False
+    """Whether a round of the buffers needs this learner's answer, even if it has changed none."""
 
 
 @value

@@ -655,10 +655,15 @@ class SyncStateMachine:
     def _submit_delta(self, state: FragmentSyncState) -> SubmitDelta:
         self._num_contributions += 1
         new_id = ContributionId(self.learner, state.fragment, self.incarnation, self._num_contributions)
-        self._pending[state.fragment].sync_request = None
+        pending, sync = self._pending[state.fragment], self.sync
+        has_quorum = sync.quorum > 1 or sync.bounded_influence
+        is_awaited = has_quorum and (sync.is_deterministic or pending.sync_request is not None)
+        pending.sync_request = None
         self._wait.begin_round(state.fragment, self._now)
         self._outage.begin_round(state.fragment, self._now)
-        return state.open_contribution(new_id, taken_at=self._num_steps, cursor=dict(self._cursor))
+        take = state.open_contribution(new_id, taken_at=self._num_steps, cursor=dict(self._cursor))
+        is_buffers = state.fragment >= sync.num_fragments
+        return replace(take, is_awaited=True) if is_buffers and is_awaited and take.tokens else take
 
     def _opened(self, named: ContributionId) -> FragmentSyncState | None:
         """Return the fragment state in which this contribution is open, or None if the ID is stale."""

@@ -55,15 +55,17 @@ class FlatModel:
     except where a method says otherwise.
     """
 
+    withheld: frozenset[str] = frozenset()
+    """See `ModelTensors.withheld`."""
     _staging: Staging | None = None
 
     def __init__(self, tensors: ModelTensors, manifest: Manifest, copier: Copier = BLOCKING) -> None:
         self._arrange(manifest, copier)
-        self.swap = WeightSwap()
+        self.swap, self.withheld = WeightSwap(), tensors.withheld
         sources: dict[str, nn.Parameter | BufferSlot] = {**tensors.parameters, **tensors.buffers}
-        types = {spec.name: getattr(torch, spec.dtype) for spec in manifest.tensors}
         self._slots = tuple(
-            tuple(TensorSlot(one, sources[one.name], types[one.name]) for one in places) for places in self._places
+            tuple(TensorSlot(one, sources[one.name], self.dtypes[one.name]) for one in places)
+            for places in self._places
         )
         self.device = self._slots[0][0].live.device
         if copier.has_streams(self.device):
@@ -78,6 +80,7 @@ class FlatModel:
         self.wait_factor = max(1.0, max(self.num_values) / FRAGMENT_VALUES)
         """Scales time limits for work on a fragment: a large tensor stays whole, and may be many times the target."""
         self.fragments = manifest.fragments
+        self.dtypes: dict[str, torch.dtype] = {spec.name: getattr(torch, spec.dtype) for spec in manifest.tensors}
         self._places: tuple[Sequence[TensorSlice], ...] = tuple(
             manifest.slices(fragment.fragment_id) for fragment in manifest.fragments
         )
@@ -89,6 +92,10 @@ class FlatModel:
     def parameters(self, fragment: int) -> tuple[nn.Parameter, ...]:
         """Return a fragment's parameters in manifest order; empty for the buffer fragment."""
         return tuple(slot.source for slot in self._slots[fragment] if isinstance(slot.source, nn.Parameter))
+
+    def places(self, fragment: int) -> Sequence[TensorSlice]:
+        """Return the positions of a fragment's tensors. Thread-safe."""
+        return self._places[fragment]
 
     def buckets(self, fragment: int) -> list[Bucket]:
         """Split a fragment, at tensor boundaries, into buckets of about BUCKET_VALUES."""
@@ -115,7 +122,7 @@ class FlatModel:
         if out is None:
             out = torch.empty(bucket.values.stop - start, dtype=torch.float32, device=HOST)
         slots = self._slots[bucket.fragment][bucket.slots]
-        if all(slot.dtype == torch.float32 and slot.live.is_cpu for slot in slots):
+        if all(slot.dtype == torch.float32 and not slot.is_words and slot.live.is_cpu for slot in slots):
             return torch.cat([slot.live.detach().reshape(-1) for slot in slots], out=out)
         self._before_read(bucket.fragment)
         read_exact(self._parts(bucket, out), self.copier)
@@ -196,7 +203,7 @@ class FlatModel:
 
         Both are host copies by name, in their own shapes. With the gathered vector they restore it bit for bit.
         """
-        slots = [slot for slot in self._slots[fragment] if slot.dtype != torch.float32]
+        slots = [slot for slot in self._slots[fragment] if slot.dtype != torch.float32 and not slot.is_words]
         native_params = {one.place.name: torch.empty(one.place.shape, dtype=one.dtype, device=HOST) for one in slots}
         self.copier.copy((native_params[slot.place.name], slot.live) for slot in slots)
         self._before_read(fragment)

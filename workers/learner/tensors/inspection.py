@@ -3,9 +3,10 @@
     trainable parameter                  synchronised; by plain mean (role `embedding`) if an nn.Embedding holds it
     frozen parameter                     never sent; its values must be equal everywhere, which a digest proves
     second name of the same values       an alias of the first: sent once, changed once
-    persistent buffer, floating          averaged, unless it holds NaN or infinity now (a mask with -inf, say)
-    persistent buffer, a scalar integer  a counter: the largest advance counts
-    any other buffer                     local to each learner
+    buffer of torch's BatchNorm          averaged, or a counter of which the largest advance counts
+    other buffer of finite floats        merged as its behaviour requires: see `sync.changing_buffers`
+    any other buffer                     copied bit for bit, or frozen if such buffers outweigh the trained parameters
+    sparse or wrapped buffer             local to each learner
     any tensor in `local_tensors`        local to each learner, and not in the manifest
 
 Non-persistent buffers are not in the manifest. A tensor that cannot be synchronised raises an error with
@@ -14,9 +15,11 @@ its name and a remedy.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+import math
+from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
+from types import MappingProxyType
 from typing import Final
 
 import torch
@@ -28,20 +31,27 @@ from isles.proto.errors import ManifestError, ManifestMismatchError
 from isles.proto.run.manifest import (
     FLOAT_DTYPES,
     INTEGER_DTYPES,
+    NUM_WORDS,
     PARAMETER_ROLES,
+    ROLE_DTYPES,
     VALUES_DIGEST_CHARACTERS,
     Manifest,
     Role,
     TensorSpec,
 )
 from isles.proto.runtime.digests import digest_of
+from isles.workers.learner import private_names
 from isles.workers.learner.tensors.dtensors import is_dtensor, local
 from isles.workers.learner.tensors.local_tensors import check_ties, is_local
 from isles.workers.learner.tensors.names import CHECKPOINT_WRAPPER, named_tensors, renamer
+from isles.workers.learner.tensors.observers import size_observers
 from isles.workers.learner.tensors.sketches import Read, matched_specs
 
 HASH_THREADS: Final = 8
 """Threads that hash frozen tensors. Each handles 0.5 to 2 GB/s, and a frozen model may have tens of GB."""
+COPIED_WORDS_MIN: Final = 1 << 22
+"""Words of `buffer_bits` that even the smallest model may have: 16 MiB in each copy of the vector."""
+NO_ROLES: Final[Mapping[str, Role]] = MappingProxyType({})
 DECLARED_DIGEST: Final = "isles_digest"
 _Place = tuple[str, int, int, tuple[int, ...], tuple[int, ...]]
 """Device, address, element size, shape, strides."""
@@ -64,6 +74,14 @@ class BufferSlot:
             )
         return found
 
+    def make_writable(self) -> torch.Tensor:
+        """Return the current tensor, after replacing an expanded or inference tensor with a plain copy."""
+        tensor = self.tensor
+        if tensor.is_inference() or tensor.is_conj() or _covers_itself(local(tensor)):
+            with torch.inference_mode(mode=False):
+                setattr(self.module, self.key, tensor.resolve_conj().clone(memory_format=torch.contiguous_format))
+        return self.tensor
+
     @torch.no_grad()
     def saved(self) -> torch.Tensor | None:
         """Return a serialisable host copy, with complex numbers as pairs, or None if that is impossible."""
@@ -80,7 +98,7 @@ class BufferSlot:
         if old.is_complex():
             values = torch.view_as_complex(values)
         if (old.shape, old.dtype) == (values.shape, values.dtype):
-            old.copy_(values)
+            self.make_writable().copy_(values)
         else:
             setattr(self.module, self.key, values.to(old.device, copy=True))
 
@@ -103,6 +121,8 @@ class ModelTensors:
     local_aliases: Mapping[str, str] = field(default_factory=dict)
     local_parameters: Mapping[str, nn.Parameter] = field(default_factory=dict)
     """Owner's name -> local parameter, trainable or frozen. Local buffers are in `buffers`."""
+    withheld: frozenset[str] = frozenset()
+    """The buffers that follow the run, but whose changes a privacy budget keeps at this site."""
 
     @property
     def names(self) -> list[str]:
@@ -111,13 +131,18 @@ class ModelTensors:
 
 
 def describe(
-    model: nn.Module, stored: Collection[str] = (), *, allow_meta: bool = False, local_tensors: Sequence[str] = ()
+    model: nn.Module,
+    stored: Collection[str] = (),
+    roles: Mapping[str, Role] = NO_ROLES,
+    *,
+    allow_meta: bool = False,
+    local_tensors: Sequence[str] = (),
 ) -> ModelTensors:
     """Describe all tensors of a model's state, counting tied ones once.
 
-    Names are those of the plain model, unless an existing run has `stored` them with wrapper prefixes. `allow_meta`
-    accepts a model on the meta device, for planning; its frozen tensors get no digest. `local_tensors` are the
-    patterns of the tensors to leave out of the manifest.
+    Names are those of the plain model, unless an existing run has `stored` them with wrapper prefixes. Buffers keep
+    their `roles` in that run. `allow_meta` accepts a model on the meta device, for planning; its frozen tensors get no
+    digest. `local_tensors` are the patterns of the tensors to leave out of the manifest.
 
     Hashing the frozen tensors takes about a second per 1 to 4 GB. Raises ManifestError, naming the tensor, if one
     cannot be synchronised or compared.
@@ -125,6 +150,7 @@ def describe(
     owners: dict[_Place, TensorSpec] = {}
     aliases: dict[str, str] = {}
     _check_unsharded(model)
+    size_observers(model)
     rename = renamer(model, stored)
     named = {rename(path): one for path, one in model.named_parameters(remove_duplicate=False)}
     slots = _named_slots(model, rename, stored)
@@ -137,12 +163,15 @@ def describe(
                 f"Buffer {name!r} has no values yet. Materialise the model before starting the learner."
             )
     parameters = _describe_parameters(model, sorted(named.items()), owners, aliases)
-    buffers = _describe_buffers(slots, owners, aliases)
+    buffers = _describe_buffers(slots, roles, owners, aliases)
     _check_overlaps(owners)
     check_ties(aliases, local_tensors)
     kept = {name for name in (*named, *slots) if is_local(name, local_tensors)}
+    _freeze_largest(owners, exempt={*kept, *roles})
     frozen = {spec.name for spec in owners.values() if spec.role == "frozen"} - kept
-    digests = _digests({name: one for name, one in named.items() if name in frozen and not one.is_meta})
+    values = {**named, **{name: slot.tensor for name, slot in buffers.items()}}
+    held = {name: one for name, one in values.items() if name in frozen}
+    digests = _digests({name: one for name, one in held.items() if not one.is_meta})
     specs = [replace(spec, values_digest=digests.get(spec.name, "")) for spec in owners.values()]
     return ModelTensors(
         specs=tuple(spec for spec in specs if spec.name not in kept),
@@ -150,7 +179,7 @@ def describe(
         parameters={name: parameter for name, parameter in parameters.items() if name not in kept},
         buffers=buffers,
         model=model,
-        read_frozen=named.__getitem__,
+        read_frozen=held.__getitem__,
         local_specs=tuple(spec for spec in specs if spec.name in kept),
         local_aliases={alias: owner for alias, owner in aliases.items() if alias in kept},
         local_parameters={name: named[name] for name in sorted(kept & named.keys() - aliases.keys())},
@@ -280,7 +309,10 @@ def _check_tie(name: str, parameter: nn.Parameter, owner: TensorSpec) -> None:
 
 
 def _describe_buffers(
-    slots: Mapping[str, BufferSlot], owners: dict[_Place, TensorSpec], aliases: dict[str, str]
+    slots: Mapping[str, BufferSlot],
+    roles: Mapping[str, Role],
+    owners: dict[_Place, TensorSpec],
+    aliases: dict[str, str],
 ) -> dict[str, BufferSlot]:
     """Fill `owners` and `aliases`, and return the buffers that are not aliases."""
     found: dict[str, BufferSlot] = {}
@@ -290,7 +322,7 @@ def _describe_buffers(
         if place in owners:
             aliases[name] = owners[place].name
             continue
-        owners[place] = _spec(name, tensor, _buffer_role(local(tensor)))
+        owners[place] = _spec(name, tensor, _buffer_role(slot, roles.get(name)))
         found[name] = slot
     return found
 
@@ -311,12 +343,33 @@ def _slots(model: nn.Module) -> Iterator[tuple[str, BufferSlot]]:
             yield f"{path}.{key}" if path else key, BufferSlot(module, key)
 
 
-def _buffer_role(tensor: torch.Tensor) -> Role:
-    if not (tensor.is_meta or has_memory(tensor)) or _covers_itself(tensor):
+def _buffer_role(slot: BufferSlot, stored: Role | None) -> Role:
+    """Return a buffer's role. That in an existing run, `stored`, applies if it can: the values may differ from then."""
+    tensor = local(slot.tensor)
+    if not (tensor.is_meta or has_memory(tensor)) or _type(tensor) not in NUM_WORDS:
         return "buffer_skip"
-    if _type(tensor) in FLOAT_DTYPES:
-        return "buffer_average" if tensor.is_meta or bool(torch.isfinite(tensor).all()) else "buffer_skip"
-    return "buffer_maximum" if _type(tensor) in INTEGER_DTYPES and tensor.dim() == 0 else "buffer_skip"
+    is_float = _type(tensor) in FLOAT_DTYPES and not _covers_itself(tensor)
+    # The mean is right for BatchNorm, even from a learner that takes too few steps to show that.
+    is_norm = isinstance(slot.module, private_names.BatchNorm)
+    own: Role = "buffer_bits"
+    if is_float and (tensor.is_meta or bool(torch.isfinite(tensor).all())):
+        own = "buffer_average" if is_norm else "buffer_value"
+    elif is_norm and _type(tensor) in INTEGER_DTYPES and not tensor.dim():
+        own = "buffer_maximum"
+    if stored is None or stored in PARAMETER_ROLES or _type(tensor) not in ROLE_DTYPES[stored]:
+        return own
+    is_withheld = stored == "buffer_skip" and own != "buffer_bits" and tensor.numel()  # by a privacy budget
+    return own if is_withheld else stored
+
+
+def _freeze_largest(owners: dict[_Place, TensorSpec], exempt: Container[str]) -> None:
+    """Keep buffers such as the codes of a quantised base model out of the vectors, which are held many times over."""
+    room = max(COPIED_WORDS_MIN, sum(spec.num_values for spec in owners.values() if spec.is_synchronised))
+    copied = [(place, spec) for place, spec in owners.items() if spec.role == "buffer_bits" and spec.name not in exempt]
+    for place, spec in sorted(copied, key=lambda item: (math.prod(item[1].vector_shape), item[1].name)):
+        room -= math.prod(spec.vector_shape)
+        if room < 0:
+            owners[place] = replace(spec, role="frozen")
 
 
 # -------------------------------------------------------------------------------------------------------------- memory
@@ -360,7 +413,7 @@ def _check_overlaps(owners: Mapping[_Place, TensorSpec]) -> None:
     """Reject partly overlapping tensors: an update would apply twice, or would modify a frozen tensor."""
     spans = []
     for (device, start, item_bytes, shape, strides), spec in owners.items():
-        if item_bytes and spec.role != "buffer_skip":
+        if item_bytes and spec.role not in ("buffer_skip", "buffer_bits"):  # bits are set, not added to
             last = sum((size - 1) * stride for size, stride in zip(shape, strides, strict=True))
             spans.append((device, start, start + item_bytes * last, spec.name, spec.role != "frozen"))
     furthest: dict[tuple[str, bool], tuple[int, str]] = {}

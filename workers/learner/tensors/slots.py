@@ -22,6 +22,7 @@ from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import ManifestError
 from isles.proto.run.manifest import TensorSlice
 from isles.workers.learner.tensors.copier import Copier, Group, batches
+from isles.workers.learner.tensors.dtensors import local
 from isles.workers.learner.tensors.inspection import BufferSlot
 
 EXACT_DTYPES: Final = frozenset({torch.float32, torch.float64})
@@ -44,6 +45,39 @@ def fit(values: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
     return counts.round_().clamp_(max(limits.min, -COUNTER_MAX), min(limits.max, COUNTER_MAX)).to(dtype)
 
 
+def as_words(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a view of a tensor's bytes in the shape that `buffer_bits` has in a vector."""
+    return local(tensor).detach().unsqueeze(-1).view(_word_type(tensor.dtype))
+
+
+def tensor_of(values: torch.Tensor, place: TensorSlice, dtype: torch.dtype) -> torch.Tensor:
+    """Convert a tensor's part of a vector to the shape and `dtype` that the model has."""
+    if place.role != "buffer_bits":
+        return fit(values.view(place.shape), dtype)
+    return fit(values, _word_type(dtype)).view(dtype).view(place.shape[:-1])
+
+
+def values_of(tensor: torch.Tensor, place: TensorSlice) -> torch.Tensor:
+    """Convert a model's tensor to its part of a vector."""
+    return (as_words(tensor) if place.role == "buffer_bits" else tensor).flatten().float()
+
+
+def _word_type(dtype: torch.dtype) -> torch.dtype:
+    if dtype.itemsize > 1:
+        return torch.int16
+    return torch.int8 if dtype == torch.int8 else torch.uint8
+
+
+def changed_form(name: str, dtype: torch.dtype, shape: Sequence[int], tensor: torch.Tensor) -> ManifestError:
+    """Return the error for a buffer that no longer has the dtype or shape that the run has."""
+    return ManifestError(
+        f"Buffer {name!r} was {dtype} of shape {tuple(shape)} and has become {tensor.dtype} of shape "
+        f"{tuple(tensor.shape)}, so it cannot be merged. If the first forward pass does that, run one before the "
+        "learner starts, in a new run. If it is a cache, register it with persistent=False, or name it in "
+        "local_tensors."
+    )
+
+
 @dataclass(slots=True)
 class TensorSlot:
     """A tensor of the model, with its place in the vector of its fragment."""
@@ -56,22 +90,23 @@ class TensorSlot:
 
     @property
     def live(self) -> torch.Tensor:
-        """The tensor that the model computes with. Raises ManifestError if its shape or dtype has changed."""
+        """The tensor that the model computes with, or its words. Raises ManifestError if its form has changed."""
         if not isinstance(self.source, BufferSlot):
             return self.source
         tensor = self.source.tensor
-        if (tensor.dtype, tensor.shape) != (self.dtype, self.place.shape):
-            raise ManifestError(
-                f"Buffer {self.place.name!r} was {self.dtype} of shape {self.place.shape} and has become "
-                f"{tensor.dtype} of shape {tuple(tensor.shape)}, so it cannot be merged. Register it with "
-                "persistent=False."
-            )
-        return tensor
+        shape = self.place.shape[:-1] if self.is_words else self.place.shape
+        if (tensor.dtype, tensor.shape) != (self.dtype, shape):
+            raise changed_form(self.place.name, self.dtype, shape, tensor)
+        return as_words(self.source.make_writable()) if self.is_words else tensor
 
     @property
     def is_rounded(self) -> bool:
         """Whether the tensor needs a rounding residual."""
-        return self.dtype not in EXACT_DTYPES
+        return self.dtype not in EXACT_DTYPES or self.is_words
+
+    @property
+    def is_words(self) -> bool:
+        return self.place.role == "buffer_bits"
 
     def residual(self) -> torch.Tensor:
         """Return the rounding residual, allocating it if needed."""

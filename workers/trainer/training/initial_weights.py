@@ -125,10 +125,13 @@ def load_weights(model: nn.Module, path: Path) -> None:
 
 
 def _missing(tensors: ModelTensors, given: set[str]) -> Iterator[str]:
-    """Yield the synchronised tensors and merged buffers that the file lacks under every alias."""
+    """Yield the synchronised tensors and merged buffers that the file lacks under every alias.
+
+    Masks and the like are optional, since earlier releases did not export them.
+    """
     owners = {tensors.aliases.get(name, name) for name in given}
     for spec in sorted(tensors.specs, key=lambda spec: spec.name):
-        if (spec.is_synchronised or spec.is_merged_buffer) and spec.name not in owners:
+        if (spec.is_synchronised or spec.is_merged_buffer) and spec.role != "buffer_bits" and spec.name not in owners:
             yield spec.name
 
 
@@ -146,7 +149,11 @@ def _check_form(path: Path, name: str, given: Any, own: torch.Tensor) -> None:
 
 
 def _load(path: Path, name: str, given: torch.Tensor, own: torch.Tensor, role: str, *, is_second: bool) -> None:
-    if role != "buffer_skip" and given.is_floating_point() and not bool(torch.isfinite(given).all()):
+    if (
+        role not in ("buffer_skip", "buffer_bits")
+        and given.is_floating_point()
+        and not bool(torch.isfinite(given).all())
+    ):
         raise UsageError(f"Cannot start from {path}: tensor {name!r} holds NaN or infinity.")
     if role == "frozen" and not torch.equal(given, own.cpu()):
         raise _mismatch(

@@ -9,11 +9,13 @@ from typing import Any, Final
 
 import torch
 
-from isles.proto.run.manifest import Manifest, TensorSpec
+from isles.proto.run.manifest import MARKED_ROLES, Manifest, TensorSpec
 
 TYPES: Final[Mapping[str, torch.dtype]] = {
     "BOOL": torch.bool, "U8": torch.uint8, "I8": torch.int8, "I16": torch.int16, "I32": torch.int32, "I64": torch.int64,
-    "F16": torch.float16, "BF16": torch.bfloat16, "F32": torch.float32, "F64": torch.float64,
+    "F16": torch.float16, "BF16": torch.bfloat16, "F32": torch.float32, "F64": torch.float64, "C64": torch.complex64,
+    "U16": torch.uint16, "U32": torch.uint32, "U64": torch.uint64,
+    "F8_E4M3": torch.float8_e4m3fn, "F8_E5M2": torch.float8_e5m2,
 }  # fmt: skip
 """Supported dtypes, by their safetensors names."""
 _TYPE_NAMES: Final = {dtype: name for name, dtype in TYPES.items()}
@@ -27,7 +29,10 @@ Specs = dict[str, TensorSpec]
 
 def exported_specs(manifest: Manifest) -> Specs:
     """Return the tensors that versions hold."""
-    specs = {spec.name: spec for spec in manifest.tensors if spec.is_synchronised or spec.is_merged_buffer}
+    held = (
+        spec for spec in manifest.tensors if spec.is_synchronised or spec.is_merged_buffer or spec.role in MARKED_ROLES
+    )
+    specs = {spec.name: spec for spec in held}
     return specs | {alias: specs[owner] for alias, owner in manifest.aliases.items() if owner in specs}
 
 
@@ -73,7 +78,7 @@ class TensorFile:
 
     def write(self, name: str, tensor: torch.Tensor) -> None:
         start, end = self._entries[name]["data_offsets"]
-        data = tensor.reshape(-1).view(torch.uint8).numpy().data
+        data = tensor.reshape(-1).view(torch.uint8).numpy().data if tensor.numel() else b""
         assert len(data) == end - start, "the tensor matches its spec"
         self._write_at(LENGTH_BYTES + self._header_bytes + start, data)
         self._unwritten.remove(name)

@@ -22,6 +22,8 @@ def test_the_summary_counts_roles_and_names_the_first_buffers() -> None:
         "averaged": "mean0, mean1, mean2, ...",
         "num_maximum": 1,
         "maximum": "steps",
+        "num_by_behaviour": 0,
+        "num_copied": 0,
         "num_skipped": 0,
     }
 

@@ -165,7 +165,7 @@ def test_a_change_of_rule_keeps_unmerged_work(before: ApplyRule, after: ApplyRul
 def test_a_snapshot_is_complete_and_independent() -> None:
     open_one = ContributionId("us-0", 0, "0" * 16, 1)
     pending = PendingDelta(
-        Exact(Fraction(7)), Exact(Fraction(2)), "hybrid", 0.25, "published", 3, open_one, Exact(Fraction(1))
+        Exact(Fraction(7)), Exact(Fraction(2)), "hybrid", 0.25, "published", 3, open_one, *[Exact(Fraction(1))] * 2
     )
     assert all(getattr(pending, one.name) != one.default for one in fields(pending))
     snapshot = pending.snapshot()

@@ -32,7 +32,7 @@ class Odd(nn.Module):
 
 
 def make_flat(model: nn.Module, num_fragments: int = 2) -> tuple[FlatModel, Manifest]:
-    tensors = describe(model)
+    tensors = describe(model, roles={"count": "buffer_maximum"})
     manifest = Manifest.build(tensors.specs, tensors.aliases, num_fragments)
     return FlatModel(tensors, manifest), manifest
 

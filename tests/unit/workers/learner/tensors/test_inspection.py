@@ -11,7 +11,7 @@ from torch import nn
 from torch.nn.utils import parametrizations, parametrize
 
 from isles.proto.errors import ManifestError
-from isles.workers.learner.tensors.inspection import BufferSlot, check_optimizer, describe
+from isles.workers.learner.tensors.inspection import COPIED_WORDS_MIN, BufferSlot, check_optimizer, describe
 
 
 def roles(model: nn.Module) -> dict[str, str]:
@@ -34,26 +34,46 @@ class With(nn.Module):
 @pytest.mark.parametrize(
     ("buffer", "role"),
     [
-        (torch.zeros(3), "buffer_average"),
-        (torch.zeros(3, dtype=torch.bfloat16), "buffer_average"),
-        (torch.zeros(3, dtype=torch.float64), "buffer_average"),
-        (torch.zeros(0), "buffer_average"),
-        (torch.full((2, 2), float("-inf")).triu(1), "buffer_skip"),
-        (torch.tensor(float("nan")), "buffer_skip"),
-        (torch.zeros(1).expand(4), "buffer_skip"),
-        (torch.tensor(0), "buffer_maximum"),
-        (torch.tensor(0, dtype=torch.uint8), "buffer_maximum"),
-        (torch.arange(4), "buffer_skip"),
-        (torch.tensor([0]), "buffer_skip"),
-        (torch.tensor(True), "buffer_skip"),
-        (torch.ones(2, 2, dtype=torch.bool), "buffer_skip"),
-        (torch.ones(2, dtype=torch.complex64), "buffer_skip"),
+        (torch.zeros(3), "buffer_value"),
+        (torch.zeros(3, dtype=torch.bfloat16), "buffer_value"),
+        (torch.zeros(3, dtype=torch.float64), "buffer_value"),
+        (torch.zeros(0), "buffer_value"),
+        (torch.full((2, 2), float("-inf")).triu(1), "buffer_bits"),
+        (torch.tensor(float("nan")), "buffer_bits"),
+        (torch.zeros(1).expand(4), "buffer_bits"),
+        (torch.tensor(0), "buffer_bits"),
+        (torch.arange(4), "buffer_bits"),
+        (torch.ones(2, 2, dtype=torch.bool), "buffer_bits"),
+        (torch.ones(2, dtype=torch.complex64), "buffer_bits"),
+        (torch.zeros(COPIED_WORDS_MIN + 1, dtype=torch.bool), "frozen"),
+        (torch.ones(2, dtype=torch.complex128), "buffer_skip"),
         (torch.ones(2, 2).to_sparse(), "buffer_skip"),
     ],
     ids=lambda value: value if isinstance(value, str) else f"{value.dtype}-{tuple(value.shape)}",
 )
 def test_a_buffers_role_follows_its_dtype(buffer: torch.Tensor, role: str) -> None:
     assert roles(With(buffer=buffer))["buffer"] == role
+
+
+@pytest.mark.parametrize(
+    ("buffer", "stored"),
+    [
+        (torch.zeros(3), "buffer_average"),
+        (torch.tensor(0), "buffer_maximum"),
+        (torch.arange(3), "buffer_skip"),
+        (torch.tensor(float("inf")), "buffer_skip"),
+        (torch.zeros(COPIED_WORDS_MIN + 1, dtype=torch.bool), "buffer_skip"),
+        (torch.tensor(2.5), "buffer_bits"),
+    ],
+)
+def test_a_buffer_keeps_its_role_in_an_existing_run(buffer: torch.Tensor, stored: str) -> None:
+    specs = describe(With(buffer=buffer), roles={"buffer": stored}).specs
+    assert {spec.name: spec.role for spec in specs} == {"weight": "parameter", "buffer": stored}
+
+
+def test_integer_buffers_may_overlap() -> None:
+    ids = torch.arange(8)
+    assert roles(With(all=ids, first=ids[:4])).keys() == {"weight", "all", "first"}
 
 
 def test_a_non_persistent_buffer_is_ignored() -> None:
