@@ -227,7 +227,7 @@ class RankSession(LearnerSession):
 
 def _pack_step(step: StepReport) -> dict[str, Any]:
     decay = {f"{bits:x}": amount for bits, amount in step.decay.items()}  # msgpack has 64 bits
-    return dataclasses.asdict(step) | {"decay": decay}
+    return dataclasses.asdict(dataclasses.replace(step, decay={})) | {"decay": decay}  # asdict fails on a defaultdict
 
 
 def _unpack_step(packed: dict[str, Any]) -> StepReport:
