@@ -30,8 +30,8 @@ def train(folder, form, first_seed):
 
 @pytest.mark.parametrize("form", ["fsdp", "pipeline"])
 def test_exact_buffers_reach_all_ranks_and_the_result(ranks, tmp_path, form):
-    assert ranks().run(train, tmp_path, form, 0) == [([9, 2**60 + 10], -math.inf)] * 2
-    assert ranks().run(train, tmp_path, form, 500) == [([18, 2**60 + 19], -math.inf)] * 2
+    assert ranks().run(train, tmp_path, form, 0) == [[[9, 2**60 + 10], -math.inf]] * 2
+    assert ranks().run(train, tmp_path, form, 500) == [[[18, 2**60 + 19], -math.inf]] * 2
     assert read_parameters(tmp_path / "store").tensors()["up.seeds"].tolist() == [18, 2**60 + 19]
 
 
