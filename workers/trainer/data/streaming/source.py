@@ -290,7 +290,8 @@ class StreamedSource:
         return _Taken(pick.split(block)[0], size_of(block), is_whole, classes, deferred.take())
 
     def _refuse(self, error: UsageError) -> None:
-        raise UsageError(f"{self._reader.store.label}: {error}") from None
+        label = self._reader.store.label
+        raise UsageError(str(error) if str(error).startswith(label) else f"{label}: {error}") from None
 
     def _sampled_at_start(self, taken: Sequence[_Taken]) -> list[File]:
         """Return the files that cannot be entered midway or have very few row groups, and were not read whole."""

@@ -45,8 +45,9 @@ def test_another_encoding_is_refused_until_it_is_named(encoding, name, write, lo
 @pytest.mark.parametrize("encoding", ["cp1254", "utf-16"])
 def test_streaming_follows_the_encoding(encoding, name, write, load):
     write(name, (FORMS[name].format(TEXTS[encoding]) * 200).encode(encoding))
-    with pytest.raises(UsageError, match=rf"{name}, line \d+: .*not UTF-8.*--encoding"):
+    with pytest.raises(UsageError, match=rf"{name}, line \d+: .*not UTF-8.*--encoding") as refusal:
         load(name, streaming=True)
+    assert f"{name}: " not in str(refusal.value).partition(f"{name}: ")[2]
     assert TEXTS[encoding] in text_of(load(name, streaming=True, encoding=encoding).train)
 
 
