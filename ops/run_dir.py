@@ -41,7 +41,7 @@ PORT_TRIES: Final = 64
 FIRST_PORTS: Final = range(18_000, 29_000, 3)
 """Below the ephemeral range, where any outgoing connection could take a port before the broker binds it."""
 EPOCH_FILE: Final = "tokens_per_epoch"
-"""Lets a resumed run speak of epochs. It is no key of `state.json`, in which released versions refuse new keys."""
+"""Lets a resumed run speak of epochs."""
 FLAGS_FILE: Final = "start-flags"
 """The flags of the last start that are no settings. An event command may hold a secret, so only its owner reads it."""
 STOP_FILE: Final = "stop-requested"

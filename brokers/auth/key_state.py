@@ -19,7 +19,6 @@ from isles.proto.runtime.atomic_files import atomic_write
 from isles.proto.runtime.text_files import decode_text
 
 REVOKED_FILE: Final = "revoked.txt"
-"""Separate from the allow-list, because a broker of an earlier release rejects unknown fields there."""
 
 
 class KeyState(Part):

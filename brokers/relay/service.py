@@ -103,7 +103,7 @@ class LinkThread:
             try:
                 message = unpack(arrival.header)
             except MessageError:
-                continue  # a newer home broker may send message types that we can ignore
+                continue
             events.append(UpstreamMessage(self._number, arrival.channel, message, arrival.payload))
         if (state := self._transport.link) != self.state:
             self.state = state

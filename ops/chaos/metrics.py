@@ -263,9 +263,7 @@ def _effect(
 
 def _restarts(faults: Sequence[FaultRecord], logs: Mapping[str, Sequence[Line]]) -> Iterable[Restart]:
     starts: dict[str, list[float]] = {}
-    num_ups = 0
     for line in logs.get("up", ()):
-        num_ups += line["event"] == "process.started"
         if line["event"] == "child.started":
             starts.setdefault(str(line["child"]), []).append(float(line["unix"]))
     accepted: dict[str, list[float]] = {}

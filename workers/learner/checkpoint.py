@@ -42,7 +42,6 @@ from isles.workers.learner.sync.fragment_state import FragmentSyncState
 FORMAT: Final = 2
 INDEX_NAME: Final = "checkpoint.json"
 RECORD_NAME: Final = "checkpoint-run.json"
-"""A file of its own, because earlier releases refuse an index with a new field."""
 LEFTOVERS: Final = ("checkpoint-*.safetensors", "checkpoint*.tmp", ".tmp*")
 """Old tensor files and the remains of interrupted writes. safetensors creates the `.tmp*` files."""
 HASH_BYTES: Final = 1 << 20
@@ -128,7 +127,7 @@ class CheckpointIndex(BaseModel):
     subtracted: tuple[int, ...] = ()
     shadows: dict[str, bool] = {}
     shard_digests: dict[str, str] = {}
-    """File -> digest. Omitted if empty, so that earlier releases can read an unsharded checkpoint."""
+    """File -> digest."""
 
 
 class SavedRecord(BaseModel):
@@ -503,10 +502,7 @@ def _unflatten(tree: Any, tensors: Mapping[str, torch.Tensor]) -> Any:
 
 
 def _replace(path: Path, index: CheckpointIndex) -> None:
-    text = json.dumps(
-        index.model_dump(mode="json", exclude=None if index.shard_digests else {"shard_digests"})
-    ).encode()
-    atomic_write(path, _with_digest(text))
+    atomic_write(path, _with_digest(json.dumps(index.model_dump(mode="json")).encode()))
 
 
 def _with_digest(text: bytes) -> bytes:

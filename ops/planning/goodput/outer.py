@@ -22,7 +22,6 @@ class Merged:
     """One committed round."""
 
     fragment: int
-    committed_at: float
     num_participants: int
     merge_seconds: float
     """Time from submission to commit, averaged over the participants."""
@@ -171,7 +170,7 @@ class Outer:
         for number in merged:
             del fragment.pending[number]
         ages = [now - submitted_at for submitted_at in merged.values()]
-        self._note(Merged(fragment.fragment, now, len(merged), sum(ages) / len(ages)))
+        self._note(Merged(fragment.fragment, len(merged), sum(ages) / len(ages)))
         seen_at = now + self._scenario.message_seconds + self._scenario.transfer_seconds
         self._timeline.plan(seen_at, self._publish, fragment.fragment, fragment.version, frozenset(merged))
         fragment.begin()

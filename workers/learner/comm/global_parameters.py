@@ -40,9 +40,6 @@ FETCHES_MAX: Final = 5
 """Fetch attempts per fragment. The store keeps only recent versions, so a blob can be pruned during a slow transfer;
 the second attempt normally succeeds."""
 
-PARAMETERS_CODEC: Final = "fp32"
-"""Full parameters are stored without quantisation."""
-
 ASK_SECONDS: Final = 15.0
 """Longest wait for a reply other than a blob; long enough for a broker restart."""
 

@@ -311,7 +311,7 @@ def test_a_reply_without_telemetry_still_gives_a_view(run):
     run.go(2)
     status = run.peer.ask(AskStatus())
     assert status.telemetry is None
-    assert findings(ViewBuilder("an older broker").build(status)) == ["healthy"]
+    assert findings(ViewBuilder("broker").build(status)) == ["healthy"]
 
 
 def test_a_run_that_never_merges_is_not_healthy(run):

@@ -38,7 +38,6 @@ def public(keys: KeyFolder, name: str) -> str:
 def test_a_key_names_the_public_keys_of_its_relays(keys: KeyFolder) -> None:
     assert relays(keys, "us-0") == relays(keys, "watch") == (public(keys, "relay-us"),)
     assert relays(keys, "eu-0") == ()
-    assert "relays" not in client_file(keys.path, "eu-0").read_text(), "older isles read it"
 
 
 def test_a_relay_must_have_a_key_first_and_be_one(keys: KeyFolder) -> None:
