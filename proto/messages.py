@@ -1133,6 +1133,8 @@ class Leave(Message):
     tag = 7
     untrained: Annotated[dict[Count, tuple[Count, Count]], Field(max_length=SHARDS_MAX)] = {}
     """Data shard -> the cursors between which this learner computed only NaN. Others should read that data again."""
+    is_mismatch: bool = False
+    """The worker has found that it does not match the run. It sends no details, since a site's may be private."""
 
 
 # ------------------------------------------------------------------------------------------------------- contributing

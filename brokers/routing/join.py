@@ -19,7 +19,7 @@ from isles.brokers.monitoring.refusals import Client
 from isles.brokers.routing.budget import count_reported_work
 from isles.brokers.routing.fleet import renew_plan, review_fleet
 from isles.brokers.routing.quarantine import quarantine_error
-from isles.brokers.routing.refusal import refuse_hello, refused_log
+from isles.brokers.routing.refusal import record_mismatch, refuse_hello, refused_log
 from isles.brokers.routing.state import State
 from isles.proto.errors import EXPORT_FIRST, KEEP_LEDGER
 from isles.proto.messages import (
@@ -319,7 +319,8 @@ def handle_leave(state: State, session: Session, arrival: MessageArrived, messag
     if session.role == "relay":
         state.relays.leave(session.id)
     reviewed = review_fleet(state) if state.membership.stragglers or state.membership.blocked else []
-    return [*reply(arrival, Done()), left_log(session), *reviewed, *state.review_ending()]
+    refused = record_mismatch(state, session) if message.is_mismatch else []
+    return [*reply(arrival, Done()), *refused, left_log(session), *reviewed, *state.review_ending()]
 
 
 def handle_shards(state: State, session: Session, arrival: MessageArrived, message: Shards) -> list[Instruction]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from isles.brokers.auth.access import SHOWN_CHARACTERS
 from isles.brokers.base.events import Instruction, KeyDenied, Log, MessageArrived
 from isles.brokers.base.replies import log, reply
+from isles.brokers.base.sessions import Session
 from isles.brokers.monitoring.refusals import Client
 from isles.brokers.routing.state import State
 from isles.proto.messages import Error, Hello, OtherRelease
@@ -37,6 +38,12 @@ def handle_key_denied(state: State, event: KeyDenied) -> list[Instruction]:
     name = event.name or f"{event.public[:SHOWN_CHARACTERS]}.."
     text = f"Its key {name} is not in the allow-list. Send it a new invite or key, or stop it."
     return _record(state, Client(name=name), Error(code="denied", text=text))
+
+
+def record_mismatch(state: State, session: Session) -> list[Instruction]:
+    """Record a worker that was admitted, and has then found that it does not match the run."""
+    text = "Its model, tokenizer or data differs from the run's. Its own log has the difference and the remedy."
+    return _record(state, Client(session.role, session.id, session.region), Error(code="manifest", text=text))
 
 
 def refused_log(role: str, name: str, code: str, text: str) -> Log:

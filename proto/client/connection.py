@@ -207,9 +207,9 @@ class Connection:
                 break
         raise unanswered(address, timeout)
 
-    def leave_and_wait(self, session: str, timeout_seconds: float) -> None:
+    def leave_and_wait(self, session: str, timeout_seconds: float, *, is_mismatch: bool = False) -> None:
         """Try to close a session that this client cannot rejoin, waiting up to the timeout. Discards all events."""
-        self._execute(self.client.leave(session, self._clock.now()))
+        self._execute(self.client.leave(session, self._clock.now(), is_mismatch=is_mismatch))
         deadline = self._clock.now() + timeout_seconds
         while (left := deadline - self._clock.now()) > 0:
             if any(isinstance(event, Answered | Refused) for event in self.poll(left)):

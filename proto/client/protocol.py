@@ -225,10 +225,10 @@ class Client:
         self._downloads[download.transfer] = download
         return self._send(Channel.BULK, download.fetch())
 
-    def leave(self, session: str, now: float) -> list[Instruction]:
+    def leave(self, session: str, now: float, *, is_mismatch: bool = False) -> list[Instruction]:
         """Close a session that is still open although a later HELLO was refused."""
         self.is_refused, self.session = False, session
-        return self.ask(Leave(), now)
+        return self.ask(Leave(is_mismatch=is_mismatch), now)
 
     def deny(self, text: str) -> list[Instruction]:
         """Handle a permanent authentication failure reported by the transport."""

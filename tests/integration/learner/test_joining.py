@@ -116,6 +116,7 @@ def test_refused_learner_is_not_live(cluster: Any) -> None:
     first.learner.start()
     with pytest.raises(ManifestMismatchError):
         cluster.make("us-1", width=9).learner.start()
+    assert ["worker us-1" in one.text for one in cluster.status().warnings if one.name == "client.refused"] == [True]
     assert {learner.learner: learner.is_live for learner in cluster.status().learners} == {"us-0": True, "us-1": False}
     first.learner.close()
 

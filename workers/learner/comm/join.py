@@ -153,10 +153,11 @@ class Joiner:
             return self._join()
         except FencedError:
             raise
-        except (ConfigError, RefusedError, ManifestError, ManifestMismatchError, UnreachableError):
+        except (ConfigError, RefusedError, ManifestError, ManifestMismatchError, UnreachableError) as error:
             # The broker may have admitted this learner already. Leave, so that no round waits for it.
             if self._session:
-                self._connection.leave_and_wait(self._session, LEAVE_SECONDS)
+                is_mismatch = isinstance(error, ManifestMismatchError)
+                self._connection.leave_and_wait(self._session, LEAVE_SECONDS, is_mismatch=is_mismatch)
             raise
 
     def _join(self) -> Joined:
@@ -246,7 +247,7 @@ class Joiner:
         if hello.num_examples and PRIVATE_SITES not in record.features:
             text = (
                 f"Run {record.run} weighs learners by their speed, not sites by their examples: it was started without "
-                "private data, or by an earlier release of the worker or broker. Start a new run to weigh the sites."
+                "private data, or by an earlier release. Start a new run to weigh the sites."
             )
             self._log.warning("sites.unweighted", text=text)
         return Joined(welcome, record, manifest, tensors)

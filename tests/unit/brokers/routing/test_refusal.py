@@ -6,7 +6,7 @@ import pytest
 from isles.brokers.base.events import KeyDenied
 from isles.brokers.monitoring.refusals import SHOWN_SECONDS
 from isles.proto.auth.keys import AllowedKey, AllowList
-from isles.proto.messages import AskHeads, AskStatus, Heads, Hello, Welcome, unpack
+from isles.proto.messages import AskHeads, AskStatus, Heads, Hello, Leave, Welcome, unpack
 from isles.proto.run.release import RELEASE, UNSTATED
 from support.broker_harness import BrokerHarness
 
@@ -59,6 +59,16 @@ def test_every_role_needs_the_release_but_not_the_patch_level(broker, role):
 
 def test_a_command_of_another_release_is_refused_without_an_alert(broker):
     assert f"but this process runs {UNSTATED}" in send(broker, AskStatus, {}).text
+    assert not alerts(broker)
+
+
+@pytest.mark.parametrize("is_mismatch", [True, False])
+def test_a_worker_that_leaves_for_a_mismatch_is_named_until_it_joins(broker, is_mismatch):
+    worker = broker.client("worker", "tokyo-1")
+    worker.join()
+    worker.ask(Leave(is_mismatch=is_mismatch))
+    assert ["worker tokyo-1" in one.text for one in alerts(broker)] == [True] * is_mismatch
+    broker.client("worker", "tokyo-1").join()
     assert not alerts(broker)
 
 
