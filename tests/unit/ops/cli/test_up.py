@@ -12,6 +12,7 @@ from isles.brokers.store.store import Store
 from isles.ops.cli import main
 from isles.ops.cli.options import load_config
 from isles.ops.launcher.run_config import merge_with_stored
+from isles.ops.launcher.script_version import recording_script
 from isles.ops.run_dir import RunFolder
 from isles.ops.settings import UpSettings, section_models
 from isles.proto.config.loader import Config, Override
@@ -75,6 +76,25 @@ def test_finished_run_without_a_store_is_an_error(tmp_path: Path, capsys: pytest
 def test_finished_run_refuses_ineffective_changes(
     more: list[str], vain: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    write_finished_run(tmp_path)
+    assert main.run(["up", "--run-dir", str(tmp_path), *more]) == 2
+    assert f"so {vain} would have no effect. Also raise the budget" in capsys.readouterr().err
+
+
+def test_finished_run_says_that_nothing_ran_and_refuses_an_edited_script(tmp_path, capsys) -> None:
+    write_finished_run(folder := tmp_path / "run", state='{"has_script": true}')
+    (script := tmp_path / "train.sh").write_text("true")
+    (folder / "logs").mkdir()
+    with recording_script(["sh", str(script)], RunFolder(folder)):
+        command = ["up", "--run-dir", str(folder), "--json", "--", "sh", str(script)]
+    assert main.run(command) == 0
+    assert "Nothing ran" in capsys.readouterr().err
+    script.write_text("false")
+    assert main.run(command) == 2
+    assert "train.sh has changed" in capsys.readouterr().err
+
+
+def write_finished_run(tmp_path: Path, state: str = "{}") -> None:
     record = RunRecord(
         run="main", seed=1, sync=SyncSettings(), budget=Budget(rounds=9), manifest_digest="0" * 64, manifest="{}"
     )
@@ -83,8 +103,6 @@ def test_finished_run_refuses_ineffective_changes(
         store.index.put_value(RUN_RECORD, record.model_dump_json().encode())
         store.index.put_value(RUN_END, StoredEnd(budget=record.budget).model_dump_json().encode())
     store.close()
-    (tmp_path / "state.json").write_text("{}")
+    (tmp_path / "state.json").write_text(state)
     (tmp_path / "config.toml").write_text(asked_for(run__rounds="9").to_toml())
     (tmp_path / "summary.json").write_text('{"status": "finished"}')
-    assert main.run(["up", "--run-dir", str(tmp_path), *more]) == 2
-    assert f"so {vain} would have no effect. Also raise the budget" in capsys.readouterr().err
