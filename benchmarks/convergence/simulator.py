@@ -62,7 +62,7 @@ from isles.proto.run.ids import ContributionId
 from isles.proto.run.manifest import Manifest, TensorSpec
 from isles.proto.run.record import Budget, Features, SyncSettings
 from isles.workers.learner.session.decay_watch import DecayWatch
-from isles.workers.learner.sync.decay import Decay, add_steps, report_of, subtract
+from isles.workers.learner.sync.decay import Decay, add_steps, confirm_decay, report_of, subtract
 from isles.workers.learner.sync.delta import PendingDelta
 from isles.workers.learner.sync.due import due_fragments, room_for_rounds
 from isles.workers.learner.sync.dynamic_interval import SyncInterval, scaled_interval
@@ -533,7 +533,11 @@ class Simulator:
         learner.since[fragment] = since if learner.steps[fragment] else version
 
     def contribute(self, learner: Learner, fragment: int) -> Open:
-        unmerged = learner.deltas[fragment].contribution(learner.theta[fragment])
+        pending, theta = learner.deltas[fragment], learner.theta[fragment]
+        unmerged = pending.contribution(theta)
+        decay = confirm_decay(
+            learner.decays[fragment], self.manifest, fragment, theta, pending.anchor, pending.residual
+        )
         codec = learner.codecs.get(fragment) or self.sync.codec_up
         payload = encode(codec, unmerged)
         self.up.add(len(payload), unmerged.size)
@@ -547,7 +551,7 @@ class Simulator:
             tokens=learner.steps[fragment] * learner.num_batches * self.task.tokens_per_batch,
             steps=learner.steps[fragment],
             seconds=learner.steps[fragment] * learner.step_time * self.round_time.step_seconds,
-            decay=report_of(learner.decays[fragment]) if self.separates_decay else "",
+            decay=report_of(decay) if self.separates_decay else "",
         )
         decoded = decode(payload, num_values=unmerged.size)
         learner.opened[fragment] = Open(contribution, decoded, learner.decays[fragment])

@@ -15,16 +15,30 @@ from typing import Final
 
 DECAY_CHARACTERS_MAX: Final = 1500
 """Longest report, so that a merge record of 4,096 inputs fits in a header. Equal shares take almost no room."""
+OCTAVES: Final = tuple(2.0**power for power in range(-8, 4))
+"""Widths of the ranges within which shares are made equal, in the order in which they are tried."""
 
 
 def pack_decay(shares: Sequence[float]) -> str:
-    """Return the report of these shares, which omits the last tensors if it has no room. It is empty if all are 0."""
+    """Return the report of these shares, which is empty if all are 0. No share in it is too high.
+
+    If it has no room, similar shares are lowered to their smallest. The last tensors are omitted only if it cannot
+    even say which tensors have a share.
+    """
     while any(shares):
-        raw = b"".join(struct.pack(">f", share)[:2] for share in shares)
-        if len(text := base64.b85encode(zlib.compress(raw)).decode()) <= DECAY_CHARACTERS_MAX:
-            return text
+        for octaves in OCTAVES:
+            raw = b"".join(struct.pack(">f", share)[:2] for share in _coarsen(shares, octaves))
+            if len(text := base64.b85encode(zlib.compress(raw)).decode()) <= DECAY_CHARACTERS_MAX:
+                return text
         shares = shares[: len(shares) // 2]
     return ""
+
+
+def _coarsen(shares: Sequence[float], octaves: float) -> list[float]:
+    lowered, level = {}, 0.0
+    for share in sorted(set(shares)):
+        level = lowered[share] = level if share <= level * 2**octaves else share
+    return [lowered[share] for share in shares]
 
 
 def unpack_decay(text: str, num_tensors: int) -> list[float]:

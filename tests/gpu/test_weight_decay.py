@@ -1,4 +1,4 @@
-"""On a GPU, the learner counts the weight decay without waiting for the device, and omits skipped steps."""
+"""On a GPU, the learner measures the weight decay without waiting for the device, and omits skipped steps."""
 
 import math
 
@@ -9,14 +9,20 @@ from isles.proto.run.manifest import Manifest, TensorSpec
 from isles.workers.learner.session.decay_watch import DecayWatch
 
 
-def test_a_fused_step_that_a_grad_scaler_skips_has_no_decay(emulator):
-    weight = torch.nn.Parameter(torch.ones(4, 4, device="cuda"))
-    optimizer, scaler = torch.optim.AdamW([weight], lr=0.01, weight_decay=0.1, fused=True), torch.amp.GradScaler("cuda")
-    watch = DecayWatch([optimizer])
+def watched(emulator, dtype=torch.float32, **settings):
+    """Return a weight, its fused AdamW, their watch, and the list of all later waits for the device."""
+    weight = torch.nn.Parameter(torch.full((4, 4), 0.03, device="cuda", dtype=dtype))
+    optimizer = torch.optim.AdamW([weight], **{"lr": 0.01, "weight_decay": 0.1, "fused": True} | settings)
+    watch, waits = DecayWatch([optimizer]), []
     watch.start(Manifest.build([TensorSpec("a", (4, 4), "float32", "parameter")], {}, 1), {"a": weight})
-    reported, waits = [], []
     emulator.on_sync(lambda *arguments: waits.append(arguments))
-    for factor in (0.0, math.inf, 0.0):
+    return weight, optimizer, watch, waits
+
+
+def test_a_fused_step_that_a_grad_scaler_skips_has_no_decay(emulator):
+    scaler, reported = torch.amp.GradScaler("cuda"), []
+    weight, optimizer, watch, waits = watched(emulator)
+    for factor in (0.0, 0.0, math.inf, 0.0):
         optimizer.zero_grad()
         scaler.scale(factor * weight.sum()).backward()
         scaler.step(optimizer)
@@ -24,5 +30,32 @@ def test_a_fused_step_that_a_grad_scaler_skips_has_no_decay(emulator):
         reported.append(sum(watch.take().values()))
     assert waits == []
     reported.append(sum(watch.take().values()))
-    assert reported == pytest.approx([0, 0.001, 0, 0.001], rel=1e-3), "always one step late, so that ranks agree"
-    assert sum(reported) == pytest.approx(-math.log(weight[0, 0].item()), rel=1e-3)
+    expected = [0, 0, 0.001, 0, 0.001]
+    assert reported == pytest.approx(expected, rel=1e-3), "the flag is a step late, and so is the first measurement"
+
+
+def test_a_rate_on_the_device_is_read_a_step_late(emulator):
+    rate, reported = torch.tensor(0.01, device="cuda"), []
+    weight, optimizer, watch, waits = watched(emulator, lr=rate)
+    weight.grad = torch.zeros_like(weight)
+    for _ in range(4):
+        optimizer.step()
+        reported.append(sum(watch.take().values()))
+        rate.mul_(0.5)
+    assert waits == []
+    assert reported == pytest.approx([0, 0, 5e-4, 2.5e-4], rel=1e-3)
+
+
+@pytest.mark.parametrize(("is_fused", "share"), [(True, 0.003), (False, 0)])
+def test_the_decay_of_bfloat16_weights_is_that_of_the_kernel(emulator, is_fused, share):
+    weight, optimizer, watch, waits = watched(
+        emulator, torch.bfloat16, fused=is_fused, weight_decay=0.3 if share else 0.1
+    )
+    weight.grad = torch.zeros_like(weight)
+    generator = torch.cuda.get_rng_state()
+    for _ in range(4):
+        optimizer.step()
+        reported = sum(watch.take().values())
+    assert waits == []
+    assert reported == pytest.approx(share, rel=0.1, abs=1e-5)
+    assert torch.equal(torch.cuda.get_rng_state(), generator)

@@ -1,14 +1,15 @@
-"""Observe the weight decay that the inner optimizers apply to each synchronised tensor.
+"""Count the weight decay that the inner optimizers apply to each synchronised tensor.
 
-A report that is too large makes the weights grow, so whatever is uncertain counts as no decay.
+A step takes rate times decay from a tensor, times a factor that a `DecayProbe` measures from time to time. A report
+that is too large makes the weights grow, so whatever cannot be measured counts as no decay.
 """
 
 from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
-from functools import lru_cache
+from collections.abc import Hashable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, Final
 
 import torch
@@ -17,15 +18,54 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from isles.proto.run.manifest import Manifest
-from isles.workers.learner.sync.decay import StepDecay, tensor_bit
+from isles.workers.learner.sync.decay import StepDecay, tensor_slot
 from isles.workers.learner.telemetry import HostCopy
-from isles.workers.learner.tensors.decay_probe import DecayRule, find_decay_rule, kind_of
+from isles.workers.learner.tensors.decay_probe import DecayProbe, kind_of, role_of
 from isles.workers.learner.tensors.optimizer_copies import nested_optimizers, with_step_hooks
 
-PRECISE_DTYPES: Final = (torch.float32, torch.float64)
-"""In 16 bits, a step's decay is usually rounded away."""
-SETS_CACHED: Final = 64
-"""Sets of tensors with a gradient whose bits are remembered. Most models have one for each parameter group."""
+INTERVAL_SHARE: Final = 1 / 16
+"""Steps between two measurements, as a share of those so far. Early on, rates, weights and momenta change quickly."""
+INTERVAL_STEPS_MAX: Final = 64
+"""A measurement takes about half a millisecond."""
+
+Group = Mapping[str, Any]
+GroupStep = tuple[Group, Any, Any, list[Tensor]]
+"""A parameter group, its rate and decay during a step, and its tensors that had a gradient."""
+Step = tuple[Optimizer, Any, list[GroupStep]]
+"""An optimizer, the flag with which a GradScaler makes a fused kernel skip the step, and its groups."""
+
+
+@dataclass(eq=False, slots=True)
+class _Factor:
+    """The measured multiple of rate times decay for tensors that share a probe.
+
+    Only the count of steps decides when to measure, since an optimizer's step may be collective.
+    """
+
+    value: float = 0.0
+    probe: DecayProbe | None = None
+    num_steps: int = 0
+    due_step: float = 0
+    arriving: HostCopy | None = None
+
+    def follow(self, optimizer: Optimizer, group: Group, rate: float, decay: float, tensors: Sequence[Tensor]) -> None:
+        """Count a step, and measure if that is due. A result from a GPU is read at the next step."""
+        if self.arriving is not None:
+            self.value, self.arriving = self.arriving.means()["factor"], None
+        self.num_steps += 1
+        if self.num_steps < self.due_step:
+            return
+        self.due_step = self.num_steps + min(INTERVAL_STEPS_MAX, INTERVAL_SHARE * self.num_steps)
+        try:
+            self.probe = self.probe or DecayProbe(optimizer, group, tensors[0])
+            measured = self.probe.measure(group, rate, decay, tensors)
+        except Exception:  # noqa: BLE001 - another library's optimizer may fail in any way without its model
+            self.value, self.probe, self.due_step = 0.0, None, math.inf
+            return
+        if measured.is_cpu:
+            self.value = float(measured)
+        else:
+            self.arriving = HostCopy({"factor": measured}, {"factor": 1})
 
 
 class DecayWatch:
@@ -33,97 +73,98 @@ class DecayWatch:
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
         self._optimizers = optimizers
-        self._known: dict[int, tuple[DecayRule, int]] = {}
-        """The ID of a parameter -> its rule and its `tensor_bit`."""
-        self._bits_by_rule = lru_cache(SETS_CACHED)(self._find_bits)
-        self._decay: defaultdict[int, float] = defaultdict(float)
-        self._unconfirmed: list[tuple[HostCopy, StepDecay]] = []
-        """Steps that a fused kernel may have skipped, each with the flag of its GradScaler."""
-        self._unconfirmed_before: list[tuple[HostCopy, StepDecay]] = []
+        self._slots: dict[int, int] = {}
+        """The ID of a synchronised parameter -> its `tensor_slot`."""
+        self._factors: defaultdict[Hashable, _Factor] = defaultdict(_Factor)
+        self._factor_of: dict[int, _Factor] = {}
+        """By the ID of a parameter, from its first step with a decay."""
+        self._steps: list[Step] = []
+        self._late: tuple[list[Step], HostCopy] | None = None
+        """Steps that wait for numbers from a GPU."""
         self._is_in_step = False
         self._hooks: list[RemovableHandle] = []
 
     def start(self, manifest: Manifest, parameters: Mapping[str, Tensor]) -> None:
         """Watch the synchronised parameters that this process holds.
 
-        Call it before `StepScaler.start`, so that its hooks see the scaled rates, and on all ranks, since an
-        optimizer's step may be collective.
+        Call it before `StepScaler.start`, so that its hooks see the scaled rates.
         """
         count = manifest.num_parameter_fragments
-        bits = {
-            id(parameter): tensor_bit(fragment, index, count)
+        self._slots = {
+            id(parameter): tensor_slot(fragment, index, count)
             for fragment in range(count)
             for index, one in enumerate(manifest.slices(fragment))
-            if (parameter := parameters.get(one.name)) is not None and parameter.dtype in PRECISE_DTYPES
+            if (parameter := parameters.get(one.name)) is not None
         }
         for optimizer, is_wrapper in nested_optimizers(self._optimizers):
-            if is_wrapper or not with_step_hooks(optimizer):
-                continue
-            for group in optimizer.param_groups:
-                tensors = [one for one in group["params"] if id(one) in bits and group.keys() >= {"lr", "weight_decay"}]
-                kinds = {kind_of(one): one for one in tensors}
-                rules = {kind: find_decay_rule(optimizer, group, one) for kind, one in kinds.items()}
-                self._known |= {id(one): (rules[kind_of(one)], bits[id(one)]) for one in tensors}
-            self._hooks.append(optimizer.register_step_pre_hook(self._before_step))
-            self._hooks.append(optimizer.register_step_post_hook(self._after_step))
+            if not is_wrapper and with_step_hooks(optimizer):
+                self._hooks.append(optimizer.register_step_pre_hook(self._before_step))
+                self._hooks.append(optimizer.register_step_post_hook(self._after_step))
 
     def close(self) -> None:
-        """Remove the hooks. Idempotent."""
+        """Remove the hooks, and free the probes. Idempotent."""
         while self._hooks:
             self._hooks.pop().remove()
+        self._factors.clear()
+        self._factor_of.clear()
 
     def take(self) -> StepDecay:
-        """Return the decay since the last call.
+        """Return the decay since the last call. Call it on all ranks.
 
-        A step with a flag on the device counts one call later, when the flag has arrived. All ranks lag alike.
+        A step whose rate or flag is on a GPU counts one call later, when they have arrived. All ranks lag alike.
         """
-        for flag, step in self._unconfirmed_before:
-            if not flag.means()["found_inf"]:
-                self._add(step)
-        self._unconfirmed_before, self._unconfirmed = self._unconfirmed, []
-        taken, self._decay = self._decay, defaultdict(float)
+        taken: defaultdict[int, float] = defaultdict(float)
+        steps, late, self._steps, self._late = self._steps, self._late, [], None
+        if late is not None:
+            self._count(late[0], late[1].means(), taken)
+        numbers = [one for _, flag, groups in steps for one in (flag, *(n for group in groups for n in group[1:3]))]
+        if far := {str(id(one)): one.reshape(()) for one in numbers if _is_far(one)}:
+            self._late = steps, HostCopy(far, dict.fromkeys(far, 1))
+        else:
+            self._count(steps, {}, taken)
         return taken
 
-    def _add(self, step: StepDecay) -> None:
-        for tensors, amount in step.items():
-            self._decay[tensors] += amount
-
     def _before_step(self, *_: object) -> None:
-        if not torch.compiler.is_compiling():
-            self._is_in_step = True
+        self._is_in_step = True
 
     def _after_step(self, optimizer: Optimizer, *_: object) -> None:
-        if torch.compiler.is_compiling() or not self._is_in_step:  # a subclass's step may run the hooks again
+        """Note the step, and no more: torch.compile may trace this."""
+        if not self._is_in_step:  # a subclass's step may run the hooks again
             return
         self._is_in_step = False
-        step = {}
-        for group in optimizer.param_groups:
-            if share := _number(group.get("lr")) * _number(group.get("weight_decay")):
-                stepped = tuple(id(one) for one in group["params"] if one.grad is not None)
-                for rule, tensors in self._bits_by_rule(stepped).items():
-                    if 0 < (whole := share * _lengthening(rule, group)) < 1:
-                        step[tensors] = -math.log1p(-whole)
-        found_inf = getattr(optimizer, "found_inf", 0)
-        if step and isinstance(found_inf, Tensor) and not found_inf.is_cpu:
-            self._unconfirmed.append((HostCopy({"found_inf": found_inf.reshape(())}, {"found_inf": 1}), step))
-        elif step and not found_inf:
-            self._add(step)
+        groups = [
+            (group, group["lr"], decay, [one for one in group["params"] if one.grad is not None])
+            for group in optimizer.param_groups
+            if group.get("lr") is not None and (isinstance(decay := group.get("weight_decay"), Tensor) or decay)
+        ]
+        step = [(optimizer, getattr(optimizer, "found_inf", 0), groups)] if groups else []
+        self._steps = step if torch.compiler.is_compiling() else self._steps + step
 
-    def _find_bits(self, ids: Sequence[int]) -> dict[DecayRule, int]:
-        bits: defaultdict[DecayRule, int] = defaultdict(int)
-        for rule, bit in filter(None, map(self._known.get, ids)):
-            bits[rule] |= bit
-        return bits
+    def _count(self, steps: Sequence[Step], arrived: Mapping[str, float], taken: defaultdict[int, float]) -> None:
+        def read(number: Any) -> float:
+            if _is_far(number):
+                return arrived[str(id(number))]
+            return float(number) if hasattr(number, "__float__") else 0.0
+
+        for optimizer, is_skipped, groups in steps:
+            stepped: defaultdict[_Factor, list[tuple[Tensor, Group, float, float]]] = defaultdict(list)
+            for group, own_rate, own_decay, tensors in () if read(is_skipped) else groups:
+                rate, decay = read(own_rate), read(own_decay)
+                for one in tensors if rate * decay > 0 else ():
+                    if id(one) in self._slots:
+                        factor = self._factor_of.get(id(one)) or self._find_factor(optimizer, group, rate, decay, one)
+                        stepped[factor].append((one, group, rate, decay))
+            for factor, members in stepped.items():
+                factor.follow(optimizer, *members[0][1:], [member[0] for member in members])
+                for one, _, rate, decay in members:
+                    share = factor.value * rate * decay
+                    taken[self._slots[id(one)]] -= math.log1p(-share) if 0 < share < 1 else 0.0
+
+    def _find_factor(self, optimizer: Optimizer, group: Group, rate: float, decay: float, tensor: Tensor) -> _Factor:
+        found = self._factor_of[id(tensor)] = self._factors[kind_of(optimizer, group, rate, decay), role_of(tensor)]
+        return found
 
 
-def _number(value: Any) -> float:
-    """Return a setting of a parameter group, or 0 if it is no number or reading it would wait for a device."""
-    is_readable = value.is_cpu if isinstance(value, Tensor) else hasattr(value, "__float__")
-    return float(value) if is_readable else 0.0
-
-
-def _lengthening(rule: DecayRule, group: Mapping[str, Any]) -> float:
-    """Return the whole effect of one step's decay, as a multiple of rate times decay."""
-    if rule == "sgd" and (momentum := _number(group["momentum"])):
-        return (1 - _number(group["dampening"])) / (1 - momentum) if momentum < 1 else 0.0
-    return 0.0 if rule == "unknown" else 1.0
+def _is_far(number: object) -> bool:
+    """Return whether reading a number would wait for a device."""
+    return not isinstance(number, float) and isinstance(number, Tensor) and not number.is_cpu

@@ -1,79 +1,136 @@
-"""Find out how an optimizer applies `weight_decay`, by letting a new one of its class step a small tensor.
+"""Measure what `weight_decay` takes from a tensor, whatever the optimizer's rule.
 
-The same key means decoupled decay, an L2 term in Adam's gradient, or cautious decay. Only the first has a formula.
+Two small optimizers of the real one's class step equal weights with equal gradients, one with the decay and one
+without. The difference of their results, along the weights, is the decay. They have the real rate, settings, data type,
+device and size of weights, so rounding and trust ratios count. They keep their state, so a momentum counts too.
 """
 
 from __future__ import annotations
 
 import copy
+import math
 import warnings
-from collections.abc import Hashable, Mapping
+from collections.abc import Hashable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, Literal
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
-from torch.optim import SGD, Optimizer
+from torch.optim import Optimizer
 
-DecayRule = Literal["decoupled", "sgd", "unknown"]
+from isles.workers.learner.tensors.dtensors import local
 
-RATE: Final = 0.01
-DECAY: Final = 0.5
-NUM_STEPS: Final = 2
-"""The second step shows whether the decay passes through a momentum or an average."""
-TOLERANCE: Final = 0.05
-"""Relative error of the shrinking. The order of decay and update changes it by about 1 %."""
-SGD_KEYS: Final = ("momentum", "dampening", "nesterov", "maximize")
-
-
-def kind_of(tensor: Tensor) -> Hashable:
-    """Return what an optimizer may treat tensors differently by: their dimensions, and marks such as a multiplier."""
-    return tensor.dim(), frozenset(_scalars(tensor).items())
+SIDE_BYTES: Final = 256
+"""Length of a probe's rows and columns. A 16-bit type gets more values, since most of them round the decay away."""
+SIZE_TENSORS: Final = 4
+"""Tensors whose size a probe takes."""
+SIZE_MIN: Final = 1e-4
+"""Smallest root mean square of a probe's weights. Below it, their decay is lost in the update's rounding."""
+NEGLIGIBLE: Final = 1e-6
+"""The share of the decay that stands for none. At exactly 0, some optimizers change their rule, as LAMB does."""
+VARYING: Final = ("params", "lr", "weight_decay")
 
 
-def find_decay_rule(optimizer: Optimizer, group: Mapping[str, Any], like: Tensor) -> DecayRule:
-    """Return the rule for the group's tensors of the same `kind_of` as `like`. No argument is changed."""
-    shape = (*[2] * like.dim(), 32, 8)[-like.dim() :] if like.dim() else ()  # Muon's rate may depend on the aspect
-    numbers = torch.arange(torch.Size(shape).numel(), dtype=torch.float32, device=like.device).view(shape)
-    first = (2 + numbers.sin()) * numbers.cos().sign()
-    vars(first).update(_scalars(like))
-    # AdamP, for one, weakens the decay only where the gradient has no part along the weights.
-    gradients = (numbers.square() + 1).cos(), torch.zeros_like(first)
-    devices = [like.device] if like.is_cuda else []
-    # Another library's optimizer may fail in any way without its model, and then has no known rule.
-    with suppress(Exception), warnings.catch_warnings(action="ignore"), torch.random.fork_rng(devices):
-        rule, other = (_find_rule(optimizer, group, first, gradient) for gradient in gradients)
-        return rule if rule == other else "unknown"
-    return "unknown"
+def kind_of(optimizer: Optimizer, group: Mapping[str, Any], rate: float, decay: float) -> Hashable:
+    """Return what two parameter groups must have in common to share probes."""
+    settings = {
+        key: one
+        for key, one in group.items()
+        if key not in VARYING and not isinstance(one, Tensor) and (key in optimizer.defaults or isinstance(one, bool))
+    }
+    return id(optimizer), repr(settings), math.frexp(rate)[1], math.frexp(decay)[1]
 
 
-def _find_rule(optimizer: Optimizer, group: Mapping[str, Any], first: Tensor, gradient: Tensor) -> DecayRule:
-    def train(fresh: Optimizer) -> Tensor:
-        (weight,) = fresh.param_groups[0]["params"]
-        for _ in range(NUM_STEPS):
-            weight.grad = gradient.clone()
-            fresh.step()
-        return torch.as_tensor(weight).detach()
+def role_of(tensor: Tensor) -> Hashable:
+    """Return what two tensors must have in common to share a probe. A script may mark one, as with a multiplier."""
+    marks = frozenset((key, one) for key, one in _scalars(tensor).items() if not isinstance(one, str))
+    return tensor.shape, tensor.dtype, tensor.device, marks
 
-    decayed, plain = (train(_new_like(optimizer, group, first, decay)) for decay in (DECAY, 0.0))
-    if group.keys() >= {"momentum", "dampening"}:
-        settings = {key: group[key] for key in SGD_KEYS if key in group}
-        if torch.allclose(decayed, train(SGD([nn.Parameter(first.clone())], RATE, weight_decay=DECAY, **settings))):
-            return "sgd"
-    is_decoupled = torch.allclose(plain - decayed, (1 - (1 - RATE * DECAY) ** NUM_STEPS) * first, rtol=TOLERANCE)
-    return "decoupled" if is_decoupled else "unknown"
+
+class DecayProbe:
+    """The pair of optimizers for one role in one kind of group. It changes nothing of the real optimizer or model.
+
+    Another library's optimizer may fail in any way without its model, so the methods may raise any exception.
+    """
+
+    def __init__(self, optimizer: Optimizer, group: Mapping[str, Any], like: Tensor) -> None:
+        side = SIDE_BYTES // like.itemsize
+        shape = (side, *[1] * (like.dim() - 2), side // 2) if like.dim() > 1 else (4 * side,)
+        drawn = torch.randn(2, *shape, generator=torch.Generator().manual_seed(0), dtype=torch.float32, device="cpu")
+        pattern, self._noise = drawn.to(like.device, non_blocking=True)
+        self._pattern = torch.cat([pattern, pattern], -1)
+        self._optimizer = optimizer
+        self._devices = [like.device] if like.is_cuda else []
+        self._strength: Tensor | None = None
+        """Size of the weights times decay, at the last measurement."""
+        self._weights = [nn.Parameter(torch.empty_like(self._pattern, dtype=like.dtype)) for _ in range(2)]
+        for weight in self._weights:
+            vars(weight).update(_scalars(like))
+        with warnings.catch_warnings(action="ignore"), torch.random.fork_rng(self._devices):
+            self._twins = [_new_like(optimizer, group, weight) for weight in self._weights]
+
+    @torch.no_grad()
+    def measure(self, group: Mapping[str, Any], rate: float, decay: float, tensors: Sequence[Tensor]) -> Tensor:
+        """Return the share that a step takes from such tensors, over rate times decay. It does not wait for a GPU."""
+        size = _root_mean_square(tensors[:: math.ceil(len(tensors) / SIZE_TENSORS)])
+        self._forget_excess(size * decay)
+        first, self._noise = self._pattern * size, self._noise.roll(1)
+        # Orthogonal to each row of the weights, where AdamP weakens its decay. It is also larger than real gradients,
+        # so a decay that competes with them, as in Adam or LARS, is not overstated.
+        gradient = torch.cat([self._noise, -self._noise], -1)
+        followed = {key: one for key in self._optimizer.defaults if isinstance(one := group.get(key), float | tuple)}
+        for twin, weight, own in zip(self._twins, self._weights, (decay, NEGLIGIBLE * decay), strict=True):
+            weight.copy_(first)
+            weight.grad = gradient.to(weight.dtype, copy=True)
+            numbers = {"lr": _like(group["lr"], rate), "weight_decay": _like(group["weight_decay"], own)}
+            twin.param_groups[0].update(followed | numbers)
+            # A compiled update may have no room for another graph. Stochastic rounding draws the same numbers twice.
+            with torch.compiler.set_stance("force_eager"), torch.random.fork_rng(self._devices):
+                _step_without_hooks(twin)
+        decayed, plain = self._weights
+        return _share_along((plain - decayed).float(), first) / (rate * decay)
+
+    def _forget_excess(self, strength: Tensor) -> None:
+        """Shrink the decay that a momentum remembers, as the weights or the setting have shrunk since."""
+        before, self._strength = self._strength, strength
+        decayed, plain = (twin.state[weight] for twin, weight in zip(self._twins, self._weights, strict=True))
+        for key, one in decayed.items() if before is not None and isinstance(decayed, Mapping) else ():
+            if type(one) is Tensor and one.is_floating_point() and one.shape == self._pattern.shape:
+                one.lerp_(plain[key], (1 - strength / before).clamp(min=0).to(one))
+
+
+def _root_mean_square(tensors: Sequence[Tensor]) -> Tensor:
+    held = [local(one) for one in tensors]
+    norm: Tensor = torch.stack([one.norm() for one in held]).float().norm()
+    return (norm / math.sqrt(max(1, sum(one.numel() for one in held)))).nan_to_num(0, 0).clamp(min=SIZE_MIN)
+
+
+def _share_along(change: Tensor, weights: Tensor) -> Tensor:
+    """Return the multiple of `weights` in `change`, less its standard error, lest noise pass for decay."""
+    square = weights.square().sum()
+    share = (change * weights).sum() / square
+    return share - ((change - share * weights).square().mean() / square).sqrt()
+
+
+def _like(setting: object, value: float) -> Tensor | float:
+    return torch.full_like(setting, value) if isinstance(setting, Tensor) else value
 
 
 def _scalars(owner: object) -> dict[str, object]:
     return {key: one for key, one in vars(owner).items() if isinstance(one, int | float | str)}
 
 
-def _new_like(optimizer: Optimizer, group: Mapping[str, Any], values: Tensor, decay: float) -> Optimizer:
-    """Return an optimizer with the same settings for a copy of `values`. It holds nothing of the model."""
-    settings, weight = copy.deepcopy({**group, "params": []}), nn.Parameter(values.clone())
-    vars(weight).update(vars(values))
-    rate = group["lr"].new_tensor(RATE) if isinstance(group["lr"], Tensor) else RATE
-    settings |= {"params": [weight], "lr": rate, "weight_decay": decay}
+def _step_without_hooks(optimizer: Optimizer) -> None:
+    """Keep the step from profilers and global hooks, which would count it as training."""
+    step: Any = type(optimizer).step
+    (step.__wrapped__ if vars(step).get("hooked") else step)(optimizer)
+
+
+def _new_like(optimizer: Optimizer, group: Mapping[str, Any], weight: nn.Parameter) -> Optimizer:
+    """Return an optimizer with the same settings for `weight`. It holds nothing of the model."""
+    others = ((key, one) for key, one in group.items() if key != "params")
+    settings = {key: one.clone() if isinstance(one, Tensor) else copy.deepcopy(one) for key, one in others}
+    settings["params"] = [weight]
     kind: Any = type(optimizer)
     fresh: Optimizer = object.__new__(kind)
     Optimizer.__init__(fresh, [dict(settings)], {})
@@ -81,6 +138,6 @@ def _new_like(optimizer: Optimizer, group: Mapping[str, Any], values: Tensor, de
         with suppress(Exception):  # a constructor that needs more, such as the model, is left out
             base.__init__(fresh, [dict(settings)])
             break
-    fresh.param_groups = [settings]
+    fresh.param_groups, fresh.defaults = [settings], dict(optimizer.defaults)
     vars(fresh).update(_scalars(optimizer))
     return fresh

@@ -30,12 +30,19 @@ def test_the_largest_fragment_fits_if_its_tensors_share_a_few_values():
     assert unpack_decay(pack_decay(shares), TENSORS_MAX) == shares
 
 
-def test_tensors_without_room_are_reported_without_decay():
+@pytest.mark.parametrize(("count", "least"), [(1000, 0.95), (2500, 0.8), (5000, 0.49)])
+def test_experts_that_skip_steps_all_keep_a_similar_share(count, least):
     source = random.Random(1)
-    shares = [source.randrange(128, 256) / 256 for _ in range(5000)]
+    shares = [0.0 if at % 8 == 0 else 1e-4 * source.randrange(50, 100) for at in range(count)]
     text = pack_decay(shares)
     assert len(text) <= DECAY_CHARACTERS_MAX
-    assert unpack_decay(text, 5000) == shares[:625] + [0] * 4375
+    for found, share in zip(unpack_decay(text, count), shares, strict=True):
+        assert least * share <= found <= share
+
+
+def test_the_last_tensors_are_omitted_only_if_the_zeros_alone_have_no_room():
+    shares = random.Random(1).choices([0, 0.25], k=8000)
+    assert unpack_decay(pack_decay(shares), 8000) == shares[:4000] + [0] * 4000
 
 
 @pytest.mark.parametrize("raw", [b"\xbf\x00", b"\x40\x00", b"\x7f\xc0", b"\x3f", bytes(6), bytes(1 << 20)], ids=len)

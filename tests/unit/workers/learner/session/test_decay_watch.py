@@ -1,16 +1,19 @@
-"""A learner reports the decay that its optimizer really applied, and none where that is uncertain."""
+"""A learner reports the decay that its optimizer really applied, whatever its rule, and never much more."""
 
 import copy
 import math
+from collections import Counter
 from functools import partial
 
 import pytest
 import torch
 from torch import nn, optim
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from isles.proto.run.manifest import Manifest, TensorSpec
 from isles.workers.learner.session.decay_watch import DecayWatch
 from isles.workers.learner.sync.decay import add_steps, join_ranks
+from isles.workers.learner.tensors.decay_probe import DecayProbe
 from isles.workers.learner.tensors.step_scaling import StepScaler
 from isles.workers.trainer.optim.muon import Muon
 
@@ -18,39 +21,82 @@ RATE, DECAY = 0.002, 0.1
 
 
 class Lion(optim.Optimizer):
-    """Needs its rate as an argument, and keeps a switch outside its groups."""
+    """Needs its rate as an argument. Subclasses change how a weight moves."""
 
-    def __init__(self, params, lr, weight_decay, is_cautious=False):
+    def __init__(self, params, lr, weight_decay):
         super().__init__(params, {"lr": lr, "weight_decay": weight_decay})
-        self.is_cautious = is_cautious
 
     @torch.no_grad()
     def step(self, closure=None):
         for group in self.param_groups:
             for one in (one for one in group["params"] if one.grad is not None):
-                mask = one * one.grad > 0 if self.is_cautious else getattr(one, "decay_multiplier", 1)
-                one.sub_(group["lr"] * (one.grad.sign() + group["weight_decay"] * one * mask))
+                self.move(one, group["lr"], group["weight_decay"] * getattr(one, "decay_multiplier", 1))
+
+    def move(self, weight, rate, decay):
+        weight.sub_(rate * (weight.grad.sign() + decay * weight))
+
+
+class Cautious(Lion):
+    def move(self, weight, rate, decay):
+        super().move(weight, rate, decay * (weight * weight.grad > 0))
 
 
 class UnscaledDecay(Lion):
     """Its decay does not depend on the rate."""
 
-    @torch.no_grad()
-    def step(self, closure=None):
-        for group in self.param_groups:
-            for one in group["params"]:
-                one.mul_(1 - group["weight_decay"])
+    def move(self, weight, rate, decay):
+        super().move(weight, rate, decay / 100 / rate)
+
+
+class Corrected(Lion):
+    """Its decay has the factor rate / peak rate."""
+
+    def move(self, weight, rate, decay):
+        super().move(weight, rate, decay * rate / self.defaults["lr"])
+
+
+class IdleAtFirst(Lion):
+    """Like SOAP and ADOPT."""
+
+    def move(self, weight, rate, decay):
+        if self.state[weight]:
+            super().move(weight, rate, decay)
+        self.state[weight]["has_begun"] = True
+
+
+class ClippedLamb(Lion):
+    """Like timm's, it has a trust ratio only if it has a decay."""
+
+    def move(self, weight, rate, decay):
+        trust = (weight.norm() / (weight.grad.sign() + decay * weight).norm()).clamp(max=1) if decay else 1
+        super().move(weight, rate * trust, decay)
 
 
 class Projected(Lion):
-    """Like AdamP, it weakens the decay where the gradient is orthogonal to the weights. It draws random numbers."""
+    """Like AdamP, it weakens the decay where the gradient is orthogonal to each row."""
 
-    @torch.no_grad()
-    def step(self, closure=None):
-        for group in self.param_groups:
-            for one in group["params"]:
-                ratio = 1 if (one * one.grad).sum().abs() > 1e-6 * torch.rand(()) else 0.1
-                one.mul_(1 - group["lr"] * group["weight_decay"] * ratio)
+    def move(self, weight, rate, decay):
+        is_orthogonal = torch.cosine_similarity(weight, weight.grad).abs().max() < 0.01
+        super().move(weight, rate, decay * (0.1 if is_orthogonal else 1))
+
+
+class Stochastic(Lion):
+    """Rounds its result to bfloat16 at random."""
+
+    def move(self, weight, rate, decay):
+        exact = weight.float() * (1 - rate * decay) - rate * weight.grad.sign()
+        bits = exact.view(torch.int32) + torch.randint(1 << 16, weight.shape, dtype=torch.int32)
+        weight.copy_((bits & -(1 << 16)).view(torch.float32))
+
+
+class NeedsItsModel(Lion):
+    def __init__(self, params, **settings):
+        super().__init__(params, **settings)
+        self.names = dict.fromkeys(params, "name")
+
+    def move(self, weight, rate, decay):
+        assert weight in self.names
+        super().move(weight, rate, decay)
 
 
 class Subclass(optim.AdamW):
@@ -58,15 +104,20 @@ class Subclass(optim.AdamW):
         return super().step(closure)
 
 
+def watch_of(optimizer, weights, num_fragments=1):
+    specs = [TensorSpec(name, tuple(one.shape), "float32", "parameter") for name, one in weights.items()]
+    watch, manifest = DecayWatch([optimizer]), Manifest.build(specs, {}, num_fragments)
+    watch.start(manifest, weights)
+    return watch, manifest
+
+
 class Watched:
     """Matrices in two fragments, whose gradient is zero, so that only the decay moves them."""
 
-    def __init__(self, make, dtype=torch.float32, groups=list):
-        self.weights = {name: nn.Parameter(torch.ones(4, 4, dtype=dtype)) for name in "abc"}
+    def __init__(self, make, groups=list):
+        self.weights = {name: nn.Parameter(torch.ones(4, 4)) for name in "abc"}
         self.optimizer = make(groups(self.weights.values()), lr=RATE, weight_decay=DECAY)
-        self.manifest = Manifest.build([TensorSpec(name, (4, 4), "float32", "parameter") for name in "abc"], {}, 2)
-        self.watch = DecayWatch([self.optimizer])
-        self.watch.start(self.manifest, self.weights)
+        self.watch, self.manifest = watch_of(self.optimizer, self.weights, 2)
 
     def give_gradients(self, names="abc"):
         for name, weight in self.weights.items():
@@ -91,12 +142,37 @@ class Watched:
         assert self.reported() == pytest.approx(expected, rel=2e-3)
 
 
+def shares(make, rate=RATE, decay=DECAY, dtype=torch.float32, num_steps=60, schedule=lambda step: 1):
+    """Train weights of size 0.03 on noise. Return the reported and the real decay, over the sum of rate times decay.
+
+    The real decay of a step is what the same step without it would have left.
+    """
+    source = torch.Generator().manual_seed(1)
+    weight, other = (nn.Parameter(0.03 * torch.randn(96, 96, generator=source).to(dtype)) for _ in range(2))
+    optimizer, plain = make([weight], lr=rate, weight_decay=decay), make([other], lr=rate, weight_decay=1e-12)
+    watch, _ = watch_of(optimizer, {"a": weight})
+    reported = real = due = 0.0
+    for step in range(num_steps):
+        first = weight.detach().clone().double()
+        other.data.copy_(weight)
+        weight.grad = (0.01 * torch.randn(96, 96, generator=source)).to(dtype)
+        other.grad = weight.grad.clone()
+        for one in (optimizer, plain):
+            one.param_groups[0]["lr"] = rate * schedule(step)
+            torch.manual_seed(step)
+            one.step()
+        real += (((other - weight).detach() * first).sum() / first.square().sum()).item()
+        reported, due = reported + sum(watch.take().values()), due + rate * schedule(step) * decay
+    return reported / due, real / due
+
+
 @pytest.mark.parametrize(
     "make",
     [
         optim.AdamW,
         partial(optim.AdamW, fused=True),
         partial(optim.RAdam, decoupled_weight_decay=True),
+        optim.Adafactor,
         optim.SGD,
         Muon,
         Lion,
@@ -109,17 +185,8 @@ def test_decoupled_decay_is_what_a_weight_without_a_gradient_loses(make):
     run.check([20 * RATE * DECAY] * 3)
 
 
-@pytest.mark.parametrize("options", [{}, {"nesterov": True}, {"dampening": 0.5}])
-def test_the_decay_of_sgd_is_lengthened_by_its_momentum(options):
-    run = Watched(partial(optim.SGD, momentum=0.8, **options))
-    run.train(50)
-    before, _ = run.applied()[0], run.reported()
-    run.train(20)
-    assert run.reported()[0] == pytest.approx(run.applied()[0] - before, rel=0.01)
-
-
 @pytest.mark.long
-def test_the_trainers_8_bit_adamw_is_known():
+def test_the_trainers_8_bit_adamw_is_measured():
     from isles.workers.trainer.optim.adamw_8bit import AdamW8bitWithEmbeddings
 
     run = Watched(partial(AdamW8bitWithEmbeddings, nn.Module()))
@@ -128,37 +195,77 @@ def test_the_trainers_8_bit_adamw_is_known():
 
 
 @pytest.mark.parametrize(
-    "make",
+    ("make", "expected"),
+    [(IdleAtFirst, 0.98), (Cautious, 0.5), (ClippedLamb, 0.03), (UnscaledDecay, 5), (optim.Muon, 1)],
+)
+def test_another_rule_is_measured(make, expected):
+    reported, real = shares(make)
+    assert real == pytest.approx(expected, rel=0.1)
+    assert reported == pytest.approx(real, rel=0.05)
+
+
+def test_a_corrected_decay_follows_the_schedule():
+    reported, real = shares(Corrected, 0.01, schedule=lambda step: 0.5 - step / 130)
+    assert real < 0.4
+    assert reported == pytest.approx(real, rel=0.03)
+
+
+@pytest.mark.parametrize("options", [{}, {"nesterov": True}, {"dampening": 0.5}])
+def test_the_decay_of_sgd_is_lengthened_by_its_momentum(options):
+    reported, real = shares(partial(optim.SGD, momentum=0.8, **options))
+    assert real > 2
+    assert reported == pytest.approx(real, rel=0.03)
+
+
+def test_a_momentum_does_not_overstate_the_decay_of_weights_that_shrink():
+    run = Watched(partial(optim.SGD, momentum=0.9))
+    run.train(300)
+    run.reported()
+    for _ in range(100):
+        for weight in run.weights.values():
+            weight.data *= 0.98
+        run.train(1)
+        last = run.reported()[0]
+    assert last == pytest.approx(10 * RATE * DECAY, rel=0.02)
+
+
+@pytest.mark.parametrize(
+    ("make", "rate", "expected"),
     [
-        optim.Adam,
-        partial(optim.RMSprop, momentum=0.9),
-        optim.Adagrad,
-        partial(Lion, is_cautious=True),
-        UnscaledDecay,
-        Projected,
+        (partial(optim.AdamW, fused=True), 2e-3, 0.9),
+        (partial(optim.AdamW, fused=True), 3e-4, 0.6),
+        (partial(optim.AdamW, fused=True), 2e-6, 0),
+        (optim.AdamW, 2e-3, 0),
+        (Stochastic, 3e-4, 1),
     ],
 )
-def test_a_decay_without_a_formula_is_not_reported(make):
-    run = Watched(make)
+def test_in_16_bits_only_the_decay_that_survives_rounding_counts(make, rate, expected):
+    reported, real = shares(make, rate, 0.3, torch.bfloat16)
+    assert real == pytest.approx(expected, abs=0.15)
+    assert reported == pytest.approx(real, abs=0.1)
+
+
+@pytest.mark.parametrize("make", [optim.Adam, partial(optim.RMSprop, momentum=0.9), optim.Adagrad, Projected])
+def test_a_decay_that_depends_on_the_gradient_is_understated(make):
+    reported, real = shares(make, decay=0.01)
+    assert reported < 0.2 * real
+
+
+def test_an_optimizer_that_cannot_step_without_its_model_reports_none():
+    run = Watched(NeedsItsModel)
     run.train(3)
     assert run.reported() == [0, 0, 0]
 
 
-def test_a_tensor_with_a_multiplier_of_its_own_is_not_reported():
+def test_a_tensor_with_a_multiplier_of_its_own_is_measured_apart():
     def groups(weights):
         *others, last = weights
-        last.decay_multiplier = 0
+        last.decay_multiplier = 3
         return [*others, last]
 
     run = Watched(Lion, groups=groups)
     run.train(20)
-    run.check([20 * RATE * DECAY] * 2 + [0])
-
-
-def test_a_decay_that_16_bits_round_away_is_not_reported():
-    run = Watched(optim.AdamW, torch.bfloat16)
-    run.train(3)
-    assert run.reported() == run.applied() == [0, 0, 0]
+    run.check([0.004, 0.004, 0.012])
 
 
 def test_each_group_has_its_own_decay_and_a_tensor_without_a_gradient_none():
@@ -170,6 +277,31 @@ def test_each_group_has_its_own_decay_and_a_tensor_without_a_gradient_none():
     run.optimizer.param_groups[0]["lr"] *= 3
     run.train(10, "ab")
     run.check([0.008, 0, 0.01])
+
+
+def test_a_tensor_that_joins_the_optimizer_later_counts():
+    run = Watched(optim.AdamW, groups=lambda weights: list(weights)[:2])
+    run.train(10)
+    run.optimizer.add_param_group({"params": [run.weights["c"]]})
+    run.train(10)
+    run.check([0.004, 0.004, 0.002])
+
+
+def test_a_group_for_each_tensor_needs_few_probes_and_ever_fewer_measurements(monkeypatch):
+    probes, measure = Counter(), DecayProbe.measure
+    monkeypatch.setattr(DecayProbe, "measure", lambda probe, *rest: probes.update([probe]) or measure(probe, *rest))
+    weights = {f"w{at:03}": nn.Parameter(torch.ones(2, 2)) for at in range(40)}
+    groups = [{"params": [one], "name": name, "lr": 0.01 + 1e-4 * int(name[1:])} for name, one in weights.items()]
+    optimizer, decay = Lion(groups, RATE, DECAY), [()]
+    watch, _ = watch_of(optimizer, weights)
+    for one in weights.values():
+        one.grad = torch.zeros(2, 2)
+    for _ in range(200):
+        optimizer.step()
+        decay = add_steps(decay, watch.take())
+    assert decay[0] == pytest.approx([-math.log(one[0, 0].item()) for one in weights.values()], rel=1e-3)
+    assert len(probes) == 1
+    assert probes.total() < 60
 
 
 def test_the_factor_of_step_scaling_counts_also_with_a_closure():
@@ -194,15 +326,48 @@ def test_a_step_that_a_grad_scaler_skips_has_no_decay(is_fused):
     run.check([2 * RATE * DECAY] * 3)
 
 
-def test_finding_the_rule_changes_neither_the_optimizer_nor_the_random_numbers():
-    weight = nn.Parameter(torch.ones(4, 4))
-    weight.grad = torch.ones(4, 4)
-    optimizer, calls = optim.AdamW([weight], lr=torch.tensor(RATE)), []
-    optimizer.register_step_post_hook(lambda *_: calls.append(1))
-    before, generator = copy.deepcopy(optimizer.state_dict()), torch.get_rng_state()
-    manifest = Manifest.build([TensorSpec("a", (4, 4), "float32", "parameter")], {}, 1)
-    DecayWatch([optimizer, Projected([weight], RATE, DECAY)]).start(manifest, {"a": weight})
-    assert (optimizer.state_dict(), calls, weight.sum()) == (before, [], 16)
+@pytest.mark.slow
+def test_a_compiled_update_gets_no_further_graph():
+    graphs = []
+
+    @torch.compile(dynamic=False, fullgraph=True, backend=lambda graph, _: graphs.append(graph) or graph)
+    def update(weight, share):
+        weight.mul_(1 - share)
+
+    class Compiled(Lion):
+        def move(self, weight, rate, decay):
+            update(weight, torch.tensor(rate * decay))
+
+    run = Watched(Compiled)
+    run.train(20)
+    run.check([20 * RATE * DECAY] * 3)
+    assert len(graphs) == 1
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")
+def test_a_compiled_step_counts_and_is_compiled_once():
+    graphs, run = [], Watched(lambda params, lr, **rest: optim.AdamW(params, torch.tensor(lr), **rest))
+    step = torch.compile(run.optimizer.step, backend=lambda graph, _: graphs.append(graph) or graph)
+    run.give_gradients()
+    reported = 0.0
+    for _ in range(10):
+        step()
+        reported += run.reported()[0]
+    assert reported == pytest.approx(run.applied()[0], rel=2e-3)
+    assert len(graphs) == 1
+
+
+def test_measuring_changes_neither_the_optimizer_nor_the_random_numbers_and_calls_no_hook():
+    weight, calls = nn.Parameter(torch.ones(4, 4, dtype=torch.bfloat16)), []
+    optimizer = Stochastic([weight], torch.tensor(RATE), DECAY)
+    watch, _ = watch_of(optimizer, {"a": weight})
+    weight.grad = torch.ones_like(weight)
+    optimizer.step()
+    before, generator = copy.deepcopy((optimizer.state_dict(), weight.tolist())), torch.get_rng_state()
+    with register_optimizer_step_post_hook(lambda *_: calls.append(1)):
+        assert watch.take()[0] > 0
+    assert ((optimizer.state_dict(), weight.tolist()), calls) == (before, [])
     assert torch.equal(torch.get_rng_state(), generator)
 
 
@@ -214,4 +379,4 @@ def test_a_closed_watch_counts_nothing():
 
 
 def test_ranks_add_their_own_tensors_and_count_shared_ones_once():
-    assert add_steps([()], join_ranks([{0b011: 0.5}, {0b011: 0.5}, {0b110: 0.25}])) == [(0.5, 0.5, 0.25)]
+    assert add_steps([()], join_ranks([{0: 0.5, 1: 0.5}, {0: 0.5, 1: 0.25}, {2: 0.25}])) == [(0.5, 0.375, 0.25)]

@@ -11,7 +11,7 @@ from isles.workers.learner.sync.decay import report_of
 from isles.workers.learner.sync.events import Boundary, StepReport, SubmitDelta
 from isles.workers.learner.sync.fragment_state import FragmentSyncState
 
-STEP = {0b101: 0.5}
+STEP = {0: 0.5, 2: 0.5}
 """The first and the third tensor."""
 
 
