@@ -28,7 +28,7 @@ class Net(nn.Module):
         return self.layer(inputs) + 0 * self.cold.sum()
 
 
-def train(cluster, count, sync=None, optimizer=torch.optim.AdamW):
+def train(cluster, count, sync=None, optimizer=torch.optim.AdamW, num_steps=STEPS):
     """Return what is left of `cold` over what one machine would leave, and whether a merge record has a report."""
     cluster.start_outer()
     options = {
@@ -37,7 +37,7 @@ def train(cluster, count, sync=None, optimizer=torch.optim.AdamW):
         "optimizer": lambda parameters, lr: optimizer(parameters, lr=RATE, weight_decay=DECAY),
     }
     toys = [cluster.make(f"us-{number}", model=Net(), **options).__enter__() for number in range(count)]
-    for _ in range(STEPS // 5):
+    for _ in range(num_steps // 5):
         for toy in toys:
             toy.train(5)
         until(lambda: all([toy.learner.flush(0.01) for toy in toys]), "the round")  # noqa: C419 - each must flush
@@ -46,11 +46,26 @@ def train(cluster, count, sync=None, optimizer=torch.optim.AdamW):
     versions = cluster.ask(AskHistory(fragment=0, num_max=256)).versions[1:]
     cluster.close()
     left = read_parameters(cluster.folder).tensors()["cold"].mean().item()
-    return left / (1 - RATE * DECAY) ** STEPS, any(one.decay for info in versions for one in info.recipe.ingredients)
+    return left / (1 - RATE * DECAY) ** num_steps, any(
+        one.decay for info in versions for one in info.recipe.ingredients
+    )
 
 
 def test_three_learners_decay_a_weight_once(cluster):
     assert train(cluster, 3) == (pytest.approx(1, abs=0.1), True)
+
+
+def test_rows_that_the_loop_restores_stay_as_they_were(cluster):
+    def restoring(parameters, **settings):
+        parameters = list(parameters)
+        optimizer = torch.optim.AdamW(parameters, **settings)
+        optimizer.register_step_post_hook(lambda *_: parameters[0].data[1:].fill_(1))
+        return optimizer
+
+    assert train(cluster, 3, optimizer=restoring, num_steps=30)[1], "the other tensors have a report"
+    cold = read_parameters(cluster.folder).tensors()["cold"]
+    assert cold[0].max() < 0.9
+    assert cold[1:].eq(1).all()
 
 
 def test_one_learner_follows_its_own_loop(cluster):

@@ -14,7 +14,7 @@ from isles.proto.run.codec_names import CodecName
 from isles.proto.run.manifest import codecs_of
 from isles.proto.run.record import SyncSettings
 from isles.proto.runtime.digests import digest_of
-from isles.workers.learner.sync.decay import report_of
+from isles.workers.learner.sync.decay import Decay, confirm_decay, report_of
 from isles.workers.learner.sync.delta import PendingDelta
 from isles.workers.learner.sync.events import SubmitDelta
 from isles.workers.learner.tensors.flat import FlatModel
@@ -58,10 +58,12 @@ def encode_delta(command: Encode, flat: FlatModel, sync: SyncSettings) -> Encode
         payload = encode_with_stats(codec, values).payload
         return Encoded(_contribution(command.take, codec, payload), payload)
     residual = None if command.delta.residual is None else command.delta.residual.numpy()
-    encoded = encode_contribution(codec, theta.numpy(), command.delta.anchor.numpy(), residual)
+    vectors = theta.numpy(), command.delta.anchor.numpy(), residual
+    decay = confirm_decay(command.take.decay, flat.manifest, fragment, *vectors)
+    encoded = encode_contribution(codec, *vectors)
     if encoded.is_zero and (flat.fragments[fragment].is_buffers or not command.take.tokens):
         return None
-    return Encoded(_contribution(command.take, codec, encoded.payload), encoded.payload)
+    return Encoded(_contribution(command.take, codec, encoded.payload, decay), encoded.payload)
 
 
 def _buffer_values(command: Encode, flat: FlatModel) -> torch.Tensor | None:
@@ -78,7 +80,7 @@ def _buffer_values(command: Encode, flat: FlatModel) -> torch.Tensor | None:
     return torch.cat([values, delta.marks]) if command.take.is_awaited or change.any() else None
 
 
-def _contribution(take: SubmitDelta, codec: CodecName, payload: bytes) -> Contribution:
+def _contribution(take: SubmitDelta, codec: CodecName, payload: bytes, decay: Decay = ()) -> Contribution:
     return Contribution(
         id=take.id,
         base_version=take.base_version,
@@ -89,5 +91,5 @@ def _contribution(take: SubmitDelta, codec: CodecName, payload: bytes) -> Contri
         seconds=take.seconds,
         cursor=dict(take.cursor),
         since_version=take.since_version,
-        decay=report_of(take.decay),
+        decay=report_of(decay),
     )

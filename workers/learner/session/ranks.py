@@ -109,7 +109,7 @@ class RankSession(LearnerSession):
 
     def step(self, report: Callable[[], StepReport]) -> None:
         def lead(packed: list[Any]) -> None:
-            steps = [_unpack_step(one) for one in packed]
+            steps = [StepReport(**one) for one in packed]
             whole = steps[0]
             whole.tokens = self._group.layout.count_tokens([one.tokens for one in steps])
             whole.decay = join_ranks(one.decay for one in steps)
@@ -226,12 +226,7 @@ class RankSession(LearnerSession):
 
 
 def _pack_step(step: StepReport) -> dict[str, Any]:
-    decay = {f"{bits:x}": amount for bits, amount in step.decay.items()}  # msgpack has 64 bits
-    return dataclasses.asdict(dataclasses.replace(step, decay={})) | {"decay": decay}  # asdict fails on a defaultdict
-
-
-def _unpack_step(packed: dict[str, Any]) -> StepReport:
-    return StepReport(**packed | {"decay": {int(bits, 16): amount for bits, amount in packed["decay"].items()}})
+    return dataclasses.asdict(dataclasses.replace(step, decay={})) | {"decay": dict(step.decay)}  # asdict is slow
 
 
 def _follow_leader(record: RunRecord, view: View) -> RunRecord:

@@ -79,7 +79,7 @@ class FlatModel:
         self.num_values = tuple(fragment.num_values for fragment in manifest.fragments)
         self.wait_factor = max(1.0, max(self.num_values) / FRAGMENT_VALUES)
         """Scales time limits for work on a fragment: a large tensor stays whole, and may be many times the target."""
-        self.fragments = manifest.fragments
+        self.manifest, self.fragments = manifest, manifest.fragments
         self.dtypes: dict[str, torch.dtype] = {spec.name: getattr(torch, spec.dtype) for spec in manifest.tensors}
         self._places: tuple[Sequence[TensorSlice], ...] = tuple(
             manifest.slices(fragment.fragment_id) for fragment in manifest.fragments
