@@ -26,7 +26,7 @@ from isles.workers.learner.tensors.optimizer_copies import nested_optimizers, wi
 INTERVAL_SHARE: Final = 1 / 16
 """Steps between two measurements, as a share of those so far. Early on, rates, weights and momenta change quickly."""
 INTERVAL_STEPS_MAX: Final = 64
-"""A measurement takes about half a millisecond."""
+"""A measurement of AdamW takes about 0.2 ms."""
 
 Group = Mapping[str, Any]
 GroupStep = tuple[Group, Any, Any, list[Tensor]]
@@ -132,12 +132,12 @@ class DecayWatch:
         if not self._is_in_step:  # a subclass's step may run the hooks again
             return
         self._is_in_step = False
-        groups = [
+        groups: list[GroupStep] = [
             (group, group["lr"], decay, [one for one in group["params"] if one.grad is not None])
             for group in optimizer.param_groups
             if group.get("lr") is not None and (isinstance(decay := group.get("weight_decay"), Tensor) or decay)
         ]
-        step = [(optimizer, getattr(optimizer, "found_inf", 0), groups)] if groups else []
+        step: list[Step] = [(optimizer, getattr(optimizer, "found_inf", 0), groups)] if groups else []
         self._steps = step if torch.compiler.is_compiling() else self._steps + step
 
     def _count(self, steps: Sequence[Step], arrived: Mapping[str, float], taken: defaultdict[int, float]) -> None:

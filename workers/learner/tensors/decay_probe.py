@@ -12,6 +12,7 @@ import math
 import warnings
 from collections.abc import Hashable, Mapping, Sequence
 from contextlib import suppress
+from threading import Lock
 from typing import Any, Final
 
 import torch
@@ -29,6 +30,8 @@ SIZE_MIN: Final = 1e-4
 NEGLIGIBLE: Final = 1e-6
 """The share of the decay that stands for none. At exactly 0, some optimizers change their rule, as LAMB does."""
 VARYING: Final = ("params", "lr", "weight_decay")
+_GLOBAL_STATE: Final = Lock()
+"""Held while a probe changes settings of the process, which learners in other threads would restore wrongly."""
 
 
 def kind_of(optimizer: Optimizer, group: Mapping[str, Any], rate: float, decay: float) -> Hashable:
@@ -66,7 +69,7 @@ class DecayProbe:
         self._weights = [nn.Parameter(torch.empty_like(self._pattern, dtype=like.dtype)) for _ in range(2)]
         for weight in self._weights:
             vars(weight).update(_scalars(like))
-        with warnings.catch_warnings(action="ignore"), torch.random.fork_rng(self._devices):
+        with _GLOBAL_STATE, warnings.catch_warnings(action="ignore"), torch.random.fork_rng(self._devices):
             self._twins = [_new_like(optimizer, group, weight) for weight in self._weights]
 
     @torch.no_grad()
@@ -85,7 +88,7 @@ class DecayProbe:
             numbers = {"lr": _like(group["lr"], rate), "weight_decay": _like(group["weight_decay"], own)}
             twin.param_groups[0].update(followed | numbers)
             # A compiled update may have no room for another graph. Stochastic rounding draws the same numbers twice.
-            with torch.compiler.set_stance("force_eager"), torch.random.fork_rng(self._devices):
+            with _GLOBAL_STATE, torch.compiler.set_stance("force_eager"), torch.random.fork_rng(self._devices):
                 _step_without_hooks(twin)
         decayed, plain = self._weights
         return _share_along((plain - decayed).float(), first) / (rate * decay)
@@ -93,8 +96,10 @@ class DecayProbe:
     def _forget_excess(self, strength: Tensor) -> None:
         """Shrink the decay that a momentum remembers, as the weights or the setting have shrunk since."""
         before, self._strength = self._strength, strength
-        decayed, plain = (twin.state[weight] for twin, weight in zip(self._twins, self._weights, strict=True))
-        for key, one in decayed.items() if before is not None and isinstance(decayed, Mapping) else ():
+        decayed, plain = (twin.state.get(weight, {}) for twin, weight in zip(self._twins, self._weights, strict=True))
+        if before is None or not isinstance(decayed, Mapping):
+            return
+        for key, one in decayed.items():
             if type(one) is Tensor and one.is_floating_point() and one.shape == self._pattern.shape:
                 one.lerp_(plain[key], (1 - strength / before).clamp(min=0).to(one))
 
