@@ -14,9 +14,10 @@ from isles.proto.run.codec_names import CodecName
 from isles.proto.run.manifest import codecs_of
 from isles.proto.run.record import SyncSettings
 from isles.proto.runtime.digests import digest_of
-from isles.workers.learner.sync.decay import Decay, confirm_decay, report_of
+from isles.workers.learner.sync.decay import Decay, report_of
 from isles.workers.learner.sync.delta import PendingDelta
 from isles.workers.learner.sync.events import SubmitDelta
+from isles.workers.learner.sync.still_rows import confirm_decay
 from isles.workers.learner.tensors.flat import FlatModel
 
 

@@ -5,8 +5,8 @@ import pytest
 import torch
 
 from isles.proto.run.manifest import Manifest, TensorSpec
-from isles.workers.learner.sync import decay
-from isles.workers.learner.sync.decay import confirm_decay
+from isles.workers.learner.sync import still_rows
+from isles.workers.learner.sync.still_rows import confirm_decay
 
 AMOUNT = 0.002
 
@@ -32,7 +32,7 @@ def is_confirmed(theta, anchor, residual=None, dtype="float32"):
 
 @pytest.mark.parametrize("shape", [(), (9,), (9, 2), (9, 64), (9, 4, 3, 3)])
 def test_one_restored_row_cancels_the_decay_of_its_tensor(shape, monkeypatch):
-    monkeypatch.setattr(decay, "CHUNK_ROWS", 4)
+    monkeypatch.setattr(still_rows, "CHUNK_ROWS", 4)
     anchor, theta = map(np.asarray, weights(*shape))
     assert is_confirmed(theta, anchor)
     np.atleast_1d(theta)[-1] = np.atleast_1d(anchor)[-1]
