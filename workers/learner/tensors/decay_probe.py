@@ -29,6 +29,8 @@ SIZE_MIN: Final = 1e-4
 """Smallest root mean square of a probe's weights. Below it, their decay is lost in the update's rounding."""
 NEGLIGIBLE: Final = 1e-6
 """The share of the decay that stands for none. At exactly 0, some optimizers change their rule, as LAMB does."""
+GROWTH_MAX: Final = 2.0
+"""Limit of the factor on a remembered decay, which also multiplies its rounding errors."""
 VARYING: Final = ("params", "lr", "weight_decay")
 _GLOBAL_STATE: Final = Lock()
 """Held while a probe changes settings of the process, which learners in other threads would restore wrongly."""
@@ -76,7 +78,7 @@ class DecayProbe:
     def measure(self, group: Mapping[str, Any], rate: float, decay: float, tensors: Sequence[Tensor]) -> Tensor:
         """Return the share that a step takes from such tensors, over rate times decay. It does not wait for a GPU."""
         size = _root_mean_square(tensors[:: math.ceil(len(tensors) / SIZE_TENSORS)])
-        self._forget_excess(size * decay)
+        self._rescale_memory(size * decay)
         first, self._noise = self._pattern * size, self._noise.roll(1)
         # Orthogonal to each row of the weights, where AdamP weakens its decay. It is also larger than real gradients,
         # so a decay that competes with them, as in Adam or LARS, is not overstated.
@@ -93,15 +95,15 @@ class DecayProbe:
         decayed, plain = self._weights
         return _share_along((plain - decayed).float(), first) / (rate * decay)
 
-    def _forget_excess(self, strength: Tensor) -> None:
-        """Shrink the decay that a momentum remembers, as the weights or the setting have shrunk since."""
+    def _rescale_memory(self, strength: Tensor) -> None:
+        """Scale the decay that a momentum remembers, as the weights or the setting have changed since."""
         before, self._strength = self._strength, strength
         decayed, plain = (twin.state.get(weight, {}) for twin, weight in zip(self._twins, self._weights, strict=True))
         if before is None or not isinstance(decayed, Mapping):
             return
         for key, one in decayed.items():
             if type(one) is Tensor and one.is_floating_point() and one.shape == self._pattern.shape:
-                one.lerp_(plain[key], (1 - strength / before).clamp(min=0).to(one))
+                one.lerp_(plain[key], 1 - (strength / before).clamp(max=GROWTH_MAX).to(one))
 
 
 def _root_mean_square(tensors: Sequence[Tensor]) -> Tensor:

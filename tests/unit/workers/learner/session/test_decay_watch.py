@@ -217,13 +217,14 @@ def test_the_decay_of_sgd_is_lengthened_by_its_momentum(options):
     assert reported == pytest.approx(real, rel=0.03)
 
 
-def test_a_momentum_does_not_overstate_the_decay_of_weights_that_shrink():
+@pytest.mark.parametrize("growth", [0.98, 1.02])
+def test_the_decay_through_a_momentum_follows_the_size_of_the_weights(growth):
     run = Watched(partial(optim.SGD, momentum=0.9))
     run.train(300)
     run.reported()
     for _ in range(100):
         for weight in run.weights.values():
-            weight.data *= 0.98
+            weight.data *= growth
         run.train(1)
         last = run.reported()[0]
     assert last == pytest.approx(10 * RATE * DECAY, rel=0.02)
