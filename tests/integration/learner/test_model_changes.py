@@ -4,13 +4,14 @@ import copy
 import threading
 from contextlib import nullcontext
 from functools import partial
+from itertools import count
 
 import pytest
 import torch
 from torch import nn
 
 from isles.proto.errors import ManifestError, UsageError
-from isles.workers.learner.tensors import flat, frozen_watch, inspection
+from isles.workers.learner.tensors import flat, frozen_watch, inspection, model_watch
 
 
 @pytest.fixture
@@ -32,7 +33,6 @@ CHANGES = {
     "remove": (lambda model: model.pop(2), "'2.weight' was removed"),
     "resize": (lambda model: setattr(model[2].bias, "data", torch.ones(3)), r"'2.bias'.*shape \(3,\)"),
     "cast": (lambda model: model.bfloat16(), "'0.weight'.*has become torch.bfloat16"),
-    "buffer": (lambda model: model[1].register_buffer("mean", torch.ones(2)), "'1.mean' appeared.*persistent=False"),
     "assign": (lambda model: model.load_state_dict(model.state_dict(), assign=True), "'0.weight'"),
 }
 
@@ -131,17 +131,31 @@ def test_a_frozen_parameter_that_a_fused_optimizer_trains_is_refused(cluster):
 
 @pytest.mark.parametrize(("factor", "is_refused"), [(1 + 1e-6, False), (1.01, True)])
 def test_a_change_through_data_is_refused_unless_it_is_a_rounding_error(toy, factor, is_refused):
-    watch = toy.learner._running.faults.model_watch
     toy.model[0].bias.data.mul_(factor)
-    with pytest.raises(ManifestError, match="frozen and was changed") if is_refused else nullcontext():
-        for _ in range(frozen_watch.CHECKS_PER_COMPARISON):
-            watch.check_structure()
+    with pytest.raises(ManifestError, match=r"frozen and was changed.*local_tensors") if is_refused else nullcontext():
+        toy.train()  # the third step
 
 
-def test_a_change_through_data_is_found_at_the_end_of_a_short_run(toy):
+def test_a_change_through_data_is_found_later_in_the_run(toy):
+    toy.train(4)
     toy.model[0].bias.data.add_(1)
-    with pytest.raises(ManifestError, match=r"frozen and was changed.*local_tensors"):
-        toy.learner.drain()
+    with pytest.raises(ManifestError, match="frozen and was changed"):
+        toy.train(model_watch.PERIOD_STEPS)
+
+
+def test_rounding_errors_pass_if_the_optimizer_starts_with_state_for_frozen_parameters(cluster):
+    model = nn.Sequential(nn.Linear(4, 8).requires_grad_(False), nn.Linear(8, 1))
+    with cluster.make(model=model, optimizer=torch.optim.Adagrad) as toy:
+        model[0].weight.data.mul_(1 + 1e-6)
+        toy.train(4)
+        toy.learner.drain(0)
+
+
+def test_the_last_evaluation_may_merge_an_adapter_and_add_a_cache(toy, cluster):
+    cluster.start_outer()
+    toy.model[0].bias.data.add_(1)  # as loralib does in eval()
+    toy.model[1].register_buffer("keys", torch.randn(2))
+    assert toy.learner.drain()
 
 
 def test_a_buffer_that_is_too_large_to_send_may_not_change(cluster):
@@ -160,30 +174,64 @@ def test_a_buffer_that_is_too_large_to_send_may_not_change(cluster):
     toy.learner.close()
 
 
-def test_an_empty_buffer_may_not_grow(cluster):
-    model = nn.Linear(4, 1)
-    model.register_buffer("ranges", torch.empty(0))
-    toy = cluster.make(model=model)
+def with_late_buffer(cluster, first, values_at):
+    model, steps = nn.Linear(4, 1), count()
+    model.register_buffer("late", first)
+    model.register_forward_pre_hook(lambda *_: setattr(model, "late", values_at(next(steps))))
+    return cluster.make(model=model)
+
+
+CACHES = {
+    "filled once": lambda _: torch.arange(8.0).cos(),
+    "grown in every step": lambda step: torch.arange(4096.0 + 64 * step).cos(),
+    "replaced now and then": lambda step: torch.full((8,), (step + 1) // 2 / 3),
+    "mask": lambda step: torch.ones(step + 1, step + 1, dtype=torch.bool).tril(),
+}
+
+
+@pytest.mark.parametrize("first", [None, torch.empty(0)], ids=["absent", "empty"])
+@pytest.mark.parametrize("kind", CACHES)
+def test_a_cache_may_appear_after_the_start(cluster, first, kind):
+    with with_late_buffer(cluster, first, CACHES[kind]) as toy:
+        toy.train(model_watch.PERIOD_STEPS + model_watch.SAMPLED_STEPS)
+        toy.learner.drain(0)
+
+
+@pytest.mark.parametrize("first", [None, torch.empty(0)], ids=["absent", "empty"])
+def test_a_statistic_may_not_appear_after_the_start(cluster, first):
+    toy = with_late_buffer(cluster, first, lambda _: torch.randn(3))
     toy.learner.start()
-    model.ranges.resize_(3)
-    with pytest.raises(ManifestError, match=r"'ranges' was .* \(0,\) and has become .* \(3,\).*forward pass"):
-        toy.train(8)
+    with pytest.raises(ManifestError, match=r"'late' changes in every step.*forward pass.*persistent=False"):
+        toy.train(model_watch.SAMPLED_STEPS)
     toy.learner.close()
 
 
-def test_an_optimizer_that_was_left_out_is_refused_before_its_first_step(cluster):
+def with_left_out_optimizer(cluster, **arguments):
     model = nn.Linear(4, 1)
-    toy = cluster.make(model=model, optimizer=lambda _, lr: torch.optim.SGD([model.weight], lr))
-    left_out, before = torch.optim.Adam([model.bias]), model.bias.item()
+    toy = cluster.make(model=model, optimizer=lambda _, lr: torch.optim.SGD([model.weight], lr), **arguments)
     toy.learner.start()
-    toy.train()
+    return toy, torch.optim.Adam([model.bias])
+
+
+def test_an_optimizer_that_was_left_out_is_refused_also_after_a_restart(cluster, tmp_path):
+    toy, left_out = with_left_out_optimizer(cluster, checkpoint_dir=tmp_path / "own")
     torch.optim.SGD(nn.Linear(1, 1).parameters(), 1).step()  # that of another model
-    model(torch.ones(4)).backward()
-    with pytest.raises(UsageError, match="'bias' is trained by an optimizer, Adam, that the learner was not given"):
-        left_out.step()
-    assert model.bias.item() == before
-    toy.learner.close()
+    toy.train()
     left_out.step()
+    with pytest.raises(ManifestError, match="'bias' is trained by an optimizer, Adam, that the learner was not given"):
+        toy.train()
+    toy.learner.close()
+    with pytest.raises(ManifestError, match="failed before: Parameter 'bias' is trained by an optimizer"):
+        with_left_out_optimizer(cluster, checkpoint_dir=tmp_path / "own")
+
+
+def test_another_optimizer_may_calibrate_the_model_after_the_last_step(cluster):
+    cluster.start_outer()
+    toy, left_out = with_left_out_optimizer(cluster)
+    toy.train()
+    left_out.step()
+    assert toy.learner.drain()
+    toy.learner.close()
 
 
 def test_a_restart_does_not_forget_that_the_script_unfreezes_a_layer(cluster, tmp_path):

@@ -31,7 +31,6 @@ from isles.workers.learner.tensors.load_watch import LoadWatch, sample
 from isles.workers.learner.tensors.local_tensors import check_finite, check_saved, restore_parameters
 from isles.workers.learner.tensors.model_watch import ModelWatch
 from isles.workers.learner.tensors.names import named_tensors
-from isles.workers.learner.tensors.optimizer_watch import OptimizerWatch
 from isles.workers.learner.tensors.optimizers import InnerOptimizers
 from isles.workers.learner.tensors.slots import TensorSlot, add_residuals, read_exact, subtract_exact, write_exact
 from isles.workers.learner.tensors.snapshots import BackgroundCopies
@@ -73,7 +72,6 @@ class RankModel:
         self.slots: dict[str, TensorSlot] = {}
         """The synchronised tensors of which this rank holds values."""
         self._loads: LoadWatch | None = None
-        self._others: OptimizerWatch | None = None
         self.tensors: ModelTensors
         self.data_place: tuple[int, int] | None = None
         """The data rank and the number of data ranks."""
@@ -157,8 +155,7 @@ class RankModel:
         self.inner.start()
         self._loads = LoadWatch(self.tensors, self._optimizers, self.finish_sending)
         self._loads.start()
-        self._others = OptimizerWatch(self.tensors.parameters, self._optimizers)
-        self._others.start()
+        self._watch.start()
 
     def close(self) -> None:
         """Remove the hooks. Idempotent."""
@@ -167,8 +164,7 @@ class RankModel:
             self._copies.close()
         if self._loads is not None:
             self._loads.close()
-        if self._others is not None:
-            self._others.close()
+            self._watch.close()
 
     # ---------------------------------------------------------------------------------------------------------- syncing
 
@@ -245,6 +241,7 @@ class RankModel:
     def note_step(self) -> None:
         """Record whether the optimizer steps since the last call ran the hook that waits for copies."""
         if self._copies is not None:
+            self._watch.observe_step()
             self._will_wait = self._copies.will_wait
             self._copies.forget_steps()
 

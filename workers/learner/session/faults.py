@@ -11,7 +11,6 @@ from isles.workers.learner.tensors.batch_watch import BatchWatch
 from isles.workers.learner.tensors.inspection import ModelTensors
 from isles.workers.learner.tensors.load_watch import LoadWatch
 from isles.workers.learner.tensors.model_watch import ModelWatch
-from isles.workers.learner.tensors.optimizer_watch import OptimizerWatch
 from isles.workers.learner.tensors.overflow_watch import OverflowWatch
 
 
@@ -41,7 +40,6 @@ class FaultDetector:
         self.model_watch = model_watch
         self.batch_watch = BatchWatch(options.model)
         self._overflow_watch = OverflowWatch()
-        self._optimizer_watch = OptimizerWatch(tensors.parameters, options.optimizers)
         self._optimizers = options.optimizers
         self._check_model = executor.check_model
         if is_private:
@@ -50,21 +48,21 @@ class FaultDetector:
     def start(self) -> None:
         """Install the hooks on the model and its optimizers."""
         self._overflow_watch.start(self._optimizers)
-        self._optimizer_watch.start()
+        if self.model_watch is not None:
+            self.model_watch.start()
         self.load_watch.start()
 
     def close(self) -> None:
         """Remove the hooks. Idempotent."""
         self._overflow_watch.close()
-        self._optimizer_watch.close()
+        if self.model_watch is not None:
+            self.model_watch.close()
         self.batch_watch.close()
         self.load_watch.close()
 
     def check_end(self) -> None:
         """Check the whole model before the last work is submitted. Raises what `check_step` raises."""
         self.load_watch.check()
-        if self.model_watch is not None:
-            self.model_watch.frozen.checks_left = 0
         self._check_model()
 
     def check_step(self, step: StepReport, has_bad_metrics: Callable[[], bool]) -> int:
@@ -77,11 +75,13 @@ class FaultDetector:
 
         Raises:
             UsageError: If weights from `load_state_dict` are in effect.
-            ManifestError: If a frozen parameter was changed.
+            ManifestError: If the run would lose some of the training, as that of a frozen parameter.
         """
         self.load_watch.check()
-        if self.model_watch is not None and self.model_watch.frozen.suspects:
-            self._check_model()
+        if self.model_watch is not None:
+            self.model_watch.observe_step()
+            if self.model_watch.has_suspects:
+                self._check_model()
         if step.cursor:  # the broker divides the data
             self.batch_watch.close()
         self.batch_watch.end_step()

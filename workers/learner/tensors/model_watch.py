@@ -2,23 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from itertools import chain, repeat
-from operator import attrgetter, is_
-from typing import Final
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
+from operator import attrgetter
+from typing import Any, Final
 
-from torch import nn
+import torch
+from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.utils.hooks import RemovableHandle
 
 from isles.proto.errors import ManifestError
-from isles.proto.run.manifest import MARKED_ROLES
-from isles.workers.learner.tensors.frozen_watch import FrozenWatch
+from isles.workers.learner.tensors.frozen_watch import FrozenWatch, sample_floats
 from isles.workers.learner.tensors.inspection import ModelTensors, check_optimizer
 from isles.workers.learner.tensors.local_tensors import is_local
 from isles.workers.learner.tensors.names import named_tensors, renamer
-from isles.workers.learner.tensors.slots import changed_form
 
 REMEDY: Final = "Unfreeze, replace, resize or cast layers before starting, identically in all learners."
+PERIOD_STEPS: Final = 32
+"""Sampling waits for the device, so it happens only in the first SAMPLED_STEPS of this many steps."""
+SAMPLED_STEPS: Final = 3
+"""A cache that is filled or replaced does not differ after each of this many consecutive steps. A statistic does."""
 _FORM: Final = attrgetter("shape", "dtype", "requires_grad")
 
 
@@ -36,30 +41,69 @@ class ModelWatch:
         named = named_tensors(described.model, self._names)
         self._parameters = {name: one for name, one in named.items() if id(one) in self._ids}
         self._initial_forms = {name: _FORM(one) for name, one in self._parameters.items()}
-        self._initial_buffers = set(self._persistent_buffers())
-        empty = (spec.name for spec in described.specs if spec.role in MARKED_ROLES and not spec.num_values)
-        self._empty = {name: described.buffers[name].tensor for name in empty}
-        """The buffers that no fragment holds, and whose growth nothing else would notice."""
+        self._known_buffers = {name for name, one in self._persistent_buffers() if one.numel()}
+        self._moving: dict[tuple[str, torch.Size], Tensor] = {}
+        """Samples of the other buffers by name and shape, while they change in each step of this period."""
+        held = _held_by(optimizers)
+        self._unoptimized = {id(one): name for name, one in described.parameters.items() if id(one) not in held}
+        self._hook: RemovableHandle | None = None
+        self._left_out: tuple[str, str] | None = None
+        """A parameter, and the class of an optimizer that has stepped it, but that the learner was not given."""
+        self._num_steps = 0
+        self._fault: ManifestError | None = None
         self.frozen = FrozenWatch(described, optimizers)
         self._remember_structure()
+
+    def start(self) -> None:
+        """Watch all optimizers of the process, if some synchronised parameters are in none of the learner's."""
+        if self._unoptimized:
+            self._hook = register_optimizer_step_pre_hook(self._on_optimizer_step)
+
+    def close(self) -> None:
+        """Remove the hook. Idempotent."""
+        if self._hook is not None:
+            self._hook.remove()
+
+    @property
+    def has_suspects(self) -> bool:
+        """Whether `check_structure` should be called now."""
+        return self._fault is not None or bool(self.frozen.suspects)
+
+    def observe_step(self) -> None:
+        """Look for training that the run would lose, which `check_structure` then raises. Call it at each step.
+
+        Only at steps is the model as it trains. An evaluation may merge adapters or add caches, also at the end.
+        """
+        self._num_steps += 1
+        phase = self._num_steps % PERIOD_STEPS
+        try:
+            if self._left_out is not None:
+                name, kind = self._left_out
+                raise ManifestError(
+                    f"Parameter {name!r} is trained by an optimizer, {kind}, that the learner was not given, so its "
+                    "state would be lost at a restart. Pass all optimizers as a list: Learner(model, [first, second])."
+                )
+            if phase == 1 or self._moving:
+                self._compare_new_buffers(phase)
+            if phase == SAMPLED_STEPS:
+                self.frozen.compare_samples(is_full=True)
+        except ManifestError as error:
+            self._fault = self._fault or error
 
     def check_structure(self) -> None:
         """Raise ManifestError if the model's tensors, their forms or the frozen values have changed.
 
         Call it on the training thread between steps: during a step, a loop may swap tensors temporarily.
         """
+        if self._fault is not None:
+            raise self._fault
         if (
             list(map(id, chain.from_iterable(self._views))) != self._member_ids
             or list(map(_FORM, self._parameters.values())) != self._forms
-            or self._unset_buffers() != self._unset
         ):
             self._compare_by_name()
             self._remember_structure()  # a harmless change, such as a new wrapper
-        for name, first in self._empty.items():
-            if (tensor := self._described.buffers[name].tensor).numel():
-                raise changed_form(name, first.dtype, (0,), tensor)
-        optimized = chain.from_iterable(group["params"] for one in self._optimizers for group in one.param_groups)
-        if not self._ids.issuperset(map(id, optimized)):
+        if not self._ids.issuperset(_held_by(self._optimizers)):
             check_optimizer(self._described.model, *self._optimizers)
         self.frozen.check()
 
@@ -69,26 +113,41 @@ class ModelWatch:
 
     def _remember_structure(self) -> None:
         """Keep live views of the modules' tables, which are much faster to scan than `named_parameters`."""
-        modules = list(self._described.model.modules())
+        modules = self._described.model.modules()
         tables = [table for module in modules for table in (module._modules, module._parameters)]  # noqa: SLF001
         self._views = [table.values() for table in tables]
         self._members = list(chain.from_iterable(self._views))  # keeps their IDs from being reused
         self._member_ids = list(map(id, self._members))
         self._forms = list(map(_FORM, self._parameters.values()))
-        self._buffer_views = [module._buffers.values() for module in modules]  # noqa: SLF001
-        self._unset = self._unset_buffers()
 
-    def _unset_buffers(self) -> list[bool]:
-        """Return which buffers are None. Their IDs say nothing, since a module may replace them in every step."""
-        return list(map(is_, chain.from_iterable(self._buffer_views), repeat(None)))
+    def _on_optimizer_step(self, optimizer: Optimizer, *_: Any) -> None:
+        if torch.compiler.is_compiling() or any(optimizer is one for one in self._optimizers):
+            return
+        if (suspects := _held_by([optimizer]) & self._unoptimized.keys()) and (
+            lost := suspects - _held_by(self._optimizers)
+        ):
+            self._left_out = min(self._unoptimized[key] for key in lost), type(optimizer).__name__
 
-    def _persistent_buffers(self) -> Iterator[str]:
+    def _compare_new_buffers(self, phase: int) -> None:
+        """Refuse a running statistic that was absent or empty at the start. Any other such buffer counts as a cache."""
+        new = {name: one for name, one in self._persistent_buffers() if name not in self._known_buffers}
+        samples = sample_floats({name: one for name, one in new.items() if not is_local(name, self._local_tensors)})
+        last, found = self._moving, {(name, new[name].shape): one for name, one in samples.items()}
+        self._moving = {key: one for key, one in found.items() if phase == 1 or not one.equal(last.get(key, one))}
+        if self._moving and phase >= SAMPLED_STEPS:
+            raise ManifestError(
+                f"Buffer {min(self._moving)[0]!r} changes in every step, but had no values when the learner started, "
+                "so it is neither merged nor in the result. Create it before, for example with one forward pass, in a "
+                "new run. If it is a cache, register it with persistent=False."
+            )
+
+    def _persistent_buffers(self) -> Iterator[tuple[str, Tensor]]:
         rename = renamer(self._described.model, self._names)
         for path, module in self._described.model.named_modules(remove_duplicate=False):
             unsaved = getattr(module, "_non_persistent_buffers_set", ())
-            for key, _ in module.named_buffers(recurse=False, remove_duplicate=False):
+            for key, tensor in module.named_buffers(recurse=False, remove_duplicate=False):
                 if key not in unsaved:
-                    yield rename(f"{path}.{key}".lstrip("."))
+                    yield rename(f"{path}.{key}".lstrip(".")), tensor
 
     def _compare_by_name(self) -> None:
         named = named_tensors(self._described.model, self._names)
@@ -109,10 +168,7 @@ class ModelWatch:
                     f"Parameter {name!r} was {dtype} of shape {tuple(shape)} when the learner started and has become "
                     f"{named[name].dtype} of shape {tuple(named[name].shape)}. {REMEDY}"
                 )
-        for name in self._persistent_buffers():
-            if name not in self._initial_buffers and not is_local(name, self._local_tensors):
-                raise ManifestError(
-                    f"Buffer {name!r} appeared after the learner started, so it is neither merged nor in the result. "
-                    "Create it before, for example with one forward pass, in a new run. If it is a cache, register it "
-                    "with persistent=False."
-                )
+
+
+def _held_by(optimizers: Iterable[Optimizer]) -> set[int]:
+    return {id(one) for optimizer in optimizers for group in optimizer.param_groups for one in group["params"]}

@@ -68,16 +68,6 @@ def _word_type(dtype: torch.dtype) -> torch.dtype:
     return torch.int8 if dtype == torch.int8 else torch.uint8
 
 
-def changed_form(name: str, dtype: torch.dtype, shape: Sequence[int], tensor: torch.Tensor) -> ManifestError:
-    """Return the error for a buffer that no longer has the dtype or shape that the run has."""
-    return ManifestError(
-        f"Buffer {name!r} was {dtype} of shape {tuple(shape)} and has become {tensor.dtype} of shape "
-        f"{tuple(tensor.shape)}, so it cannot be merged. If the first forward pass does that, run one before the "
-        "learner starts, in a new run. If it is a cache, register it with persistent=False, or name it in "
-        "local_tensors."
-    )
-
-
 @dataclass(slots=True)
 class TensorSlot:
     """A tensor of the model, with its place in the vector of its fragment."""
@@ -96,7 +86,12 @@ class TensorSlot:
         tensor = self.source.tensor
         shape = self.place.shape[:-1] if self.is_words else self.place.shape
         if (tensor.dtype, tensor.shape) != (self.dtype, shape):
-            raise changed_form(self.place.name, self.dtype, shape, tensor)
+            raise ManifestError(
+                f"Buffer {self.place.name!r} was {self.dtype} of shape {shape} and has become {tensor.dtype} of shape "
+                f"{tuple(tensor.shape)}, so it cannot be merged. If the first forward pass does that, run one before "
+                "the learner starts, in a new run. If it is a cache, register it with persistent=False, or name it in "
+                "local_tensors."
+            )
         return as_words(self.source.make_writable()) if self.is_words else tensor
 
     @property
