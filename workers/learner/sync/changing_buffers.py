@@ -178,8 +178,9 @@ def _running_mode(place: TensorSlice, values: Vector) -> Mode:
 
 
 def _is_normalised(values: Vector) -> bool:
-    """Return whether the tensor, or each of its slices along one dimension, is a unit vector."""
+    """Return whether the tensor, each of its slices along one dimension, or each of its filters is a unit vector."""
     with np.errstate(over="ignore"):
         squares = np.square(values)
-        axes = [None, *(axis for axis, size in enumerate(values.shape) if 1 < size < values.size)]
+        axes: list[int | tuple[int, ...] | None] = [None, tuple(range(1, values.ndim)) or None]
+        axes += [axis for axis, size in enumerate(values.shape) if 1 < size < values.size]
         return values.size > 1 and any((abs(np.sqrt(squares.sum(axis)) - 1) < UNIT_TOLERANCE).all() for axis in axes)

@@ -127,6 +127,7 @@ WHOLE = {
     "unit vector": (torch.randn(8), unit),
     "unit vector in bfloat16": (torch.randn(8).bfloat16(), unit),
     "unit rows": (torch.randn(5, 8), unit),
+    "unit filters": (torch.randn(3, 4, 5), lambda state: unit(state.flatten(1)).view_as(state)),
     "queue": (torch.zeros(16), enqueue),
     "mask of floats": (torch.ones(64), lambda state: 3 - state + torch.randint(2, (64,))),
     "mask of booleans": (torch.ones(64, dtype=torch.bool), lambda _: torch.rand(64) < 0.5),
@@ -241,6 +242,24 @@ def test_with_bounded_influence_only_a_majority_replaces_a_buffer():
         run.sites[number].state.fill_(True)
         run.round()
         assert run.state.tolist() == [is_taken] * 3
+
+
+@pytest.mark.parametrize(
+    ("first", "change", "excess"),
+    [
+        (unit(torch.ones(8)), unit, lambda state: 1e6 * unit(state)),
+        (torch.tensor(0), lambda state: state + 1, lambda state: state + 2**40),
+        (torch.ones(64, dtype=torch.bool), lambda _: torch.arange(64) > 1, torch.zeros_like),
+    ],
+    ids=["unit vector", "counter", "mask"],
+)
+def test_with_bounded_influence_the_heaviest_learner_cannot_set_values_far_from_the_others(first, change, excess):
+    run = Run(first, bounded_influence=True)
+    for site, step in zip(run.sites, (excess, change, change), strict=True):
+        site.train(step)
+    wanted = run.sites[1].state.clone()
+    run.round(weights=(3, 2, 2))
+    torch.testing.assert_close(run.state, wanted, rtol=0, atol=1e-6)
 
 
 def test_a_large_constant_is_not_sent_with_the_statistics():
