@@ -46,3 +46,18 @@ def join_with_own_buffers(folder):
 
 def test_a_buffer_that_differs_between_ranks_is_refused(ranks, tmp_path):
     assert all("'experts' differs between the ranks" in text for text in ranks().run(join_with_own_buffers, tmp_path))
+
+
+def train_with_a_late_statistic(folder):
+    with run(folder) as arguments:
+        job = Job("fsdp")
+        with pytest.raises(ManifestError) as raised, job.join(**arguments):  # noqa: PT012
+            for _ in range(9):
+                if dist.get_rank():
+                    job.net.register_buffer("mean", torch.randn(2))
+                job.train()
+        return str(raised.value)
+
+
+def test_a_statistic_that_appears_on_one_rank_stops_all(ranks, tmp_path):
+    assert all("'mean' changes in every step" in text for text in ranks().run(train_with_a_late_statistic, tmp_path))

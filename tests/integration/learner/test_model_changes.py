@@ -48,6 +48,18 @@ def test_a_structural_change_is_refused_even_if_the_optimizer_is_unaware(toy, ki
         calls[call]()
 
 
+def test_a_layer_that_is_frozen_after_the_start_may_be_unfrozen_and_is_merged(toy, cluster):
+    cluster.start_outer()
+    toy.model[2].requires_grad_(False)
+    toy.train(8)
+    before = toy.model[2].weight.detach().clone()
+    toy.model[2].requires_grad_(True)
+    toy.train(8)
+    assert toy.learner.drain()
+    merged = cluster.parameters(toy.learner.record).tensors()["2.weight"]
+    assert not torch.allclose(merged, before.cpu(), atol=1e-4)
+
+
 def test_harmless_changes_are_accepted(toy, cluster):
     cluster.start_outer()
     toy.model[1] = nn.ReLU()
