@@ -21,9 +21,11 @@ def train(folder, form, first_seed):
         owner = job.net.up or job.net.down  # each pipeline stage has its own
         owner.register_buffer("seeds", torch.tensor([first_seed, 2**60 + 1]))
         owner.register_buffer("limit", torch.tensor(-math.inf))
+        owner.register_buffer("positions", torch.arange(3))
         with job.join(**arguments, checkpoint_dir=Path(folder, "checkpoint")):
-            for _ in range(9):
+            for step in range(9):
                 owner.seeds += 1
+                owner.positions = torch.arange(4 + step + dist.get_rank())  # a table may grow
                 job.train()
         return owner.seeds.tolist(), owner.limit.item()
 

@@ -11,6 +11,7 @@ from torch import nn
 from torch.nn.utils import parametrizations
 
 from isles.ops.cli.main import run as run_command
+from isles.proto.errors import ManifestError
 from isles.proto.run.manifest import Manifest
 from isles.workers.learner.session import model_access
 from isles.workers.learner.tensors.inspection import describe
@@ -119,6 +120,60 @@ def test_a_restart_keeps_a_change_that_was_not_merged(cluster, tmp_path):
     first.learner.close()
     parameters = train_together(cluster, [cluster.make(model=Tables(), checkpoint_dir=tmp_path / "own")], version=1)
     assert torch.equal(parameters.tensors()["seeds"], first.model.seeds.cpu())
+
+
+class Caches(nn.Linear):
+    """Builds its tables for the longest length so far."""
+
+    def __init__(self):
+        super().__init__(4, 1)
+        self.resize(4)
+
+    def resize(self, length):
+        self.register_buffer("cosines", torch.arange(length).cos())
+        self.register_buffer("rounded", torch.arange(length).cos().bfloat16())
+        self.register_buffer("positions", torch.arange(length).expand(1, -1))
+        self.register_buffer("mask", torch.ones(length, length).tril().log())
+
+
+@pytest.mark.parametrize("length", [2, 9])
+def test_tables_may_be_resized_and_the_result_fits_a_new_model(cluster, tmp_path, length):
+    def build():
+        model = Caches()
+        model.register_buffer("mean", torch.zeros(4))
+        model.register_forward_pre_hook(lambda _, inputs: (model.resize(length), model.mean.add_(0.3), None)[-1])
+        return model
+
+    first = cluster.make(model=build(), checkpoint_dir=tmp_path / "own")
+    with first:
+        first.train(9)
+        first.learner.drain(0)
+    second = cluster.make(model=build(), checkpoint_dir=tmp_path / "own")
+    second.learner.start()
+    assert second.model.mask.shape == (4, 4), "a restarted script knows only its first length"
+    second.learner.close()
+    third = cluster.make(model=build(), checkpoint_dir=tmp_path / "own")
+    parameters = train_together(cluster, [third])
+    assert third.model.mask.shape == (length, length)
+    result, tables = parameters.tensors(), dict(Caches().named_buffers())
+    assert_equal({name: result[name] for name in tables}, tables)
+    parameters.load_into(third.model)
+    assert torch.equal(third.model.mean.cpu(), result["mean"])
+    assert result["mean"].all()
+
+
+@pytest.mark.parametrize(
+    "change",
+    [lambda old: torch.randn(9) + 5, lambda old: old.double(), lambda old: old.resize_(9)],
+    ids=["other values", "other type", "in place"],
+)
+def test_any_other_change_of_form_is_refused(cluster, change):
+    toy = cluster.make(model=Caches())
+    toy.learner.start()
+    toy.model.cosines = change(toy.model.cosines)
+    with pytest.raises(ManifestError, match=r"'cosines' was torch.float32 of shape \(4,\) and has become"):
+        toy.train(16)
+    toy.learner.close()
 
 
 def test_a_stored_run_keeps_its_roles(cluster, monkeypatch):

@@ -32,7 +32,7 @@ from isles.proto.run.record import RunRecord
 from isles.proto.runtime.clock import Clock, SystemClock
 from isles.workers.learner.tensors.names import named_tensors
 from isles.workers.learner.tensors.observers import size_observers
-from isles.workers.learner.tensors.slots import tensor_of
+from isles.workers.learner.tensors.slots import is_resized_table, tensor_of
 
 _Reply = TypeVar("_Reply", bound=Message)
 
@@ -133,6 +133,9 @@ class GlobalParameters:
         own = named_tensors(model, self.manifest.names)
         for name, values in self.each_tensor(skipped):
             tensor = own.get(name)
+            is_buffer = not isinstance(tensor, nn.Parameter)
+            if tensor is not None and is_buffer and (not values.numel() or is_resized_table(tensor, values)):
+                continue  # a cache, which an earlier evaluation may have filled or grown
             if tensor is None or tensor.shape != values.shape:
                 what = "no such tensor" if tensor is None else f"the shape {tuple(tensor.shape)}"
                 raise ManifestMismatchError(

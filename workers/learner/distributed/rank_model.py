@@ -368,7 +368,7 @@ class RankModel:
         restore_parameters(self.tensors.local_parameters, checkpoint.buffers)
         for name, buffer in self.tensors.buffers.items():
             if name in checkpoint.buffers and not is_dtensor(buffer.tensor):
-                buffer.put(checkpoint.buffers[name])
+                buffer.put(checkpoint.buffers[name], is_merged=name in self.slots)
         for fragment, theta in checkpoint.thetas.items():
             for one in (one for one in self._manifest.slices(fragment) if one.name in self.slots):
                 slot, box = self.slots[one.name], self._parts[one.name].box

@@ -462,9 +462,10 @@ class SyncExecutor:
         check_saved(self._local_parameters, checkpoint.buffers)
         differences = self._optimizers.load(checkpoint.optimizer_state, checkpoint.shadows)
         restore_parameters(self._local_parameters, checkpoint.buffers)
+        merged = {name for fragment in self._flat.fragments for name in fragment.tensor_names}
         for buffer, values in checkpoint.buffers.items():
             if buffer in self._buffers:
-                self._buffers[buffer].put(values)
+                self._buffers[buffer].put(values, is_merged=buffer in merged)
         for fragment, theta in checkpoint.thetas.items():  # all, since optimizer copies move relative to them
             self._flat.restore(fragment, theta, checkpoint.lives, checkpoint.lags)
         return differences

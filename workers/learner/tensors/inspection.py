@@ -92,14 +92,14 @@ class BufferSlot:
         return plain.detach().to("cpu", copy=True).contiguous()
 
     @torch.no_grad()
-    def put(self, values: torch.Tensor) -> None:
-        """Restore the result of `saved`, in place if shape and dtype match."""
+    def put(self, values: torch.Tensor, *, is_merged: bool = False) -> None:
+        """Restore the result of `saved`, in place if shape and dtype match. A merged buffer keeps the run's form."""
         old = self.tensor
         if old.is_complex():
             values = torch.view_as_complex(values)
         if (old.shape, old.dtype) == (values.shape, values.dtype):
             self.make_writable().copy_(values)
-        else:
+        elif not is_merged:
             setattr(self.module, self.key, values.to(old.device, copy=True))
 
 

@@ -12,7 +12,7 @@ float64 tensor needs no residual. Residuals are kept on the host.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 import torch
@@ -22,7 +22,7 @@ from isles.proto.codec.torch_codec import HOST
 from isles.proto.errors import ManifestError
 from isles.proto.run.manifest import TensorSlice
 from isles.workers.learner.tensors.copier import Copier, Group, batches
-from isles.workers.learner.tensors.dtensors import local
+from isles.workers.learner.tensors.dtensors import is_dtensor, local
 from isles.workers.learner.tensors.inspection import BufferSlot
 
 EXACT_DTYPES: Final = frozenset({torch.float32, torch.float64})
@@ -31,6 +31,8 @@ COUNTER_MAX: Final = 1 << 53
 """Largest value written to an integer buffer: above any step count, and exact in every conversion."""
 BATCH_BYTES: Final = 16 << 20
 """Float32 bytes written at a time. Temporary memory is a small multiple of this, however large a tensor is."""
+TABLE_TOLERANCE: Final = 0.01
+"""Above the differences between two computations of a table of sines in bfloat16."""
 
 
 def fit(values: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
@@ -68,6 +70,18 @@ def _word_type(dtype: torch.dtype) -> torch.dtype:
     return torch.int8 if dtype == torch.int8 else torch.uint8
 
 
+def is_resized_table(tensor: torch.Tensor, first: torch.Tensor) -> bool:
+    """Return whether `tensor` is `first` for another length, as a RoPE table or a causal mask: they start alike."""
+    is_alike = (tensor.dtype, tensor.dim()) == (first.dtype, first.dim()) and tensor.shape != first.shape
+    if not is_alike or not tensor.numel() or is_dtensor(tensor) or is_dtensor(first):
+        return False
+    corner = tuple(slice(min(sizes)) for sizes in zip(tensor.shape, first.shape, strict=True))
+    new, old = tensor[corner].to(first.device), first[corner]
+    if new.is_complex() or (new.is_floating_point() and new.element_size() > 1):
+        return torch.allclose(new, old, TABLE_TOLERANCE, TABLE_TOLERANCE)
+    return torch.equal(new, old)
+
+
 @dataclass(slots=True)
 class TensorSlot:
     """A tensor of the model, with its place in the vector of its fragment."""
@@ -77,6 +91,12 @@ class TensorSlot:
     dtype: torch.dtype
     rounding_residual: torch.Tensor | None = None
     """Float32, on the host; None = zeros."""
+    _fitting: torch.Tensor | None = field(default=None, init=False)
+    """The last buffer that had the run's form. It stands in for a table that the model has resized."""
+
+    def __post_init__(self) -> None:
+        if isinstance(self.source, BufferSlot):
+            _ = self.live
 
     @property
     def live(self) -> torch.Tensor:
@@ -85,14 +105,16 @@ class TensorSlot:
             return self.source
         tensor = self.source.tensor
         shape = self.place.shape[:-1] if self.is_words else self.place.shape
-        if (tensor.dtype, tensor.shape) != (self.dtype, shape):
+        if (tensor.dtype, tensor.shape) == (self.dtype, shape):
+            self._fitting = self.source.make_writable() if self.is_words else tensor
+        elif self._fitting is None or not is_resized_table(tensor, self._fitting):
             raise ManifestError(
                 f"Buffer {self.place.name!r} was {self.dtype} of shape {shape} and has become {tensor.dtype} of shape "
                 f"{tuple(tensor.shape)}, so it cannot be merged. If the first forward pass does that, run one before "
                 "the learner starts, in a new run. If it is a cache, register it with persistent=False, or name it in "
                 "local_tensors."
             )
-        return as_words(self.source.make_writable()) if self.is_words else tensor
+        return as_words(self._fitting) if self.is_words else self._fitting
 
     @property
     def is_rounded(self) -> bool:
