@@ -148,6 +148,20 @@ def test_a_change_through_data_is_refused_unless_it_is_a_rounding_error(toy, fac
         toy.train()  # the third step
 
 
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+def test_an_adapter_may_be_merged_and_taken_out_thousands_of_times(dtype):
+    torch.manual_seed(0)
+    model = nn.Linear(64, 64).to(dtype).requires_grad_(False)
+    watch, weight = frozen_watch.FrozenWatch(inspection.describe(model), []), model.weight.data
+    for _ in range(3000):
+        change = torch.randn(64, 64) * 0.1
+        weight.add_(change).sub_(change.to(dtype))  # as peft does
+    watch.compare_samples(is_full=True)
+    weight.neg_()
+    with pytest.raises(ManifestError, match="'weight' is frozen and was changed"):
+        watch.compare_samples(is_full=True)
+
+
 def test_a_change_through_data_is_found_later_in_the_run(toy):
     toy.train(4)
     toy.model[0].bias.data.add_(1)
