@@ -36,7 +36,7 @@ from isles.proto.runtime.digests import digest_of
 
 LIMIT_BYTES: Final = 2 << 30
 SERVE: Final = """
-from isles.ops.main import main
+from isles.ops.cli.main import main
 from isles.proto.client.window import Window
 Window.room, Window.piece_bytes = lambda *_: 1 << 40, 1 << 40
 main()

@@ -1,4 +1,4 @@
-"""The `isles` command line. Commands are imported on use, so `isles --help` loads only click.
+"""Entry point of the `isles` command. Commands are imported on use, so `isles --help` loads only click.
 
 A failed command prints a one-line error to standard error. The exit codes are:
 
@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import errno
 import importlib
+import os
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -37,6 +38,7 @@ from isles.ops.cli.help import add_help
 from isles.ops.cli.spellings import add_spellings
 from isles.ops.processes import container_log
 from isles.proto.runtime.advice import shown_with
+from isles.proto.runtime.exit_collection import skip_last_collection
 
 EXIT_FAILED: Final = 1
 EXIT_USAGE: Final = 2
@@ -191,6 +193,15 @@ def _run(arguments: Sequence[str] | None, hints: object) -> int:
     return code if isinstance(code, int) else 0
 
 
+def main() -> None:
+    """Run the console script."""
+    container_log.start(sys.argv[1:])
+    if RESULT_VARIABLE in os.environ:  # `docker compose exec` skips the entry point, which applies FLAGS
+        os.execv(sys.executable, [*CONTAINER_ENTRY, *sys.argv[1:]])  # noqa: S606 - this interpreter, without a shell
+    skip_last_collection()
+    sys.exit(run())
+
+
 def _report_error(text: str, code: int) -> int:
     from isles.proto.config.credentials import redact
 
@@ -219,3 +230,7 @@ def _report_internal_error(error: Exception) -> int:
     return _report_error(
         f"unexpected {type(error).__name__}: {error} (internal error; see the log)", EXIT_INTERNAL_ERROR
     )
+
+
+if __name__ == "__main__":
+    main()

@@ -11,7 +11,7 @@ from isles import __version__
 from isles.proto.errors import RefusedError
 from support.fork_server.client import BIN
 from support.ports import free_address
-from support.releases import ISLES, NEWEST, OUTBOX, check_out, file_bytes, unpack
+from support.releases import NEWEST, OUTBOX, RELEASED_ISLES, check_out, command_for, file_bytes, unpack
 from support.wait import WAIT_SECONDS, until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
@@ -33,7 +33,7 @@ class Fleet:
         self.alerts()
 
     def start(self, environment, command, **pipes):
-        words = [*ISLES, *command.split()]
+        words = [*command_for(environment), *command.split()]
         process = self.stack.enter_context(subprocess.Popen(words, env=environment, text=True, **pipes))
         self.stack.callback(process.terminate)
         return process
@@ -75,8 +75,8 @@ def supervised(environment):
     """Return the start of a supervised command. `isles supervise` knows it by the name of its program."""
     if environment is None:
         return str(BIN / "isles")
-    (script := Path("isles")).write_text(ISLES[-1])
-    return f"{ISLES[0]} -P {script}"
+    (script := Path("isles")).write_text(RELEASED_ISLES[-1])
+    return f"{RELEASED_ISLES[0]} -P {script}"
 
 
 @pytest.mark.parametrize("is_home_new", [True, False], ids=["new broker", "released broker"])

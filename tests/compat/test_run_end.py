@@ -9,7 +9,7 @@ import pytest
 
 from isles.ops.cli.main import run
 from support.ports import free_address
-from support.releases import ISLES, check_out
+from support.releases import ISLES, RELEASED_ISLES, check_out
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
@@ -72,7 +72,7 @@ def test_a_run_that_a_release_finished_changes_only_under_a_raised_budget(releas
             print(command, file=learners.stdin, flush=True)
             return json.loads(learners.stdout.readline())
 
-        services = [start([*ISLES, *arguments], old) for arguments in (broker, outer)]
+        services = [start([*RELEASED_ISLES, *arguments], old) for arguments in (broker, outer)]
         learners = start_learners(RELEASED_IMPORTS, old)
         tell("join anna")
         is_drained, is_finished, final = tell("train 20")

@@ -79,7 +79,7 @@ def test_an_example_survives_a_kill_and_its_result_loads_without_isles(tmp_path,
         return output
 
     (tmp_path / "killed_once.py").write_text(KILLED_ONCE)
-    up = ["-m", "isles.ops.main", "up", "run", "--workers", num_workers, "--port", free_address().control_port]
+    up = ["-m", "isles.ops.cli.main", "up", "run", "--workers", num_workers, "--port", free_address().control_port]
     output = run(*up, "--", sys.executable, "killed_once.py", EXAMPLES / f"{example}.py")
     assert (tmp_path / "killed").exists()
     assert "the budget is reached" in output

@@ -32,7 +32,7 @@ pytestmark = pytest.mark.timeout(900)
 WEB_FILES, WEB_ROWS, CODE_FILES, CODE_ROWS = 8, 40_000, 4, 150
 COUNTING_WORKER = """
 import sys
-from isles.ops.main import main
+from isles.ops.cli.main import main
 from isles.workers.learner.comm import thread
 from isles.workers.trainer.training.step import InnerStep
 
@@ -147,7 +147,7 @@ def test_three_workers_stream_a_mixture_through_a_kill_a_joiner_and_server_error
 
     def start(name, *arguments):
         counting = script, tmp_path / f"{name}.seen"
-        program = counting if arguments[0] == "worker" else ("-m", "isles.ops.main")
+        program = counting if arguments[0] == "worker" else ("-m", "isles.ops.cli.main")
         command = [sys.executable, *program, *arguments]
         with (tmp_path / f"{name}.log").open("w") as log:
             variables = os.environ | {"AWS_ENDPOINT_URL": proxy.endpoint, "OMP_NUM_THREADS": "1"}

@@ -14,7 +14,7 @@ from support.ports import free_address
 from support.start_barrier import contributors
 from support.wait import WAIT_SECONDS
 
-ISLES = [sys.executable, "-P", "-m", "isles.ops.main"]
+ISLES = [sys.executable, "-P", "-m", "isles.ops.cli.main"]
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from graphlib import TopologicalSorter
 from pathlib import Path
 from tempfile import mkdtemp
 
-from support.fork_server.client import ENTRY
+from support.fork_server.client import RELEASED_ENTRY
 from support.ports import HOST, free_ports
 
 RELEASED_CONTAINER_ENTRY = """
@@ -126,7 +126,7 @@ class LocalProject:
             if words[0] == "python":
                 words[2:4] = ["-c", RELEASED_CONTAINER_ENTRY]
             else:
-                words[:1] = ["python", "-P", "-c", ENTRY]
+                words[:1] = ["python", "-P", "-c", RELEASED_ENTRY]
         return self._start(*map(local, words), folder=root, **variables)
 
     def _port(self, service):

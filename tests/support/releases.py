@@ -26,7 +26,7 @@ import tomllib
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from support.fork_server.client import ENTRY
+from support.fork_server.client import ENTRY, RELEASED_ENTRY
 from support.speed import python_path
 from support.wait import WAIT_SECONDS, until
 
@@ -34,6 +34,7 @@ ROOT = Path(__file__).resolve().parents[2]
 ARCHIVES = ROOT / "tests" / "compat" / "releases"
 SETTINGS_PAGE = "docs/reference/settings.md"
 ISLES = [sys.executable, "-P", "-c", ENTRY]
+RELEASED_ISLES = [sys.executable, "-P", "-c", RELEASED_ENTRY]
 """The command of a release, for the environment that `check_out` returns."""
 PLACEHOLDER = b"/RELEASE_FOLDER"
 """Stands for the folder of the recording in an archive's text files."""
@@ -183,6 +184,11 @@ def check_out(commit, folder):
     return {**os.environ, "PYTHONPATH": python_path(folder)}
 
 
+def command_for(environment):
+    """Return the command of the release whose `environment` this is, or that of the working tree for None."""
+    return ISLES if environment is None else RELEASED_ISLES
+
+
 def unpack(archive, folder):
     """Unpack an archive, as if its runs had been started in `folder`."""
     extract((ARCHIVES / f"{archive}.tar.xz").read_bytes(), folder)
@@ -288,8 +294,21 @@ def count_rounds(log):
     return log.read_text().count("round.committed") if log.exists() else 0
 
 
+def python_without_scripts(folder):
+    """Link this virtual environment into `folder`, less its scripts, and return its Python.
+
+    The launcher of 0.1.0 starts its children with any `isles` beside its Python, which is the working tree's.
+    """
+    if not (python := folder / "bin" / "python").exists():
+        python.parent.mkdir(parents=True)
+        python.symlink_to(sys.executable)
+        for name in ("pyvenv.cfg", "lib"):
+            (folder / name).symlink_to(Path(sys.prefix, name))
+    return python
+
+
 def start_run(folder, name, flags, environment):
-    command = [*ISLES, "up", f"--run-dir={name}"]
+    command = [python_without_scripts(folder.with_name("venv")), *RELEASED_ISLES[1:], "up", f"--run-dir={name}"]
     arguments = [KEEP_HISTORY, "--step-seconds=0.05", *flags.split()]
     return subprocess.Popen([*command, *arguments], cwd=folder, env=environment)
 
@@ -327,13 +346,13 @@ def train_on_and_roll_back(folder, name, environment):
     """Continue a stopped run, and take it back to that stop. Keep the release's list of points."""
     first_stop = count_rounds(folder / name / "logs" / "broker.jsonl")
     run_half_way(folder, name, "", environment)
-    command = [*ISLES, "rollback", name, f"--to={first_stop}", "--json"]
+    command = [*RELEASED_ISLES, "rollback", name, f"--to={first_stop}", "--json"]
     (folder / "points.json").write_bytes(subprocess.check_output(command, cwd=folder, env=environment))
 
 
 def end_and_keep(folder, name, environment):
     """End a stopped run with `isles finish`, and let Compose's next run replace a copy of it."""
-    subprocess.run([*ISLES, "finish", name], cwd=folder, env=environment, check=True)
+    subprocess.run([*RELEASED_ISLES, "finish", name], cwd=folder, env=environment, check=True)
     shutil.copytree(folder / name / "store", folder / "volumes/store")
     (results := folder / "volumes/results").mkdir()
     for file in ("summary.json", "model.safetensors"):
@@ -345,7 +364,7 @@ def finish_a_copy(folder, name, environment):
     """Keep the summary and weights with which the release finishes a run, and leave the run as it was."""
     run, stopped, results = folder / name, folder / "stopped", folder / "finished" / name
     shutil.copytree(run, stopped)
-    subprocess.run([*ISLES, "up", f"--run-dir={name}"], cwd=folder, env=environment, check=True)
+    subprocess.run([*RELEASED_ISLES, "up", f"--run-dir={name}"], cwd=folder, env=environment, check=True)
     results.mkdir(parents=True)
     for path in (run / "summary.json", *([*run.glob("model/*.safetensors")] or [run / "model.safetensors"])):
         shutil.copy(path, results)
@@ -361,7 +380,7 @@ def train_on_shared_store(index, folder, is_done, environment=None):
     with ExitStack() as stack:
 
         def start(*arguments):
-            process = subprocess.Popen([*ISLES, *arguments], cwd=folder, env=environment)
+            process = subprocess.Popen([*command_for(environment), *arguments], cwd=folder, env=environment)
             stack.callback(process.wait, WAIT_SECONDS)
             stack.callback(process.terminate)
             return process
@@ -388,7 +407,7 @@ def record_shared_store(folder, environment):
         index, environment = postgres.url(SHARED_SCHEMA), environment | s3.environment
 
         def isles(*arguments):
-            return subprocess.check_output([*ISLES, *arguments], cwd=folder, env=environment)
+            return subprocess.check_output([*RELEASED_ISLES, *arguments], cwd=folder, env=environment)
 
         isles("store", "copy", "run", index, f"--blobs={SHARED_BLOBS}")
         train_on_shared_store(index, folder, lambda log, _: count_rounds(log) >= num_rounds, environment)
@@ -410,7 +429,7 @@ def train_private_site(folder, num_steps, environment=None):
     services = [["broker", "--store=private/store", f"--port={address.control_port}"], ["outer", f"--broker={address}"]]
     with ExitStack() as stack:
         for arguments in services:
-            process = subprocess.Popen([*ISLES, *arguments], cwd=folder, env=environment)
+            process = subprocess.Popen([*command_for(environment), *arguments], cwd=folder, env=environment)
             stack.callback(process.wait, WAIT_SECONDS)
             stack.callback(process.terminate)
         epsilon = private_site.epsilon_for(num_steps)
@@ -438,14 +457,14 @@ def record_release(commit, source, folder, environment):
         if name == ENDED:
             end_and_keep(folder, name, environment)
         if name == LOWERED:
-            subprocess.run([*ISLES, "change", name, "--tokens=6000"], cwd=folder, env=environment, check=True)
+            subprocess.run([*RELEASED_ISLES, "change", name, "--tokens=6000"], cwd=folder, env=environment, check=True)
         if DETERMINISTIC in flags:
             finish_a_copy(folder, name, environment)
     if commit in SHARED_STORES:
         record_shared_store(folder, environment)
     if commit in REGION_INVITES:
         flags = ("--keys=run/keys", "--broker=tcp://203.0.113.7:7741", "--region=tokyo", "--with-relay")
-        subprocess.run([*ISLES, "invite", *flags], cwd=folder, env=environment, check=True)
+        subprocess.run([*RELEASED_ISLES, "invite", *flags], cwd=folder, env=environment, check=True)
     if commit in PRIVACY_LEDGERS:
         train_private_site(folder, NUM_PRIVATE_STEPS, environment)
 

@@ -18,7 +18,7 @@ from support.wait import WAIT_SECONDS
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
-ISLES = [sys.executable, "-P", "-m", "isles.ops.main"]
+ISLES = [sys.executable, "-P", "-m", "isles.ops.cli.main"]
 JOBS = []
 """In a rank: its job, kept between calls."""
 

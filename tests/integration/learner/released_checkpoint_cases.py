@@ -11,7 +11,7 @@ from isles import Learner
 from isles.workers.learner.checkpoint import read_verified
 from support.fake_device import DEVICE
 from support.ports import free_address
-from support.releases import ISLES, check_out
+from support.releases import check_out, command_for
 
 RELEASED_LEARNER = """
 import pathlib, sys, torch
@@ -38,7 +38,7 @@ def broker_and_outer(store, environment=None):
     services = [["broker", f"--store={store}", f"--port={address.control_port}"], ["outer", f"--broker={address}"]]
     with ExitStack() as stack:
         for arguments in services:
-            process = stack.enter_context(subprocess.Popen([*ISLES, *arguments], env=environment))
+            process = stack.enter_context(subprocess.Popen([*command_for(environment), *arguments], env=environment))
             stack.callback(process.terminate)
         yield str(address)
 

@@ -159,7 +159,7 @@ def test_a_worker_under_torchrun_is_one_learner_with_an_assigned_id(small_run, t
     """`isles up` only supplies the broker and the outer: its script is idle."""
     run = small_run
     process = subprocess.Popen(
-        [sys.executable, "-m", "isles.ops.main", "up", run.run_dir, "--workers=1", "--", "sleep", "900"]
+        [sys.executable, "-m", "isles.ops.cli.main", "up", run.run_dir, "--workers=1", "--", "sleep", "900"]
     )
     try:
         run.wait_for(process, lambda: run.count("broker", "process.started"), "a broker")

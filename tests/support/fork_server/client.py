@@ -15,8 +15,9 @@ from pathlib import Path
 
 from support import emulated_gpu
 
-ENTRY = "from isles.ops.main import main; main()"
-"""The entry point of every release. No other program of `python -c` is forked, since some check imports."""
+ENTRY = "from isles.ops.cli.main import main; main()"
+RELEASED_ENTRY = "from isles.ops.main import main; main()"
+"""The entry point of 0.1.0 to 0.12.0. No other program of `python -c` is forked, since some check imports."""
 BIN = Path(sys.executable).parent
 TESTS = Path(__file__).parents[2]
 COMMAND_BYTES_MAX = 8000
@@ -40,7 +41,7 @@ def parse(words, environment):
     while program and program[0] in ("-P", "-u"):
         options.append(program.pop(0))
     match program:
-        case ["-c", text, *_] if text == ENTRY:
+        case ["-c", text, *_] if text in (ENTRY, RELEASED_ENTRY):
             return options, program
         case ["-m", module, *_] if module.startswith(("isles.", "support.", "torch.")):
             return options, program

@@ -8,7 +8,7 @@ import tempfile
 from contextlib import contextmanager
 
 MODULES = """
-isles.ops.main isles.ops.cli.services isles.ops.cli.up isles.ops.cli.export isles.ops.cli.status
+isles.ops.cli.main isles.ops.cli.services isles.ops.cli.up isles.ops.cli.export isles.ops.cli.status
 isles.ops.admin.export isles.ops.launcher.start isles.ops.launcher.launch isles.brokers.service isles.outer.service
 isles.workers.trainer.training.worker isles.workers.trainer.training.evaluator isles.workers.trainer.tasks.gpt
 isles.workers.trainer.tasks.pretrained_base torch._dynamo torch._inductor.compile_fx torch.distributed.run

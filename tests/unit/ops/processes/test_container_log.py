@@ -14,7 +14,7 @@ from support.ports import free_address
 AS_FIRST_PROCESS = """
 import logging, pathlib, sys, threading, warnings
 from isles.ops.processes import container_log
-from isles.ops import main
+from isles.ops.cli import main
 container_log.FIRST_PROCESS_STDERR = pathlib.Path("/proc/self/fd/2")
 """
 NOISE = r"""

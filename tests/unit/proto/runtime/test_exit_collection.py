@@ -28,7 +28,7 @@ def test_frozen_objects_are_freed_only_beside_nanobind(module, output):
 
 @pytest.mark.long
 def test_a_worker_that_has_loaded_torch_ends_with_its_error(tmp_path):
-    command = [sys.executable, "-Pm", "isles.ops.main", "worker", "--device=cuda:999"]
+    command = [sys.executable, "-Pm", "isles.ops.cli.main", "worker", "--device=cuda:999"]
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert '"process.loaded"' in result.stderr
     assert result.stderr.splitlines()[-1].startswith("isles: device = cuda:999")
