@@ -15,11 +15,11 @@ from isles.workers.learner.sync.decay import Decay
 ROW_VALUES: Final = 16
 """Values by which a row is judged. So many do not all stay in place by chance."""
 STILL_SHARE: Final = 0.25
-"""A row is still if it has moved by less than this share of its decay."""
+"""A row that has only shrunk, by less than this share of its decay, is still: it may be restored after each report."""
 CHUNK_ROWS: Final = 1 << 14
 """Rows judged at a time, to bound the memory."""
 ROUNDING: Final = {"bfloat16": 2.0**-8, "float16": 2.0**-11}
-"""How far a weight may differ from a version's value, relatively, without having moved. Other types have 2^-24."""
+"""How far a weight may differ from a version's value, relatively, without having moved. Other types have 2^-22."""
 
 
 def confirm_decay(
@@ -32,7 +32,7 @@ def confirm_decay(
     """
     if not any(decay):
         return decay
-    rounding = {one.name: ROUNDING.get(one.dtype, 2.0**-24) for one in manifest.tensors}
+    rounding = {one.name: ROUNDING.get(one.dtype, 2.0**-22) for one in manifest.tensors}
     vectors = [theta, anchor] if residual is None else [theta, anchor, residual]
     return tuple(
         amount if amount and not _has_still_row(one, -math.expm1(-amount), rounding[one.name], vectors) else 0.0
@@ -42,11 +42,14 @@ def confirm_decay(
 
 def _has_still_row(tensor: TensorSlice, share: float, rounding: float, vectors: Sequence[Vector]) -> bool:
     width = max(1, math.prod(tensor.shape[1:]))  # each value of a vector is a row
-    tolerance = max(rounding, STILL_SHARE * share if width >= ROW_VALUES else 0.0)
+    shrinking_max = STILL_SHARE * share if width >= ROW_VALUES else 0.0
     tables = [vector[tensor.start : tensor.stop].reshape(-1, width)[:, :ROW_VALUES] for vector in vectors]
     for first, last in spans(len(tables[0]), CHUNK_ROWS):
         theta, *before = (table[first:last] for table in tables)
         with np.errstate(all="ignore"):  # the codec reports non-finite values
-            if (np.abs(sum(before) - theta).max(axis=1) < tolerance * np.abs(theta).max(axis=1)).any():
+            moved = sum(before) - theta
+            shrinking = (moved * theta).sum(axis=1) / np.square(theta).sum(axis=1)
+            moved -= shrinking.clip(0, shrinking_max)[:, None] * theta
+            if (np.abs(moved).max(axis=1) < rounding * np.abs(theta).max(axis=1)).any():
                 return True
     return False

@@ -45,6 +45,12 @@ def test_so_does_a_row_that_is_restored_only_after_the_learners_step():
     assert not is_confirmed(theta, anchor)
 
 
+def test_a_row_whose_gradient_balances_its_decay_is_not_still():
+    anchor, theta = weights(9, 64)
+    theta[3] = anchor[3] + AMOUNT / 100 * anchor[4]
+    assert is_confirmed(theta, anchor)
+
+
 def test_a_row_of_zeros_such_as_padding_cannot_be_enlarged():
     anchor, theta = weights(9, 64)
     anchor[0] = theta[0] = 0
