@@ -35,6 +35,7 @@ def main(parallel: str, device: str) -> float:
     else:
         fully_shard(model, mesh=init_device_mesh(device, (dist.get_world_size(),)))
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
+    torch.manual_seed(2 + dist.get_rank())  # as without isles, each rank draws its own points
 
     with Learner(model, optimizer) as learner:
         while not learner.budget_reached:

@@ -6,6 +6,7 @@
     |   |   |-- OfflineError
     |   |   `-- GpuUnavailableError
     |   |-- ManifestError
+    |   |-- SameBatchesError
     |   `-- StoreLockedError
     |-- RemoteDataError             invalid data from a peer
     |   |-- MessageError
@@ -72,6 +73,10 @@ class GpuUnavailableError(ConfigError):
 
 class ManifestError(UsageError):
     """The model cannot be split into fragments as requested."""
+
+
+class SameBatchesError(UsageError):
+    """A learner trains on the same batches as another."""
 
 
 class StoreLockedError(UsageError):

@@ -514,7 +514,7 @@ class RestartPolicy:
     def _situation(self, now: float) -> Situation:
         """Describe the run for `decide`. A host that cannot be used counts like a worker that was given up."""
         lost = (one for one in self.children.values() if one.failure)
-        vital = next((one for one in lost if one.role not in DISPENSABLE or one.has_model_error), None)
+        vital = next((one for one in lost if one.role not in DISPENSABLE or one.has_script_error), None)
         workers = [child for child in self.children.values() if child.role == "worker" and child.host != "removed"]
         failed = [child for child in workers if child.failure or (child.is_absent and child.host == "unusable")]
         unseen = [child for child in workers if child.host == "unreachable" and not child.has_started]

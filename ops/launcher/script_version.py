@@ -54,7 +54,7 @@ def _is_code(key: str) -> bool:
 def _digests(command: Sequence[str]) -> dict[str, str]:
     """Hash the command, the files that it names, and what these import or run from the user's own folders."""
     found = {COMMAND: hashlib.sha256(json.dumps(list(command)).encode()).hexdigest()}
-    waiting = list(_named_files(command))
+    waiting = [*_named_files(command), *_named_files(_words(" ".join(command)))]  # as after `sh -c`
     roots = list(dict.fromkeys([Path(), *(path.parent for path in waiting if path.suffix == ".py")]))
     while waiting:
         if str(path := waiting.pop(0)) in found or (digest := _digest(path)) is None:
@@ -63,8 +63,7 @@ def _digests(command: Sequence[str]) -> dict[str, str]:
         if path.suffix == ".py":
             waiting += _imported_files(path, roots)
         elif path.suffix == ".sh":
-            words = re.split(r"""[\s"';]+""", path.read_text(errors="replace"))
-            waiting += (named := list(_named_files(words)))
+            waiting += (named := list(_named_files(_words(path.read_text(errors="replace")))))
             roots += [one.parent for one in named if one.suffix == ".py"]
     return found
 
@@ -74,6 +73,10 @@ def _digest(path: Path) -> str | None:
         if path.is_file() and path.stat().st_size <= FILE_BYTES_MAX:
             return hashlib.sha256(path.read_bytes()).hexdigest()
     return None
+
+
+def _words(shell_text: str) -> list[str]:
+    return re.split(r"""[\s"';]+""", shell_text)
 
 
 def _named_files(words: Sequence[str]) -> Iterator[Path]:

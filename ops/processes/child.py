@@ -1,7 +1,7 @@
 """One supervised process, and the rules for restarting it or giving it up. Performs no I/O.
 
 A child that dies restarts immediately, then with a backoff of 1, 2, 4 .. 30 s. Ten seconds of uptime reset the backoff.
-A child is given up after running out of memory, an error of its model, repeated refusals or a crash loop; a worker or
+A child is given up after running out of memory, a fault of its script, repeated refusals or a crash loop; a worker or
 the evaluator also after repeating an error without progress.
 """
 
@@ -12,7 +12,7 @@ from typing import Final, Literal
 
 from isles.ops.exit_codes import HOPELESS_CODES, WAIT_CODES
 from isles.ops.processes.repeated_errors import REPEATS_MAX, RepeatedErrors
-from isles.proto.errors import ManifestError, OutOfMemoryError
+from isles.proto.errors import ManifestError, ManifestMismatchError, OutOfMemoryError, SameBatchesError
 
 HEALTHY_SECONDS: Final = 10.0
 """Uptime after which a child restarts without delay."""
@@ -25,8 +25,8 @@ REFUSALS_MAX: Final = 3
 REFUSAL_MEMORY_SECONDS: Final = 60.0
 """Uptime after which the count of consecutive refusals resets."""
 
-MODEL_ERROR: Final = f"{ManifestError.__module__}.{ManifestError.__name__}:"
-"""Begins the error of a script whose model the run cannot follow, as when it unfreezes a layer."""
+COPY_ERRORS: Final = (ManifestMismatchError.__name__, SameBatchesError.__name__)
+"""Errors of a script whose copies cannot share a run, as after a split without a seed."""
 
 Role = Literal["broker", "relay", "outer", "evaluator", "worker"]
 HostState = Literal["added", "preparing", "connected", "unreachable", "unusable", "removed"]
@@ -60,8 +60,8 @@ class Child:
     rounds_at_start: int = -1
     failure: str = ""
     """Why the child was given up, as a phrase that starts with its name; empty if it was not."""
-    has_model_error: bool = False
-    """Its script has failed with MODEL_ERROR. The other workers run that script too, but may never get as far."""
+    has_script_error: bool = False
+    """It was given up for a fault of its script. The other workers run that too, but may never meet the error."""
     last_code: int | None = None
     killed_at: float | None = None
     """Deadline at which the child is killed if still running."""
@@ -102,9 +102,11 @@ class Child:
         is_counted = (self.role in DISPENSABLE or self.is_progress_known) and not may_pass
         had_link |= self.host == "connected" and not self.was_cut_off
         num_repeats = self.errors.add(code, message, had_link=had_link) if is_counted else 0
-        self.has_model_error = message.startswith(MODEL_ERROR)
-        if self.has_model_error:
-            reason = "has a model that the run cannot follow"
+        error = message.partition(":")[0].rpartition(".")[2]  # the class, in the last line of a traceback
+        is_bad_copy = error in COPY_ERRORS and self.rounds_at_start <= 0  # a latecomer must not end a healthy run
+        self.has_script_error = is_bad_copy or error == ManifestError.__name__
+        if self.has_script_error:
+            reason = "cannot share the run" if is_bad_copy else "has a model that the run cannot follow"
         elif code == OutOfMemoryError.exit_code:
             reason = "ran out of memory"
         elif self.num_refusals >= refusals_max:

@@ -177,7 +177,7 @@ class FrameworkSession:
         def derive(state: str) -> int:
             return script_seed(learner.record, learner.name, step, state, is_private=is_private) + self.order_seed
 
-        self._generators.reseed(derive, learner.data_rank)
+        self._generators.reseed(derive, learner.data_rank, divides_torch=True)
 
     def begin_validation(self) -> None:
         """Let the framework's next evaluation see the global model, if the run has sites. End it with `validation`."""

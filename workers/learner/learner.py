@@ -118,9 +118,9 @@ class Learner:
         optimizer: The inner optimizer, or a list of all of them. They must train only parameters of `model`.
         scheduler: The script's torch scheduler, or a list of all of them. The learner steps it by the run's progress,
             and the script's own `scheduler.step()` has no effect. `ReduceLROnPlateau` is left to the script.
-        scheduler_steps: How often the script would step the scheduler on one machine: its number of steps or epochs.
-            A list has one number for each scheduler. `"own"` leaves all schedulers to the script, which has sized
-            them for this learner's own steps.
+        scheduler_steps: The length of the whole training in the scheduler's unit, steps or epochs, such as its `T_max`
+            or `num_training_steps`. A list has one number for each scheduler. `"own"` leaves all schedulers to the
+            script, which has sized them for this learner's own steps, or derives them from `progress`.
         local_tensors: Names or shell-style patterns of modules, parameters and buffers that never leave this learner,
             such as `["head", "*.norm"]`. They train with `optimizer`, may differ in shape between learners, and are
             saved only in `checkpoint_dir`. Pass None for that if the script saves them itself, with `state_dict`. All
@@ -282,7 +282,7 @@ class Learner:
         self._session: LearnerSession = self._local
         """Replaced by a `RankSession` around `_local` if the model turns out to have other ranks."""
         self._scaler = StepScaler(self._options.optimizers)
-        self._loader_hooks = LoaderHooks()
+        self._loader_hooks = LoaderHooks(model)
         self._is_validating = self._watches_signals = False
         protect_loader_workers(self)
 
@@ -364,7 +364,7 @@ class Learner:
         """
         self._check_not_validating()
         session = self._session
-        if session.holds_final is None:
+        if session.holds_final is None and not (session.has_left and session.stop_requested):  # after a caught Ctrl-C
             if session.has_left:
                 raise UsageError(
                     f"Learner {session.label} has already left the run. Call load_final_weights inside the `with` "

@@ -437,7 +437,7 @@ def test_two_ranks_form_one_learner(tmp_path):
         assert starts[0] != starts[1], case
         assert sorted(starts[0]) == sorted(starts[1]) == list(range(72)), case
     own, other = first.pop("own loop"), second.pop("own loop")
-    assert [one == two for one, two in zip(own["draws"], other["draws"], strict=True)] == [False, False, True]
+    assert [one == two for one, two in zip(own["draws"], other["draws"], strict=True)] == [True, False, True]
     assert sorted(own["seen"] + other["seen"]) == list(range(72))
     assert [(one["code"], one["tokens"]) for one in (own, other)] == [(130, 2)] * 2
     assert len(first) == 7

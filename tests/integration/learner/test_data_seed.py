@@ -6,9 +6,9 @@ import random
 import numpy as np
 import pytest
 import torch
-from torch.utils.data import DataLoader, DistributedSampler, random_split
+from torch.utils.data import DataLoader, DistributedSampler, RandomSampler, random_split
 
-from isles.proto.errors import UsageError
+from isles.proto.errors import SameBatchesError
 from isles.workers.learner.tensors.batch_watch import WATCHED_BATCHES
 from support.wait import until
 
@@ -68,6 +68,49 @@ def test_a_seeded_split_after_the_start_is_that_of_one_machine(cluster, later_se
         assert random_split(ROWS, [90, 10])[1].indices == alone
 
 
+def test_a_seed_after_the_start_changes_neither_an_evaluation_nor_who_draws_which_batches(cluster):
+    def subset():
+        sampler = RandomSampler(ROWS, num_samples=10, generator=torch.Generator().manual_seed(0))
+        return next(iter(DataLoader(ROWS, 10, sampler=sampler))).tolist()
+
+    alone, orders = subset(), []
+    torch.manual_seed(0)
+    held_out = random_split(ROWS, [90, 10])[1].indices
+    for name in "ab":
+        with cluster.make(name) as toy:
+            torch.manual_seed(0)
+            toy.model.eval()
+            with torch.no_grad():
+                assert subset() == alone
+            toy.model.train()
+            torch.manual_seed(0)
+            orders += [next(iter(DataLoader(ROWS, 100, shuffle=True))).tolist() for _ in range(2)]
+            assert random_split(ROWS, [90, 10])[1].indices == held_out
+    assert len(set(map(tuple, orders))) == 4
+
+
+def test_torch_is_restored_after_the_last_learner_even_after_an_error(cluster):
+    def functions():
+        return DataLoader.__iter__, torch.utils.data.dataset.randperm
+
+    before = functions()
+    with cluster.make("a") as first, pytest.raises(KeyError), cluster.make("b"):  # noqa: PT012 - the error leaves it
+        first.learner.drain()
+        assert all_differ(before, functions())
+        raise KeyError
+    assert functions() == before
+
+
+def test_another_library_may_wrap_the_loaders_during_a_run(cluster, monkeypatch):
+    monkeypatch.setattr(DataLoader, "__iter__", DataLoader.__iter__)
+    with cluster.make():
+        inner = DataLoader.__iter__
+        DataLoader.__iter__ = wrapper = lambda loader: inner(loader)  # noqa: PLW0108 - it must be another function
+    assert DataLoader.__iter__ is wrapper
+    DataLoader.__iter__ = inner
+    assert all_differ(draws(cluster, "a"), draws(cluster, "b"))
+
+
 def test_the_later_of_two_learners_with_the_same_batches_is_stopped(make_cluster):
     cluster = make_cluster()
     with cluster.make("a") as first, cluster.make("b") as other:
@@ -76,7 +119,7 @@ def test_the_later_of_two_learners_with_the_same_batches_is_stopped(make_cluster
         first.train(STEPS)
         until(lambda: all(info.steps >= STEPS for info in cluster.status().learners), "the heartbeats")
         with (  # noqa: PT012 - the block must be left by the error
-            pytest.raises(UsageError, match=r"late trains on the same batches as a,.*LeasedSampler"),
+            pytest.raises(SameBatchesError, match=r"late trains on the same batches as a,.*LeasedSampler"),
             cluster.make("late") as late,
         ):
             torch.manual_seed(1)

@@ -87,6 +87,15 @@ def test_a_scheduler_that_was_not_given_is_refused_before_any_work(make_cluster)
         assert learner.num_steps == 0
 
 
+def test_a_warm_up_before_another_scheduler_is_not_stretched_over_the_run(make_cluster):
+    cluster, script = make_cluster(), Script(None)
+    schedulers = [lr.LinearLR(script.optimizer, 0.1, total_iters=4), lr.StepLR(script.optimizer, 1, 0.5)]
+    with pytest.raises(UsageError, match=r"LinearLR raises the rate .* = 4,.*SequentialLR"):
+        script.learner(cluster, scheduler=schedulers, scheduler_steps=[4, 3]).start()
+    with script.learner(cluster, scheduler=schedulers, scheduler_steps=[STEPS, 3]) as learner:
+        assert script.train(9, learner)[::4] == pytest.approx([0.005, 0.05, 0.025])
+
+
 def test_a_schedule_for_own_steps_is_left_alone(make_cluster):
     script = Script()
     with script.learner(make_cluster(), scheduler_steps="own") as learner:

@@ -52,6 +52,15 @@ def test_a_signal_after_the_last_step_is_not_swallowed(make_cluster, method):
             getattr(toy.learner, method)()
 
 
+def test_a_script_that_catches_ctrl_c_goes_on_to_its_end(make_cluster):
+    with make_cluster().make() as toy:
+        send(signal.SIGINT)
+        with pytest.raises(KeyboardInterrupt):
+            toy.train()
+        assert not toy.learner.load_final_weights()
+        toy.learner.drain()
+
+
 def test_a_second_ctrl_c_acts_at_once(cluster):
     with cluster.make():
         send(signal.SIGINT)

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from torch import nn
 
-from isles.proto.errors import ManifestMismatchError, UsageError, printable
+from isles.proto.errors import ManifestMismatchError, SameBatchesError, printable
 from isles.proto.run.record import RunRecord
 from isles.proto.run.script_differences import REMEDIES, ROPE, TEMPLATE, differing
 from isles.proto.runtime.digests import digest_of
@@ -71,12 +71,12 @@ def check_script(record: RunRecord, script: Mapping[str, str]) -> None:
         )
 
 
-def same_batches(learner: str, other: str) -> UsageError:
+def same_batches(learner: str, other: str) -> SameBatchesError:
     """Return the error for a learner whose first batches equal those of another."""
-    return UsageError(
+    return SameBatchesError(
         f"Learner {learner} trains on the same batches as {printable(other)}, so it would only repeat that work. "
-        "Divide the data with LeasedSampler, or shuffle it after the learner has started. Set the script's seed before "
-        "the start, and seed a generator of your own with learner.data_seed."
+        "Divide the data with LeasedSampler, or shuffle it and call iter(loader) after the learner has started. Set "
+        "the script's seed before the start, and seed a generator of your own with learner.data_seed."
     )
 
 

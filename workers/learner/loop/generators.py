@@ -27,15 +27,16 @@ class ScriptGenerators:
         self._own = [generator_digest(model), *(digest_of(repr(state).encode()) for state in states)]
         self._leader: list[str] = broadcast(self._own)
 
-    def reseed(self, derive: Callable[[str], int], data_rank: int) -> int:
+    def reseed(self, derive: Callable[[str], int], data_rank: int, *, divides_torch: bool = False) -> int:
         """Seed each generator with what `derive` makes of the leader's state. Return torch's seed at data rank 0.
 
-        torch's numbers then differ between data ranks. The others do so only if they did before, because scripts use
-        them for choices that all ranks must share.
+        A generator differs between data ranks only if it did before, because scripts use an equal one for choices that
+        all ranks must share. With `divides_torch`, torch's always differs.
         """
         torch_seed, numpy_seed, python_seed = map(derive, self._leader)
-        numpy_rank, python_rank = (data_rank * (self._own[index] != self._leader[index]) for index in (1, 2))
-        torch.manual_seed(torch_seed + data_rank)
+        pairs = zip(self._own, self._leader, strict=True)
+        torch_rank, numpy_rank, python_rank = (data_rank * (own != leader) for own, leader in pairs)
+        torch.manual_seed(torch_seed + (data_rank if divides_torch else torch_rank))
         np.random.seed([*divmod(numpy_seed, DATA_SEEDS), numpy_rank])
         random.seed(f"{python_seed} {python_rank}")
         return torch_seed

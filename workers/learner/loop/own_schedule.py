@@ -19,6 +19,7 @@ from isles.workers.learner.tensors.optimizer_copies import nested_optimizers
 
 OWN_STEPS: Final = "own"
 """The value of `scheduler_steps` with which the script steps its schedulers itself."""
+LENGTH: Final = "the length of the whole training on one machine, in the scheduler's steps or epochs"
 
 
 class OwnSchedule:
@@ -40,6 +41,7 @@ class OwnSchedule:
         """Note the schedulers' state before the join, and return the schedule's fingerprints. Raises UsageError."""
         self._refuse_others()
         self._driven = [DrivenScheduler(one, self._num_steps // count) for one, count in self._counted]
+        self._refuse_stretched_warmup()
         return self._driven[0].fingerprints(self._num_steps) if len(self._driven) == 1 else {}
 
     def start(self, run: Run) -> None:
@@ -68,6 +70,16 @@ class OwnSchedule:
         if marked := self._refuse_others():
             self._unchecked = [one for one in self._unchecked if one not in marked]
 
+    def _refuse_stretched_warmup(self) -> None:
+        """Raise UsageError for a warm-up that comes before another scheduler, but would last for the whole run."""
+        for driven, (scheduler, count) in zip(self._driven, self._counted, strict=True):
+            counts = {other_count for other, other_count in self._counted if other.optimizer is driven.optimizer}
+            if len(counts) > 1 and len(rates := driven.foresee(count)) == count > 1 and rates[-1] > max(rates[:-1]):
+                raise UsageError(
+                    f"{type(scheduler).__name__} raises the rate through all its scheduler_steps = {count}, so this "
+                    f"warm-up would last for the whole run. Pass {LENGTH}, or join the schedulers in a SequentialLR."
+                )
+
     def _refuse_others(self) -> list[Optimizer]:
         """Raise UsageError if a scheduler would count only this learner's steps. Return the optimizers with any."""
         marked = [one for one in self._unchecked if hasattr(getattr(one, "step", None), SCHEDULER_MARK)]
@@ -77,9 +89,8 @@ class OwnSchedule:
                 raise UsageError(
                     f"The optimizer has a scheduler that Learner was not given: {', '.join(names)}. Each learner takes "
                     "only a share of the steps, so the schedule would not reach its end. Pass scheduler=scheduler and "
-                    "scheduler_steps=N to Learner, where N is the number of scheduler.step() calls on one machine: "
-                    f"the steps, or the epochs. If the schedule is meant for this learner's own steps, pass "
-                    f"scheduler_steps={OWN_STEPS!r}."
+                    f"scheduler_steps=N to Learner, where N is {LENGTH}. If the schedule is meant for this learner's "
+                    f"own steps, or follows learner.progress, pass scheduler_steps={OWN_STEPS!r}."
                 )
         return marked
 
@@ -122,7 +133,7 @@ def _with_counts(schedulers: Sequence[Any], steps: object) -> list[tuple[Any, in
     valid = [(one, operator.index(count)) for one, count in pairs if isinstance(count, SupportsIndex)]
     if len(counts) != len(schedulers) or len(valid) != len(pairs) or any(count < 1 for _, count in valid):
         raise ConfigError(
-            f"scheduler_steps = {steps!r:.80} is invalid. Pass the number of scheduler.step() calls that the script "
-            "makes on one machine: its steps, or its epochs. Several schedulers may have a list with one number each."
+            f"scheduler_steps = {steps!r:.80} is invalid. Pass {LENGTH}. Several schedulers may have a list with one "
+            "number each."
         )
     return valid

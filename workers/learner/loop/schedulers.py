@@ -80,13 +80,17 @@ class DrivenScheduler:
         """The optimizer step of the script at which the rate changes next."""
         return (self._position + 1) * self._period
 
+    def foresee(self, count: int) -> list[float]:
+        """Return the rates of up to `count` first steps of the scheduler, if they can be told. Call before `attach`."""
+        try:
+            return _trace(self._scheduler, min(count, TRACED_RATES_MAX // len(self._groups)))
+        except Exception:  # noqa: BLE001 - a script's own function may raise anything
+            return []
+
     def fingerprints(self, num_steps: int) -> dict[str, str]:
         """Describe the schedule of a script of this length, as far as it can be foreseen. Call it before `attach`."""
         total = num_steps // self._period
-        try:
-            rates = _trace(self._scheduler, min(total, TRACED_RATES_MAX // len(self._groups)))
-        except Exception:  # noqa: BLE001 - a script's own function may raise anything
-            return {}
+        rates = self.foresee(total)
         peak = max(rates, default=0.0)
         if not peak > 0 or rates.index(peak) + 1 == len(rates) < total:
             return {}

@@ -307,7 +307,7 @@ class LocalSession(LearnerSession):
         return pack()
 
     def shared_signal(self, number: int) -> int:
-        return number
+        return number if number and self.stop_requested else 0
 
     def request_shards(
         self, num_wanted: int, returned: Mapping[int, int], total: int, groups: Sequence[ShardGroup] = ()

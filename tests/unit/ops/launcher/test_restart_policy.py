@@ -523,3 +523,14 @@ def test_a_model_that_the_run_cannot_follow_fails_the_run_without_a_restart() ->
     message = "isles.proto.errors.ManifestError: Parameter 'bias' is a tensor that was frozen or absent"
     assert Start("us-0") not in harness.handle(ChildExited("us-0", 1, message))
     assert (harness.policy.status, harness.policy.culprit) == ("failed", "us-0")
+
+
+@pytest.mark.parametrize("error", ["isles.proto.errors.ManifestMismatchError", "SameBatchesError"])
+@pytest.mark.parametrize("is_late", [False, True])
+def test_a_refused_copy_fails_the_run_unless_it_started_in_mid_run(error: str, is_late: bool) -> None:
+    harness = Harness()
+    if is_late:
+        harness.handle(Observed(0.5, 7, harness.now))
+        harness.handle(ChildExited("us-0", -9))
+    harness.handle(ChildExited("us-0", 1, f"{error}: This learner differs."))
+    assert (harness.policy.status, harness.policy.culprit) == ((None, "") if is_late else ("failed", "us-0"))

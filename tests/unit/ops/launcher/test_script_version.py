@@ -35,7 +35,7 @@ def finish(tmp_path, monkeypatch):
     return finish
 
 
-@pytest.mark.parametrize("command", [COMMAND, ["sh", "run.sh"]])
+@pytest.mark.parametrize("command", [COMMAND, ["sh", "run.sh"], ["sh", "-c", FILES["run.sh"]]])
 @pytest.mark.parametrize("name", ["code/train.py", "code/nets/layers.py", "config.yaml"])
 def test_an_edit_of_the_script_its_modules_or_its_settings_is_refused(finish, command, name):
     check_unchanged(command, folder := finish(command))
