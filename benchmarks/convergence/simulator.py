@@ -32,8 +32,10 @@ from isles.outer.rounds.grace_window import grace_seconds, typical_step_seconds
 from isles.outer.rounds.load import OuterLoad
 from isles.outer.rounds.merge_record import ACCEPT_ALL
 from isles.outer.rounds.quorum import awaits_members, has_everyone, has_quorum, live_learners, members_of
+from isles.outer.rounds.rate_factors import MomentumHistory
 from isles.outer.rounds.recorder import ClosedRound, RoundRecorder
 from isles.outer.screening.outliers import Candidate, Limits, OutlierDecision, detect_round_outliers
+from isles.outer.screening.sketch import momentum_sketch
 from isles.outer.weights import token_weight
 from isles.proto.codec import decode, encode
 from isles.proto.messages import (
@@ -208,6 +210,7 @@ class Round:
     recipe: MergeRecord | None = None
     opened_at: float = 0.0
     merge_at: float | None = None
+    momenta: MomentumHistory = field(default_factory=MomentumHistory)
 
 
 @dataclass
@@ -722,6 +725,7 @@ class Simulator:
             rounds_wanted=self.plan.rounds,
             waits_first=self.waits_first,
             averages=Averages(),
+            cosines=one.momenta.cosines_at(head),
         )
         recorder = RoundRecorder(
             sync=self.sync,
@@ -736,6 +740,7 @@ class Simulator:
         deltas = (opened.decoded for opened in merged)
         made = make_version(self.states[fragment], deltas, record, self.sync, self.manifest.slices(fragment))
         self.states[fragment] = made.state
+        one.momenta.add(head, record, head.parameters_digest, momentum_sketch(made.state.momentum))
         self.down.add(len(made.update), made.state.parameters.size)
         one.version, one.merge_at, one.pending = one.version + 1, None, {}
         self.participants.append(len(merged))

@@ -30,6 +30,10 @@ class Values:
     parameters: Pair = ZERO
     remainder: Pair = ZERO
 
+    @property
+    def momentum(self) -> None:
+        return None
+
 
 @value
 class Version:

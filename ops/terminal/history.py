@@ -90,7 +90,9 @@ def _sync_text(one: Mapping[str, Any]) -> str:
     if None in (one["interval_steps"], one["learning_rate"], one["momentum"]):
         return ""
     limit = f" ({LIMITS.get(name, name)})" if (name := one["interval_limit"]) else ""
-    step = f"{one['merge_rule']}, lr {one['learning_rate']:.3g}, momentum {one['momentum']:.3g}"
+    factors = ", ".join(f"{name} {one[name]:.3g}" for name in ("brake", "boost") if one[name] != 1)
+    rate = f"{one['learning_rate']:.3g}" + (f" ({factors})" if factors else "")
+    step = f"{one['merge_rule']}, lr {rate}, momentum {one['momentum']:.3g}"
     return printable(f"H {one['interval_steps']}{limit}, {step}" + (f", {one['codec']}" if one.get("codec") else ""))
 
 

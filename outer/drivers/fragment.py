@@ -426,7 +426,8 @@ class FragmentDriver:
         self._made = _PendingCommit(made.held, sum(contribution.blob.size_bytes for contribution in plan.contributions))
         self._checkpointer.time_merge(work_seconds)
         point = made.held.point
-        self.handle(events.Merged(plan, events.NewBlobs(point.parameters_digest, point.optimizer_digest, made.blob)))
+        blobs = events.NewBlobs(point.parameters_digest, point.optimizer_digest, made.blob)
+        self.handle(events.Merged(plan, blobs, made.momentum_sketch))
 
     def _commit(self, plan: Plan, blobs: events.NewBlobs) -> None:
         message = events.commit_message(plan, blobs, self._context.draw_token())

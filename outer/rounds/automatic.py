@@ -333,9 +333,7 @@ class OuterStepRule:
 
     def choose(self, interval: int, features: Collection[str]) -> OuterStep:
         """Measure the run's facts, and choose the step from them."""
-        active = [info for info in self.run.learners if info.learner in self.run.active]
-        num_rounds = self.run.run_steps / interval
-        effective = effective_learners([info.tokens_per_second for info in active])
+        num_rounds, effective = self.run.run_steps / interval, self._effective_learners
         facts = RunFacts(
             num_learners=len(self.run.active),
             effective_learners=effective,
@@ -348,6 +346,15 @@ class OuterStepRule:
             is_first_of_few_rounds=self._is_first_of_few_rounds(num_rounds, features),
         )
         return outer_step(facts)
+
+    def boosted_gain_max(self, features: Collection[str]) -> float:
+        """Return the gain at which the mean delta moves the weights as far as one machine would on the same tokens.
+
+        It is 0 while step scaling's factor is unknown. It is also 0 with bounded influence, since one learner that
+        repeats a direction would look like a rate that is too low.
+        """
+        scale_max = self._scale_max if STEP_SCALING in features else 1.0
+        return self._effective_learners / scale_max if scale_max and not self.run.sync.bounded_influence else 0.0
 
     def needs_whole_residual(self, momentum: float) -> bool:
         """Whether the step is already short: the inner rate is low, or few rounds leave too little momentum.
@@ -381,6 +388,11 @@ class OuterStepRule:
         if self.run.head.version >= EARLY_ROUNDS_MAX or self._was_whitened:
             return False
         return (self.run.head.version + 1) * self.run.delta_rms < WHITENING_DISTANCE
+
+    @property
+    def _effective_learners(self) -> float:
+        active = [info for info in self.run.learners if info.learner in self.run.active]
+        return effective_learners([info.tokens_per_second for info in active])
 
     @property
     def _counts_by_speed(self) -> bool:

@@ -122,6 +122,8 @@ class Merged:
 
     plan: Plan
     blobs: NewBlobs
+    momentum_sketch: bytes = b""
+    """From `isles.outer.screening.sketch`. Empty if the version has no momentum."""
 
 
 @value

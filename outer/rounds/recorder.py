@@ -12,6 +12,7 @@ from isles.outer.rounds import automatic
 from isles.outer.rounds.load import OuterLoad
 from isles.outer.rounds.merge_record import make_merge_record
 from isles.outer.rounds.quorum import members_of
+from isles.outer.rounds.rate_factors import Cosines, with_factors
 from isles.outer.rounds.schedule import BUFFER_RATE, fragment_progress, net_head, outer_rate
 from isles.outer.screening.outliers import OutlierDecision
 from isles.proto.messages import Averages, Contribution, LearnerInfo, MergeRecord, VersionInfo
@@ -39,6 +40,7 @@ class ClosedRound:
     grace_seconds: float = 0.0
     waited_seconds: float = 0.0
     budget_cuts: BudgetCuts = ()
+    cosines: Cosines | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -97,8 +99,14 @@ class RoundRecorder:
             versions_undone=closed.head.version - scheduled_head.version,
         )
         recipe = automatic.complete(recipe, run)
+        if AUTO_OUTER_STEP not in self.features:
+            return recipe
+        gain_max = automatic.OuterStepRule(run).boosted_gain_max(self.features)
+        recipe = with_factors(
+            recipe, closed.head.recipe, closed.cosines, norms=closed.norms, progress=progress, gain_max=gain_max
+        )
         # The plain mean hardly lengthens the deltas, and one learner's run must follow its loop.
-        if AUTO_OUTER_STEP not in self.features or recipe.merge_rule == "mean":
+        if recipe.merge_rule == "mean":
             return recipe
         reports = {one.id: one.decay for one in closed.contributions}
         return recipe.changed(ingredients=tuple(one.changed(decay=reports[one.id]) for one in recipe.ingredients))

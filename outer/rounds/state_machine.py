@@ -56,6 +56,7 @@ from isles.outer.rounds.quorum import (
     members_of,
     num_present,
 )
+from isles.outer.rounds.rate_factors import MomentumHistory
 from isles.outer.rounds.recorder import ClosedRound, RoundRecorder
 from isles.outer.screening.influence import LEARNERS_MIN, bound_influence, majority, required_learners
 from isles.outer.screening.outliers import DEFAULT_LIMITS, Candidate, Limits, OutlierDecision, detect_round_outliers
@@ -215,6 +216,7 @@ class RoundStateMachine:
             bandwidth_mbit=bandwidth_mbit,
             rollback=rollback,
         )
+        self._momenta = MomentumHistory()
         self._sync_seconds: float | None = None
         """Duration of the last merge and commit, if this outer performed them."""
         self._num_required = required_learners(sync, num_required)
@@ -545,6 +547,7 @@ class RoundStateMachine:
             dismissed=self._dismissed - {one.id.learner for one in contributions},
             grace_seconds=self._longest_grace,
             waited_seconds=now - self._opened_at,
+            cosines=self._momenta.cosines_at(self._head),
         )
         self._plan = Plan(self.fragment, self.epoch, self._head, contributions, self._recorder.record(closed))
         self.state, self._merging_since = State.MERGING, now
@@ -555,6 +558,7 @@ class RoundStateMachine:
         if self.state is not State.MERGING or event.plan is not self._plan:
             return []
         self.state = State.COMMITTING
+        self._momenta.add(event.plan.head, event.plan.recipe, event.blobs.parameters_digest, event.momentum_sketch)
         return [Commit(event.plan, event.blobs)]
 
     def _handle_failure(self, event: MergeFailed, now: float) -> list[Instruction]:

@@ -1,6 +1,6 @@
-"""Count sketches of delta directions, for comparing many deltas without keeping them in memory.
+"""Count sketches, for comparing the directions of deltas or momenta without keeping them in memory.
 
-    sketch   S_c = sum over r of s_r x_(r L + c)       x: the delta in rows of L values, s_r: fixed random signs
+    sketch   S_c = sum over r of s_r x_(r L + c)       x: a vector in rows of L values, s_r: fixed random signs
 
 The inner product of two sketches equals that of the vectors plus cross-row terms with random signs (Charikar, Chen and
 Farach-Colton, Finding frequent items in data streams, 2002). Uncorrelated vectors therefore have a cosine within about
@@ -19,8 +19,11 @@ from isles.outer.screening.directions import SKETCH_VALUES
 
 Vector = npt.NDArray[np.float32]
 
-ROWS_AT_ONCE: Final = 128
-"""Rows per chunk, chosen to fit in an L2 cache."""
+MOMENTUM_SKETCH_VALUES: Final = 16_381
+"""Random cosines are then about 0.008, a tenth of the one at which the outer rate begins to rise."""
+
+CHUNK_VALUES: Final = 1 << 16
+"""Most values in a chunk of whole rows, chosen to fit in an L2 cache."""
 
 SIGNS_SEED: Final = 20_020_708
 """Fixed seed, because sketches are comparable only if they use the same signs."""
@@ -32,21 +35,32 @@ def sketch(vector: Vector) -> bytes:
     The result is empty for a zero vector or on overflow. It is bit-identical on one build for any thread count.
     """
     with np.errstate(over="ignore", invalid="ignore"):
-        sums = vector.astype(np.float64) if vector.size <= SKETCH_VALUES else _signed_sums(vector)
+        sums = _signed_sums(vector, SKETCH_VALUES)
         length = float(np.sqrt((sums * sums).sum()))
     return (sums / length).astype("<f4").tobytes() if 0 < length < np.inf else b""
 
 
-def _signed_sums(vector: Vector) -> npt.NDArray[np.float64]:
-    """Return S_c as [SKETCH_VALUES], summing ROWS_AT_ONCE rows at a time in float32."""
-    sums = np.zeros(SKETCH_VALUES)
+def momentum_sketch(momentum: Vector | None) -> bytes:
+    """Return a sketch that is linear in the momentum, as little-endian float32. It is empty for None or on overflow."""
+    if momentum is None:
+        return b""
+    with np.errstate(over="ignore", invalid="ignore"):
+        sums = _signed_sums(momentum, MOMENTUM_SKETCH_VALUES).astype("<f4")
+    return sums.tobytes() if np.isfinite(sums).all() else b""
+
+
+def _signed_sums(vector: Vector, length: int) -> npt.NDArray[np.float64]:
+    """Return S_c as [length], summing each chunk in float32. A vector that is no longer is its own sketch."""
+    if vector.size <= length:
+        return vector.astype(np.float64)
+    sums = np.zeros(length)
     rng = np.random.Generator(np.random.PCG64(SIGNS_SEED))
-    scratch = np.empty((ROWS_AT_ONCE, SKETCH_VALUES), np.float32)
+    scratch = np.empty((CHUNK_VALUES // length, length), np.float32)
     for start in range(0, vector.size, scratch.size):
         part = vector[start : start + scratch.size]
         if part.size < scratch.size:
             part = np.concatenate([part, np.zeros(scratch.size - part.size, np.float32)])
-        signs = 2 * rng.integers(0, 2, (ROWS_AT_ONCE, 1), np.int8) - 1
+        signs = 2 * rng.integers(0, 2, (len(scratch), 1), np.int8) - 1
         np.multiply(part.reshape(scratch.shape), signs.astype(np.float32), out=scratch)
         sums += scratch.sum(axis=0)
     return sums

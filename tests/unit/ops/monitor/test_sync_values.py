@@ -123,6 +123,20 @@ def test_a_version_has_the_settings_only_where_nothing_was_chosen(recipe, values
     assert [found[key] for key in ("interval_steps", "interval_limit", "momentum", "automatic")] == values
 
 
+@pytest.mark.parametrize(
+    ("factors", "text"),
+    [
+        ({"brake": 0.5}, "brake 0.5"),
+        ({"boost": 1.822}, "boost 1.82"),
+        ({"brake": 0.9, "boost": 2}, "brake 0.9, boost 2"),
+    ],
+)
+def test_the_history_has_the_factors_of_the_rate(factors, text):
+    found = describe(RECORD, version(1, LATE.changed(**factors)))
+    assert {name: found[name] for name in ("brake", "boost")} == {"brake": 1, "boost": 1} | factors
+    assert list(sync_lines([found])) == [f" version 1: H 24 (link speed), whitened, lr 0.9 ({text}), momentum 0.6"]
+
+
 def test_strings_from_the_outer_stay_text(view):
     names = {"merge_rule": "[/b]\x1b[2J", "interval_limit": "[red]new"}
     [line] = sync_lines([describe(RECORD, version(1, LATE)) | names])

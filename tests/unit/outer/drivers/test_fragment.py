@@ -450,3 +450,11 @@ def test_lease_loss_during_stop_drops_the_checkpoint(harness: DriverHarness) -> 
     assert not harness.driver.is_busy
     harness.context.answer(Upload, Stored(digest="0" * 64))
     assert harness.context.asks(Upload) == harness.context.asks(Checkpoint) == 0
+
+
+def test_the_rounds_get_a_sketch_of_each_new_momentum(harness: DriverHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    handle, seen = harness.driver.rounds.handle, []
+    monkeypatch.setattr(harness.driver.rounds, "handle", lambda event, now: seen.append(event) or handle(event, now))
+    harness.make_version()
+    [merged] = [event for event in seen if isinstance(event, events.Merged)]
+    assert np.frombuffer(merged.momentum_sketch, "<f4").tolist() == 6 * [0.5]

@@ -9,11 +9,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from isles.outer.screening.directions import PEERS_MIN, SKETCH_VALUES, find_opposed
-from isles.outer.screening.sketch import ROWS_AT_ONCE, sketch
+from isles.outer.screening.sketch import CHUNK_VALUES, sketch
 
 Vector = npt.NDArray[np.float32]
 
 LIMIT = 0.25
+ROWS_AT_ONCE = CHUNK_VALUES // SKETCH_VALUES
 LONG = 3 * ROWS_AT_ONCE * SKETCH_VALUES + 77
 SIZES = [1, 40, SKETCH_VALUES, SKETCH_VALUES + 1, ROWS_AT_ONCE * SKETCH_VALUES, LONG]
 

@@ -1,0 +1,211 @@
+"""The brake and the boost, as the rounds of one fragment record them. The usual step has rate 0.6 and momentum 0.7."""
+
+from itertools import pairwise
+
+import numpy as np
+import pytest
+
+from isles.outer.rounds.events import LeaseGranted, Merge, Merged, NewBlobs, PayloadScreened
+from isles.outer.rounds.state_machine import RoundStateMachine
+from isles.outer.screening.sketch import MOMENTUM_SKETCH_VALUES, momentum_sketch
+from isles.proto.messages import Committed
+from isles.proto.rules.automatic import AUTOMATIC
+from isles.proto.run.features import AUTO_INTERVAL, merge_features
+from isles.proto.run.record import Budget, SyncSettings
+
+TOKENS = 10**9
+SIZE = 40_000
+DIRECTION = np.random.default_rng(0).standard_normal(SIZE, np.float32)
+
+
+def persistent(version):
+    return DIRECTION
+
+
+def oscillating(version):
+    return DIRECTION * (1, 1, -1, -1)[version % 4]
+
+
+def noise(version):
+    return np.random.default_rng(1 + version).standard_normal(SIZE, np.float32)
+
+
+class Fragment:
+    """Commits versions through a state machine, and keeps their head and momentum as a store does."""
+
+    def __init__(self, harness, learners, rows, sync, features):
+        self.harness, self.learners, self.rows, self.sync, self.features = harness, learners, rows, sync, features
+        self.version, self.recipe, self.momentum = 0, None, np.zeros(SIZE, np.float32)
+        self.norms = {}
+        self.restart()
+
+    def restart(self):
+        self.harness.rounds = RoundStateMachine(
+            0, self.sync, Budget(tokens=TOKENS), features=merge_features(self.features), list_seconds=1e6
+        )
+        self.harness.handle(LeaseGranted(1))
+
+    def plan(self, progress=0.3, rows=None):
+        rows = rows or self.rows
+        head = {"recipe": self.recipe, "tokens_total": round(progress * TOKENS), "parameters_digest": self.digest}
+        self.harness.deliver_listing(rows, self.learners, self.version, **head)
+        for row in rows:
+            self.harness.handle(PayloadScreened(row.id, norm=self.norms.get(row.id.learner, 1.0)))
+        if not self.harness.has(Merge):
+            self.harness.wait(100)
+        return self.harness.one(Merge).plan
+
+    @property
+    def digest(self):
+        return f"{self.version:064x}"
+
+    def commit(self, gradient, progress=0.3, rows=None):
+        plan = self.plan(progress, [one.changed(base_version=self.version) for one in rows or self.rows])
+        self.version, self.recipe = self.version + 1, plan.recipe
+        self.momentum = (plan.recipe.momentum or 0) ** plan.recipe.fraction * self.momentum
+        self.momentum += plan.recipe.fraction * gradient
+        blobs = NewBlobs(self.digest, self.digest, self.harness.blobs.update)
+        self.harness.handle(Merged(plan, blobs, momentum_sketch(self.momentum)))
+        self.harness.handle(Committed(fragment=0, version=self.version))
+        return self.recipe
+
+    def run(self, gradient_at, num_rounds, progress=0.3):
+        return [self.commit(gradient_at(self.version), progress) for _ in range(num_rounds)]
+
+
+@pytest.fixture
+def start(make_harness, make_learner, make_contribution):
+    def make(count=4, scale_max=1.0, features=AUTOMATIC, **settings):
+        names = [f"l{number}" for number in range(count)]
+        learners = [make_learner(name, steps=1, tokens=100, scale_max=scale_max) for name in names]
+        rows = list(map(make_contribution, names))
+        return Fragment(make_harness(has_lease=False), learners, rows, SyncSettings(**settings), features)
+
+    return make
+
+
+def factors(recipe):
+    return recipe.brake, recipe.boost
+
+
+def test_unrelated_gradients_keep_the_usual_rate(start):
+    assert {(one.learning_rate, *factors(one)) for one in start().run(noise, 30)} == {(0.6, 1, 1)}
+
+
+def test_an_oscillation_is_braked_at_once_and_released_slowly(start):
+    fragment = start()
+    braked = fragment.run(oscillating, 5)[-1]
+    assert (braked.learning_rate, *factors(braked)) == (0.24, 0.4, 1)
+    brakes = [one.brake for one in fragment.run(noise, 40)]
+    assert max(after / before for before, after in pairwise(brakes)) < 1.05
+    assert brakes[-1] == 1
+
+
+def test_a_persistent_direction_is_boosted_until_it_ends(start):
+    fragment = start()
+    recipes = fragment.run(persistent, 10)
+    assert [one.boost for one in recipes] == [1] * 6 + [1.35, 1.822, 2, 2]
+    assert (recipes[-1].learning_rate, recipes[-1].momentum) == (1.2, 0.7)
+    assert factors(fragment.run(noise, 12)[-1]) == (1, 1)
+
+
+@pytest.mark.parametrize(("steps", "boost"), [(48, 1), (60, 2)])
+def test_long_rounds_need_to_keep_their_direction_only_for_two(start, steps, boost):
+    def turning(version):
+        return np.cos(version / 3.5) * DIRECTION + np.sin(version / 3.5) * noise(0)
+
+    fragment = start()
+    fragment.rows = [one.changed(steps=steps) for one in fragment.rows]
+    assert fragment.run(turning, 20)[-1].boost == boost
+
+
+@pytest.mark.parametrize("progress", [0.05, 0.6])
+def test_the_boost_does_not_rise_early_or_late_in_a_run(start, progress):
+    assert start().run(persistent, 12, progress)[-1].boost == 1
+
+
+@pytest.mark.parametrize(
+    ("fleet", "boost"),
+    [
+        ({"count": 16}, 2),
+        ({"count": 2}, 1.429),  # a gain of 2, as for the sum of both deltas
+        ({"count": 4, "scale_max": 1.6}, 1.25),
+        ({"count": 4, "scale_max": 4}, 1),
+        ({"count": 8, "scale_max": 2000}, 1),  # the rate of DPO
+        ({"count": 4, "scale_max": 0}, 1),  # not reported yet
+        ({"count": 8, "bounded_influence": True}, 1),
+    ],
+)
+def test_the_boost_moves_no_further_than_one_machine(start, fleet, boost):
+    assert start(**fleet).run(persistent, 12)[-1].boost == boost
+
+
+@pytest.mark.parametrize(("norm", "boost"), [(1.9, 1.731), (2.1, 1)])
+def test_a_delta_that_outweighs_all_others_gets_no_boost(start, norm, boost):
+    fragment = start(count=3)
+    fragment.norms["l0"] = norm
+    assert fragment.run(persistent, 12)[-1].boost == boost
+
+
+def test_the_boost_falls_in_the_round_in_which_learners_have_left(start):
+    fragment = start()
+    fragment.run(persistent, 10)
+    del fragment.learners[3], fragment.rows[3]
+    recipe = fragment.commit(DIRECTION)
+    assert recipe.learning_rate / (1 - recipe.momentum) == pytest.approx(3, rel=0.01)
+    del fragment.learners[1:], fragment.rows[1:]
+    recipe = fragment.commit(DIRECTION)
+    assert (recipe.learning_rate, *factors(recipe)) == (1, 1, 1)
+
+
+@pytest.mark.parametrize("gradient_at", [persistent, oscillating])
+@pytest.mark.parametrize("fleet", [{"count": 1}, {"features": (AUTO_INTERVAL,)}])
+def test_one_learner_and_a_fixed_step_get_no_factor(start, fleet, gradient_at):
+    assert {factors(one) for one in start(**fleet).run(gradient_at, 12)} == {(1, 1)}
+
+
+@pytest.mark.parametrize(("gradient_at", "num_rounds"), [(persistent, 7), (oscillating, 4)])
+def test_a_new_outer_continues_from_the_recorded_factors(start, gradient_at, num_rounds):
+    fragment = start()
+    last = factors(fragment.run(gradient_at, num_rounds)[-1])
+    fragment.restart()
+    recipes = fragment.run(gradient_at, 7)
+    assert {factors(one) for one in recipes[:3]} == {last} != {(1, 1)}
+    assert factors(recipes[-1]) in ((1, pytest.approx(1.822)), (0.4, 1))
+
+
+def test_a_rollback_forgets_the_factors_and_the_momenta(start):
+    fragment = start()
+    fragment.run(persistent, 10)
+    fragment.version, fragment.recipe = fragment.version + 1, None
+    assert [one.boost for one in fragment.run(persistent, 7)] == [1] * 6 + [1.35]
+
+
+def test_a_version_that_was_not_committed_changes_no_factor(start):
+    fragment = start()
+    last = fragment.run(persistent, 7)[-1]
+    fragment.harness.handle(Merged(fragment.plan(), fragment.harness.blobs, momentum_sketch(-fragment.momentum)))
+    fragment.harness.handle(LeaseGranted(2))
+    assert factors(fragment.plan().recipe) == factors(last)
+
+
+def test_rounds_that_lack_learners_count_by_their_fraction(start):
+    """Each half of the fleet has a gradient of its own, which would look persistent from round to round."""
+    fragment = start()
+    for number in range(40):
+        half = fragment.rows[:2] if number % 2 else fragment.rows[2:]
+        recipe = fragment.commit(noise(number) + (-1) ** number * DIRECTION / 2, rows=half)
+        assert (recipe.fraction, *factors(recipe)) == (0.5, 1, 1)
+
+
+@pytest.mark.parametrize("size", [10, MOMENTUM_SKETCH_VALUES + 1, 300_000])
+def test_sketches_of_the_momentum_keep_inner_products(size):
+    first, other = np.random.default_rng(0).standard_normal((2, size), np.float32)
+    second = first + 3 * other
+    sketches = [np.frombuffer(momentum_sketch(one), "<f4") for one in (first, second)]
+    assert len(sketches[0]) == min(size, MOMENTUM_SKETCH_VALUES)
+    assert sketches[0] @ sketches[1] == pytest.approx(first @ second, rel=0.1)
+
+
+def test_a_momentum_that_overflows_has_no_sketch():
+    assert momentum_sketch(np.full(10**6, 3e38, np.float32)) == momentum_sketch(None) == b""
