@@ -34,6 +34,7 @@ from isles.outer.rounds.merge_record import ACCEPT_ALL
 from isles.outer.rounds.quorum import awaits_members, has_everyone, has_quorum, live_learners, members_of
 from isles.outer.rounds.rate_factors import MomentumHistory
 from isles.outer.rounds.recorder import ClosedRound, RoundRecorder
+from isles.outer.rounds.step_scales import StepScales
 from isles.outer.screening.outliers import Candidate, Limits, OutlierDecision, detect_round_outliers
 from isles.outer.screening.sketch import momentum_sketch
 from isles.outer.weights import token_weight
@@ -210,6 +211,7 @@ class Round:
     recipe: MergeRecord | None = None
     opened_at: float = 0.0
     merge_at: float | None = None
+    step_scales: StepScales = field(default_factory=StepScales)
     momenta: MomentumHistory = field(default_factory=MomentumHistory)
 
 
@@ -733,6 +735,7 @@ class Simulator:
             load=self.load,
             num_values=self.states[fragment].parameters.size,
             num_model_values=self.manifest.num_values,
+            step_scales=one.step_scales,
         )
         record = one.recipe = self.last_record = recorder.record(closed)
         self.interval.follow(fragment, record.interval_steps)

@@ -6,7 +6,7 @@ The round state machine and the benchmarks' virtual clock both call `RoundRecord
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from isles.outer.rounds import automatic
 from isles.outer.rounds.load import OuterLoad
@@ -14,10 +14,11 @@ from isles.outer.rounds.merge_record import make_merge_record
 from isles.outer.rounds.quorum import members_of
 from isles.outer.rounds.rate_factors import Cosines, with_factors
 from isles.outer.rounds.schedule import BUFFER_RATE, fragment_progress, net_head, outer_rate
+from isles.outer.rounds.step_scales import StepScales
 from isles.outer.screening.outliers import OutlierDecision
 from isles.proto.messages import Averages, Contribution, LearnerInfo, MergeRecord, VersionInfo
 from isles.proto.run.budget_cuts import BudgetCuts, schedule_position
-from isles.proto.run.features import AUTO_OUTER_STEP
+from isles.proto.run.features import AUTO_OUTER_STEP, STEP_SCALING
 from isles.proto.run.ids import ContributionId
 from isles.proto.run.record import Budget, Features, Rollback, SyncSettings
 
@@ -55,6 +56,7 @@ class RoundRecorder:
     is_buffers: bool = False
     bandwidth_mbit: float | None = None
     rollback: Rollback | None = None
+    step_scales: StepScales = field(default_factory=StepScales)
 
     def record(self, closed: ClosedRound) -> MergeRecord:
         """Return the merge record of the version that follows `closed.head`."""
@@ -76,6 +78,8 @@ class RoundRecorder:
         )
         if self.is_buffers:
             return recipe
+        if STEP_SCALING in self.features:
+            recipe = self.step_scales.correct(recipe, closed.head.version, closed.learners)
         stragglers = {info.learner for info in closed.learners if info.is_straggler}
         typical = [one for one in closed.contributions if one.id.learner not in stragglers] or closed.contributions
         # Rejected tokens do not spend the budget, so a false count must not shorten the run.

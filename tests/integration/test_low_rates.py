@@ -46,6 +46,34 @@ def test_simulated_learners_move_as_far_as_one(monkeypatch, data, num_steps, cou
     assert all(0.75 <= ratio <= ratio_max for ratio in ratios.values())
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("optimizer", "rate", "num_steps", "far_link_steps", "ratios"),
+    [
+        pytest.param("sgd", 1e-4, 1600, 0.5, (0.8, 1.05), id="boosted"),
+        pytest.param("adamw", 1e-5, 400, 12, (1.1, 1.3), id="two become stragglers"),
+    ],
+)
+def test_the_outers_corrections_keep_that_distance(monkeypatch, optimizer, rate, num_steps, far_link_steps, ratios):
+    monkeypatch.syspath_prepend(str(ROOT))
+    from benchmarks.convergence.simulator import Machine
+    from benchmarks.quality.scorecard import trial_of
+    from benchmarks.quality.scorecard_cases import NEAR, case, fleet
+    from benchmarks.quality.training import data_parallel, make_simulator, make_task, timing_of
+
+    machines = fleet(num_steps, NEAR, NEAR, *[Machine(1, far_link_steps)] * 2)
+    trial = trial_of(case("low", "piecewise", rate, optimizer=optimizer, **machines))
+    task, sizes = make_task(trial, None), {"seed": 2, "shards_each": 1}
+    timing = timing_of(trial.workload)
+    simulator = make_simulator(trial, task, num_learners=4, num_steps=num_steps // 4, **timing, **sizes)
+    simulator.run()
+    alone = data_parallel(task, num_learners=1, num_steps=num_steps, **sizes)[0]
+    first, one, several = (
+        parameters_to_vector(model.parameters()) for model in (task.build_model(2), alone, simulator.fleet.models[0])
+    )
+    assert ratios[0] <= ((several - first).norm() / (one - first).norm()).item() <= ratios[1]
+
+
 @pytest.mark.soak
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(

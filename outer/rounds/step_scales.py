@@ -1,0 +1,54 @@
+"""Shorten the deltas that were trained before some learners became stragglers. No I/O.
+
+Step scaling multiplies the rate by the number of learners that rounds wait for, and the merge divides by the same
+number. When a far region turns out to straggle, that number falls at once. But the deltas that are under way still
+have the old factor: if six learners become two, they would count three times.
+
+That matters only at a rate that is low on purpose. At a higher one the learners correct a long step, and gain from it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from isles.outer.rounds.outer_step import LOW_RATE_FACTOR
+from isles.outer.rounds.quorum import members_of
+from isles.outer.weights import median_of_known
+from isles.proto.messages import LearnerInfo, MergeRecord
+from isles.proto.rules.automatic import effective_learners
+
+VERSIONS_KEPT: Final = 256
+"""Work on an older version is discounted to little anyway."""
+
+
+class StepScales:
+    """The factor of step scaling at each version that this outer made of one fragment."""
+
+    def __init__(self) -> None:
+        self._factors: dict[int, float] = {}
+
+    def correct(self, recipe: MergeRecord, head_version: int, learners: Sequence[LearnerInfo]) -> MergeRecord:
+        """Note the factor at the version that `recipe` makes. Beside stragglers, scale inputs that had a higher one."""
+        if not head_version:  # a run begins without stragglers
+            self._factors[0] = _factor(learners)
+        members = members_of(learners)
+        factor = self._factors[head_version + 1] = _factor(members)
+        if len(self._factors) > VERSIONS_KEPT:
+            del self._factors[next(iter(self._factors))]
+        if len(members) == len(learners) or median_of_known(one.scale_max for one in members) < LOW_RATE_FACTOR:
+            return recipe
+        inputs = []
+        for one in recipe.ingredients:
+            excess = one.clip * self._factors.get(one.base_version, factor) / factor  # a clip has removed part of it
+            inputs.append(one.changed(scale=one.scale / max(1.0, excess)))
+        return recipe.changed(ingredients=tuple(inputs))
+
+
+def _factor(learners: Sequence[LearnerInfo]) -> float:
+    """Count speeds without waits, as the broker does. A learner that has none yet counts as the median."""
+    live = [one for one in learners if one.is_live]
+    rates = [one.tokens / one.steps / one.step_seconds if one.steps and one.step_seconds else 0.0 for one in live]
+    typical = median_of_known(rates) or 1.0
+    count = effective_learners([rate or typical for rate in rates])
+    return max(1.0, min(count, median_of_known(one.scale_max for one in live)))
