@@ -69,6 +69,10 @@ WORKLOADS: Final = (
     case("skewed-sites", "skewed", 0.004, SITES),
     case("replaced-workers", "code", 0.008, disturbance=REPLACEMENT),
     case("added-workers", "code", 0.008, disturbance=SCAVENGING),
+    # Quick rounds at one machine's cautious rate, which step scaling does not raise
+    case("low-rate-muon", "tiny", 0.002, optimizer="muon", num_steps=600),
+    case("low-rate-sgd", "tiny", 0.01, optimizer="sgd", num_steps=600, weight_decay=0.0),
+    case("low-rate-tables", "factorisation", 0.004, num_steps=300),
     # Long runs, for which a higher decay stands in. Rate x decay x steps is 5.4, with SGD's over 1 - momentum.
     case("long-adamw", "tiny", 0.006, num_steps=3000, weight_decay=0.3),
     case("long-16-workers", "tiny", 0.006, num_learners=16, num_steps=1000, weight_decay=0.9),

@@ -77,10 +77,11 @@ def test_the_text_of_the_gpts_on_code_is_the_recorded_one(scorecard, tmp_path):
     assert scorecard.why_incomparable(workload, scorecard.Results.load(scorecard.RECORD, {}), sources) == ""
 
 
-def test_the_regression_on_a_slow_link_keeps_its_recorded_loss(scorecard):
+@pytest.mark.parametrize("name", ["slow-link-small-batch", "low-rate-tables"])
+def test_the_workloads_of_the_brake_and_the_boost_keep_their_recorded_loss(scorecard, name):
     from benchmarks.quality.training import train
 
-    workload = next(one for one in scorecard.WORKLOADS if one.name == "slow-link-small-batch")
+    workload = next(one for one in scorecard.WORKLOADS if one.name == name)
     record = scorecard.Results.load(scorecard.RECORD, {})
     assert scorecard.why_incomparable(workload, record, None) == ""
     recorded = record.losses(workload.name)[2]
