@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import random
 import zlib
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from itertools import pairwise
 from typing import Any, Final
 
@@ -17,6 +15,7 @@ from torch.utils.data import DataLoader, Subset
 from isles.proto.run.record import FINGERPRINT_CHARACTERS_MAX, FINGERPRINTS_MAX
 from isles.workers.integrations.loaders import dataset_size
 from isles.workers.learner.comm.fingerprints import short_digest
+from isles.workers.learner.seeding import generators_restored
 
 NUM_ROWS: Final = 32
 """Enough to show another split or order, even by binary labels alone. Runs store the digests, so this is fixed."""
@@ -89,7 +88,7 @@ def _read(loader: DataLoader[Any], num_readings: int) -> list[dict[str, str]]:
         multiprocessing_context=loader.multiprocessing_context,
         timeout=loader.timeout,
     )
-    with _generators_restored():
+    with generators_restored():
         return list(reader)
 
 
@@ -132,15 +131,3 @@ def _portable(value: Any) -> Any:
     if isinstance(value, str):
         return None if "/" in value and "\n" not in value else value
     return int(value) if isinstance(value, int) else None
-
-
-@contextmanager
-def _generators_restored() -> Iterator[None]:
-    """Keep the reading from changing the random numbers of a seeded script."""
-    python_state, numpy_state = random.getstate(), np.random.get_state()
-    try:
-        with torch.random.fork_rng(devices=[]):
-            yield
-    finally:
-        random.setstate(python_state)
-        np.random.set_state(numpy_state)

@@ -12,7 +12,7 @@ classification is checkpointed.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, Final
 
@@ -42,6 +42,17 @@ def nested_optimizers(optimizers: Iterable[Optimizer]) -> list[tuple[Optimizer, 
     """Return these optimizers and all that they hold, once each, with whether it wraps others."""
     found = (pair for optimizer in optimizers for pair in _nested(optimizer, (list, tuple, dict)))
     return list({id(pair[0]): pair for pair in found}.values())
+
+
+def is_copied(parameter: Tensor, optimizers: Iterable[Optimizer], ignored_keys: Container[object]) -> bool:
+    """Return whether their state has a copy under another key. Only a tensor under such a key waits for the device."""
+    held, states = local(parameter), (table.get(parameter) for one in optimizers for table in _tables(one))
+    others = (
+        local(state[key]) for state in states if isinstance(state, Mapping) for key in state if key not in ignored_keys
+    )
+    return any(
+        _is_alike(held, one) and one.data_ptr() != held.data_ptr() and _classify([(held, one)]) for one in others
+    )
 
 
 class OptimizerParamCopies:

@@ -2,11 +2,14 @@
 
 import copy
 import math
+import random
 from collections import Counter
 from functools import partial
 
+import numpy as np
 import pytest
 import torch
+from torch import distributed as dist
 from torch import nn, optim
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
@@ -97,6 +100,63 @@ class NeedsItsModel(Lion):
     def move(self, weight, rate, decay):
         assert weight in self.names
         super().move(weight, rate, decay)
+
+
+class MasterWeights(Lion):
+    def move(self, weight, rate, decay):
+        exact = self.state[weight].setdefault("master", weight.detach().float().flatten().clone())
+        exact.sub_(rate * (weight.grad.flatten().sign() + decay * exact))
+        weight.copy_(exact.view(weight.shape))
+
+
+class HiddenMasterWeights(Lion):
+    def __init__(self, params, **settings):
+        super().__init__(params, **{"lr": RATE, "weight_decay": DECAY} | settings)
+        self.masters = {one: one.detach().clone() for one in self.param_groups[0]["params"]}
+
+    def move(self, weight, rate, decay):
+        weight.copy_(self.masters[weight].mul_(1 - rate * decay))
+
+
+class Ranger(Lion):
+    """Goes back halfway to its slow weights at every sixth step."""
+
+    def move(self, weight, rate, decay):
+        state = self.state[weight]
+        slow, state["step"] = state.setdefault("slow", weight.clone()), state.get("step", 0) + 1
+        super().move(weight, rate, decay)
+        if state["step"] % 6 == 0:
+            weight.copy_(slow.lerp_(weight, 0.5))
+
+
+class Averaging(Lion):
+    """Keeps a copy that has no effect on the steps."""
+
+    def move(self, weight, rate, decay):
+        self.state[weight].setdefault("mean", weight.clone()).lerp_(weight, 0.01)
+        super().move(weight, rate, decay)
+
+
+class Lookahead(optim.Optimizer):
+    """A wrapper that goes back halfway to its slow weights."""
+
+    def __init__(self, params, **settings):
+        self.inner = optim.AdamW(params, **settings)
+        self.param_groups, self.state = self.inner.param_groups, {one: {"old": one.data.clone()} for one in params}
+
+    def step(self):
+        self.inner.step()
+        for one, state in self.state.items():
+            one.data.copy_(state["old"].lerp_(one.data, 0.5))
+
+
+class Sam(Lookahead):
+    """Its copy only undoes a trial step."""
+
+    def step(self):
+        for one, state in self.state.items():
+            one.data = state["old"] = one.data.clone()
+        self.inner.step()
 
 
 class Subclass(optim.AdamW):
@@ -196,12 +256,36 @@ def test_the_trainers_8_bit_adamw_is_measured():
 
 @pytest.mark.parametrize(
     ("make", "expected"),
-    [(IdleAtFirst, 0.98), (Cautious, 0.5), (ClippedLamb, 0.03), (UnscaledDecay, 5), (optim.Muon, 1)],
+    [
+        (IdleAtFirst, 0.98),
+        (Cautious, 0.5),
+        (ClippedLamb, 0.03),
+        (UnscaledDecay, 5),
+        (optim.Muon, 1),
+        (Averaging, 1),
+        (Sam, 1),
+    ],
 )
 def test_another_rule_is_measured(make, expected):
     reported, real = shares(make)
     assert real == pytest.approx(expected, rel=0.1)
     assert reported == pytest.approx(real, rel=0.05)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_the_decay_of_master_weights_is_not_rounded_away(dtype):
+    assert shares(MasterWeights, dtype=dtype)[0] == pytest.approx(1, abs=0.15)
+
+
+@pytest.mark.parametrize("make", [HiddenMasterWeights, Ranger, Lookahead])
+def test_an_optimizer_that_returns_to_earlier_weights_reports_none(make):
+    assert shares(make)[0] == 0
+
+
+@pytest.mark.parametrize(("make", "before", "after"), [(UnscaledDecay, 0.01, 1), (Corrected, 1, 0.1)])
+def test_a_jump_of_the_rate_is_measured_at_once(make, before, after):
+    reported, real = shares(make, 0.01, num_steps=200, schedule=lambda step: before if step < 190 else after)
+    assert reported == pytest.approx(real, rel=1e-3)
 
 
 def test_a_corrected_decay_follows_the_schedule():
@@ -278,6 +362,60 @@ def test_each_group_has_its_own_decay_and_a_tensor_without_a_gradient_none():
     run.optimizer.param_groups[0]["lr"] *= 3
     run.train(10, "ab")
     run.check([0.008, 0, 0.01])
+
+
+def test_a_sparse_gradient_has_no_decay_of_the_whole_tensor():
+    run = Watched(Lion)
+    run.give_gradients()
+    run.weights["b"].grad = run.weights["b"].grad.to_sparse()
+    run.optimizer.move = lambda *_: None
+    run.optimizer.step()
+    assert run.reported() == pytest.approx([RATE * DECAY, 0, RATE * DECAY], rel=2e-3)
+
+
+def test_a_probe_copies_no_layer_of_a_group():
+    class Layer(nn.Module):
+        def __deepcopy__(self, memo):
+            raise MemoryError
+
+    run = Watched(optim.AdamW, groups=lambda weights: [{"params": list(weights), "layers": [Layer()]}])
+    run.train(20)
+    run.check([20 * RATE * DECAY] * 3)
+
+
+@pytest.fixture
+def collective():
+    """An optimizer whose step calls the other ranks, and the list of its calls that went through."""
+    calls = []
+
+    class Collective(Lion):
+        def step(self):
+            dist.all_reduce(torch.zeros(1))
+            calls.append(self)
+            super().step()
+
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    yield Collective, calls
+    dist.destroy_process_group()
+
+
+def test_the_collectives_of_a_probe_do_not_depend_on_a_ranks_gradients(collective):
+    (make, calls), counts = collective, []
+    for names in ("", "abc"):
+        run = Watched(make)
+        run.train(20, names)
+        run.check([20 * RATE * DECAY if names else 0] * 3)
+        counts.append(len(calls) - sum(counts))
+    assert counts[0] == counts[1] > 20
+
+
+def test_a_rank_that_steps_only_some_tensors_calls_no_other_rank_to_measure(collective):
+    make, calls = collective
+    run, quiet = (Watched(one, groups=lambda weights: list(weights)[:2]) for one in (make, Lion))
+    run.train(20)
+    assert (run.reported(), calls) == ([0, 0, 0], [run.optimizer] * 20)
+    quiet.train(20)
+    quiet.check([0.004, 0.004, 0])
 
 
 def test_a_tensor_that_joins_the_optimizer_later_counts():
@@ -370,6 +508,19 @@ def test_measuring_changes_neither_the_optimizer_nor_the_random_numbers_and_call
         assert watch.take()[0] > 0
     assert ((optimizer.state_dict(), weight.tolist()), calls) == (before, [])
     assert torch.equal(torch.get_rng_state(), generator)
+
+
+def test_measuring_draws_no_number_from_python_or_numpy():
+    class Drawing(Lion):
+        def move(self, weight, rate, decay):
+            super().move(weight, rate, decay)
+            weight.add_(random.random() + np.random.random())
+
+    run = Watched(Drawing)
+    run.train(1)
+    before = random.getstate(), np.random.get_state()[2]
+    assert run.reported() == pytest.approx([RATE * DECAY] * 3, rel=0.01)
+    assert (random.getstate(), np.random.get_state()[2]) == before
 
 
 def test_a_closed_watch_counts_nothing():
