@@ -27,7 +27,7 @@ def confirm_decay(
 ) -> Decay:
     """Return the decay that the delta `anchor - theta + residual` bears out.
 
-    A tensor with a still row gets none, since the outer would enlarge that row. The script may have restored the row,
+    A tensor with a still row or column gets none, since the outer would enlarge it. The script may have restored it,
     or it had no gradient and its decay was rounded away.
     """
     if not any(decay):
@@ -35,15 +35,20 @@ def confirm_decay(
     rounding = {one.name: ROUNDING.get(one.dtype, 2.0**-22) for one in manifest.tensors}
     vectors = [theta, anchor] if residual is None else [theta, anchor, residual]
     return tuple(
-        amount if amount and not _has_still_row(one, -math.expm1(-amount), rounding[one.name], vectors) else 0.0
+        amount if amount and not _has_still_part(one, -math.expm1(-amount), rounding[one.name], vectors) else 0.0
         for amount, one in zip(decay, manifest.slices(fragment), strict=False)
     )
 
 
-def _has_still_row(tensor: TensorSlice, share: float, rounding: float, vectors: Sequence[Vector]) -> bool:
+def _has_still_part(tensor: TensorSlice, share: float, rounding: float, vectors: Sequence[Vector]) -> bool:
     width = max(1, math.prod(tensor.shape[1:]))  # each value of a vector is a row
-    shrinking_max = STILL_SHARE * share if width >= ROW_VALUES else 0.0
-    tables = [vector[tensor.start : tensor.stop].reshape(-1, width)[:, :ROW_VALUES] for vector in vectors]
+    tables = [vector[tensor.start : tensor.stop].reshape(-1, width) for vector in vectors]
+    views = [tables, [table.T for table in tables]] if len(tables[0]) >= ROW_VALUES else [tables]
+    return any(_has_still_row([table[:, :ROW_VALUES] for table in view], share, rounding) for view in views)
+
+
+def _has_still_row(tables: Sequence[Vector], share: float, rounding: float) -> bool:
+    shrinking_max = STILL_SHARE * share if tables[0].shape[1] == ROW_VALUES else 0.0
     for first, last in spans(len(tables[0]), CHUNK_ROWS):
         theta, *before = (table[first:last] for table in tables)
         with np.errstate(all="ignore"):  # the codec reports non-finite values

@@ -165,7 +165,7 @@ class DecayProbe:
 def _without_collectives() -> AbstractContextManager[object]:
     """Return a context in which this thread raises instead of calling other ranks."""
 
-    class Mode(private_names.TorchDispatchMode):
+    class Mode(private_names.TorchDispatchMode):  # type: ignore[no-untyped-call]
         def __torch_dispatch__(self, operator: Any, _: object, args: Any = (), kwargs: Any = None) -> Any:
             if "c10d" in operator.namespace:
                 raise RuntimeError(f"{operator} would wait for ranks that measure other tensors.")

@@ -45,6 +45,13 @@ def test_so_does_a_row_that_is_restored_only_after_the_learners_step():
     assert not is_confirmed(theta, anchor)
 
 
+def test_so_does_a_restored_column():
+    anchor, theta = weights(32, 64)
+    assert is_confirmed(theta, anchor)
+    theta[:, 40] = anchor[:, 40]
+    assert not is_confirmed(theta, anchor)
+
+
 def test_a_row_whose_gradient_balances_its_decay_is_not_still():
     anchor, theta = weights(9, 64)
     theta[3] = anchor[3] + AMOUNT / 100 * anchor[4]
