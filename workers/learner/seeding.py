@@ -5,13 +5,9 @@ The broker knows the run's seed, the learner's name and its step, so a seed that
 
 from __future__ import annotations
 
-import random
 import secrets
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Final
 
-import numpy as np
 import torch
 from torch import nn
 
@@ -23,19 +19,6 @@ SEED_BITS: Final = 63
 """As in `learner_seed`. A rank can be added, and torch still takes the sum."""
 DATA_SEEDS: Final = 1 << 32
 """Limit of `Learner.data_seed`. `numpy.random.seed` takes no larger one."""
-
-
-@contextmanager
-def generators_restored(device: torch.device | None = None) -> Iterator[None]:
-    """Keep a block from changing the global random numbers of a seeded script, on the host and on `device`."""
-    python_state, numpy_state = random.getstate(), np.random.get_state()
-    devices = [] if device is None or device.type == "cpu" else [device]
-    try:
-        with torch.random.fork_rng(devices, device_type=devices[0].type if devices else "cuda"):
-            yield
-    finally:
-        random.setstate(python_state)
-        np.random.set_state(numpy_state)
 
 
 def generator_digest(model: nn.Module) -> str:
