@@ -252,7 +252,7 @@ def test_second_broker_on_a_store_is_refused(broker: tuple[subprocess.Popen[byte
     (tmp_path / "state.json").write_text("{}")  # which makes it a run folder
     exported = isles("export", "--run-dir", str(tmp_path), "--output", "x.safetensors", "--timeout", "60", cwd=tmp_path)
     assert exported.returncode == 2
-    assert error_line(exported) == error_line(result), "export reports its temporary broker's error"
+    assert "has no parameters yet" in error_line(exported), "export reads the store without a broker of its own"
 
 
 def test_a_process_ends_when_its_supervisor_is_gone(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from isles.ops.cli.main import run
-from isles.proto.run.manifest import Manifest
+from isles.proto.run.manifest import Manifest, TensorSlice
 from isles.proto.runtime.clock import ManualClock
 from isles.workers.learner.tensors import copier
 from isles.workers.learner.tensors.flat import FlatModel
@@ -96,7 +96,7 @@ def test_a_rank_writes_shards_from_the_host_and_broadcasts_from_the_device(dtype
     """Ranks use the slots directly, with strided views of the leader's tensors."""
     copies, (values, correction) = copier.Copier(is_async=True), torch.randn(2, 9, 50)
     live = nn.Parameter(torch.zeros(9, 30, dtype=dtype, device=DEVICE))
-    slot, whole = TensorSlot(None, live, dtype), torch.zeros(9, 50)
+    slot, whole = TensorSlot(TensorSlice("weight", 0, 270, (9, 30)), live, dtype), torch.zeros(9, 50)
     write_exact([(slot, values.to(source)[:, 20:])], copies)
     subtract_exact([(slot, correction.to(source)[:, 20:])], copies)
     read_exact([(slot, whole[:, 20:])], copies)
