@@ -178,8 +178,9 @@ def test_the_claims_about_the_scorecard_follow_from_its_record():
         f"| {loss['quick-regression']:.3g} |",
     )
     baseline = float(re.search(r"where data parallel has ([\d.]+\d)", read(QUALITY))[1])
-    stated = re.search(r"(\d+) times (?:data parallel's|that) error", plain(read(MANUAL)))[1]
-    assert int(stated) == pytest.approx(loss["slow-link-regression"] / baseline, rel=0.05)  # both have two digits
+    stated = re.search(r"up to ([\d.]+) times that error", plain(read(MANUAL)))[1]
+    worst = max(loss["slow-link-regression"], loss["slow-link-small-batch"])
+    assert float(stated) == pytest.approx(worst / baseline, rel=0.05)  # both have two digits
     assert not absent_figures(README, stated)
 
 
