@@ -35,6 +35,8 @@ FAILED_DRAIN_SECONDS: Final = 10.0
 """Timeout of each shutdown stage in a failed run."""
 BUSY_SECONDS_MAX: Final = 3600.0
 """Longest extension of a shutdown by busy children, since one that ignores the request to stop also looks busy."""
+LOAD_RESTARTS_MAX: Final = 5
+"""Restarts after which a busy child no longer extends the start, since it may crash while loading for ever."""
 NAMES_SHOWN: Final = 3
 """Maximum number of children named in a "waiting for" message."""
 
@@ -413,7 +415,8 @@ class RestartPolicy:
 
     def _handle_busy(self, busy: Child, has_grown: bool, now: float) -> None:
         """Restart the start-up or shutdown timeouts. A worker's I/O in a started run may be mere training."""
-        if not self._has_committed and (self.rounds < 0 or has_grown or busy.role != "worker"):
+        is_loading = not self._has_committed and (self.rounds < 0 or has_grown or busy.role != "worker")
+        if is_loading and busy.num_restarts <= LOAD_RESTARTS_MAX:
             self._progressed_at, self._reconnect_deadline = now, None
         if self.status == "failed" or (self.status is None and self._completed_at is None):
             return

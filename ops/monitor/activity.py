@@ -20,9 +20,9 @@ BUSY_CPU_SECONDS: Final = 0.5
 
 @dataclass
 class ActivityMonitor:
-    """Samples file I/O, peak memory and CPU time. A restarted child must first exceed its predecessor's bytes."""
+    """Samples file I/O, peak memory and CPU time. Each process counts from zero, so it is compared only with itself."""
 
-    _peaks: dict[tuple[str, str], float] = field(default_factory=dict)
+    _counts: dict[int, tuple[float, ...]] = field(default_factory=dict)
     _due_at: float = 0.0
 
     def poll(self, pids: Mapping[str, Sequence[int]], now: float, computing: Container[str] = ()) -> dict[str, bool]:
@@ -34,25 +34,20 @@ class ActivityMonitor:
         if now < self._due_at:
             return {}
         self._due_at, busy = now + SAMPLE_SECONDS, {}
+        before, self._counts = self._counts, {pid: _sample(pid) for own in pids.values() for pid in own}
         for child, own in pids.items():
-            has_grown = self._has_risen(child, "memory", _total(own, "status", ("VmHWM",)), BUSY_BYTES)
-            moved = _total(own, "io", ("rchar", "wchar", "read_bytes", "write_bytes"))
-            has_moved = self._has_risen(child, "io", moved, BUSY_BYTES)
-            has_computed = self._has_risen(child, "cpu", sum(map(_cpu_seconds, own)), BUSY_CPU_SECONDS)
-            if has_grown or has_moved or (has_computed and child in computing):
-                busy[child] = has_grown
+            pairs = [(before[pid], self._counts[pid]) for pid in own if pid in before]
+            grown, moved, computed = (sum(max(0, new[kind] - old[kind]) for old, new in pairs) for kind in range(3))
+            if max(grown, moved) >= BUSY_BYTES or (computed >= BUSY_CPU_SECONDS and child in computing):
+                busy[child] = grown >= BUSY_BYTES
         return busy
 
-    def _has_risen(self, child: str, kind: str, count: float, rise_min: float) -> bool:
-        before = self._peaks.get((child, kind), count)
-        self._peaks[child, kind] = count if kind == "cpu" else max(before, count)
-        return count - before >= rise_min
 
-
-def _total(pids: Sequence[int], file: str, names: Sequence[str]) -> int:
-    """Add up counters of /proc. psutil does not report the peak memory."""
-    files = [read_counters(Path(f"/proc/{pid}/{file}")) for pid in pids]
-    return sum(counters.get(name, 0) for counters in files for name in names)
+def _sample(pid: int) -> tuple[float, ...]:
+    """Return the peak memory, which psutil does not report, the bytes moved and the CPU seconds of a process."""
+    status, io = (read_counters(Path(f"/proc/{pid}/{file}")) for file in ("status", "io"))
+    moved = sum(io.get(name, 0) for name in ("rchar", "wchar", "read_bytes", "write_bytes"))
+    return status.get("VmHWM", 0), moved, _cpu_seconds(pid)
 
 
 def _cpu_seconds(pid: int) -> float:

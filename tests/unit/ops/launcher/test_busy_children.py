@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from contextlib import contextmanager
 
 import pytest
 
-from isles.ops.launcher.restart_policy import Busy, Interrupted, Kill, Observed, RestartPolicy, Tick
+from isles.ops.launcher.restart_policy import Busy, ChildExited, Interrupted, Kill, Observed, RestartPolicy, Tick
 from isles.ops.monitor.activity import ActivityMonitor
 from support.platforms import needs_linux
 
@@ -38,17 +39,53 @@ def test_stopping_worker_is_killed_once_idle(policy, busy, until, killed_at):
     assert [now for event, now in events if Kill("us-0") in policy.handle(event, now)] == [killed_at]
 
 
-@needs_linux
-def test_a_real_process_is_busy_only_while_it_moves_many_bytes():
+@pytest.mark.parametrize(("crashes_until", "fails_at"), [(200, 9300), (9000, 1500)])
+def test_a_restarted_child_may_load_again_but_not_for_ever(policy, crashes_until, fails_at):
+    for now in range(4, fails_at + 1, 4):
+        assert policy.status is None
+        policy.handle(Busy("broker", True) if now <= 9000 else Tick(), now)
+        if now % 200 == 0 and now <= crashes_until:
+            policy.handle(ChildExited("broker", -9), now)
+    assert policy.status == "failed"
+
+
+@contextmanager
+def reader():
+    """Yield the ID of a process, and a function that makes it read so many bytes."""
     code = "import sys\nfor line in sys.stdin: print(len(open('/dev/zero', 'rb').read(int(line))), flush=True)"
-    monitor, found = ActivityMonitor(), []
     with subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
-        for number, size in enumerate((1, 40 << 20, 1000, 20 << 20)):
+
+        def read(size):
             child.stdin.write(b"%d\n" % size)
             child.stdin.flush()
             child.stdout.readline()
-            found.append(monitor.poll({"child": [child.pid]}, 10.0 * number))
+
+        read(1)
+        yield child.pid, read
+
+
+@needs_linux
+def test_a_real_process_is_busy_only_while_it_moves_many_bytes():
+    monitor, found = ActivityMonitor(), []
+    with reader() as (pid, read):
+        for number, size in enumerate((1, 40 << 20, 1000, 20 << 20)):
+            read(size)
+            found.append(monitor.poll({"child": [pid]}, 10.0 * number))
     assert found == [{}, {"child": True}, {}, {"child": False}]
+
+
+@needs_linux
+@pytest.mark.parametrize("is_rank", [False, True], ids=["successor", "other rank"])
+def test_a_process_need_not_catch_up_with_one_that_has_ended(is_rank):
+    monitor = ActivityMonitor()
+    with reader() as (pid, read):
+        with reader() as (old, read_old):
+            read_old(60 << 20)
+            monitor.poll({"child": [old, pid] if is_rank else [old]}, 0.0)
+        pids = {"child": [old, pid] if is_rank else [pid]}
+        assert monitor.poll(pids, 10.0) == {}
+        read(20 << 20)
+        assert monitor.poll(pids, 20.0) == {"child": True}
 
 
 @pytest.mark.long
