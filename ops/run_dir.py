@@ -34,6 +34,7 @@ from isles.proto.observability.rotation import part_numbers
 from isles.proto.runtime import atomic_files
 from isles.proto.runtime.advice import advised
 from isles.proto.runtime.file_locks import try_lock
+from isles.proto.runtime.private_folders import IGNORE_FILE, make_private
 from isles.proto.transport.address import Address
 
 PORT_TRIES: Final = 64
@@ -50,6 +51,7 @@ EARLIER_KEYS: Final = "earlier-keys"
 """Holds the key folders that `--after` has replaced."""
 FIRST_NAMES: Final = frozenset(
     {
+        IGNORE_FILE,
         "lock",
         "logs",
         "workers",
@@ -171,9 +173,11 @@ class RunFolder:
     def __enter__(self) -> Self:
         try:
             self._refuse_foreign()
-            needed = (*reversed(self.path.parents), self.path, self.logs, self.workers, self._lock_file)
-            self._made = [path for path in needed if not path.exists()]
-            for folder in (self.path, self.logs, self.workers):
+            entries = (self.logs, self.workers, self._lock_file, self.path / IGNORE_FILE)
+            self._made = [path for path in (*reversed(self.path.parents), self.path, *entries) if not path.exists()]
+            if self.store.is_dir() or not self.config.exists():  # a project may have a config.toml of its own
+                make_private(self.path)
+            for folder in (self.logs, self.workers):
                 folder.mkdir(parents=True, exist_ok=True)
             lock = self._lock_file.open("a", encoding="utf-8")
         except OSError as error:
@@ -214,7 +218,7 @@ class RunFolder:
             return
         for path in reversed(self._made):
             with contextlib.suppress(OSError):  # keep folders that are not empty
-                path.unlink() if path == self._lock_file else path.rmdir()
+                path.rmdir() if path.is_dir() else path.unlink()
 
     def _refuse_foreign(self) -> None:
         """Reject a folder with unrelated files, so that a mistyped path overwrites nothing."""

@@ -32,10 +32,11 @@ from isles.brokers.store.blobs import BlobStore, FolderBlobs, MissingBlobError
 from isles.brokers.store.errors import FULL_ERRORS, store_error
 from isles.brokers.store.local.files import DiskFiles, Files
 from isles.brokers.store.local.lock import StoreLock
-from isles.brokers.store.store import INDEX_NAME
+from isles.brokers.store.store import BESIDE_STORE, INDEX_NAME
 from isles.proto.errors import MessageError, PayloadError, StoreError, UsageError
 from isles.proto.messages import HEADER_BYTES_MAX, BlobRef, Message, Offer, RelayAlive, pack, unpack
 from isles.proto.run.ids import ContributionId
+from isles.proto.runtime.private_folders import make_private
 
 BLOBS_NAME: Final = "blobs"
 OFFERS_NAME: Final = "offers"
@@ -44,8 +45,6 @@ ADDRESS_NAME: Final = "address"
 OFFER_ENDING: Final = ".offer"
 PARTIAL_ENDING: Final = ".tmp"
 DIGEST_LENGTH: Final = 64
-LEFTOVERS: Final = frozenset({"lock", "lost+found"})
-"""Entries ignored when checking that a folder is empty."""
 
 
 def offer_name(name: ContributionId) -> str:
@@ -76,6 +75,7 @@ class RelayFolder:
         files = DiskFiles()
         with suppress(OSError):  # locking will fail too, and report the cause
             files.make_folder(folder)
+            make_private(folder)
         lock = StoreLock(folder)
         try:
             blobs = FolderBlobs(folder / BLOBS_NAME)
@@ -236,7 +236,7 @@ def _refuse_foreign(folder: Path) -> None:
             f"{folder} is the store of a home broker (it contains {INDEX_NAME}). Choose another folder for this "
             "relay with --store."
         )
-    foreign = sorted(names - LEFTOVERS - {BLOBS_NAME})
+    foreign = sorted(names - BESIDE_STORE - {BLOBS_NAME})
     if foreign and OFFERS_NAME not in names:
         raise UsageError(
             f"{folder} is not a relay store and is not empty (it contains {foreign[0]!r} but no {OFFERS_NAME}/). "

@@ -17,12 +17,15 @@ from isles.brokers.store.local.recycling import SPARE_BYTES_MAX
 from isles.brokers.store.sqlite.index import IN_MEMORY, SqliteIndex
 from isles.brokers.store.sqlite.restore_guard import mark_closed, mark_open, refuse_replaced_index
 from isles.proto.errors import StoreError, UsageError
+from isles.proto.runtime.private_folders import IGNORE_FILE, make_private
 
 INDEX_NAME = "index.sqlite"
 BLOBS_NAME = "blobs"
 INCOMPLETE: Final = "incomplete-copy"
 """The subfolder or index value that marks the target of an unfinished `isles store copy`."""
-LEFTOVERS: Final = frozenset({"lock", "lost+found", f"{INDEX_NAME}-journal", f"{INDEX_NAME}-wal", f"{INDEX_NAME}-shm"})
+BESIDE_STORE: Final = frozenset({"lock", "lost+found", IGNORE_FILE})
+"""Entries of a store's folder that are no part of a run."""
+LEFTOVERS: Final = BESIDE_STORE | {f"{INDEX_NAME}-journal", f"{INDEX_NAME}-wal", f"{INDEX_NAME}-shm"}
 """Entries that an empty store may have, from an interrupted first start or because it is a mount point."""
 
 
@@ -58,6 +61,7 @@ class Store:
         _refuse_foreign(folder)
         with suppress(OSError):  # locking will fail too, and report the cause
             DiskFiles().make_folder(folder)
+            make_private(folder)
         lock, path = StoreLock(folder), folder / INDEX_NAME
         try:
             refuse_replaced_index(path)

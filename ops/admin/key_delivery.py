@@ -8,10 +8,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from isles.ops.admin.key_dir import FOLDER_MODE, KeyFolder
-from isles.proto.auth.key_files import client_file, read_client_key, write_client_key
+from isles.ops.admin.key_dir import KeyFolder
+from isles.proto.auth.key_files import KEY_FILES, client_file, read_client_key, write_client_key
 from isles.proto.auth.keys import ClientKey, KeyRole
 from isles.proto.errors import ConfigError
+from isles.proto.runtime.private_folders import FOLDER_MODE, ignore_in_git
 
 
 @dataclass(frozen=True)
@@ -49,10 +50,10 @@ def deliver(keys: KeyFolder, deliveries: Sequence[Delivery], now_unix: int) -> l
 
 def copy_key(key: ClientKey, path: Path) -> bool:
     """Write a key file unless it has this key already, and return whether it was written. Raises ConfigError."""
+    _make_folder(path.parent)
     with suppress(ConfigError):
         if read_client_key(path).model_dump() == key.model_dump():
             return False
-    _make_folder(path.parent)
     write_client_key(path, key)
     return True
 
@@ -75,3 +76,4 @@ def _make_folder(folder: Path) -> None:
         folder.mkdir(mode=FOLDER_MODE, parents=True, exist_ok=True)
     except OSError as error:
         raise ConfigError(f"Cannot create {folder} ({error.strerror}). Check the owner of its parent folder.") from None
+    ignore_in_git(folder, KEY_FILES)

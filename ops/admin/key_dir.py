@@ -19,6 +19,7 @@ from isles.brokers.auth.key_state import KeyState, read_key_state, write_key_sta
 from isles.proto.auth.key_files import (
     ALLOW_LIST_FILE,
     BROKER_FILE,
+    KEY_FILES,
     client_file,
     generate_pair,
     read_allow_list,
@@ -43,8 +44,8 @@ from isles.proto.auth.secret_files import locate_secret, remove_secret
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.runtime.advice import advised
 from isles.proto.runtime.file_locks import open_folder, wait_for_lock
+from isles.proto.runtime.private_folders import FOLDER_MODE, ignore_in_git
 
-FOLDER_MODE: Final = 0o700
 KEYS_PER_NAME_MAX: Final = 4
 """Maximum valid keys per name: two during a rotation, plus headroom for an unfinished one."""
 
@@ -101,7 +102,7 @@ class KeyFolder:
         if not self.exists or locate_secret(broker).exists():
             return False
         with self._locked():
-            for path in (*(path for path in self.path.glob("*.key") if path != broker), self.path / ALLOW_LIST_FILE):
+            for path in (*(path for path in self.path.glob(KEY_FILES) if path != broker), self.path / ALLOW_LIST_FILE):
                 remove_secret(path)
             broker.unlink()
         return True
@@ -326,7 +327,7 @@ class KeyFolder:
                 write_client_key(path, key.model_copy(update={"relays": relays}))
 
     def _client_files(self) -> dict[Path, ClientKey]:
-        paths = sorted(path for path in self.path.glob("*.key") if path.name != BROKER_FILE)
+        paths = sorted(path for path in self.path.glob(KEY_FILES) if path.name != BROKER_FILE)
         return {path: read_client_key(path) for path in paths}
 
     def _elsewhere(self, files: dict[Path, ClientKey]) -> tuple[str, ...]:
@@ -366,6 +367,7 @@ class KeyFolder:
             try:
                 self.path.mkdir(mode=FOLDER_MODE, parents=True, exist_ok=True)
                 wait_for_lock(stack.enter_context(open_folder(self.path)))
+                ignore_in_git(self.path, KEY_FILES)
             except OSError as error:
                 raise ConfigError(f"{self.path} cannot be a key folder ({error.strerror}). Choose another.") from None
             yield

@@ -23,11 +23,12 @@ from isles.brokers.store.local.lock import StoreLock
 from isles.brokers.store.places import Place, read_store
 from isles.brokers.store.sql.index import SqlIndex
 from isles.brokers.store.sqlite.index import SqliteIndex
-from isles.brokers.store.store import BLOBS_NAME, INCOMPLETE, INDEX_NAME, Store
+from isles.brokers.store.store import BESIDE_STORE, BLOBS_NAME, INCOMPLETE, INDEX_NAME, Store
 from isles.brokers.store.urls import BlobsUrl, IndexUrl
 from isles.ops.audit.lost_blobs import needed_to_resume
 from isles.proto.errors import PayloadError, StoreError, UsageError
 from isles.proto.messages import BlobRef
+from isles.proto.runtime.private_folders import make_private
 
 SNAPSHOTS_MAX: Final = 16
 """Snapshots after which the run is taken to write faster than it can be copied."""
@@ -166,6 +167,7 @@ def _folder(folder: Path) -> Iterator[Store]:
     files, staging = DiskFiles(), folder / INCOMPLETE
     _refuse_used(folder)
     files.make_folder(staging)
+    make_private(folder)
     with ExitStack() as stack:
         stack.callback(StoreLock(folder).release)
         _refuse_used(folder)  # again, now that no other process can write
@@ -183,7 +185,7 @@ def _folder(folder: Path) -> Iterator[Store]:
 def _refuse_used(folder: Path) -> None:
     if folder.is_file():
         raise UsageError(f"{folder} is a file. Choose a new or empty folder.")
-    names = {path.name for path in folder.glob("*")} - {"lock", "lost+found"}
+    names = {path.name for path in folder.glob("*")} - BESIDE_STORE
     if used := names - ({INCOMPLETE, BLOBS_NAME} if INCOMPLETE in names else set()):
         what = "already holds a run" if INDEX_NAME in used else f"is not empty (it contains {min(used)!r})"
         raise UsageError(f"{folder} {what}. Choose a new or empty folder.")

@@ -30,6 +30,7 @@ from isles.proto.auth.secret_files import SECRET_MODE, locate_secret, write_secr
 from isles.proto.config.loader import resolve, variable_name
 from isles.proto.errors import ConfigError, UsageError
 from isles.proto.run.ids import is_name
+from isles.proto.runtime.private_folders import ignore_file_in_git
 from isles.proto.transport.address import Address, WebSocketAddress, is_loopback
 
 TEXT: Final = """Write a secret file with a run's addresses and a new worker key.
@@ -213,6 +214,7 @@ def _secret_file(output: str) -> Iterator[TextIO]:
         raise UsageError(f"Cannot create {output} ({error.strerror}). Choose another --output.") from None
     try:
         yield (text := io.StringIO())
+        ignore_file_in_git(Path(output))
         try:
             write_secret(Path(output), text.getvalue())
         except OSError as error:

@@ -21,7 +21,7 @@ from isles.brokers.core.lineage import Lineage
 from isles.brokers.store.index import Index
 from isles.brokers.store.local.lock import StoreLock
 from isles.brokers.store.places import lock_store, read_store
-from isles.brokers.store.store import INDEX_NAME
+from isles.brokers.store.store import BESIDE_STORE, INDEX_NAME
 from isles.ops.compose.inputs import inputs_of
 from isles.ops.compose.owner import compose_command, project_name
 from isles.ops.compose.replaced_run import write_results
@@ -36,7 +36,7 @@ from isles.workers.trainer.models.adapter_files import local_base_of
 
 RUNS: Final = "runs"
 """In each volume, and in the host's result folder: one subfolder for each earlier run."""
-STAYING: Final = frozenset({RUNS, "lock", "lost+found"})
+STAYING: Final = BESIDE_STORE | {RUNS}
 SETTINGS_NAME: Final = "settings.json"
 REPLACES_NAME: Final = "replaces"
 PREVIEW: Final = Path(".preview")

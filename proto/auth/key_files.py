@@ -29,6 +29,7 @@ BROKER_FILE: Final = "broker.key"
 ALLOW_LIST_FILE: Final = "allowed.toml"
 BROKER_NAME: Final = "broker"
 """Reserved key name: its file holds the broker's own key."""
+KEY_FILES: Final = "*.key"
 PUBLIC_MODE: Final = 0o644
 
 _NEW_KEY: Final = "Restore the file or create a new key with " + advised("keys", "new") + "."

@@ -9,7 +9,6 @@ from __future__ import annotations
 import errno
 import os
 import secrets
-import stat
 import tempfile
 from contextlib import suppress
 from pathlib import Path
@@ -17,10 +16,10 @@ from typing import Final
 
 from isles.proto.runtime.atomic_files import atomic_write
 from isles.proto.runtime.digests import digest_of
+from isles.proto.runtime.private_folders import FOLDER_MODE, OTHERS
 from isles.proto.runtime.state_folder import state_folder
 
 SECRET_MODE: Final = 0o600
-OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
 POINTER: Final = b"# This disk ignores chmod, so the secret is in the file below. To share it, copy that file.\n"
 POINTER_BYTES_MAX: Final = 8192
 LASTING_TEMPORARY_FOLDER: Final = "/var/tmp"  # noqa: S108 - its subfolder's owner and mode are checked
@@ -71,7 +70,7 @@ def _private_folder() -> Path:
     folders = [state_folder() / "keys", Path(LASTING_TEMPORARY_FOLDER, own), Path(tempfile.gettempdir(), own)]
     for folder in filter(Path.is_absolute, folders):
         with suppress(OSError):
-            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            folder.mkdir(mode=FOLDER_MODE, parents=True, exist_ok=True)
             found = folder.lstat()
             if found.st_uid == os.geteuid() and not found.st_mode & OTHERS and keeps_secrets(folder):
                 return folder

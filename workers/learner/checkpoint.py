@@ -15,6 +15,7 @@ from __future__ import annotations
 import json
 import os
 import secrets
+import stat
 import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -37,12 +38,14 @@ from isles.proto.run.record import RunRecord, StoredRecord
 from isles.proto.runtime.atomic_files import atomic_write, replacing, sync_descriptor
 from isles.proto.runtime.clock import Clock
 from isles.proto.runtime.digests import begin_digest, digest_of
+from isles.proto.runtime.private_folders import ignore_in_git, make_private
 from isles.workers.learner.sync.fragment_state import FragmentSyncState
 
 FORMAT: Final = 2
 INDEX_NAME: Final = "checkpoint.json"
 RECORD_NAME: Final = "checkpoint-run.json"
-LEFTOVERS: Final = ("checkpoint-*.safetensors", "checkpoint*.tmp", ".tmp*")
+TENSOR_FILES: Final = "checkpoint-*.safetensors"
+LEFTOVERS: Final = (TENSOR_FILES, "checkpoint*.tmp", ".tmp*")
 """Old tensor files and the remains of interrupted writes. safetensors creates the `.tmp*` files."""
 HASH_BYTES: Final = 1 << 20
 """Read size for hashing."""
@@ -145,9 +148,12 @@ class DamagedCheckpointError(Exception):
 
 
 def check_folder(folder: Path) -> None:
-    """Create the folder if needed. Raises ConfigError if it is not writable, so that this shows before a crash."""
+    """Create a private folder. Raises ConfigError if it is not writable, so that this shows before a crash."""
     try:
-        folder.mkdir(parents=True, exist_ok=True)
+        if Path.cwd().is_relative_to(folder.resolve()) or (folder.exists() and folder.stat().st_mode & stat.S_ISVTX):
+            ignore_in_git(folder, TENSOR_FILES)  # the user's project or /tmp, where only the files can be private
+        else:
+            make_private(folder)
         with TemporaryFile(dir=folder):
             pass
     except OSError as error:

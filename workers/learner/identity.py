@@ -26,6 +26,7 @@ from isles.proto.errors import EXPORT_FIRST, KEEP_LEDGER, UsageError
 from isles.proto.run.ids import Name, Token, assigned_id_base, is_name
 from isles.proto.runtime.atomic_files import atomic_write
 from isles.proto.runtime.file_locks import NO_LOCKS, try_lock
+from isles.proto.runtime.private_folders import make_private
 
 HOST_CHARACTERS_MAX: Final = 48
 """Leaves space for a unique suffix."""
@@ -245,7 +246,7 @@ def host_name(host: str) -> str:
 
 def _try_lock(name: str, folder: Path) -> IdentityLock | None:
     try:
-        folder.mkdir(parents=True, exist_ok=True)
+        make_private(folder)
         descriptor = os.open(folder / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except OSError as error:
         raise UsageError(

@@ -54,7 +54,7 @@ def test_interrupted_step_blocks_further_steps_and_checkpoints(
 
     with pytest.raises(UsageError, match="interrupted halfway"):
         continue_after_error()
-    assert not list((tmp_path / "own").iterdir())
+    assert not list((tmp_path / "own").glob("checkpoint*"))
 
 
 def test_fenced_error_is_raised_on_every_step(make_cluster: Callable[..., Any]) -> None:

@@ -64,7 +64,9 @@ def test_started_run_keeps_its_folder_on_any_exit(tmp_path: Path, kept: str) -> 
     with contextlib.suppress(UsageError), RunFolder(tmp_path / "run") as folder:
         (folder.path / kept).write_text("")
         raise UsageError("fix it")
-    assert sorted(path.name for path in folder.path.iterdir()) == sorted(["lock", "logs", "workers", kept])
+    assert sorted(path.name for path in folder.path.iterdir()) == sorted(
+        [".gitignore", "lock", "logs", "workers", kept]
+    )
 
 
 def test_a_folder_that_never_was_used_is_not_locked(tmp_path: Path) -> None:

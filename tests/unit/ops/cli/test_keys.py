@@ -22,7 +22,7 @@ Isles = Callable[..., str]
 
 
 def modes(folder: Path) -> dict[str, int]:
-    return {path.name: stat.S_IMODE(path.stat().st_mode) for path in folder.iterdir()}
+    return {path.name: stat.S_IMODE(path.stat().st_mode) for path in folder.glob("[!.]*")}
 
 
 def test_first_key_creates_the_folder_and_prints_next_steps(isles: Isles) -> None:

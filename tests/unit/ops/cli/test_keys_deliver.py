@@ -34,8 +34,8 @@ def contents(folder: Path) -> dict[str, bytes]:
 
 def test_each_process_gets_its_own_key_and_no_other(tmp_path: Path, keys: KeyFolder) -> None:
     deliver(keys, wanted(tmp_path), 1)
-    assert [path.name for path in (tmp_path / "us").iterdir()] == ["worker-us.key"]
-    assert [path.name for path in (tmp_path / "outer").iterdir()] == ["outer.key"]
+    assert [path.name for path in (tmp_path / "us").glob("[!.]*")] == ["worker-us.key"]
+    assert [path.name for path in (tmp_path / "outer").glob("[!.]*")] == ["outer.key"]
     key = read_client_key(client_file(tmp_path / "us", "worker-us"))
     assert key.role == "worker"
     assert key.broker == (read_broker_key(keys.path).public,)

@@ -8,6 +8,7 @@ import shutil
 import sys
 import uuid
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any, Final
 
@@ -15,6 +16,7 @@ from isles.proto.errors import UsageError
 from isles.proto.runtime.atomic_files import sync_descriptor
 from isles.proto.runtime.digests import begin_digest, digest_of
 from isles.proto.runtime.file_locks import NO_LOCKS, try_lock, wait_for_lock
+from isles.proto.runtime.private_folders import make_private
 
 FORMAT_VERSION: Final = 2
 """Increase this when the same input would produce a different entry."""
@@ -25,7 +27,11 @@ CHECKPOINT_NAME: Final = "checkpoint.json"
 def cache_root() -> Path:
     """Return the cache folder. The default of `HF_HOME` is that of huggingface_hub, which is optional here."""
     default = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "huggingface")
-    return Path(os.environ.get("HF_HOME") or default).expanduser() / "isles"
+    root = Path(os.environ.get("HF_HOME") or default).expanduser() / "isles"
+    with suppress(OSError):
+        if root.stat().st_uid != os.geteuid():  # users may share HF_HOME, but not their rows
+            return root.with_name(f"isles-{os.geteuid()}")
+    return root
 
 
 def fingerprint(files: Iterable[Path]) -> str:
@@ -46,10 +52,10 @@ def cached(key: object, build: Callable[[Path], dict[str, Any]]) -> tuple[Path, 
             is empty, unless an interrupted build left `CHECKPOINT_NAME` in it.
     """
     folder = cache_root() / digest_of(json.dumps([FORMAT_VERSION, key]).encode())[:32]
-    if (metadata := _read(folder)) is not None:
-        return folder, metadata
     try:
-        folder.parent.mkdir(parents=True, exist_ok=True)
+        make_private(folder.parent)
+        if (metadata := _read(folder)) is not None:
+            return folder, metadata
         with folder.with_suffix(".lock").open("a") as lock:
             is_locked = _lock_entry(lock)
             return folder, _read(folder) or _write(folder, build, is_locked=is_locked)
