@@ -58,7 +58,6 @@ nav:
       - guides/operations.md
       - guides/troubleshooting.md
       - upgrading.md
-      - upgrading-older.md
   - Concepts:
       - concepts/algorithm.md
       - concepts/architecture.md
