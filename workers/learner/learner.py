@@ -67,6 +67,7 @@ from isles.workers.learner.session.options import (
 )
 from isles.workers.learner.session.ranks import RankSession
 from isles.workers.learner.session.saved_state import parse_state
+from isles.workers.learner.sync.counters import parse_shards
 from isles.workers.learner.telemetry import read_metrics
 from isles.workers.learner.tensors.local_tensors import find_local_tensors
 from isles.workers.learner.tensors.optimizers import as_optimizers
@@ -263,7 +264,7 @@ class Learner:
             new_run=resolve_new_run(
                 run, sync, budget, seed, task, task_settings, corpus_digest, private_data=private_data
             ),
-            num_shards=num_shards,
+            num_shards=parse_shards(num_shards)[0],
             checkpoint_dir=folder,
             owns_checkpoint_dir=isinstance(learner, str) and not isinstance(checkpoint_dir, FromEnv),
             checkpoint_seconds=checkpoint_seconds,
@@ -523,10 +524,13 @@ class Learner:
         Args:
             num_wanted: Number of shards to hold afterwards.
             returned: Shards to give back, with their cursors.
-            total: Number of shards that the data set has; 0 means the broker's `num_shards` setting.
+            total: Number of shards that the data set has; 0 means the broker's `num_shards` setting. At most 4096.
             groups: Divides `num_wanted` among ranges of shards. The built-in trainer has one for each data source.
+
+        Raises:
+            UsageError: If a number is out of range.
         """
-        self._session.request_shards(num_wanted, returned or {}, total, groups)
+        self._session.request_shards(*parse_shards(num_wanted, returned, total, groups), groups)
 
     def wait_for_snapshot(self) -> None:
         """Wait until the background copy of the parameters is complete.

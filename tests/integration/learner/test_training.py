@@ -175,7 +175,10 @@ def test_data_shards_are_leased_and_returned_with_their_cursors(cluster: Any) ->
         shard = min(toy.learner.shards)
         toy.train(cursor={shard: 5})
         assert toy.learner.shards[shard] == 5
-        toy.learner.request_shards(2, {shard: 5})
+        for wrong in ({"total": 10_000}, {"num_wanted": -1}, {"num_wanted": 0.5}, {"returned": {4096: 0}}):
+            with pytest.raises(UsageError, match="at most 4096 shards"):
+                toy.learner.request_shards(**{"num_wanted": 4} | wrong)
+        toy.learner.request_shards(2, {shard: torch.tensor(5)})
         toy.train_until(lambda: len(toy.learner.shards) == 2 and shard not in toy.learner.shards)
     with cluster.make("us-1", num_shards=1024) as other:
         other.train_until(lambda: shard in other.learner.shards)

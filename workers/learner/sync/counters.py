@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sized
 from contextlib import suppress
 from dataclasses import dataclass, field
 from operator import index
 from typing import Any, Final
 
 from isles.proto.errors import UsageError
-from isles.proto.messages import COUNT_MAX, SHARDS_MAX, Progress
+from isles.proto.messages import COUNT_MAX, SHARD_GROUPS_MAX, SHARDS_MAX, Progress
 
 STEP_SECONDS_WEIGHT: Final = 0.1
 """Weight of the newest inner step in the moving average that PROGRESS reports."""
@@ -62,12 +62,29 @@ def parse_step(tokens: object, cursor: Mapping[int, int] | None) -> tuple[int, d
     if type(tokens) is int and 0 <= tokens <= TOKENS_MAX and not cursor:
         return tokens, {}
     with suppress(TypeError, ValueError):
-        places = {_count(shard, SHARDS_MAX - 1): _count(taken, COUNT_MAX) for shard, taken in (cursor or {}).items()}
-        return _count(tokens, TOKENS_MAX), places
+        return _count(tokens, TOKENS_MAX), _cursor(cursor)
     raise UsageError(
         f"Invalid step(tokens={tokens!r}, cursor={cursor or {}!r}): tokens is a count up to {TOKENS_MAX}, "
         f"and cursor maps shards 0..{SHARDS_MAX - 1} to item counts up to {COUNT_MAX}. Pass single integers."
     )
+
+
+def parse_shards(
+    num_wanted: object, returned: Mapping[int, int] | None = None, total: object = 0, groups: Sized = ()
+) -> tuple[int, dict[int, int], int]:
+    """Like `parse_step`, for the first three arguments of `request_shards`."""
+    with suppress(TypeError, ValueError):
+        _count(len(groups), SHARD_GROUPS_MAX)
+        return _count(num_wanted, SHARDS_MAX), _cursor(returned), _count(total, SHARDS_MAX)
+    raise UsageError(
+        f"Invalid request for {num_wanted!r} shards (total={total!r}, returned={returned or {}!r:.80}, {len(groups)} "
+        f"groups): a run has at most {SHARDS_MAX} shards, numbered from 0, in at most {SHARD_GROUPS_MAX} groups. Pass "
+        "single integers, and put several files into a shard if there are more."
+    )
+
+
+def _cursor(cursor: Mapping[int, int] | None) -> dict[int, int]:
+    return {_count(shard, SHARDS_MAX - 1): _count(taken, COUNT_MAX) for shard, taken in (cursor or {}).items()}
 
 
 def _count(value: Any, limit: int) -> int:
