@@ -35,9 +35,9 @@ def check_machine(config: Config, worker_settings: Mapping[str, str]) -> None:
         click.echo(f"warning: {warning}", err=True)
 
 
-def check_before_launch(config: Config, folder: RunFolder, logins: Logins) -> None:
+def check_before_launch(config: Config, folder: RunFolder, logins: Logins, *, has_script: bool) -> None:
     """Check the task, the timeouts, the hosts and the disk, which matter only if processes will start."""
     check_task(config.section("run", RunSettings).task)
-    check_times(all_times(config))
+    check_times(all_times(config, has_script=has_script))
     check_hosts(config, logins)
     folder.check_disk_space(config.section("broker", BrokerSettings).disk_free_bytes_min)

@@ -144,7 +144,7 @@ class Launch:
         logger = make_logger("up", folder.path.name, file=folder.log("up"), level=level)
         identify(logger, name="up", run=self.record.run if self.record else config.section("run", RunSettings).id)
         logger.info("process.started", version=__version__, settings=config.sections["up"].model_dump(mode="json"))
-        check_times(all_times(config), logger)
+        check_times(all_times(config, has_script=self.script is not None), logger)
         if self.record is not None and self.changes:
             logger.info("run.changed", settings_epoch=len(self.record.past_sync), changes=self.changes)
         return logger

@@ -244,11 +244,11 @@ def bind_to_folder(folder: RunFolder, state: State, config: Config, *, has_port:
     return with_absolute_paths(replace(config, sections=sections))
 
 
-def all_times(config: Config) -> dict[str, float]:
-    """Collect all durations, in seconds, by dotted key."""
+def all_times(config: Config, *, has_script: bool = False) -> dict[str, float]:
+    """Collect all durations, in seconds, by dotted key. A script replaces the worker and the evaluator."""
     return {
         name: seconds
         for section, settings in config.sections.items()
-        if section in SECTIONS_WITH_TIMES
+        if section in SECTIONS_WITH_TIMES and not (has_script and section in ("worker", "evaluator"))
         for name, seconds in times_of(section, settings).items()
     }

@@ -90,7 +90,7 @@ def _start(request: StartRequest, folder: RunFolder, logins: Logins, stops: Stop
             check_unchanged(request.script, folder)
         return _report_finished(run, run.final_summary, folder, is_json=request.is_json)
     stops.drain_seconds = run.config.section("up", UpSettings).drain_seconds
-    check_before_launch(run.config, folder, logins)
+    check_before_launch(run.config, folder, logins, has_script=bool(request.script))
     if earlier is not None:
         earlier.hand_over(folder)
         run = replace(run, state=earlier.with_ports(run.state))

@@ -168,7 +168,6 @@ RELATIONS: Final[tuple[Relation, ...]] = (
     ),
     # `isles up` timeouts
     Relation("up.drain_seconds", "worker.drain_timeout_seconds", _KILLED),
-    Relation("up.drain_seconds", "outer.stop_seconds", _KILLED),
     Relation("up.drain_seconds", "evaluator.final_timeout_seconds", _KILLED),
     Relation("up.stall_seconds", "sync.grace_max_seconds", _STALLED),
     Relation("up.stall_seconds", "broker.learner_lease_seconds", _STALLED),
@@ -181,7 +180,7 @@ def times_of(section: str, settings: BaseModel) -> dict[str, float]:
     return {
         f"{section}.{name}": float(getattr(settings, name))
         for name in type(settings).model_fields
-        if name.endswith(SUFFIXES)
+        if name.endswith(SUFFIXES) and getattr(settings, name) is not None
     }
 
 

@@ -17,9 +17,12 @@ from isles.ops.launcher.restart_policy import (
     Terminate,
     Tick,
 )
+from isles.ops.launcher.run_config import all_times
 from isles.ops.launcher.script import default_run_dir, plan_script
 from isles.ops.run_dir import RunFolder, State
 from isles.ops.settings import section_models
+from isles.proto.config.timeouts import check_times
+from isles.proto.errors import ConfigError
 from isles.proto.run.features import PRIVATE_SITES
 from isles.workers.learner import environment
 
@@ -54,6 +57,13 @@ def test_a_setting_that_would_be_ignored_is_refused(line, text, tmp_path, monkey
     assert main.run(["up", *line.split()]) == 2
     assert text in capsys.readouterr().err
     assert not list(tmp_path.iterdir())
+
+
+def test_a_short_drain_is_not_refused_for_settings_that_a_script_lacks():
+    config = load_config(section_models(), file=None, stated=[], assignments=["up.drain_seconds=8"])
+    check_times(all_times(config, has_script=True))
+    with pytest.raises(ConfigError, match=r"worker\.drain_timeout_seconds"):
+        check_times(all_times(config))
 
 
 def test_a_learner_reads_the_settings_that_were_given(tmp_path, monkeypatch):
