@@ -37,6 +37,7 @@ from isles.ops.planning.goodput.results import Outcome
 from isles.ops.planning.goodput.scenario import Scenario
 from isles.ops.planning.goodput.trace import Floats, Stop, Trace
 from isles.proto.run.features import AUTO_GRACE
+from isles.workers.learner.session.checkpoint_schedule import DEFAULT_SECONDS
 
 POINTS_MAX = 3.0
 READ_TIMEOUT_SECONDS = 30.0
@@ -134,7 +135,7 @@ def scenario_of(settings: dict[str, Any], num_workers: int, seconds: float) -> S
         days=seconds / 86_400,
         chip_failure_years=NEVER_YEARS,
         slice_chips=1,
-        checkpoint_seconds=worker["checkpoint_seconds"],
+        checkpoint_seconds=worker.get("checkpoint_seconds") or DEFAULT_SECONDS,
         step_seconds=worker["step_seconds"],
         interval_steps=sync["interval_steps"],
         num_fragments=sync["num_fragments"],

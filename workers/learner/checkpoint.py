@@ -4,6 +4,7 @@
     checkpoint-<...>.safetensors  parameters, anchors, residuals, open payloads, buffers, optimizer tensors
     ...-rank<R>-<N>.safetensors   for a sharded model: the buffers and optimizer state of rank R instead
     checkpoint-run.json           like the index, with the run record; only an export without the broker reads it
+    checkpoint-counters.json      like the index, with the counters of a later step, while checkpoints are rare
 
 The JSON index names the tensor files and their digests, and is replaced last, atomically. A crash therefore leaves
 the old or the new checkpoint. A corrupt checkpoint is logged and ignored, since the broker's ledger is authoritative,
@@ -17,9 +18,10 @@ import os
 import secrets
 import stat
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Any, Final, Literal, TypeVar
@@ -44,6 +46,7 @@ from isles.workers.learner.sync.fragment_state import FragmentSyncState
 FORMAT: Final = 2
 INDEX_NAME: Final = "checkpoint.json"
 RECORD_NAME: Final = "checkpoint-run.json"
+COUNTERS_NAME: Final = "checkpoint-counters.json"
 TENSOR_FILES: Final = "checkpoint-*.safetensors"
 LEFTOVERS: Final = (TENSOR_FILES, "checkpoint*.tmp", ".tmp*")
 """Old tensor files and the remains of interrupted writes. safetensors creates the `.tmp*` files."""
@@ -140,6 +143,15 @@ class SavedRecord(BaseModel):
     record: StoredRecord
 
 
+class SavedCounters(BaseModel):
+    """The second line of checkpoint-counters.json. Data that is not leased is read on from `num_steps`."""
+
+    store: str
+    learner: str
+    num_steps: int
+    tokens: int
+
+
 class DamagedCheckpointError(Exception):
     """This checkpoint cannot be used; the message says why."""
 
@@ -222,8 +234,8 @@ def _write_tensors(folder: Path, checkpoint: Checkpoint) -> CheckpointIndex:
     optimizer_state = _flatten(checkpoint.optimizer_state, "optimizer", tensors)
 
     tensors_path = folder / f"checkpoint-{checkpoint.num_steps}-{secrets.token_hex(4)}.safetensors"
-    with replacing(tensors_path) as partial:
-        save_file(tensors, partial)
+    with replacing(tensors_path) as unfinished:
+        save_file(tensors, unfinished)
     return CheckpointIndex(
         format=FORMAT,
         **{name: getattr(checkpoint, name) for name in _COPIED},
@@ -272,19 +284,39 @@ class CheckpointWriter:
 
     def start(self, checkpoint: Checkpoint) -> None:
         """Start a write. No other write may be in progress."""
-        assert not self.is_busy
         self._num_values = sum(theta.numel() for theta in checkpoint.thetas.values())
-        self._thread = threading.Thread(target=self._write, args=(checkpoint,), name="checkpoint")
+        self._start(partial(self._write, checkpoint))
+
+    def start_counters(self, counters: SavedCounters) -> None:
+        """Like `start`, but write only counters."""
+        self._start(partial(self._write_counters, counters))
+
+    def num_bytes(self, checkpoint: Checkpoint) -> int:
+        """Return about how many bytes a checkpoint takes, with the files that the ranks have written."""
+        vectors = (checkpoint.thetas, checkpoint.anchors, checkpoint.residuals)
+        named = (checkpoint.lives, checkpoint.lags, checkpoint.buffers, checkpoint.optimizer_state)
+        total = _tensor_bytes((vectors, named)) + sum(map(len, checkpoint.payloads.values()))
+        with suppress(OSError):  # the write reports it
+            total += sum((self._folder / name).stat().st_size for name in checkpoint.shard_files)
+        return total
+
+    def _start(self, write: Callable[[], None]) -> None:
+        assert not self.is_busy
+        self._thread = threading.Thread(target=write, name="checkpoint")
         try:
             self._thread.start()
         except RuntimeError:  # no thread is available, so write synchronously
             self._thread = None
-            self._write(checkpoint)
+            write()
 
     def wait(self) -> None:
         """Wait for the write in progress."""
         if self._thread is not None:
             self._thread.join(WRITE_SECONDS_MAX * max(1.0, self._num_values / WRITE_VALUES))
+
+    def _write_counters(self, counters: SavedCounters) -> None:
+        with suppress(OSError):  # the next checkpoint reports it
+            atomic_write(self._folder / COUNTERS_NAME, _with_digest(counters.model_dump_json().encode()))
 
     def _write(self, checkpoint: Checkpoint) -> None:
         started = self._clock.now()
@@ -381,6 +413,15 @@ def read_anchors(folder: Path) -> tuple[CheckpointIndex, dict[int, torch.Tensor]
 def read_record(folder: Path) -> SavedRecord | None:
     """Return the run record beside a checkpoint, if there is one. Raises DamagedCheckpointError."""
     return _read_json(folder / RECORD_NAME, SavedRecord, RECORD_NAME)
+
+
+def read_counters(folder: Path, *, store: str, learner: str) -> SavedCounters | None:
+    """Return the counters beside a checkpoint, unless they are damaged, or of another run or learner."""
+    with suppress(DamagedCheckpointError):
+        found = _read_json(folder / COUNTERS_NAME, SavedCounters, COUNTERS_NAME)
+        if found is not None and (found.store, found.learner) == (store, learner):
+            return found
+    return None
 
 
 def read_index(path: Path) -> CheckpointIndex | None:
@@ -487,6 +528,12 @@ def _flatten(tree: object, path: str, tensors: dict[str, torch.Tensor]) -> Any:
         f"{path}: an optimizer whose state holds a {type(tree).__name__} cannot be checkpointed. Use one whose state "
         "is tensors and numbers, or start this worker without a checkpoint folder."
     )
+
+
+def _tensor_bytes(tree: object) -> int:
+    if isinstance(tree, dict | list | tuple):
+        return sum(map(_tensor_bytes, tree.values() if isinstance(tree, dict) else tree))
+    return tree.nbytes if isinstance(tree, torch.Tensor) else 0
 
 
 def _unflatten(tree: Any, tensors: Mapping[str, torch.Tensor]) -> Any:

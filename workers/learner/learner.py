@@ -156,6 +156,8 @@ class Learner:
             `ISLES_WORKER__CHECKPOINT_DIR`, or else no checkpoints. If both this argument and `learner` are passed,
             the folder belongs to this learner alone. Otherwise each learner locks its own subfolder, as workers do.
         checkpoint_seconds: Minimum time between checkpoints. It grows if copying would take over 1% of the time.
+            Defaults to 10, or as long as it takes to write at most 3 MB/s on average. That limit does not apply in an
+            outage, or with `private_data`, `local_tensors` or a deterministic run.
         join_timeout_seconds: Longest wait without progress while joining the run, and for the other ranks.
         drain_timeout_seconds: Longest wait without progress for the remaining work to be merged when leaving.
         broker_timeout_seconds: Longest time without a broker. `step` or `flush` then writes a checkpoint and
@@ -210,7 +212,7 @@ class Learner:
         stated: Mapping[str, Scalar] | None = None,
         num_shards: int = 0,
         checkpoint_dir: Path | str | FromEnv | None = FROM_ENV,
-        checkpoint_seconds: float = 10.0,
+        checkpoint_seconds: float | None = None,
         join_timeout_seconds: float = 120.0,
         drain_timeout_seconds: float = 60.0,
         should_stop: Callable[[], bool] = lambda: False,

@@ -199,7 +199,10 @@ class WorkerSettings(_ClientSettings):
         description="folder for checkpoints, with one subfolder per learner; without it a restarted worker cannot "
         "resume",
     )
-    checkpoint_seconds: Positive = Field(default=10.0, description="seconds between checkpoints")
+    checkpoint_seconds: Positive | None = Field(
+        default=None,
+        description="seconds between checkpoints; if unset, 10, or as many as keep their mean rate under 3 MB/s",
+    )
     join_timeout_seconds: Annotated[Positive, Trait.LOCKSTEP] = Field(
         default=120.0, description="seconds to wait for the broker or for data without progress before giving up"
     )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +30,45 @@ def test_restart_resumes_from_the_checkpoint(cluster: Any, tmp_path: Path) -> No
         assert second.optimizer.state_dict()["state"]
         second.train_to(max(first.learner.versions.values()) + 1)
     assert cluster.status().totals.rejected == 0
+
+
+@pytest.fixture
+def rare_checkpoints(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make a toy's checkpoint as costly as that of a large model."""
+    monkeypatch.setattr("isles.workers.learner.session.checkpoint_schedule.BYTES_PER_SECOND_MAX", 1e-3)
+    monkeypatch.setattr("isles.workers.learner.session.startup.DEFAULT_SECONDS", 0.0)
+
+
+@pytest.mark.usefixtures("rare_checkpoints")
+def test_a_rare_checkpoint_does_not_make_a_restart_repeat_merged_steps(cluster: Any, tmp_path: Path) -> None:
+    cluster.start_outer()
+    first = cluster.make(checkpoint_dir=tmp_path)
+    first.learner.start()
+    first.train_to(2)
+    num_merged = first.learner.num_steps
+    first.train_to(5)
+    first.learner.close()
+    assert not (tmp_path / "checkpoint.json").exists()
+    with cluster.make(checkpoint_dir=tmp_path) as second:
+        assert num_merged <= second.learner.num_steps <= first.learner.num_steps
+    with cluster.make(checkpoint_dir=tmp_path) as third:
+        third.train(3)
+    with cluster.make(checkpoint_dir=tmp_path) as fourth:
+        assert fourth.learner.num_steps == third.learner.num_steps, "a newer checkpoint counts"
+
+
+@pytest.mark.usefixtures("rare_checkpoints")
+@pytest.mark.parametrize("reason", ["outage", "private_data", "checkpoint_seconds"])
+def test_checkpoints_are_not_rare_if_they_have_the_only_copy_or_are_asked_for(cluster, tmp_path, monkeypatch, reason):
+    cluster.start_outer()
+    monkeypatch.setattr("isles.workers.learner.comm.thread.LOST_SECONDS", 0.2)
+    options = {"private_data": {"private_data": True}, "checkpoint_seconds": {"checkpoint_seconds": 0.01}}
+    toy = cluster.make(checkpoint_dir=tmp_path, **options.get(reason, {}))
+    with closing(toy.learner):
+        toy.learner.start()
+        if reason == "outage":
+            cluster.kill_broker()
+        toy.train_until((tmp_path / "checkpoint.json").exists)
 
 
 @pytest.mark.long

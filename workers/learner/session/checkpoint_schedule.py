@@ -1,4 +1,4 @@
-"""Decide when a learner captures a checkpoint. `workers.checkpoint` writes it."""
+"""Decide when a learner captures a checkpoint. `workers.learner.checkpoint` writes it."""
 
 from __future__ import annotations
 
@@ -7,10 +7,14 @@ from typing import Final
 
 from isles.proto.errors import ConfigError
 from isles.proto.runtime.clock import Clock
-from isles.workers.learner.checkpoint import Checkpoint, CheckpointWriter
+from isles.workers.learner.checkpoint import Checkpoint, CheckpointWriter, SavedCounters
 
 TIME_FRACTION_MAX: Final = 0.01
 """Largest fraction of time spent capturing checkpoints. Large models checkpoint less often than configured."""
+DEFAULT_SECONDS: Final = 10.0
+"""Shortest interval, unless the user sets one."""
+BYTES_PER_SECOND_MAX: Final = 3e6
+"""Mean rate of the checkpoints that may wait: 260 GB a day. A common SSD of 1 TB is rated for six years of that."""
 
 
 class CheckpointSchedule:
@@ -22,6 +26,8 @@ class CheckpointSchedule:
             is the last one, for which it must wait instead.
         seconds: Minimum time between checkpoints.
         clock: Source of time.
+        may_wait: Whether a checkpoint may now wait for BYTES_PER_SECOND_MAX, because the run has the learner's work.
+        counters: Returns what is written in the meantime, or None if no work was sent since the last call.
     """
 
     def __init__(
@@ -30,12 +36,20 @@ class CheckpointSchedule:
         capture: Callable[[bool], Checkpoint | None],
         seconds: float,
         clock: Clock,
+        may_wait: Callable[[], bool],
+        counters: Callable[[], SavedCounters | None],
     ) -> None:
         self._writer = writer
         self._capture = capture
         self._seconds = seconds
         self._clock = clock
-        self._due_at = 0.0
+        self._may_wait = may_wait
+        self._counters = counters
+        self._due_at = self._written_at = 0.0
+        self._num_bytes = 0
+        """Size of the last capture; 0 before the first."""
+        self._is_capturing = False
+        """Whether a capture must be repeated. The learner holds its contributions back until then."""
         self.has_unsaved_steps = False
 
     @property
@@ -45,12 +59,22 @@ class CheckpointSchedule:
 
     def start(self) -> None:
         """Begin the first interval."""
-        self._due_at = self._clock.now() + self._seconds
+        self._written_at = self._clock.now()
+        self._due_at = self._written_at + self._seconds
 
     def write_if_due(self) -> None:
         """Start a write if the interval has passed and the previous one is done. Raises what `write` raises."""
-        if self._writer is not None and self._clock.now() >= self._due_at and not self._writer.is_busy:
-            self.write()
+        if self._writer is None or self._clock.now() < self._due_at or self._writer.is_busy:
+            return
+        if self._is_capturing or not self._is_early():
+            self.write(is_trial=not self._num_bytes)
+            return
+        self._due_at = self._clock.now() + self._seconds
+        if (counters := self._counters()) is not None:
+            self._writer.start_counters(counters)
+
+    def _is_early(self) -> bool:
+        return self._clock.now() < self._written_at + self._num_bytes / BYTES_PER_SECOND_MAX and self._may_wait()
 
     def try_write(self) -> bool:
         """Start a write unless that means waiting. Return False to ask for another call. For use in a drain."""
@@ -68,13 +92,19 @@ class CheckpointSchedule:
             return error
         return None
 
-    def write(self, *, is_last: bool = False) -> bool:
-        """Capture a checkpoint, and return whether its write began. Raises ConfigError for unstorable state."""
-        begun = self._clock.now()
+    def write(self, *, is_last: bool = False, is_trial: bool = False) -> bool:
+        """Capture a checkpoint, and return whether its write began. Raises ConfigError for unstorable state.
+
+        A trial finds that error and the size early. It is written only if the rate allows that, or ranks have begun.
+        """
+        begun, self._is_capturing = self._clock.now(), True
         if self._writer is None or (checkpoint := self._capture(is_last)) is None:
             return False
-        ended = self._clock.now()
-        self._due_at = ended + max(self._seconds, (ended - begun) / TIME_FRACTION_MAX)
+        ended, self._is_capturing = self._clock.now(), False
+        self._num_bytes = self._writer.num_bytes(checkpoint)
+        if is_trial and self._is_early() and not checkpoint.shard_files:
+            return False
+        self._written_at, self._due_at = ended, ended + max(self._seconds, (ended - begun) / TIME_FRACTION_MAX)
         self.has_unsaved_steps = False
         self._writer.start(checkpoint)
         return True

@@ -58,7 +58,7 @@ class Options:
     checkpoint_dir: Path | None
     owns_checkpoint_dir: bool
     """Whether the folder belongs to this learner alone, so that it needs no subfolder and no lock."""
-    checkpoint_seconds: float
+    checkpoint_seconds: float | None
     join_timeout_seconds: float
     drain_timeout_seconds: float
     broker_timeout_seconds: float

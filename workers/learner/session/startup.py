@@ -19,9 +19,11 @@ from isles.proto.transport.hop_failures import HOP_FAILURES
 from isles.workers.learner.checkpoint import (
     Checkpoint,
     CheckpointWriter,
+    SavedCounters,
     check_folder,
     origin_of,
     read_checkpoint,
+    read_counters,
     write_record,
 )
 from isles.workers.learner.comm.fingerprints import check_corpus, check_script
@@ -35,7 +37,7 @@ from isles.workers.learner.identity import IdentityLock
 from isles.workers.learner.privacy.guard import PrivacyGuard
 from isles.workers.learner.privacy.ledger_places import ledger_places
 from isles.workers.learner.seeding import worker_seed
-from isles.workers.learner.session.checkpoint_schedule import CheckpointSchedule
+from isles.workers.learner.session.checkpoint_schedule import DEFAULT_SECONDS, CheckpointSchedule
 from isles.workers.learner.session.components import Components
 from isles.workers.learner.session.executor import SyncExecutor
 from isles.workers.learner.session.faults import FaultDetector
@@ -208,7 +210,7 @@ class Startup:
         times = {
             "join_timeout": options.join_timeout_seconds,
             "drain_timeout": options.drain_timeout_seconds,
-            "checkpoint": options.checkpoint_seconds,
+            "checkpoint": self._checkpoint_seconds,
         }
         check_learner_times(self._joined, times, self.log)
         check_script(record, self._hello.fingerprints)
@@ -224,6 +226,7 @@ class Startup:
         checkpoint = self._read_checkpoint()
         self._has_checkpoint = checkpoint is not None
         counted = checkpoint or self._loaded
+        num_steps, tokens = self._newest_counters(counted)
         is_restored_by_script = checkpoint is None and (self._loaded is not None or options.is_resumed_by_script)
         if options.local_tensors and not is_restored_by_script:
             check_training_is_kept(self._name, checkpoint, joined.welcome.rows, self._folder, self.log)
@@ -241,7 +244,7 @@ class Startup:
             restored=None if checkpoint is None else checkpoint.books,
             anchor_versions={} if checkpoint is None else checkpoint.anchor_versions,
             cursor=None if counted is None else counted.cursor,
-            num_steps=0 if counted is None else counted.num_steps,
+            num_steps=num_steps,
         )
         instructions += machine.handle(Welcomed(joined.welcome.heads, joined.welcome.rows), options.clock.now())
         if record.rollbacks:
@@ -254,7 +257,6 @@ class Startup:
             executor.adopt_copies(self._loaded.is_copy_by_key)
         if is_abandoned:
             executor.drop_optimizer_state()  # which the script may have loaded
-        tokens = self._tokens if counted is None else counted.tokens
         is_private = options.has_private_data(record)
         faults = FaultDetector(options, joined.tensors, executor, model_watch, is_private=is_private)
         own_progress = OwnProgress(options, machine, executor.snapshots, reporter, faults, tokens)
@@ -285,7 +287,7 @@ class Startup:
             comm_thread=executor.comm_thread,
             run_progress=RunProgress(record, machine, executor.comm_thread, own_progress.counters, self.log),
             own_progress=own_progress,
-            checkpoints=self._schedule_checkpoints(executor, own_progress),
+            checkpoints=self._schedule_checkpoints(machine, executor, own_progress),
             validation=SiteValidation(options, executor, record, self._name, self.log),
             swap=flat.swap,
             faults=faults,
@@ -327,7 +329,18 @@ class Startup:
                 write_record(self._folder, record, self._joined.welcome.store)
         return checkpoint
 
-    def _schedule_checkpoints(self, executor: SyncExecutor, own_progress: OwnProgress) -> CheckpointSchedule:
+    def _newest_counters(self, counted: Checkpoint | SavedState | None) -> tuple[int, int]:
+        """Return the steps and tokens to count on from. The run may have later work than a rare checkpoint."""
+        later = self._folder and read_counters(self._folder, store=self._joined.welcome.store, learner=self._name)
+        return max(((one.num_steps, one.tokens) for one in (counted, later) if one), default=(0, self._tokens))
+
+    @property
+    def _checkpoint_seconds(self) -> float:
+        return DEFAULT_SECONDS if self._options.checkpoint_seconds is None else self._options.checkpoint_seconds
+
+    def _schedule_checkpoints(
+        self, machine: SyncStateMachine, executor: SyncExecutor, own_progress: OwnProgress
+    ) -> CheckpointSchedule:
         name, folder, incarnation, clock = self._name, self._folder, self._hello.incarnation, self._options.clock
         run, digest, store = self._joined.record.run, self._joined.record.manifest_digest, self._joined.welcome.store
 
@@ -342,8 +355,22 @@ class Startup:
                 checkpoint.record = executor.comm_thread.watch.updated(self._joined.record)
             return checkpoint
 
+        num_saved = 0
+
+        def counters() -> SavedCounters | None:
+            nonlocal num_saved
+            before, num_saved = num_saved, machine.num_contributions
+            found = SavedCounters(store=store, learner=name, num_steps=machine.num_steps, tokens=own_progress.tokens)
+            return found if num_saved > before else None  # work that was never sent is repeated
+
         is_private = self._options.has_private_data(self._joined.record)
+        has_only_copy = is_private or bool(self._options.local_tensors)
+        is_limited = self._options.checkpoint_seconds is None and not (has_only_copy or machine.sync.is_deterministic)
+
+        def may_wait() -> bool:
+            return is_limited and not executor.comm_thread.outage
+
         writer = None
         if folder is not None:
             writer = CheckpointWriter(folder, learner=name, clock=clock, log=self.log, is_private=is_private)
-        return CheckpointSchedule(writer, capture, self._options.checkpoint_seconds, clock)
+        return CheckpointSchedule(writer, capture, self._checkpoint_seconds, clock, may_wait, counters)

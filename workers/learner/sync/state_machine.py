@@ -121,7 +121,7 @@ class SyncStateMachine:
         self._is_exact_drain = False
         self._unused_at: int | None = None
         """The step at which work was reported as unused. That is not repeated until later work has been merged."""
-        self._num_contributions = 0
+        self.num_contributions = 0
         count = sync.num_fragments + has_buffers
         self._is_staggered = is_staggered
         self._needs_order = is_staggered and restored is None
@@ -653,8 +653,8 @@ class SyncStateMachine:
         return not self.sync.is_deterministic and (self.sync.sync_requests or self._is_ahead)
 
     def _submit_delta(self, state: FragmentSyncState) -> SubmitDelta:
-        self._num_contributions += 1
-        new_id = ContributionId(self.learner, state.fragment, self.incarnation, self._num_contributions)
+        self.num_contributions += 1
+        new_id = ContributionId(self.learner, state.fragment, self.incarnation, self.num_contributions)
         pending, sync = self._pending[state.fragment], self.sync
         has_quorum = sync.quorum > 1 or sync.bounded_influence
         is_awaited = has_quorum and (sync.is_deterministic or pending.sync_request is not None)
