@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import codecs
 import os
+import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -15,10 +16,12 @@ from isles.proto.observability.rotation import OpenPart, open_part
 LINE_BYTES_MAX: Final = 1 << 20
 """isles never writes a longer line. Longer ones are split, which bounds memory."""
 READ_BYTES: Final = 1 << 16
+HOLE: Final = re.compile(rb"\0{4,}")
+"""What a crash or an outside truncation leaves in a file. Text in UTF-16 has fewer zero bytes in a row."""
 
 
 class LineDecoder:
-    """Splits bytes into lines. Accepts CRLF and a byte order mark."""
+    """Splits bytes into lines. Accepts CRLF and a byte order mark, and skips holes."""
 
     def __init__(self, offset: int = 0) -> None:
         """Start at this offset in the input. Only offset 0 can have a byte order mark."""
@@ -26,7 +29,7 @@ class LineDecoder:
         self.rest = ""
 
     def feed(self, data: bytes) -> list[str]:
-        *lines, self.rest = (self.rest + self._decoder.decode(data)).split("\n")
+        *lines, self.rest = (self.rest + self._decoder.decode(HOLE.sub(b"", data))).split("\n")
         if len(self.rest) > LINE_BYTES_MAX:
             lines.append(self.rest)
             self.rest = ""

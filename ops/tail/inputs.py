@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from isles.ops.monitor.log_file import READ_BYTES, LineDecoder, LogFile
+from isles.ops.monitor.log_file import LINE_BYTES_MAX, READ_BYTES, LineDecoder, LogFile
 from isles.ops.tail.records import Item, Record, parse_record
 from isles.proto.errors import UsageError
 
@@ -87,8 +87,8 @@ def _offset_before(file: BinaryIO, size: int, unix: float) -> int:
     low, high = 0, size
     while high - low > READ_BYTES:
         middle = file.seek((low + high) // 2)
-        start = middle + len(file.readline())
-        record = parse_record(file.readline().decode(errors="replace"))
+        start = middle + len(file.readline(LINE_BYTES_MAX))
+        record = parse_record(file.readline(LINE_BYTES_MAX).decode(errors="replace"))
         if record is not None and record.unix < unix:
             low = start
         else:

@@ -3,6 +3,7 @@
 import json
 import re
 import time
+import tracemalloc
 from datetime import UTC, datetime
 from itertools import takewhile
 
@@ -320,3 +321,16 @@ def test_a_log_in_utf_16_is_refused(tmp_path, capsys):
     (tmp_path / "log").write_text(LOG, encoding="utf-16")
     assert run(["tail", str(tmp_path / "log"), "--no-follow"]) == 2
     assert "not UTF-8" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("damage", [b"\0", b"x"], ids=["hole", "endless line"])
+def test_damage_in_a_log_is_never_held_in_memory(tmp_path, damage):
+    (tmp_path / "broker.jsonl").write_bytes(LOG.encode() + damage * 30_000_000 + LOG.encode())
+    tracemalloc.start()
+    try:
+        sizes = [len(one) if isinstance(one, str) else None for one in read_files(tmp_path, should_follow=False)]
+        assert tracemalloc.get_traced_memory()[1] < 10_000_000
+    finally:
+        tracemalloc.stop()
+    assert sizes.count(None) == 2 * LOG.count("\n")
+    assert any(sizes) == (damage != b"\0")
